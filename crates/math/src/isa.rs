@@ -60,7 +60,8 @@ impl Isa {
             .collect()
     }
 
-    /// Returns the level's name.
+    /// Returns the level's lowercase name, such as `avx2`.
+    #[doc(alias = "name")]
     pub fn word(self) -> &'static str {
         match self {
             Isa::Portable => "portable",

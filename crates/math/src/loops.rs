@@ -6,16 +6,16 @@ pub fn exp(x: f32) -> f32 {
     const ROUND: f32 = 12_582_912.0; // 1.5 x 2^23: adding it leaves the nearest integer in the low bits
     let clamped = x.clamp(-87.0, 88.0);
     let shifted = clamped.mul_add(std::f32::consts::LOG2_E, ROUND);
-    let power = shifted - ROUND;
+    let exponent = shifted - ROUND;
     // ln 2 in two parts; the first has so few bits that power x part is exact.
-    let rest = power.mul_add(-355.0 / 512.0, clamped);
-    let rest = power.mul_add(2.121_944_4e-4, rest);
-    let series = (1.0f32 / 720.0).mul_add(rest, 1.0 / 120.0);
-    let series = series.mul_add(rest, 1.0 / 24.0);
-    let series = series.mul_add(rest, 1.0 / 6.0);
-    let series = series.mul_add(rest, 0.5);
-    let series = series.mul_add(rest, 1.0);
-    let series = series.mul_add(rest, 1.0);
+    let remainder = exponent.mul_add(-355.0 / 512.0, clamped);
+    let remainder = exponent.mul_add(2.121_944_4e-4, remainder);
+    let series = (1.0f32 / 720.0).mul_add(remainder, 1.0 / 120.0);
+    let series = series.mul_add(remainder, 1.0 / 24.0);
+    let series = series.mul_add(remainder, 1.0 / 6.0);
+    let series = series.mul_add(remainder, 0.5);
+    let series = series.mul_add(remainder, 1.0);
+    let series = series.mul_add(remainder, 1.0);
     let scale = f32::from_bits((shifted.to_bits() << 23).wrapping_add(127 << 23));
     if x < -87.0 { 0.0 } else { series * scale }
 }
@@ -23,7 +23,7 @@ pub fn exp(x: f32) -> f32 {
 /// Returns ln(x) for normal x > 0, to about 1e-7 (absolute near 1, relative elsewhere).
 #[inline(always)]
 pub fn ln(x: f32) -> f32 {
-    // Mantissa in [sqrt(1/2), sqrt(2)): subtracting the bits of sqrt(1/2) moves the cut there.
+    // Subtracting the bits of sqrt(1/2) reduces the mantissa to the range [sqrt(1/2), sqrt(2)).
     let bits = x.to_bits().wrapping_sub(0x3f35_04f3);
     let exponent = (bits as i32) >> 23;
     let mantissa = f32::from_bits((bits & 0x007f_ffff).wrapping_add(0x3f35_04f3));
@@ -43,11 +43,13 @@ pub fn sum(values: &[f32]) -> f32 {
     for block in &mut blocks {
         sums.iter_mut().zip(block).for_each(|(sum, value)| *sum += value);
     }
-    tree(sums) + blocks.remainder().iter().sum::<f32>()
+    reduce_pairwise(sums) + blocks.remainder().iter().sum::<f32>()
 }
 
-/// Returns Σ |left − right| for slices of equal length, in the same order as [`sum`].
+/// Returns the L1 distance Σ |left − right| between slices of equal length, summed in the same order as
+/// [`sum`].
 #[inline(always)]
+#[doc(alias = "l1_distance")]
 pub fn distance(left: &[f32], right: &[f32]) -> f32 {
     let mut sums = [0.0f32; 8];
     let (mut lefts, mut rights) = (left.chunks_exact(8), right.chunks_exact(8));
@@ -57,17 +59,18 @@ pub fn distance(left: &[f32], right: &[f32]) -> f32 {
         }
     }
     let rest = lefts.remainder().iter().zip(rights.remainder());
-    tree(sums) + rest.map(|(left, right)| (left - right).abs()).sum::<f32>()
+    reduce_pairwise(sums) + rest.map(|(left, right)| (left - right).abs()).sum::<f32>()
 }
 
 #[inline(always)]
-fn tree(sums: [f32; 8]) -> f32 {
+fn reduce_pairwise(sums: [f32; 8]) -> f32 {
     let fours = [sums[0] + sums[4], sums[1] + sums[5], sums[2] + sums[6], sums[3] + sums[7]];
     (fours[0] + fours[2]) + (fours[1] + fours[3])
 }
 
 /// Returns the maximum of `values`, ignoring NaN.
 #[inline(always)]
+#[doc(alias = "max")]
 pub fn greatest(values: &[f32]) -> f32 {
     let mut maxima = [f32::NEG_INFINITY; 8];
     let mut blocks = values.chunks_exact(8);

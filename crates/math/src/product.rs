@@ -14,7 +14,8 @@ use crate::simd::{self, Simd};
 const DEPTH_BLOCK: usize = 256;
 /// Rows of the left factor per block. With [`DEPTH_BLOCK`] values each, they fit in the L2 cache.
 const ROW_BLOCK: usize = 144;
-/// Values per line copied at a time when packing transposes, so that the destination stays in the L1 cache.
+/// The number of values per line that a transposing pack copies at a time, so that the destination stays in
+/// the L1 cache.
 const PACK_BLOCK: usize = 64;
 
 /// A factor packed into panels of `width` interleaved lines.
@@ -27,22 +28,22 @@ struct PackedMatrix {
 }
 
 impl PackedMatrix {
-    /// Packs a matrix in which element d of line l is `values[l * steps[0] + d * steps[1]]`.
-    fn pack<const W: usize>(&mut self, values: &[f32], steps: [usize; 2], lines: usize, depth: usize) {
-        let [line_stride, depth_stride] = steps;
+    /// Packs a matrix in which element d of line l is `values[l * strides[0] + d * strides[1]]`.
+    fn pack<const W: usize>(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) {
+        let [line_stride, depth_stride] = strides;
         (self.lines, self.depth, self.width) = (lines, depth, W);
         self.values.resize(lines.div_ceil(W) * depth * W, 0.0);
         let panels = self.values.chunks_exact_mut((depth * W).max(1));
         for (panel, start) in panels.zip((0..lines).step_by(W)) {
             let count = W.min(lines - start);
             let (rows, _) = panel.as_chunks_mut::<W>();
-            let from = &values[start * line_stride..];
+            let source = &values[start * line_stride..];
             if line_stride == 1 {
                 for (d, row) in rows.iter_mut().enumerate() {
-                    match from[d * depth_stride..].first_chunk::<W>().filter(|_| count == W) {
+                    match source[d * depth_stride..].first_chunk::<W>().filter(|_| count == W) {
                         Some(full) => *row = *full,
                         None => {
-                            row[..count].copy_from_slice(&from[d * depth_stride..][..count]);
+                            row[..count].copy_from_slice(&source[d * depth_stride..][..count]);
                             row[count..].fill(0.0);
                         }
                     }
@@ -50,17 +51,17 @@ impl PackedMatrix {
             } else {
                 for (at, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
                     for l in 0..W {
-                        let numbers = if l < count {
-                            &from[l * line_stride + at * PACK_BLOCK * depth_stride..]
+                        let line = if l < count {
+                            &source[l * line_stride + at * PACK_BLOCK * depth_stride..]
                         } else {
                             &[]
                         };
                         match depth_stride {
-                            1 => rows.iter_mut().zip(numbers).for_each(|(row, number)| row[l] = *number),
+                            1 => rows.iter_mut().zip(line).for_each(|(row, value)| row[l] = *value),
                             _ => rows
                                 .iter_mut()
-                                .zip(numbers.iter().step_by(depth_stride))
-                                .for_each(|(row, number)| row[l] = *number),
+                                .zip(line.iter().step_by(depth_stride))
+                                .for_each(|(row, value)| row[l] = *value),
                         }
                         if l >= count {
                             rows.iter_mut().for_each(|row| row[l] = 0.0);
@@ -90,39 +91,41 @@ impl Product {
         }
     }
 
-    /// Sets the left factor, (lines, depth): its element (l, d) is `values[l * steps[0] + d * steps[1]]`.
-    pub fn left(&mut self, values: &[f32], steps: [usize; 2], lines: usize, depth: usize) -> &mut Product {
+    /// Sets the left factor, with shape (lines, depth). Its element (l, d) is `values[l * strides[0] + d *
+    /// strides[1]]`.
+    pub fn left(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) -> &mut Product {
         match self.level {
-            Isa::Avx512 => self.left.pack::<12>(values, steps, lines, depth),
-            _ => self.left.pack::<6>(values, steps, lines, depth),
+            Isa::Avx512 => self.left.pack::<12>(values, strides, lines, depth),
+            _ => self.left.pack::<6>(values, strides, lines, depth),
         }
         self
     }
 
-    /// Sets the right factor, (depth, lines): its element (d, l) is `values[l * steps[0] + d * steps[1]]`.
-    pub fn right(&mut self, values: &[f32], steps: [usize; 2], lines: usize, depth: usize) -> &mut Product {
+    /// Sets the right factor, with shape (depth, lines). Its element (d, l) is `values[l * strides[0] + d *
+    /// strides[1]]`.
+    pub fn right(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) -> &mut Product {
         match self.level {
-            Isa::Avx512 => self.right.pack::<32>(values, steps, lines, depth),
-            _ => self.right.pack::<16>(values, steps, lines, depth),
+            Isa::Avx512 => self.right.pack::<32>(values, strides, lines, depth),
+            _ => self.right.pack::<16>(values, strides, lines, depth),
         }
         self
     }
 
-    /// Adds the product to `to`, which has shape (left lines, right lines) and row stride `stride`.
+    /// Adds the product to `out`, which has shape (left lines, right lines) and row stride `stride`.
     ///
     /// # Panics
-    /// Panics if the factors have different depths or `to` is too short.
-    pub fn add_to(&mut self, to: &mut [f32], stride: usize) {
+    /// Panics if the factors have different depths or `out` is too short.
+    pub fn add_to(&mut self, out: &mut [f32], stride: usize) {
         let Product { level, left, right } = self;
         assert_eq!(left.depth, right.depth, "the factors must have the same inner dimension");
-        simd::run(*level, Tiles { left, right, to, stride });
+        simd::run(*level, Tiles { left, right, out, stride });
     }
 }
 
 struct Tiles<'a> {
     left: &'a PackedMatrix,
     right: &'a PackedMatrix,
-    to: &'a mut [f32],
+    out: &'a mut [f32],
     stride: usize,
 }
 
@@ -132,8 +135,8 @@ impl simd::Kernel for Tiles<'_> {
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         match self.left.width {
-            12 => self.all::<S, 12, 2>(simd),
-            _ => self.all::<S, 6, 1>(simd),
+            12 => self.multiply::<S, 12, 2>(simd),
+            _ => self.multiply::<S, 6, 1>(simd),
         }
     }
 }
@@ -141,34 +144,34 @@ impl simd::Kernel for Tiles<'_> {
 impl Tiles<'_> {
     /// Multiplies in tiles of R rows and V vectors.
     #[inline(always)]
-    fn all<S: Simd, const R: usize, const V: usize>(self, simd: S) {
-        let Tiles { left, right, to, stride } = self;
+    fn multiply<S: Simd, const R: usize, const V: usize>(self, simd: S) {
+        let Tiles { left, right, out, stride } = self;
         let depth = left.depth;
         let lefts = left.values.as_chunks::<R>().0;
         let rights = right.values.as_chunks::<16>().0.as_chunks::<V>().0;
-        for from in (0..depth).step_by(DEPTH_BLOCK) {
-            let until = (from + DEPTH_BLOCK).min(depth);
+        for depth_start in (0..depth).step_by(DEPTH_BLOCK) {
+            let depth_end = (depth_start + DEPTH_BLOCK).min(depth);
             for block in (0..left.lines).step_by(ROW_BLOCK) {
                 for column in (0..right.lines).step_by(16 * V) {
-                    let place = column / (16 * V) * depth;
-                    let right_panel = &rights[place + from..place + until];
+                    let offset = column / (16 * V) * depth;
+                    let right_panel = &rights[offset + depth_start..offset + depth_end];
                     for row in (block..(block + ROW_BLOCK).min(left.lines)).step_by(R) {
-                        let place = row / R * depth;
-                        let left_panel = &lefts[place + from..place + until];
-                        let place = &mut to[row * stride + column..];
+                        let offset = row / R * depth;
+                        let left_panel = &lefts[offset + depth_start..offset + depth_end];
+                        let out_tile = &mut out[row * stride + column..];
                         let size = [(left.lines - row).min(R), (right.lines - column).min(16 * V)];
                         if size == [R, 16 * V] {
-                            tile::<S, R, V>(simd, left_panel, right_panel, place, stride);
+                            tile::<S, R, V>(simd, left_panel, right_panel, out_tile, stride);
                             continue;
                         }
-                        let mut full = [[[0.0; 16]; V]; R];
-                        let flat = full.as_flattened_mut().as_flattened_mut();
+                        let mut padded_tile = [[[0.0; 16]; V]; R];
+                        let flat = padded_tile.as_flattened_mut().as_flattened_mut();
                         for r in 0..size[0] {
-                            flat[r * 16 * V..][..size[1]].copy_from_slice(&place[r * stride..][..size[1]]);
+                            flat[r * 16 * V..][..size[1]].copy_from_slice(&out_tile[r * stride..][..size[1]]);
                         }
                         tile::<S, R, V>(simd, left_panel, right_panel, flat, 16 * V);
                         for r in 0..size[0] {
-                            place[r * stride..][..size[1]].copy_from_slice(&flat[r * 16 * V..][..size[1]]);
+                            out_tile[r * stride..][..size[1]].copy_from_slice(&flat[r * 16 * V..][..size[1]]);
                         }
                     }
                 }
@@ -183,12 +186,12 @@ fn tile<S: Simd, const R: usize, const V: usize>(
     simd: S,
     left: &[[f32; R]],
     right: &[[[f32; 16]; V]],
-    to: &mut [f32],
+    out: &mut [f32],
     stride: usize,
 ) {
     let mut sums = [[simd.splat(0.0); V]; R];
     for r in 0..R {
-        let (row, _) = to[r * stride..][..16 * V].as_chunks::<16>();
+        let (row, _) = out[r * stride..][..16 * V].as_chunks::<16>();
         for v in 0..V {
             sums[r][v] = simd.floats(&row[v]);
         }
@@ -206,7 +209,7 @@ fn tile<S: Simd, const R: usize, const V: usize>(
         }
     }
     for r in 0..R {
-        let (row, _) = to[r * stride..][..16 * V].as_chunks_mut::<16>();
+        let (row, _) = out[r * stride..][..16 * V].as_chunks_mut::<16>();
         for v in 0..V {
             simd.store(sums[r][v], &mut row[v]);
         }
@@ -217,7 +220,7 @@ fn tile<S: Simd, const R: usize, const V: usize>(
 mod tests {
     use super::*;
 
-    fn numbers(count: usize, seed: u32) -> Vec<f32> {
+    fn random_values(count: usize, seed: u32) -> Vec<f32> {
         let mut state = seed;
         let mut next = || {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -232,14 +235,14 @@ mod tests {
         for [lines, depth, columns] in
             [[1, 1, 1], [6, 16, 16], [7, 300, 17], [13, 5, 33], [150, 3, 40], [25, 576, 20], [3, 0, 5]]
         {
-            let (left, right) = (numbers(lines * depth, 1), numbers(depth * columns, 2));
-            let start = numbers(lines * (columns + 3), 3);
+            let (left, right) = (random_values(lines * depth, 1), random_values(depth * columns, 2));
+            let start = random_values(lines * (columns + 3), 3);
             let mut expected = start.clone();
             for l in 0..lines {
                 for c in 0..columns {
-                    let place = &mut expected[l * (columns + 3) + c];
-                    *place = (0..depth)
-                        .fold(*place, |sum, d| left[l * depth + d].mul_add(right[d * columns + c], sum));
+                    let element = &mut expected[l * (columns + 3) + c];
+                    *element = (0..depth)
+                        .fold(*element, |sum, d| left[l * depth + d].mul_add(right[d * columns + c], sum));
                 }
             }
             let transpose = |values: &[f32], rows: usize, width: usize| -> Vec<f32> {

@@ -62,6 +62,7 @@ pub trait Simd: Copy {
     const IS_RARE: bool = false;
 
     /// Loads a vector.
+    #[doc(alias = "load")]
     fn floats(self, lanes: &[f32; 16]) -> Self::Floats;
     /// Loads max(count, 0) as floats. A stale view can contain negative counts.
     fn counts(self, counts: &[i32; 16]) -> Self::Floats;
@@ -80,27 +81,32 @@ pub trait Simd: Copy {
     /// Returns a where a < b, and b elsewhere.
     fn min(self, a: Self::Floats, b: Self::Floats) -> Self::Floats;
     /// Returns the minimum lane. No lane may be NaN.
+    #[doc(alias = "reduce_min")]
     fn least(self, a: Self::Floats) -> f32;
     /// Returns the sum of all lanes, adding lanes at distance 8, then 4, 2 and 1.
+    #[doc(alias = "reduce_sum")]
     fn total(self, a: Self::Floats) -> f32;
     /// Returns a bit mask of the lanes that are at most `value`.
     fn at_most(self, a: Self::Floats, value: f32) -> u32;
     /// Returns the inclusive prefix sums and the total broadcast to all lanes. For steps 1, 2, 4 and 8, each
     /// lane i with `i & step != 0` adds the last lane of the preceding half (Sklansky's network).
+    #[doc(alias = "prefix_sum")]
     fn scan(self, floats: Self::Floats) -> (Self::Floats, Self::Floats);
     /// Returns the first lane.
     fn first(self, floats: Self::Floats) -> f32;
     /// Sets element `at` of the concatenated vectors.
+    #[doc(alias = "insert")]
     fn put(self, vectors: &mut [Self::Floats], at: usize, value: f32);
     /// Locates a sample in two-level cumulative sums and returns `16 * vector + lane`. `lane` is the first
-    /// lane in which `along > dart`, capped at `last`. `vector` is the number of `sums` that are at most
-    /// `rest` in that lane.
+    /// lane in which `prefix_sums > threshold`, capped at `last`. `vector` is the number of `sums` that are
+    /// at most `remainder` in that lane.
+    #[doc(alias = "searchsorted")]
     fn hit(
         self,
         sums: &[Self::Floats],
-        rest: Self::Floats,
-        along: Self::Floats,
-        dart: Self::Floats,
+        remainder: Self::Floats,
+        prefix_sums: Self::Floats,
+        threshold: Self::Floats,
         last: usize,
     ) -> usize;
 }
@@ -152,7 +158,7 @@ impl Simd for Portable {
     }
     #[inline(always)]
     fn least(self, a: [f32; 16]) -> f32 {
-        a.into_iter().fold(f32::INFINITY, |least, value| if value < least { value } else { least })
+        a.into_iter().fold(f32::INFINITY, |min, value| if value < min { value } else { min })
     }
     #[inline(always)]
     fn total(self, mut a: [f32; 16]) -> f32 {
@@ -192,13 +198,13 @@ impl Simd for Portable {
     fn hit(
         self,
         sums: &[[f32; 16]],
-        rest: [f32; 16],
-        along: [f32; 16],
-        dart: [f32; 16],
+        remainder: [f32; 16],
+        prefix_sums: [f32; 16],
+        threshold: [f32; 16],
         last: usize,
     ) -> usize {
-        let above = (0..16).fold(0u32, |bits, i| bits | u32::from(along[i] > dart[i]) << i);
+        let above = (0..16).fold(0u32, |bits, i| bits | u32::from(prefix_sums[i] > threshold[i]) << i);
         let lane = ((above | 1 << last).trailing_zeros() & 15) as usize;
-        16 * sums.iter().map(|sum| usize::from(sum[lane] <= rest[lane])).sum::<usize>() + lane
+        16 * sums.iter().map(|sum| usize::from(sum[lane] <= remainder[lane])).sum::<usize>() + lane
     }
 }

@@ -13,7 +13,7 @@ use dunlin::{Block, Data, Shape};
 use dunlin_models::dml::{Config, Dml};
 use std::error::Error;
 
-fn numbers<T: std::str::FromStr>(path: String) -> Result<Vec<Vec<T>>, Box<dyn Error>>
+fn read_matrix<T: std::str::FromStr>(path: String) -> Result<Vec<Vec<T>>, Box<dyn Error>>
 where
     T::Err: Error + 'static,
 {
@@ -29,14 +29,14 @@ fn data<'a>(rows: impl Iterator<Item = &'a Vec<f32>>) -> Data {
         dense.values.extend(&row[1..]);
     }
     let rows = dense.classes.len();
-    let last = dense.classes.iter().max().copied().unwrap_or(0);
+    let max_class = dense.classes.iter().max().copied().unwrap_or(0);
     let shape = Shape {
         kind: Kind::Labelled,
         rows,
         columns: dense.width,
         entries: dense.values.len(),
         samples: rows,
-        classes: (0..=i64::from(last)).collect(),
+        classes: (0..=i64::from(max_class)).collect(),
         mean_target: 0.0,
         min_target: 0.0,
         max_target: 0.0,
@@ -72,27 +72,27 @@ fn main() -> Result<(), Box<dyn Error>> {
     let config: Config = serde_json::from_value(config)?;
     let (mut total_seconds, mut total_error) = (0.0, 0.0);
     for prefix in &prefixes {
-        let train = numbers::<f32>(format!("{prefix}.train"))?;
-        let test = data(numbers::<f32>(format!("{prefix}.test"))?.iter());
-        let pairs = numbers::<usize>(format!("{prefix}.pairs"))?;
-        let listed = data(pairs.iter().flatten().map(|row| &train[*row]));
-        let listed = pair(listed, prefix, &Pairing::Adjacent, 1, false)?;
+        let train = read_matrix::<f32>(format!("{prefix}.train"))?;
+        let test = data(read_matrix::<f32>(format!("{prefix}.test"))?.iter());
+        let pairs = read_matrix::<usize>(format!("{prefix}.pairs"))?;
+        let paired_data = data(pairs.iter().flatten().map(|row| &train[*row]));
+        let paired_data = pair(paired_data, prefix, &Pairing::Adjacent, 1, false)?;
         let train = data(train.iter());
 
         let clock = Clock::start();
-        let mut model = Serial::<Dml>::new(&config, listed, 1, 1, seed)?;
-        let (mut before, mut epochs_run) = (f64::INFINITY, 0);
-        let (start, mut in_epochs) = (clock.now().seconds(), 0.0);
+        let mut model = Serial::<Dml>::new(&config, paired_data, 1, 1, seed)?;
+        let (mut previous_loss, mut epochs_run) = (f64::INFINITY, 0);
+        let (start, mut epoch_seconds) = (clock.now().seconds(), 0.0);
         while epochs_run < epochs {
             let epoch_start = clock.now().seconds();
             model.epoch()?;
-            in_epochs += clock.now().seconds() - epoch_start;
+            epoch_seconds += clock.now().seconds() - epoch_start;
             epochs_run += 1;
             let held_out = metric(&model, "heldout_pair_loss");
-            if held_out >= before {
+            if held_out >= previous_loss {
                 break;
             }
-            before = held_out;
+            previous_loss = held_out;
         }
         let seconds = clock.now().seconds();
         let error = model.algorithm.knn_error(&model.params, &train.blocks, &test.blocks, 3)?;
@@ -102,7 +102,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!(
             "{}",
             serde_json::json!({"peer": "dunlin", "task": "dml", "seconds": seconds, "start_ms": start * 1e3,
-                "ms_per_epoch": in_epochs * 1e3 / epochs_run as f64, "epochs": epochs_run,
+                "ms_per_epoch": epoch_seconds * 1e3 / epochs_run as f64, "epochs": epochs_run,
                 "error": error, "objective": objective, "pair_loss": loss, "data": prefix})
         );
     }

@@ -15,10 +15,10 @@ use dunlin::run::Run;
 use dunlin::train::Source;
 use std::collections::BTreeMap;
 
-type Failure = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
-#[allow(clippy::print_stdout, reason = "a program whose output is its result")]
-fn main() -> Result<(), Failure> {
+#[allow(clippy::print_stdout, reason = "the example prints its results")]
+fn main() -> Result<(), BoxError> {
     let (mut options, mut file) = (BTreeMap::new(), None);
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
@@ -51,10 +51,10 @@ fn main() -> Result<(), Failure> {
     }
     let (workers, epochs) = (number("workers", "1")?, number("epochs", "20")?);
     let mut seconds = Vec::new();
-    for last in [1, epochs] {
+    for run_epochs in [1, epochs] {
         let mut run =
-            Run { workers, lanes: workers, eval_every: last, ..dunlin_models::run("kmeans", &file)? };
-        (run.settings, run.stop.epochs) = (settings.clone(), last);
+            Run { workers, lanes: workers, eval_every: run_epochs, ..dunlin_models::run("kmeans", &file)? };
+        (run.settings, run.stop.epochs) = (settings.clone(), run_epochs);
         let outcome =
             dunlin_models::train(&Cluster::Threads(workers), &run, &Source::new(data.clone(), None))?;
         println!("{} epochs, {:.3} s: {:?}", outcome.epochs, outcome.seconds, outcome.metrics);

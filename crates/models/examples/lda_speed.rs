@@ -6,7 +6,11 @@
 //! (topics x words, rows sum to 1) are saved as OUT.SWEEPS.npy every `every` sweeps, for the script that
 //! scores them against other libraries.
 
-#![allow(clippy::print_stdout, clippy::disallowed_methods, reason = "a timing program")]
+#![allow(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "the example times training and prints its results"
+)]
 
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, Documents, Kind, Names};
@@ -15,15 +19,15 @@ use dunlin_models::lda::{Config, Lda, TOTALS, WORD_TOPIC};
 use std::io::{Read, Write};
 use std::time::Instant;
 
-type Failure = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
-fn main() -> Result<(), Failure> {
+fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
-    let file = arguments.next().ok_or("FILE [key=value]...")?;
+    let file = arguments.next().ok_or("usage: lda_speed FILE [key=value ...]")?;
     let mut config = Config::default();
     let (mut sweeps, mut every, mut lanes, mut blocks, mut seed, mut phi) = (20, 10, 1, 1, 1, None);
     for argument in arguments {
-        let (key, value) = argument.split_once('=').ok_or("settings are key=value")?;
+        let (key, value) = argument.split_once('=').ok_or("expected key=value")?;
         match key {
             "topics" => config.topics = value.parse()?,
             "sampler" => config.sampler = serde_json::from_str(&format!("\"{value}\""))?,
@@ -34,7 +38,7 @@ fn main() -> Result<(), Failure> {
             "blocks" => blocks = value.parse()?,
             "seed" => seed = value.parse()?,
             "phi" => phi = Some(value.to_string()),
-            _ => return Err(format!("{key}: no such setting").into()),
+            _ => return Err(format!("unknown setting {key}").into()),
         }
     }
     let data = read(&file, blocks)?;
@@ -42,19 +46,19 @@ fn main() -> Result<(), Failure> {
     println!("{} documents, {words} words, {tokens} tokens, {} topics", data.shape.rows, config.topics);
     let beta = config.beta;
     let mut serial = Serial::<Lda>::new(&config, data, lanes, 1, seed)?;
-    let (mut seconds, mut chunk) = (0.0, 0.0);
+    let (mut seconds, mut interval_seconds) = (0.0, 0.0);
     for sweep in 1..=sweeps {
         let start = Instant::now();
         serial.epoch()?;
-        let took = start.elapsed().as_secs_f64();
-        seconds += took;
-        chunk += took;
+        let elapsed = start.elapsed().as_secs_f64();
+        seconds += elapsed;
+        interval_seconds += elapsed;
         if sweep % every == 0 || sweep == sweeps {
-            let done = if sweep % every == 0 { every } else { sweep % every };
-            let rate = tokens as f64 * done as f64 / chunk / 1e6;
+            let interval_sweeps = if sweep % every == 0 { every } else { sweep % every };
+            let rate = tokens as f64 * interval_sweeps as f64 / interval_seconds / 1e6;
             let loglik = serial.metrics(None)[0].1;
             println!("sweep {sweep}: {seconds:.4} s, {rate:.2} M tokens/s, log-likelihood {loglik:.0}");
-            chunk = 0.0;
+            interval_seconds = 0.0;
             if let Some(phi) = &phi {
                 save_phi(&serial, beta, &format!("{phi}.{sweep}.npy"))?;
             }
@@ -64,7 +68,7 @@ fn main() -> Result<(), Failure> {
 }
 
 /// Saves the topics as a NumPy array of f64 with shape (topics, words).
-fn save_phi(serial: &Serial<Lda>, beta: f64, path: &str) -> Result<(), Failure> {
+fn save_phi(serial: &Serial<Lda>, beta: f64, path: &str) -> Result<(), BoxError> {
     let counts = serial.params.table::<i32>(WORD_TOPIC);
     let totals = serial.params.table::<i32>(TOTALS).row(0);
     let (words, topics) = (counts.rows(), totals.len());
@@ -84,7 +88,7 @@ fn save_phi(serial: &Serial<Lda>, beta: f64, path: &str) -> Result<(), Failure> 
 }
 
 /// Reads a docword file and splits it into `blocks` blocks with about equal numbers of documents.
-fn read(file: &str, blocks: usize) -> Result<Data, Failure> {
+fn read(file: &str, blocks: usize) -> Result<Data, BoxError> {
     let mut text = String::new();
     if file == "-" {
         std::io::stdin().read_to_string(&mut text)?
@@ -93,7 +97,7 @@ fn read(file: &str, blocks: usize) -> Result<Data, Failure> {
     };
     let mut numbers = text.split_ascii_whitespace().map(str::parse::<u32>);
     let mut next =
-        || numbers.next().ok_or("unexpected end of file")?.map_err(|e| Failure::from(e.to_string()));
+        || numbers.next().ok_or("unexpected end of file")?.map_err(|e| BoxError::from(e.to_string()));
     let (rows, columns, entries) = (next()? as usize, next()? as usize, next()? as usize);
     let mut by_row: Vec<Vec<(u32, u32)>> = vec![Vec::new(); rows];
     for _ in 0..entries {
@@ -101,7 +105,7 @@ fn read(file: &str, blocks: usize) -> Result<Data, Failure> {
         by_row.get_mut(row as usize - 1).ok_or("document index out of range")?.push((word - 1, count));
     }
     let samples = by_row.iter().flatten().map(|(_, count)| *count as usize).sum();
-    let make = |id: usize| {
+    let make_block = |id: usize| {
         let range = rows * id / blocks..rows * (id + 1) / blocks;
         let mut documents = Documents { offsets: vec![0], ..Documents::default() };
         for row in &by_row[range.clone()] {
@@ -125,5 +129,5 @@ fn read(file: &str, blocks: usize) -> Result<Data, Failure> {
         mean_square: 0.0,
         total_weight: 0.0,
     };
-    Ok(Data { shape, names: Names::default(), blocks: (0..blocks).map(make).collect() })
+    Ok(Data { shape, names: Names::default(), blocks: (0..blocks).map(make_block).collect() })
 }

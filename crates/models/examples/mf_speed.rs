@@ -25,7 +25,7 @@ fn read(path: &str) -> Result<Vec<Row>, Box<dyn Error>> {
         .collect()
 }
 
-fn index(ids: impl Iterator<Item = u64>) -> HashMap<u64, u32> {
+fn index_ids(ids: impl Iterator<Item = u64>) -> HashMap<u64, u32> {
     let mut ids: Vec<u64> = ids.collect();
     ids.sort_unstable();
     ids.dedup();
@@ -33,8 +33,8 @@ fn index(ids: impl Iterator<Item = u64>) -> HashMap<u64, u32> {
 }
 
 /// Partitions the ratings into blocks of about equal size, at user boundaries.
-fn data(rows: &[Row], names: [&HashMap<u64, u32>; 2], shape: Shape, blocks: usize) -> Data {
-    let id = |side: usize, name: u64| names[side].get(&name).copied().unwrap_or(UNKNOWN);
+fn data(rows: &[Row], id_maps: [&HashMap<u64, u32>; 2], shape: Shape, blocks: usize) -> Data {
+    let id = |side: usize, name: u64| id_maps[side].get(&name).copied().unwrap_or(UNKNOWN);
     let mut rows: Vec<(u32, u32, f32)> = rows.iter().map(|r| (id(0, r.0), id(1, r.1), r.2)).collect();
     rows.sort_by_key(|row| row.0);
     let starts: Vec<usize> = (0..=blocks)
@@ -95,11 +95,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let config: Config = serde_json::from_value(config)?;
     let (train, test) = (read(train)?, read(test)?);
-    let (users, items) = (index(train.iter().map(|r| r.0)), index(train.iter().map(|r| r.1)));
+    let (users, items) = (index_ids(train.iter().map(|r| r.0)), index_ids(train.iter().map(|r| r.1)));
     let shape = shape(&train, users.len(), items.len());
-    let names = [&users, &items];
-    let test = data(&test, names, shape.clone(), 1);
-    let train = data(&train, names, shape, options["blocks"]);
+    let id_maps = [&users, &items];
+    let test = data(&test, id_maps, shape.clone(), 1);
+    let train = data(&train, id_maps, shape, options["blocks"]);
     let ratings = train.shape.samples as f64;
 
     let clock = Clock::start();
@@ -110,9 +110,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     for epoch in 1..=epochs {
         let before = clock.now();
         model.epoch()?;
-        let took = clock.now().since(before).as_secs_f64();
-        seconds += took;
-        fastest = fastest.min(took);
+        let elapsed = clock.now().since(before).as_secs_f64();
+        seconds += elapsed;
+        fastest = fastest.min(elapsed);
         if let Some((_, rmse)) = model.metrics(Some(&test)).into_iter().find(|m| m.0 == "test_rmse") {
             last = rmse;
             best = rmse.min(best);

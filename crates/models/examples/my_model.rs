@@ -4,7 +4,7 @@
 //! F(w) = 1/(2n) Σ_i (x_i·w − y_i)²        w ← w − rate (x_i·w − y_i) x_i
 //! ```
 
-#![allow(clippy::print_stdout, reason = "an example")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{ANY_TABLE_STRATEGY, Measured, Plan, Settings, TrainingContext};
@@ -57,13 +57,14 @@ impl Algorithm for LeastSquares {
     type Config = Config;
     type Local = (); // no per-block state
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(LeastSquares, Plan)> {
-        // Validate the data here too: `at.shape` has its size, classes and target range.
+    fn new(config: &Config, context: &TrainingContext) -> Result<(LeastSquares, Plan)> {
+        // Validate the data here too: `context.shape` has its size, classes and target range.
         if !(config.rate > 0.0 && config.rate.is_finite()) {
             return Err(Error::Usage(format!("rate = {}; allowed: above 0", config.rate)));
         }
         // All lanes read and write one table, and their results are averaged after each clock.
-        let weights = TableSpec::new("weights", 1, at.shape.columns).axis(Axis::Whole).merge(Merge::Mean);
+        let weights =
+            TableSpec::new("weights", 1, context.shape.columns).axis(Axis::Whole).merge(Merge::Mean);
         Ok((LeastSquares { rate: config.rate as f32 }, Plan::new(vec![weights])))
     }
 

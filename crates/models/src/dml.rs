@@ -58,7 +58,8 @@ const MOMENTS: usize = 1;
 const SQUARES: usize = 2;
 const CLASSES: usize = 3;
 
-/// Up to this many features, `nca` pads L with zeros to the square that `rank = 0` stands for.
+/// Up to this many features, `nca` pads L with zeros to a square matrix, which is the shape that `rank = 0`
+/// requests.
 const MAX_PADDED_FEATURES: usize = 4096;
 
 /// The distance metric learning model; see the module documentation.
@@ -68,7 +69,7 @@ pub struct Dml {
     level: Isa,
     rank: usize,
     shape: Shape,
-    is_closed: bool,
+    is_closed_form: bool,
     nca: Option<Nca>,
 }
 
@@ -77,17 +78,17 @@ fn is_synchronous(strategy: StrategyKind) -> bool {
 }
 
 impl Build<Dml> for Options {
-    fn build(&self, at: &TrainingContext) -> Result<(Dml, Plan)> {
+    fn build(&self, context: &TrainingContext) -> Result<(Dml, Plan)> {
         let mut config = self.config();
-        if !self.uses_nca(is_synchronous(at.strategy))? {
-            return Dml::new(&config, at);
+        if !self.uses_nca(is_synchronous(context.strategy))? {
+            return Dml::new(&config, context);
         }
-        if config.rank == 0 && at.shape.columns > MAX_PADDED_FEATURES {
+        if config.rank == 0 && context.shape.columns > MAX_PADDED_FEATURES {
             config.rank = nca::DEFAULT_RANK;
         }
-        // Pairs are drawn and evaluated as for `descent`, whose prior does not apply.
-        let (mut model, _) = Dml::new(&Config { solver: Solver::Descent, prior: 0.0, ..config }, at)?;
-        model.nca = Some(Nca::new(at.shape, self.references, model.config.rank)?);
+        // Pairs are sampled and evaluated as for `descent`. The prior does not apply to `nca`.
+        let (mut model, _) = Dml::new(&Config { solver: Solver::Descent, prior: 0.0, ..config }, context)?;
+        model.nca = Some(Nca::new(context.shape, self.references, model.config.rank)?);
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -99,30 +100,31 @@ impl Dml {
     fn plan(&self) -> Plan {
         let features = self.shape.columns;
         let deviation = (self.rank as f64).sqrt().recip();
-        let start =
+        let init =
             if self.rank == features || self.nca.is_some() { Init::Zero } else { Init::Normal { deviation } };
         // A single lane writes the closed-form solution.
         let merge = if self.trains_on_pairs() { Merge::Mean } else { Merge::Sum };
         let mut tables = vec![
-            TableSpec::new("L", features, self.rank).merge(merge).init(start),
+            TableSpec::new("L", features, self.rank).merge(merge).init(init),
             TableSpec::new("moments", features, 2).element(Type::F64),
         ];
-        if self.is_closed {
-            let work =
+        if self.is_closed_form {
+            let working_table =
                 |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
-            tables.push(work("dml_squares", features, features));
-            tables.push(work("dml_classes", self.shape.classes.len(), features + 1).axis(Axis::Whole));
+            tables.push(working_table("dml_squares", features, features));
+            tables
+                .push(working_table("dml_classes", self.shape.classes.len(), features + 1).axis(Axis::Whole));
         }
         tables.extend(self.nca.iter().flat_map(Nca::tables));
-        Plan { rounds: if self.is_closed { 2 } else { 1 }, ..Plan::new(tables) }
+        Plan { rounds: if self.is_closed_form { 2 } else { 1 }, ..Plan::new(tables) }
     }
 
     /// Returns whether the solver is `descent`. The others use pairs only for metrics.
     fn trains_on_pairs(&self) -> bool {
-        !self.is_closed && self.nca.is_none()
+        !self.is_closed_form && self.nca.is_none()
     }
 
-    /// Returns the model set to run at another instruction level. Results are bitwise identical.
+    /// Returns this model with a different instruction set. Results are bitwise identical.
     pub fn at_level(self, level: Isa) -> Dml {
         Dml { level, ..self }
     }
@@ -138,13 +140,14 @@ impl Dml {
             if variance > 1e-9 * squares { variance } else { 0.0 }
         };
         let variances: Vec<f64> = (0..self.shape.columns).map(variance).collect();
-        let varying = variances.iter().filter(|variance| **variance > 0.0).count().max(1) as f64;
+        let non_constant_features =
+            variances.iter().filter(|variance| **variance > 0.0).count().max(1) as f64;
         let total = variances.iter().sum::<f64>();
-        let common = if total > 0.0 { (2.0 * total).sqrt().recip() } else { 1.0 };
+        let common_scale = if total > 0.0 { (2.0 * total).sqrt().recip() } else { 1.0 };
         let scale = |variance: &f64| match (self.config.standardise, *variance > 0.0) {
-            (true, true) => (2.0 * varying * variance).sqrt().recip() as f32,
+            (true, true) => (2.0 * non_constant_features * variance).sqrt().recip() as f32,
             (true, false) => 0.0,
-            (false, _) => common as f32,
+            (false, _) => common_scale as f32,
         };
         variances.iter().map(scale).collect()
     }
@@ -190,7 +193,7 @@ impl Dml {
                 "dml: the k-NN error needs labeled training and test rows, and at least one neighbor".into(),
             ));
         }
-        let mut wrong = 0;
+        let mut errors = 0;
         for (embedding, class) in &test {
             let mut nearest: Vec<(f32, u32)> = train
                 .iter()
@@ -204,9 +207,9 @@ impl Dml {
             votes.sort_unstable();
             let count = |class: u32| votes.iter().filter(|vote| **vote == class).count();
             let winner = votes.iter().copied().rev().max_by_key(|vote| count(*vote));
-            wrong += usize::from(winner != Some(*class));
+            errors += usize::from(winner != Some(*class));
         }
-        Ok(wrong as f64 / test.len() as f64)
+        Ok(errors as f64 / test.len() as f64)
     }
 
     /// Returns the embedding and class of every row.
@@ -228,16 +231,16 @@ impl Dml {
     }
 
     /// Returns the training pairs of a block: its explicit pairs, or pairs sampled by label.
-    fn draw(&self, block: &Block, rows: &Rows, seed: u64) -> Pairs {
+    fn training_pairs(&self, block: &Block, rows: &Rows, seed: u64) -> Pairs {
         if let Contents::Pairs(list) = &block.contents {
             let (first, total) = (block.first_row / 2, self.shape.rows / 2);
-            return Pairs::listed(list, first, total, self.config.held_out, seed);
+            return Pairs::from_list(list, first, total, self.config.held_out, seed);
         }
         let mut rng = stream(seed, "dml-pairs", &[u64::from(block.id)]);
         let total = if self.config.pairs == 0 { 2 * self.shape.rows } else { self.config.pairs };
-        let pairs = Pairs::drawn(rows, pairs::portion(total, block, &self.shape), &mut rng);
+        let pairs = Pairs::sample(rows, pairs::block_share(total, block, &self.shape), &mut rng);
         // The closed form uses all rows, so no pair can be held out.
-        pairs.shuffled(if self.is_closed { 0.0 } else { self.config.held_out }, &mut rng)
+        pairs.shuffled(if self.is_closed_form { 0.0 } else { self.config.held_out }, &mut rng)
     }
 }
 
@@ -270,7 +273,7 @@ impl Algorithm for Dml {
             level: dunlin_math::isa::level(),
             rank: config.rank_for(shape.columns),
             shape: shape.clone(),
-            is_closed: is_sync && config.is_closed(shape),
+            is_closed_form: is_sync && config.is_closed_form(shape),
             nca: None,
         };
         let plan = model.plan();
@@ -290,20 +293,20 @@ impl Algorithm for Dml {
             }
             return Ok(pairs);
         }
-        let bad = |what: &str| Error::Data(format!("dml: block {}: {what}", unit.block.id));
-        let rows = Rows::of(unit.block).ok_or_else(|| bad("no labeled rows"))?;
+        let data_error = |reason: &str| Error::Data(format!("dml: block {}: {reason}", unit.block.id));
+        let rows = Rows::of(unit.block).ok_or_else(|| data_error("no labeled rows"))?;
         if let Rows::Dense(rows) = rows
             && rows.width != self.shape.columns
         {
-            return Err(bad("the number of columns differs from that of the dataset"));
+            return Err(data_error("the number of columns differs from that of the dataset"));
         }
-        let counted: Vec<u32> = match &unit.block.contents {
+        let row_indices: Vec<u32> = match &unit.block.contents {
             Contents::Pairs(list) => list.pairs.iter().flatten().copied().collect(),
             _ => (0..rows.classes().len() as u32).collect(),
         };
         let mut moments = params.table_mut::<f64>(MOMENTS);
         let mut is_valid = true;
-        for row in counted {
+        for row in row_indices {
             rows.each(row as usize, |column, value| {
                 is_valid &= value.is_finite() && column < self.shape.columns;
                 if is_valid && value != 0.0 {
@@ -314,24 +317,24 @@ impl Algorithm for Dml {
             });
         }
         if !is_valid {
-            return Err(bad("a value is not finite or its column is out of range"));
+            return Err(data_error("a value is not finite or its column is out of range"));
         }
         if let Some(nca) = &self.nca {
-            nca.gather(unit.block, &rows, params);
-        } else if self.is_closed {
-            self.gather(&rows, params);
+            nca.copy_references(unit.block, &rows, params);
+        } else if self.is_closed_form {
+            self.accumulate(&rows, params);
         } else if self.rank == self.shape.columns {
             // Every block writes the same values, so the mean over lanes is the identity too.
             let mut map = params.table_mut::<f32>(MAP);
             (0..self.rank).for_each(|i| map.row_mut(i)[i] = 1.0);
         }
-        Ok(self.draw(unit.block, &rows, unit.seed))
+        Ok(self.training_pairs(unit.block, &rows, unit.seed))
     }
 
     /// Trains on the block's pairs. Adds the sums `pair_loss`, measured before each batch's update, and
     /// `pairs`.
     fn step(&self, unit: &Unit, params: &mut Params, pairs: &mut Pairs, sums: &mut Sums) -> Result<()> {
-        let Some(rows) = Rows::of(unit.block).filter(|_| !self.is_closed) else { return Ok(()) };
+        let Some(rows) = Rows::of(unit.block).filter(|_| !self.is_closed_form) else { return Ok(()) };
         if let Some(nca) = &self.nca {
             nca.step(unit, &rows, pairs, params, sums);
             return Ok(());
@@ -359,8 +362,8 @@ impl Algorithm for Dml {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Pairs>, sums: &mut Sums) {
         let Some(rows) = Rows::of(unit.block) else { return };
-        let drawn = local.is_none().then(|| Pairs::to_test(unit.block));
-        let Some(pairs) = local.or(drawn.as_ref()) else { return };
+        let test_pairs = local.is_none().then(|| Pairs::for_test_block(unit.block));
+        let Some(pairs) = local.or(test_pairs.as_ref()) else { return };
         let (scales, mut table) = (self.scales(params), params.table::<f32>(MAP));
         if let Some(nca) = self.nca.filter(|_| local.is_some()) {
             nca.measure(unit.block, &rows, pairs, params, sums);
@@ -370,11 +373,11 @@ impl Algorithm for Dml {
         let distances = kernel::distances(self.level, &pass, table);
         for (at, (distance, similar)) in distances.into_iter().zip(&pairs.similar).enumerate() {
             let loss = f64::from(pass.loss(distance, *similar).0);
-            let right = f64::from(u8::from((distance < pass.margin) == *similar));
+            let correct = f64::from(u8::from((distance < pass.margin) == *similar));
             let is_held_out = local.is_some() && at >= pairs.trained();
             let names =
                 if is_held_out { ["held_loss", "held_right", "held"] } else { ["loss", "right", "pairs"] };
-            names.into_iter().zip([loss, right, 1.0]).for_each(|(name, value)| sums.add(name, value));
+            names.into_iter().zip([loss, correct, 1.0]).for_each(|(name, value)| sums.add(name, value));
         }
     }
 
@@ -385,7 +388,7 @@ impl Algorithm for Dml {
         let mean = |sums: &Sums, name, count| sums.get(name) / sums.get(count).max(1.0);
         let loss = mean(train, "loss", "pairs");
         let mut objective = loss;
-        if self.config.prior > 0.0 && !self.is_closed {
+        if self.config.prior > 0.0 && !self.is_closed_form {
             objective += self.config.prior / (2.0 * self.rank as f64) * self.divergence(params);
         }
         let mut metrics = Vec::new();
@@ -398,7 +401,7 @@ impl Algorithm for Dml {
         } else if has_pairs {
             metrics.push(("train_objective", objective));
         }
-        if self.is_closed {
+        if self.is_closed_form {
             metrics.push(("train_scatter_ratio", self.scatter_ratio(params)));
         }
         if has_pairs {
@@ -413,7 +416,7 @@ impl Algorithm for Dml {
             metrics.push(("test_pair_loss", mean(test, "loss", "pairs")));
             metrics.push(("test_pair_accuracy", mean(test, "right", "pairs")));
         }
-        Measured { metrics, converged: self.is_closed.then_some(true) }
+        Measured { metrics, converged: self.is_closed_form.then_some(true) }
     }
 
     /// Outputs L x for each row, including the feature scales.
@@ -434,13 +437,13 @@ impl Algorithm for Dml {
     /// they would exceed a million values.
     fn readable(&self, shape: &Shape, _: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let features = shape.columns;
-        let text = |numbers: Vec<f64>| {
+        let to_tsv = |values: Vec<f64>| {
             let line = |row: &[f64]| row.iter().map(f64::to_string).collect::<Vec<_>>().join("\t") + "\n";
-            numbers.chunks(features.max(1)).map(line).collect::<String>()
+            values.chunks(features.max(1)).map(line).collect::<String>()
         };
         if self.rank.max(features).saturating_mul(features) <= 1_000_000 {
-            out("map.tsv", text(self.map(params)));
-            out("metric.tsv", text(self.metric(params)));
+            out("map.tsv", to_tsv(self.map(params)));
+            out("metric.tsv", to_tsv(self.metric(params)));
         }
     }
 }

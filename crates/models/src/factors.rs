@@ -11,9 +11,10 @@ use dunlin::data::Rows;
 use dunlin::data::{Block, Contents, Names, SparseRows, tsv_cell};
 use dunlin::{Error, Result, Shape, Table, TableMut};
 use dunlin_math::isa::{self, Kernel};
-pub(crate) use seed::{Seed, worst};
+pub(crate) use seed::{ReseedSlot, worst_row};
 
-/// The density below which dense rows are converted to sparse rows. Both are about equally fast here.
+/// The density below which dense rows are converted to sparse rows. Both layouts are about equally fast at
+/// this density.
 const SPARSE_DENSITY_THRESHOLD: f64 = 0.4;
 
 /// Returns whether several workers on one machine are faster than one for `factors` factors. Workers split
@@ -38,13 +39,13 @@ pub(crate) fn check_rows(
         )));
     };
     for row in 0..rows.count() {
-        let mut bad = None;
+        let mut invalid = None;
         rows.each(row, |column, value| {
-            if bad.is_none() && (column >= features || !is_valid(value)) {
-                bad = Some((column, value));
+            if invalid.is_none() && (column >= features || !is_valid(value)) {
+                invalid = Some((column, value));
             }
         });
-        if let Some((column, value)) = bad {
+        if let Some((column, value)) = invalid {
             let row = block.first_row + row;
             return Err(Error::Data(format!(
                 "{model}: row {row}, column {column} of {features} (from 0): value {value}; expected \
@@ -197,12 +198,12 @@ impl AddProducts<'_, '_, '_> {
     #[inline(always)]
     fn panel<const P: usize>(&mut self, at: usize) -> usize {
         for row in 0..self.rows.count() {
-            let own = &self.coefficients[row * self.width..][..self.width];
+            let coefficients = &self.coefficients[row * self.width..][..self.width];
             let mut factors = [0.0f64; P];
             let mut is_zero = true;
-            for (factor, own) in factors.iter_mut().zip(own.get(at..).unwrap_or(&[])) {
-                *factor = f64::from(*own);
-                is_zero &= *own == 0.0;
+            for (factor, coefficient) in factors.iter_mut().zip(coefficients.get(at..).unwrap_or(&[])) {
+                *factor = f64::from(*coefficient);
+                is_zero &= *coefficient == 0.0;
             }
             // Coefficients are mostly 0 in many models.
             if is_zero {
@@ -239,14 +240,14 @@ impl Kernel for Gram<'_> {
     fn run(self) -> Vec<f64> {
         let width = self.width;
         let mut sums = vec![0.0f64; width * width];
-        let mut wide = vec![0.0f64; width];
+        let mut row_f64 = vec![0.0f64; width];
         for row in self.coefficients.chunks_exact(self.stride) {
-            for (wide, value) in wide.iter_mut().zip(row) {
-                *wide = f64::from(*value);
+            for (row_f64, value) in row_f64.iter_mut().zip(row) {
+                *row_f64 = f64::from(*value);
             }
-            for (value, sums) in wide.iter().zip(sums.chunks_exact_mut(width)) {
+            for (value, sums) in row_f64.iter().zip(sums.chunks_exact_mut(width)) {
                 if *value != 0.0 {
-                    for (sum, other) in sums.iter_mut().zip(&wide) {
+                    for (sum, other) in sums.iter_mut().zip(&row_f64) {
                         *sum += value * other;
                     }
                 }
@@ -261,24 +262,25 @@ pub(crate) fn flat(table: Table<f64>) -> Vec<f64> {
     (0..table.rows()).flat_map(|row| table.row(row)).copied().collect()
 }
 
-/// Returns a table with a row for each of `lengths`: the component's number, its length, and its ten largest features as `name:value`.
+/// Returns a TSV table with one line per entry of `norms`: the component's index, its norm, and its ten
+/// largest features as `name:value`.
 pub(crate) fn components_tsv(
     noun: &str,
     factors: Table<f32>,
-    lengths: impl Iterator<Item = f64>,
+    norms: impl Iterator<Item = f64>,
     names: &Names,
 ) -> String {
     let count = factors.rows().min(10);
     let mut text = format!("{noun}\tlength");
-    (1..=count).for_each(|place| text += &format!("\tlargest_{place}"));
-    for (component, length) in lengths.enumerate() {
+    (1..=count).for_each(|position| text += &format!("\tlargest_{position}"));
+    for (component, length) in norms.enumerate() {
         let value = |feature: usize| factors.row(feature)[component];
         let mut order: Vec<usize> = (0..factors.rows()).filter(|feature| value(*feature) != 0.0).collect();
         order.sort_unstable_by(|a, b| value(*b).abs().total_cmp(&value(*a).abs()).then(a.cmp(b)));
         text += &format!("\n{component}\t{length:.4}");
-        for place in 0..count {
+        for position in 0..count {
             text.push('\t');
-            if let Some(&feature) = order.get(place) {
+            if let Some(&feature) = order.get(position) {
                 text += &tsv_cell(&format!("{}:{:.4}", names.column_name(feature), value(feature)));
             }
         }

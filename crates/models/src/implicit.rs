@@ -81,10 +81,10 @@ pub struct Sides {
 impl Implicit {
     fn plan(&self) -> Plan {
         let rank = self.config.rank;
-        let start = Init::Uniform { scale: 0.1 / (rank as f64).sqrt() };
+        let init = Init::Uniform { scale: 0.1 / (rank as f64).sqrt() };
         let mut tables = vec![
-            TableSpec::new("users", self.users, rank).axis(Axis::Example).init(start),
-            TableSpec::new("items", self.items, rank).init(start),
+            TableSpec::new("users", self.users, rank).axis(Axis::Example).init(init),
+            TableSpec::new("items", self.items, rank).init(init),
             TableSpec::new("item_sums", self.items, rank).working(),
             TableSpec::new("item_rest", self.items, rank).working(),
             TableSpec::new("item_along", self.items, rank).working(),
@@ -117,13 +117,20 @@ impl Implicit {
         }
     }
 
-    /// Adds this lane's `part` of each item's system, evaluated at the rows `own`, to the shared sums.
-    fn add_items(&self, part: Part, lists: &CountLists, own: &Rows, users: &Rows, params: &mut Params) {
+    /// Adds this lane's `part` of each item's system, evaluated at the rows `unknowns`, to the shared sums.
+    fn add_item_sums(
+        &self,
+        part: Part,
+        lists: &CountLists,
+        unknowns: &Rows,
+        users: &Rows,
+        params: &mut Params,
+    ) {
         let mut sums = params.table_mut::<f32>(ITEM_SUMS);
-        let out = |item: usize, found: &[f32]| {
-            sums.row_mut(item).iter_mut().zip(found).for_each(|(sum, found)| *sum += found);
+        let out = |item: usize, partial_sums: &[f32]| {
+            sums.row_mut(item).iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
         };
-        simd::run(isa::level(), PartialSums { lists, own, other: users, part, out });
+        simd::run(isa::level(), PartialSums { lists, unknowns, fixed: users, part, out });
     }
 }
 
@@ -160,8 +167,8 @@ impl Algorithm for Implicit {
     type Config = Config;
     type Local = Sides;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Implicit, Plan)> {
-        Options { config: config.clone(), ..Options::default() }.build(at)
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Implicit, Plan)> {
+        Options { config: config.clone(), ..Options::default() }.build(context)
     }
 
     /// Returns one clock for the users plus one per conjugate-gradient step of the items.
@@ -202,26 +209,26 @@ impl Algorithm for Implicit {
             *local = self.sides(unit.block, ratings); // after a resume or a lane migration
         }
         let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);
-        let mut users = Rows::of(params.table(USERS), range.clone(), rank);
+        let mut users = Rows::from_table(params.table(USERS), range.clone(), rank);
         if unit.is_last_visit() {
             sums.add("last", 1.0);
         }
         if unit.visit > 0 {
-            let direction = Rows::of(params.table(ITEM_DIRECTION), 0..self.items, rank);
-            self.add_items(Part::Product, &local.by_item, &direction, &users, params);
+            let direction = Rows::from_table(params.table(ITEM_DIRECTION), 0..self.items, rank);
+            self.add_item_sums(Part::Product, &local.by_item, &direction, &users, params);
             sums.add("product", 1.0);
             return Ok(());
         }
-        let items = Rows::of(params.table(ITEMS), 0..self.items, rank);
+        let items = Rows::from_table(params.table(ITEMS), 0..self.items, rank);
         let (lists, gram, penalty) = (&local.by_user, &items.gram(), self.penalty(params));
-        simd::run(isa::level(), SolveRows { lists, own: &mut users, other: &items, gram, penalty });
+        simd::run(isa::level(), SolveRows { lists, unknowns: &mut users, fixed: &items, gram, penalty });
         users.copy_to(params.table_mut(USERS), range.start);
         let (gram, mut table) = (users.gram(), params.table_mut::<f32>(USER_GRAM));
         for row in 0..rank {
-            let own = gram.row(row).as_flattened();
-            table.row_mut(row).iter_mut().zip(own).for_each(|(sum, own)| *sum += own);
+            let gram_row = gram.row(row).as_flattened();
+            table.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
         }
-        self.add_items(Part::Residual, &local.by_item, &items, &users, params);
+        self.add_item_sums(Part::Residual, &local.by_item, &items, &users, params);
         sums.add("residual", 1.0);
         Ok(())
     }
@@ -233,10 +240,10 @@ impl Algorithm for Implicit {
             return Ok(()); // only `begin` has run
         }
         let rank = self.config.rank;
-        let read = |table: usize| Rows::of(params.table(table), 0..self.items, rank);
+        let read = |table: usize| Rows::from_table(params.table(table), 0..self.items, rank);
         let [mut x, mut parts, mut residual, mut direction] =
             [ITEMS, ITEM_SUMS, ITEM_RESIDUAL, ITEM_DIRECTION].map(read);
-        let gram = Rows::of(params.table(USER_GRAM), 0..rank, rank);
+        let gram = Rows::from_table(params.table(USER_GRAM), 0..rank, rank);
         let penalty = self.penalty(params);
         simd::run(
             isa::level(),
@@ -276,16 +283,16 @@ impl Algorithm for Implicit {
         };
         let rebuilt = local.by_user.is_empty().then(|| self.sides(unit.block, ratings));
         let lists = &rebuilt.as_ref().unwrap_or(local).by_user;
-        let users = Rows::of(users, unit.block.first_row..unit.block.end_row, rank);
-        let items = Rows::of(params.table(ITEMS), 0..self.items, rank);
+        let users = Rows::from_table(users, unit.block.first_row..unit.block.end_row, rank);
+        let items = Rows::from_table(params.table(ITEMS), 0..self.items, rank);
         let gram = items.gram();
         sums.add(
             "objective",
             simd::run(isa::level(), WeightedLoss { lists, users: &users, items: &items, gram: &gram }),
         );
-        sums.add("squares", users.square());
+        sums.add("squares", users.squared_norm());
         if unit.counts_rows {
-            sums.add("squares", items.square());
+            sums.add("squares", items.squared_norm());
         }
     }
 

@@ -64,19 +64,19 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Scatters `row` into the dense buffer `to`, which must be zeroed.
+    /// Scatters `row` into the dense buffer `out`, which must be zeroed.
     #[inline(always)]
-    pub(crate) fn spread(&self, row: usize, to: &mut [f64]) {
+    pub(crate) fn spread(&self, row: usize, out: &mut [f64]) {
         match &self.block.contents {
             Contents::Sparse(rows) => {
                 let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
                 for (column, value) in rows.columns[range.clone()].iter().zip(&rows.values[range]) {
-                    to[*column as usize] = f64::from(*value);
+                    out[*column as usize] = f64::from(*value);
                 }
             }
             Contents::Dense(rows) => {
                 let values = &rows.values[row * rows.width..][..rows.width];
-                to.iter_mut().zip(values).for_each(|(to, value)| *to = f64::from(*value));
+                out.iter_mut().zip(values).for_each(|(out, value)| *out = f64::from(*value));
             }
             _ => {}
         }
@@ -275,26 +275,26 @@ impl<N: Width, W: WidthKernel> Kernel for WithWidth<N, W> {
     }
 }
 
-/// Runs `work` with the instruction set `isa` for rows of `stride` elements.
-pub(crate) fn dispatch_width<W: WidthKernel>(isa: Isa, stride: usize, work: W) -> W::Out {
-    let known = match stride {
-        1 => narrow::<1, W>(isa, work),
-        2 => narrow::<2, W>(isa, work),
-        4 => narrow::<4, W>(isa, work),
-        8 => narrow::<8, W>(isa, work),
-        16 => fixed::<16, W>(isa, work),
-        24 => fixed::<24, W>(isa, work),
-        MAX_FIXED_WIDTH => fixed::<MAX_FIXED_WIDTH, W>(isa, work),
-        other => return run_at(isa, WithWidth(Any::<false>(other), work)),
+/// Runs `kernel` with the instruction set `isa` for rows of `stride` elements.
+pub(crate) fn dispatch_width<W: WidthKernel>(isa: Isa, stride: usize, kernel: W) -> W::Out {
+    let specialized = match stride {
+        1 => run_up_to_avx2::<1, W>(isa, kernel),
+        2 => run_up_to_avx2::<2, W>(isa, kernel),
+        4 => run_up_to_avx2::<4, W>(isa, kernel),
+        8 => run_up_to_avx2::<8, W>(isa, kernel),
+        16 => run_up_to_avx512::<16, W>(isa, kernel),
+        24 => run_up_to_avx512::<24, W>(isa, kernel),
+        MAX_FIXED_WIDTH => run_up_to_avx512::<MAX_FIXED_WIDTH, W>(isa, kernel),
+        other => return run_at(isa, WithWidth(Any::<false>(other), kernel)),
     };
     // CPUs without SIMD are rare, so one generic loop serves all their widths.
-    known.unwrap_or_else(|work| work.run(Any::<true>(stride)))
+    specialized.unwrap_or_else(|kernel| kernel.run(Any::<true>(stride)))
 }
 
-fn narrow<const N: usize, W: WidthKernel>(isa: Isa, work: W) -> Result<W::Out, W> {
-    run_narrow(isa, WithWidth(Fixed::<N>, work)).map_err(|WithWidth(_, work)| work)
+fn run_up_to_avx2<const N: usize, W: WidthKernel>(isa: Isa, kernel: W) -> Result<W::Out, W> {
+    run_narrow(isa, WithWidth(Fixed::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
 }
 
-fn fixed<const N: usize, W: WidthKernel>(isa: Isa, work: W) -> Result<W::Out, W> {
-    run_vectorised(isa, WithWidth(Fixed::<N>, work)).map_err(|WithWidth(_, work)| work)
+fn run_up_to_avx512<const N: usize, W: WidthKernel>(isa: Isa, kernel: W) -> Result<W::Out, W> {
+    run_vectorised(isa, WithWidth(Fixed::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
 }

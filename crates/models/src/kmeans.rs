@@ -46,7 +46,7 @@ use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use exact::distances;
-use kernel::{Nearest, accumulate, move_rows, nearest, nearest_of};
+use kernel::{Nearest, accumulate, move_rows, nearest, nearest_for_rows};
 use serde::{Deserialize, Serialize};
 use settings::Options;
 pub use settings::{Config, Start};
@@ -67,7 +67,7 @@ const TOTALS: usize = 2;
 const PROPOSALS: usize = 3;
 /// The rows that seed empty clusters in this clock, (1, clusters): the row index + 1, or 0 for none.
 const RESEEDS: usize = 4;
-/// Scalar state, indexed by [`ROUND`], [`CHOSEN`] or [`TOTALS_AGE`], [`MOVED`] and [`SETTLED`].
+/// Scalar state, indexed by [`ROUND`], [`CHOSEN`] or [`TOTALS_AGE`], [`MOVED`] and [`WITHIN_TOLERANCE`].
 const STATE: usize = 5;
 /// With several trials: the candidates for the next center, (features, trials).
 const CANDIDATES: usize = 6;
@@ -83,8 +83,8 @@ const CHOSEN: usize = 1;
 const TOTALS_AGE: usize = 1;
 /// The fraction of rows that changed cluster in the last clock.
 const MOVED: usize = 2;
-/// With a tolerance: 1 if the centers moved by at most that in the last clock.
-const SETTLED: usize = 3;
+/// With a tolerance: 1 if the squared movements of the centers in the last clock were within it.
+const WITHIN_TOLERANCE: usize = 3;
 
 /// Totals are recomputed after a clock in which more than this fraction of the rows moved, and after this
 /// many clocks. Their rounding error thus comes from at most a few additions per row.
@@ -107,7 +107,7 @@ pub struct Kmeans {
     isa: Isa,
     is_weighted: bool,
     /// For weighted rows: the initial rows, sampled in proportion to their weights.
-    drawn: OnceLock<Vec<usize>>,
+    sampled_rows: OnceLock<Vec<usize>>,
     drifts: Mutex<Drifts>,
 }
 
@@ -125,7 +125,7 @@ pub struct Assigned {
     bounds: Bounds,
     /// The nearest centers from the last evaluation, which the next step reuses.
     #[serde(skip)]
-    seen: EvalCache<Vec<Nearest>>,
+    cached_nearest: EvalCache<Vec<Nearest>>,
 }
 
 impl Kmeans {
@@ -136,12 +136,12 @@ impl Kmeans {
         let shared_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).element(Type::F64);
         // Checkpoints of runs with one trial have a row for every possible lane.
-        let proposers = if self.trials > 1 { lanes } else { MAX_LANES };
+        let proposal_rows = if self.trials > 1 { lanes } else { MAX_LANES };
         let mut tables = vec![
             TableSpec::new("centres", features, clusters),
             shared_table("sizes", 1, clusters),
             shared_table("totals", clusters, features + 1).axis(Axis::Output).working(),
-            shared_table("proposals", proposers, 2 * self.trials).working(),
+            shared_table("proposals", proposal_rows, 2 * self.trials).working(),
             shared_table("reseeds", 1, clusters).working(),
             shared_table("kmeans_state", 1, if self.tolerance > 0.0 { 4 } else { 3 }).working(),
         ];
@@ -219,8 +219,9 @@ impl Kmeans {
         }
         self.drifts().add(&squared_shifts);
         if self.tolerance > 0.0 {
-            let is_settled = squared_shifts.iter().sum::<f64>() <= self.tolerance && !counts.contains(&0.0);
-            params.table_mut::<f64>(STATE).row_mut(0)[SETTLED] = f64::from(is_settled);
+            let is_within_tolerance =
+                squared_shifts.iter().sum::<f64>() <= self.tolerance && !counts.contains(&0.0);
+            params.table_mut::<f64>(STATE).row_mut(0)[WITHIN_TOLERANCE] = f64::from(is_within_tolerance);
         }
         counts
     }
@@ -254,17 +255,17 @@ fn propose(params: &mut Params, lane: usize, trial: usize, weight: f64, row: usi
 /// Removes and returns the proposals of all lanes, by descending weight and then by ascending row.
 fn take_proposals(params: &mut Params, trial: usize) -> Vec<(f64, usize)> {
     let mut table = params.table_mut::<f64>(PROPOSALS);
-    let mut all = Vec::new();
+    let mut proposals = Vec::new();
     for lane in 0..table.rows() {
         if let [weight, row] = table.row(lane)[2 * trial..][..2]
             && weight > 0.0
         {
-            all.push((weight, row as usize));
+            proposals.push((weight, row as usize));
             table.row_mut(lane)[2 * trial..][..2].fill(0.0);
         }
     }
-    all.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-    all
+    proposals.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+    proposals
 }
 
 impl Build<Kmeans> for Options {
@@ -298,7 +299,7 @@ impl Build<Kmeans> for Options {
             features,
             isa: isa::level(),
             is_weighted: shape.total_weight > 0.0,
-            drawn: OnceLock::new(),
+            sampled_rows: OnceLock::new(),
             drifts: Mutex::new(Drifts::new(clusters)),
         };
         let plan = model.plan(lanes);
@@ -311,8 +312,8 @@ impl Algorithm for Kmeans {
     type Config = Config;
     type Local = Assigned;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Kmeans, Plan)> {
-        Options { config: config.clone(), ..Options::default() }.build(at)
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Kmeans, Plan)> {
+        Options { config: config.clone(), ..Options::default() }.build(context)
     }
 
     /// Stores dense rows that are mostly zeros as sparse ones.
@@ -324,7 +325,8 @@ impl Algorithm for Kmeans {
     /// mini-batches.
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
         if self.is_weighted {
-            let _ = self.drawn.set(init::draw(self, lanes, seed, blocks)?); // An earlier survey gave the same rows.
+            // A repeated survey samples the same rows, so the first result can stay.
+            let _ = self.sampled_rows.set(init::sample_by_weight(self, lanes, seed, blocks)?);
         }
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
@@ -363,17 +365,18 @@ impl Algorithm for Kmeans {
             // reseeded.
             local.bounds.clear();
         }
-        let (which, found) = match local.seen.take(params, &[CENTRES, SIZES]) {
-            Some(found) => ((0..found.len() as u32).collect(), found),
+        let (selected, assignments) = match local.cached_nearest.take(params, &[CENTRES, SIZES]) {
+            Some(assignments) => ((0..assignments.len() as u32).collect(), assignments),
             None => {
-                let which = local.bounds.rows_to_check(&local.clusters, &self.drifts());
-                let found = nearest_of(self.isa, rows, &which, &local.squares, &centers);
-                (which, found)
+                let selected = local.bounds.rows_to_check(&local.clusters, &self.drifts());
+                let assignments = nearest_for_rows(self.isa, rows, &selected, &local.squares, &centers);
+                (selected, assignments)
             }
         };
         let distance = |(row, nearest)| centers.distance(rows, row, local.squares[row], nearest);
-        let row_distances: Vec<f64> = found.iter().enumerate().filter(|_| has_empty).map(distance).collect();
-        if found.iter().any(|nearest| !nearest.score.is_finite()) {
+        let row_distances: Vec<f64> =
+            assignments.iter().enumerate().filter(|_| has_empty).map(distance).collect();
+        if assignments.iter().any(|nearest| !nearest.score.is_finite()) {
             return Err(self.overflow_error(unit.block));
         }
         let first = unit.block.first_row;
@@ -386,10 +389,10 @@ impl Algorithm for Kmeans {
             .filter(|(_, row)| *row < rows.count())
             .collect();
         if !has_empty {
-            local.bounds.update((rows, &local.squares), (&which, &found), &centers, &self.drifts());
+            local.bounds.update((rows, &local.squares), (&selected, &assignments), &centers, &self.drifts());
         }
         let mut new = local.clusters.clone();
-        which.iter().zip(&found).for_each(|(row, nearest)| new[*row as usize] = nearest.cluster);
+        selected.iter().zip(&assignments).for_each(|(row, nearest)| new[*row as usize] = nearest.cluster);
         reseeds.iter().for_each(|(cluster, row)| new[*row] = *cluster);
         let old = std::mem::replace(&mut local.clusters, new);
         let pairs = old.into_iter().zip(&local.clusters).enumerate();
@@ -420,9 +423,9 @@ impl Algorithm for Kmeans {
         let moved = (sums.get("moved") + reseeded as f64) / rows;
         let age = params.table::<f64>(STATE).row(0)[TOTALS_AGE] + 1.0;
         // Subtracting sample weights would leave a rounding residue in a cluster that has lost all its rows.
-        let can_keep = self.config.batch == 0 && !self.is_weighted && !counts.contains(&0.0);
-        let keeps_totals = can_keep && moved <= MAX_MOVED_FRACTION && age < MAX_TOTALS_AGE;
-        if !keeps_totals {
+        let can_reuse_totals = self.config.batch == 0 && !self.is_weighted && !counts.contains(&0.0);
+        let reuses_totals = can_reuse_totals && moved <= MAX_MOVED_FRACTION && age < MAX_TOTALS_AGE;
+        if !reuses_totals {
             let mut totals = params.table_mut::<f64>(TOTALS);
             for k in (0..counts.len()).filter(|k| counts[*k] > 0.0 || age > 1.0) {
                 totals.row_mut(k).fill(0.0);
@@ -430,24 +433,23 @@ impl Algorithm for Kmeans {
         }
         let mut state = params.table_mut::<f64>(STATE);
         (state.row_mut(0)[MOVED], state.row_mut(0)[TOTALS_AGE]) =
-            (moved, if keeps_totals { age } else { 0.0 });
+            (moved, if reuses_totals { age } else { 0.0 });
         Ok(())
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Assigned>, sums: &mut Sums) {
         let Some(rows) = Rows::of(unit.block) else { return };
-        let own = if local.is_none() { rows.squares() } else { Vec::new() };
-        let squares = local.map_or(&own[..], |local| &local.squares);
+        let test_norms = if local.is_none() { rows.squares() } else { Vec::new() };
+        let squares = local.map_or(&test_norms[..], |local| &local.squares);
         let centers = Kmeans::prepare_centers(params);
-        let found = nearest(self.isa, rows, squares, &centers);
-        let distances = found
-            .iter()
-            .enumerate()
-            .map(|(row, near)| unit.block.weight(row) * centers.distance(rows, row, squares[row], near));
+        let assignments = nearest(self.isa, rows, squares, &centers);
+        let distances = assignments.iter().enumerate().map(|(row, assignment)| {
+            unit.block.weight(row) * centers.distance(rows, row, squares[row], assignment)
+        });
         sums.add("distance", distances.sum());
-        sums.add("rows", (0..found.len()).map(|row| unit.block.weight(row)).sum());
+        sums.add("rows", (0..assignments.len()).map(|row| unit.block.weight(row)).sum());
         if let Some(local) = local {
-            local.seen.put(params, &[CENTRES, SIZES], found);
+            local.cached_nearest.put(params, &[CENTRES, SIZES], assignments);
         }
     }
 
@@ -456,8 +458,11 @@ impl Algorithm for Kmeans {
         let moved = params.table::<f64>(STATE).row(0)[MOVED];
         let mut metrics = vec![("train_objective", mean(train)), ("moved", moved)];
         metrics.extend(test.map(|test| ("test_objective", mean(test))));
-        let is_settled = params.table::<f64>(STATE).row(0).get(SETTLED) == Some(&1.0);
-        Measured { metrics, converged: (self.config.batch == 0).then_some(moved == 0.0 || is_settled) }
+        let is_within_tolerance = params.table::<f64>(STATE).row(0).get(WITHIN_TOLERANCE) == Some(&1.0);
+        Measured {
+            metrics,
+            converged: (self.config.batch == 0).then_some(moved == 0.0 || is_within_tolerance),
+        }
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
@@ -465,8 +470,11 @@ impl Algorithm for Kmeans {
             return Err(Error::Data(format!("kmeans: block {} contains no feature rows", block.id)));
         };
         let (squares, centers) = (rows.squares(), Kmeans::prepare_centers(params));
-        for (row, near) in nearest(self.isa, rows, &squares, &centers).iter().enumerate() {
-            out(row, &[near.cluster as f32, centers.distance(rows, row, squares[row], near) as f32]);
+        for (row, assignment) in nearest(self.isa, rows, &squares, &centers).iter().enumerate() {
+            out(
+                row,
+                &[assignment.cluster as f32, centers.distance(rows, row, squares[row], assignment) as f32],
+            );
         }
         Ok(())
     }

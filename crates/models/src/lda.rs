@@ -97,6 +97,7 @@ pub struct Config {
     /// Convergence threshold in nats per token. Training stops when the mean log p(topics) of the last 25
     /// sweeps exceeds that of the previous 25 by less than this; 0 runs all epochs. Default 0.01, after which
     /// held-out likelihood barely improves.
+    #[doc(alias = "min_delta")]
     pub least_gain: f64,
 }
 
@@ -168,13 +169,13 @@ impl Algorithm for Lda {
             local.history.push(self.documents_loglik(local));
         }
         if unit.visits > 1 && unit.visit == 0 {
-            local.gather(self.config.topics, self.sampler());
+            local.cache_document_counts(self.config.topics, self.sampler());
         }
         let starts = match self.sampler() {
             Sampler::Mh => local.starts(unit.row_block),
             _ => Vec::new(),
         };
-        let Assignments { cells, gathered, .. } = local;
+        let Assignments { cells, document_counts, .. } = local;
         let Some(cell) = cells.get_mut(unit.row_block) else { return Ok(()) };
         let [word_topic, mut totals] = params.tables_mut([WORD_TOPIC, TOTALS]);
         let sweep = Sweep {
@@ -190,7 +191,7 @@ impl Algorithm for Lda {
                 if !cell.order.has_len(sweep.topics.len()) {
                     cell.order = Order::new(documents, &starts);
                 }
-                let full_documents = match gathered {
+                let full_documents = match document_counts {
                     DocumentCounts::Mh(full_documents) => Some(full_documents),
                     _ => None,
                 };
@@ -200,18 +201,18 @@ impl Algorithm for Lda {
                 if cell.visits.len() != documents.words.len() {
                     cell.visits = visits(documents);
                 }
-                let mut own;
-                let lists = match gathered {
+                let mut cell_lists;
+                let lists = match document_counts {
                     DocumentCounts::Sparse(lists) => lists,
                     _ => {
-                        own = Lists::new(by_document(sweep.topics, &cell.lengths), self.config.topics);
-                        &mut own
+                        cell_lists = Lists::new(by_document(sweep.topics, &cell.lengths), self.config.topics);
+                        &mut cell_lists
                     }
                 };
                 simd::run(self.isa, Sparse { sweep, visits: &cell.visits, lists });
             }
             sampler @ (Sampler::Auto | Sampler::ByTopics | Sampler::Dense | Sampler::Ahead) => {
-                let counts = match gathered {
+                let counts = match document_counts {
                     DocumentCounts::Dense(counts) => Some(&mut counts[..]),
                     _ => None,
                 };
@@ -272,7 +273,7 @@ impl Algorithm for Lda {
             let words: Vec<String> = words.into_iter().map(word).collect();
             format!("topic {topic} ({tokens} tokens):{}\n", words.join(","))
         };
-        out("topics.txt", ranked(params, 10).into_iter().enumerate().map(line).collect());
+        out("topics.txt", top_word_counts(params, 10).into_iter().enumerate().map(line).collect());
     }
 }
 
@@ -280,7 +281,8 @@ impl Algorithm for Lda {
 const HISTORY_INTERVAL: usize = 5;
 /// The topic count up to which the dense sampler is fastest for any document length.
 const DENSE_BASE_TOPICS: usize = 128;
-/// The same limit for the longest documents, whose long topic lists slow the sparse sampler.
+/// The topic count up to which the dense sampler is fastest for very long documents, whose long topic lists
+/// slow the sparse sampler.
 const DENSE_MAX_TOPICS: usize = 768;
 /// The topic count up to which `auto` prefers `sparse` to `mh`: it is slower per token but converges sooner.
 const SPARSE_MAX_TOPICS: usize = 20_000;
@@ -343,11 +345,11 @@ impl Lda {
 pub fn top_words(params: &Params, names: &Names, n: usize) -> Vec<Vec<String>> {
     let named =
         |words: Vec<(i32, usize)>| words.into_iter().map(|(_, word)| names.column_name(word)).collect();
-    ranked(params, n).into_iter().map(named).collect()
+    top_word_counts(params, n).into_iter().map(named).collect()
 }
 
 /// Returns (count, word index) for the `n` most frequent words of each topic.
-fn ranked(params: &Params, n: usize) -> Vec<Vec<(i32, usize)>> {
+fn top_word_counts(params: &Params, n: usize) -> Vec<Vec<(i32, usize)>> {
     let counts = params.table::<i32>(WORD_TOPIC);
     let topics = params.table::<i32>(TOTALS).row(0).len();
     let mut by_topic: Vec<Vec<(i32, usize)>> = vec![Vec::new(); topics];

@@ -24,7 +24,7 @@ mod document;
 mod tests;
 mod topics;
 
-use crate::lda::quality::Fit;
+use crate::lda::quality::DocumentFitter;
 use crate::plateau::{History, Plateau};
 use document::{EStepOptions, Posterior, Step};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -80,6 +80,7 @@ pub struct Config {
     /// Convergence threshold in nats per token. Training stops when the mean log-likelihood of the last 5
     /// epochs exceeds that of the previous 5 by less than this; 0 runs all epochs. Default 0.01, after which
     /// held-out likelihood barely improves.
+    #[doc(alias = "min_delta")]
     pub least_gain: f64,
 }
 
@@ -153,13 +154,16 @@ impl LdaVb {
     }
 
     /// Returns a document fitter for φ_wk = λ_wk / Σ_v λ_vk.
-    fn completion<'a>(&self, params: &'a Params) -> Fit<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
+    fn document_fitter<'a>(
+        &self,
+        params: &'a Params,
+    ) -> DocumentFitter<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
         let (lambda, totals) = (params.table::<f32>(LAMBDA), params.table::<f64>(TOTALS).row(0));
         let inverse: Vec<f32> = totals.iter().map(|total| (1.0 / total) as f32).collect();
         let phi = move |word: usize, phi: &mut Vec<f32>| {
             phi.extend(lambda.row(word).iter().zip(&inverse).map(|(lambda, inverse)| lambda * inverse));
         };
-        Fit::new(self.words, self.config.topics, self.config.alpha, phi)
+        DocumentFitter::new(self.words, self.config.topics, self.config.alpha, phi)
     }
 
     /// Shifts the table's initial noise to mean 1, so that λ has the spread of Gamma(100, 1 / 100).
@@ -174,7 +178,7 @@ impl LdaVb {
 
     /// Returns (probability, word index) for the `n` most probable words of each topic, in descending order.
     /// Words never assigned to the topic are omitted, and ties go to the lower index.
-    fn ranked(&self, params: &Params, n: usize) -> Vec<Vec<(f32, usize)>> {
+    fn top_word_probabilities(&self, params: &Params, n: usize) -> Vec<Vec<(f32, usize)>> {
         let (lambda, totals) = (params.table::<f32>(LAMBDA), params.table::<f64>(TOTALS).row(0));
         let rank = |topic: usize| {
             let words = (0..lambda.rows()).map(|word| (lambda.row(word)[topic], word));
@@ -250,12 +254,16 @@ impl Algorithm for LdaVb {
             }
             return Ok(());
         }
-        let all = self.documents as f64;
+        let corpus_size = self.documents as f64;
         let mut state = params.table_mut::<f64>(STATE);
         let clocks = &mut state.row_mut(0)[CLOCKS];
-        let rho = if documents >= all { 1.0 } else { (self.config.tau0 + *clocks).powf(-self.config.kappa) };
+        let rho = if documents >= corpus_size {
+            1.0
+        } else {
+            (self.config.tau0 + *clocks).powf(-self.config.kappa)
+        };
         *clocks += 1.0;
-        topics::blend(params, rho, self.config.beta, all / documents);
+        topics::blend(params, rho, self.config.beta, corpus_size / documents);
         topics::refresh(params);
         Ok(())
     }
@@ -266,10 +274,10 @@ impl Algorithm for LdaVb {
         let Contents::Documents(documents) = &unit.block.contents else { return };
         match local {
             Some(local) => {
-                self.add_documents(documents, &local.gamma, params, sums);
+                self.add_documents_bound(documents, &local.gamma, params, sums);
                 local.history.add_to(sums);
             }
-            None => self.completion(params).add_completion(unit.block, documents, sums),
+            None => self.document_fitter(params).add_completion(unit.block, documents, sums),
         }
     }
 
@@ -287,7 +295,7 @@ impl Algorithm for LdaVb {
 
     /// Predicts each document's topic proportions, with the topics held fixed.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
-        self.completion(params).proportions(documents(block)?, out);
+        self.document_fitter(params).proportions(documents(block)?, out);
         Ok(())
     }
 
@@ -301,7 +309,10 @@ impl Algorithm for LdaVb {
             let words: Vec<String> = words.into_iter().map(word).collect();
             format!("topic {topic} ({tokens:.0} tokens):{}\n", words.join(","))
         };
-        out("topics.txt", self.ranked(params, 10).into_iter().enumerate().map(line).collect());
+        out(
+            "topics.txt",
+            self.top_word_probabilities(params, 10).into_iter().enumerate().map(line).collect(),
+        );
     }
 }
 

@@ -6,7 +6,7 @@
 use crate::details::setting;
 use crate::nn::convolution::{Convolution, Image};
 use crate::nn::dense::Dense;
-use crate::nn::details::{about, before_training};
+use crate::nn::details::{about, with_training_settings};
 use crate::nn::layers::Layer;
 use crate::nn::pool::Pool;
 use crate::nn::settings::{self, Config, Training, text};
@@ -52,7 +52,7 @@ const MIN_IMAGE_SIDE: usize = 16;
 /// Parses the `image` setting and checks it against rows of `columns` values.
 fn image(text: &str, columns: usize) -> Result<Image> {
     let invalid = |reason: String| Err(Error::Usage(format!("lenet: image = {text}; {reason}")));
-    let found = if text == "auto" {
+    let parsed = if text == "auto" {
         let square = |channels: usize| {
             let side = (columns / channels).isqrt();
             (side * side * channels == columns).then_some(Image { channels, height: side, width: side })
@@ -78,22 +78,23 @@ fn image(text: &str, columns: usize) -> Result<Image> {
             }
         }
     };
-    let value_count =
-        [found.height, found.width].iter().try_fold(found.channels, |all, size| all.checked_mul(*size));
+    let value_count = [parsed.height, parsed.width]
+        .iter()
+        .try_fold(parsed.channels, |product, size| product.checked_mul(*size));
     if value_count != Some(columns) {
         return invalid(format!("this size does not match rows of {columns} values"));
     }
-    match found.height.min(found.width) {
-        MIN_IMAGE_SIDE.. => Ok(found),
+    match parsed.height.min(parsed.width) {
+        MIN_IMAGE_SIDE.. => Ok(parsed),
         _ => invalid(format!(
             "the images have {} x {} pixels; at least {MIN_IMAGE_SIDE} x {MIN_IMAGE_SIDE} are required (use mlp for \
              smaller ones)",
-            found.height, found.width
+            parsed.height, parsed.width
         )),
     }
 }
 
-const SETTINGS: &[Setting] = &before_training(setting(
+const SETTINGS: &[Setting] = &with_training_settings(setting(
     "image",
     "auto, HxW or HxWxC",
     "height, width and channels of the images, stored channel by channel; auto: square images",
@@ -114,11 +115,12 @@ impl Architecture for Layers {
     }
 
     fn layers(config: &Config<ModelSettings>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {
-        let first = Convolution { from: image(&config.own.image, columns)?, outputs: 20, side: KERNEL_SIZE };
-        let first_pool = Pool { from: first.to() };
-        let second = Convolution { from: first_pool.to(), outputs: 50, side: KERNEL_SIZE };
-        let second_pool = Pool { from: second.to() };
-        let inputs = second_pool.to().len();
+        let first =
+            Convolution { input_shape: image(&config.model.image, columns)?, outputs: 20, side: KERNEL_SIZE };
+        let first_pool = Pool { input_shape: first.output_shape() };
+        let second = Convolution { input_shape: first_pool.output_shape(), outputs: 50, side: KERNEL_SIZE };
+        let second_pool = Pool { input_shape: second.output_shape() };
+        let inputs = second_pool.output_shape().len();
         Ok(vec![
             Box::new(first),
             Box::new(first_pool),

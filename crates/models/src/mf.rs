@@ -80,6 +80,7 @@ impl Mf {
     }
 
     /// Returns the maximum number of updates that any item receives per epoch from one lane's `blocks`.
+    #[doc(alias = "max_item_updates")]
     pub fn hottest_updates_per_epoch<'a>(&self, blocks: impl IntoIterator<Item = &'a Block>) -> usize {
         let mut counts = vec![0; self.items];
         blocks.into_iter().for_each(|block| count_items(block, &mut counts));
@@ -93,12 +94,12 @@ impl Mf {
     /// all lanes. The result is 1 if any clock length is safe, and `hottest` (one update per clock) if
     /// there are too many lanes to meet the condition.
     pub fn suggested_clocks(&self, lanes: usize, hottest: usize) -> usize {
-        let share = 1.5 / lanes as f64;
+        let max_gain_per_lane = 1.5 / lanes as f64;
         let rate = self.config.rate_at(0).min(1.0);
-        if share >= 1.0 || hottest == 0 {
+        if max_gain_per_lane >= 1.0 || hottest == 0 {
             return 1;
         }
-        let updates = (1.0 - share).ln() / (1.0 - rate).ln();
+        let updates = (1.0 - max_gain_per_lane).ln() / (1.0 - rate).ln();
         (hottest as f64 / updates.max(1.0)).ceil() as usize
     }
 
@@ -127,14 +128,14 @@ impl Mf {
     }
 
     /// Returns Σ (unit · |factors|² + bias²) over `ids`, which must lie within `rows` of table `side`.
-    fn squares(&self, model: &Model, side: usize, rows: Range<usize>, ids: &[u32]) -> f64 {
+    fn weighted_squared_norms(&self, model: &Model, side: usize, rows: Range<usize>, ids: &[u32]) -> f64 {
         let mut counts = vec![0; rows.len()];
         for id in ids {
             if let Some(count) = counts.get_mut((*id as usize).wrapping_sub(rows.start)) {
                 *count += 1;
             }
         }
-        kernel::squares(self.level, model, side, rows.start, &counts)
+        kernel::weighted_squared_norms(self.level, model, side, rows.start, &counts)
     }
 
     fn model<'a>(&self, params: &'a Params) -> Model<'a> {
@@ -289,8 +290,8 @@ impl Algorithm for Mf {
                         .into(),
                 ));
             }
-            let (mut sums, total) = (params.table_mut::<f32>(ITEM_SUMS), self.layout().width());
-            ratings.items.iter().for_each(|item| sums.row_mut(*item as usize)[total] += 1.0);
+            let (mut sums, total_column) = (params.table_mut::<f32>(ITEM_SUMS), self.layout().width());
+            ratings.items.iter().for_each(|item| sums.row_mut(*item as usize)[total_column] += 1.0);
         }
         Ok(local)
     }
@@ -340,13 +341,13 @@ impl Algorithm for Mf {
         let model = self.model(params);
         let (low, high) = self.range;
         let (mut clipped, mut squared, mut penalty) = (0.0, 0.0, 0.0);
-        let each = |at: usize, predicted: f32, squares: f32| {
+        let add_errors = |at: usize, predicted: f32, rating_penalty: f32| {
             let rating = ratings.ratings[at];
             let (clipped_error, error) =
                 (f64::from(rating - predicted.clamp(low, high)), f64::from(rating - predicted));
             clipped += clipped_error * clipped_error;
             squared += error * error;
-            penalty += f64::from(squares);
+            penalty += f64::from(rating_penalty);
         };
         let (rows, columns) = (unit.block.first_row..unit.block.end_row, params.table::<f32>(ITEMS).range());
         let (users, items) = (&ratings.users[..], &ratings.items[..]);
@@ -354,13 +355,13 @@ impl Algorithm for Mf {
         // in the cache.
         let has_many_per_row = users.len() > 2 * (rows.len() + columns.len());
         match local.is_some() && !has_many_per_row {
-            true => kernel::visit::<true>(self.level, &model, users, items, each),
-            false => kernel::visit::<false>(self.level, &model, users, items, each),
+            true => kernel::predict::<true>(self.level, &model, users, items, add_errors),
+            false => kernel::predict::<false>(self.level, &model, users, items, add_errors),
         }
         if local.is_some() {
             if has_many_per_row {
-                penalty =
-                    self.squares(&model, USERS, rows, users) + self.squares(&model, ITEMS, columns, items);
+                penalty = self.weighted_squared_norms(&model, USERS, rows, users)
+                    + self.weighted_squared_norms(&model, ITEMS, columns, items);
             }
             sums.add("objective", 0.5 * (squared + self.config.regularisation * penalty));
         }
@@ -389,7 +390,7 @@ impl Algorithm for Mf {
             ));
         };
         let (model, (low, high)) = (self.model(params), self.range);
-        kernel::visit::<false>(self.level, &model, &ratings.users, &ratings.items, |row, predicted, _| {
+        kernel::predict::<false>(self.level, &model, &ratings.users, &ratings.items, |row, predicted, _| {
             out(row, &[predicted.clamp(low, high)]);
         });
         Ok(())

@@ -2,7 +2,7 @@
 
 use crate::details::{metric, setting, test_metric};
 use crate::nn::dense::Dense;
-use crate::nn::details::{self, about, before_training};
+use crate::nn::details::{self, about, with_training_settings};
 use crate::nn::layers::Layer;
 use crate::nn::settings::{self, Config, Training};
 use crate::nn::task::Task;
@@ -96,7 +96,7 @@ const METRICS: &[MetricNote] = &{
 };
 
 const SETTINGS: &[Setting] = &{
-    let [hidden, a, b, c, d, e, f, g, h, i, j] = before_training(setting(
+    let [hidden, a, b, c, d, e, f, g, h, i, j] = with_training_settings(setting(
         "hidden",
         "comma-separated sizes of at least 1",
         "widths of the hidden layers; empty for none",
@@ -120,7 +120,7 @@ impl Architecture for Layers {
     }
 
     fn task(config: &Config<ModelSettings>) -> Task {
-        config.own.task
+        config.model.task
     }
 
     fn layers(config: &Config<ModelSettings>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {
@@ -128,7 +128,7 @@ impl Architecture for Layers {
             return Err(Error::Data("mlp: the data has no feature columns besides the label".into()));
         }
         let (mut layers, mut inputs) = (Vec::<Box<dyn Layer>>::new(), columns);
-        for outputs in &config.own.hidden.0 {
+        for outputs in &config.model.hidden.0 {
             layers.push(Box::new(Dense { inputs, outputs: *outputs, relu: true }));
             inputs = *outputs;
         }

@@ -24,7 +24,7 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-use crate::factors::{Seed, check_initial, check_rows, components_tsv, flat, sparsify, worst};
+use crate::factors::{ReseedSlot, check_initial, check_rows, components_tsv, flat, sparsify, worst_row};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::Rows;
@@ -49,20 +49,20 @@ const SQUARES: usize = 2;
 /// H Hᵀ: (K, K).
 const GRAM: usize = 3;
 /// The row that will replace an unused component: (features, 1).
-const SEED: usize = 4;
+const RESEED_ROW: usize = 4;
 /// Scalar state: Σ X, ‖X‖², the objective, ‖X − W H‖², the number of unused components, the error of the row
-/// in [`SEED`], and 1 once initialized.
+/// in [`RESEED_ROW`], and a flag that is 1 after initialization.
 const STATE: usize = 5;
 
 const TOTAL: usize = 0;
-const SQUARE: usize = 1;
+const SQUARED_NORM: usize = 1;
 const OBJECTIVE: usize = 2;
 const ERROR: usize = 3;
 const UNUSED: usize = 4;
-const SEED_ERROR: usize = 5;
-const STARTED: usize = 6;
+const RESEED_ERROR: usize = 5;
+const INITIALIZED: usize = 6;
 
-const RESEED: Seed = Seed { table: SEED, state: STATE, place: SEED_ERROR };
+const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, error_column: RESEED_ERROR };
 
 /// The maximum number of elements in the components, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
@@ -93,16 +93,17 @@ pub struct Weights(Vec<f32>);
 impl Nmf {
     fn plan(&self) -> Plan {
         let (width, features) = (self.config.components, self.features);
-        let work = |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
-        let wide = |name: &str, rows, width| work(name, rows, width).element(Type::F64);
+        let working_table =
+            |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
+        let working_f64 = |name: &str, rows, width| working_table(name, rows, width).element(Type::F64);
         let tables = vec![
             TableSpec::new("components", features, width).init(Init::Normal { deviation: 1.0 }),
-            wide("nmf_totals", features, width).axis(Axis::Feature),
-            wide("nmf_squares", width, width),
+            working_f64("nmf_totals", features, width).axis(Axis::Feature),
+            working_f64("nmf_squares", width, width),
             // This table is saved because predictions need it.
             TableSpec::new("gram", width, width).axis(Axis::Whole).element(Type::F64),
-            work("nmf_seed", features, 1).axis(Axis::Feature),
-            wide("nmf_state", 1, 7),
+            working_table("nmf_seed", features, 1).axis(Axis::Feature),
+            working_f64("nmf_state", 1, 7),
         ];
         Plan { rounds: 2, ..Plan::new(tables) }
     }
@@ -136,13 +137,13 @@ impl Nmf {
         let width = self.config.components;
         let stride = linear.len() / rows.count().max(1);
         (0..rows.count()).map(move |row| {
-            let (own, linear) = (&weights[row * width..][..width], &linear[row * stride..]);
+            let (row_weights, linear) = (&weights[row * width..][..width], &linear[row * stride..]);
             let mut error = rows.square(row);
-            for ((weight, linear), gram) in own.iter().zip(linear).zip(gram.chunks_exact(width)) {
+            for ((weight, linear), gram) in row_weights.iter().zip(linear).zip(gram.chunks_exact(width)) {
                 let weight = f64::from(*weight);
                 if weight != 0.0 {
                     let quadratic: f64 =
-                        gram.iter().zip(own).map(|(gram, other)| gram * f64::from(*other)).sum();
+                        gram.iter().zip(row_weights).map(|(gram, other)| gram * f64::from(*other)).sum();
                     error += weight * (quadratic - 2.0 * f64::from(*linear));
                 }
             }
@@ -151,7 +152,7 @@ impl Nmf {
     }
 
     /// Sets the initial components, or scales the noise to the data, after the first round of `begin`.
-    fn start(&self, params: &mut Params) {
+    fn initialize(&self, params: &mut Params) {
         let scale = self.scale(params) as f32;
         let mut components = params.table_mut::<f32>(COMPONENTS);
         for feature in 0..self.features {
@@ -161,10 +162,10 @@ impl Nmf {
             }
         }
         self.update_gram(params);
-        let square = params.table::<f64>(STATE).row(0)[SQUARE];
+        let square = params.table::<f64>(STATE).row(0)[SQUARED_NORM];
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
-        (state[OBJECTIVE], state[ERROR], state[STARTED]) = (0.5 * square, square, 1.0);
+        (state[OBJECTIVE], state[ERROR], state[INITIALIZED]) = (0.5 * square, square, 1.0);
     }
 
     /// Returns √(mean of X / K).
@@ -216,7 +217,7 @@ impl Nmf {
             + penalty(self.component_penalties, total, &gram);
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
-        state[ERROR] = (state[SQUARE] - 2.0 * product + quadratic).max(0.0);
+        state[ERROR] = (state[SQUARED_NORM] - 2.0 * product + quadratic).max(0.0);
         state[OBJECTIVE] = 0.5 * state[ERROR] + penalties;
         match state[OBJECTIVE].is_finite() {
             true => Ok(()),
@@ -301,8 +302,8 @@ impl Algorithm for Nmf {
     type Config = Config;
     type Local = Weights;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Nmf, Plan)> {
-        Options { config: config.clone(), ..Options::default() }.build(at)
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Nmf, Plan)> {
+        Options { config: config.clone(), ..Options::default() }.build(context)
     }
 
     fn arrange(&self, block: &mut Block, _: u64) {
@@ -335,7 +336,7 @@ impl Algorithm for Nmf {
             }
             let mut state = params.table_mut::<f64>(STATE);
             state.row_mut(0)[TOTAL] += total;
-            state.row_mut(0)[SQUARE] += square;
+            state.row_mut(0)[SQUARED_NORM] += square;
         }
         Ok(Weights::default())
     }
@@ -350,17 +351,17 @@ impl Algorithm for Nmf {
         let width = self.config.components;
         let stride = params.table::<f32>(COMPONENTS).stride();
         let linear = products(rows, params.table(COMPONENTS), width);
-        let wide = flat(params.table(GRAM));
-        let problem = to_f32(&wide);
+        let gram_f64 = flat(params.table(GRAM));
+        let problem = to_f32(&gram_f64);
         let problem = self.problem(&problem, self.config.solver, self.config.inner);
         sweep(&problem, &linear, stride, &mut local.0, width);
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
             let min_error = RESEED.error(params);
-            let found = worst(self.errors(rows, &local.0, &linear, &wide), min_error);
+            let candidate = worst_row(self.errors(rows, &local.0, &linear, &gram_f64), min_error);
             if let Some((row, error)) =
-                found.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
+                candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
             {
-                RESEED.put(params, rows, row, error);
+                RESEED.store(params, rows, row, error);
             }
         }
         add_products(rows, &local.0, &mut params.table_mut(TOTALS));
@@ -374,8 +375,8 @@ impl Algorithm for Nmf {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
             // The first round of `begin` has summed X.
-            if params.table::<f64>(STATE).row(0)[STARTED] == 0.0 {
-                self.start(params);
+            if params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
+                self.initialize(params);
             }
             return Ok(());
         }
@@ -392,17 +393,18 @@ impl Algorithm for Nmf {
         // The last clock already computed the metrics of the training rows.
         let (None, Some(rows)) = (local, Rows::of(unit.block)) else { return };
         let (weights, linear) = self.fit(rows, params);
-        let wide = flat(params.table(GRAM));
+        let gram_f64 = flat(params.table(GRAM));
         let Config { l1, l2, .. } = self.config;
         let penalties = weights.iter().map(|w| f64::from(*w)).map(|w| l1 * w + 0.5 * l2 * w * w);
-        let errors: f64 = self.errors(rows, &weights, &linear, &wide).sum();
+        let errors: f64 = self.errors(rows, &weights, &linear, &gram_f64).sum();
         sums.add("objective", 0.5 * errors + penalties.sum::<f64>());
         sums.add("rows", rows.count() as f64);
     }
 
     fn metrics(&self, _: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let state = params.table::<f64>(STATE).row(0);
-        let relative = if state[SQUARE] > 0.0 { (state[ERROR] / state[SQUARE]).sqrt() } else { 0.0 };
+        let relative =
+            if state[SQUARED_NORM] > 0.0 { (state[ERROR] / state[SQUARED_NORM]).sqrt() } else { 0.0 };
         let mut metrics =
             vec![("train_objective", state[OBJECTIVE] / self.rows as f64), ("relative_error", relative)];
         metrics
@@ -422,7 +424,7 @@ impl Algorithm for Nmf {
     /// Writes `components.tsv`, with the norm and the ten largest features of one component per line.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let count = self.config.components.min(MAX_LISTED);
-        let lengths = (0..count).map(|component| params.table::<f64>(GRAM).row(component)[component].sqrt());
-        out("components.tsv", components_tsv("component", params.table(COMPONENTS), lengths, names));
+        let norms = (0..count).map(|component| params.table::<f64>(GRAM).row(component)[component].sqrt());
+        out("components.tsv", components_tsv("component", params.table(COMPONENTS), norms, names));
     }
 }

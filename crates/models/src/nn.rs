@@ -149,8 +149,8 @@ impl<A: Architecture> Network<A> {
     /// Runs `work` with pass buffers from the pool.
     fn with_pass<T>(&self, work: impl FnOnce(&mut Pass) -> T) -> T {
         let lock = || self.pass_pool.lock().unwrap_or_else(PoisonError::into_inner);
-        let free = lock().pop();
-        let mut pass = free.unwrap_or_else(|| Pass::new(&self.layers));
+        let pooled = lock().pop();
+        let mut pass = pooled.unwrap_or_else(|| Pass::new(&self.layers));
         let out = work(&mut pass);
         lock().push(pass);
         out
@@ -162,12 +162,12 @@ impl<A: Architecture> Network<A> {
         params.table::<f32>(table).row(0)
     }
 
-    /// Runs the forward pass over `block` in batches and calls `take` after each batch.
+    /// Runs the forward pass over `block` in batches and calls `on_batch` after each batch.
     fn evaluate(
         &self,
         block: &Block,
         params: &Params,
-        mut take: impl FnMut(&mut Pass, std::ops::Range<usize>),
+        mut on_batch: impl FnMut(&mut Pass, std::ops::Range<usize>),
     ) {
         let input = Input::new(block, params.table(INPUT), self.columns);
         self.with_pass(|pass| {
@@ -175,7 +175,7 @@ impl<A: Architecture> Network<A> {
                 let rows = start..(start + EVAL_BATCH_ROWS).min(block.rows());
                 input.fill(&mut pass.input, rows.clone());
                 pass.forward(&self.layers, self.eval_parameters(params), rows.len());
-                take(pass, rows);
+                on_batch(pass, rows);
             }
         });
     }
@@ -193,14 +193,14 @@ impl<A: Architecture> Algorithm for Network<A> {
     type Config = A::Config;
     type Local = EpochStats;
 
-    fn new(config: &A::Config, at: &TrainingContext) -> Result<(Network<A>, Plan)> {
-        let Shape { kind, rows, columns, .. } = at.shape;
+    fn new(config: &A::Config, context: &TrainingContext) -> Result<(Network<A>, Plan)> {
+        let Shape { kind, rows, columns, .. } = context.shape;
         let name = A::ABOUT.name;
         if *kind != Kind::Labelled {
             return Err(Error::Usage(format!("{name}: requires labeled rows, but got {kind:?} data")));
         }
         let task = A::task(config);
-        let outputs = task.outputs(name, at.shape)?;
+        let outputs = task.outputs(name, context.shape)?;
         let training = A::training(config).clone();
         training.check(name)?;
         if task == Task::Regression && training.class_weight != ClassWeights::None {
@@ -212,7 +212,7 @@ impl<A: Architecture> Algorithm for Network<A> {
             layers: A::layers(config, *columns, outputs)?,
             batch: training.batch.batch_size(name, *rows)?,
             training,
-            epochs: at.epochs,
+            epochs: context.epochs,
             outputs,
             is_regression: task == Task::Regression,
             columns: *columns,
@@ -300,14 +300,15 @@ impl<A: Architecture> Algorithm for Network<A> {
         let samples = params.table::<f32>(GRADIENT).row(0)[layers::length(&self.layers)];
         if samples > 0.0 {
             let epoch = sums.get("epoch") / sums.get("units").max(1.0);
-            return Step { training: &self.training, epoch, epochs: self.epochs }.take(A::ABOUT.name, params);
+            return Step { training: &self.training, epoch, epochs: self.epochs }
+                .apply(A::ABOUT.name, params);
         }
         // Initialize before the first step. A resumed run restores these tables from its checkpoint.
         if let Some((scale, target, seed)) =
             self.start.get().filter(|_| params.table::<f64>(PROGRESS).row(0)[0] == 0.0)
         {
             let mut input = params.table_mut::<f32>(INPUT);
-            input.row_mut(0)[..self.columns].copy_from_slice(&scale.origins);
+            input.row_mut(0)[..self.columns].copy_from_slice(&scale.offsets);
             input.row_mut(1)[..self.columns].copy_from_slice(&scale.factors);
             if self.is_regression {
                 input.row_mut(0)[self.columns] = target.mean;
@@ -333,8 +334,12 @@ impl<A: Architecture> Algorithm for Network<A> {
         match local {
             // Use the statistics of the current or just-finished epoch. A skipped block contributes nothing.
             Some(epoch_stats) if !is_first => {
-                let now = unit.epoch - usize::from(unit.clock == 0);
-                stats.add(&if epoch_stats.epoch == now { epoch_stats.stats } else { BatchStats::default() });
+                let current_epoch = unit.epoch - usize::from(unit.clock == 0);
+                stats.add(&if epoch_stats.epoch == current_epoch {
+                    epoch_stats.stats
+                } else {
+                    BatchStats::default()
+                });
             }
             _ => self.evaluate(unit.block, params, |pass, rows| {
                 stats.add(&self.loss(pass, unit.block, rows, self.target_scale(params)));

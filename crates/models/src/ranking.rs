@@ -34,6 +34,7 @@ impl Ord for Scored {
 }
 
 /// Returns the `n` highest `scores` in descending order, excluding scores of −∞.
+#[doc(alias = "top_k")]
 pub fn best_of(scores: &[f32], n: usize) -> Vec<Scored> {
     let mut best: BinaryHeap<Reverse<Scored>> = BinaryHeap::new();
     for (item, score) in (0..).zip(scores).filter(|(_, score)| **score > f32::NEG_INFINITY) {
@@ -80,14 +81,15 @@ impl Factors {
     }
 }
 
-/// Calls `take(user, top_items)` for each row of `users` with the `n` items that have the highest dot
+/// Calls `visit(user, top_items)` for each row of `users` with the `n` items that have the highest dot
 /// product, excluding the items in `seen(user)`.
+#[doc(alias = "top_items")]
 pub fn best<'a>(
     users: &Factors,
     items: &Factors,
     n: usize,
     seen: impl Fn(usize) -> &'a [u32],
-    mut take: impl FnMut(usize, Vec<Scored>),
+    mut visit: impl FnMut(usize, Vec<Scored>),
 ) {
     let (count, width) = (items.count(), items.width);
     let mut product = Product::new(isa::level());
@@ -104,7 +106,7 @@ pub fn best<'a>(
             for item in seen(user).iter().filter(|item| (**item as usize) < count) {
                 scores[*item as usize] = f32::NEG_INFINITY;
             }
-            take(user, best_of(scores, n));
+            visit(user, best_of(scores, n));
         }
     }
 }
@@ -117,29 +119,30 @@ pub fn items_of(ratings: &Ratings, user: u32) -> &[u32] {
 }
 
 /// Returns the precision, recall, normalized discounted cumulative gain and average precision of the first
-/// `k` items of `best`. `wanted` lists the relevant items and must be sorted and non-empty.
+/// `k` items of `best`. `relevant` lists the relevant items and must be sorted and non-empty.
 ///
 /// ```text
 /// precision = hits / k
-/// recall = hits / |wanted|
+/// recall = hits / |relevant|
 /// ndcg = Σ hit_i / log₂(i + 1) ÷ Σ_{i ≤ m} 1 / log₂(i + 1)
 /// average precision = Σ hit_i · (hits up to i) / i ÷ m
 /// ```
 ///
-/// Positions i run from 1 to k, and m = min(k, |wanted|).
-pub fn quality(best: &[Scored], wanted: &[u32], k: usize) -> [f64; 4] {
+/// Positions i run from 1 to k, and m = min(k, |relevant|).
+#[doc(alias = "ranking_metrics")]
+pub fn quality(best: &[Scored], relevant: &[u32], k: usize) -> [f64; 4] {
     let gain = |position: usize| 1.0 / (position as f64 + 2.0).log2();
-    let max_hits = k.min(wanted.len());
+    let max_hits = k.min(relevant.len());
     let (mut hits, mut dcg, mut precisions) = (0.0, 0.0, 0.0);
     for (position, scored) in best.iter().take(k).enumerate() {
-        if wanted.binary_search(&scored.item).is_ok() {
+        if relevant.binary_search(&scored.item).is_ok() {
             hits += 1.0;
             dcg += gain(position);
             precisions += hits / (position as f64 + 1.0);
         }
     }
     let ideal: f64 = (0..max_hits).map(gain).sum();
-    [hits / k as f64, hits / wanted.len() as f64, dcg / ideal, precisions / max_hits as f64]
+    [hits / k as f64, hits / relevant.len() as f64, dcg / ideal, precisions / max_hits as f64]
 }
 
 /// Names of the sums of [`measure`], in the order of [`quality`].
@@ -148,16 +151,16 @@ const SUMS: [&str; 4] = ["precision", "recall", "ndcg", "map"];
 /// Adds the [`quality`] of each test user's recommendations to `sums`, and the user count as `users`.
 ///
 /// A user counts if one of their test items is known to the model and absent from their training ratings
-/// in `beside`. `row(user)` returns a user's factors.
+/// in `train_block`. `row(user)` returns a user's factors.
 pub fn measure<'a>(
-    (test, beside): (&Ratings, Option<&Block>),
+    (test, train_block): (&Ratings, Option<&Block>),
     row: impl Fn(u32) -> &'a [f32],
     items: &Factors,
     k: usize,
     sums: &mut Sums,
 ) {
     let none = Ratings::default();
-    let seen = match beside.map(|block| &block.contents) {
+    let seen = match train_block.map(|block| &block.contents) {
         Some(Contents::Ratings(ratings)) => ratings,
         _ => &none,
     };
@@ -168,15 +171,16 @@ pub fn measure<'a>(
     counts.sort_by_key(|(user, item, _)| (*user, *item));
     // A pair whose counts cancel, such as a returned purchase, is not relevant.
     let duplicates = counts.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
-    let liked =
+    let positive =
         duplicates.filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
-    let wanted: Vec<(u32, u32)> = liked.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
+    let relevant: Vec<(u32, u32)> = positive.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
     let (mut test_users, mut lists) = (Vec::new(), Vec::new());
-    for own in wanted.chunk_by(|a, b| a.0 == b.0) {
-        let seen_items = items_of(seen, own[0].0);
-        let new: Vec<u32> = own.iter().map(|pair| pair.1).filter(|item| !seen_items.contains(item)).collect();
+    for user_pairs in relevant.chunk_by(|a, b| a.0 == b.0) {
+        let seen_items = items_of(seen, user_pairs[0].0);
+        let new: Vec<u32> =
+            user_pairs.iter().map(|pair| pair.1).filter(|item| !seen_items.contains(item)).collect();
         if !new.is_empty() {
-            test_users.push(own[0].0);
+            test_users.push(user_pairs[0].0);
             lists.push(new);
         }
     }
@@ -210,11 +214,11 @@ mod tests {
     #[test]
     fn ranking_metrics_match_their_definitions() {
         let list: Vec<Scored> = [7, 5, 3, 9, 4].map(|item| Scored { item, score: 1.0 / item as f32 }).into();
-        let found = quality(&list, &[3, 4, 7], 4);
+        let actual = quality(&list, &[3, 4, 7], 4);
         let dcg = 1.0 + 0.5; // 1 / log₂ 2 and 1 / log₂ 4
         let ideal = 1.0 + 1.0 / 3f64.log2() + 0.5;
-        let wanted = [2.0 / 4.0, 2.0 / 3.0, dcg / ideal, (1.0 + 2.0 / 3.0) / 3.0];
-        found.iter().zip(wanted).for_each(|(found, wanted)| assert!((found - wanted).abs() < 1e-12));
+        let expected = [2.0 / 4.0, 2.0 / 3.0, dcg / ideal, (1.0 + 2.0 / 3.0) / 3.0];
+        actual.iter().zip(expected).for_each(|(actual, expected)| assert!((actual - expected).abs() < 1e-12));
         assert_eq!(quality(&list, &[5, 7], 2), [1.0; 4]);
         assert_eq!(quality(&[], &[5], 2), [0.0; 4]);
     }
@@ -224,17 +228,21 @@ mod tests {
         let users = Factors { width: 2, values: vec![1.0, 0.0, 0.0, 1.0] };
         let items = Factors { width: 2, values: vec![1.0, 5.0, 3.0, 5.0, 2.0, 1.0, 9.0, 0.0] };
         let seen: [&[u32]; 2] = [&[3], &[]];
-        let mut found = Vec::new();
+        let mut actual = Vec::new();
         best(
             &users,
             &items,
             3,
             |user| seen[user],
             |user, list| {
-                found.push((user, list.iter().map(|scored| (scored.item, scored.score)).collect::<Vec<_>>()));
+                actual
+                    .push((user, list.iter().map(|scored| (scored.item, scored.score)).collect::<Vec<_>>()));
             },
         );
         // Ties go to the lower index.
-        assert_eq!(found, [(0, vec![(1, 3.0), (2, 2.0), (0, 1.0)]), (1, vec![(0, 5.0), (1, 5.0), (2, 1.0)])]);
+        assert_eq!(
+            actual,
+            [(0, vec![(1, 3.0), (2, 2.0), (0, 1.0)]), (1, vec![(0, 5.0), (1, 5.0), (2, 1.0)])]
+        );
     }
 }

@@ -85,6 +85,7 @@ impl Recommender {
     }
 
     /// Returns the row of a new user with the given ratings or counts, solved exactly with the items fixed.
+    #[doc(alias = "fold_in")]
     pub fn row_of(&self, ratings: &[(u32, f32)]) -> Vec<f32> {
         let has_bias = self.items.width > self.rank;
         let layout = Layout::new(self.rank, has_bias);
@@ -121,14 +122,15 @@ impl Recommender {
         row
     }
 
-    /// Calls `take(index, top_items)` with the `n` best items for each user in `rows`, excluding the items in
+    /// Calls `visit(index, top_items)` with the `n` best items for each user in `rows`, excluding the items in
     /// `seen(index)`.
+    #[doc(alias = "recommend")]
     pub fn best<'a>(
         &self,
         rows: &Factors,
         n: usize,
         seen: impl Fn(usize) -> &'a [u32],
-        mut take: impl FnMut(usize, Vec<Scored>),
+        mut visit: impl FnMut(usize, Vec<Scored>),
     ) {
         // Replace each user's bias by 1, so that the product adds the item's bias. The user's bias does not
         // affect the order and is added afterward.
@@ -146,7 +148,7 @@ impl Recommender {
         ranking::best(&users, &self.items, n, seen, |index, mut best| {
             let offset = self.mean + biases.get(index).copied().unwrap_or(0.0);
             best.iter_mut().for_each(|scored| scored.score += offset);
-            take(index, best);
+            visit(index, best);
         });
     }
 
@@ -154,12 +156,12 @@ impl Recommender {
     pub fn similar(&self, item: u32, n: usize) -> Vec<Scored> {
         let factors = |item: usize| &self.items.row(item)[..self.rank];
         let dot = |left: &[f32], right: &[f32]| left.iter().zip(right).map(|(l, r)| l * r).sum::<f32>();
-        let own = factors(item as usize);
-        let length = dot(own, own).sqrt().max(1e-30);
+        let query = factors(item as usize);
+        let length = dot(query, query).sqrt().max(1e-30);
         let similarity = |other: usize| {
-            let (is_own, other) = (other == item as usize, factors(other));
-            let cosine = dot(own, other) / (length * dot(other, other).sqrt().max(1e-30));
-            if is_own { f32::NEG_INFINITY } else { cosine.min(1.0) }
+            let (is_query, other) = (other == item as usize, factors(other));
+            let cosine = dot(query, other) / (length * dot(other, other).sqrt().max(1e-30));
+            if is_query { f32::NEG_INFINITY } else { cosine.min(1.0) }
         };
         ranking::best_of(&(0..self.items.count()).map(similarity).collect::<Vec<_>>(), n)
     }

@@ -22,7 +22,8 @@ mod details;
 mod tests;
 
 use crate::factors::{
-    Seed, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products, sparsify, worst,
+    ReseedSlot, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products, sparsify,
+    worst_row,
 };
 use code::{Codes, codes};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -47,15 +48,15 @@ const SQUARES: usize = 2;
 /// DᵀD: (K, K).
 const GRAM: usize = 3;
 /// The row that will replace an unused atom: (features, 1).
-const SEED: usize = 4;
-/// Scalar state: the clock count, the number of unused atoms and the error of the row in [`SEED`].
+const RESEED_ROW: usize = 4;
+/// Scalar state: the clock count, the number of unused atoms and the error of the row in [`RESEED_ROW`].
 const STATE: usize = 5;
 
 const CLOCKS: usize = 0;
 const UNUSED: usize = 1;
-const SEED_ERROR: usize = 2;
+const RESEED_ERROR: usize = 2;
 
-const RESEED: Seed = Seed { table: SEED, state: STATE, place: SEED_ERROR };
+const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, error_column: RESEED_ERROR };
 
 /// The maximum number of elements in the atoms, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
@@ -101,16 +102,17 @@ pub struct SparseCoding {
 impl SparseCoding {
     fn plan(&self) -> Plan {
         let (width, features) = (self.config.atoms, self.features);
-        let work = |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
-        let wide = |name: &str, rows, width| work(name, rows, width).element(Type::F64);
+        let working_table =
+            |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
+        let working_f64 = |name: &str, rows, width| working_table(name, rows, width).element(Type::F64);
         Plan::new(vec![
             TableSpec::new("atoms", features, width),
-            wide("code_totals", features, width).axis(Axis::Feature),
-            wide("code_squares", width, width),
+            working_f64("code_totals", features, width).axis(Axis::Feature),
+            working_f64("code_squares", width, width),
             // This table is saved because predictions need it.
             TableSpec::new("gram", width, width).axis(Axis::Whole).element(Type::F64),
-            work("code_seed", features, 1).axis(Axis::Feature),
-            wide("code_state", 1, 3),
+            working_table("code_seed", features, 1).axis(Axis::Feature),
+            working_f64("code_state", 1, 3),
         ])
     }
 
@@ -134,8 +136,8 @@ impl SparseCoding {
         let width = self.config.atoms;
         let (mut objective, mut nonzeros) = (0.0, 0usize);
         for (row, code) in codes.values.chunks_exact(width).enumerate() {
-            let size: f64 = code.iter().map(|value| f64::from(value.abs())).sum();
-            objective += 0.5 * codes.error(row, rows.square(row)) + self.config.lambda * size;
+            let l1_norm: f64 = code.iter().map(|value| f64::from(value.abs())).sum();
+            objective += 0.5 * codes.error(row, rows.square(row)) + self.config.lambda * l1_norm;
             nonzeros += code.iter().filter(|value| **value != 0.0).count();
         }
         sums.add("objective", objective);
@@ -303,18 +305,18 @@ impl Algorithm for SparseCoding {
         }
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
             let errors = (0..rows.count()).map(|row| codes.error(row, rows.square(row)));
-            let found = worst(errors, RESEED.error(params));
+            let candidate = worst_row(errors, RESEED.error(params));
             if let Some((row, error)) =
-                found.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
+                candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
             {
-                RESEED.put(params, rows, row, error);
+                RESEED.store(params, rows, row, error);
             }
         }
         add_products(rows, &codes.values, &mut params.table_mut(TOTALS));
         let width = self.config.atoms;
         let mut squares = params.table_mut::<f64>(SQUARES);
-        for (row, own) in gram(&codes.values, width, width).chunks_exact(width).enumerate() {
-            squares.row_mut(row).iter_mut().zip(own).for_each(|(sum, own)| *sum += own);
+        for (row, gram_row) in gram(&codes.values, width, width).chunks_exact(width).enumerate() {
+            squares.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
         }
         sums.add("rows", rows.count() as f64);
         Ok(())
@@ -326,10 +328,10 @@ impl Algorithm for SparseCoding {
             self.reseed(params, &unused);
             let mut state = params.table_mut::<f64>(STATE);
             state.row_mut(0)[CLOCKS] += 1.0;
-            let keep = 1.0 - 1.0 / (state.row(0)[CLOCKS] + 1.0);
-            let keep = libm::pow(keep, self.config.forgetting);
+            let decay = 1.0 - 1.0 / (state.row(0)[CLOCKS] + 1.0);
+            let decay = libm::pow(decay, self.config.forgetting);
             for table in [TOTALS, SQUARES] {
-                params.table_mut::<f64>(table).flat_mut().iter_mut().for_each(|value| *value *= keep);
+                params.table_mut::<f64>(table).flat_mut().iter_mut().for_each(|value| *value *= decay);
             }
         }
         self.update_gram(params);
@@ -364,7 +366,7 @@ impl Algorithm for SparseCoding {
     /// Writes `atoms.tsv`, with the norm and the ten largest features of one atom per line.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let count = self.config.atoms.min(MAX_LISTED);
-        let lengths = (0..count).map(|atom| params.table::<f64>(GRAM).row(atom)[atom].sqrt());
-        out("atoms.tsv", components_tsv("atom", params.table(ATOMS), lengths, names));
+        let norms = (0..count).map(|atom| params.table::<f64>(GRAM).row(atom)[atom].sqrt());
+        out("atoms.tsv", components_tsv("atom", params.table(ATOMS), norms, names));
     }
 }

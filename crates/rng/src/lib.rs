@@ -30,9 +30,9 @@ pub fn stream(seed: u64, purpose: &str, keys: &[u64]) -> Stream {
 }
 
 /// Returns the number of cases for a property test: `long` if `DUNLIN_TESTS=long` is set (`./check long`),
-/// otherwise `brief`.
-pub fn cases(brief: usize, long: usize) -> usize {
-    if std::env::var("DUNLIN_TESTS").is_ok_and(|wanted| wanted == "long") { long } else { brief }
+/// otherwise `short`.
+pub fn cases(short: usize, long: usize) -> usize {
+    if std::env::var("DUNLIN_TESTS").is_ok_and(|mode| mode == "long") { long } else { short }
 }
 
 impl Stream {
@@ -45,6 +45,7 @@ impl Stream {
 
     /// Returns a uniform value in [0, 1) with 53 random bits.
     #[inline(always)]
+    #[doc(alias = "uniform")]
     pub fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
     }
@@ -57,6 +58,7 @@ impl Stream {
 
     /// Returns a uniform value in `0..bound`, with bias below bound / 2^64. `bound` must be at least 1.
     #[inline(always)]
+    #[doc(alias = "randint")]
     pub fn below(&mut self, bound: usize) -> usize {
         ((u128::from(self.next()) * bound as u128) >> 64) as usize
     }

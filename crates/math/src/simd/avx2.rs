@@ -21,7 +21,7 @@ impl Avx2 {
 }
 
 /// Runs intrinsics whose features the token guarantees.
-macro_rules! with_proof {
+macro_rules! with_features {
     ($e:expr) => {
         // SAFETY: the caller holds an `Avx2`, so the processor has AVX2 and FMA; pointers come from
         // references to arrays of eight elements.
@@ -30,7 +30,7 @@ macro_rules! with_proof {
 }
 
 /// The eight elements starting at 7 − i form a mask for lane i.
-static ONE_LANE: [i32; 15] = [0, 0, 0, 0, 0, 0, 0, -1, 0, 0, 0, 0, 0, 0, 0];
+static LANE_MASKS: [i32; 15] = [0, 0, 0, 0, 0, 0, 0, -1, 0, 0, 0, 0, 0, 0, 0];
 
 /// Splits sixteen elements into two halves.
 #[inline(always)]
@@ -44,7 +44,7 @@ impl Avx2 {
     /// bitwise unchanged.
     #[inline(always)]
     fn scan_fours(self, floats: __m256) -> __m256 {
-        with_proof!({
+        with_features!({
             let evens = _mm256_castsi256_ps(_mm256_slli_epi64::<32>(_mm256_castps_si256(floats)));
             let one = _mm256_add_ps(floats, evens);
             let second = _mm256_shuffle_ps::<0b01_01_00_00>(_mm256_setzero_ps(), one);
@@ -55,7 +55,7 @@ impl Avx2 {
     /// Loads max(count, 0) as floats.
     #[inline(always)]
     fn count(self, counts: &[i32; 8]) -> __m256 {
-        with_proof!({
+        with_features!({
             let counts = _mm256_loadu_si256(counts.as_ptr().cast());
             _mm256_cvtepi32_ps(_mm256_max_epi32(counts, _mm256_setzero_si256()))
         })
@@ -64,13 +64,13 @@ impl Avx2 {
     /// Returns a bit mask of the lanes that are at most `value`.
     #[inline(always)]
     fn half_at_most(self, floats: __m256, value: __m256) -> u32 {
-        with_proof!(_mm256_movemask_ps(_mm256_cmp_ps::<_CMP_LE_OQ>(floats, value)) as u32)
+        with_features!(_mm256_movemask_ps(_mm256_cmp_ps::<_CMP_LE_OQ>(floats, value)) as u32)
     }
 
     /// Broadcasts lane `LANE`.
     #[inline(always)]
     fn lane<const LANE: i32>(self, floats: __m256) -> __m256 {
-        with_proof!(_mm256_permutevar8x32_ps(floats, _mm256_set1_epi32(LANE)))
+        with_features!(_mm256_permutevar8x32_ps(floats, _mm256_set1_epi32(LANE)))
     }
 }
 
@@ -81,7 +81,7 @@ impl Simd for Avx2 {
     #[inline(always)]
     fn floats(self, lanes: &[f32; 16]) -> [__m256; 2] {
         let [low, high] = halves(lanes);
-        with_proof!([_mm256_loadu_ps(low.as_ptr()), _mm256_loadu_ps(high.as_ptr())])
+        with_features!([_mm256_loadu_ps(low.as_ptr()), _mm256_loadu_ps(high.as_ptr())])
     }
     #[inline(always)]
     fn counts(self, counts: &[i32; 16]) -> [__m256; 2] {
@@ -91,38 +91,38 @@ impl Simd for Avx2 {
     #[inline(always)]
     fn store(self, floats: [__m256; 2], lanes: &mut [f32; 16]) {
         let (halves, _) = lanes.as_chunks_mut::<8>();
-        with_proof!({
+        with_features!({
             _mm256_storeu_ps(halves[0].as_mut_ptr(), floats[0]);
             _mm256_storeu_ps(halves[1].as_mut_ptr(), floats[1]);
         });
     }
     #[inline(always)]
     fn splat(self, value: f32) -> [__m256; 2] {
-        [with_proof!(_mm256_set1_ps(value)); 2]
+        [with_features!(_mm256_set1_ps(value)); 2]
     }
     #[inline(always)]
     fn add(self, a: [__m256; 2], b: [__m256; 2]) -> [__m256; 2] {
-        with_proof!([_mm256_add_ps(a[0], b[0]), _mm256_add_ps(a[1], b[1])])
+        with_features!([_mm256_add_ps(a[0], b[0]), _mm256_add_ps(a[1], b[1])])
     }
     #[inline(always)]
     fn sub(self, a: [__m256; 2], b: [__m256; 2]) -> [__m256; 2] {
-        with_proof!([_mm256_sub_ps(a[0], b[0]), _mm256_sub_ps(a[1], b[1])])
+        with_features!([_mm256_sub_ps(a[0], b[0]), _mm256_sub_ps(a[1], b[1])])
     }
     #[inline(always)]
     fn mul(self, a: [__m256; 2], b: [__m256; 2]) -> [__m256; 2] {
-        with_proof!([_mm256_mul_ps(a[0], b[0]), _mm256_mul_ps(a[1], b[1])])
+        with_features!([_mm256_mul_ps(a[0], b[0]), _mm256_mul_ps(a[1], b[1])])
     }
     #[inline(always)]
     fn fma(self, a: [__m256; 2], b: [__m256; 2], c: [__m256; 2]) -> [__m256; 2] {
-        with_proof!([_mm256_fmadd_ps(a[0], b[0], c[0]), _mm256_fmadd_ps(a[1], b[1], c[1])])
+        with_features!([_mm256_fmadd_ps(a[0], b[0], c[0]), _mm256_fmadd_ps(a[1], b[1], c[1])])
     }
     #[inline(always)]
     fn min(self, a: [__m256; 2], b: [__m256; 2]) -> [__m256; 2] {
-        with_proof!([_mm256_min_ps(a[0], b[0]), _mm256_min_ps(a[1], b[1])])
+        with_features!([_mm256_min_ps(a[0], b[0]), _mm256_min_ps(a[1], b[1])])
     }
     #[inline(always)]
     fn least(self, a: [__m256; 2]) -> f32 {
-        with_proof!({
+        with_features!({
             let eight = _mm256_min_ps(a[0], a[1]);
             let four = _mm_min_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
             let two = _mm_min_ps(four, _mm_movehl_ps(four, four));
@@ -131,7 +131,7 @@ impl Simd for Avx2 {
     }
     #[inline(always)]
     fn total(self, a: [__m256; 2]) -> f32 {
-        with_proof!({
+        with_features!({
             let eight = _mm256_add_ps(a[0], a[1]);
             let four = _mm_add_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
             let two = _mm_add_ps(four, _mm_movehl_ps(four, four));
@@ -140,7 +140,7 @@ impl Simd for Avx2 {
     }
     #[inline(always)]
     fn at_most(self, a: [__m256; 2], value: f32) -> u32 {
-        let value = with_proof!(_mm256_set1_ps(value));
+        let value = with_features!(_mm256_set1_ps(value));
         self.half_at_most(a[0], value) | self.half_at_most(a[1], value) << 8
     }
     #[inline(always)]
@@ -150,7 +150,7 @@ impl Simd for Avx2 {
         // network.
         let (third, seventh) = (self.lane::<3>(low), self.lane::<7>(low));
         let (eleventh, fifteenth) = (self.lane::<3>(high), self.lane::<7>(high));
-        with_proof!({
+        with_features!({
             let low_four = _mm256_blend_ps::<0xf0>(low, _mm256_add_ps(low, third));
             let high_four = _mm256_blend_ps::<0xf0>(high, _mm256_add_ps(high, eleventh));
             let low_sum = _mm256_add_ps(seventh, third);
@@ -160,40 +160,41 @@ impl Simd for Avx2 {
     }
     #[inline(always)]
     fn first(self, floats: [__m256; 2]) -> f32 {
-        with_proof!(_mm256_cvtss_f32(floats[0]))
+        with_features!(_mm256_cvtss_f32(floats[0]))
     }
     #[inline(always)]
     fn put(self, vectors: &mut [[__m256; 2]], at: usize, value: f32) {
         let half = &mut vectors.as_flattened_mut()[at / 8];
-        let Some(here) = ONE_LANE[7 - at % 8..].first_chunk::<8>() else { return };
+        let Some(mask) = LANE_MASKS[7 - at % 8..].first_chunk::<8>() else { return };
         // Use bitwise operations: compilers turn a blend into a masked store, which stalls the next load.
-        *half = with_proof!({
-            let here = _mm256_castsi256_ps(_mm256_loadu_si256(here.as_ptr().cast()));
-            let new = _mm256_and_ps(here, _mm256_set1_ps(value));
-            _mm256_or_ps(_mm256_andnot_ps(here, *half), new)
+        *half = with_features!({
+            let mask = _mm256_castsi256_ps(_mm256_loadu_si256(mask.as_ptr().cast()));
+            let new = _mm256_and_ps(mask, _mm256_set1_ps(value));
+            _mm256_or_ps(_mm256_andnot_ps(mask, *half), new)
         });
     }
     #[inline(always)]
     fn hit(
         self,
         sums: &[[__m256; 2]],
-        rest: [__m256; 2],
-        along: [__m256; 2],
-        dart: [__m256; 2],
+        remainder: [__m256; 2],
+        prefix_sums: [__m256; 2],
+        threshold: [__m256; 2],
         last: usize,
     ) -> usize {
-        // For each lane, the negated count of sums that are at most `rest`.
+        // For each lane, the negated count of sums that are at most `remainder`.
         let mut vectors = [[0i32; 8]; 2];
         let mut above = 1 << last;
         for half in 0..2 {
-            with_proof!({
+            with_features!({
                 let mut count = _mm256_setzero_si256();
                 for sum in sums {
-                    let not_above = _mm256_cmp_ps::<_CMP_LE_OQ>(sum[half], rest[half]);
+                    let not_above = _mm256_cmp_ps::<_CMP_LE_OQ>(sum[half], remainder[half]);
                     count = _mm256_add_epi32(count, _mm256_castps_si256(not_above));
                 }
                 _mm256_storeu_si256(vectors[half].as_mut_ptr().cast(), count);
-                let lanes = _mm256_movemask_ps(_mm256_cmp_ps::<_CMP_GT_OQ>(along[half], dart[half]));
+                let lanes =
+                    _mm256_movemask_ps(_mm256_cmp_ps::<_CMP_GT_OQ>(prefix_sums[half], threshold[half]));
                 above |= lanes << (8 * half);
             });
         }

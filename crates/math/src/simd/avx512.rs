@@ -19,7 +19,7 @@ impl Avx512 {
 }
 
 /// Runs intrinsics whose features the token guarantees.
-macro_rules! with_proof {
+macro_rules! with_features {
     ($e:expr) => {
         // SAFETY: the caller holds an `Avx512`, so the processor has the features; pointers come from
         // references to sixteen elements.
@@ -44,50 +44,50 @@ impl Simd for Avx512 {
 
     #[inline(always)]
     fn floats(self, lanes: &[f32; 16]) -> __m512 {
-        with_proof!(_mm512_loadu_ps(lanes.as_ptr()))
+        with_features!(_mm512_loadu_ps(lanes.as_ptr()))
     }
     #[inline(always)]
     fn counts(self, counts: &[i32; 16]) -> __m512 {
-        with_proof!({
+        with_features!({
             let counts = _mm512_loadu_epi32(counts.as_ptr());
             _mm512_cvtepi32_ps(_mm512_max_epi32(counts, _mm512_setzero_si512()))
         })
     }
     #[inline(always)]
     fn store(self, floats: __m512, lanes: &mut [f32; 16]) {
-        with_proof!(_mm512_storeu_ps(lanes.as_mut_ptr(), floats))
+        with_features!(_mm512_storeu_ps(lanes.as_mut_ptr(), floats))
     }
     #[inline(always)]
     fn splat(self, value: f32) -> __m512 {
-        with_proof!(_mm512_set1_ps(value))
+        with_features!(_mm512_set1_ps(value))
     }
     #[inline(always)]
     fn add(self, a: __m512, b: __m512) -> __m512 {
-        with_proof!(_mm512_add_ps(a, b))
+        with_features!(_mm512_add_ps(a, b))
     }
     #[inline(always)]
     fn sub(self, a: __m512, b: __m512) -> __m512 {
-        with_proof!(_mm512_sub_ps(a, b))
+        with_features!(_mm512_sub_ps(a, b))
     }
     #[inline(always)]
     fn mul(self, a: __m512, b: __m512) -> __m512 {
-        with_proof!(_mm512_mul_ps(a, b))
+        with_features!(_mm512_mul_ps(a, b))
     }
     #[inline(always)]
     fn fma(self, a: __m512, b: __m512, c: __m512) -> __m512 {
-        with_proof!(_mm512_fmadd_ps(a, b, c))
+        with_features!(_mm512_fmadd_ps(a, b, c))
     }
     #[inline(always)]
     fn min(self, a: __m512, b: __m512) -> __m512 {
-        with_proof!(_mm512_min_ps(a, b))
+        with_features!(_mm512_min_ps(a, b))
     }
     #[inline(always)]
     fn least(self, a: __m512) -> f32 {
-        with_proof!(_mm512_reduce_min_ps(a))
+        with_features!(_mm512_reduce_min_ps(a))
     }
     #[inline(always)]
     fn total(self, a: __m512) -> f32 {
-        with_proof!({
+        with_features!({
             let eight = _mm256_add_ps(_mm512_castps512_ps256(a), _mm512_extractf32x8_ps::<1>(a));
             let four = _mm_add_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
             let two = _mm_add_ps(four, _mm_movehl_ps(four, four));
@@ -96,11 +96,11 @@ impl Simd for Avx512 {
     }
     #[inline(always)]
     fn at_most(self, a: __m512, value: f32) -> u32 {
-        with_proof!(u32::from(_mm512_cmp_ps_mask::<_CMP_LE_OQ>(a, _mm512_set1_ps(value))))
+        with_features!(u32::from(_mm512_cmp_ps_mask::<_CMP_LE_OQ>(a, _mm512_set1_ps(value))))
     }
     #[inline(always)]
     fn scan(self, floats: __m512) -> (__m512, __m512) {
-        with_proof!({
+        with_features!({
             let one = _mm512_mask_add_ps(floats, 0xaaaa, floats, _mm512_permute_ps::<0b10_10_00_00>(floats));
             let two = _mm512_mask_add_ps(one, 0xcccc, one, _mm512_permute_ps::<0b01_01_01_01>(one));
             let halves = _mm512_setr_epi32(3, 3, 3, 3, 3, 3, 3, 3, 11, 11, 11, 11, 11, 11, 11, 11);
@@ -112,32 +112,39 @@ impl Simd for Avx512 {
     }
     #[inline(always)]
     fn first(self, floats: __m512) -> f32 {
-        with_proof!(_mm512_cvtss_f32(floats))
+        with_features!(_mm512_cvtss_f32(floats))
     }
     #[inline(always)]
     fn put(self, vectors: &mut [__m512], at: usize, value: f32) {
         let (element, value) = (at as i32, self.splat(value));
         for (vector, elements) in vectors.iter_mut().zip(&ELEMENTS) {
-            *vector = with_proof!({
+            *vector = with_features!({
                 let elements = _mm512_loadu_epi32(elements.as_ptr());
-                let here = _mm512_cmpeq_epi32_mask(elements, _mm512_set1_epi32(element));
-                _mm512_mask_mov_ps(*vector, here, value)
+                let mask = _mm512_cmpeq_epi32_mask(elements, _mm512_set1_epi32(element));
+                _mm512_mask_mov_ps(*vector, mask, value)
             });
         }
         if at >= 128 {
-            vectors[at / 16] = with_proof!(_mm512_mask_mov_ps(vectors[at / 16], 1 << (at % 16), value));
+            vectors[at / 16] = with_features!(_mm512_mask_mov_ps(vectors[at / 16], 1 << (at % 16), value));
         }
     }
     #[inline(always)]
-    fn hit(self, sums: &[__m512], rest: __m512, along: __m512, dart: __m512, last: usize) -> usize {
-        with_proof!({
-            let mut topics = _mm512_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15);
+    fn hit(
+        self,
+        sums: &[__m512],
+        remainder: __m512,
+        prefix_sums: __m512,
+        threshold: __m512,
+        last: usize,
+    ) -> usize {
+        with_features!({
+            let mut indices = _mm512_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15);
             for sum in sums {
-                let not_above = _mm512_cmp_ps_mask::<_CMP_LE_OQ>(*sum, rest);
-                topics = _mm512_mask_add_epi32(topics, not_above, topics, _mm512_set1_epi32(16));
+                let not_above = _mm512_cmp_ps_mask::<_CMP_LE_OQ>(*sum, remainder);
+                indices = _mm512_mask_add_epi32(indices, not_above, indices, _mm512_set1_epi32(16));
             }
-            let above = _kor_mask16(_mm512_cmp_ps_mask::<_CMP_GT_OQ>(along, dart), 1 << last);
-            _mm512_cvtsi512_si32(_mm512_maskz_compress_epi32(above, topics)) as usize
+            let above = _kor_mask16(_mm512_cmp_ps_mask::<_CMP_GT_OQ>(prefix_sums, threshold), 1 << last);
+            _mm512_cvtsi512_si32(_mm512_maskz_compress_epi32(above, indices)) as usize
         })
     }
 }

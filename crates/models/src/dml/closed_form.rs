@@ -26,7 +26,7 @@ const PIVOTS: usize = 8;
 
 impl Dml {
     /// Adds the labeled rows to the sums that the closed form needs.
-    pub(super) fn gather(&self, rows: &Rows, params: &mut Params) {
+    pub(super) fn accumulate(&self, rows: &Rows, params: &mut Params) {
         let (features, mut values) = (self.shape.columns, Vec::new());
         let mut classes = params.table_mut::<f64>(CLASSES);
         for (row, class) in rows.classes().iter().enumerate() {
@@ -51,22 +51,22 @@ impl Dml {
         let (size, table) = (self.shape.columns, params.table::<f64>(CLASSES));
         let mut within = flat(params.table(SQUARES));
         let mut total = within.clone();
-        let mut all = vec![0.0; size + 1];
-        let subtract_mean = |from: &mut [f64], sums: &[f64]| {
-            for (row, left) in from.chunks_exact_mut(size).zip(sums) {
+        let mut overall_sums = vec![0.0; size + 1];
+        let subtract_mean = |scatter: &mut [f64], sums: &[f64]| {
+            for (row, left) in scatter.chunks_exact_mut(size).zip(sums) {
                 let factor = left / sums[size];
                 row.iter_mut().zip(sums).for_each(|(value, right)| *value -= factor * right);
             }
         };
         for class in (0..table.rows()).map(|class| table.row(class)).filter(|class| class[size] > 0.0) {
             subtract_mean(&mut within, class);
-            all.iter_mut().zip(class).for_each(|(sum, value)| *sum += value);
+            overall_sums.iter_mut().zip(class).for_each(|(sum, value)| *sum += value);
         }
-        subtract_mean(&mut total, &all);
+        subtract_mean(&mut total, &overall_sums);
         let scales = self.scales(params);
         for matrix in [&mut within, &mut total] {
             for (row, left) in matrix.chunks_exact_mut(size).zip(&scales) {
-                let factor = f64::from(*left) / all[size];
+                let factor = f64::from(*left) / overall_sums[size];
                 row.iter_mut().zip(&scales).for_each(|(value, right)| *value *= factor * f64::from(*right));
             }
         }
@@ -98,8 +98,8 @@ impl Dml {
     /// distances of similar and of random pairs.
     pub(super) fn solve(&self, params: &mut Params) -> Result<()> {
         let (size, [within, total]) = (self.shape.columns, self.covariances(params));
-        let found = metric(within.clone(), total.clone(), size);
-        let mut metric = found.ok_or_else(|| {
+        let solution = metric(within.clone(), total.clone(), size);
+        let mut metric = solution.ok_or_else(|| {
             Error::Data(
                 "dml: the feature covariances are all 0 or not finite; check that at least one feature \
                  varies"
@@ -126,12 +126,12 @@ impl Dml {
 /// finite solution.
 pub(super) fn metric(mut within: Vec<f64>, mut total: Vec<f64>, size: usize) -> Option<Vec<f64>> {
     let mean = |matrix: &[f64]| matrix.iter().step_by(size + 1).sum::<f64>() / size as f64;
-    let (own, all) = (mean(&within), mean(&total));
+    let (mean_within, mean_total) = (mean(&within), mean(&total));
     within
         .iter_mut()
         .step_by(size + 1)
-        .for_each(|value| *value += RIDGE * own.max(MIN_WITHIN_VARIANCE * all));
-    total.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * all);
+        .for_each(|value| *value += RIDGE * mean_within.max(MIN_WITHIN_VARIANCE * mean_total));
+    total.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * mean_total);
     // The iteration tracks both matrices and their inverses.
     let (mut left, mut right) = (inverse(&within, size)?, total);
     let (mut left_inverse, mut right_inverse) = (within, inverse(&right, size)?);
@@ -179,23 +179,24 @@ impl Kernel for Invert<'_> {
         let mut panel = vec![0.0f64; PIVOTS * size];
         for first in (0..size).step_by(PIVOTS) {
             let count = PIVOTS.min(size - first);
-            let mut corner = [[0.0f64; PIVOTS]; PIVOTS];
-            for (row, corner) in corner[..count].iter_mut().enumerate() {
-                corner[..count].copy_from_slice(&matrix[(first + row) * size + first..][..count]);
+            let mut pivot_block = [[0.0f64; PIVOTS]; PIVOTS];
+            for (row, pivot_block) in pivot_block[..count].iter_mut().enumerate() {
+                pivot_block[..count].copy_from_slice(&matrix[(first + row) * size + first..][..count]);
             }
-            if !invert_corner(&mut corner, count) {
+            if !invert_pivot_block(&mut pivot_block, count) {
                 return false;
             }
             // Multiply the pivot rows by the inverse of the pivot block.
-            for (out, corner) in panel.chunks_exact_mut(size).zip(&corner[..count]) {
+            for (out, pivot_block) in panel.chunks_exact_mut(size).zip(&pivot_block[..count]) {
                 out.fill(0.0);
-                for (factor, row) in corner.iter().zip(matrix[first * size..].chunks_exact(size)).take(count)
+                for (factor, row) in
+                    pivot_block.iter().zip(matrix[first * size..].chunks_exact(size)).take(count)
                 {
                     for (out, value) in out.iter_mut().zip(row) {
                         *out = factor.mul_add(*value, *out);
                     }
                 }
-                out[first..first + count].copy_from_slice(&corner[..count]);
+                out[first..first + count].copy_from_slice(&pivot_block[..count]);
             }
             for (at, row) in matrix.chunks_exact_mut(size).enumerate() {
                 if (first..first + count).contains(&at) {
@@ -229,17 +230,17 @@ fn add_panel(row: &mut [f64], factors: &[f64; PIVOTS], panel: &[f64]) {
 
 /// Inverts the leading `count` x `count` block in place. Returns false if a pivot is not positive.
 #[inline(always)]
-fn invert_corner(corner: &mut [[f64; PIVOTS]; PIVOTS], count: usize) -> bool {
+fn invert_pivot_block(pivot_block: &mut [[f64; PIVOTS]; PIVOTS], count: usize) -> bool {
     for k in 0..count {
-        let pivot = std::mem::replace(&mut corner[k][k], 1.0);
+        let pivot = std::mem::replace(&mut pivot_block[k][k], 1.0);
         if !(pivot > 0.0 && pivot.is_finite()) {
             return false;
         }
-        corner[k].iter_mut().for_each(|value| *value /= pivot);
-        let own = corner[k];
-        for (_, row) in corner.iter_mut().enumerate().filter(|(at, _)| *at != k) {
+        pivot_block[k].iter_mut().for_each(|value| *value /= pivot);
+        let pivot_row = pivot_block[k];
+        for (_, row) in pivot_block.iter_mut().enumerate().filter(|(at, _)| *at != k) {
             let factor = std::mem::take(&mut row[k]);
-            row.iter_mut().zip(&own).for_each(|(value, own)| *value -= factor * own);
+            row.iter_mut().zip(&pivot_row).for_each(|(value, entry)| *value -= factor * entry);
         }
     }
     true
@@ -268,8 +269,8 @@ mod tests {
     fn the_inverse_times_the_matrix_is_the_identity() {
         for size in [1, 7, 8, 9, 30] {
             let matrix = covariance(size, 1);
-            let found = product(&matrix, &inverse(&matrix, size).expect("definite"), size);
-            for (at, value) in found.iter().enumerate() {
+            let identity = product(&matrix, &inverse(&matrix, size).expect("definite"), size);
+            for (at, value) in identity.iter().enumerate() {
                 let expected = f64::from(u8::from(at / size == at % size));
                 assert!((value - expected).abs() < 1e-6, "{size}: {value} at {at}");
             }
@@ -282,17 +283,17 @@ mod tests {
     fn geometric_mean_maps_one_covariance_to_the_other() {
         for size in [1, 5, 20] {
             let (within, total) = (covariance(size, 1), covariance(size, 2));
-            let found = metric(within.clone(), total.clone(), size).expect("the geometric mean exists");
-            let ridged = |mut matrix: Vec<f64>| {
+            let solution = metric(within.clone(), total.clone(), size).expect("the geometric mean exists");
+            let add_ridge = |mut matrix: Vec<f64>| {
                 let mean = matrix.iter().step_by(size + 1).sum::<f64>() / size as f64;
                 matrix.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * mean);
                 matrix
             };
-            let (within, total) = (ridged(within), ridged(total));
-            let again = product(&product(&found, &within, size), &found, size);
+            let (within, total) = (add_ridge(within), add_ridge(total));
+            let reconstructed = product(&product(&solution, &within, size), &solution, size);
             let largest = total.iter().fold(0.0f64, |largest, value| largest.max(value.abs()));
-            for (again, total) in again.iter().zip(&total) {
-                assert!((again - total).abs() < 1e-6 * largest, "{size}: {again} {total}");
+            for (reconstructed, total) in reconstructed.iter().zip(&total) {
+                assert!((reconstructed - total).abs() < 1e-6 * largest, "{size}: {reconstructed} {total}");
             }
         }
     }

@@ -10,8 +10,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "solver",
             "auto, nca, descent or closed",
-            "neighborhood components analysis, SGD on random pairs, or a closed form from covariances; auto: nca, unless settings of \
-             steps or pairs are given or the strategy is not bsp or allreduce",
+            "neighborhood components analysis, SGD on random pairs, or a closed form from covariances; auto: nca, unless a setting \
+             of descent is changed or the strategy is not bsp or allreduce",
         )
         .before("descent"),
         setting("rank", "0 to the number of features", "number of rows of the map L; 0 means one per feature, of which nca learns at most 128"),
@@ -63,7 +63,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table("nca_references", "references x features", "the candidate neighbors"),
         table("nca_labels", "references x 1", "their classes"),
         table("nca_embeddings", "references x rank", "their embeddings"),
-        table("nca_backward", "references x rank", "the gradient with respect to those"),
+        table("nca_backward", "references x rank", "the gradient with respect to their embeddings"),
         table("nca_state", "1 x 2", "clock count and scatter ratio"),
         table("nca_map", "features x rank", "L without zero padding"),
     ],

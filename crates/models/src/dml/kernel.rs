@@ -43,17 +43,17 @@ pub(super) struct Differences {
 /// Trains on all batches and returns the summed loss, measured before each batch's update. Stops early and
 /// returns NaN if the loss or gradient is not finite.
 pub(super) fn run(level: Isa, pass: &Pass, table: &mut TableMut<f32>) -> f64 {
-    run_at(level, Batches(pass, table))
+    run_at(level, TrainBatches(pass, table))
 }
 
-struct Batches<'a, 't>(&'a Pass<'a>, &'a mut TableMut<'t, f32>);
+struct TrainBatches<'a, 't>(&'a Pass<'a>, &'a mut TableMut<'t, f32>);
 
-impl Kernel for Batches<'_, '_> {
+impl Kernel for TrainBatches<'_, '_> {
     type Out = f64;
 
     #[inline(always)]
     fn run(self) -> f64 {
-        batches(self.0, self.1)
+        train_batches(self.0, self.1)
     }
 }
 
@@ -74,7 +74,7 @@ impl Kernel for Distances<'_, '_> {
         for pairs in pass.pairs.rows.chunks(pass.batch) {
             batch.fill(pass, pairs.iter().copied());
             batch.project(table.stride(), |row| table.padded(row));
-            out.extend(batch.embeddings.chunks_exact(table.stride()).map(squares));
+            out.extend(batch.embeddings.chunks_exact(table.stride()).map(squared_norm));
         }
         out
     }
@@ -106,7 +106,7 @@ impl Kernel for Embeddings<'_, '_> {
             embedding.fill(0.0);
             rows.each(row, |column, value| {
                 if let Some(scale) = scales.get(column) {
-                    add(&mut embedding, value * scale, table.padded(column));
+                    add_scaled(&mut embedding, value * scale, table.padded(column));
                 }
             });
             out(row, &embedding);
@@ -115,7 +115,7 @@ impl Kernel for Embeddings<'_, '_> {
 }
 
 #[inline(always)]
-fn batches(pass: &Pass, table: &mut TableMut<f32>) -> f64 {
+fn train_batches(pass: &Pass, table: &mut TableMut<f32>) -> f64 {
     let (mut loss, mut batch) = (0.0, Differences::default());
     let mut gram = vec![0.0; pass.rank * table.stride()];
     for order in pass.order.chunks(pass.batch) {
@@ -166,10 +166,10 @@ impl Differences {
             for (columns, values) in columns.zip(self.values[ends[0]..ends[1]].chunks(4)) {
                 if let (&[a, b, c, d], &[v, w, x, y]) = (columns, values) {
                     let rows = [a, b, c, d].map(|column| row(column as usize));
-                    add_four(embedding, [v, w, x, y], rows);
+                    add_four_scaled(embedding, [v, w, x, y], rows);
                 } else {
                     let pairs = columns.iter().zip(values);
-                    pairs.for_each(|(column, value)| add(embedding, *value, row(*column as usize)));
+                    pairs.for_each(|(column, value)| add_scaled(embedding, *value, row(*column as usize)));
                 }
             }
         }
@@ -181,7 +181,7 @@ impl Differences {
         let mut loss = 0.0;
         self.weights.clear();
         for (embedding, at) in self.embeddings.chunks_exact(stride).zip(order) {
-            let (pair_loss, weight) = pass.loss(squares(embedding), pass.pairs.similar[*at as usize]);
+            let (pair_loss, weight) = pass.loss(squared_norm(embedding), pass.pairs.similar[*at as usize]);
             loss += f64::from(pair_loss);
             self.weights.push(weight);
         }
@@ -211,7 +211,7 @@ fn plain_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>) {
         if *weight != 0.0 {
             for entry in batch.offsets[at]..batch.offsets[at + 1] {
                 let row = table.padded_mut(batch.columns[entry] as usize);
-                add(row, step * weight * batch.values[entry], embedding);
+                add_scaled(row, step * weight * batch.values[entry], embedding);
             }
         }
     }
@@ -222,14 +222,14 @@ fn plain_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>) {
 #[inline(always)]
 fn relative_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>, gram: &mut [f32]) -> bool {
     let (stride, features) = (table.stride(), table.rows());
-    let (rank, pull) = (pass.rank, pass.prior / (1.0 + pass.prior));
-    let push = 2.0 * features as f32 / (batch.weights.len() as f32 * (1.0 + pass.prior));
+    let (rank, prior_weight) = (pass.rank, pass.prior / (1.0 + pass.prior));
+    let pair_weight = 2.0 * features as f32 / (batch.weights.len() as f32 * (1.0 + pass.prior));
     gram.fill(0.0);
     let embeddings = batch.embeddings.chunks_exact(stride);
-    add_outer(gram, rank, embeddings.zip(batch.weights.iter().map(|weight| weight * push)));
-    add_outer(gram, rank, (0..features).map(|row| (table.padded(row), pull)));
-    (0..rank).for_each(|i| gram[i * stride + i] -= pull);
-    let norm = squares(gram).sqrt();
+    add_outer(gram, rank, embeddings.zip(batch.weights.iter().map(|weight| weight * pair_weight)));
+    add_outer(gram, rank, (0..features).map(|row| (table.padded(row), prior_weight)));
+    (0..rank).for_each(|i| gram[i * stride + i] -= prior_weight);
+    let norm = squared_norm(gram).sqrt();
     if !norm.is_finite() {
         return false;
     }
@@ -241,10 +241,10 @@ fn relative_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>, gr
         for (old, gram) in old[..rank].chunks(4).zip(gram.chunks(4 * stride)) {
             if let &[a, b, c, d] = old {
                 let four = [gram, &gram[stride..], &gram[2 * stride..], &gram[3 * stride..]];
-                add_four(row, [a, b, c, d].map(|value| -step * value), four);
+                add_four_scaled(row, [a, b, c, d].map(|value| -step * value), four);
             } else {
                 let rest = old.iter().zip(gram.chunks_exact(stride));
-                rest.for_each(|(value, gram)| add(row, -step * value, gram));
+                rest.for_each(|(value, gram)| add_scaled(row, -step * value, gram));
             }
         }
     }
@@ -263,20 +263,20 @@ fn add_outer<'a>(gram: &mut [f32], rank: usize, rows: impl Iterator<Item = (&'a 
         if count == 4 {
             count = 0;
             for (i, sums) in gram.chunks_exact_mut(stride).enumerate() {
-                add_four(sums, pending.map(|(row, weight)| weight * row[i]), pending.map(|row| row.0));
+                add_four_scaled(sums, pending.map(|(row, weight)| weight * row[i]), pending.map(|row| row.0));
             }
         }
     }
     for (row, weight) in &pending[..count] {
         for (i, sums) in gram.chunks_exact_mut(stride).enumerate() {
-            add(sums, weight * row[i], row);
+            add_scaled(sums, weight * row[i], row);
         }
     }
 }
 
 /// Computes `out += factor · row`.
 #[inline(always)]
-fn add(out: &mut [f32], factor: f32, row: &[f32]) {
+fn add_scaled(out: &mut [f32], factor: f32, row: &[f32]) {
     for (out, value) in out.iter_mut().zip(row) {
         *out = factor.mul_add(*value, *out);
     }
@@ -284,7 +284,7 @@ fn add(out: &mut [f32], factor: f32, row: &[f32]) {
 
 /// Computes `out += factor · row` for four rows in sequence.
 #[inline(always)]
-fn add_four(out: &mut [f32], factors: [f32; 4], rows: [&[f32]; 4]) {
+fn add_four_scaled(out: &mut [f32], factors: [f32; 4], rows: [&[f32]; 4]) {
     let count = out.len();
     let [a, b, c, d] = rows.map(|row| &row[..count]);
     for at in 0..count {
@@ -295,7 +295,7 @@ fn add_four(out: &mut [f32], factors: [f32; 4], rows: [&[f32]; 4]) {
 
 /// Returns the sum of squares, using sixteen accumulators and a pairwise reduction.
 #[inline(always)]
-fn squares(values: &[f32]) -> f32 {
+fn squared_norm(values: &[f32]) -> f32 {
     let mut sums = [0.0f32; 16];
     for values in values.chunks(16) {
         for (sum, value) in sums.iter_mut().zip(values) {

@@ -27,14 +27,14 @@ const WEIGHTS: usize = 2;
 const GRADIENT: usize = 3;
 const VELOCITY: usize = 4;
 const SCALES: usize = 5;
-/// The reference rows as read, then centered and scaled: (references, features).
+/// The reference rows, with shape (references, features). They are centered and scaled after the first clock.
 const REFERENCES: usize = 6;
 const LABELS: usize = 7;
-/// A x of each reference: (references, rank).
+/// The embedding A x of each reference, with shape (references, rank).
 const EMBEDDINGS: usize = 8;
 const EMBEDDING_GRADIENT: usize = 9;
 const STATE: usize = 10;
-/// The columns of L that are not zero. Training pairs are cheaper to evaluate with it.
+/// L without its zero padding, which makes the training pairs cheaper to evaluate.
 pub(super) const COMPACT_MAP: usize = 11;
 
 /// Positions in [`STATE`]: clocks completed, including initialization, and the current scatter ratio.
@@ -43,14 +43,14 @@ const SCATTER_RATIO: usize = 1;
 
 /// The number of dimensions that are learned unless `rank` is set.
 pub(super) const DEFAULT_RANK: usize = 128;
-/// Larger datasets contribute a different sample of this size to each epoch.
+/// The maximum number of rows per epoch. Larger datasets contribute a different sample to each epoch.
 const MAX_ROWS_PER_EPOCH: usize = 8192;
-/// Wide datasets get fewer references, so that their dense copy fits in 128 MiB.
+/// The maximum size of the dense references (128 MiB). Wide datasets get fewer references.
 const MAX_REFERENCE_VALUES: usize = 1 << 25;
-/// Rows whose neighbor probabilities are in memory at a time.
+/// The number of rows whose neighbor probabilities are in memory at a time.
 const CHUNK_ROWS: usize = 256;
 
-/// γ.
+/// The weight decay coefficient γ.
 const WEIGHT_DECAY: f64 = 0.1;
 /// Step t has the length `STEP / (1 + STEP_DECAY · t)` relative to |A|, before momentum.
 const STEP: f64 = 0.07;
@@ -67,17 +67,17 @@ pub(super) struct Nca {
 }
 
 impl Nca {
-    /// Sizes the solver; a `rank` of 0 selects the default.
+    /// Computes the problem's dimensions. A `rank` of 0 selects the default.
     pub(super) fn new(shape: &Shape, references: usize, rank: usize) -> Result<Nca> {
         let (rows, features) = (shape.rows, shape.columns);
-        let fitting = MAX_REFERENCE_VALUES / features;
-        if fitting < rows.min(references).min(CHUNK_ROWS) {
+        let max_references = MAX_REFERENCE_VALUES / features;
+        if max_references < rows.min(references).min(CHUNK_ROWS) {
             return Err(Error::Usage(format!(
                 "dml: {features} features are too many for solver=nca; use solver=descent with prior=0 and a small rank"
             )));
         }
         let rank = if rank == 0 { DEFAULT_RANK.min(features) } else { rank };
-        Ok(Nca { rows, features, references: references.min(rows).min(fitting), rank })
+        Ok(Nca { rows, features, references: references.min(rows).min(max_references), rank })
     }
 
     /// Returns the working tables, which follow `L` and `moments`.
@@ -105,7 +105,7 @@ impl Nca {
     }
 
     /// Copies the block's reference rows into the shared tables.
-    pub(super) fn gather(&self, block: &Block, rows: &Rows, params: &mut Params) {
+    pub(super) fn copy_references(&self, block: &Block, rows: &Rows, params: &mut Params) {
         for (row, class) in rows.classes().iter().enumerate() {
             let Some(index) = self.reference(block, row) else { continue };
             params.table_mut::<i32>(LABELS).row_mut(index)[0] = *class as i32;
@@ -131,7 +131,8 @@ impl Nca {
         inputs
     }
 
-    /// Describes the `selected` rows, which ascend. A row may pick neither itself nor its partner in a held-out pair.
+    /// Builds the queries for the `selected` rows, which must be sorted. A row may pick neither itself nor
+    /// its partner in a held-out pair.
     fn queries(&self, block: &Block, rows: &Rows, selected: &[usize], pairs: &Pairs) -> Vec<Query> {
         let query = |row: &usize| Query {
             label: rows.classes()[*row] as i32,
@@ -155,9 +156,10 @@ impl Nca {
         for chunk in selected.chunks(CHUNK_ROWS) {
             let inputs = self.inputs(rows, chunk, params);
             let queries = self.queries(unit.block, rows, chunk, pairs);
-            let [own, of_references] = neighbors.gradients(&inputs.times(&weights), &queries);
-            inputs.transposed_times(&own).add_to(params, GRADIENT);
-            of_references.add_to(params, EMBEDDING_GRADIENT);
+            let [query_gradients, reference_gradients] =
+                neighbors.gradients(&inputs.times(&weights), &queries);
+            inputs.transposed_times(&query_gradients).add_to(params, GRADIENT);
+            reference_gradients.add_to(params, EMBEDDING_GRADIENT);
         }
         sums.add("nca_rows", selected.len() as f64);
     }
@@ -198,7 +200,8 @@ impl Nca {
         let weights = if clocks == 0.0 {
             references.center(&self.means(params));
             let (labels, standard) = (params.table(LABELS).flat(), model.scales(params));
-            let (scales, gain) = init::scaling(&references, labels, &standard, model.config.standardise)?;
+            let (scales, gain) =
+                init::select_scaling(&references, labels, &standard, model.config.standardise)?;
             references.scale_columns(&scales);
             references.write(params, REFERENCES);
             params.table_mut(SCALES).flat_mut().copy_from_slice(&scales);
@@ -211,7 +214,7 @@ impl Nca {
         params.table_mut::<f64>(STATE).row_mut(0)[CLOCKS] += 1.0;
         weights.write(params, WEIGHTS);
         references.times(&weights).write(params, EMBEDDINGS);
-        self.publish(model, weights, params)
+        self.update_map(model, weights, params)
     }
 
     /// Consumes the gradient that was summed over `rows` rows and returns the next A.
@@ -232,7 +235,7 @@ impl Nca {
     }
 
     /// Sets L to A, scaled so that `margin` is halfway between the mean squared distances of similar and of random pairs.
-    fn publish(&self, model: &Dml, mut map: Matrix, params: &mut Params) -> Result<()> {
+    fn update_map(&self, model: &Dml, mut map: Matrix, params: &mut Params) -> Result<()> {
         let [within, total] = neighbors(params).variances();
         if !(total.is_finite() && total > 0.0) {
             return Err(Error::Diverged(format!("dml: the variance of the embeddings is {total}")));
@@ -240,9 +243,9 @@ impl Nca {
         params.table_mut::<f64>(STATE).row_mut(0)[SCATTER_RATIO] = within / total;
         let gain = (model.config.margin / (within + total)).sqrt() as f32;
         let scales = params.table::<f32>(SCALES).flat().iter().zip(model.scales(params));
-        for (row, (own, standard)) in map.rows_mut().zip(scales) {
+        for (row, (nca_scale, standard)) in map.rows_mut().zip(scales) {
             // L is applied after the model's standard scales.
-            let factor = if standard > 0.0 { gain * own / standard } else { 0.0 };
+            let factor = if standard > 0.0 { gain * nca_scale / standard } else { 0.0 };
             row.iter_mut().for_each(|value| *value *= factor);
         }
         map.write(params, MAP);

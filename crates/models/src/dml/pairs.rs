@@ -43,24 +43,25 @@ impl Pairs {
     ///
     /// The given `fraction` of all pairs is held out at even intervals, independently of block boundaries.
     /// The reader has already shuffled them.
-    pub(super) fn listed(list: &RowPairs, first: usize, total: usize, fraction: f64, seed: u64) -> Pairs {
+    pub(super) fn from_list(list: &RowPairs, first: usize, total: usize, fraction: f64, seed: u64) -> Pairs {
         let offset = stream(seed, "dml-held-out", &[]).below(total.max(1));
-        let is_held = |at: usize| {
+        let is_held_out = |at: usize| {
             let number = (first + at + offset) % total.max(1);
             (fraction * (number + 1) as f64).floor() > (fraction * number as f64).floor()
         };
-        let (held, mut order): (Vec<usize>, Vec<usize>) = (0..list.pairs.len()).partition(|at| is_held(*at));
-        order.extend(&held);
+        let (held_out_indices, mut order): (Vec<usize>, Vec<usize>) =
+            (0..list.pairs.len()).partition(|at| is_held_out(*at));
+        order.extend(&held_out_indices);
         Pairs {
             rows: order.iter().map(|at| list.pairs[*at]).collect(),
             similar: order.iter().map(|at| list.similar[*at]).collect(),
-            held_out: held.len(),
+            held_out: held_out_indices.len(),
         }
     }
 
     /// Returns the evaluation pairs of a test block: its explicit pairs, or else pairs formed among its own
     /// rows.
-    pub(super) fn to_test(block: &Block) -> Pairs {
+    pub(super) fn for_test_block(block: &Block) -> Pairs {
         if let Contents::Pairs(list) = &block.contents {
             return Pairs { rows: list.pairs.clone(), similar: list.similar.clone(), held_out: 0 };
         }
@@ -71,7 +72,7 @@ impl Pairs {
 
     /// Samples `count` pairs of labeled rows, alternating between similar and dissimilar. Skips impossible
     /// draws, which occur if there is only one class or no class has two rows.
-    pub(super) fn drawn(rows: &Rows, count: usize, rng: &mut Stream) -> Pairs {
+    pub(super) fn sample(rows: &Rows, count: usize, rng: &mut Stream) -> Pairs {
         let by_class = ByClass::new(rows.classes());
         let paired: Vec<usize> = (0..by_class.len()).filter(|at| by_class.has_alike(*at)).collect();
         let mut pairs = Pairs::default();
@@ -103,7 +104,7 @@ impl Pairs {
 }
 
 /// Returns a block's proportional share of `total` pairs.
-pub(super) fn portion(total: usize, block: &Block, shape: &Shape) -> usize {
+pub(super) fn block_share(total: usize, block: &Block, shape: &Shape) -> usize {
     (total as f64 * block.rows() as f64 / shape.rows.max(1) as f64).round() as usize
 }
 
@@ -152,20 +153,20 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Calls `each(column, value)` for the stored values of a row, in column order.
-    pub(super) fn each(&self, row: usize, mut each: impl FnMut(usize, f32)) {
+    /// Calls `visit(column, value)` for the stored values of a row, in column order.
+    pub(super) fn each(&self, row: usize, mut visit: impl FnMut(usize, f32)) {
         let (columns, values) = self.stored(row);
         match self {
-            Rows::Sparse(_) => columns.iter().zip(values).for_each(|(c, value)| each(*c as usize, *value)),
-            Rows::Dense(_) => values.iter().enumerate().for_each(|(c, value)| each(c, *value)),
+            Rows::Sparse(_) => columns.iter().zip(values).for_each(|(c, value)| visit(*c as usize, *value)),
+            Rows::Dense(_) => values.iter().enumerate().for_each(|(c, value)| visit(c, *value)),
         }
     }
 
-    /// Calls `each(column, a − b)` for the columns that row a or row b stores, in column order.
-    pub(super) fn difference(&self, [a, b]: [u32; 2], mut each: impl FnMut(usize, f32)) {
+    /// Calls `visit(column, a − b)` for the columns that row a or row b stores, in column order.
+    pub(super) fn difference(&self, [a, b]: [u32; 2], mut visit: impl FnMut(usize, f32)) {
         let ((columns, a), (others, b)) = (self.stored(a as usize), self.stored(b as usize));
         if let Rows::Dense(_) = self {
-            return a.iter().zip(b).enumerate().for_each(|(c, (a, b))| each(c, a - b));
+            return a.iter().zip(b).enumerate().for_each(|(c, (a, b))| visit(c, a - b));
         }
         let (mut i, mut j) = (0, 0);
         while i < columns.len() || j < others.len() {
@@ -180,7 +181,7 @@ impl<'a> Rows<'a> {
                 value -= b[j];
                 j += 1;
             }
-            each(left.min(right) as usize, value);
+            visit(left.min(right) as usize, value);
         }
     }
 }

@@ -20,7 +20,8 @@ const MANY_FEATURES: std::ops::RangeInclusive<usize> = 200..=4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// `closed` for few rows or many features, unless step or pair settings are given; otherwise `descent`.
+    /// Selects `closed` for few rows or many features, unless a setting of `descent` was changed, and
+    /// `descent` otherwise.
     Auto,
     /// Stochastic gradient descent on pairs of rows.
     Descent,
@@ -105,8 +106,8 @@ impl Config {
             let file = file.display();
             return usage(format!("pairs_file = {file} supports neither source=adjacent nor pairs"));
         }
-        let is_listed = self.source != Source::Labels || self.pairs_file.is_some();
-        if self.solver == Solver::Closed && (is_listed || ![0, features].contains(&self.rank)) {
+        let has_explicit_pairs = self.source != Source::Labels || self.pairs_file.is_some();
+        if self.solver == Solver::Closed && (has_explicit_pairs || ![0, features].contains(&self.rank)) {
             return usage(
                 "solver = closed requires labels instead of explicit pairs, and a square L (rank = 0)".into(),
             );
@@ -126,16 +127,16 @@ impl Config {
     }
 
     /// Returns whether the closed-form solver is selected.
-    pub(super) fn is_closed(&self, shape: &Shape) -> bool {
+    pub(super) fn is_closed_form(&self, shape: &Shape) -> bool {
         let Config { solver, margin, standardise, .. } = *self;
         let (rows, features) = (shape.rows, shape.columns);
         match solver {
             Solver::Closed => true,
             Solver::Descent => false,
             Solver::Auto => {
-                let is_few = rows < FEW_ROWS || rows < FEW_ROWS_PER_FEATURE * features;
+                let has_few_rows = rows < FEW_ROWS || rows < FEW_ROWS_PER_FEATURE * features;
                 *self == Config { margin, standardise, ..Config::default() }
-                    && (is_few || MANY_FEATURES.contains(&features))
+                    && (has_few_rows || MANY_FEATURES.contains(&features))
                     && features <= *MANY_FEATURES.end()
             }
         }
@@ -160,12 +161,13 @@ impl Settings for Config {
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| {
             let is_large = shape.rows * shape.columns.pow(2) >= 20_000_000;
-            is_large && (!self.is_closed(shape) || shape.rows >= 50 * shape.columns)
+            is_large && (!self.is_closed_form(shape) || shape.rows >= 50 * shape.columns)
         })
     }
 }
 
-/// The values of `solver`: those of [`Solver`] and those that its released form lacks.
+/// The values of the `solver` setting. This extends the public [`Solver`], which cannot gain variants without
+/// breaking its users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Method {
@@ -176,16 +178,18 @@ pub(super) enum Method {
     Nca,
 }
 
-/// All settings: [`Config`] and those that its released form lacks.
+/// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Options {
-    /// Its `solver` is unused: the next field takes that key when reading and overwrites it when writing.
+    /// `config.solver` is unused: the `solver` field below takes that key when reading and overwrites it when
+    /// writing.
     #[serde(flatten)]
     config: Config,
     #[serde(default)]
     solver: Method,
-    /// The maximum number of candidate neighbors. Stored settings without it mean 0, with which `auto` never selects `nca`.
+    /// The maximum number of candidate neighbors. Saved settings without this key get 0, with which `auto`
+    /// never selects `nca`.
     #[serde(default)]
     pub(super) references: usize,
 }
@@ -207,14 +211,13 @@ impl Options {
         Config { solver, ..self.config.clone() }
     }
 
-    /// Returns whether `nca` is selected. It needs a strategy that `is_synchronous`.
+    /// Returns whether `nca` is selected. `nca` requires a synchronous strategy.
     ///
     /// # Errors
-    /// [`Error::Usage`] if `nca` is requested but cannot be used.
+    /// Returns [`Error::Usage`] if `nca` is requested but cannot be used.
     pub(super) fn uses_nca(&self, is_synchronous: bool) -> Result<bool> {
         let Config { rank, margin, standardise, held_out, .. } = self.config;
-        let obstacle = if self.config != (Config { rank, margin, standardise, held_out, ..Config::default() })
-        {
+        let reason = if self.config != (Config { rank, margin, standardise, held_out, ..Config::default() }) {
             "it learns from labels; remove rate, decay, lambda, prior, batch, source, pairs and pairs_file"
         } else if !is_synchronous {
             "it needs the strategy bsp or allreduce"
@@ -224,7 +227,7 @@ impl Options {
             return Ok(matches!(self.solver, Method::Auto | Method::Nca));
         };
         match self.solver {
-            Method::Nca => Err(Error::Usage(format!("dml: solver = nca; {obstacle}"))),
+            Method::Nca => Err(Error::Usage(format!("dml: solver = nca; {reason}"))),
             _ => Ok(false),
         }
     }

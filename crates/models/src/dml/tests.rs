@@ -85,7 +85,7 @@ fn sparse(mut data: Data) -> Data {
     data
 }
 
-fn start(config: &Config, data: Data, lanes: usize) -> Serial<Dml> {
+fn new_model(config: &Config, data: Data, lanes: usize) -> Serial<Dml> {
     Serial::<Dml>::new(config, data, lanes, 1, 4).unwrap()
 }
 
@@ -101,7 +101,7 @@ fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
 }
 
-const SQUARE: Config = Config {
+const FULL_RANK: Config = Config {
     solver: Solver::Descent,
     rank: 0,
     rate: 0.1,
@@ -121,7 +121,7 @@ const SQUARE: Config = Config {
 fn training_lowers_the_objective_and_knn_error() {
     for lanes in [1, 2, 4] {
         let (train, test) = (synthetic(600, 12, 4, 1), synthetic(200, 12, 1, 2));
-        let mut model = start(&descent(), train.clone(), lanes);
+        let mut model = new_model(&descent(), train.clone(), lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &train.blocks, &test.blocks, 3).unwrap()
         };
@@ -141,7 +141,7 @@ fn low_rank_without_the_prior_learns_too() {
     let config = Config { rank: 3, prior: 0.0, rate: 0.05, ..descent() };
     for lanes in [1, 2, 4] {
         let train = synthetic(600, 12, 4, 1);
-        let mut model = start(&config, train.clone(), lanes);
+        let mut model = new_model(&config, train.clone(), lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &train.blocks, &train.blocks, 4).unwrap()
         };
@@ -156,14 +156,15 @@ fn low_rank_without_the_prior_learns_too() {
 #[test]
 fn sparse_and_dense_rows_train_identically() {
     for (rank, prior) in [(0, 1.0), (3, 0.0)] {
-        let config = Config { rank, prior, ..SQUARE };
+        let config = Config { rank, prior, ..FULL_RANK };
         let mut zeros = synthetic(90, 7, 2, 5);
         for block in &mut zeros.blocks {
             if let Contents::Dense(rows) = &mut block.contents {
                 rows.values.iter_mut().step_by(3).for_each(|value| *value = 0.0);
             }
         }
-        let (mut dense, mut sparse) = (start(&config, zeros.clone(), 1), start(&config, sparse(zeros), 1));
+        let (mut dense, mut sparse) =
+            (new_model(&config, zeros.clone(), 1), new_model(&config, sparse(zeros), 1));
         (0..2).for_each(|_| [&mut dense, &mut sparse].map(|model| model.epoch().unwrap()).fill(()));
         assert_eq!(bits(&table(&dense)), bits(&table(&sparse)));
         let block = &sparse.blocks()[0];
@@ -187,7 +188,7 @@ fn sparse_and_dense_rows_train_identically() {
 #[test]
 fn the_metric_is_the_square_of_the_map_and_distances_start_at_one() {
     let config = Config { pairs: 20_000, held_out: 0.0, ..descent() };
-    let model = start(&config, synthetic(400, 6, 1, 9), 1);
+    let model = new_model(&config, synthetic(400, 6, 1, 9), 1);
     let (map, metric) = (model.algorithm.map(&model.params), model.algorithm.metric(&model.params));
     let direct = |i: usize, j: usize| (0..6).map(|k| map[k * 6 + i] * map[k * 6 + j]).sum::<f64>();
     assert!((0..36).all(|at| (metric[at] - direct(at / 6, at % 6)).abs() < 1e-12));
@@ -207,10 +208,10 @@ fn the_metric_is_the_square_of_the_map_and_distances_start_at_one() {
 #[test]
 fn divergence_error_reports_the_rate() {
     let config = Config { rate: 500.0, decay: 0.0, prior: 0.0, lambda: 0.0, ..descent() };
-    let mut model = start(&config, synthetic(100, 4, 1, 2), 1);
+    let mut model = new_model(&config, synthetic(100, 4, 1, 2), 1);
     let error = (0..20).find_map(|_| model.epoch().err()).unwrap();
     assert!(matches!(&error, Error::Diverged(text) if text.contains("rate = 500")), "{error}");
-    let mut model = start(&Config { rate: 500.0, ..descent() }, synthetic(100, 4, 1, 2), 1);
+    let mut model = new_model(&Config { rate: 500.0, ..descent() }, synthetic(100, 4, 1, 2), 1);
     (0..20).for_each(|_| model.epoch().unwrap()); // The relative step is bounded.
     assert!(table(&model).iter().all(|value| value.is_finite()));
 }
@@ -218,7 +219,7 @@ fn divergence_error_reports_the_rate() {
 #[test]
 fn settings_and_data_are_checked() {
     let train = synthetic(10, 4, 1, 1);
-    let wrong = [
+    let invalid_configs = [
         Config { rank: 5, ..descent() },
         Config { rank: 2, ..descent() },
         Config { rate: f64::NAN, ..descent() },
@@ -230,7 +231,7 @@ fn settings_and_data_are_checked() {
         Config { pairs_file: Some("p".into()), pairs: 5, ..descent() },
         Config { pairs_file: Some("p".into()), source: Source::Adjacent, ..descent() },
     ];
-    for config in wrong {
+    for config in invalid_configs {
         assert!(matches!(Dml::new(&config, &at(&train.shape)), Err(Error::Usage(_))), "{config:?}");
     }
     let huge = Shape { columns: 1 << 20, ..train.shape.clone() };
@@ -251,7 +252,7 @@ fn a_constant_feature_is_left_out() {
     if let Contents::Dense(rows) = &mut train.blocks[0].contents {
         rows.values.iter_mut().skip(2).step_by(4).for_each(|value| *value = 7.0);
     }
-    let mut model = start(&descent(), train, 1);
+    let mut model = new_model(&descent(), train, 1);
     model.epoch().unwrap();
     assert_eq!(model.algorithm.scales(&model.params)[2], 0.0);
     assert!(metric(&model, "train_objective").is_finite());
@@ -260,21 +261,21 @@ fn a_constant_feature_is_left_out() {
 #[test]
 fn closed_form_is_independent_of_lanes_and_layout() {
     let train = synthetic(300, 12, 60, 4);
-    let one = start(&Config::default(), train.clone(), 1);
-    assert!(one.algorithm.is_closed);
+    let one = new_model(&Config::default(), train.clone(), 1);
+    assert!(one.algorithm.is_closed_form);
     let expected = one.algorithm.metric(&one.params);
     let largest = expected.iter().fold(0.0f64, |largest, value| largest.max(value.abs()));
     for (data, lanes) in [(train.clone(), 8), (sparse(train.clone()), 1), (synthetic(300, 12, 1, 4), 1)] {
-        let other = start(&Config::default(), data, lanes);
-        for (found, expected) in other.algorithm.metric(&other.params).iter().zip(&expected) {
-            assert!((found - expected).abs() < 1e-5 * largest, "{lanes} lanes: {found}, {expected}");
+        let other = new_model(&Config::default(), data, lanes);
+        for (actual, expected) in other.algorithm.metric(&other.params).iter().zip(&expected) {
+            assert!((actual - expected).abs() < 1e-5 * largest, "{lanes} lanes: {actual}, {expected}");
         }
     }
     let error = |model: &Serial<Dml>| {
         let test = synthetic(200, 12, 1, 5).blocks;
         model.algorithm.knn_error(&model.params, model.blocks(), &test, 5).unwrap()
     };
-    let mut reference = start(&descent(), train, 1);
+    let mut reference = new_model(&descent(), train, 1);
     let (before, closed) = (error(&reference), error(&one));
     (0..20).for_each(|_| reference.epoch().unwrap());
     assert!(
@@ -288,21 +289,28 @@ fn closed_form_is_independent_of_lanes_and_layout() {
 #[test]
 fn auto_selects_closed_form_for_few_rows_or_many_features() {
     let shape = |rows, columns| Shape { rows, columns, ..synthetic(9, 2, 1, 1).shape };
-    let is_closed = |config: &Config, shape| Dml::new(config, &at(&shape)).unwrap().0.is_closed;
+    let is_closed_form = |config: &Config, shape| Dml::new(config, &at(&shape)).unwrap().0.is_closed_form;
     let reference = Config::default();
     for (rows, columns, expected) in
         [(90, 2, true), (1500, 200, true), (1500, 64, false), (900_000, 500, true)]
     {
-        assert_eq!(is_closed(&reference, shape(rows, columns)), expected, "{rows} x {columns}");
+        assert_eq!(is_closed_form(&reference, shape(rows, columns)), expected, "{rows} x {columns}");
     }
-    assert!(!is_closed(&Config { rate: 0.2, ..reference.clone() }, shape(90, 2)));
-    let listed = Config { solver: Solver::Closed, source: Source::Adjacent, ..reference.clone() };
-    assert!(Dml::new(&listed, &at(&shape(90, 2))).unwrap_err().to_string().contains("requires labels"));
-    let under =
+    assert!(!is_closed_form(&Config { rate: 0.2, ..reference.clone() }, shape(90, 2)));
+    let explicit_pairs = Config { solver: Solver::Closed, source: Source::Adjacent, ..reference.clone() };
+    assert!(
+        Dml::new(&explicit_pairs, &at(&shape(90, 2))).unwrap_err().to_string().contains("requires labels")
+    );
+    let with_strategy =
         |config: &Config, strategy| Dml::new(config, &TrainingContext::alone(strategy, &shape(90, 2)));
-    assert!(!under(&reference, StrategyKind::Ssp).unwrap().0.is_closed);
-    let asked = Config { solver: Solver::Closed, ..reference };
-    assert!(under(&asked, StrategyKind::Asp).unwrap_err().to_string().contains("bsp or allreduce"));
+    assert!(!with_strategy(&reference, StrategyKind::Ssp).unwrap().0.is_closed_form);
+    let closed_config = Config { solver: Solver::Closed, ..reference };
+    assert!(
+        with_strategy(&closed_config, StrategyKind::Asp)
+            .unwrap_err()
+            .to_string()
+            .contains("bsp or allreduce")
+    );
 }
 
 /// Each lane has about eleven rows, in blocks of one row.

@@ -17,13 +17,13 @@ impl Dml {
     /// Returns [`Error::Data`] if a kind of pair is missing or too many rows cannot be paired, and
     /// [`Error::Usage`] if explicit pairs were requested but not read.
     pub(super) fn check_pairs(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<()> {
-        let listed = self.config.pairs_file.is_some() || self.config.source == Source::Adjacent;
+        let has_explicit_pairs = self.config.pairs_file.is_some() || self.config.source == Source::Adjacent;
         let [mut similar, mut dissimilar] = [false; 2];
         let mut seen = vec![false; self.shape.classes.len()];
-        let (mut count, mut alone, mut result) = (0, 0, Ok(()));
+        let (mut count, mut unpaired_rows, mut result) = (0, 0, Ok(()));
         let mut visit = |block: &Block| {
             count += 1;
-            alone += usize::from(block.rows() == 1);
+            unpaired_rows += usize::from(block.rows() == 1);
             if result.is_err() || (similar && dissimilar && !self.trains_on_pairs()) {
                 return ControlFlow::Break(());
             }
@@ -34,7 +34,7 @@ impl Dml {
                 result = Err(Error::Data("dml: a block has no labeled rows".into()));
                 return ControlFlow::Break(());
             };
-            if listed && !matches!(block.contents, Contents::Pairs(_)) {
+            if has_explicit_pairs && !matches!(block.contents, Contents::Pairs(_)) {
                 let text = "dml: pairs_file or source=adjacent is set, but the data was read without pairs; read \
                  it with the options from Model::reading";
                 result = Err(Error::Usage(text.into()));
@@ -42,12 +42,12 @@ impl Dml {
             }
             if !self.trains_on_pairs() {
                 for class in rows.classes() {
-                    let Some(place) = seen.get_mut(*class as usize) else { continue };
-                    similar |= std::mem::replace(place, true);
+                    let Some(class_seen) = seen.get_mut(*class as usize) else { continue };
+                    similar |= std::mem::replace(class_seen, true);
                 }
                 dissimilar = seen.iter().filter(|seen| **seen).count() > 1;
             } else {
-                let pairs = self.draw(block, &rows, seed);
+                let pairs = self.training_pairs(block, &rows, seed);
                 let trained = &pairs.similar[..pairs.trained()];
                 similar |= trained.contains(&true);
                 dissimilar |= trained.contains(&false);
@@ -60,10 +60,10 @@ impl Dml {
         result?;
         let kind = match (similar, dissimilar) {
             (true, true)
-                if self.trains_on_pairs() && alone as f64 > MAX_UNPAIRED * self.shape.rows as f64 =>
+                if self.trains_on_pairs() && unpaired_rows as f64 > MAX_UNPAIRED * self.shape.rows as f64 =>
             {
                 return Err(Error::Data(format!(
-                    "dml: solver=descent draws pairs within blocks and would ignore {alone} of {} rows, which are alone in theirs; \
+                    "dml: solver=descent draws pairs within blocks and would ignore {unpaired_rows} of {} rows, which are alone in theirs; \
                      use fewer --blocks, or solver=nca",
                     self.shape.rows
                 )));

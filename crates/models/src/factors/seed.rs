@@ -6,35 +6,36 @@ use super::Rows;
 use dunlin::{Params, Table};
 
 /// Returns the index and error of the row with the largest error, if that error exceeds `min_error`.
-pub(crate) fn worst(errors: impl Iterator<Item = f64>, min_error: f64) -> Option<(usize, f64)> {
-    let largest = |best: (usize, f64), found: (usize, f64)| if found.1 > best.1 { found } else { best };
+pub(crate) fn worst_row(errors: impl Iterator<Item = f64>, min_error: f64) -> Option<(usize, f64)> {
+    let largest =
+        |best: (usize, f64), candidate: (usize, f64)| if candidate.1 > best.1 { candidate } else { best };
     errors.enumerate().reduce(largest).filter(|(_, error)| *error > min_error)
 }
 
 /// The location of a stored seed row: a (features, 1) table for the row, and one cell of a single-row table
 /// for its error.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seed {
+pub(crate) struct ReseedSlot {
     /// The index of the table that stores the row.
     pub(crate) table: usize,
     /// The index of the `f64` table that stores the error.
-    pub(crate) state: usize,
+    pub(crate) state_table: usize,
     /// The column of the error in that table.
-    pub(crate) place: usize,
+    pub(crate) error_column: usize,
 }
 
-impl Seed {
+impl ReseedSlot {
     /// Returns the error of the stored row, or 0 if there is none.
     pub(crate) fn error(self, params: &Params) -> f64 {
-        params.table::<f64>(self.state).row(0)[self.place]
+        params.table::<f64>(self.state_table).row(0)[self.error_column]
     }
 
     /// Stores row `row` and its error.
-    pub(crate) fn put(self, params: &mut Params, rows: Rows, row: usize, error: f64) {
+    pub(crate) fn store(self, params: &mut Params, rows: Rows, row: usize, error: f64) {
         let mut table = params.table_mut::<f32>(self.table);
         (0..table.rows()).for_each(|feature| table.row_mut(feature)[0] = 0.0);
         rows.each(row, |feature, value| table.row_mut(feature)[0] = value);
-        params.table_mut::<f64>(self.state).row_mut(0)[self.place] = error;
+        params.table_mut::<f64>(self.state_table).row_mut(0)[self.error_column] = error;
     }
 
     /// Removes and returns the stored row, if any.
@@ -44,7 +45,7 @@ impl Seed {
         }
         let table: Table<f32> = params.table(self.table);
         let row = (0..table.rows()).map(|feature| table.row(feature)[0]).collect();
-        params.table_mut::<f64>(self.state).row_mut(0)[self.place] = 0.0;
+        params.table_mut::<f64>(self.state_table).row_mut(0)[self.error_column] = 0.0;
         Some(row)
     }
 }

@@ -27,10 +27,10 @@ impl Rows {
     }
 
     /// Copies rows `range` of a table with `rank` columns.
-    pub(super) fn of(table: Table<f32>, range: Range<usize>, rank: usize) -> Rows {
+    pub(super) fn from_table(table: Table<f32>, range: Range<usize>, rank: usize) -> Rows {
         let mut rows = Rows::new(range.len(), rank);
-        for (own, row) in range.enumerate() {
-            rows.row_mut(own).as_flattened_mut()[..rank].copy_from_slice(table.row(row));
+        for (index, row) in range.enumerate() {
+            rows.row_mut(index).as_flattened_mut()[..rank].copy_from_slice(table.row(row));
         }
         rows
     }
@@ -61,7 +61,7 @@ impl Rows {
     }
 
     /// Returns Σ |y|² over all rows.
-    pub(super) fn square(&self) -> f64 {
+    pub(super) fn squared_norm(&self) -> f64 {
         self.values.as_flattened().iter().map(|value| f64::from(value * value)).sum()
     }
 
@@ -76,8 +76,8 @@ impl Rows {
     }
 }
 
-/// Counts in compressed sparse row form. Row r's `ids` on the other side and their weights α · count begin at
-/// `starts[r]`.
+/// Counts in compressed sparse row form. A row is a user and its `ids` are items, or vice versa. The IDs of
+/// row r and their weights α · count begin at `starts[r]`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CountLists {
     starts: Vec<usize>,
@@ -102,9 +102,9 @@ impl CountLists {
         }
         let mut lists = CountLists { starts: vec![0], ..CountLists::default() };
         for range in starts.windows(2) {
-            let own = &mut sorted[range[0]..range[1]];
-            own.sort_by_key(|(id, _)| *id);
-            for duplicates in own.chunk_by(|a, b| a.0 == b.0) {
+            let row_entries = &mut sorted[range[0]..range[1]];
+            row_entries.sort_by_key(|(id, _)| *id);
+            for duplicates in row_entries.chunk_by(|a, b| a.0 == b.0) {
                 let count: f32 = duplicates.iter().map(|(_, count)| count).sum();
                 if count > 0.0 {
                     lists.ids.push(duplicates[0].0);
@@ -131,7 +131,7 @@ impl CountLists {
 
     /// Returns the IDs and weights of the entries in `row`.
     #[inline(always)]
-    pub(super) fn of(&self, row: usize) -> (&[u32], &[f32]) {
+    pub(super) fn row(&self, row: usize) -> (&[u32], &[f32]) {
         let range = self.starts[row]..self.starts[row + 1];
         (&self.ids[range.clone()], &self.weights[range])
     }

@@ -79,12 +79,12 @@ impl Config {
 pub(crate) enum Density {
     /// Distinct pairs of a user and an item with a positive total count.
     Pairs,
-    /// Lines of the file. Stored settings without a `density` mean this.
+    /// Lines of the file. This is the default for saved settings without a `density` key.
     #[default]
     Lines,
 }
 
-/// All settings: [`Config`] and those that its released form lacks.
+/// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Options {

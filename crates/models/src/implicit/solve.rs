@@ -74,17 +74,17 @@ fn dot<S: Simd>(simd: S, left: &[Chunk], right: &[Chunk]) -> f32 {
 
 /// Computes out += Σ weight_n · (row n of `rows`) over `ids` and `weights`.
 #[inline(always)]
-fn combine<S: Simd>(simd: S, rows: &Rows, ids: &[u32], weights: &[f32], out: &mut [Chunk]) {
+fn add_weighted_rows<S: Simd>(simd: S, rows: &Rows, ids: &[u32], weights: &[f32], out: &mut [Chunk]) {
     let mut from = 0;
     for panel in out.chunks_mut(MAX_PANEL_CHUNKS) {
-        by_chunks!(panel.len(), combine_panel(simd, rows, from, ids, weights, panel));
+        by_chunks!(panel.len(), add_weighted_panel(simd, rows, from, ids, weights, panel));
         from += MAX_PANEL_CHUNKS;
     }
 }
 
-/// Runs [`combine`] on C chunks starting at `from`.
+/// Runs [`add_weighted_rows`] on C chunks starting at `from`.
 #[inline(always)]
-fn combine_panel<S: Simd, const C: usize>(
+fn add_weighted_panel<S: Simd, const C: usize>(
     simd: S,
     rows: &Rows,
     from: usize,
@@ -118,11 +118,11 @@ pub(super) enum Part {
     Product,
 }
 
-/// A kernel that passes `part` to `out` for each row r that has counts, with x = row r of `own`.
+/// A kernel that passes the sum `part` to `out` for each row r that has counts, with x = row r of `unknowns`.
 pub(super) struct PartialSums<'a, Out> {
     pub(super) lists: &'a CountLists,
-    pub(super) own: &'a Rows,
-    pub(super) other: &'a Rows,
+    pub(super) unknowns: &'a Rows,
+    pub(super) fixed: &'a Rows,
     pub(super) part: Part,
     pub(super) out: Out,
 }
@@ -132,42 +132,50 @@ impl<Out: FnMut(usize, &[f32])> Kernel for PartialSums<'_, Out> {
 
     #[inline(always)]
     fn run<S: Simd>(mut self, simd: S) {
-        let (mut scratch, mut sums) = (Vec::new(), vec![[0.0; CHUNK_LEN]; self.own.chunks]);
-        for row in (0..self.lists.rows()).filter(|row| !self.lists.of(*row).0.is_empty()) {
+        let (mut scratch, mut sums) = (Vec::new(), vec![[0.0; CHUNK_LEN]; self.unknowns.chunks]);
+        for row in (0..self.lists.rows()).filter(|row| !self.lists.row(*row).0.is_empty()) {
             sums.fill([0.0; CHUNK_LEN]);
-            part(simd, self.part, self.lists.of(row), self.own.row(row), self.other, &mut scratch, &mut sums);
+            add_partial_sum(
+                simd,
+                self.part,
+                self.lists.row(row),
+                self.unknowns.row(row),
+                self.fixed,
+                &mut scratch,
+                &mut sums,
+            );
             (self.out)(row, sums.as_flattened());
         }
     }
 }
 
 #[inline(always)]
-fn part<S: Simd>(
+fn add_partial_sum<S: Simd>(
     simd: S,
     part: Part,
     (ids, weights): (&[u32], &[f32]),
     x: &[Chunk],
-    other: &Rows,
+    fixed: &Rows,
     scratch: &mut Vec<f32>,
     sums: &mut [Chunk],
 ) {
     scratch.resize(ids.len(), 0.0);
-    dots(simd, other, ids, x, scratch);
+    dots(simd, fixed, ids, x, scratch);
     for (product, weight) in scratch.iter_mut().zip(weights) {
         *product = match part {
             Part::Residual => 1.0 + weight - weight * *product,
             Part::Product => weight * *product,
         };
     }
-    combine(simd, other, ids, scratch, sums);
+    add_weighted_rows(simd, fixed, ids, scratch, sums);
 }
 
-/// A kernel that improves every row x of `own` by [`CG_STEPS`] conjugate-gradient steps on (G + Σ w y yᵀ + λ I)
+/// A kernel that improves every row x of `unknowns` by [`CG_STEPS`] conjugate-gradient steps on (G + Σ w y yᵀ + λ I)
 /// x = Σ (1 + w) y, where `gram` is G = Σ y yᵀ over all rows of the other side.
 pub(super) struct SolveRows<'a> {
     pub(super) lists: &'a CountLists,
-    pub(super) own: &'a mut Rows,
-    pub(super) other: &'a Rows,
+    pub(super) unknowns: &'a mut Rows,
+    pub(super) fixed: &'a Rows,
     pub(super) gram: &'a Rows,
     pub(super) penalty: f32,
 }
@@ -177,60 +185,69 @@ impl Kernel for SolveRows<'_> {
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
-        let all: Vec<u32> = (0..self.gram.count() as u32).collect();
-        let (chunks, mut scratch) = (self.own.chunks, Vec::new());
+        let gram_rows: Vec<u32> = (0..self.gram.count() as u32).collect();
+        let (chunks, mut scratch) = (self.unknowns.chunks, Vec::new());
         let [mut residual, mut direction, mut product] = [(); 3].map(|()| vec![[0.0f32; CHUNK_LEN]; chunks]);
         for row in 0..self.lists.rows() {
-            let lists = self.lists.of(row);
-            let x = self.own.row_mut(row);
+            let lists = self.lists.row(row);
+            let x = self.unknowns.row_mut(row);
             if lists.0.is_empty() {
                 x.fill([0.0; CHUNK_LEN]);
                 continue;
             }
             residual.fill([0.0; CHUNK_LEN]);
-            part(simd, Part::Residual, lists, x, self.other, &mut scratch, &mut residual);
+            add_partial_sum(simd, Part::Residual, lists, x, self.fixed, &mut scratch, &mut residual);
             product.fill([0.0; CHUNK_LEN]);
-            combine(simd, self.gram, &all, x.as_flattened(), &mut product);
+            add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), &mut product);
             zip_apply(&mut residual, &product, |residual, product| residual - product);
             zip_apply(&mut residual, x, |residual, x| residual - self.penalty * x);
             direction.copy_from_slice(&residual);
-            let mut square = dot(simd, &residual, &residual);
+            let mut squared_residual = dot(simd, &residual, &residual);
             for _ in 0..CG_STEPS {
                 product.fill([0.0; CHUNK_LEN]);
-                part(simd, Part::Product, lists, &direction, self.other, &mut scratch, &mut product);
-                combine(simd, self.gram, &all, direction.as_flattened(), &mut product);
+                add_partial_sum(
+                    simd,
+                    Part::Product,
+                    lists,
+                    &direction,
+                    self.fixed,
+                    &mut scratch,
+                    &mut product,
+                );
+                add_weighted_rows(simd, self.gram, &gram_rows, direction.as_flattened(), &mut product);
                 zip_apply(&mut product, &direction, |product, direction| {
                     self.penalty.mul_add(direction, product)
                 });
-                let Some(next) = step(simd, x, &mut residual, &mut direction, &product, square) else {
+                let Some(next) = cg_step(simd, x, &mut residual, &mut direction, &product, squared_residual)
+                else {
                     break;
                 };
-                square = next;
+                squared_residual = next;
             }
         }
     }
 }
 
-/// Takes one conjugate-gradient step from x. `product` is the system matrix times `direction`, and `square` is
+/// Takes one conjugate-gradient step from x. `product` is the system matrix times `direction`, and `squared_residual` is
 /// the squared norm of `residual`. Returns the new squared norm, or `None` if x has converged.
 #[inline(always)]
-fn step<S: Simd>(
+fn cg_step<S: Simd>(
     simd: S,
     x: &mut [Chunk],
     residual: &mut [Chunk],
     direction: &mut [Chunk],
     product: &[Chunk],
-    square: f32,
+    squared_residual: f32,
 ) -> Option<f32> {
     let curvature = dot(simd, direction, product);
-    if !(square > 1e-20 && curvature > 0.0) {
+    if !(squared_residual > 1e-20 && curvature > 0.0) {
         return None;
     }
-    let length = square / curvature;
-    zip_apply(x, direction, |x, direction| length.mul_add(direction, x));
-    zip_apply(residual, product, |residual, product| (-length).mul_add(product, residual));
+    let step_size = squared_residual / curvature;
+    zip_apply(x, direction, |x, direction| step_size.mul_add(direction, x));
+    zip_apply(residual, product, |residual, product| (-step_size).mul_add(product, residual));
     let next = dot(simd, residual, residual);
-    let beta = next / square;
+    let beta = next / squared_residual;
     zip_apply(direction, residual, |direction, residual| beta.mul_add(direction, residual));
     Some(next)
 }
@@ -262,7 +279,7 @@ impl Kernel for ItemStep<'_> {
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
-        let all: Vec<u32> = (0..self.gram.count() as u32).collect();
+        let gram_rows: Vec<u32> = (0..self.gram.count() as u32).collect();
         for item in 0..self.x.count() {
             let (x, residual, direction) =
                 (self.x.row_mut(item), self.residual.row_mut(item), self.direction.row_mut(item));
@@ -270,15 +287,15 @@ impl Kernel for ItemStep<'_> {
             if self.is_start {
                 // An item without counts has a zero right-hand side, so it converges to 0.
                 direction.fill([0.0; CHUNK_LEN]);
-                combine(simd, self.gram, &all, x.as_flattened(), direction);
+                add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), direction);
                 zip_apply(direction, x, |direction, x| self.penalty.mul_add(x, direction));
                 zip_apply(product, direction, |sums, direction| sums - direction);
                 residual.copy_from_slice(product);
                 direction.copy_from_slice(product);
             } else {
-                combine(simd, self.gram, &all, direction.as_flattened(), product);
+                add_weighted_rows(simd, self.gram, &gram_rows, direction.as_flattened(), product);
                 zip_apply(product, direction, |product, direction| self.penalty.mul_add(direction, product));
-                step(simd, x, residual, direction, product, dot(simd, residual, residual));
+                cg_step(simd, x, residual, direction, product, dot(simd, residual, residual));
             }
         }
     }
@@ -298,13 +315,13 @@ impl Kernel for WeightedLoss<'_> {
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) -> f64 {
-        let all: Vec<u32> = (0..self.gram.count() as u32).collect();
+        let gram_rows: Vec<u32> = (0..self.gram.count() as u32).collect();
         let (mut scores, mut product, mut total) =
             (Vec::new(), vec![[0.0; CHUNK_LEN]; self.users.chunks], 0.0);
         for user in 0..self.users.count() {
-            let (x, (ids, weights)) = (self.users.row(user), self.lists.of(user));
+            let (x, (ids, weights)) = (self.users.row(user), self.lists.row(user));
             product.fill([0.0; CHUNK_LEN]);
-            combine(simd, self.gram, &all, x.as_flattened(), &mut product);
+            add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), &mut product);
             total += f64::from(dot(simd, x, &product));
             scores.resize(ids.len(), 0.0);
             dots(simd, self.items, ids, x, &mut scores);

@@ -40,13 +40,13 @@ fn table(params: &Params, table: usize) -> Vec<Vec<f64>> {
 
 /// Returns the counts as a dense (users, items) matrix.
 fn counts(data: &Data) -> Vec<Vec<f64>> {
-    let mut all = vec![vec![0.0; data.shape.columns]; data.shape.rows];
+    let mut matrix = vec![vec![0.0; data.shape.columns]; data.shape.rows];
     for ratings in data.blocks.iter().filter_map(ratings) {
         for at in 0..ratings.users.len() {
-            all[ratings.users[at] as usize][ratings.items[at] as usize] += f64::from(ratings.ratings[at]);
+            matrix[ratings.users[at] as usize][ratings.items[at] as usize] += f64::from(ratings.ratings[at]);
         }
     }
-    all
+    matrix
 }
 
 fn dot(left: &[f64], right: &[f64]) -> f64 {
@@ -74,21 +74,21 @@ fn converges_to_stationary_point_and_reports_exact_objective() {
     let mut last = f64::INFINITY;
     for _ in 0..150 {
         model.epoch().unwrap();
-        let found = model.metrics(None)[0].1 * 40.0;
-        assert!(found <= last * 1.0001, "{found} after {last}");
-        last = found;
+        let actual = model.metrics(None)[0].1 * 40.0;
+        assert!(actual <= last * 1.0001, "{actual} after {last}");
+        last = actual;
     }
     let (users, items) = (table(&model.params, USERS), table(&model.params, ITEMS));
     let expected = objective(&counts, &users, &items, &config());
     assert!((last / expected - 1.0).abs() < 1e-4, "{last} {expected}");
     for (row, factor) in [(0, 0), (7, 3), (29, 4)] {
         let gradient = |side: usize| {
-            let at = |change: f64| {
+            let shifted_objective = |change: f64| {
                 let mut sides = [users.clone(), items.clone()];
                 sides[side][row][factor] += change;
                 objective(&counts, &sides[0], &sides[1], &config())
             };
-            (at(1e-4) - at(-1e-4)) / 2e-4
+            (shifted_objective(1e-4) - shifted_objective(-1e-4)) / 2e-4
         };
         assert!(gradient(0).abs() < 0.05 && gradient(1).abs() < 0.05, "{} {}", gradient(0), gradient(1));
     }
@@ -117,33 +117,34 @@ fn three_lanes_match_one_lane() {
 #[test]
 fn ranking_metrics_exclude_training_items() {
     let (train, test) = clicks(40, 30, 1);
-    let (seen, new) = (counts(&train), counts(&test));
+    let (seen, held_out) = (counts(&train), counts(&test));
     let mut model = Serial::<Implicit>::new(&config(), train, 1, CLOCKS, 1).unwrap();
     (0..5).for_each(|_| model.epoch().unwrap());
     let (users, items) = (table(&model.params, USERS), table(&model.params, ITEMS));
     let (mut sums, mut user_count) = ([0.0; 4], 0.0);
-    for user in (0..40).filter(|user| new[*user].iter().any(|count| *count > 0.0)) {
+    for user in (0..40).filter(|user| held_out[*user].iter().any(|count| *count > 0.0)) {
         let mut order: Vec<usize> = (0..30).filter(|item| seen[user][*item] == 0.0).collect();
         order.sort_by(|a, b| dot(&users[user], &items[*b]).total_cmp(&dot(&users[user], &items[*a])));
         let hits: Vec<f64> =
-            order.iter().take(6).map(|item| f64::from(u8::from(new[user][*item] > 0.0))).collect();
-        let expected = new[user].iter().filter(|count| **count > 0.0).count();
+            order.iter().take(6).map(|item| f64::from(u8::from(held_out[user][*item] > 0.0))).collect();
+        let expected = held_out[user].iter().filter(|count| **count > 0.0).count();
         let max_hits = expected.min(6);
-        let so_far = |place: usize| hits[..=place].iter().sum::<f64>();
-        sums[0] += so_far(5) / 6.0;
-        sums[1] += so_far(5) / expected as f64;
-        let gain = |place: usize| 1.0 / (place as f64 + 2.0).log2();
-        sums[2] +=
-            (0..6).map(|place| hits[place] * gain(place)).sum::<f64>() / (0..max_hits).map(gain).sum::<f64>();
-        sums[3] += (0..6).map(|place| hits[place] * so_far(place) / (place + 1) as f64).sum::<f64>()
-            / max_hits as f64;
+        let hits_up_to = |position: usize| hits[..=position].iter().sum::<f64>();
+        sums[0] += hits_up_to(5) / 6.0;
+        sums[1] += hits_up_to(5) / expected as f64;
+        let gain = |position: usize| 1.0 / (position as f64 + 2.0).log2();
+        sums[2] += (0..6).map(|position| hits[position] * gain(position)).sum::<f64>()
+            / (0..max_hits).map(gain).sum::<f64>();
+        sums[3] +=
+            (0..6).map(|position| hits[position] * hits_up_to(position) / (position + 1) as f64).sum::<f64>()
+                / max_hits as f64;
         user_count += 1.0;
     }
-    let found = &model.metrics(Some(&test))[1..];
-    found.iter().zip(sums).for_each(|((name, found), sum)| {
-        assert!((found - sum / user_count).abs() < 1e-9, "{name}: {found} {}", sum / user_count);
+    let actual = &model.metrics(Some(&test))[1..];
+    actual.iter().zip(sums).for_each(|((name, actual), sum)| {
+        assert!((actual - sum / user_count).abs() < 1e-9, "{name}: {actual} {}", sum / user_count);
     });
-    assert!(found[3].1 > 0.5, "the model should learn the preferences: {found:?}");
+    assert!(actual[3].1 > 0.5, "the model should learn the preferences: {actual:?}");
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! Distance bounds that skip rows whose nearest center cannot have changed (Hamerly 2010).
 //!
-//! When a row is compared with all centers, it stores an upper bound on the distance to its own center and a
-//! lower bound on the distance to any other. Neither distance can change by more than the centers have moved
-//! since, so most rows can be skipped once the centers settle. The bounds are stored relative to the
-//! cumulative drift, d − drift for the own center and d + drift for the others, so skipped rows need no
+//! When a row is compared with all centers, it stores an upper bound on the distance to its assigned center
+//! and a lower bound on the distance to any other. Neither distance can change by more than the centers have
+//! moved since, so most rows can be skipped once the centers settle. The bounds are stored relative to the
+//! cumulative drift, d − drift for the assigned center and d + drift for the others, so skipped rows need no
 //! update.
 
 use super::centers::Centers;
@@ -17,27 +17,28 @@ const ROUNDING: f64 = 1e-12;
 #[derive(Debug)]
 pub(super) struct Drifts {
     /// The cumulative movement of each center.
-    own: Vec<f64>,
+    per_center: Vec<f64>,
     /// For each center, the sum over clocks of the largest movement of any other center.
     others: Vec<f64>,
 }
 
 impl Drifts {
     pub(super) fn new(clusters: usize) -> Drifts {
-        Drifts { own: vec![0.0; clusters], others: vec![0.0; clusters] }
+        Drifts { per_center: vec![0.0; clusters], others: vec![0.0; clusters] }
     }
 
     /// Adds one clock's movements, given their squares.
     pub(super) fn add(&mut self, squares: &[f64]) {
         let shifts: Vec<f64> = squares.iter().map(|square| square.sqrt()).collect();
         // The largest movement of another center is the overall largest, except for the center that made it.
-        let first = (0..shifts.len()).reduce(|best, k| if shifts[k] > shifts[best] { k } else { best });
-        let first = first.unwrap_or(0);
-        let others = shifts.iter().enumerate().filter(|(k, _)| *k != first);
-        let second = others.fold(0.0, |max, (_, shift)| shift.max(max));
+        let farthest_moved =
+            (0..shifts.len()).reduce(|best, k| if shifts[k] > shifts[best] { k } else { best });
+        let farthest_moved = farthest_moved.unwrap_or(0);
+        let others = shifts.iter().enumerate().filter(|(k, _)| *k != farthest_moved);
+        let second_largest = others.fold(0.0, |max, (_, shift)| shift.max(max));
         for (k, shift) in shifts.iter().enumerate() {
-            self.own[k] += shift;
-            self.others[k] += if k == first { second } else { shifts[first] };
+            self.per_center[k] += shift;
+            self.others[k] += if k == farthest_moved { second_largest } else { shifts[farthest_moved] };
         }
     }
 }
@@ -53,31 +54,31 @@ impl Bounds {
         if self.0.is_empty() {
             return rows.collect();
         }
-        let is_doubtful = |row: &u32| {
+        let may_have_changed = |row: &u32| {
             let (cluster, [upper, lower]) = (clusters[*row as usize] as usize, self.0[*row as usize]);
-            let (own, others) = (drifts.own[cluster], drifts.others[cluster]);
-            upper + own + ROUNDING * (own + others) >= lower - others
+            let (per_center, others) = (drifts.per_center[cluster], drifts.others[cluster]);
+            upper + per_center + ROUNDING * (per_center + others) >= lower - others
         };
-        rows.filter(is_doubtful).collect()
+        rows.filter(may_have_changed).collect()
     }
 
-    /// Updates the bounds of the rows `which` from the search results `found`. `squares` holds ‖x‖² for the
+    /// Updates the bounds of the rows `selected` from the search results `results`. `squares` holds ‖x‖² for the
     /// whole block.
     pub(super) fn update(
         &mut self,
         (rows, squares): (Rows, &[f64]),
-        (which, found): (&[u32], &[Nearest]),
+        (selected, results): (&[u32], &[Nearest]),
         centers: &Centers,
         drifts: &Drifts,
     ) {
         self.0.resize(squares.len(), [f64::INFINITY, 0.0]);
-        for (row, result) in which.iter().map(|row| *row as usize).zip(found) {
+        for (row, result) in selected.iter().map(|row| *row as usize).zip(results) {
             let margin = |score: f32| f64::from(centers.margin(squares[row] as f32, score, rows.stored(row)));
             let distance = |score: f64| (squares[row] + 2.0 * score).max(0.0).sqrt();
             let (score, cluster) = (result.score, result.cluster as usize);
             let nearest = distance(score + margin(score as f32));
             let next = distance(f64::from(result.next) - margin(result.next));
-            self.0[row] = [nearest - drifts.own[cluster], next + drifts.others[cluster]];
+            self.0[row] = [nearest - drifts.per_center[cluster], next + drifts.others[cluster]];
         }
     }
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 /// Returns the rounding error of a single-precision sum of `terms` values, relative to the sum of their
 /// magnitudes. Errors vary in sign, so they grow with the square root of `terms`; four times that is
 /// practically never exceeded.
-pub(super) fn rounding(terms: usize) -> f32 {
+pub(super) fn rounding_error(terms: usize) -> f32 {
     (4.0 * (terms as f32).sqrt() + 4.0) * (f32::EPSILON / 2.0)
 }
 
@@ -20,11 +20,11 @@ pub(super) struct Centers<'a> {
     flat: Cow<'a, [f32]>,
     stride: usize,
     /// ½‖c‖² of each center; infinite for empty clusters and for padding.
-    pub(super) halves: Vec<[f32; 16]>,
-    /// `halves` in double precision, computed on first use.
-    exact_halves: OnceCell<Vec<f64>>,
-    /// Twice the largest rounding error of `halves`, in absolute terms and relative to ½‖c‖².
-    halves_rounding: [f32; 2],
+    pub(super) half_norms: Vec<[f32; 16]>,
+    /// `half_norms` in double precision, computed on first use.
+    exact_half_norms: OnceCell<Vec<f64>>,
+    /// Twice the largest rounding error of `half_norms`, in absolute terms and relative to ½‖c‖².
+    half_norm_error: [f32; 2],
 }
 
 impl<'a> Centers<'a> {
@@ -36,47 +36,48 @@ impl<'a> Centers<'a> {
             Cow::Borrowed(table.flat())
         } else {
             let mut flat = vec![0.0; table.rows() * stride];
-            for (row, to) in flat.chunks_exact_mut(stride).enumerate() {
-                to[..table.stride()].copy_from_slice(table.padded(row));
+            for (row, padded_row) in flat.chunks_exact_mut(stride).enumerate() {
+                padded_row[..table.stride()].copy_from_slice(table.padded(row));
             }
             Cow::Owned(flat)
         };
-        let mut halves = vec![[f32::INFINITY; 16]; stride / 16];
-        isa::run(Halves { flat: &flat, stride, halves: &mut halves });
-        for (at, half) in halves.as_flattened_mut().iter_mut().enumerate() {
+        let mut half_norms = vec![[f32::INFINITY; 16]; stride / 16];
+        isa::run(HalfNorms { flat: &flat, stride, half_norms: &mut half_norms });
+        for (at, half) in half_norms.as_flattened_mut().iter_mut().enumerate() {
             if sizes.get(at).is_none_or(|size| *size <= 0.0) {
                 *half = f32::INFINITY;
             }
         }
-        let relative_error = 2.0 * rounding(table.rows() / 4);
-        let largest = halves.iter().flatten().filter(|half| half.is_finite()).fold(0.0f32, |a, b| a.max(*b));
-        let halves_rounding = [relative_error * largest, relative_error];
-        Centers { flat, stride, halves, exact_halves: OnceCell::new(), halves_rounding }
+        let relative_error = 2.0 * rounding_error(table.rows() / 4);
+        let largest =
+            half_norms.iter().flatten().filter(|half| half.is_finite()).fold(0.0f32, |a, b| a.max(*b));
+        let half_norm_error = [relative_error * largest, relative_error];
+        Centers { flat, stride, half_norms, exact_half_norms: OnceCell::new(), half_norm_error }
     }
 
     /// Returns the matrix rows for a range of features, and their stride.
     #[inline(always)]
-    pub(super) fn lines(&self, features: Range<usize>) -> (&[f32], usize) {
+    pub(super) fn feature_rows(&self, features: Range<usize>) -> (&[f32], usize) {
         (&self.flat[features.start * self.stride..features.end * self.stride], self.stride)
     }
 
     /// Returns every center's value for `feature`, padded with zeros.
     #[inline(always)]
-    pub(super) fn line(&self, feature: usize) -> &[f32] {
+    pub(super) fn feature_row(&self, feature: usize) -> &[f32] {
         self.flat.get(feature * self.stride..(feature + 1) * self.stride).unwrap_or(&[])
     }
 
-    /// Returns ½‖c‖² in double precision, infinite wherever `halves` is.
-    pub(super) fn exact_halves(&self) -> &[f64] {
-        self.exact_halves.get_or_init(|| {
+    /// Returns ½‖c‖² in double precision, infinite wherever `half_norms` is.
+    pub(super) fn exact_half_norms(&self) -> &[f64] {
+        self.exact_half_norms.get_or_init(|| {
             let initial = |half: &f32| if half.is_finite() { 0.0 } else { f64::INFINITY };
-            let mut halves: Vec<f64> = self.halves.as_flattened().iter().map(initial).collect();
-            for line in self.flat.chunks_exact(self.stride) {
-                for (half, center) in halves.iter_mut().zip(line) {
+            let mut half_norms: Vec<f64> = self.half_norms.as_flattened().iter().map(initial).collect();
+            for feature_row in self.flat.chunks_exact(self.stride) {
+                for (half, center) in half_norms.iter_mut().zip(feature_row) {
                     *half += 0.5 * f64::from(*center) * f64::from(*center);
                 }
             }
-            halves
+            half_norms
         })
     }
 
@@ -97,25 +98,26 @@ impl<'a> Centers<'a> {
     #[inline(always)]
     pub(super) fn margin(&self, square: f32, score: f32, entries: usize) -> f32 {
         let score = if score > 0.0 { score } else { 0.0 };
-        let [largest, relative_error] = self.halves_rounding;
-        let halves = relative_error * 2.0 * (square + score);
-        rounding(entries) * (5.0 * square + 4.0 * score) + if halves < largest { halves } else { largest }
+        let [largest, relative_error] = self.half_norm_error;
+        let half_norms = relative_error * 2.0 * (square + score);
+        rounding_error(entries) * (5.0 * square + 4.0 * score)
+            + if half_norms < largest { half_norms } else { largest }
     }
 }
 
-struct Halves<'a> {
+struct HalfNorms<'a> {
     flat: &'a [f32],
     stride: usize,
-    halves: &'a mut [[f32; 16]],
+    half_norms: &'a mut [[f32; 16]],
 }
 
-impl isa::Kernel for Halves<'_> {
+impl isa::Kernel for HalfNorms<'_> {
     type Out = ();
 
     /// Uses four accumulators per center, indexed by feature modulo four.
     #[inline(always)]
     fn run(self) {
-        for (vector, half) in self.halves.iter_mut().enumerate() {
+        for (vector, half) in self.half_norms.iter_mut().enumerate() {
             let mut sums = [[0.0f32; 16]; 4];
             for rows in self.flat.chunks(4 * self.stride) {
                 for (row, sums) in rows.chunks_exact(self.stride).zip(&mut sums) {

@@ -14,7 +14,7 @@ const CANCELLATION_THRESHOLD: f64 = 1.0 / 32.0;
 
 /// The single-precision search result for a row.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
+pub(super) struct ApproximateNearest {
     /// The center with the minimum score; ties go to the lowest index.
     pub(super) cluster: u32,
     /// ½‖c‖² − x·c.
@@ -23,24 +23,24 @@ pub(super) struct Found {
     pub(super) next: f32,
 }
 
-/// Returns the nearest center of each row in `which`, repeating the search in double precision where rounding
-/// may have decided the result in `found`. `squares` holds ‖x‖² for all rows.
+/// Returns the nearest center of each row in `selected`, repeating the search in double precision where rounding
+/// may have decided the result in `approximate`. `squares` holds ‖x‖² for all rows.
 pub(super) fn resolve_ties(
     rows: Rows,
-    which: &[u32],
+    selected: &[u32],
     squares: &[f64],
     centers: &Centers,
-    found: &[Found],
+    approximate: &[ApproximateNearest],
 ) -> Vec<Nearest> {
-    isa::run(ResolveTies { rows, which, squares, centers, found })
+    isa::run(ResolveTies { rows, selected, squares, centers, approximate })
 }
 
 struct ResolveTies<'a> {
     rows: Rows<'a>,
-    which: &'a [u32],
+    selected: &'a [u32],
     squares: &'a [f64],
     centers: &'a Centers<'a>,
-    found: &'a [Found],
+    approximate: &'a [ApproximateNearest],
 }
 
 impl isa::Kernel for ResolveTies<'_> {
@@ -48,18 +48,18 @@ impl isa::Kernel for ResolveTies<'_> {
 
     #[inline(always)]
     fn run(self) -> Vec<Nearest> {
-        let (mut scores, mut nearest) = (Vec::new(), Vec::with_capacity(self.found.len()));
-        for (row, found) in self.which.iter().map(|row| *row as usize).zip(self.found) {
-            let Found { cluster, score, next } = *found;
+        let (mut scores, mut nearest) = (Vec::new(), Vec::with_capacity(self.approximate.len()));
+        for (row, approximate) in self.selected.iter().map(|row| *row as usize).zip(self.approximate) {
+            let ApproximateNearest { cluster, score, next } = *approximate;
             let margin = self.centers.margin(self.squares[row] as f32, score, self.rows.stored(row));
             if next > score + margin || !score.is_finite() {
                 nearest.push(Nearest { cluster, score: f64::from(score), next });
                 continue;
             }
             scores.clear();
-            scores.extend_from_slice(self.centers.exact_halves());
+            scores.extend_from_slice(self.centers.exact_half_norms());
             self.rows.each(row, |column, value| {
-                for (score, center) in scores.iter_mut().zip(self.centers.line(column)) {
+                for (score, center) in scores.iter_mut().zip(self.centers.feature_row(column)) {
                     *score -= f64::from(value) * f64::from(*center);
                 }
             });
@@ -84,46 +84,51 @@ impl Centers<'_> {
             return distance.max(0.0);
         }
         let cluster = nearest.cluster as usize;
-        let mut score = self.exact_halves()[cluster];
+        let mut score = self.exact_half_norms()[cluster];
         rows.each(row, |column, value| {
-            let center = self.line(column).get(cluster).copied().unwrap_or(0.0);
+            let center = self.feature_row(column).get(cluster).copied().unwrap_or(0.0);
             score -= f64::from(value) * f64::from(center);
         });
         (square + 2.0 * score).max(0.0)
     }
 }
 
-/// Calls `each(row, ‖x − c‖²)` for the rows in `wanted`. The distance is 0 if and only if the row equals the
-/// center.
-pub(super) fn distances(rows: Rows, wanted: Range<usize>, center: &[f32], each: impl FnMut(usize, f64)) {
-    struct Work<'a, F>(Rows<'a>, Range<usize>, &'a [f32], F);
-    impl<F: FnMut(usize, f64)> isa::Kernel for Work<'_, F> {
+/// Calls `visit(row, ‖x − c‖²)` for the rows in `row_range`. The distance is 0 if and only if the row equals
+/// the center.
+pub(super) fn distances(rows: Rows, row_range: Range<usize>, center: &[f32], visit: impl FnMut(usize, f64)) {
+    struct Distances<'a, F>(Rows<'a>, Range<usize>, &'a [f32], F);
+    impl<F: FnMut(usize, f64)> isa::Kernel for Distances<'_, F> {
         type Out = ();
         #[inline(always)]
         fn run(self) {
-            let Work(rows, wanted, center, mut each) = self;
+            let Distances(rows, row_range, center, mut visit) = self;
             let center: Vec<f64> = center.iter().map(|c| f64::from(*c)).collect();
             match rows {
                 Rows::Dense { width, values, .. } => {
-                    for row in wanted {
-                        each(row, dense_distance(&values[row * width..][..width], &center));
+                    for row in row_range {
+                        visit(row, dense_distance(&values[row * width..][..width], &center));
                     }
                 }
                 Rows::Sparse { offsets, columns, values } => {
-                    let own: f64 = center.iter().map(|c| c * c).sum();
-                    let filled = center.iter().filter(|c| **c != 0.0).count();
-                    for row in wanted {
+                    let center_norm: f64 = center.iter().map(|c| c * c).sum();
+                    let center_nonzeros = center.iter().filter(|c| **c != 0.0).count();
+                    for row in row_range {
                         let range = offsets[row] as usize..offsets[row + 1] as usize;
-                        let (sum, seen, both) = overlap(&columns[range.clone()], &values[range], &center);
+                        let (sum, covered_norm, covered_nonzeros) =
+                            sparse_sums(&columns[range.clone()], &values[range], &center);
                         // Add the features in which only the center is nonzero.
-                        let rest = if both == filled { 0.0 } else { (own - seen).max(f64::EPSILON * own) };
-                        each(row, sum + rest);
+                        let rest = if covered_nonzeros == center_nonzeros {
+                            0.0
+                        } else {
+                            (center_norm - covered_norm).max(f64::EPSILON * center_norm)
+                        };
+                        visit(row, sum + rest);
                     }
                 }
             }
         }
     }
-    isa::run(Work(rows, wanted, center, each));
+    isa::run(Distances(rows, row_range, center, visit));
 }
 
 /// Returns Σ (x − c)², using eight accumulators.
@@ -133,29 +138,29 @@ fn dense_distance(row: &[f32], center: &[f64]) -> f64 {
     let mut sums = [0.0; 8];
     for (values, centers) in values.iter().zip(centers) {
         for lane in 0..8 {
-            let gap = f64::from(values[lane]) - centers[lane];
-            sums[lane] += gap * gap;
+            let difference = f64::from(values[lane]) - centers[lane];
+            sums[lane] += difference * difference;
         }
     }
     for (lane, (value, center)) in values_rest.iter().zip(rest).enumerate() {
-        let gap = f64::from(*value) - center;
-        sums[lane] += gap * gap;
+        let difference = f64::from(*value) - center;
+        sums[lane] += difference * difference;
     }
     sums.iter().sum()
 }
 
 /// Returns Σ (x − c)², Σ c² and the number of nonzero center values, over the entries of a sparse row.
 #[inline(always)]
-fn overlap(columns: &[u32], values: &[f32], center: &[f64]) -> (f64, f64, usize) {
-    let (mut sums, mut seen, mut both) = ([0.0; 4], [0.0; 4], 0);
+fn sparse_sums(columns: &[u32], values: &[f32], center: &[f64]) -> (f64, f64, usize) {
+    let (mut sums, mut covered_norm, mut covered_nonzeros) = ([0.0; 4], [0.0; 4], 0);
     for (columns, values) in columns.chunks(4).zip(values.chunks(4)) {
         for (lane, (column, value)) in columns.iter().zip(values).enumerate() {
             let c = center.get(*column as usize).copied().unwrap_or(0.0);
-            let gap = f64::from(*value) - c;
-            sums[lane] += gap * gap;
-            seen[lane] += c * c;
-            both += usize::from(c != 0.0);
+            let difference = f64::from(*value) - c;
+            sums[lane] += difference * difference;
+            covered_norm[lane] += c * c;
+            covered_nonzeros += usize::from(c != 0.0);
         }
     }
-    (sums.iter().sum(), seen.iter().sum(), both)
+    (sums.iter().sum(), covered_norm.iter().sum(), covered_nonzeros)
 }

@@ -1,6 +1,6 @@
 //! The greedy step of k-means++: of several candidate rows, keep the one that lowers the objective most.
 
-use super::centers::rounding;
+use super::centers::rounding_error;
 use super::{Assigned, CANDIDATES, CENTRES, SIZES, TRIALS};
 use crate::nmf::product::products;
 use dunlin::data::Rows;
@@ -8,49 +8,51 @@ use dunlin::{Block, Params};
 
 /// Rows of [`TRIALS`]: each candidate's row number, its squared norm, and how much it would lower the objective.
 const ROW: usize = 0;
-const SQUARE: usize = 1;
+const SQUARED_NORM: usize = 1;
 const GAIN: usize = 2;
 
 /// A distance is recomputed in double precision if its rounding error may exceed this fraction of the row's current distance.
 const MAX_ERROR: f64 = 1e-3;
 /// Gains within this fraction of each other are ties, so that the order of summation does not decide.
-const TIE: f64 = 1e-9;
+const TIE_TOLERANCE: f64 = 1e-9;
 
 /// Records which rows are the candidates.
-pub(super) fn nominate(params: &mut Params, rows: &[usize]) {
+pub(super) fn set_candidates(params: &mut Params, rows: &[usize]) {
     let mut trials = params.table_mut::<f64>(TRIALS);
     trials.row_mut(ROW).iter_mut().zip(rows).for_each(|(slot, row)| *slot = *row as f64);
 }
 
 /// Copies the candidates that the block holds into the shared table.
 pub(super) fn share(block: &Block, rows: Rows, params: &mut Params, local: &Assigned) {
-    let nominated = params.table::<f64>(TRIALS).row(ROW).to_vec();
-    for (trial, row) in nominated.into_iter().map(|row| row as usize).enumerate() {
+    let candidate_rows = params.table::<f64>(TRIALS).row(ROW).to_vec();
+    for (trial, row) in candidate_rows.into_iter().map(|row| row as usize).enumerate() {
         if (block.first_row..block.end_row).contains(&row) {
             let (row, mut candidates) = (row - block.first_row, params.table_mut::<f32>(CANDIDATES));
             rows.each(row, |column, value| candidates.row_mut(column)[trial] += value);
-            params.table_mut::<f64>(TRIALS).row_mut(SQUARE)[trial] = local.squares[row];
+            params.table_mut::<f64>(TRIALS).row_mut(SQUARED_NORM)[trial] = local.squares[row];
         }
     }
 }
 
 /// Adds how much each candidate would lower the block's squared distances.
 pub(super) fn score(block: &Block, rows: Rows, params: &mut Params, local: &Assigned) {
-    let (candidates, squares) = (params.table::<f32>(CANDIDATES), params.table::<f64>(TRIALS).row(SQUARE));
+    let (candidates, squares) =
+        (params.table::<f32>(CANDIDATES), params.table::<f64>(TRIALS).row(SQUARED_NORM));
     let (dots, mut gains) = (products(rows, candidates, squares.len()), vec![0.0; squares.len()]);
-    let precision = f64::from(rounding(candidates.rows()));
+    let precision = f64::from(rounding_error(candidates.rows()));
     for (row, dots) in dots.chunks_exact(candidates.stride()).enumerate().take(rows.count()) {
-        let (gap, own, weight) = (local.min_distances[row], local.squares[row], block.weight(row));
+        let (min_distance, row_norm, weight) =
+            (local.min_distances[row], local.squares[row], block.weight(row));
         for (trial, ((gain, square), dot)) in gains.iter_mut().zip(squares).zip(dots).enumerate() {
-            let mut distance = own + square - 2.0 * f64::from(*dot);
-            let error = precision * (own + square);
-            if error > MAX_ERROR * gap && distance - error < gap {
-                distance = own + square;
+            let mut distance = row_norm + square - 2.0 * f64::from(*dot);
+            let error = precision * (row_norm + square);
+            if error > MAX_ERROR * min_distance && distance - error < min_distance {
+                distance = row_norm + square;
                 rows.each(row, |column, value| {
                     distance -= 2.0 * f64::from(value) * f64::from(candidates.row(column)[trial]);
                 });
             }
-            *gain += weight * (gap - distance).max(0.0);
+            *gain += weight * (min_distance - distance).max(0.0);
         }
     }
     let mut trials = params.table_mut::<f64>(TRIALS);
@@ -61,7 +63,7 @@ pub(super) fn score(block: &Block, rows: Rows, params: &mut Params, local: &Assi
 pub(super) fn choose(params: &mut Params, cluster: usize) {
     let gains = params.table::<f64>(TRIALS).row(GAIN);
     let largest = gains.iter().copied().fold(0.0, f64::max);
-    let best = gains.iter().position(|gain| *gain >= (1.0 - TIE) * largest).unwrap_or(0);
+    let best = gains.iter().position(|gain| *gain >= (1.0 - TIE_TOLERANCE) * largest).unwrap_or(0);
     let [mut centers, mut candidates] = params.tables_mut::<f32, 2>([CENTRES, CANDIDATES]);
     for feature in 0..candidates.rows() {
         if candidates.row(feature).iter().any(|value| *value != 0.0) {

@@ -22,7 +22,7 @@ use dunlin::{Error, Params, Result, Unit};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-/// The purpose of a round. Those of k-means++ carry the number of the center being chosen.
+/// The purpose of a round. The k-means++ phases carry the index of the center being chosen.
 enum Phase {
     /// Sets the first center, or all of them if they are random or given.
     First,
@@ -64,14 +64,16 @@ pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mu
     match phase(model, unit.epoch) {
         Phase::First if model.initial.is_some() => {}
         Phase::First if model.config.start == Start::Random => {
-            let drawn = model.drawn.get().cloned();
-            let drawn = drawn.unwrap_or_else(|| sample(unit.seed, model.rows, model.config.clusters));
-            drawn.iter().enumerate().for_each(|(cluster, row)| write(params, cluster, *row));
+            let sampled_rows = model.sampled_rows.get().cloned();
+            let sampled_rows =
+                sampled_rows.unwrap_or_else(|| sample(unit.seed, model.rows, model.config.clusters));
+            sampled_rows.iter().enumerate().for_each(|(cluster, row)| write(params, cluster, *row));
         }
         Phase::First => {
-            let drawn = model.drawn.get().and_then(|drawn| drawn.first().copied());
+            let sampled_rows =
+                model.sampled_rows.get().and_then(|sampled_rows| sampled_rows.first().copied());
             let first = || stream(unit.seed, "kmeans first", &[]).below(model.rows);
-            write(params, 0, drawn.unwrap_or_else(first));
+            write(params, 0, sampled_rows.unwrap_or_else(first));
         }
         Phase::Race(cluster) => race(unit, rows, params, local, cluster - 1, model.trials),
         Phase::Share(_) if model.trials > 1 => greedy::share(unit.block, rows, params, local),
@@ -92,8 +94,8 @@ fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newe
         min_distances[row] = min_distances[row].min(distance);
     });
     let mut weight = 0.0;
-    let running_sum = |(row, gap): (usize, &f64)| {
-        weight += unit.block.weight(row) * gap;
+    let running_sum = |(row, min_distance): (usize, &f64)| {
+        weight += unit.block.weight(row) * min_distance;
         weight
     };
     let cumulative: Vec<f64> = min_distances.iter().enumerate().map(running_sum).collect();
@@ -125,32 +127,37 @@ fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
 /// `total`.
 fn sample(seed: u64, total: usize, count: usize) -> Vec<usize> {
     let mut rng = stream(seed, "kmeans rows", &[]);
-    let mut drawn = BTreeSet::new();
+    let mut sampled_rows = BTreeSet::new();
     for last in total - count..total {
         let row = rng.below(last + 1);
-        if !drawn.insert(row) {
-            drawn.insert(last);
+        if !sampled_rows.insert(row) {
+            sampled_rows.insert(last);
         }
     }
-    drawn.into_iter().collect()
+    sampled_rows.into_iter().collect()
 }
 
 /// Samples the initial rows without replacement, in proportion to their weights. Each row draws an
 /// exponential time whose rate is its weight, and the earliest rows win.
-pub(super) fn draw(model: &Kmeans, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<Vec<usize>> {
+pub(super) fn sample_by_weight(
+    model: &Kmeans,
+    lanes: usize,
+    seed: u64,
+    blocks: &mut LaneBlocks,
+) -> Result<Vec<usize>> {
     let count = if model.config.start == Start::Random { model.config.clusters } else { 1 };
-    let mut first: Vec<(f64, usize)> = Vec::new();
+    let mut earliest: Vec<(f64, usize)> = Vec::new();
     for lane in 0..lanes {
         blocks(lane, &mut |block| {
             let mut rng = stream(seed, "kmeans by weight", &[u64::from(block.id)]);
             let mut time = |weight: &f32| -libm::log(1.0 - rng.unit()) / f64::from(*weight);
-            first.extend(block.weights().iter().map(&mut time).zip(block.first_row..));
-            first.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
-            first.truncate(count);
+            earliest.extend(block.weights().iter().map(&mut time).zip(block.first_row..));
+            earliest.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+            earliest.truncate(count);
             ControlFlow::Continue(())
         })?;
     }
-    Ok(first.into_iter().map(|(_, row)| row).collect())
+    Ok(earliest.into_iter().map(|(_, row)| row).collect())
 }
 
 /// Finishes an initialization round, recording the winners if it was a race.
@@ -180,7 +187,7 @@ pub(super) fn end_of_round(model: &Kmeans, params: &mut Params) -> Result<()> {
             };
             match winners[..] {
                 [row] => chosen = row,
-                _ => greedy::nominate(params, &winners),
+                _ => greedy::set_candidates(params, &winners),
             }
         }
         Phase::Share(_) => {}

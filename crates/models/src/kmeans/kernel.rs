@@ -8,7 +8,7 @@
 //! The search is in single precision; `exact.rs` resolves ties within its rounding error.
 
 use super::centers::Centers;
-use super::exact::{Found, resolve_ties};
+use super::exact::{ApproximateNearest, resolve_ties};
 use dunlin::TableMut;
 use dunlin::data::Rows;
 use dunlin::table::prefetch;
@@ -36,8 +36,8 @@ pub(super) fn accumulate(
         }
         return;
     }
-    struct Work<'a, 'b, 'c>(Rows<'a>, &'a [u32], usize, &'b mut TableMut<'c, f64>);
-    impl isa::Kernel for Work<'_, '_, '_> {
+    struct Accumulate<'a, 'b, 'c>(Rows<'a>, &'a [u32], usize, &'b mut TableMut<'c, f64>);
+    impl isa::Kernel for Accumulate<'_, '_, '_> {
         type Out = ();
         #[inline(always)]
         fn run(self) {
@@ -48,7 +48,7 @@ pub(super) fn accumulate(
             }
         }
     }
-    isa::run(Work(rows, clusters, features, totals));
+    isa::run(Accumulate(rows, clusters, features, totals));
 }
 
 /// Moves unweighted rows between cluster totals. Each entry of `changed` is (row, old cluster, new cluster).
@@ -85,28 +85,28 @@ pub(super) struct Nearest {
 /// Returns the nearest center of every row. `squares` holds their ‖x‖².
 pub(super) fn nearest(level: Isa, rows: Rows, squares: &[f64], centers: &Centers) -> Vec<Nearest> {
     let all: Vec<u32> = (0..rows.count() as u32).collect();
-    nearest_of(level, rows, &all, squares, centers)
+    nearest_for_rows(level, rows, &all, squares, centers)
 }
 
-/// Returns the nearest center of each row in `which`. `squares` holds ‖x‖² for all rows.
-pub(super) fn nearest_of(
+/// Returns the nearest center of each row in `selected`. `squares` holds ‖x‖² for all rows.
+pub(super) fn nearest_for_rows(
     level: Isa,
     rows: Rows,
-    which: &[u32],
+    selected: &[u32],
     squares: &[f64],
     centers: &Centers,
 ) -> Vec<Nearest> {
-    let none = Found { cluster: 0, score: f32::INFINITY, next: f32::INFINITY };
-    let mut found = vec![none; which.len()];
-    simd::run(level, Search { rows, which, centers, found: &mut found });
-    resolve_ties(rows, which, squares, centers, &found)
+    let initial = ApproximateNearest { cluster: 0, score: f32::INFINITY, next: f32::INFINITY };
+    let mut found = vec![initial; selected.len()];
+    simd::run(level, Search { rows, selected, centers, found: &mut found });
+    resolve_ties(rows, selected, squares, centers, &found)
 }
 
 struct Search<'a> {
     rows: Rows<'a>,
-    which: &'a [u32],
+    selected: &'a [u32],
     centers: &'a Centers<'a>,
-    found: &'a mut [Found],
+    found: &'a mut [ApproximateNearest],
 }
 
 impl Kernel for Search<'_> {
@@ -119,38 +119,38 @@ impl Kernel for Search<'_> {
             (false, Rows::Sparse { .. }) if !S::IS_RARE => 4,
             (false, _) => 1,
         };
-        let vectors = self.centers.halves.len();
+        let vectors = self.centers.half_norms.len();
         let tiles = vectors.div_ceil(max_vectors);
         for tile in 0..tiles {
             let (first, end) = (vectors * tile / tiles, vectors * (tile + 1) / tiles);
-            let Search { rows, which, centers, .. } = self;
-            let job = Tile { rows, which, centers, first, found: self.found };
+            let Search { rows, selected, centers, .. } = self;
+            let search_tile = Tile { rows, selected, centers, first, found: self.found };
             // The guards are constants, so unreachable tile sizes are not compiled.
             match end - first {
-                8 if S::WIDE => job.run::<S, 8>(simd),
-                7 if S::WIDE => job.run::<S, 7>(simd),
-                6 if S::WIDE => job.run::<S, 6>(simd),
-                5 if S::WIDE => job.run::<S, 5>(simd),
-                4 if !S::IS_RARE => job.run::<S, 4>(simd),
-                3 if !S::IS_RARE => job.run::<S, 3>(simd),
-                2 if !S::IS_RARE => job.run::<S, 2>(simd),
-                _ => job.run::<S, 1>(simd),
+                8 if S::WIDE => search_tile.run::<S, 8>(simd),
+                7 if S::WIDE => search_tile.run::<S, 7>(simd),
+                6 if S::WIDE => search_tile.run::<S, 6>(simd),
+                5 if S::WIDE => search_tile.run::<S, 5>(simd),
+                4 if !S::IS_RARE => search_tile.run::<S, 4>(simd),
+                3 if !S::IS_RARE => search_tile.run::<S, 3>(simd),
+                2 if !S::IS_RARE => search_tile.run::<S, 2>(simd),
+                _ => search_tile.run::<S, 1>(simd),
             }
         }
     }
 }
 
-/// A tile of the search: the rows `which` against the center vectors that start at `first`.
+/// A tile of the search: the rows `selected` against the center vectors that start at `first`.
 struct Tile<'a, 'b> {
     rows: Rows<'a>,
-    which: &'a [u32],
+    selected: &'a [u32],
     centers: &'a Centers<'a>,
     first: usize,
-    found: &'b mut [Found],
+    found: &'b mut [ApproximateNearest],
 }
 
 /// The number of rows whose partial products are buffered between panels.
-const ROWS: usize = 96;
+const BUFFERED_ROWS: usize = 96;
 /// The size of a panel of centers, in bytes.
 const PANEL_BYTES: usize = 20 << 10;
 
@@ -185,16 +185,16 @@ impl Tile<'_, '_> {
         columns: &[u32],
         values: &[f32],
     ) {
-        let grouped = self.which.len() / R * R;
+        let grouped = self.selected.len() / R * R;
         for at in (0..grouped).step_by(R) {
             self.sparse_rows::<S, V, R>(simd, at, offsets, columns, values);
         }
-        for at in grouped..self.which.len() {
+        for at in grouped..self.selected.len() {
             self.sparse_rows::<S, V, 1>(simd, at, offsets, columns, values);
         }
     }
 
-    /// Processes the `R` sparse rows at position `first` of `which`: interleaved up to the length of the
+    /// Processes the `R` sparse rows at position `first` of `selected`: interleaved up to the length of the
     /// shortest, and then one by one.
     #[inline(always)]
     fn sparse_rows<S: Simd, const V: usize, const R: usize>(
@@ -205,22 +205,22 @@ impl Tile<'_, '_> {
         columns: &[u32],
         values: &[f32],
     ) {
-        let (mut own, mut common) = ([(&columns[..0], &values[..0]); R], usize::MAX);
-        for (r, own) in own.iter_mut().enumerate() {
-            let row = self.which[first + r] as usize;
+        let (mut entries, mut shortest) = ([(&columns[..0], &values[..0]); R], usize::MAX);
+        for (r, entries) in entries.iter_mut().enumerate() {
+            let row = self.selected[first + r] as usize;
             let range = offsets[row] as usize..offsets[row + 1] as usize;
-            common = common.min(range.len());
-            *own = (&columns[range.clone()], &values[range]);
+            shortest = shortest.min(range.len());
+            *entries = (&columns[range.clone()], &values[range]);
         }
         let mut sums = [[simd.splat(0.0); V]; R];
-        for at in 0..common {
+        for at in 0..shortest {
             for r in 0..R {
-                self.add_entry(simd, own[r].0[at], own[r].1[at], &mut sums[r]);
+                self.add_entry(simd, entries[r].0[at], entries[r].1[at], &mut sums[r]);
             }
         }
         for r in 0..R {
-            let (columns, values) = own[r];
-            for (column, value) in columns[common..].iter().zip(&values[common..]) {
+            let (columns, values) = entries[r];
+            for (column, value) in columns[shortest..].iter().zip(&values[shortest..]) {
                 self.add_entry(simd, *column, *value, &mut sums[r]);
             }
             self.merge_scores(simd, &sums[r], first + r);
@@ -247,31 +247,31 @@ impl Tile<'_, '_> {
     #[inline(always)]
     fn dense<S: Simd, const V: usize, const R: usize>(mut self, simd: S, width: usize, values: &[f32]) {
         let panel = PANEL_BYTES / (64 * V);
-        let mut partial = [[[0.0f32; 16]; V]; ROWS];
-        for start in (0..self.which.len()).step_by(ROWS) {
-            let which = &self.which[start..self.which.len().min(start + ROWS)];
+        let mut partial = [[[0.0f32; 16]; V]; BUFFERED_ROWS];
+        for start in (0..self.selected.len()).step_by(BUFFERED_ROWS) {
+            let selected = &self.selected[start..self.selected.len().min(start + BUFFERED_ROWS)];
             partial.as_flattened_mut().fill([0.0; 16]);
             for feature in (0..width).step_by(panel) {
                 let features = feature..(feature + panel).min(width);
-                let part = |row: u32| &values[row as usize * width..][features.clone()];
-                let (mut at, mut groups) = (0, partial[..which.len()].chunks_exact_mut(R));
+                let row_panel = |row: u32| &values[row as usize * width..][features.clone()];
+                let (mut at, mut groups) = (0, partial[..selected.len()].chunks_exact_mut(R));
                 for sums in &mut groups {
                     // Prefetch the next rows, which are too far apart for the hardware prefetcher.
-                    for next in &which[at + R..which.len().min(at + 2 * R)] {
-                        part(*next).chunks(16).for_each(prefetch);
+                    for next in &selected[at + R..selected.len().min(at + 2 * R)] {
+                        row_panel(*next).chunks(16).for_each(prefetch);
                     }
                     if let (Some(sums), Some(rows)) =
-                        (sums.first_chunk_mut::<R>(), which[at..].first_chunk::<R>())
+                        (sums.first_chunk_mut::<R>(), selected[at..].first_chunk::<R>())
                     {
                         self.multiply(simd, values, width, rows, features.clone(), sums);
                     }
                     at += R;
                 }
-                for (sums, row) in groups.into_remainder().iter_mut().zip(&which[at..]) {
+                for (sums, row) in groups.into_remainder().iter_mut().zip(&selected[at..]) {
                     self.multiply(simd, values, width, &[*row], features.clone(), std::array::from_mut(sums));
                 }
             }
-            for (at, sums) in (start..start + which.len()).zip(&partial) {
+            for (at, sums) in (start..start + selected.len()).zip(&partial) {
                 let mut products = [simd.splat(0.0); V];
                 for (product, sum) in products.iter_mut().zip(sums) {
                     *product = simd.floats(sum);
@@ -281,14 +281,14 @@ impl Tile<'_, '_> {
         }
     }
 
-    /// Adds the products of the rows `which` with the tile's centers, over `features`, to `partial`.
+    /// Adds the products of the rows `selected` with the tile's centers, over `features`, to `partial`.
     #[inline(always)]
     fn multiply<S: Simd, const V: usize, const R: usize>(
         &self,
         simd: S,
         values: &[f32],
         width: usize,
-        which: &[u32; R],
+        selected: &[u32; R],
         features: std::ops::Range<usize>,
         partial: &mut [[[f32; 16]; V]; R],
     ) {
@@ -300,43 +300,43 @@ impl Tile<'_, '_> {
         }
         let count = features.len();
         let rows: [&[f32]; R] =
-            std::array::from_fn(|r| &values[which[r] as usize * width..][features.clone()][..count]);
+            std::array::from_fn(|r| &values[selected[r] as usize * width..][features.clone()][..count]);
         let fours: [&[[f32; 4]]; R] = rows.map(|row| row.as_chunks().0);
-        let (lines, stride) = self.centers.lines(features);
+        let (feature_rows, stride) = self.centers.feature_rows(features);
         // Unroll four features, so that more of the instructions are multiplications.
-        for (at, lines) in lines.chunks_exact(4 * stride).enumerate() {
+        for (at, feature_rows) in feature_rows.chunks_exact(4 * stride).enumerate() {
             for feature in 0..4 {
                 let mut values = [0.0; R];
                 for r in 0..R {
                     values[r] = fours[r][at][feature];
                 }
-                self.add_feature(simd, &lines[feature * stride..][..stride], values, &mut sums);
+                self.add_feature(simd, &feature_rows[feature * stride..][..stride], values, &mut sums);
             }
         }
-        for (at, line) in lines.chunks_exact(stride).enumerate().skip(count / 4 * 4) {
+        for (at, feature_row) in feature_rows.chunks_exact(stride).enumerate().skip(count / 4 * 4) {
             let mut values = [0.0; R];
             for r in 0..R {
                 values[r] = rows[r][at];
             }
-            self.add_feature(simd, line, values, &mut sums);
+            self.add_feature(simd, feature_row, values, &mut sums);
         }
         for (sums, partial) in sums.iter().zip(partial) {
-            for (sum, place) in sums.iter().zip(partial) {
-                simd.store(*sum, place);
+            for (sum, out) in sums.iter().zip(partial) {
+                simd.store(*sum, out);
             }
         }
     }
 
-    /// Adds the rows' `values` for one feature times the tile's centers in `line` to `sums`.
+    /// Adds the rows' `values` for one feature times the tile's centers in `feature_row` to `sums`.
     #[inline(always)]
     fn add_feature<S: Simd, const V: usize, const R: usize>(
         &self,
         simd: S,
-        line: &[f32],
+        feature_row: &[f32],
         values: [f32; R],
         sums: &mut [[S::Floats; V]; R],
     ) {
-        let Some(centers) = line.as_chunks::<16>().0[self.first..].first_chunk::<V>() else { return };
+        let Some(centers) = feature_row.as_chunks::<16>().0[self.first..].first_chunk::<V>() else { return };
         for v in 0..V {
             let center = simd.floats(&centers[v]);
             for r in 0..R {
@@ -345,13 +345,13 @@ impl Tile<'_, '_> {
         }
     }
 
-    /// Merges the tile's scores into the best result for position `at` of `which`.
+    /// Merges the tile's scores into the best result for position `at` of `selected`.
     #[inline(always)]
     fn merge_scores<S: Simd, const V: usize>(&mut self, simd: S, products: &[S::Floats; V], at: usize) {
-        let halves = &self.centers.halves[self.first..][..V];
+        let half_norms = &self.centers.half_norms[self.first..][..V];
         let mut scores = [simd.splat(0.0); V];
         for (v, score) in scores.iter_mut().enumerate() {
-            *score = simd.sub(simd.floats(&halves[v]), products[v]);
+            *score = simd.sub(simd.floats(&half_norms[v]), products[v]);
         }
         let (score, best) = (min_element(simd, &scores), &mut self.found[at]);
         // On a tie, keep the earlier center, which has the lower index.
@@ -359,16 +359,16 @@ impl Tile<'_, '_> {
             best.next = best.next.min(score);
             return;
         }
-        let mut place = 0;
+        let mut index = 0;
         for v in (0..V).rev() {
             let lanes = simd.at_most(scores[v], score);
             if lanes != 0 {
-                place = 16 * v + lanes.trailing_zeros() as usize;
+                index = 16 * v + lanes.trailing_zeros() as usize;
             }
         }
-        simd.put(&mut scores, place, f32::INFINITY);
+        simd.put(&mut scores, index, f32::INFINITY);
         let next = min_element(simd, &scores).min(best.score);
-        *best = Found { cluster: (self.first * 16 + place) as u32, score, next };
+        *best = ApproximateNearest { cluster: (self.first * 16 + index) as u32, score, next };
     }
 }
 

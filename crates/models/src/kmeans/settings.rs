@@ -42,20 +42,22 @@ impl Settings for Config {
     }
 }
 
-/// Candidates per center by default: one SIMD vector, and more than scikit-learn's 2 + ln K for any K up to a million.
+/// The default number of candidates per center. It fills one SIMD vector, and exceeds scikit-learn's 2 + ln K
+/// for any K up to a million.
 const DEFAULT_TRIALS: usize = 16;
 const MAX_TRIALS: usize = 64;
 
-/// All settings: [`Config`] and those that its released form lacks.
+/// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Options {
     #[serde(flatten)]
     pub(super) config: Config,
-    /// Candidates that k-means++ compares for each center. Stored settings without it mean 1.
+    /// The number of candidates that k-means++ compares for each center. Saved settings without this key get
+    /// 1.
     #[serde(default = "one")]
     pub(super) trials: usize,
-    /// Training stops once the squared movements of all centers sum to at most this.
+    /// Training stops once the squared movements of all centers sum to at most this value.
     pub(super) tolerance: f64,
     /// Initial centers, which replace `start`.
     pub(super) initial: Option<Vec<Vec<f32>>>,

@@ -13,7 +13,7 @@ use reference::{reference_nearest, reference_objective};
 const SEED: u64 = 5;
 
 /// Returns `count` rows of `width` columns around `groups` points, with a third of the values set to 0.
-fn cloud(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
+fn blobs(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let points: Vec<Vec<f64>> =
         (0..groups).map(|_| (0..width).map(|_| 4.0 * rng.normal()).collect()).collect();
@@ -52,7 +52,7 @@ fn sizes(run: &Serial<Kmeans>) -> Vec<f64> {
     run.params.table::<f64>(SIZES).row(0).to_vec()
 }
 
-fn square(a: &[f32], b: &[f32]) -> f64 {
+fn squared_distance(a: &[f32], b: &[f32]) -> f64 {
     a.iter().zip(b).map(|(a, b)| (f64::from(*a) - f64::from(*b)).powi(2)).sum()
 }
 
@@ -75,9 +75,9 @@ fn finds_the_known_optimum_on_a_line() {
 fn instruction_levels_and_layouts_are_bitwise_identical() {
     // The sizes straddle the boundaries of tiles, panels and row groups.
     for (clusters, width, count) in [(1, 3, 9), (5, 16, 50), (17, 90, 101), (100, 130, 220), (140, 20, 199)] {
-        let rows = cloud(count, width, 6);
-        let table = data(&vec![vec![0.0; width]; 200], 1, true).shape;
-        let (_, plan) = Kmeans::new(&config(clusters), &at(&table)).expect("valid");
+        let rows = blobs(count, width, 6);
+        let shape = data(&vec![vec![0.0; width]; 200], 1, true).shape;
+        let (_, plan) = Kmeans::new(&config(clusters), &at(&shape)).expect("valid");
         let mut params = Params {
             replicas: plan.tables.into_iter().map(|spec| dunlin::table::Replica::new(spec, false)).collect(),
             lanes: 1,
@@ -89,19 +89,23 @@ fn instruction_levels_and_layouts_are_bitwise_identical() {
         }
         let sizes: Vec<f64> = (0..clusters).map(|k| if k % 7 == 3 { 0.0 } else { 1.0 }).collect();
         let [dense, sparse] = [true, false].map(|dense| data(&rows, 1, dense));
-        let ready = Centers::new(params.table(CENTRES), &sizes);
+        let prepared = Centers::new(params.table(CENTRES), &sizes);
         let find = |level: Isa, data: &Data| {
             let rows = Rows::of(&data.blocks[0]).expect("rows");
-            nearest(level, rows, &rows.squares(), &ready)
+            nearest(level, rows, &rows.squares(), &prepared)
         };
         let first = find(Isa::Portable, &dense);
-        let all: Vec<Vec<f32>> = (0..clusters).map(|k| Kmeans::center(&params, k)).collect();
+        let center_rows: Vec<Vec<f32>> = (0..clusters).map(|k| Kmeans::center(&params, k)).collect();
         for (row, found) in rows.iter().zip(&first) {
-            let distance = square(row, &all[found.cluster as usize]);
-            let open = (0..clusters).filter(|k| sizes[*k] > 0.0);
-            let best = open.map(|k| square(row, &all[k])).fold(f64::INFINITY, f64::min);
-            assert!(sizes[found.cluster as usize] > 0.0, "an empty cluster takes no rows");
-            assert!(distance <= best * (1.0 + 1e-5) + 1e-4, "{clusters} x {width}: {distance} for {best}");
+            let distance = squared_distance(row, &center_rows[found.cluster as usize]);
+            let non_empty = (0..clusters).filter(|k| sizes[*k] > 0.0);
+            let best =
+                non_empty.map(|k| squared_distance(row, &center_rows[k])).fold(f64::INFINITY, f64::min);
+            assert!(sizes[found.cluster as usize] > 0.0, "an empty cluster must not be assigned rows");
+            assert!(
+                distance <= best * (1.0 + 1e-5) + 1e-4,
+                "{clusters} x {width}: distance {distance}, minimum {best}"
+            );
         }
         for level in [Isa::Portable, Isa::Avx2, Isa::Avx512] {
             assert_eq!(first, find(level, &dense), "{level:?}, {clusters} x {width}, dense");
@@ -177,19 +181,19 @@ fn more_clusters_than_distinct_rows_are_rejected_or_left_empty() {
 /// A step reuses the results of an evaluation only if the centers are unchanged.
 #[test]
 fn evaluation_does_not_affect_training() {
-    let rows = cloud(120, 6, 4);
-    let [mut seen, mut reference] = [(); 2].map(|()| serial(config(5), data(&rows, 4, true), 2));
+    let rows = blobs(120, 6, 4);
+    let [mut evaluated, mut reference] = [(); 2].map(|()| serial(config(5), data(&rows, 4, true), 2));
     for epoch in 0..6 {
-        metric(&seen, "train_objective");
+        metric(&evaluated, "train_objective");
         if epoch == 3 {
-            for run in [&mut seen, &mut reference] {
+            for run in [&mut evaluated, &mut reference] {
                 run.params.table_mut::<f32>(CENTRES).row_mut(2).fill(0.5);
                 run.locals.iter_mut().for_each(|local| local.bounds.clear());
             }
         }
-        train(&mut seen, 1);
+        train(&mut evaluated, 1);
         train(&mut reference, 1);
-        assert_eq!(centers(&seen), centers(&reference), "epoch {epoch}");
+        assert_eq!(centers(&evaluated), centers(&reference), "epoch {epoch}");
     }
 }
 
@@ -197,18 +201,20 @@ fn evaluation_does_not_affect_training() {
 #[test]
 fn skipping_rows_by_bounds_does_not_change_the_result() {
     for (clusters, width, dense) in [(2, 3, true), (7, 5, false), (20, 12, true), (20, 12, false)] {
-        let rows = cloud(400, width, 5);
-        let [mut quick, mut reference] = [(); 2].map(|()| serial(config(clusters), data(&rows, 3, dense), 2));
+        let rows = blobs(400, width, 5);
+        let [mut with_bounds, mut reference] =
+            [(); 2].map(|()| serial(config(clusters), data(&rows, 3, dense), 2));
         let mut skipped = 0;
         for epoch in 0..25 {
-            for local in &quick.locals {
-                let rows_to_check = local.bounds.rows_to_check(&local.clusters, &quick.algorithm.drifts());
+            for local in &with_bounds.locals {
+                let rows_to_check =
+                    local.bounds.rows_to_check(&local.clusters, &with_bounds.algorithm.drifts());
                 skipped += local.clusters.len() - rows_to_check.len();
             }
             reference.locals.iter_mut().for_each(|local| local.bounds.clear());
-            train(&mut quick, 1);
+            train(&mut with_bounds, 1);
             train(&mut reference, 1);
-            assert_eq!(centers(&quick), centers(&reference), "epoch {epoch}, {clusters} clusters");
+            assert_eq!(centers(&with_bounds), centers(&reference), "epoch {epoch}, {clusters} clusters");
         }
         assert!(skipped > 2000, "{skipped} of 10,000");
     }
@@ -227,8 +233,12 @@ fn clusters_data_far_from_the_origin() {
             let mut run = serial(config(2), data(&rows, 3, dense), 2);
             train(&mut run, 6);
             assert_eq!((sizes(&run), metric(&run, "moved")), (vec![30.0; 2], 0.0), "{origin:?}");
-            let (got, exact) = (metric(&run, "train_objective"), reference_objective(&rows, &centers(&run)));
-            assert!((got / exact - 1.0).abs() < 1e-3, "{origin:?}, dense {dense}: {got} for {exact}");
+            let (actual, exact) =
+                (metric(&run, "train_objective"), reference_objective(&rows, &centers(&run)));
+            assert!(
+                (actual / exact - 1.0).abs() < 1e-3,
+                "{origin:?}, dense {dense}: {actual}, expected {exact}"
+            );
         }
     }
 }
@@ -252,7 +262,7 @@ fn separates_neighbors_far_from_the_origin() {
 #[test]
 fn handles_degenerate_rows() {
     // Include a column of ones, a column of zeros and all-zero rows.
-    let mut rows = cloud(40, 6, 2);
+    let mut rows = blobs(40, 6, 2);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
     rows[30].fill(0.0);
@@ -272,7 +282,7 @@ fn handles_degenerate_rows() {
 
 #[test]
 fn mini_batches_are_running_means() {
-    let rows = cloud(64, 5, 2);
+    let rows = blobs(64, 5, 2);
     let mut run = Serial::<Kmeans>::new(&Config { batch: 16, ..config(2) }, data(&rows, 8, true), 1, 4, SEED)
         .expect("valid");
     assert_eq!(run.algorithm.survey(1, 0, &mut |_, _| Ok(())).expect("no blocks are read"), 4);
@@ -283,9 +293,9 @@ fn mini_batches_are_running_means() {
         let order = block_order(SEED, 0, epoch, 8);
         for part in 0..4 {
             let batch = order[share(8, 4, part)].iter().flat_map(|block| &rows[share(64, 8, *block)]);
-            let taken: Vec<(usize, &Vec<f32>)> =
+            let assignments: Vec<(usize, &Vec<f32>)> =
                 batch.map(|row| (reference_nearest(row, &reference).0, row)).collect();
-            for (k, row) in taken {
+            for (k, row) in assignments {
                 counts[k] += 1.0;
                 let rate = 1.0 / counts[k];
                 let step = |c: f32, x: f32| (f64::from(c) + rate * (f64::from(x) - f64::from(c))) as f32;
@@ -295,14 +305,14 @@ fn mini_batches_are_running_means() {
     }
     assert_eq!(sizes(&run), counts);
     for (center, reference) in centers(&run).iter().zip(&reference) {
-        assert!(square(center, reference) < 1e-9);
+        assert!(squared_distance(center, reference) < 1e-9);
     }
     assert_eq!(run.measure(None).converged, None, "mini-batch runs never report convergence");
 }
 
 #[test]
 fn mostly_zero_dense_rows_are_stored_sparsely() {
-    let mut rows = cloud(30, 8, 2);
+    let mut rows = blobs(30, 8, 2);
     rows.iter_mut().for_each(|row| row[2..].fill(0.0));
     let results = [true, false].map(|dense| {
         let mut run = serial(config(3), data(&rows, 3, dense), 1);
@@ -315,7 +325,7 @@ fn mostly_zero_dense_rows_are_stored_sparsely() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let rows = cloud(20, 4, 2);
+    let rows = blobs(20, 4, 2);
     let assert_rejected = |clusters: usize, rows: &[Vec<f32>], what: &str| {
         for dense in [true, false] {
             let error = Serial::<Kmeans>::new(&config(clusters), data(rows, 2, dense), 1, 1, SEED);
@@ -330,12 +340,13 @@ fn invalid_settings_and_data_are_rejected() {
         rows[17][2] = bad;
         assert_rejected(2, &rows, &format!("row 17, column 2 of 4 (from 0): value {text}"));
     }
-    let mut wrong = data(&rows, 1, false);
-    wrong.shape.columns = 3;
-    let error = Serial::<Kmeans>::new(&config(2), wrong, 1, 1, SEED).expect_err("a column too many");
+    let mut too_narrow = data(&rows, 1, false);
+    too_narrow.shape.columns = 3;
+    let error =
+        Serial::<Kmeans>::new(&config(2), too_narrow, 1, 1, SEED).expect_err("a column is out of range");
     assert!(error.to_string().contains("column 3 of 3"), "{error}");
     let mut run = Serial::<Kmeans>::new(&config(2), data(&rows, 4, true), 1, 2, SEED).expect("valid");
-    let error = run.epoch().expect_err("two clocks an epoch").to_string();
+    let error = run.epoch().expect_err("two clocks per epoch").to_string();
     assert!(error.contains("--clocks-per-epoch"), "{error}");
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e30).collect()).collect();
     let error = serial(config(2), data(&huge, 2, true), 1).epoch().expect_err("too large").to_string();
@@ -344,24 +355,24 @@ fn invalid_settings_and_data_are_rejected() {
 
 #[test]
 fn predictions_are_the_nearest_cluster_and_its_distance() {
-    let rows = cloud(60, 6, 3);
+    let rows = blobs(60, 6, 3);
     let mut run = serial(config(3), data(&rows, 2, true), 1);
     train(&mut run, 5);
-    let (test, all) = (cloud(25, 6, 3), centers(&run));
+    let (test, final_centers) = (blobs(25, 6, 3), centers(&run));
     for dense in [true, false] {
         let data = data(&test, 1, dense);
-        let mut seen = 0;
+        let mut predicted_rows = 0;
         let mut out = |row: usize, values: &[f32]| {
-            let (cluster, distance) = reference_nearest(&test[row], &all);
+            let (cluster, distance) = reference_nearest(&test[row], &final_centers);
             assert_eq!(values.len(), 2);
             assert_eq!(values[0], cluster as f32);
-            assert!((f64::from(values[1]) - distance).abs() < 1e-3, "{} for {distance}", values[1]);
-            seen += 1;
+            assert!((f64::from(values[1]) - distance).abs() < 1e-3, "{}, expected {distance}", values[1]);
+            predicted_rows += 1;
         };
         run.algorithm.predict(&data.blocks[0], &run.params, &mut out).expect("rows");
-        assert_eq!(seen, 25);
+        assert_eq!(predicted_rows, 25);
         let metrics = run.metrics(Some(&data));
-        let (_, got) = metrics.iter().find(|(name, _)| *name == "test_objective").expect("known");
-        assert!((got / reference_objective(&test, &all) - 1.0).abs() < 1e-5);
+        let (_, actual) = metrics.iter().find(|(name, _)| *name == "test_objective").expect("known");
+        assert!((actual / reference_objective(&test, &final_centers) - 1.0).abs() < 1e-5);
     }
 }

@@ -11,16 +11,17 @@ use serde::{Deserialize, Serialize};
 pub struct Assignments {
     /// One cell per rotating row block, or a single cell if all rows are local.
     pub cells: Vec<Cell>,
-    /// Sampler state cached between visits. It is rebuilt on the first visit of every lap, so a resumed run
-    /// has the same state.
+    /// Sampler state cached between visits. It is rebuilt on the first visit of every rotation, so a resumed
+    /// run has the same state.
     #[serde(skip)]
-    pub(super) gathered: DocumentCounts,
+    pub(super) document_counts: DocumentCounts,
     /// The documents' log p(z), recorded every [`HISTORY_INTERVAL`](super::HISTORY_INTERVAL) sweeps.
     #[serde(deserialize_with = "History::or_none")]
     pub(super) history: History,
 }
 
-/// The topics of a cell's tokens.
+/// The topic assignments of a cell: the tokens of a block whose words lie in one row block of the word-topic
+/// table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cell {
     /// The topic of each token, ordered by document and then by word.
@@ -40,7 +41,7 @@ pub struct Cell {
 pub(super) enum DocumentCounts {
     /// No cache: with a single cell, the samplers compute the counts themselves.
     #[default]
-    Nothing,
+    Uncached,
     /// Counts in vectors of 16 topics, with shape (documents, ⌈topics / 16⌉, 16).
     Dense(Vec<[i32; 16]>),
     Sparse(Lists),
@@ -52,8 +53,11 @@ impl Assignments {
     pub(super) fn documents(&self) -> Vec<Vec<u16>> {
         let mut documents = vec![Vec::new(); self.cells.first().map_or(0, |cell| cell.lengths.len())];
         for cell in &self.cells {
-            let own = by_document(&cell.topics, &cell.lengths);
-            documents.iter_mut().zip(own).for_each(|(document, own)| document.extend_from_slice(own));
+            let cell_topics = by_document(&cell.topics, &cell.lengths);
+            documents
+                .iter_mut()
+                .zip(cell_topics)
+                .for_each(|(document, topics)| document.extend_from_slice(topics));
         }
         documents
     }
@@ -63,9 +67,9 @@ impl Assignments {
         self.cells.iter().map(|cell| cell.topics.len()).sum()
     }
 
-    pub(super) fn gather(&mut self, topics: usize, sampler: Sampler) {
+    pub(super) fn cache_document_counts(&mut self, topics: usize, sampler: Sampler) {
         let documents = self.documents();
-        self.gathered = match sampler {
+        self.document_counts = match sampler {
             Sampler::Auto | Sampler::ByTopics | Sampler::Dense | Sampler::Ahead => {
                 let vectors = topics.div_ceil(16);
                 let mut counts = vec![[0; 16]; documents.len() * vectors];
@@ -90,9 +94,9 @@ impl Assignments {
         let documents = 0..self.cells.first().map_or(0, |cell| cell.lengths.len());
         let mut next = |document: usize| {
             let lengths = self.cells.iter().map(|cell| cell.lengths.get(document).copied().unwrap_or(0));
-            let own = start + lengths.clone().take(cell).sum::<u32>();
+            let cell_start = start + lengths.clone().take(cell).sum::<u32>();
             start += lengths.sum::<u32>();
-            own
+            cell_start
         };
         documents.map(&mut next).collect()
     }
@@ -101,8 +105,8 @@ impl Assignments {
 /// Splits `topics` into one slice per document, with the given `lengths`.
 pub(super) fn by_document<'a>(mut topics: &'a [u16], lengths: &'a [u32]) -> impl Iterator<Item = &'a [u16]> {
     lengths.iter().map(move |length| {
-        let (own, rest) = topics.split_at(topics.len().min(*length as usize));
+        let (document, rest) = topics.split_at(topics.len().min(*length as usize));
         topics = rest;
-        own
+        document
     })
 }

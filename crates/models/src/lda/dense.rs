@@ -54,9 +54,9 @@ impl Kernel for Dense<'_> {
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let vectors = self.sweep.totals.len().div_ceil(16);
-        let half = !self.sweep.word_topic.stride().is_multiple_of(16);
-        match (vectors, half) {
-            _ if S::IS_RARE => sweep_any(simd, self, vectors, half),
+        let has_partial_vector = !self.sweep.word_topic.stride().is_multiple_of(16);
+        match (vectors, has_partial_vector) {
+            _ if S::IS_RARE => sweep_dynamic(simd, self, vectors, has_partial_vector),
             (1, true) => sweep_fixed::<S, 1>(simd, self, true),
             (1, false) => sweep_fixed::<S, 1>(simd, self, false),
             (2, true) => sweep_fixed::<S, 2>(simd, self, true),
@@ -68,25 +68,25 @@ impl Kernel for Dense<'_> {
             (6, false) => sweep_fixed::<S, 6>(simd, self, false),
             (7, false) => sweep_fixed::<S, 7>(simd, self, false),
             (8, false) => sweep_fixed::<S, 8>(simd, self, false),
-            _ => sweep_any(simd, self, vectors, half),
+            _ => sweep_dynamic(simd, self, vectors, has_partial_vector),
         }
     }
 }
 
 #[inline(always)]
-fn sweep_fixed<S: Simd, const N: usize>(simd: S, work: Dense, half: bool) {
+fn sweep_fixed<S: Simd, const N: usize>(simd: S, kernel: Dense, has_partial_vector: bool) {
     let zero = simd.splat(0.0);
     let (mut factor, mut sums, mut row, mut topics) =
         ([zero; N], [zero; N], [zero; N], [[Topic::default(); 16]; N]);
-    sweep(simd, work, half, [&mut factor, &mut sums, &mut row], &mut topics);
+    sweep(simd, kernel, has_partial_vector, [&mut factor, &mut sums, &mut row], &mut topics);
 }
 
 #[inline(always)]
-fn sweep_any<S: Simd>(simd: S, work: Dense, vectors: usize, half: bool) {
+fn sweep_dynamic<S: Simd>(simd: S, kernel: Dense, vectors: usize, has_partial_vector: bool) {
     let zero = vec![simd.splat(0.0); vectors];
     let (mut factor, mut sums, mut row, mut topics) =
         (zero.clone(), zero.clone(), zero, vec![[Topic::default(); 16]; vectors]);
-    sweep(simd, work, half, [&mut factor, &mut sums, &mut row], &mut topics);
+    sweep(simd, kernel, has_partial_vector, [&mut factor, &mut sums, &mut row], &mut topics);
 }
 
 /// A topic's counts for the current document, excluding the tokens being sampled.
@@ -147,8 +147,8 @@ impl<S: Simd> DocumentSampler<'_, S> {
 
     /// Loads n_wk + β from a word's `counts`.
     #[inline(always)]
-    fn load_word(&mut self, simd: S, counts: &[i32], half: bool) {
-        let counts = Row::new(counts, self.row.len(), half);
+    fn load_word(&mut self, simd: S, counts: &[i32], has_partial_vector: bool) {
+        let counts = CountVectors::new(counts, self.row.len(), has_partial_vector);
         for (v, row) in self.row.iter_mut().enumerate() {
             *row = simd.add(simd.counts(counts.vector(v)), simd.splat(self.prior.beta));
         }
@@ -157,7 +157,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
     /// Removes a token of topic `old` from the counts and computes its topic weights. `count` is the word's
     /// count for that topic.
     #[inline(always)]
-    fn take(&mut self, simd: S, old: usize, count: &mut i32) -> CumulativeWeights<S> {
+    fn remove_token(&mut self, simd: S, old: usize, count: &mut i32) -> CumulativeWeights<S> {
         let prior = self.prior;
         let topic = &mut self.topics.as_flattened_mut()[old];
         topic.in_document -= 1;
@@ -180,10 +180,17 @@ impl<S: Simd> DocumentSampler<'_, S> {
         CumulativeWeights::new(simd, sums)
     }
 
-    /// Assigns a token of the word `drawn` to topic `new`. Returns the resulting change in that topic's
-    /// weight for `word`, the currently loaded word.
+    /// Assigns a token of `assigned_word` to topic `new`. Returns the resulting change in that topic's weight
+    /// for `word`, the currently loaded word.
     #[inline(always)]
-    fn assign(&mut self, simd: S, new: usize, counts: &mut TableMut<i32>, drawn: usize, word: usize) -> f32 {
+    fn assign(
+        &mut self,
+        simd: S,
+        new: usize,
+        counts: &mut TableMut<i32>,
+        assigned_word: usize,
+        word: usize,
+    ) -> f32 {
         let prior = self.prior;
         let topic = &mut self.topics.as_flattened_mut()[new];
         topic.in_document += 1;
@@ -193,34 +200,34 @@ impl<S: Simd> DocumentSampler<'_, S> {
         topic.next_factor = ((topic.in_document + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
         simd.put(self.factor, new, after);
         let in_word = prior.word(*counts.at(word, new));
-        let word_count = counts.at_mut(drawn, new);
+        let word_count = counts.at_mut(assigned_word, new);
         *word_count += 1;
-        if word != drawn {
+        if word != assigned_word {
             return (after - before) * in_word;
         }
-        let one_more = prior.word(*word_count);
-        simd.put(self.row, new, one_more);
-        (after - before) * in_word + after * (one_more - in_word)
+        let incremented = prior.word(*word_count);
+        simd.put(self.row, new, incremented);
+        (after - before) * in_word + after * (incremented - in_word)
     }
 
     /// Resamples the topics `assigned` of the current document. `words` and `counts` start at the document's
     /// entries; later entries are used only for prefetching.
     #[inline(always)]
-    fn draw(
+    fn resample(
         &mut self,
         simd: S,
         word_topic: &mut TableMut<i32>,
         rng: &mut Stream,
         (words, counts): (&[u32], &[u32]),
         assigned: &mut [u16],
-        [half, ahead]: [bool; 2],
+        [has_partial_vector, ahead]: [bool; 2],
     ) {
         let (topics, mut entry) = (self.count, 0);
         let (mut word, mut remaining) = (words[entry] as usize, counts[entry]);
         let in_word = word_topic.padded_mut(word);
-        self.load_word(simd, in_word, half);
+        self.load_word(simd, in_word, has_partial_vector);
         let old = usize::from(assigned[0]);
-        let mut weights = self.take(simd, old, &mut in_word[old]);
+        let mut weights = self.remove_token(simd, old, &mut in_word[old]);
         // The last assigned topic, and the change in its weight since the next token's weights were computed.
         let (mut last, mut delta) = (old, 0.0);
         for at in 0..assigned.len() {
@@ -234,9 +241,9 @@ impl<S: Simd> DocumentSampler<'_, S> {
                 new = sample_scalar(self.topics.as_flattened(), counts, self.prior, rng.unit_f32());
             }
             assigned[at] = new as u16;
-            let drawn = word;
+            let assigned_word = word;
             let Some(old) = assigned.get(at + 1) else {
-                self.assign(simd, new, word_topic, drawn, word);
+                self.assign(simd, new, word_topic, assigned_word, word);
                 break;
             };
             let old = usize::from(*old);
@@ -246,18 +253,18 @@ impl<S: Simd> DocumentSampler<'_, S> {
                 (word, remaining) = (words[entry] as usize, counts[entry]);
             }
             if !ahead {
-                self.assign(simd, new, word_topic, drawn, word);
+                self.assign(simd, new, word_topic, assigned_word, word);
             }
-            if word != drawn {
+            if word != assigned_word {
                 if let Some(word) = words.get(entry + PREFETCH_DISTANCE) {
                     let row = word_topic.padded(*word as usize);
                     row.as_chunks::<16>().0.iter().for_each(|line| prefetch(line));
                 }
-                self.load_word(simd, word_topic.padded(word), half);
+                self.load_word(simd, word_topic.padded(word), has_partial_vector);
             }
-            weights = self.take(simd, old, word_topic.at_mut(word, old));
+            weights = self.remove_token(simd, old, word_topic.at_mut(word, old));
             if ahead {
-                delta = self.assign(simd, new, word_topic, drawn, word);
+                delta = self.assign(simd, new, word_topic, assigned_word, word);
                 last = new;
             }
         }
@@ -268,32 +275,32 @@ impl<S: Simd> DocumentSampler<'_, S> {
 #[inline(always)]
 fn sweep<S: Simd>(
     simd: S,
-    work: Dense,
-    half: bool,
+    kernel: Dense,
+    has_partial_vector: bool,
     [factor, sums, row]: [&mut [S::Floats]; 3],
     topic_buffer: &mut [[Topic; 16]],
 ) {
-    let Dense { sweep: mut work, counts: mut gathered, ahead } = work;
-    let (prior, count) = (work.prior, work.totals.len());
+    let Dense { sweep: mut kernel, counts: mut document_counts, ahead } = kernel;
+    let (prior, count) = (kernel.prior, kernel.totals.len());
     let mut sampler = DocumentSampler::<S> { factor, sums, row, topics: topic_buffer, count, prior };
     let vectors = sampler.factor.len();
-    for (topic, total) in sampler.topics.as_flattened_mut().iter_mut().zip(&*work.totals) {
+    for (topic, total) in sampler.topics.as_flattened_mut().iter_mut().zip(&*kernel.totals) {
         topic.total = *total;
     }
-    let (words, counts) = (&work.documents.words[..], &work.documents.counts[..]);
+    let (words, counts) = (&kernel.documents.words[..], &kernel.documents.counts[..]);
     let mut token = 0;
-    for (number, range) in work.documents.offsets.windows(2).enumerate() {
+    for (document, range) in kernel.documents.offsets.windows(2).enumerate() {
         let entry = range[0] as usize;
         let tokens: usize = counts[entry..range[1] as usize].iter().map(|count| *count as usize).sum();
         if tokens == 0 {
             continue;
         }
-        let assigned = &mut work.topics[token..token + tokens];
+        let assigned = &mut kernel.topics[token..token + tokens];
         token += tokens;
         let flat = sampler.topics.as_flattened_mut();
-        match &gathered {
+        match &document_counts {
             Some(counts) => {
-                let counts = counts[number * vectors..][..vectors].as_flattened();
+                let counts = counts[document * vectors..][..vectors].as_flattened();
                 flat.iter_mut().zip(counts).for_each(|(topic, count)| topic.in_document = *count);
             }
             None => {
@@ -303,14 +310,21 @@ fn sweep<S: Simd>(
         }
         sampler.begin(simd);
         let entries = (&words[entry..], &counts[entry..]);
-        sampler.draw(simd, &mut work.word_topic, &mut work.rng, entries, assigned, [half, ahead]);
-        if let Some(counts) = &mut gathered {
-            let counts = counts[number * vectors..][..vectors].as_flattened_mut();
-            let now = sampler.topics.as_flattened();
-            counts.iter_mut().zip(now).for_each(|(count, topic)| *count = topic.in_document);
+        sampler.resample(
+            simd,
+            &mut kernel.word_topic,
+            &mut kernel.rng,
+            entries,
+            assigned,
+            [has_partial_vector, ahead],
+        );
+        if let Some(counts) = &mut document_counts {
+            let counts = counts[document * vectors..][..vectors].as_flattened_mut();
+            let topic_counts = sampler.topics.as_flattened();
+            counts.iter_mut().zip(topic_counts).for_each(|(count, topic)| *count = topic.in_document);
         }
     }
-    for (topic, total) in sampler.topics.as_flattened().iter().zip(work.totals) {
+    for (topic, total) in sampler.topics.as_flattened().iter().zip(kernel.totals) {
         *total = topic.total;
     }
 }
@@ -362,18 +376,18 @@ pub(super) fn choose<S: Simd>(simd: S, sums: &[S::Floats], topics: usize, unifor
     weights.hit(simd, sums, topics, uniform * weights.total)
 }
 
-/// A row of counts viewed as vectors. If `half` is set, the last vector is zero-padded.
-pub(super) struct Row<'a> {
+/// A row of counts viewed as vectors. If `has_partial_vector` is set, the last vector is zero-padded.
+pub(super) struct CountVectors<'a> {
     full: &'a [[i32; 16]],
     last: [i32; 16],
 }
 
-impl<'a> Row<'a> {
+impl<'a> CountVectors<'a> {
     #[inline(always)]
-    pub(super) fn new(counts: &'a [i32], vectors: usize, half: bool) -> Row<'a> {
+    pub(super) fn new(counts: &'a [i32], vectors: usize, has_partial_vector: bool) -> CountVectors<'a> {
         let (full, rest) = counts.as_chunks::<16>();
         let mut last = [0; 16];
-        if half {
+        if has_partial_vector {
             // Copy eight values at once if possible, and otherwise one at a time. A variable-length copy
             // would compile to a function call for every word.
             match rest.first_chunk::<8>() {
@@ -381,7 +395,7 @@ impl<'a> Row<'a> {
                 None => (0..4).for_each(|i| last[i] = rest.get(i).copied().unwrap_or(0)),
             }
         }
-        Row { full: &full[..vectors - usize::from(half)], last }
+        CountVectors { full: &full[..vectors - usize::from(has_partial_vector)], last }
     }
 
     #[inline(always)]

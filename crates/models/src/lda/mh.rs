@@ -35,7 +35,7 @@ use std::ops::Range;
 /// The number of tokens planned together.
 const BATCH: usize = 16;
 
-/// One token.
+/// A token and the document that contains it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Token {
     /// The token's index in the assignments of the full documents.
@@ -67,24 +67,24 @@ pub(super) struct Order {
 impl Order {
     /// Groups the tokens by word. `starts` holds the index of each document's first token.
     pub(super) fn new(documents: &Documents, starts: &[u32]) -> Order {
-        let mut all = Vec::new();
+        let mut all_tokens = Vec::new();
         for (document, (range, start)) in documents.offsets.windows(2).zip(starts).enumerate() {
             let mut token = *start;
             for entry in range[0] as usize..range[1] as usize {
                 for _ in 0..documents.counts[entry] {
-                    all.push((documents.words[entry], Token { token, document: document as u32 }));
+                    all_tokens.push((documents.words[entry], Token { token, document: document as u32 }));
                     token += 1;
                 }
             }
         }
-        all.sort_by_key(|(word, _)| *word);
+        all_tokens.sort_by_key(|(word, _)| *word);
         let (mut runs, mut first) = (Vec::new(), 0);
-        for run in all.chunk_by(|a, b| a.0 == b.0) {
+        for run in all_tokens.chunk_by(|a, b| a.0 == b.0) {
             let end = first + run.len() as u32;
             runs.push(Run { word: run[0].0, first, end });
             first = end;
         }
-        Order { tokens: all.into_iter().map(|(_, token)| token).collect(), runs }
+        Order { tokens: all_tokens.into_iter().map(|(_, token)| token).collect(), runs }
     }
 
     /// Returns whether this order was built for a block of `tokens` tokens.
@@ -102,13 +102,13 @@ pub(super) struct FullDocuments {
 
 impl FullDocuments {
     pub(super) fn new<'a>(documents: impl Iterator<Item = &'a [u16]>, topics: usize) -> FullDocuments {
-        let (mut all, mut lengths) = (Vec::new(), Vec::new());
+        let (mut all_tokens, mut lengths) = (Vec::new(), Vec::new());
         for document in documents {
-            all.extend_from_slice(document);
+            all_tokens.extend_from_slice(document);
             lengths.push(document.len());
         }
-        let counts = Counts::new(&lengths, &all, topics);
-        FullDocuments { topics: all, counts }
+        let counts = Counts::new(&lengths, &all_tokens, topics);
+        FullDocuments { topics: all_tokens, counts }
     }
 }
 
@@ -122,12 +122,12 @@ pub(super) fn sweep(
     lengths: &[u32],
     full_documents: Option<&mut FullDocuments>,
 ) {
-    let mut own;
+    let mut cell_documents;
     let full_documents = match full_documents {
         Some(full_documents) => full_documents,
         None => {
-            own = FullDocuments::new(by_document(sweep.topics, lengths), sweep.totals.len());
-            &mut own
+            cell_documents = FullDocuments::new(by_document(sweep.topics, lengths), sweep.totals.len());
+            &mut cell_documents
         }
     };
     let FullDocuments { topics, counts } = full_documents;
@@ -140,8 +140,8 @@ pub(super) fn sweep(
 /// Copies a cell's assignments back from the full documents.
 fn copy_back(full_documents: &[u16], starts: &[u32], lengths: &[u32], mut cell: &mut [u16]) {
     for (start, length) in starts.iter().zip(lengths) {
-        let (own, rest) = std::mem::take(&mut cell).split_at_mut(*length as usize);
-        own.copy_from_slice(&full_documents[*start as usize..][..own.len()]);
+        let (document, rest) = std::mem::take(&mut cell).split_at_mut(*length as usize);
+        document.copy_from_slice(&full_documents[*start as usize..][..document.len()]);
         cell = rest;
     }
 }
@@ -163,16 +163,16 @@ impl Kernel for Mh<'_> {
         let mut state = State::new(&sweep, counts, planner.word.weight);
         let mut plans = [[Plan::default(); BATCH]; 3];
         let batches = order.tokens.len().div_ceil(BATCH);
-        let in_use = |batch: usize| BATCH.min(order.tokens.len() - BATCH * batch);
+        let batch_len = |batch: usize| BATCH.min(order.tokens.len() - BATCH * batch);
         for batch in 0..batches + 2 {
             if batch < batches {
                 planner.plan(BATCH * batch, &state.counts.spans, sweep.topics, &mut plans[batch % 3]);
             }
             if (1..=batches).contains(&batch) {
-                state.prefetch_counts(&sweep, &plans[(batch - 1) % 3][..in_use(batch - 1)]);
+                state.prefetch_counts(&sweep, &plans[(batch - 1) % 3][..batch_len(batch - 1)]);
             }
             if batch >= 2 {
-                for plan in &plans[(batch - 2) % 3][..in_use(batch - 2)] {
+                for plan in &plans[(batch - 2) % 3][..batch_len(batch - 2)] {
                     if plan.run != state.run {
                         state.begin_word(sweep.topics, order, plan.run);
                     }
@@ -228,10 +228,10 @@ impl<'a> State<'a> {
         for plan in plans {
             let row = sweep.word_topic.padded(plan.word as usize);
             let span = self.counts.spans[plan.token.1 as usize];
-            let own = sweep.topics[plan.token.0 as usize];
+            let current = sweep.topics[plan.token.0 as usize];
             let (by_document, by_word) =
                 (plan.by_document.topic(sweep.topics), plan.by_word.topic(sweep.topics));
-            for topic in [own, by_document, by_word] {
+            for topic in [current, by_document, by_word] {
                 prefetch(&row[usize::from(topic)..]);
                 self.counts.prefetch(span, topic);
             }
@@ -271,30 +271,31 @@ impl<'a> State<'a> {
 
         let (weight, in_block) = self.in_word(row, old, true);
         let proposed = plan.by_document.topic(sweep.topics);
-        let (other, proposed_in_block) = self.in_word(row, proposed, proposed == old);
-        let accepted = plan.uniforms[0] * weight < other;
+        let (proposed_weight, proposed_in_block) = self.in_word(row, proposed, proposed == old);
+        let accepted = plan.uniforms[0] * weight < proposed_weight;
         let topic = if accepted { proposed } else { old };
-        let (weight, in_block) = if accepted { (other, proposed_in_block) } else { (weight, in_block) };
+        let (weight, in_block) =
+            if accepted { (proposed_weight, proposed_in_block) } else { (weight, in_block) };
 
         let proposed = plan.by_word.topic(sweep.topics);
-        let (other, proposed_in_block) = self.in_word(row, proposed, proposed == old);
+        let (proposed_weight, proposed_in_block) = self.in_word(row, proposed, proposed == old);
         let in_document =
             |topic| (self.counts.get(span, topic) - u32::from(topic == old)) as f32 + self.prior.alpha;
-        let stay = in_document(topic) * weight * proposed_in_block;
-        let accepted = plan.uniforms[1] * stay < in_document(proposed) * other * in_block;
+        let current_mass = in_document(topic) * weight * proposed_in_block;
+        let accepted = plan.uniforms[1] * current_mass < in_document(proposed) * proposed_weight * in_block;
         let topic = if accepted { proposed } else { topic };
         if topic != old {
-            self.change(sweep, plan, [old, topic]);
+            self.move_token(sweep, plan, [old, topic]);
         }
     }
 
     /// Moves a token from one topic to another.
     #[inline(always)]
-    fn change(&mut self, sweep: &mut Sweep, plan: &Plan, [old, new]: [u16; 2]) {
+    fn move_token(&mut self, sweep: &mut Sweep, plan: &Plan, [old, new]: [u16; 2]) {
         let (token, span) = (plan.token.0 as usize, self.counts.spans[plan.token.1 as usize]);
         sweep.topics[token] = new;
-        self.counts.take(span, old);
-        self.counts.put(span, new);
+        self.counts.decrement(span, old);
+        self.counts.increment(span, new);
         let row = sweep.word_topic.row_mut(plan.word as usize);
         row[usize::from(old)] -= 1;
         row[usize::from(new)] += 1;

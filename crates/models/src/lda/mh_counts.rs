@@ -7,7 +7,7 @@ pub(super) const NONE: u16 = u16::MAX;
 
 /// The sentinel for an empty slot. A slot stores its topic in the upper 16 bits and its count in the lower
 /// 16.
-const FREE: u32 = u32::MAX;
+const EMPTY: u32 = u32::MAX;
 
 /// The location of a document's tokens and slots.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct Counts {
     /// token moves twice. With one slot per topic, there are no collisions.
     slots: Vec<u32>,
     /// Counts by topic of the documents with more than 65535 tokens.
-    wide: Vec<u32>,
+    dense_counts: Vec<u32>,
 }
 
 impl Counts {
@@ -37,20 +37,20 @@ impl Counts {
     /// `assigned`.
     pub(super) fn new(lengths: &[usize], assigned: &[u16], topics: usize) -> Counts {
         let mut counts =
-            Counts { spans: Vec::with_capacity(lengths.len()), slots: Vec::new(), wide: Vec::new() };
+            Counts { spans: Vec::with_capacity(lengths.len()), slots: Vec::new(), dense_counts: Vec::new() };
         let mut start = 0;
         for length in lengths.iter().copied() {
             let mut span = Span { start: start as u32, length: length as u32, slots: 0, mask: 0 };
             if length > usize::from(u16::MAX) {
-                span.slots = counts.wide.len() as u32;
-                counts.wide.resize(counts.wide.len() + topics, 0);
+                span.slots = counts.dense_counts.len() as u32;
+                counts.dense_counts.resize(counts.dense_counts.len() + topics, 0);
             } else {
                 let size = (2 * length + 1).min(topics).next_power_of_two().max(2);
                 (span.slots, span.mask) = (counts.slots.len() as u32, size as u32 - 1);
-                counts.slots.resize(counts.slots.len() + size, FREE);
+                counts.slots.resize(counts.slots.len() + size, EMPTY);
             }
             counts.spans.push(span);
-            assigned[start..start + length].iter().for_each(|topic| counts.put(span, *topic));
+            assigned[start..start + length].iter().for_each(|topic| counts.increment(span, *topic));
             start += length;
         }
         counts
@@ -63,7 +63,7 @@ impl Counts {
         loop {
             let index = (span.slots + at) as usize;
             let slot = self.slots[index];
-            if slot >> 16 == u32::from(topic) || slot == FREE {
+            if slot >> 16 == u32::from(topic) || slot == EMPTY {
                 return (index, slot);
             }
             at = (at + 1) & span.mask;
@@ -74,17 +74,17 @@ impl Counts {
     #[inline(always)]
     pub(super) fn get(&self, span: Span, topic: u16) -> u32 {
         if span.mask == 0 {
-            return self.wide[span.slots as usize + usize::from(topic)];
+            return self.dense_counts[span.slots as usize + usize::from(topic)];
         }
         let (_, slot) = self.find(span, topic);
-        if slot == FREE { 0 } else { slot & 0xffff }
+        if slot == EMPTY { 0 } else { slot & 0xffff }
     }
 
     /// Decrements a positive count.
     #[inline(always)]
-    pub(super) fn take(&mut self, span: Span, topic: u16) {
+    pub(super) fn decrement(&mut self, span: Span, topic: u16) {
         if span.mask == 0 {
-            self.wide[span.slots as usize + usize::from(topic)] -= 1;
+            self.dense_counts[span.slots as usize + usize::from(topic)] -= 1;
             return;
         }
         let (index, _) = self.find(span, topic);
@@ -93,13 +93,13 @@ impl Counts {
 
     /// Increments a count.
     #[inline(always)]
-    pub(super) fn put(&mut self, span: Span, topic: u16) {
+    pub(super) fn increment(&mut self, span: Span, topic: u16) {
         if span.mask == 0 {
-            self.wide[span.slots as usize + usize::from(topic)] += 1;
+            self.dense_counts[span.slots as usize + usize::from(topic)] += 1;
             return;
         }
         let (index, slot) = self.find(span, topic);
-        self.slots[index] = if slot == FREE { u32::from(topic) << 16 } else { slot } + 1;
+        self.slots[index] = if slot == EMPTY { u32::from(topic) << 16 } else { slot } + 1;
     }
 
     /// Prefetches the first slot for `topic`.

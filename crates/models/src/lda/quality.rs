@@ -7,17 +7,20 @@ use dunlin::{Block, Params, Sums};
 use libm::lgamma;
 
 /// The number of expectation-maximization iterations that fit a new document's proportions.
-const FIT_ROUNDS: usize = 50;
+const EM_ITERATIONS: usize = 50;
 
 /// The function lgamma(n + prior) − lgamma(prior), with a lookup table for the common small counts.
-struct LogRising {
+struct LogRisingFactorial {
     prior: f64,
     small: Vec<f64>,
 }
 
-impl LogRising {
-    fn new(prior: f64) -> LogRising {
-        LogRising { prior, small: (0..1024).map(|n| lgamma(n as f64 + prior) - lgamma(prior)).collect() }
+impl LogRisingFactorial {
+    fn new(prior: f64) -> LogRisingFactorial {
+        LogRisingFactorial {
+            prior,
+            small: (0..1024).map(|n| lgamma(n as f64 + prior) - lgamma(prior)).collect(),
+        }
     }
 
     /// Evaluates the function. A negative count, which only a stale read can produce, gives 0.
@@ -33,12 +36,12 @@ impl Lda {
     /// Returns log p(z) = Σ_d lgamma(Kα) − lgamma(Kα + n_d) + Σ_k lgamma(n_dk + α) − lgamma(α).
     pub(super) fn documents_loglik(&self, local: &Assignments) -> f64 {
         let (topics, alpha) = (self.config.topics, self.config.alpha);
-        let (rising, all) = (LogRising::new(alpha), topics as f64 * alpha);
+        let (rising, prior_sum) = (LogRisingFactorial::new(alpha), topics as f64 * alpha);
         let mut counts = vec![0i32; topics];
         let mut total = 0.0;
         for assigned in local.documents() {
             assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
-            total += lgamma(all) - lgamma(all + assigned.len() as f64);
+            total += lgamma(prior_sum) - lgamma(prior_sum + assigned.len() as f64);
             for topic in assigned {
                 // Take each topic's count at its first token and reset it.
                 total += rising.eval(std::mem::take(&mut counts[usize::from(topic)]));
@@ -49,40 +52,44 @@ impl Lda {
 
     /// Returns log p(w | z) = Σ_k lgamma(Vβ) − lgamma(Vβ + n_k) + Σ_w lgamma(n_wk + β) − lgamma(β).
     pub(super) fn words_loglik(&self, params: &Params) -> f64 {
-        let (rising, all) = (LogRising::new(self.config.beta), self.words as f64 * self.config.beta);
+        let (rising, prior_sum) =
+            (LogRisingFactorial::new(self.config.beta), self.words as f64 * self.config.beta);
         let (counts, totals) = (params.table::<i32>(WORD_TOPIC), params.table::<i32>(TOTALS));
         let mut sum = 0.0;
         for word in 0..counts.rows() {
             sum += counts.row(word).iter().map(|count| rising.eval(*count)).sum::<f64>();
         }
         for total in totals.row(0) {
-            sum += lgamma(all) - lgamma(all + f64::from((*total).max(0)));
+            sum += lgamma(prior_sum) - lgamma(prior_sum + f64::from((*total).max(0)));
         }
         sum
     }
 
     /// Returns a document fitter for φ_wk = (n_wk + β) / (n_k + Vβ).
-    pub(super) fn fit<'a>(&'a self, params: &'a Params) -> Fit<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
-        let (beta, all) = (self.config.beta as f32, self.words as f64 * self.config.beta);
+    pub(super) fn fit<'a>(
+        &'a self,
+        params: &'a Params,
+    ) -> DocumentFitter<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
+        let (beta, prior_sum) = (self.config.beta as f32, self.words as f64 * self.config.beta);
         let totals = params.table::<i32>(TOTALS).row(0);
         let inverse: Vec<f32> =
-            totals.iter().map(|n| (1.0 / (f64::from((*n).max(0)) + all)) as f32).collect();
+            totals.iter().map(|n| (1.0 / (f64::from((*n).max(0)) + prior_sum)) as f32).collect();
         let table = params.table::<i32>(WORD_TOPIC);
         let phi = move |word: usize, phi: &mut Vec<f32>| {
             let row = table.row(word).iter().zip(&inverse);
             phi.extend(row.map(|(count, inverse)| ((*count).max(0) as f32 + beta) * inverse));
         };
-        Fit::new(self.words, self.config.topics, self.config.alpha, phi)
+        DocumentFitter::new(self.words, self.config.topics, self.config.alpha, phi)
     }
 }
 
 /// A solver for a document's topic proportions θ under fixed topics φ. Starting from uniform proportions, it
 /// iterates θ_k ∝ α + Σ_w x_w θ_k φ_wk / Σ_j θ_j φ_wj 50 times.
-pub(crate) struct Fit<F> {
+pub(crate) struct DocumentFitter<F> {
     words: usize,
     alpha: f32,
     /// Appends a word's φ, one value per topic.
-    topics_of: F,
+    append_phi: F,
     /// φ of the document's known words: (words, topics).
     phi: Vec<f32>,
     /// Positions of those words in the document.
@@ -91,34 +98,42 @@ pub(crate) struct Fit<F> {
     next: Vec<f32>,
 }
 
-impl<F: Fn(usize, &mut Vec<f32>)> Fit<F> {
-    /// Creates a solver for `topics` topics over `words` words. `topics_of` appends a word's φ, one value per
+impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
+    /// Creates a solver for `topics` topics over `words` words. `append_phi` appends a word's φ, one value per
     /// topic.
-    pub(crate) fn new(words: usize, topics: usize, alpha: f64, topics_of: F) -> Fit<F> {
+    pub(crate) fn new(words: usize, topics: usize, alpha: f64, append_phi: F) -> DocumentFitter<F> {
         let (theta, next) = (vec![0.0; topics], vec![0.0; topics]);
-        Fit { words, alpha: alpha as f32, topics_of, phi: Vec::new(), known: Vec::new(), theta, next }
+        DocumentFitter {
+            words,
+            alpha: alpha as f32,
+            append_phi,
+            phi: Vec::new(),
+            known: Vec::new(),
+            theta,
+            next,
+        }
     }
 
     /// Adds the log-likelihood of half of each document's tokens under the proportions fitted to the other
     /// half. The split depends only on the document's index.
     pub(crate) fn add_completion(&mut self, block: &Block, documents: &Documents, sums: &mut Sums) {
-        let (mut seen, mut unseen) = (Vec::new(), Vec::new());
+        let (mut observed, mut held_out) = (Vec::new(), Vec::new());
         let (mut total, mut tokens) = (0.0, 0.0);
         for (document, range) in documents.offsets.windows(2).enumerate() {
             let entries = range[0] as usize..range[1] as usize;
             let mut rng = stream(0, "lda-halves", &[(block.first_row + document) as u64]);
-            seen.clear();
-            unseen.clear();
+            observed.clear();
+            held_out.clear();
             for count in &documents.counts[entries.clone()] {
-                let first = (0..*count).filter(|_| rng.next() >> 63 == 0).count() as u32;
-                seen.push(first as f32);
-                unseen.push((count - first) as f32);
+                let observed_count = (0..*count).filter(|_| rng.next() >> 63 == 0).count() as u32;
+                observed.push(observed_count as f32);
+                held_out.push((count - observed_count) as f32);
             }
-            self.fit(&documents.words[entries], &seen);
+            self.fit(&documents.words[entries], &observed);
             for (at, count) in self.known.iter().enumerate() {
-                let missing = f64::from(unseen[*count]);
-                total += if missing > 0.0 { missing * self.log_likelihood(at) } else { 0.0 };
-                tokens += missing;
+                let held_out_count = f64::from(held_out[*count]);
+                total += if held_out_count > 0.0 { held_out_count * self.log_likelihood(at) } else { 0.0 };
+                tokens += held_out_count;
             }
         }
         sums.add("heldout_loglik", total);
@@ -143,11 +158,11 @@ impl<F: Fn(usize, &mut Vec<f32>)> Fit<F> {
         self.known.clear();
         self.phi.clear();
         for (at, word) in words.iter().enumerate().filter(|(_, word)| (**word as usize) < self.words) {
-            (self.topics_of)(*word as usize, &mut self.phi);
+            (self.append_phi)(*word as usize, &mut self.phi);
             self.known.push(at);
         }
         self.theta.fill(1.0 / topics as f32);
-        for _ in 0..FIT_ROUNDS {
+        for _ in 0..EM_ITERATIONS {
             self.next.fill(0.0);
             for (phi, at) in
                 self.phi.chunks_exact(topics).zip(&self.known).filter(|(_, at)| counts[**at] > 0.0)

@@ -8,7 +8,7 @@
 //!
 //! Document counts are short (topic, count) lists that are rebuilt in each sweep.
 
-use super::dense::{Row, Sweep, choose};
+use super::dense::{CountVectors, Sweep, choose};
 use super::prior::Prior;
 use dunlin::data::Documents;
 use dunlin::rng::Stream;
@@ -149,14 +149,14 @@ impl Lists {
 }
 
 /// Σ n_dk q_k over a document's list, in four interleaved accumulators.
-struct FourSums {
+struct DocumentSums {
     /// The running sums after each group of four topics.
     cumulative: Vec<[f32; 4]>,
     /// The number of entries of `cumulative` in use.
     used: usize,
 }
 
-impl FourSums {
+impl DocumentSums {
     /// Computes the running sums of a list and returns the total.
     #[inline(always)]
     fn fill(&mut self, topics: &[u16], counts: &[f32], q: &[f32; 65_536]) -> f32 {
@@ -176,10 +176,11 @@ impl FourSums {
     #[inline(always)]
     fn index(&self, threshold: f32) -> usize {
         let [a, b, c, _] = self.cumulative[self.used - 1];
-        let (one, two, three) = (a, a + b, (a + b) + c);
-        let sum =
-            usize::from(threshold >= one) + usize::from(threshold >= two) + usize::from(threshold >= three);
-        let rest = threshold - [0.0, one, two, three][sum];
+        let (first_bound, second_bound, third_bound) = (a, a + b, (a + b) + c);
+        let sum = usize::from(threshold >= first_bound)
+            + usize::from(threshold >= second_bound)
+            + usize::from(threshold >= third_bound);
+        let rest = threshold - [0.0, first_bound, second_bound, third_bound][sum];
         let below =
             self.cumulative[..self.used - 1].iter().map(|cumulative| usize::from(cumulative[sum] <= rest));
         4 * below.sum::<usize>() + sum
@@ -206,7 +207,7 @@ struct Word<'a> {
 /// State of a sweep beyond the [`Sweep`] itself.
 struct State<'a> {
     lists: &'a mut Lists,
-    four: FourSums,
+    document_sums: DocumentSums,
     /// q_k of the current word. The array covers every `u16`, so indexing needs no bounds check.
     q: Box<[f32; 65_536]>,
     /// Elementwise sums of q over [`GROUP_VECTORS`] vectors.
@@ -222,24 +223,24 @@ impl Kernel for Sparse<'_> {
     fn run<S: Simd>(self, simd: S) {
         let Sparse { mut sweep, visits, lists } = self;
         let mut state = State::new(&sweep, lists);
-        let half = !sweep.word_topic.stride().is_multiple_of(16);
+        let has_partial_vector = !sweep.word_topic.stride().is_multiple_of(16);
         let mut sums = vec![simd.splat(0.0); state.groups.len()];
         let mut at = 0;
         for same_word in visits.chunk_by(|a, b| a.word == b.word) {
             let word = same_word[0].word as usize;
-            let mass = state.compute_weights(simd, &sweep, sweep.word_topic.padded(word), half);
+            let mass = state.compute_weights(simd, &sweep, sweep.word_topic.padded(word), has_partial_vector);
             // Destructure the sweep to borrow the word's row and the other fields separately.
             let Sweep { word_topic, topics, totals, rng, prior, .. } = &mut sweep;
             let mut word = Word { counts: word_topic.row_mut(word), mass };
-            let mut draw = Draw { state: &mut state, totals, rng, prior: *prior };
+            let mut sampler = TokenSampler { state: &mut state, totals, rng, prior: *prior };
             for visit in same_word {
                 at += 1;
                 if let Some(next) = visits.get(at + PREFETCH_DISTANCE) {
-                    draw.state.lists.prefetch(next.document as usize);
+                    sampler.state.lists.prefetch(next.document as usize);
                     prefetch(&topics[next.token as usize..]);
                 }
                 for topic in &mut topics[visit.token as usize..(visit.token + visit.count) as usize] {
-                    *topic = draw.token(simd, &mut word, &mut sums, visit.document as usize, *topic);
+                    *topic = sampler.token(simd, &mut word, &mut sums, visit.document as usize, *topic);
                 }
             }
         }
@@ -261,17 +262,24 @@ impl<'a> State<'a> {
             .map(|span| span.start)
             .chain([lists.topics.len() as u32]);
         let longest = lists.spans.iter().zip(ends).map(|(span, end)| end - span.start).max();
-        let four = FourSums { cumulative: vec![[0.0; 4]; longest.unwrap_or(0) as usize / 4 + 1], used: 1 };
+        let document_sums =
+            DocumentSums { cumulative: vec![[0.0; 4]; longest.unwrap_or(0) as usize / 4 + 1], used: 1 };
         let (q, groups) = (bytemuck::zeroed_box(), vectors.div_ceil(GROUP_VECTORS));
-        State { lists, four, q, groups: vec![[0.0; 16]; groups], inverse }
+        State { lists, document_sums, q, groups: vec![[0.0; 16]; groups], inverse }
     }
 
     /// Computes q for a word and returns Σ q_k.
     #[inline(always)]
-    fn compute_weights<S: Simd>(&mut self, simd: S, sweep: &Sweep, counts: &[i32], half: bool) -> f64 {
+    fn compute_weights<S: Simd>(
+        &mut self,
+        simd: S,
+        sweep: &Sweep,
+        counts: &[i32],
+        has_partial_vector: bool,
+    ) -> f64 {
         let beta = simd.splat(sweep.prior.beta);
-        let counts = Row::new(counts, self.inverse.len(), half);
-        let (lines, mut all) = (self.q.as_chunks_mut::<16>().0, simd.splat(0.0));
+        let counts = CountVectors::new(counts, self.inverse.len(), has_partial_vector);
+        let (q_vectors, mut total) = (self.q.as_chunks_mut::<16>().0, simd.splat(0.0));
         for (group, sums) in self.groups.iter_mut().enumerate() {
             let mut sum = simd.splat(0.0);
             for (v, inverse) in
@@ -279,13 +287,13 @@ impl<'a> State<'a> {
             {
                 let in_word = simd.counts(counts.vector(v));
                 let q = simd.mul(simd.add(in_word, beta), simd.floats(inverse));
-                simd.store(q, &mut lines[v]);
+                simd.store(q, &mut q_vectors[v]);
                 sum = simd.add(sum, q);
             }
             simd.store(sum, sums);
-            all = simd.add(all, sum);
+            total = simd.add(total, sum);
         }
-        f64::from(simd.first(simd.scan(all).1))
+        f64::from(simd.first(simd.scan(total).1))
     }
 
     /// Sets q of a topic and returns the change.
@@ -306,9 +314,9 @@ impl<'a> State<'a> {
         rng: &mut Stream,
     ) -> usize {
         let mut sum = simd.splat(0.0);
-        for (group, at) in self.groups.iter().zip(&mut *sums) {
+        for (group, slot) in self.groups.iter().zip(&mut *sums) {
             sum = simd.add(sum, simd.floats(group));
-            *at = sum;
+            *slot = sum;
         }
         let full_groups = self.groups.len() - 1;
         let in_use = 16 * full_groups + (topics - 16 * GROUP_VECTORS * full_groups).min(16);
@@ -316,26 +324,26 @@ impl<'a> State<'a> {
         let first = 16 * GROUP_VECTORS * (chosen / 16) + chosen % 16;
         let mut cumulative = [0.0; GROUP_VECTORS];
         let mut sum = 0.0;
-        for (i, at) in cumulative.iter_mut().enumerate() {
+        for (i, slot) in cumulative.iter_mut().enumerate() {
             // Beyond the last topic q is 0.
             sum += self.q[(first + 16 * i) & 0xffff];
-            *at = sum;
+            *slot = sum;
         }
         let threshold = rng.unit_f32() * sum;
-        let vector = cumulative.iter().map(|at| usize::from(*at <= threshold)).sum::<usize>();
+        let vector = cumulative.iter().map(|slot| usize::from(*slot <= threshold)).sum::<usize>();
         first + 16 * vector.min((topics - 1 - first) / 16).min(GROUP_VECTORS - 1)
     }
 }
 
 /// The word-independent state needed to sample a token.
-struct Draw<'a, 's> {
+struct TokenSampler<'a, 's> {
     state: &'a mut State<'s>,
     totals: &'a mut [i32],
     rng: &'a mut Stream,
     prior: Prior,
 }
 
-impl Draw<'_, '_> {
+impl TokenSampler<'_, '_> {
     /// Resamples a token's topic and updates the counts.
     #[inline(always)]
     fn token<S: Simd>(
@@ -347,32 +355,32 @@ impl Draw<'_, '_> {
         old_topic: u16,
     ) -> u16 {
         let old = usize::from(old_topic);
-        let State { lists, four, q, .. } = &mut *self.state;
+        let State { lists, document_sums, q, .. } = &mut *self.state;
         let Some(at) = lists.find(document, old_topic) else { return old_topic };
         // Exclude this token from the counts, and handle its topic separately from the document's others.
         let inverse_without = self.prior.inverse(self.totals[old] - 1);
         let q_without = ((word.counts[old] - 1).max(0) as f32 + self.prior.beta) * inverse_without;
-        let full = std::mem::take(&mut q[old]);
-        let own = (lists.counts[at] - 1.0) * q_without;
+        let q_before = std::mem::take(&mut q[old]);
+        let old_topic_weight = (lists.counts[at] - 1.0) * q_without;
         let (start, length) = lists.span(document);
         let list = start..start + length.next_multiple_of(4);
-        let others = four.fill(&lists.topics[list.clone()], &lists.counts[list], q);
-        q[old] = full;
-        let mass = word.mass - f64::from(full) + f64::from(q_without);
-        let threshold = self.rng.unit_f32() * (own + others + self.prior.alpha * mass as f32);
-        if threshold < own {
+        let others = document_sums.fill(&lists.topics[list.clone()], &lists.counts[list], q);
+        q[old] = q_before;
+        let mass = word.mass - f64::from(q_before) + f64::from(q_without);
+        let threshold = self.rng.unit_f32() * (old_topic_weight + others + self.prior.alpha * mass as f32);
+        if threshold < old_topic_weight {
             return old_topic;
         }
         self.state.set(old, q_without);
-        let (new, index) = if threshold - own < others {
-            let index = start + self.state.four.index(threshold - own).min(length - 1);
+        let (new, index) = if threshold - old_topic_weight < others {
+            let index = start + self.state.document_sums.index(threshold - old_topic_weight).min(length - 1);
             (usize::from(self.state.lists.topics[index]), Some(index))
         } else {
             let new = self.state.sample_from_prior(simd, sums, self.totals.len(), self.rng);
             (new, self.state.lists.find(document, new as u16))
         };
         if new == old {
-            self.state.set(old, full);
+            self.state.set(old, q_before);
             return old_topic;
         }
         let index = self.state.lists.decrement(document, at, index);

@@ -16,7 +16,7 @@ pub(crate) type Rows = Vec<Vec<(u32, u32)>>;
 
 /// Splits documents, given as (word, count) lists, into `blocks` blocks.
 pub(crate) fn data(rows: &[Vec<(u32, u32)>], words: usize, blocks: usize) -> Data {
-    let make = |id: usize| {
+    let make_block = |id: usize| {
         let range = rows.len() * id / blocks..rows.len() * (id + 1) / blocks;
         let mut documents = Documents { offsets: vec![0], ..Documents::default() };
         for (word, count) in rows[range.clone()]
@@ -47,11 +47,11 @@ pub(crate) fn data(rows: &[Vec<(u32, u32)>], words: usize, blocks: usize) -> Dat
         mean_square: 0.0,
         total_weight: 0.0,
     };
-    Data { shape, names: Names::default(), blocks: (0..blocks).map(make).collect() }
+    Data { shape, names: Names::default(), blocks: (0..blocks).map(make_block).collect() }
 }
 
 /// Generates documents of up to 40 tokens from a few themes of adjacent word IDs. One document is empty.
-pub(crate) fn themes(documents: usize, words: usize, seed: u64) -> Rows {
+pub(crate) fn synthetic_corpus(documents: usize, words: usize, seed: u64) -> Rows {
     let mut rng = stream(seed, "lda-test-corpus", &[]);
     let mut rows = Vec::new();
     for document in 0..documents {
@@ -105,7 +105,7 @@ fn assert_conserved(serial: &Serial<Lda>, topics: usize) {
 
 #[test]
 fn counts_are_conserved_on_any_number_of_lanes() {
-    let rows = themes(80, 60, 4);
+    let rows = synthetic_corpus(80, 60, 4);
     for sampler in [Sampler::Ahead, Sampler::Dense, Sampler::Sparse, Sampler::Mh] {
         for (topics, lanes, clocks) in [(7, 1, 1), (24, 2, 2), (100, 4, 1), (150, 3, 2)] {
             let serial = Serial::<Lda>::new(&config(topics, sampler), data(&rows, 60, 8), lanes, clocks, 5);
@@ -117,8 +117,8 @@ fn counts_are_conserved_on_any_number_of_lanes() {
     }
 }
 
-/// Goldens: `lda._lda._loglikelihood(nzw, ndz, nz, nd, alpha, eta)` of the Python package `lda` 3.0.2 with
-/// counts made from these documents and topics (`nzw` in Fortran order, all `numpy.intc`).
+/// The expected values are `lda._lda._loglikelihood(nzw, ndz, nz, nd, alpha, eta)` of the Python package
+/// `lda` 3.0.2, with the counts of these documents and topics (`nzw` in Fortran order, all `numpy.intc`).
 #[test]
 fn joint_log_likelihood_matches_python_lda_package() {
     let rows = [vec![(0, 2), (1, 1), (3, 1)], vec![(1, 1), (2, 3), (4, 1)], vec![], vec![(0, 1), (4, 2)]];
@@ -146,8 +146,8 @@ fn fixed_metrics(data: Data, config: &Config, topics: &[u16]) -> Vec<(&'static s
 
 #[test]
 fn run_stops_at_plateau_or_reports_epoch_limit() {
-    let ended = |model: &str, epochs: usize, least_gain: f64| {
-        let source = Source::new(data(&themes(90, 60, 4), 60, 6), None);
+    let stop_reason = |model: &str, epochs: usize, least_gain: f64| {
+        let source = Source::new(data(&synthetic_corpus(90, 60, 4), 60, 6), None);
         let mut run = crate::run(model, "documents").expect("known");
         run.settings["topics"] = 5.into();
         run.settings["least_gain"] = least_gain.into();
@@ -155,18 +155,18 @@ fn run_stops_at_plateau_or_reports_epoch_limit() {
         let outcome = crate::train(&Cluster::Threads(1), &run, &source).expect("trained");
         (outcome.reason, outcome.epochs)
     };
-    let (reason, epochs) = ended("lda", 500, 0.01);
+    let (reason, epochs) = stop_reason("lda", 500, 0.01);
     assert!(reason == "converged" && epochs < 400, "{reason} after {epochs} epochs");
-    assert_eq!(ended("lda", epochs + 5, 0.0), ("epochs".into(), epochs + 5));
+    assert_eq!(stop_reason("lda", epochs + 5, 0.0), ("epochs".into(), epochs + 5));
     for model in ["lda", "lda-vb"] {
-        assert_eq!(ended(model, 5, 0.01), (dunlin::run::event::EPOCHS_USED_UP.into(), 5), "{model}");
+        assert_eq!(stop_reason(model, 5, 0.01), (dunlin::run::event::EPOCHS_USED_UP.into(), 5), "{model}");
     }
 }
 
 #[test]
 fn the_sampler_is_chosen_by_topics_and_documents() {
     let sampler = |topics, length: usize, sampler| {
-        let mut data = data(&themes(10, 20, 1), 20, 1);
+        let mut data = data(&synthetic_corpus(10, 20, 1), 20, 1);
         data.shape.samples = 10 * length;
         Lda::new(&config(topics, sampler), &at(&data.shape)).unwrap().0.sampler()
     };
@@ -181,7 +181,7 @@ fn the_sampler_is_chosen_by_topics_and_documents() {
 
 #[test]
 fn settings_are_checked() {
-    let data = data(&themes(10, 20, 1), 20, 1);
+    let data = data(&synthetic_corpus(10, 20, 1), 20, 1);
     let error =
         |topics, alpha, beta| usage_error(&Config { topics, alpha, beta, ..Config::default() }, &data);
     assert_eq!(error(0, 0.1, 0.01), "topics = 0; expected 1 to 65535");
@@ -199,7 +199,7 @@ fn settings_are_checked() {
 
 #[test]
 fn a_word_outside_the_vocabulary_is_an_error() {
-    let mut data = data(&themes(10, 20, 1), 20, 1);
+    let mut data = data(&synthetic_corpus(10, 20, 1), 20, 1);
     data.shape.columns = 19;
     let Contents::Documents(documents) = &mut data.blocks[0].contents else { panic!("documents") };
     documents.words[0] = 19;
@@ -209,7 +209,7 @@ fn a_word_outside_the_vocabulary_is_an_error() {
 
 #[test]
 fn test_documents_are_completed_and_predicted() {
-    let rows = themes(200, 50, 6);
+    let rows = synthetic_corpus(200, 50, 6);
     let (train, mut test) = (data(&rows[..150], 50, 2), data(&rows[150..], 50, 1));
     let mut serial = Serial::<Lda>::new(&config(5, Sampler::Auto), train, 1, 1, 2).unwrap();
     let before = metric(&serial.metrics(Some(&test)), "heldout_loglik_per_token");
@@ -219,14 +219,14 @@ fn test_documents_are_completed_and_predicted() {
     assert!(after > before + 0.3 && after < -1.0, "{before} to {after}");
     let Contents::Documents(documents) = &mut test.blocks[0].contents else { panic!("documents") };
     documents.words[0] = dunlin::data::UNKNOWN;
-    let mut seen = 0;
+    let mut predicted_rows = 0;
     let predicted = serial.algorithm.predict(&test.blocks[0], &serial.params, &mut |row, theta| {
-        assert_eq!((row, theta.len()), (seen, 5));
+        assert_eq!((row, theta.len()), (predicted_rows, 5));
         assert!((theta.iter().sum::<f32>() - 1.0).abs() < 1e-5);
-        seen += 1;
+        predicted_rows += 1;
     });
     predicted.unwrap();
-    assert_eq!(seen, 50);
+    assert_eq!(predicted_rows, 50);
     assert!(metric(&serial.metrics(Some(&test)), "heldout_loglik_per_token").is_finite());
     // Without held-out tokens, no held-out metric is reported.
     let empty = serial.metrics(Some(&data(&[vec![], vec![]], 50, 1)));

@@ -14,14 +14,14 @@ const LOG_SPACE_THRESHOLD: f64 = 1e-9;
 impl LdaVb {
     /// Adds Σ_d Σ_w n_dw log Σ_k exp(E[log θ_dk] + E[log β_wk]) + E[log p(θ_d)] − E[log q(θ_d)] at the γ that the
     /// E-step finds from `warm_gamma`.
-    pub(super) fn add_documents(
+    pub(super) fn add_documents_bound(
         &self,
         documents: &Documents,
         warm_gamma: &[f32],
         params: &Params,
         sums: &mut Sums,
     ) {
-        let terms = Terms::new(self, params);
+        let terms = DocumentBound::new(self, params);
         let mut bound = 0.0;
         isa::run(InferDocuments {
             documents,
@@ -40,10 +40,10 @@ impl LdaVb {
     /// Returns E[log p(β)] − E[log q(β)], summed over topics.
     pub(super) fn topics_bound(&self, params: &Params) -> f64 {
         let (prior, lambda) = (self.config.beta, params.table::<f32>(LAMBDA));
-        let (totals, all) = (params.table::<f64>(TOTALS).row(0), self.words as f64 * prior);
+        let (totals, prior_sum) = (params.table::<f64>(TOTALS).row(0), self.words as f64 * prior);
         let (prior_f32, log_prior) = (prior as f32, lgamma(prior));
         let logs: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
-        let mut bound: f64 = totals.iter().map(|total| lgamma(all) - lgamma(*total)).sum();
+        let mut bound: f64 = totals.iter().map(|total| lgamma(prior_sum) - lgamma(*total)).sum();
         for word in 0..lambda.rows() {
             for (value, log) in lambda.row(word).iter().zip(&logs).filter(|(value, _)| **value != prior_f32) {
                 let value = f64::from(*value);
@@ -55,7 +55,7 @@ impl LdaVb {
 }
 
 /// The topic-dependent values that a document's bound needs.
-struct Terms<'a> {
+struct DocumentBound<'a> {
     params: &'a Params,
     alpha: f64,
     /// lgamma(α) and lgamma(K α).
@@ -64,18 +64,18 @@ struct Terms<'a> {
     logs: Vec<f64>,
 }
 
-impl<'a> Terms<'a> {
-    fn new(model: &LdaVb, params: &'a Params) -> Terms<'a> {
+impl<'a> DocumentBound<'a> {
+    fn new(model: &LdaVb, params: &'a Params) -> DocumentBound<'a> {
         let alpha = model.config.alpha;
         let logs = params.table::<f64>(TOTALS).row(0).iter().map(|total| digamma(*total)).collect();
         let priors = [lgamma(alpha), lgamma(alpha * model.config.topics as f64)];
-        Terms { params, alpha, priors, logs }
+        DocumentBound { params, alpha, priors, logs }
     }
 
     fn document(&self, words: &[u32], counts: &[u32], gamma: &[f32]) -> f64 {
         let total: f64 = gamma.iter().map(|gamma| f64::from(*gamma)).sum();
-        let all = digamma(total);
-        let logs: Vec<f64> = gamma.iter().map(|gamma| digamma(f64::from(*gamma)) - all).collect();
+        let digamma_total = digamma(total);
+        let logs: Vec<f64> = gamma.iter().map(|gamma| digamma(f64::from(*gamma)) - digamma_total).collect();
         let mut bound = self.priors[1] - lgamma(total);
         for (gamma, log) in gamma.iter().zip(&logs) {
             let gamma = f64::from(*gamma);
@@ -85,11 +85,12 @@ impl<'a> Terms<'a> {
         let theta: Vec<f64> = logs.iter().map(|log| (log - largest).exp()).collect();
         let weights = self.params.table::<f32>(WEIGHTS);
         for (word, count) in words.iter().zip(counts) {
-            let (own, scale) = weights.row(*word as usize).split_at(theta.len());
-            let sum: f64 = theta.iter().zip(own).map(|(theta, weight)| theta * f64::from(*weight)).sum();
+            let (word_weights, scale) = weights.row(*word as usize).split_at(theta.len());
+            let sum: f64 =
+                theta.iter().zip(word_weights).map(|(theta, weight)| theta * f64::from(*weight)).sum();
             let log = match sum > LOG_SPACE_THRESHOLD {
                 true => sum.ln() + largest + f64::from(scale[0]),
-                false => self.exact(*word as usize, &logs),
+                false => self.log_sum_exp(*word as usize, &logs),
             };
             bound += f64::from(*count) * log;
         }
@@ -97,7 +98,7 @@ impl<'a> Terms<'a> {
     }
 
     /// Returns log Σ_k exp(E[log θ_k] + E[log β_wk]), computed in log space.
-    fn exact(&self, word: usize, theta: &[f64]) -> f64 {
+    fn log_sum_exp(&self, word: usize, theta: &[f64]) -> f64 {
         let lambda = self.params.table::<f32>(LAMBDA).row(word);
         let topics = lambda.iter().zip(&self.logs).zip(theta);
         let values: Vec<f64> =

@@ -5,16 +5,16 @@
 /// Applies ψ(x) = ψ(x + 1) − 1 / x until x ≥ 8, and then the series
 /// ln x − 1 / 2x − Σ B_2n / (2n x^2n) (Abramowitz and Stegun, 6.3.5 and 6.3.18).
 pub(super) fn digamma(x: f64) -> f64 {
-    let (mut x, mut below) = (x, 0.0);
+    let (mut x, mut correction) = (x, 0.0);
     while x < 8.0 {
-        below += 1.0 / x;
+        correction += 1.0 / x;
         x += 1.0;
     }
     let square = 1.0 / (x * x);
     let terms =
         [1.0 / 12.0, -1.0 / 120.0, 1.0 / 252.0, -1.0 / 240.0, 1.0 / 132.0, -691.0 / 32_760.0, 1.0 / 12.0];
     let series = terms.iter().rev().fold(0.0, |sum, term| square * (term + sum));
-    x.ln() - 0.5 / x - series - below
+    x.ln() - 0.5 / x - series - correction
 }
 
 /// Returns exp ψ(x) for 0 ≤ x ≤ 1e30, without branches so that loops vectorize.
@@ -27,12 +27,12 @@ pub(super) fn digamma(x: f64) -> f64 {
 pub(super) fn exp_digamma(x: f32) -> f32 {
     let reciprocal = 1.0 / (x + 5.5);
     let square = reciprocal * reciprocal;
-    let above =
+    let shifted_value =
         x + 5.5 + reciprocal * (1.0 / 24.0 - square * (37.0 / 5760.0 - square * (10_313.0 / 2_903_040.0)));
     // Sum two reciprocals with a single division.
     let pair = |a: f32, b: f32| (a + b) / (a * b);
-    let below = pair(x, x + 1.0) + (pair(x + 2.0, x + 3.0) + pair(x + 4.0, x + 5.0));
-    above * exp(-below)
+    let correction = pair(x, x + 1.0) + (pair(x + 2.0, x + 3.0) + pair(x + 4.0, x + 5.0));
+    shifted_value * exp(-correction)
 }
 
 /// Returns e^x for x ≤ 0 with a relative error below 4e-7, or 0 for x < −85.
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_vector_form_agrees() {
+    fn vectorizable_forms_match_scalar_functions() {
         assert_eq!([0.0, 1e-9].map(exp_digamma), [0.0; 2]);
         let mut x = 0.0125f32;
         while x < 1e7 {

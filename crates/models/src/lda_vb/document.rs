@@ -70,8 +70,8 @@ impl Posterior {
         let (width, padded) = (self.theta.len(), words.len().next_multiple_of(GROUP));
         self.words.clear();
         self.words.resize(padded * width, 0.0);
-        for (own, word) in self.words.chunks_exact_mut(width).zip(words) {
-            own[..self.topics].copy_from_slice(&weights(*word as usize)[..self.topics]);
+        for (row, word) in self.words.chunks_exact_mut(width).zip(words) {
+            row[..self.topics].copy_from_slice(&weights(*word as usize)[..self.topics]);
         }
         self.counts.clear();
         self.counts.extend(counts.iter().map(|count| *count as f32));
@@ -87,7 +87,7 @@ impl Posterior {
         }
         self.update_theta();
         for _ in 0..self.options.rounds {
-            let change = self.round();
+            let change = self.iterate();
             self.update_theta();
             if change <= self.options.tolerance * self.topics as f32 {
                 break;
@@ -97,7 +97,7 @@ impl Posterior {
 
     /// Updates γ_k = α + θ_k Σ_w x_w β_wk / Σ_j θ_j β_wj and returns Σ |change|.
     #[inline(always)]
-    fn round(&mut self) -> f32 {
+    fn iterate(&mut self) -> f32 {
         let width = self.theta.len();
         self.next.fill(0.0);
         for (rows, counts) in self.words.chunks_exact(GROUP * width).zip(self.counts.as_chunks::<GROUP>().0) {
@@ -124,7 +124,7 @@ impl Posterior {
                 gamma[lane] = new;
             }
         }
-        fold(change)
+        horizontal_sum(change)
     }
 
     /// Computes θ = exp ψ(γ), rescaled if all values are small.
@@ -208,13 +208,13 @@ fn scales(rows: &[f32], counts: &[f32; GROUP], theta: &[f32]) -> [f32; GROUP] {
     }
     let mut scales = [0.0; GROUP];
     for ((scale, sum), count) in scales.iter_mut().zip(sums).zip(counts) {
-        *scale = (count / (fold(sum) + f32::MIN_POSITIVE)).min(1e30);
+        *scale = (count / (horizontal_sum(sum) + f32::MIN_POSITIVE)).min(1e30);
     }
     scales
 }
 
 #[inline(always)]
-fn fold(sums: [f32; LANES]) -> f32 {
+fn horizontal_sum(sums: [f32; LANES]) -> f32 {
     let [a, b, c, d, e, f, g, h] = sums;
     ((a + e) + (c + g)) + ((b + f) + (d + h))
 }
@@ -247,10 +247,10 @@ impl Kernel for Step<'_> {
             let entries = range[0] as usize..range[1] as usize;
             let words = &documents.words[entries.clone()];
             posterior.load(words, &documents.counts[entries], |word| weights.row(word));
-            let own = warm_gamma.get_mut(document * topics..(document + 1) * topics);
-            posterior.fit(own.as_deref().filter(|_| started));
-            if let Some(own) = own {
-                own.copy_from_slice(posterior.gamma());
+            let document_gamma = warm_gamma.get_mut(document * topics..(document + 1) * topics);
+            posterior.fit(document_gamma.as_deref().filter(|_| started));
+            if let Some(document_gamma) = document_gamma {
+                document_gamma.copy_from_slice(posterior.gamma());
             }
             posterior.add_statistics(words, &mut statistics);
             if document % SAMPLE_INTERVAL == 0 {

@@ -2,7 +2,7 @@
 
 use super::digamma::digamma;
 use super::*;
-use crate::lda::tests::{Rows, data, metric, themes};
+use crate::lda::tests::{Rows, data, metric, synthetic_corpus};
 use crate::testing::at;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
@@ -49,13 +49,13 @@ fn reference_logs(lambda: &[Vec<f64>]) -> Vec<Vec<f64>> {
 
 /// Returns φ for every word of a document, and E[log θ].
 fn reference_phi(row: &[(u32, u32)], gamma: &[f64], logs: &[Vec<f64>]) -> (Vec<Vec<f64>>, Vec<f64>) {
-    let all = digamma(gamma.iter().sum());
-    let theta: Vec<f64> = gamma.iter().map(|gamma| digamma(*gamma) - all).collect();
+    let digamma_total = digamma(gamma.iter().sum());
+    let theta: Vec<f64> = gamma.iter().map(|gamma| digamma(*gamma) - digamma_total).collect();
     let phi = |(word, _): &(u32, u32)| {
-        let own = logs[*word as usize].iter().zip(&theta).map(|(a, b)| (a + b).exp());
-        let own: Vec<f64> = own.collect();
-        let sum: f64 = own.iter().sum();
-        own.iter().map(|value| value / sum).collect()
+        let weights = logs[*word as usize].iter().zip(&theta).map(|(a, b)| (a + b).exp());
+        let weights: Vec<f64> = weights.collect();
+        let sum: f64 = weights.iter().sum();
+        weights.iter().map(|value| value / sum).collect()
     };
     (row.iter().map(phi).collect(), theta)
 }
@@ -76,19 +76,19 @@ fn reference_gamma(row: &[(u32, u32)], logs: &[Vec<f64>], config: &Config) -> Ve
 /// Applies one batch in double precision.
 fn reference_clock(
     rows: &[&Vec<(u32, u32)>],
-    all: usize,
+    corpus_size: usize,
     lambda: &mut [Vec<f64>],
     config: &Config,
     rho: f64,
 ) {
     let logs = reference_logs(lambda);
-    let scale = all as f64 / rows.len() as f64;
+    let scale = corpus_size as f64 / rows.len() as f64;
     lambda.iter_mut().flatten().for_each(|value| *value = (1.0 - rho) * *value + rho * config.beta);
     for row in rows {
         let (phi, _) = reference_phi(row, &reference_gamma(row, &logs, config), &logs);
         for (phi, (word, count)) in phi.iter().zip(*row) {
-            let own = lambda[*word as usize].iter_mut().zip(phi);
-            own.for_each(|(value, phi)| *value += rho * scale * f64::from(*count) * phi);
+            let terms = lambda[*word as usize].iter_mut().zip(phi);
+            terms.for_each(|(value, phi)| *value += rho * scale * f64::from(*count) * phi);
         }
     }
 }
@@ -96,9 +96,12 @@ fn reference_clock(
 /// Returns the bound of equation 4, with explicit φ.
 fn reference_bound(rows: &Rows, lambda: &[Vec<f64>], config: &Config) -> f64 {
     let (logs, topics) = (reference_logs(lambda), config.topics);
-    let dirichlet = |own: &[f64], logs: &[f64], prior: f64| {
-        let terms = own.iter().zip(logs).map(|(own, log)| (prior - own) * log + lgamma(*own) - lgamma(prior));
-        terms.sum::<f64>() + lgamma(prior * own.len() as f64) - lgamma(own.iter().sum())
+    let dirichlet = |parameters: &[f64], logs: &[f64], prior: f64| {
+        let terms = parameters
+            .iter()
+            .zip(logs)
+            .map(|(parameters, log)| (prior - parameters) * log + lgamma(*parameters) - lgamma(prior));
+        terms.sum::<f64>() + lgamma(prior * parameters.len() as f64) - lgamma(parameters.iter().sum())
     };
     let column = |rows: &[Vec<f64>], k: usize| -> Vec<f64> { rows.iter().map(|row| row[k]).collect() };
     let topic = |k| dirichlet(&column(lambda, k), &column(&logs, k), config.beta);
@@ -121,12 +124,12 @@ fn tokens(rows: &Rows) -> f64 {
 }
 
 fn assert_close(run: &Serial<LdaVb>, reference: &[Vec<f64>], what: &str) {
-    for (word, (own, reference)) in lambda(run).iter().zip(reference).enumerate() {
-        for (topic, (own, reference)) in own.iter().zip(reference).enumerate() {
-            let gap = (own - reference).abs();
+    for (word, (actual, reference)) in lambda(run).iter().zip(reference).enumerate() {
+        for (topic, (actual, reference)) in actual.iter().zip(reference).enumerate() {
+            let error = (actual - reference).abs();
             assert!(
-                gap < 2e-3 * reference + 1e-5,
-                "{what}, word {word}, topic {topic}: {own} for {reference}"
+                error < 2e-3 * reference + 1e-5,
+                "{what}, word {word}, topic {topic}: {actual}, expected {reference}"
             );
         }
     }
@@ -134,7 +137,7 @@ fn assert_close(run: &Serial<LdaVb>, reference: &[Vec<f64>], what: &str) {
 
 #[test]
 fn full_batch_matches_double_precision_reference() {
-    let rows = themes(40, 60, 1);
+    let rows = synthetic_corpus(40, 60, 1);
     for (topics, lanes) in [(1, 1), (3, 1), (9, 3), (20, 1)] {
         let settings = Config { batch: 0, e_step_rounds: 12, tolerance: 0.0, topics, ..Config::default() };
         let mut run = serial(&settings, data(&rows, 60, 6), lanes);
@@ -144,15 +147,18 @@ fn full_batch_matches_double_precision_reference() {
             reference_clock(&rows.iter().collect::<Vec<_>>(), 40, &mut reference, &settings, 1.0);
             assert_close(&run, &reference, &format!("{topics} topics, {lanes} lanes, epoch {epoch}"));
             let exact = reference_bound(&rows, &reference, &settings) / tokens(&rows);
-            let got = bound(&run);
-            assert!((got - exact).abs() < 1e-4, "{topics} topics, epoch {epoch}: {got} for {exact}");
+            let actual = bound(&run);
+            assert!(
+                (actual - exact).abs() < 1e-4,
+                "{topics} topics, epoch {epoch}: {actual}, expected {exact}"
+            );
         }
     }
 }
 
 #[test]
 fn mini_batch_updates_match_reference() {
-    let rows = themes(48, 60, 2);
+    let rows = synthetic_corpus(48, 60, 2);
     let settings =
         Config { batch: 12, e_step_rounds: 10, tolerance: 0.0, tau0: 2.0, kappa: 0.8, ..config(7) };
     let mut run = serial(&settings, data(&rows, 60, 8), 1);
@@ -173,7 +179,7 @@ fn mini_batch_updates_match_reference() {
 
 #[test]
 fn the_bound_rises_in_every_batch_epoch() {
-    let rows = themes(80, 50, 3);
+    let rows = synthetic_corpus(80, 50, 3);
     for (topics, alpha, beta) in
         [(5, 0.1, 0.01), (12, 0.01, 0.01), (30, 0.5, 0.1), (1, 0.1, 0.01), (8, 1e-4, 1e-4)]
     {
@@ -196,7 +202,7 @@ fn the_bound_rises_in_every_batch_epoch() {
 
 #[test]
 fn extreme_priors_stay_finite() {
-    let rows = themes(40, 30, 5);
+    let rows = synthetic_corpus(40, 30, 5);
     for (alpha, beta) in [(1e-6, 1e-6), (1e6, 1e6), (1e-6, 1e6), (1e6, 1e-6), (0.001, 0.001)] {
         for batch in [0, 10] {
             let settings = Config { alpha, beta, batch, ..config(40) };
@@ -225,16 +231,20 @@ fn held_out_documents_are_predicted_about_as_well_as_by_sampling() {
     let options = Default::default();
     let train = read("sample:documents", &options, None).expect("shipped");
     let test = read("sample:documents-test", &options, Some(&train)).expect("shipped");
-    let held_out = |model: &str, set: serde_json::Value, epochs| {
+    let held_out = |model: &str, overrides: serde_json::Value, epochs| {
         let mut run = crate::run(model, "sample:documents").expect("known");
-        set.as_object().expect("an object").iter().for_each(|(key, value)| run.settings[key] = value.clone());
+        overrides
+            .as_object()
+            .expect("an object")
+            .iter()
+            .for_each(|(key, value)| run.settings[key] = value.clone());
         run.stop.epochs = epochs;
         let source = Source::new(train.clone(), Some(test.clone()));
         let outcome = crate::train(&Cluster::Threads(1), &run, &source).expect("trained");
         outcome.metrics["heldout_loglik_per_token"]
     };
     let sampled = held_out("lda", serde_json::json!({"topics": 10}), 100);
-    for set in [
+    for overrides in [
         serde_json::json!({"topics": 10, "batch": 64}),
         // With a warm start, full-batch training would stay near its initialization.
         serde_json::json!({"topics": 10, "batch": 0, "start": "cold"}),
@@ -242,20 +252,20 @@ fn held_out_documents_are_predicted_about_as_well_as_by_sampling() {
     .into_iter()
     .take(cases(1, 2))
     {
-        let found = held_out("lda-vb", set.clone(), 100);
-        assert!((found - sampled).abs() < 0.15, "{set}: {found}, sampled {sampled}");
+        let variational = held_out("lda-vb", overrides.clone(), 100);
+        assert!((variational - sampled).abs() < 0.15, "{overrides}: {variational}, sampled {sampled}");
     }
 }
 
 #[test]
 fn single_topic_equals_word_counts() {
-    let rows = themes(30, 20, 6);
+    let rows = synthetic_corpus(30, 20, 6);
     let mut run = serial(&batch(1), data(&rows, 20, 2), 1);
     run.epoch().expect("finite");
     let mut counts = [0.01f64; 20];
     rows.iter().flatten().for_each(|(word, count)| counts[*word as usize] += f64::from(*count));
-    for (own, count) in lambda(&run).iter().zip(counts) {
-        assert!((own[0] - count).abs() < 1e-4 * count, "{} for {count}", own[0]);
+    for (actual, count) in lambda(&run).iter().zip(counts) {
+        assert!((actual[0] - count).abs() < 1e-4 * count, "{}, expected {count}", actual[0]);
     }
 }
 
@@ -276,14 +286,14 @@ fn handles_empty_documents_and_unknown_words() {
         // Without held-out tokens, no held-out metric is reported.
         let none = run.metrics(Some(&data(&[vec![], vec![]], 7, 1)));
         assert!(none.iter().all(|(name, _)| !name.starts_with("heldout")), "{none:?}");
-        let mut seen = 0;
+        let mut predicted_rows = 0;
         let mut out = |row: usize, theta: &[f32]| {
-            assert_eq!((row, theta.len()), (seen, 3));
+            assert_eq!((row, theta.len()), (predicted_rows, 3));
             assert!((theta.iter().sum::<f32>() - 1.0).abs() < 1e-5);
-            seen += 1;
+            predicted_rows += 1;
         };
         run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("documents");
-        assert_eq!(seen, 2);
+        assert_eq!(predicted_rows, 2);
     }
     let mut run = serial(&batch(2), data(&vec![vec![]; 3], 4, 1), 1);
     run.epoch().expect("nothing to learn");
@@ -309,9 +319,9 @@ fn topics_file_lists_top_words() {
 
 #[test]
 fn errors_name_invalid_settings_and_data() {
-    let good = data(&themes(10, 20, 1), 20, 1);
+    let valid = data(&synthetic_corpus(10, 20, 1), 20, 1);
     let assert_rejected = |settings: Config, what: &str| {
-        let error = LdaVb::new(&settings, &at(&good.shape)).expect_err("rejected").to_string();
+        let error = LdaVb::new(&settings, &at(&valid.shape)).expect_err("rejected").to_string();
         assert!(error.contains(what), "{error}");
     };
     assert_rejected(config(0), "topics = 0; expected 1 to 65535");
@@ -324,10 +334,10 @@ fn errors_name_invalid_settings_and_data() {
     assert_rejected(Config { tau0: 0.5, ..config(2) }, "tau0 = 0.5;");
     assert_rejected(Config { tolerance: -1.0, ..config(2) }, "tolerance = -1;");
     assert_rejected(Config { e_step_rounds: 0, ..config(2) }, "e_step_rounds = 0;");
-    let mut labelled = good.shape.clone();
-    labelled.kind = Kind::Labelled;
-    assert!(LdaVb::new(&config(2), &at(&labelled)).is_err());
-    let mut invalid = data(&themes(10, 20, 1), 20, 1);
+    let mut labeled = valid.shape.clone();
+    labeled.kind = Kind::Labelled;
+    assert!(LdaVb::new(&config(2), &at(&labeled)).is_err());
+    let mut invalid = data(&synthetic_corpus(10, 20, 1), 20, 1);
     invalid.shape.columns = 19;
     let Contents::Documents(documents) = &mut invalid.blocks[0].contents else { panic!("documents") };
     documents.words[0] = 19;

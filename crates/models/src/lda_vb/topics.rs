@@ -72,7 +72,7 @@ impl Kernel for ComputeWeights<'_> {
             }
             log_scale.fill(0.0);
             if !finite || !own.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
-                log_scale.fill(exact(lambda, self.logs, own) as f32);
+                log_scale.fill(rescaled_weights(lambda, self.logs, own) as f32);
             }
         }
     }
@@ -80,10 +80,10 @@ impl Kernel for ComputeWeights<'_> {
 
 /// Computes a word's rescaled weights in double precision and returns the logarithm of the scale.
 #[cold]
-fn exact(lambda: &[f32], logs: &[f64], own: &mut [f32]) -> f64 {
+fn rescaled_weights(lambda: &[f32], logs: &[f64], weights: &mut [f32]) -> f64 {
     let values: Vec<f64> =
         lambda.iter().zip(logs).map(|(lambda, log)| digamma(f64::from(*lambda)) - log).collect();
-    scaled_exp(&values, own)
+    scaled_exp(&values, weights)
 }
 
 /// Recomputes the totals and exp E[log β] from λ.

@@ -69,20 +69,21 @@ impl Layout {
 pub(super) struct Order(Vec<u32>);
 
 impl Order {
-    fn by(rows: &[u32]) -> Order {
+    fn group_by(rows: &[u32]) -> Order {
         let mut order: Vec<u32> = (0..rows.len() as u32).collect();
         order.sort_by_key(|at| rows[*at as usize]);
         Order(order)
     }
 }
 
-/// A kernel that accumulates a cell's ratings by the rows `own` of one side, with the rows `other` fixed.
+/// A kernel that accumulates the normal equations of the rows `row_ids` of one side, with the rows
+/// `fixed_ids` of the other side held fixed.
 struct Accumulate<'a, Fixed, Sums> {
     layout: Layout,
     ratings: &'a Ratings,
-    own: &'a [u32],
-    other: &'a [u32],
-    /// The ratings grouped by `own`.
+    row_ids: &'a [u32],
+    fixed_ids: &'a [u32],
+    /// The ratings grouped by `row_ids`.
     order: &'a Order,
     mean: f32,
     /// Returns the factors and bias of a fixed row.
@@ -115,11 +116,11 @@ where
         if layout.bias {
             x[layout.rank] = 1.0;
         }
-        for group in self.order.0.chunk_by(|a, b| self.own[*a as usize] == self.own[*b as usize]) {
+        for group in self.order.0.chunk_by(|a, b| self.row_ids[*a as usize] == self.row_ids[*b as usize]) {
             sums.fill(0.0);
             let (matrix, rest) = sums.split_at_mut(layout.right());
             for at in group.iter().map(|at| *at as usize) {
-                let row = (self.fixed)(self.other[at]);
+                let row = (self.fixed)(self.fixed_ids[at]);
                 x[..layout.rank].copy_from_slice(&row[..layout.rank]);
                 let bias = if layout.bias { row[layout.rank] } else { 0.0 };
                 let target = self.ratings.ratings[at] - self.mean - bias;
@@ -127,7 +128,7 @@ where
                 rest[..layout.padded].iter_mut().zip(&x).for_each(|(sum, x)| *sum += target * x);
             }
             sums[layout.count()] = group.len() as f32;
-            (self.add)(self.own[group[0] as usize], &sums);
+            (self.add)(self.row_ids[group[0] as usize], &sums);
         }
     }
 }
@@ -135,13 +136,13 @@ where
 /// Computes matrix += x xᵀ.
 #[inline(always)]
 fn add_outer_product(mut matrix: &mut [f32], x: &[f32]) {
-    for (chunk, own) in x.as_chunks::<CHUNK_LEN>().0.iter().enumerate() {
+    for (chunk, left) in x.as_chunks::<CHUNK_LEN>().0.iter().enumerate() {
         let columns = x[CHUNK_LEN * chunk..].as_chunks::<CHUNK_LEN>().0;
         let (rows, rest) = std::mem::take(&mut matrix).split_at_mut(CHUNK_LEN * CHUNK_LEN * columns.len());
-        for (row, own) in rows.chunks_exact_mut(CHUNK_LEN * columns.len()).zip(own) {
+        for (row, left) in rows.chunks_exact_mut(CHUNK_LEN * columns.len()).zip(left) {
             for (sums, column) in row.as_chunks_mut::<CHUNK_LEN>().0.iter_mut().zip(columns) {
                 for i in 0..CHUNK_LEN {
-                    sums[i] += own * column[i];
+                    sums[i] += left * column[i];
                 }
             }
         }
@@ -151,22 +152,22 @@ fn add_outer_product(mut matrix: &mut [f32], x: &[f32]) {
 
 /// Solves the normal equations in `sums` into `row`.
 ///
-/// `weights` are the penalties λ s for factors and λ for biases. Without a penalty, directions that the
+/// `penalties` are the penalties λ s for factors and λ for biases. Without a penalty, directions that the
 /// ratings do not determine are set to 0.
-pub(crate) fn solve(layout: Layout, sums: &[f32], weights: [f64; 2], row: &mut [f32]) {
+pub(crate) fn solve(layout: Layout, sums: &[f32], penalties: [f64; 2], row: &mut [f32]) {
     let size = layout.rank + usize::from(layout.bias);
-    let ridges = weights.map(|weight| weight * f64::from(sums[layout.count()]));
+    let ridges = penalties.map(|weight| weight * f64::from(sums[layout.count()]));
     let mut factor = vec![0.0f64; size * size];
     let mut x = vec![0.0f64; size];
     // Cholesky factorization, interleaved with forward substitution.
     for i in 0..size {
         for j in 0..=i {
             let products = (0..j).map(|k| factor[i * size + k] * factor[j * size + k]);
-            let left = f64::from(sums[layout.at(i, j)]) - products.sum::<f64>();
+            let remainder = f64::from(sums[layout.at(i, j)]) - products.sum::<f64>();
             factor[i * size + j] = if i > j {
-                left * factor[j * size + j]
+                remainder * factor[j * size + j]
             } else {
-                let pivot = left + ridges[usize::from(i == layout.rank)];
+                let pivot = remainder + ridges[usize::from(i == layout.rank)];
                 let min_pivot = 1e-6 * f64::from(sums[layout.at(i, i)]);
                 if pivot > min_pivot { pivot.sqrt().recip() } else { 0.0 } // the diagonal stores reciprocals
             };
@@ -181,7 +182,8 @@ pub(crate) fn solve(layout: Layout, sums: &[f32], weights: [f64; 2], row: &mut [
     row[..size].iter_mut().zip(&x).for_each(|(value, x)| *value = *x as f32);
 }
 
-/// Per-block state of the ALS solver.
+/// Per-block state of the ALS solver. A *cell* is the part of a block whose items lie in one row block of the
+/// item table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Sides {
     /// Sums of the block's users, accumulated during an epoch. Empty between epochs.
@@ -197,14 +199,15 @@ impl Sides {
     pub(super) fn orders(&mut self, unit: &Unit, ratings: &Ratings) -> (&mut Vec<f32>, &[Order; 2]) {
         self.orders.resize(self.orders.len().max(unit.row_block + 1), None);
         let orders = &mut self.orders[unit.row_block];
-        let orders = orders.get_or_insert_with(|| [Order::by(&ratings.users), Order::by(&ratings.items)]);
+        let orders =
+            orders.get_or_insert_with(|| [Order::group_by(&ratings.users), Order::group_by(&ratings.items)]);
         (&mut self.user_sums, orders)
     }
 }
 
 impl Mf {
     /// Returns the penalty weights of squared factors and squared biases.
-    fn weights(&self) -> [f64; 2] {
+    fn penalties(&self) -> [f64; 2] {
         [self.config.regularisation * f64::from(self.unit), self.config.regularisation]
     }
 
@@ -223,14 +226,14 @@ impl Mf {
         let accumulate = Accumulate {
             layout,
             ratings,
-            own: &ratings.users,
-            other: &ratings.items,
+            row_ids: &ratings.users,
+            fixed_ids: &ratings.items,
             order: &orders[USERS],
             mean: self.mean,
             fixed: |item: u32| items.row(item as usize),
-            add: |user: u32, found: &[f32]| {
-                let place = &mut sums[width * (user as usize - first)..][..width];
-                place.iter_mut().zip(found).for_each(|(sum, found)| *sum += found);
+            add: |user: u32, partial_sums: &[f32]| {
+                let user_sums = &mut sums[width * (user as usize - first)..][..width];
+                user_sums.iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
             },
         };
         accumulate.run();
@@ -241,7 +244,7 @@ impl Mf {
         for (user, sums) in
             sums.chunks_exact(width).enumerate().filter(|(_, sums)| sums[layout.count()] > 0.0)
         {
-            solve(layout, sums, self.weights(), users.row_mut(first + user));
+            solve(layout, sums, self.penalties(), users.row_mut(first + user));
         }
         sums.clear();
     }
@@ -253,17 +256,17 @@ impl Mf {
         let accumulate = Accumulate {
             layout,
             ratings,
-            own: &ratings.items,
-            other: &ratings.users,
+            row_ids: &ratings.items,
+            fixed_ids: &ratings.users,
             order,
             mean: self.mean,
             fixed: |user: u32| users.row(user as usize),
-            add: |item: u32, found: &[f32]| {
+            add: |item: u32, partial_sums: &[f32]| {
                 let sums = item_sums.row_mut(item as usize);
-                sums.iter_mut().zip(found).for_each(|(sum, found)| *sum += found);
+                sums.iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
                 let (sums, total) = sums.split_at_mut(layout.width());
                 if sums[layout.count()] == total[0] {
-                    solve(layout, sums, self.weights(), items.row_mut(item as usize));
+                    solve(layout, sums, self.penalties(), items.row_mut(item as usize));
                     sums.fill(0.0);
                 }
             },
@@ -288,33 +291,34 @@ mod tests {
             let rows: Vec<Vec<f32>> =
                 (0..ratings).map(|_| (0..size).map(|_| rng.normal() as f32).collect()).collect();
             let values: Vec<f32> = (0..ratings).map(|_| 3.0 + rng.normal() as f32).collect();
-            let own = vec![7u32; ratings];
-            let other: Vec<u32> = (0..ratings as u32).collect();
-            let (layout, order) = (Layout::new(rank, bias), Order::by(&own));
-            let data = Ratings { users: own.clone(), items: other.clone(), ratings: values.clone() };
+            let row_ids = vec![7u32; ratings];
+            let fixed_ids: Vec<u32> = (0..ratings as u32).collect();
+            let (layout, order) = (Layout::new(rank, bias), Order::group_by(&row_ids));
+            let data = Ratings { users: row_ids.clone(), items: fixed_ids.clone(), ratings: values.clone() };
             let mut sums = Vec::new();
             let fixed = |row: u32| &rows[row as usize][..];
-            let (ratings, own, other, order) = (&data, &own[..], &other[..], &order);
-            let add = |row: u32, found: &[f32]| {
+            let (ratings, row_ids, fixed_ids, order) = (&data, &row_ids[..], &fixed_ids[..], &order);
+            let add = |row: u32, solution: &[f32]| {
                 assert_eq!(row, 7);
-                sums = found.to_vec();
+                sums = solution.to_vec();
             };
-            Accumulate { layout, ratings, own, other, order, mean: 2.5, fixed, add }.run();
+            Accumulate { layout, ratings, row_ids, fixed_ids, order, mean: 2.5, fixed, add }.run();
             assert_eq!(sums[layout.count()], rows.len() as f32);
-            let mut found = vec![0.0; size];
-            solve(layout, &sums, [0.3, 0.1], &mut found);
+            let mut solution = vec![0.0; size];
+            solve(layout, &sums, [0.3, 0.1], &mut solution);
             for k in 0..size {
                 let feature = |row: &[f32], k: usize| if k == rank { 1.0 } else { f64::from(row[k]) };
                 let gradient: f64 = rows
                     .iter()
                     .zip(&values)
                     .map(|(row, value)| {
-                        let known = if bias { row[rank] } else { 0.0 };
-                        let predicted: f64 = (0..size).map(|k| feature(row, k) * f64::from(found[k])).sum();
-                        (f64::from(value - 2.5 - known) - predicted) * feature(row, k)
+                        let fixed_bias = if bias { row[rank] } else { 0.0 };
+                        let predicted: f64 =
+                            (0..size).map(|k| feature(row, k) * f64::from(solution[k])).sum();
+                        (f64::from(value - 2.5 - fixed_bias) - predicted) * feature(row, k)
                     })
                     .sum();
-                let penalty = if k == rank { 0.1 } else { 0.3 } * rows.len() as f64 * f64::from(found[k]);
+                let penalty = if k == rank { 0.1 } else { 0.3 } * rows.len() as f64 * f64::from(solution[k]);
                 assert!(
                     (gradient - penalty).abs() < 2e-3 * rows.len() as f64,
                     "rank {rank}, {k}: {gradient} {penalty}"

@@ -63,8 +63,8 @@ fn run_avx2(pass: &Pass, tables: Tables) -> f64 {
 }
 
 /// Predicts each (user, item) pair. `out` receives the index, the prediction and the penalty term, which is
-/// unit · (|p|² + |q|²) plus the squared biases if `SQUARES`, and 0 otherwise.
-pub(super) fn visit<const SQUARES: bool>(
+/// unit · (|p|² + |q|²) plus the squared biases if `WITH_PENALTY`, and 0 otherwise.
+pub(super) fn predict<const WITH_PENALTY: bool>(
     level: Isa,
     model: &Model,
     users: &[u32],
@@ -76,25 +76,25 @@ pub(super) fn visit<const SQUARES: bool>(
         #[allow(unsafe_code)]
         // SAFETY: as in `run`; the wider level includes these features.
         Isa::Avx2 | Isa::Avx512 if Isa::detected() >= level => unsafe {
-            visit_avx2::<SQUARES>(model, users, items, out);
+            predict_avx2::<WITH_PENALTY>(model, users, items, out);
         },
-        _ => visit_all::<Portable, SQUARES>(model, users, items, out),
+        _ => predict_with::<Portable, WITH_PENALTY>(model, users, items, out),
     }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma")]
-fn visit_avx2<const SQUARES: bool>(
+fn predict_avx2<const WITH_PENALTY: bool>(
     model: &Model,
     users: &[u32],
     items: &[u32],
     out: impl FnMut(usize, f32, f32),
 ) {
-    visit_all::<Avx, SQUARES>(model, users, items, out);
+    predict_with::<Avx, WITH_PENALTY>(model, users, items, out);
 }
 
 #[inline(always)]
-fn visit_all<D: Dot, const SQUARES: bool>(
+fn predict_with<D: Dot, const WITH_PENALTY: bool>(
     model: &Model,
     users: &[u32],
     items: &[u32],
@@ -103,32 +103,39 @@ fn visit_all<D: Dot, const SQUARES: bool>(
     for (at, (user, item)) in users.iter().zip(items).enumerate() {
         let ((p, b), (q, c)) = (model.row(0, *user), model.row(1, *item));
         let product = if p.len() == q.len() { D::dot(p, q) } else { 0.0 };
-        let squares = if SQUARES { model.unit * (D::dot(p, p) + D::dot(q, q)) + b * b + c * c } else { 0.0 };
-        out(at, model.mean + b + c + product, squares);
+        let penalty =
+            if WITH_PENALTY { model.unit * (D::dot(p, p) + D::dot(q, q)) + b * b + c * c } else { 0.0 };
+        out(at, model.mean + b + c + product, penalty);
     }
 }
 
 /// Returns Σ `counts` · (unit · |factors|² + bias²) over the rows of table `side`, starting at `first`.
-pub(super) fn squares(level: Isa, model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
+pub(super) fn weighted_squared_norms(
+    level: Isa,
+    model: &Model,
+    side: usize,
+    first: usize,
+    counts: &[u32],
+) -> f64 {
     match level {
         #[cfg(target_arch = "x86_64")]
         #[allow(unsafe_code)]
         // SAFETY: as in `run`; the wider level includes these features.
         Isa::Avx2 | Isa::Avx512 if Isa::detected() >= level => unsafe {
-            squares_avx2(model, side, first, counts)
+            squared_norms_avx2(model, side, first, counts)
         },
-        _ => squares_of::<Portable>(model, side, first, counts),
+        _ => squared_norms_with::<Portable>(model, side, first, counts),
     }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma")]
-fn squares_avx2(model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
-    squares_of::<Avx>(model, side, first, counts)
+fn squared_norms_avx2(model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
+    squared_norms_with::<Avx>(model, side, first, counts)
 }
 
 #[inline(always)]
-fn squares_of<D: Dot>(model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
+fn squared_norms_with<D: Dot>(model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
     let mut sum = 0.0;
     for (at, count) in counts.iter().enumerate() {
         if *count > 0 {

@@ -16,14 +16,14 @@ fn levels() -> Vec<Isa> {
 }
 
 /// Generates ratings from 1 to 5 from rank-2 factors plus noise. Every user and item occurs.
-fn synthetic(users: usize, items: usize, each: usize, blocks: usize, seed: u64) -> Data {
+fn synthetic(users: usize, items: usize, ratings_per_user: usize, blocks: usize, seed: u64) -> Data {
     let mut rng = stream(seed, "test-ratings", &[]);
     let mut factors =
         |rows: usize| -> Vec<[f64; 2]> { (0..rows).map(|_| [rng.normal(), rng.normal()]).collect() };
     let (p, q) = (factors(users), factors(items));
     let mut rows = Vec::new();
     for (user, factors) in p.iter().enumerate() {
-        for at in 0..each {
+        for at in 0..ratings_per_user {
             let item = if at == 0 { user % items } else { rng.below(items) };
             let value = 3.0 + factors[0] * q[item][0] + factors[1] * q[item][1] + 0.3 * rng.normal();
             rows.push((user as u32, item as u32, value.clamp(1.0, 5.0) as f32));
@@ -51,8 +51,9 @@ fn data(rows: &[(u32, u32, f32)], counts: [usize; 2], blocks: usize, like: Optio
     let block = |at: usize| {
         let users = share(counts[0], blocks, at);
         let last = at + 1 == blocks;
-        let mine = |row: &&(u32, u32, f32)| users.contains(&(row.0 as usize)) || (last && row.0 == UNKNOWN);
-        let part: Vec<_> = rows.iter().filter(mine).collect();
+        let is_in_block =
+            |row: &&(u32, u32, f32)| users.contains(&(row.0 as usize)) || (last && row.0 == UNKNOWN);
+        let part: Vec<_> = rows.iter().filter(is_in_block).collect();
         let contents = Contents::Ratings(Ratings {
             users: part.iter().map(|row| row.0).collect(),
             items: part.iter().map(|row| row.1).collect(),
@@ -161,35 +162,35 @@ fn the_step_is_the_gradient() {
     let config =
         Config { rank: 5, rate: 1e-3, schedule: Schedule::Constant, scale: 2.0, ..Config::default() };
     let rows = [(0, 0, 1.5f32), (0, 1, 4.0)];
-    let mut one = data(&rows, [1, 2], 1, None);
-    if let Contents::Ratings(ratings) = &mut one.blocks[0].contents {
+    let mut single_rating = data(&rows, [1, 2], 1, None);
+    if let Contents::Ratings(ratings) = &mut single_rating.blocks[0].contents {
         ratings.users.truncate(1);
         ratings.items.truncate(1);
         ratings.ratings.truncate(1);
     }
-    let mean = one.shape.mean_target;
-    let mut model = Serial::<Mf>::new(&config, one, 1, 1, 3).unwrap();
+    let mean = single_rating.shape.mean_target;
+    let mut model = Serial::<Mf>::new(&config, single_rating, 1, 1, 3).unwrap();
     let row = |model: &Serial<Mf>, table| -> Vec<f64> {
         model.params.table::<f32>(table).row(0).iter().map(|v| f64::from(*v)).collect()
     };
     let before = [row(&model, USERS), row(&model, ITEMS)].concat();
     model.epoch().unwrap();
     let after = [row(&model, USERS), row(&model, ITEMS)].concat();
-    let objective = |at: &[f64]| {
-        let (p, q) = at.split_at(6);
+    let objective = |parameters: &[f64]| {
+        let (p, q) = parameters.split_at(6);
         let product: f64 = p.iter().zip(q).take(5).map(|(p, q)| p * q).sum();
-        let squares: f64 = at.iter().map(|v| v * v).sum();
+        let squares: f64 = parameters.iter().map(|v| v * v).sum();
         0.5 * (1.5 - (mean + p[5] + q[5] + product)).powi(2) + 0.5 * config.regularisation * squares
     };
     for c in 0..12 {
-        let shifted = |by: f64| {
-            let mut at = before.clone();
-            at[c] += by;
-            objective(&at)
+        let shifted = |delta: f64| {
+            let mut parameters = before.clone();
+            parameters[c] += delta;
+            objective(&parameters)
         };
         let gradient = (shifted(1e-5) - shifted(-1e-5)) / 2e-5;
-        let taken = (before[c] - after[c]) / config.rate;
-        assert!((gradient - taken).abs() < 2e-3 * (1.0 + gradient.abs()), "{c}: {gradient} {taken}");
+        let actual = (before[c] - after[c]) / config.rate;
+        assert!((gradient - actual).abs() < 2e-3 * (1.0 + gradient.abs()), "{c}: {gradient} {actual}");
     }
 }
 
@@ -198,10 +199,10 @@ fn lanes_converge() {
     for lanes in [1, 2, 4] {
         let config = Config { rank: 8, ..Config::default() };
         let train = synthetic(200, 60, 20, 16, 11);
-        let (sized, _) = Mf::new(&config, &at(&train.shape)).unwrap();
+        let (planner, _) = Mf::new(&config, &at(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(16, lanes, lane)];
-        let hottest = (0..lanes).map(|at| sized.hottest_updates_per_epoch(lane(at))).max().unwrap();
-        let clocks = sized.suggested_clocks(lanes, hottest);
+        let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
+        let clocks = planner.suggested_clocks(lanes, hottest);
         assert!(lanes > 1 || clocks == 1);
         let mut model = Serial::<Mf>::new(&config, train.clone(), lanes, clocks, 1).unwrap();
         let start = metric(&model, None, "train_objective");
@@ -261,16 +262,16 @@ fn unseen_ids_fall_back_to_mean_and_known_bias() {
     model.epoch().unwrap();
     let rows = [(3, UNKNOWN, 3.0), (UNKNOWN, 4, 3.0), (UNKNOWN, UNKNOWN, 5.0)];
     let test = data(&rows, [20, 10], 1, Some(&shape));
-    let mut seen = Vec::new();
+    let mut predictions = Vec::new();
     let (algorithm, params) = (&model.algorithm, &model.params);
-    algorithm.predict(&test.blocks[0], params, &mut |_, values| seen.push(values[0])).unwrap();
+    algorithm.predict(&test.blocks[0], params, &mut |_, values| predictions.push(values[0])).unwrap();
     let mean = shape.mean_target as f32;
     let bias = |table: usize, row: usize| params.table::<f32>(table).row(row)[32];
-    assert_eq!(seen, [mean + bias(USERS, 3), mean + bias(ITEMS, 4), mean]);
+    assert_eq!(predictions, [mean + bias(USERS, 3), mean + bias(ITEMS, 4), mean]);
     assert!(metric(&model, Some(&test), "test_rmse").is_finite());
     // An empty test set has no RMSE, rather than an RMSE of 0.
-    let none = Data { blocks: Vec::new(), ..test };
-    assert!(model.metrics(Some(&none)).iter().all(|(name, _)| *name != "test_rmse"));
+    let empty = Data { blocks: Vec::new(), ..test };
+    assert!(model.metrics(Some(&empty)).iter().all(|(name, _)| *name != "test_rmse"));
 }
 
 #[test]
@@ -350,10 +351,10 @@ fn movielens_reaches_the_published_error() {
     let train = data(&train, [943, 1682], 128, None);
     let test = data(&test, [943, 1682], 1, Some(&train.shape));
     for (lanes, epochs) in [(1, 10), (2, 12), (4, 14)] {
-        let (sized, _) = Mf::new(&Config::default(), &at(&train.shape)).unwrap();
+        let (planner, _) = Mf::new(&Config::default(), &at(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(128, lanes, lane)];
-        let hottest = (0..lanes).map(|at| sized.hottest_updates_per_epoch(lane(at))).max().unwrap();
-        let clocks = sized.suggested_clocks(lanes, hottest);
+        let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
+        let clocks = planner.suggested_clocks(lanes, hottest);
         let mut model = Serial::<Mf>::new(&Config::default(), train.clone(), lanes, clocks, 1).unwrap();
         let reached = (1..=epochs).find(|_| {
             model.epoch().unwrap();

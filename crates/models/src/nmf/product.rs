@@ -41,7 +41,7 @@ macro_rules! chunks {
 }
 
 /// Chunks wider than this saturate a core without interleaving rows.
-const WIDE: usize = 32;
+const MAX_INTERLEAVED_WIDTH: usize = 32;
 
 /// Returns the number of columns to process: `width` rounded up to whole vectors, but at most `stride`.
 fn padded_width(width: usize, stride: usize) -> usize {
@@ -90,18 +90,18 @@ impl Products<'_> {
                 }
             }
             Rows::Sparse { .. } => {
-                let together = if W > WIDE { 1 } else { 2 };
-                for row in (0..count).step_by(together) {
-                    let upcoming = row + together..(row + 2 * together).min(count);
+                let rows_per_step = if W > MAX_INTERLEAVED_WIDTH { 1 } else { 2 };
+                for row in (0..count).step_by(rows_per_step) {
+                    let upcoming = row + rows_per_step..(row + 2 * rows_per_step).min(count);
                     for next in if needs_prefetch { upcoming } else { 0..0 } {
                         for column in entries(self.rows, next).0 {
-                            fetch::<W>(self.factors, *column as usize * self.stride + at);
+                            prefetch_values::<W>(self.factors, *column as usize * self.stride + at);
                         }
                     }
-                    let is_pair = together == 2 && row + 1 < count;
+                    let is_pair = rows_per_step == 2 && row + 1 < count;
                     let other = if is_pair { entries(self.rows, row + 1) } else { (&[][..], &[][..]) };
                     let sums = self.pair::<W>(at, [entries(self.rows, row), other]);
-                    for (sums, row) in sums.iter().zip(row..count).take(together) {
+                    for (sums, row) in sums.iter().zip(row..count).take(rows_per_step) {
                         self.out[row * self.stride + at..][..W].copy_from_slice(sums);
                     }
                 }
@@ -114,19 +114,19 @@ impl Products<'_> {
     #[inline(always)]
     fn pair<const W: usize>(&self, at: usize, [left, right]: [(&[u32], &[f32]); 2]) -> [[f32; W]; 2] {
         let (mut lefts, mut rights) = ([0.0f32; W], [0.0f32; W]);
-        let both = left.0.len().min(right.0.len());
+        let shortest = left.0.len().min(right.0.len());
         let factor_of = |column: u32| {
             self.factors.get(column as usize * self.stride + at..).and_then(<[f32]>::first_chunk)
         };
-        for entry in 0..both {
-            add(&mut lefts, factor_of(left.0[entry]), left.1[entry]);
-            add(&mut rights, factor_of(right.0[entry]), right.1[entry]);
+        for entry in 0..shortest {
+            add_scaled(&mut lefts, factor_of(left.0[entry]), left.1[entry]);
+            add_scaled(&mut rights, factor_of(right.0[entry]), right.1[entry]);
         }
-        for (column, value) in left.0[both..].iter().zip(&left.1[both..]) {
-            add(&mut lefts, factor_of(*column), *value);
+        for (column, value) in left.0[shortest..].iter().zip(&left.1[shortest..]) {
+            add_scaled(&mut lefts, factor_of(*column), *value);
         }
-        for (column, value) in right.0[both..].iter().zip(&right.1[both..]) {
-            add(&mut rights, factor_of(*column), *value);
+        for (column, value) in right.0[shortest..].iter().zip(&right.1[shortest..]) {
+            add_scaled(&mut rights, factor_of(*column), *value);
         }
         [lefts, rights]
     }
@@ -147,7 +147,7 @@ impl Products<'_> {
         for column in 0..width {
             let factor = self.factors.get(column * self.stride + at..).and_then(<[f32]>::first_chunk::<W>);
             for row in 0..R {
-                add(&mut sums[row], factor, rows[row][column]);
+                add_scaled(&mut sums[row], factor, rows[row][column]);
             }
         }
         for (row, sums) in sums.iter().enumerate() {
@@ -158,9 +158,9 @@ impl Products<'_> {
 
 /// Prefetches `W` values starting at `at`.
 #[inline(always)]
-fn fetch<const W: usize>(numbers: &[f32], at: usize) {
+fn prefetch_values<const W: usize>(values: &[f32], at: usize) {
     for line in (0..W).step_by(16) {
-        if let Some(line) = numbers.get(at + line..) {
+        if let Some(line) = values.get(at + line..) {
             prefetch(line);
         }
     }
@@ -176,7 +176,7 @@ fn entries(rows: Rows<'_>, row: usize) -> (&[u32], &[f32]) {
 
 /// Adds `value` times `factor`, if present, to `sums`.
 #[inline(always)]
-fn add<const W: usize>(sums: &mut [f32; W], factor: Option<&[f32; W]>, value: f32) {
+fn add_scaled<const W: usize>(sums: &mut [f32; W], factor: Option<&[f32; W]>, value: f32) {
     let Some(factor) = factor else { return };
     for (sum, factor) in sums.iter_mut().zip(factor) {
         *sum = value.mul_add(*factor, *sum);
@@ -226,7 +226,7 @@ impl AddProducts<'_, '_, '_> {
                     let (columns, values) = entries(self.rows, row);
                     for (column, value) in columns.iter().zip(values) {
                         let totals = self.totals.padded_mut(*column as usize)[at..].first_chunk_mut::<W>();
-                        add_wide(totals, &weights, *value);
+                        add_scaled_f64(totals, &weights, *value);
                     }
                 }
             }
@@ -248,9 +248,9 @@ impl AddProducts<'_, '_, '_> {
     #[inline(always)]
     fn weights_of<const W: usize>(&self, row: usize, at: usize) -> [f64; W] {
         let mut weights = [0.0; W];
-        let own = &self.weights[row * self.width..][..self.width];
-        for (to, weight) in weights.iter_mut().zip(own.get(at..).unwrap_or(&[])) {
-            *to = f64::from(*weight);
+        let row_weights = &self.weights[row * self.width..][..self.width];
+        for (out, weight) in weights.iter_mut().zip(row_weights.get(at..).unwrap_or(&[])) {
+            *out = f64::from(*weight);
         }
         weights
     }
@@ -286,7 +286,7 @@ impl AddProducts<'_, '_, '_> {
         for (row, weights) in values.chunks_exact(width).zip(tile) {
             let Some(row) = row[first..].first_chunk::<F>() else { continue };
             for (sums, value) in sums.iter_mut().zip(row) {
-                add_wide(Some(sums), weights, *value);
+                add_scaled_f64(Some(sums), weights, *value);
             }
         }
         for (feature, sums) in sums.iter().enumerate() {
@@ -299,11 +299,11 @@ impl AddProducts<'_, '_, '_> {
 
 /// Adds `value` times `weights` to `sums`, if present.
 #[inline(always)]
-fn add_wide<const W: usize>(sums: Option<&mut [f64; W]>, weights: &[f64; W], value: f32) {
+fn add_scaled_f64<const W: usize>(sums: Option<&mut [f64; W]>, weights: &[f64; W], value: f32) {
     let (Some(sums), value) = (sums, f64::from(value)) else { return };
-    let mut own = *sums;
-    for (sum, weight) in own.iter_mut().zip(weights) {
+    let mut local_sums = *sums;
+    for (sum, weight) in local_sums.iter_mut().zip(weights) {
         *sum = value.mul_add(*weight, *sum);
     }
-    *sums = own;
+    *sums = local_sums;
 }

@@ -49,7 +49,7 @@ impl Settings for Config {
     }
 }
 
-/// All settings: [`Config`] and those that its released form lacks.
+/// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Options {

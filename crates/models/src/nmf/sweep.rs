@@ -52,8 +52,8 @@ impl Kernel for Sweep<'_> {
         let mut next = vec![[0.0f32; TILE]; width];
         let rows =
             self.linear.chunks(TILE * self.linear_stride).zip(self.solution.chunks_mut(TILE * self.stride));
-        for (from, solution) in rows {
-            transpose(from, self.linear_stride, &mut linear);
+        for (linear_rows, solution) in rows {
+            transpose(linear_rows, self.linear_stride, &mut linear);
             transpose(solution, self.stride, &mut tile);
             for _ in 0..self.problem.sweeps {
                 match self.problem.solver {
@@ -113,13 +113,13 @@ fn hals(problem: &Problem, linear: &[[f32; TILE]], tile: &mut [[f32; TILE]]) {
 /// Subtracts Σ_j G_j w_j from `sums`.
 #[inline(always)]
 fn subtract(gram: &[f32], tile: &[[f32; TILE]], sums: &mut [f32; TILE]) {
-    let mut own = *sums;
+    let mut local_sums = *sums;
     for (gram, tile) in gram.iter().zip(tile) {
         for lane in 0..TILE {
-            own[lane] = (-gram).mul_add(tile[lane], own[lane]);
+            local_sums[lane] = (-gram).mul_add(tile[lane], local_sums[lane]);
         }
     }
-    *sums = own;
+    *sums = local_sums;
 }
 
 /// Applies w_k ← w_k b_k / (Σ_j G_kj w_j + l2 w_k + l1) to all k at once. A component that is 0 stays 0.

@@ -8,14 +8,17 @@ use dunlin::rng::stream;
 const SEED: u64 = 5;
 
 /// Returns `count` rows of `width` columns, each a combination of `groups` sparse parts plus noise.
-fn parts(count: usize, width: usize, groups: usize, noise: f64) -> Vec<Vec<f32>> {
+fn synthetic(count: usize, width: usize, groups: usize, noise: f64) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
-    let mut some = |share: f64| if rng.unit() < share { 1.0 + rng.unit() } else { 0.0 };
-    let parts: Vec<Vec<f64>> = (0..groups).map(|_| (0..width).map(|_| some(0.4)).collect()).collect();
-    let weights: Vec<Vec<f64>> = (0..count).map(|_| (0..groups).map(|_| some(0.5)).collect()).collect();
+    let mut sparse_value = |density: f64| if rng.unit() < density { 1.0 + rng.unit() } else { 0.0 };
+    let components: Vec<Vec<f64>> =
+        (0..groups).map(|_| (0..width).map(|_| sparse_value(0.4)).collect()).collect();
+    let weights: Vec<Vec<f64>> =
+        (0..count).map(|_| (0..groups).map(|_| sparse_value(0.5)).collect()).collect();
     let mut rng = stream(SEED, "test noise", &[]);
     let mut value = |row: usize, column: usize| {
-        let exact: f64 = weights[row].iter().zip(&parts).map(|(weight, part)| weight * part[column]).sum();
+        let exact: f64 =
+            weights[row].iter().zip(&components).map(|(weight, part)| weight * part[column]).sum();
         if exact > 0.0 { (exact + noise * rng.unit()) as f32 } else { 0.0 }
     };
     (0..count).map(|row| (0..width).map(|column| value(row, column)).collect()).collect()
@@ -46,10 +49,10 @@ type Matrix = Vec<Vec<f64>>;
 /// Returns W, (rows, K), and Hᵀ, (features, K).
 fn factors(run: &Serial<Nmf>) -> (Matrix, Matrix) {
     let width = run.algorithm.config.components;
-    let wide = |row: &[f32]| row.iter().map(|value| f64::from(*value)).collect::<Vec<f64>>();
-    let weights = run.locals.iter().flat_map(|local| local.0.chunks_exact(width)).map(wide).collect();
+    let to_f64 = |row: &[f32]| row.iter().map(|value| f64::from(*value)).collect::<Vec<f64>>();
+    let weights = run.locals.iter().flat_map(|local| local.0.chunks_exact(width)).map(to_f64).collect();
     let table = run.params.table::<f32>(COMPONENTS);
-    (weights, (0..table.rows()).map(|row| wide(table.row(row))).collect())
+    (weights, (0..table.rows()).map(|row| to_f64(table.row(row))).collect())
 }
 
 fn dot(left: &[f64], right: &[f64]) -> f64 {
@@ -110,23 +113,27 @@ fn variants() -> Vec<Config> {
 
 #[test]
 fn clocks_match_a_double_precision_reference() {
-    let rows = parts(70, 13, 3, 0.3);
-    let wide: Matrix = rows.iter().map(|row| row.iter().map(|value| f64::from(*value)).collect()).collect();
+    let rows = synthetic(70, 13, 3, 0.3);
+    let rows_f64: Matrix =
+        rows.iter().map(|row| row.iter().map(|value| f64::from(*value)).collect()).collect();
     for settings in variants() {
         for (lanes, dense) in [(1, true), (1, false), (3, true)] {
             let mut run = serial(&settings, data(&rows, 6, dense), lanes);
             let (mut weights, mut components) = factors(&run);
             for clock in 0..6 {
                 train(&mut run, 1);
-                reference_update(&wide, &settings, &mut weights, &components);
-                reference_update(&transposed(&wide), &settings, &mut components, &weights);
+                reference_update(&rows_f64, &settings, &mut weights, &components);
+                reference_update(&transposed(&rows_f64), &settings, &mut components, &weights);
                 let exact = reference_objective(&rows, &settings, &weights, &components);
-                let got = 70.0 * metric(&run, "train_objective");
-                let place = format!("{settings:?}, {lanes} lanes, clock {clock}");
-                assert!((got / exact - 1.0).abs() < 1e-4, "{place}: {got}, {exact}");
-                let (own, parts) = factors(&run);
-                let exact = reference_objective(&rows, &settings, &own, &parts);
-                assert!((got / exact - 1.0).abs() < 1e-5, "{place}: reported {got}, expected {exact}");
+                let actual = 70.0 * metric(&run, "train_objective");
+                let context = format!("{settings:?}, {lanes} lanes, clock {clock}");
+                assert!((actual / exact - 1.0).abs() < 1e-4, "{context}: {actual}, {exact}");
+                let (trained_weights, parts) = factors(&run);
+                let exact = reference_objective(&rows, &settings, &trained_weights, &parts);
+                assert!(
+                    (actual / exact - 1.0).abs() < 1e-5,
+                    "{context}: reported {actual}, expected {exact}"
+                );
             }
         }
     }
@@ -134,7 +141,7 @@ fn clocks_match_a_double_precision_reference() {
 
 #[test]
 fn objective_decreases_to_a_stationary_point() {
-    let rows = parts(60, 12, 4, 0.5);
+    let rows = synthetic(60, 12, 4, 0.5);
     for settings in [config(4), Config { l1: 0.5, l2: 0.1, ..config(4) }] {
         let mut run = serial(&settings, data(&rows, 4, true), 2);
         let mut last = metric(&run, "train_objective");
@@ -148,9 +155,9 @@ fn objective_decreases_to_a_stationary_point() {
         let (weights, components) = factors(&run);
         for (row, weight) in rows.iter().zip(&weights) {
             for k in 0..4 {
-                let rest =
+                let residual =
                     |(value, part): (&f32, &Vec<f64>)| part[k] * (dot(weight, part) - f64::from(*value));
-                let gradient: f64 = row.iter().zip(&components).map(rest).sum();
+                let gradient: f64 = row.iter().zip(&components).map(residual).sum();
                 let gradient = gradient + settings.l1 + settings.l2 * weight[k];
                 let scale = row.iter().zip(&components).map(|(x, part)| part[k] * f64::from(*x)).sum::<f64>();
                 assert!(gradient > -0.01 * (1.0 + scale), "{gradient} at w = {}", weight[k]);
@@ -163,14 +170,15 @@ fn objective_decreases_to_a_stationary_point() {
 /// The rank-one factorization of a non-negative matrix is its leading singular pair.
 #[test]
 fn one_component_is_the_first_singular_pair() {
-    let rows = parts(50, 9, 3, 0.2);
+    let rows = synthetic(50, 9, 3, 0.2);
     let mut direction = vec![1.0f64; 9];
     let mut singular = 0.0;
     for _ in 0..300 {
         let image: Vec<f64> =
             rows.iter().map(|row| row.iter().zip(&direction).map(|(x, v)| f64::from(*x) * v).sum()).collect();
-        let back = |at: usize| rows.iter().zip(&image).map(|(row, value)| f64::from(row[at]) * value).sum();
-        direction = (0..9).map(back).collect();
+        let transposed_product =
+            |at: usize| rows.iter().zip(&image).map(|(row, value)| f64::from(row[at]) * value).sum();
+        direction = (0..9).map(transposed_product).collect();
         let length = dot(&direction, &direction).sqrt();
         direction.iter_mut().for_each(|value| *value /= length);
         singular = length;
@@ -179,14 +187,14 @@ fn one_component_is_the_first_singular_pair() {
     for solver in [Solver::Hals, Solver::Multiplicative] {
         let mut run = serial(&Config { solver, ..config(1) }, data(&rows, 5, true), 2);
         train(&mut run, 60);
-        let (got, exact) = (metric(&run, "train_objective"), 0.5 * (square - singular) / 50.0);
-        assert!((got / exact - 1.0).abs() < 1e-4, "{solver:?}: {got}, {exact}");
+        let (actual, exact) = (metric(&run, "train_objective"), 0.5 * (square - singular) / 50.0);
+        assert!((actual / exact - 1.0).abs() < 1e-4, "{solver:?}: {actual}, {exact}");
     }
 }
 
 #[test]
 fn recovers_an_exact_factorization() {
-    let rows = parts(120, 40, 4, 0.0);
+    let rows = synthetic(120, 40, 4, 0.0);
     let mut run = serial(&config(4), data(&rows, 6, false), 3);
     assert_eq!(metric(&run, "relative_error"), 1.0);
     train(&mut run, 400);
@@ -197,7 +205,7 @@ fn recovers_an_exact_factorization() {
 fn instruction_levels_and_layouts_agree() {
     // The sizes straddle the boundaries of panels and tiles.
     for (components, width, count) in [(1, 3, 9), (7, 20, 33), (35, 60, 70)] {
-        let rows = parts(count, width, 5, 0.1);
+        let rows = synthetic(count, width, 5, 0.1);
         let objectives = [true, false].map(|dense| {
             let mut run = serial(&config(components), data(&rows, 2, dense), 1);
             train(&mut run, 5);
@@ -209,7 +217,7 @@ fn instruction_levels_and_layouts_agree() {
 
 #[test]
 fn unused_component_is_reseeded() {
-    let mut rows = parts(40, 10, 2, 0.0);
+    let mut rows = synthetic(40, 10, 2, 0.0);
     rows[3] = vec![0.0; 10];
     rows[3][9] = 50.0;
     for lanes in [1, 4] {
@@ -233,7 +241,7 @@ fn unused_component_is_reseeded() {
 #[test]
 fn handles_degenerate_rows() {
     // Include a column of ones, a column of zeros and all-zero rows, and then an all-zero matrix.
-    let mut rows = parts(40, 6, 2, 0.0);
+    let mut rows = synthetic(40, 6, 2, 0.0);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
     rows[30].fill(0.0);
@@ -244,7 +252,10 @@ fn handles_degenerate_rows() {
             assert!(metric(&run, "relative_error") < 0.7);
             let (weights, components) = factors(&run);
             assert!(weights.iter().chain(&components).flatten().all(|value| *value >= 0.0));
-            assert!(components[4].iter().all(|value| *value < 1e-3), "an empty column has no part");
+            assert!(
+                components[4].iter().all(|value| *value < 1e-3),
+                "an all-zero column must have no weight in any component"
+            );
             let zeros = vec![vec![0.0; 6]; 10];
             let mut run = serial(&settings, data(&zeros, 2, dense), 1);
             train(&mut run, 3);
@@ -255,7 +266,7 @@ fn handles_degenerate_rows() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let rows = parts(20, 4, 2, 0.1);
+    let rows = synthetic(20, 4, 2, 0.1);
     let assert_rejected = |settings: &Config, rows: &[Vec<f32>], what: &str| {
         for dense in [true, false] {
             let error = Serial::<Nmf>::new(settings, data(rows, 2, dense), 1, 1, SEED);
@@ -287,7 +298,7 @@ fn invalid_settings_and_data_are_rejected() {
 
 #[test]
 fn predictions_are_the_optimal_weights() {
-    let rows = parts(60, 12, 3, 0.3);
+    let rows = synthetic(60, 12, 3, 0.3);
     let mut run = serial(&config(3), data(&rows, 2, true), 1);
     train(&mut run, 300);
     let (weights, components) = factors(&run);
@@ -297,16 +308,16 @@ fn predictions_are_the_optimal_weights() {
         let mut out = |row: usize, found: &[f32]| {
             let found: Vec<f64> = found.iter().map(|value| f64::from(*value)).collect();
             let error = |weight: &[f64]| -> f64 {
-                let rest = rows[row].iter().zip(&components);
-                rest.map(|(value, part)| (f64::from(*value) - dot(weight, part)).powi(2)).sum()
+                let residual = rows[row].iter().zip(&components);
+                residual.map(|(value, part)| (f64::from(*value) - dot(weight, part)).powi(2)).sum()
             };
             assert!(error(&found) <= error(&weights[row]) * (1.0 + 1e-3) + 1e-4, "row {row}");
             errors += 0.5 * error(&found) / 60.0;
         };
         run.algorithm.predict(&data.blocks[0], &run.params, &mut out).expect("rows");
         let metrics = run.metrics(Some(&data));
-        let (_, got) = metrics.iter().find(|(name, _)| *name == "test_objective").expect("known");
-        assert!((got / errors - 1.0).abs() < 1e-4, "{got}, {errors}");
+        let (_, actual) = metrics.iter().find(|(name, _)| *name == "test_objective").expect("known");
+        assert!((actual / errors - 1.0).abs() < 1e-4, "{actual}, {errors}");
     }
 }
 

@@ -24,7 +24,7 @@ impl Image {
 /// one bias per output.
 #[derive(Clone, Debug)]
 pub(crate) struct Convolution {
-    pub(crate) from: Image,
+    pub(crate) input_shape: Image,
     pub(crate) outputs: usize,
     /// The side length of the square kernel.
     pub(crate) side: usize,
@@ -32,35 +32,35 @@ pub(crate) struct Convolution {
 
 impl Convolution {
     /// Returns the output shape.
-    pub(crate) fn to(&self) -> Image {
-        let Image { height, width, .. } = self.from;
+    pub(crate) fn output_shape(&self) -> Image {
+        let Image { height, width, .. } = self.input_shape;
         Image { channels: self.outputs, height: height + 1 - self.side, width: width + 1 - self.side }
     }
 
     fn window(&self) -> usize {
-        self.from.channels * self.side * self.side
+        self.input_shape.channels * self.side * self.side
     }
 
-    /// Calls `each` for every contiguous run of pixels, with its offset in the image, its offset in the
+    /// Calls `visit` for every contiguous run of pixels, with its offset in the image, its offset in the
     /// unfolded (window, positions) matrix, and its length.
-    fn rows(&self, mut each: impl FnMut(usize, usize, usize)) {
-        let (from, to, side) = (self.from, self.to(), self.side);
-        for channel in 0..from.channels {
+    fn for_each_run(&self, mut visit: impl FnMut(usize, usize, usize)) {
+        let (input_shape, output_shape, side) = (self.input_shape, self.output_shape(), self.side);
+        for channel in 0..input_shape.channels {
             for position in 0..side * side {
-                let (down, right) = (position / side, position % side);
-                let row = (channel * side * side + position) * to.height * to.width;
-                for y in 0..to.height {
-                    let pixel = (channel * from.height + y + down) * from.width + right;
-                    each(pixel, row + y * to.width, to.width);
+                let (dy, dx) = (position / side, position % side);
+                let row = (channel * side * side + position) * output_shape.height * output_shape.width;
+                for y in 0..output_shape.height {
+                    let pixel = (channel * input_shape.height + y + dy) * input_shape.width + dx;
+                    visit(pixel, row + y * output_shape.width, output_shape.width);
                 }
             }
         }
     }
 
     fn unfold(&self, image: &[f32], windows: &mut Vec<f32>) {
-        let to = self.to();
-        windows.resize(self.window() * to.height * to.width, 0.0);
-        self.rows(|pixel, position, count| {
+        let output_shape = self.output_shape();
+        windows.resize(self.window() * output_shape.height * output_shape.width, 0.0);
+        self.for_each_run(|pixel, position, count| {
             windows[position..position + count].copy_from_slice(&image[pixel..pixel + count])
         });
     }
@@ -73,7 +73,7 @@ impl Layer for Convolution {
 
     fn tensors(&self) -> Vec<Tensor> {
         let init_bound = (6.0 / self.window() as f64).sqrt();
-        let sizes = vec![self.outputs, self.from.channels, self.side, self.side];
+        let sizes = vec![self.outputs, self.input_shape.channels, self.side, self.side];
         vec![
             Tensor { name: "weight", sizes, init_bound },
             Tensor { name: "bias", sizes: vec![self.outputs], init_bound: 0.0 },
@@ -81,16 +81,18 @@ impl Layer for Convolution {
     }
 
     fn widths(&self) -> [usize; 2] {
-        [self.from.len(), self.to().len()]
+        [self.input_shape.len(), self.output_shape().len()]
     }
 
     fn forward(&self, workspace: &mut Workspace, parameters: &[f32], input: &[f32], output: &mut [f32]) {
-        let (window, to) = (self.window(), self.to());
-        let positions = to.height * to.width;
+        let (window, output_shape) = (self.window(), self.output_shape());
+        let positions = output_shape.height * output_shape.width;
         let (weights, bias) = parameters.split_at(self.outputs * window);
         let Workspace { products: [product, _], unfolded, .. } = workspace;
         product.left(weights, [window, 1], self.outputs, window);
-        for (image, out) in input.chunks_exact(self.from.len()).zip(output.chunks_exact_mut(to.len())) {
+        for (image, out) in
+            input.chunks_exact(self.input_shape.len()).zip(output.chunks_exact_mut(output_shape.len()))
+        {
             out.chunks_exact_mut(positions).zip(bias).for_each(|(out, bias)| out.fill(*bias));
             self.unfold(image, unfolded);
             product.right(unfolded, [1, positions], positions, window).add_to(out, positions);
@@ -106,13 +108,15 @@ impl Layer for Convolution {
         gradient: &mut [f32],
         mut grad_input: Option<&mut [f32]>,
     ) {
-        let (window, to) = (self.window(), self.to());
-        let positions = to.height * to.width;
+        let (window, output_shape) = (self.window(), self.output_shape());
+        let positions = output_shape.height * output_shape.width;
         let (grad_weights, grad_bias) = gradient.split_at_mut(self.outputs * window);
         let Workspace { products: [weight_product, window_product], unfolded, grad_unfolded } = workspace;
         window_product.left(parameters, [1, window], window, self.outputs);
-        for (at, (image, grad_output)) in
-            input.chunks_exact(self.from.len()).zip(grad_output.chunks_exact(to.len())).enumerate()
+        for (at, (image, grad_output)) in input
+            .chunks_exact(self.input_shape.len())
+            .zip(grad_output.chunks_exact(output_shape.len()))
+            .enumerate()
         {
             grad_bias
                 .iter_mut()
@@ -127,9 +131,9 @@ impl Layer for Convolution {
                 window_product
                     .right(grad_output, [1, positions], positions, self.outputs)
                     .add_to(grad_unfolded, positions);
-                let grad_input = &mut grad_input[at * self.from.len()..][..self.from.len()];
+                let grad_input = &mut grad_input[at * self.input_shape.len()..][..self.input_shape.len()];
                 grad_input.fill(0.0);
-                self.rows(|pixel, position, count| {
+                self.for_each_run(|pixel, position, count| {
                     let grads = &grad_unfolded[position..position + count];
                     grad_input[pixel..pixel + count]
                         .iter_mut()

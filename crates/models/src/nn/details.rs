@@ -33,23 +33,23 @@ const TRAINING: [Setting; 10] = [
     CLASS_WEIGHT,
 ];
 
-/// Returns the model-specific setting `own` followed by the shared training settings.
-pub(crate) const fn before_training(own: Setting) -> [Setting; 11] {
+/// Returns the model-specific setting `model_setting` followed by the shared training settings.
+pub(crate) const fn with_training_settings(model_setting: Setting) -> [Setting; 11] {
     let [a, b, c, d, e, f, g, h, i, j] = TRAINING;
-    [own, a, b, c, d, e, f, g, h, i, j]
+    [model_setting, a, b, c, d, e, f, g, h, i, j]
 }
 
 /// The tables.
 pub(crate) const TABLES: [TableNote; 8] = [
     table(
         "parameters",
-        "1 x all",
+        "1 x parameters",
         "weights and biases of all layers; saved as separate tensors such as dense1.weight, with shape \
          (outputs, inputs)",
     ),
     table(
         "gradient",
-        "1 x (all + 2)",
+        "1 x (parameters + 2)",
         "loss gradient, then the sample count and the summed loss; working memory, not saved",
     ),
     table(
@@ -59,10 +59,14 @@ pub(crate) const TABLES: [TableNote; 8] = [
          deviation",
     ),
     table("progress", "1 x 1", "number of completed steps; working memory, not saved"),
-    table("first_moment", "1 x all", "moving average of gradients; working memory, not saved"),
-    table("second_moment", "1 x all", "moving average of squared gradients; working memory, not saved"),
-    table("velocity", "1 x all", "momentum buffer of optimiser=sgd; working memory, not saved"),
-    table("average", "1 x all", "with average above 0: the moving average of the parameters"),
+    table("first_moment", "1 x parameters", "moving average of gradients; working memory, not saved"),
+    table(
+        "second_moment",
+        "1 x parameters",
+        "moving average of squared gradients; working memory, not saved",
+    ),
+    table("velocity", "1 x parameters", "momentum buffer of optimiser=sgd; working memory, not saved"),
+    table("average", "1 x parameters", "with average above 0: the moving average of the parameters"),
 ];
 
 /// The metrics.
@@ -88,7 +92,7 @@ pub(crate) const METRICS: [MetricNote; 4] = [
 ];
 
 /// Returns the metadata of the network `name`, without its settings and example.
-pub(crate) const fn about(name: &'static str, line: &'static str) -> ModelInfo {
+pub(crate) const fn about(name: &'static str, summary: &'static str) -> ModelInfo {
     ModelInfo {
         diverged_advice: "lower `rate`, or set clip=1",
         tables: &TABLES,
@@ -98,7 +102,7 @@ pub(crate) const fn about(name: &'static str, line: &'static str) -> ModelInfo {
         takes_weights: true,
         ..ModelInfo::new(
             name,
-            line,
+            summary,
             Kind::Labelled,
             &[StrategyKind::AllReduce, StrategyKind::Replicas, StrategyKind::Bsp],
         )

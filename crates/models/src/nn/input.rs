@@ -10,7 +10,7 @@ use dunlin::{Block, Table};
 /// pixels of an image share one scale.
 #[derive(Debug)]
 pub(super) struct Scale {
-    pub(super) origins: Vec<f32>,
+    pub(super) offsets: Vec<f32>,
     pub(super) factors: Vec<f32>,
     /// Each column's weighted count, sum and sum of squares of nonzero values.
     moments: Vec<[f64; 3]>,
@@ -20,7 +20,7 @@ pub(super) struct Scale {
 impl Scale {
     pub(super) fn new(columns: usize) -> Scale {
         Scale {
-            origins: vec![0.0; columns],
+            offsets: vec![0.0; columns],
             factors: vec![1.0; columns],
             moments: vec![[0.0; 3]; columns],
             rows: 0.0,
@@ -48,15 +48,17 @@ impl Scale {
     /// Computes the scales after all blocks have been added. `is_image` means that the columns are pixels.
     pub(super) fn finish(&mut self, is_image: bool) {
         let moments = std::mem::take(&mut self.moments);
-        let columns = self.origins.iter_mut().zip(&mut self.factors);
+        let columns = self.offsets.iter_mut().zip(&mut self.factors);
         if is_image {
-            let all = moments.iter().fold([0.0; 3], |all, one| std::array::from_fn(|at| all[at] + one[at]));
-            let scale = standardization(all, self.rows * moments.len() as f64);
-            columns.for_each(|(origin, factor)| (*origin, *factor) = scale);
+            let totals = moments
+                .iter()
+                .fold([0.0; 3], |totals, column| std::array::from_fn(|at| totals[at] + column[at]));
+            let scale = standardization(totals, self.rows * moments.len() as f64);
+            columns.for_each(|(offset, factor)| (*offset, *factor) = scale);
             return;
         }
-        for ((origin, factor), [count, sum, squares]) in columns.zip(moments) {
-            (*origin, *factor) = match 2.0 * count < self.rows {
+        for ((offset, factor), [count, sum, squares]) in columns.zip(moments) {
+            (*offset, *factor) = match 2.0 * count < self.rows {
                 true if count > 0.0 => (0.0, (count / squares).sqrt() as f32),
                 true => (0.0, 0.0),
                 false => standardization([count, sum, squares], self.rows),
@@ -76,7 +78,7 @@ fn standardization([_, sum, squares]: [f64; 3], rows: f64) -> (f32, f32) {
 /// A block's rows together with their scaling.
 pub(super) struct Input<'a> {
     rows: Option<Rows<'a>>,
-    origins: &'a [f32],
+    offsets: &'a [f32],
     factors: &'a [f32],
     /// The scaled value of 0 in each column.
     scaled_zeros: Vec<f32>,
@@ -85,23 +87,23 @@ pub(super) struct Input<'a> {
 impl<'a> Input<'a> {
     /// Creates the input for `block`. Row 0 of `scale` holds the offsets and row 1 the multipliers.
     pub(super) fn new(block: &'a Block, scale: Table<'a, f32>, columns: usize) -> Input<'a> {
-        let (origins, factors) = (&scale.row(0)[..columns], &scale.row(1)[..columns]);
+        let (offsets, factors) = (&scale.row(0)[..columns], &scale.row(1)[..columns]);
         let scaled_zeros =
-            origins.iter().zip(factors).map(|(origin, factor)| (0.0 - origin) * factor).collect();
-        Input { rows: Rows::of(block), origins, factors, scaled_zeros }
+            offsets.iter().zip(factors).map(|(offset, factor)| (0.0 - offset) * factor).collect();
+        Input { rows: Rows::of(block), offsets, factors, scaled_zeros }
     }
 
-    /// Fills `to` with a (rows, columns) batch, ignoring columns that were absent in training.
-    pub(super) fn fill(&self, to: &mut Vec<f32>, rows: impl Iterator<Item = usize>) {
-        to.clear();
+    /// Fills `batch` with a (rows, columns) batch, ignoring columns that were absent in training.
+    pub(super) fn fill(&self, batch: &mut Vec<f32>, rows: impl Iterator<Item = usize>) {
+        batch.clear();
         let Some(block) = &self.rows else { return };
         for row in rows {
-            let start = to.len();
-            to.extend_from_slice(&self.scaled_zeros);
-            let numbers = &mut to[start..];
+            let start = batch.len();
+            batch.extend_from_slice(&self.scaled_zeros);
+            let inputs = &mut batch[start..];
             block.each(row, |column, value| {
-                if let Some(number) = numbers.get_mut(column) {
-                    *number = (value - self.origins[column]) * self.factors[column];
+                if let Some(input) = inputs.get_mut(column) {
+                    *input = (value - self.offsets[column]) * self.factors[column];
                 }
             });
         }

@@ -105,8 +105,8 @@ pub(super) fn initialize(
     });
     for (number, tensor) in tensors.enumerate() {
         let mut rng = stream(seed, "network start", &[number as u64]);
-        let (own, rest) = parameters.split_at_mut(tensor.length());
-        own.iter_mut().for_each(|value| *value = (tensor.init_bound * (2.0 * rng.unit() - 1.0)) as f32);
+        let (values, rest) = parameters.split_at_mut(tensor.length());
+        values.iter_mut().for_each(|value| *value = (tensor.init_bound * (2.0 * rng.unit() - 1.0)) as f32);
         parameters = rest;
     }
 }

@@ -27,7 +27,7 @@ impl Step<'_> {
     ///
     /// # Errors
     /// Returns [`Error::Diverged`] if clipping is enabled and the gradient norm is not finite.
-    pub(super) fn take(&self, model: &str, params: &mut Params) -> Result<()> {
+    pub(super) fn apply(&self, model: &str, params: &mut Params) -> Result<()> {
         let training = self.training;
         let steps = {
             let mut progress = params.table_mut::<f64>(PROGRESS);

@@ -45,13 +45,18 @@ impl Pass {
     }
 
     /// Runs all layers on `rows` input rows.
-    pub(super) fn forward(&mut self, layers: &[Box<dyn Layer>], mut all: &[f32], rows: usize) {
+    pub(super) fn forward(&mut self, layers: &[Box<dyn Layer>], mut all_parameters: &[f32], rows: usize) {
         for (at, layer) in layers.iter().enumerate() {
             let (before, rest) = self.outputs.split_at_mut(at);
-            let (own, others) = all.split_at(parameters(&**layer));
+            let (layer_parameters, remaining) = all_parameters.split_at(parameters(&**layer));
             rest[0].resize(rows * layer.widths()[1], 0.0);
-            layer.forward(&mut self.workspace, own, before.last().unwrap_or(&self.input), &mut rest[0]);
-            all = others;
+            layer.forward(
+                &mut self.workspace,
+                layer_parameters,
+                before.last().unwrap_or(&self.input),
+                &mut rest[0],
+            );
+            all_parameters = remaining;
         }
     }
 
@@ -119,15 +124,15 @@ impl Pass {
         stats
     }
 
-    /// Adds the loss gradient to `gradient`. Must follow [`Pass::loss`]. After each layer, calls `done` with
-    /// the offset from which the gradient is final.
+    /// Adds the loss gradient to `gradient`. Must follow [`Pass::loss`]. After each layer, calls
+    /// `on_layer_done` with the offset from which the gradient is final.
     pub(super) fn backward(
         &mut self,
         layers: &[Box<dyn Layer>],
-        all: &[f32],
+        all_parameters: &[f32],
         gradient: &mut [f32],
         rows: usize,
-        done: impl Fn(&[f32], usize),
+        on_layer_done: impl Fn(&[f32], usize),
     ) {
         let mut end = layers.iter().map(|layer| parameters(&**layer)).sum::<usize>();
         for (at, layer) in layers.iter().enumerate().rev() {
@@ -137,17 +142,17 @@ impl Pass {
             let [grad_output, grad_input] = &mut self.grads;
             grad_input.resize(rows * layer.widths()[0], 0.0);
             let needed_gradient = (at > 0).then_some(&mut grad_input[..]);
-            let (own, layer_gradient) = (&all[start..end], &mut gradient[start..end]);
+            let (layer_parameters, layer_gradient) = (&all_parameters[start..end], &mut gradient[start..end]);
             layer.backward(
                 &mut self.workspace,
-                own,
+                layer_parameters,
                 [input, &rest[0]],
                 grad_output,
                 layer_gradient,
                 needed_gradient,
             );
             std::mem::swap(grad_output, grad_input);
-            done(gradient, start);
+            on_layer_done(gradient, start);
             end = start;
         }
     }
@@ -164,10 +169,10 @@ impl Kernel for Softmax<'_> {
     #[inline(always)]
     fn run(self) {
         for row in self.values.chunks_exact_mut(self.classes) {
-            let top = greatest(row);
+            let max_logit = greatest(row);
             let mut sum = 0.0;
             for value in row.iter_mut() {
-                *value = exp(*value - top);
+                *value = exp(*value - max_logit);
                 sum += *value;
             }
             row.iter_mut().for_each(|value| *value /= sum);

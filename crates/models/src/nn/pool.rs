@@ -7,13 +7,13 @@ use dunlin_math::isa::{self, Kernel};
 /// A pooling layer. A trailing odd row or column is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
-    pub(crate) from: Image,
+    pub(crate) input_shape: Image,
 }
 
 impl Pool {
     /// Returns the output shape.
-    pub(crate) fn to(&self) -> Image {
-        Image { height: self.from.height / 2, width: self.from.width / 2, ..self.from }
+    pub(crate) fn output_shape(&self) -> Image {
+        Image { height: self.input_shape.height / 2, width: self.input_shape.width / 2, ..self.input_shape }
     }
 }
 
@@ -27,11 +27,11 @@ impl Layer for Pool {
     }
 
     fn widths(&self) -> [usize; 2] {
-        [self.from.len(), self.to().len()]
+        [self.input_shape.len(), self.output_shape().len()]
     }
 
     fn forward(&self, _: &mut Workspace, _: &[f32], input: &[f32], output: &mut [f32]) {
-        isa::run(MaxPool { from: self.from, input, output });
+        isa::run(MaxPool { input_shape: self.input_shape, input, output });
     }
 
     fn backward(
@@ -45,18 +45,19 @@ impl Layer for Pool {
     ) {
         let Some(grad_input) = grad_input else { return };
         grad_input.fill(0.0);
-        let (from, to) = (self.from, self.to());
+        let (input_shape, output_shape) = (self.input_shape, self.output_shape());
         let planes = input
-            .chunks_exact(from.height * from.width)
-            .zip(grad_input.chunks_exact_mut(from.height * from.width));
-        let rows = output.chunks_exact(to.width).zip(grad_output.chunks_exact(to.width));
+            .chunks_exact(input_shape.height * input_shape.width)
+            .zip(grad_input.chunks_exact_mut(input_shape.height * input_shape.width));
+        let rows = output.chunks_exact(output_shape.width).zip(grad_output.chunks_exact(output_shape.width));
         let mut rows = rows.into_iter();
         for (plane, grad_input) in planes {
-            for y in 0..to.height {
+            for y in 0..output_shape.height {
                 let Some((largest, grad_output)) = rows.next() else { return };
-                for x in (0..to.width).filter(|x| largest[*x] > 0.0) {
-                    let corner = 2 * y * from.width + 2 * x;
-                    let indices = [corner, corner + 1, corner + from.width, corner + from.width + 1];
+                for x in (0..output_shape.width).filter(|x| largest[*x] > 0.0) {
+                    let corner = 2 * y * input_shape.width + 2 * x;
+                    let indices =
+                        [corner, corner + 1, corner + input_shape.width, corner + input_shape.width + 1];
                     // Ties go to the first element, as in other frameworks.
                     if let Some(index) = indices.into_iter().find(|index| plane[*index] == largest[x]) {
                         grad_input[index] = grad_output[x];
@@ -68,7 +69,7 @@ impl Layer for Pool {
 }
 
 struct MaxPool<'a> {
-    from: Image,
+    input_shape: Image,
     input: &'a [f32],
     output: &'a mut [f32],
 }
@@ -77,7 +78,7 @@ impl Kernel for MaxPool<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Image { height, width, .. } = self.from;
+        let Image { height, width, .. } = self.input_shape;
         let (out_height, out_width) = (height / 2, width / 2);
         let planes =
             self.input.chunks_exact(height * width).zip(self.output.chunks_exact_mut(out_height * out_width));

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 pub(crate) struct Config<O> {
     /// The model-specific settings.
     #[serde(flatten)]
-    pub(crate) own: O,
+    pub(crate) model: O,
     /// The shared training settings.
     #[serde(flatten)]
     pub(crate) training: Training,
@@ -32,12 +32,12 @@ pub(crate) trait ModelSettings: Serialize + DeserializeOwned + Default + Clone +
 /// defines it and rejects unknown keys.
 impl<'de, O: DeserializeOwned> Deserialize<'de> for Config<O> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Config<O>, D::Error> {
-        let all = Map::deserialize(deserializer)?;
+        let entries = Map::deserialize(deserializer)?;
         let known = serde_json::to_value(Training::default()).map_err(D::Error::custom)?;
-        let (training, own): (Map<_, _>, Map<_, _>) =
-            all.into_iter().partition(|(name, _)| known.get(name).is_some());
+        let (training, model): (Map<_, _>, Map<_, _>) =
+            entries.into_iter().partition(|(name, _)| known.get(name).is_some());
         Ok(Config {
-            own: serde_json::from_value(own.into()).map_err(D::Error::custom)?,
+            model: serde_json::from_value(model.into()).map_err(D::Error::custom)?,
             training: serde_json::from_value(training.into()).map_err(D::Error::custom)?,
         })
     }
@@ -49,7 +49,7 @@ impl<O: ModelSettings> Settings for Config<O> {
         options.from_origins = true;
         options.units = Units::NoMatter;
         options.class_weight = self.training.class_weight.clone();
-        self.own.reading(options);
+        self.model.reading(options);
     }
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
@@ -170,12 +170,12 @@ impl Training {
     /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
     pub(super) fn check(&self, model: &str) -> Result<()> {
         let invalid = |text: String| Err(Error::Usage(format!("{model}: {text}")));
-        let below_1 = [("momentum", self.momentum), ("average", self.average)];
-        if let Some((name, value)) = below_1.iter().find(|(_, value)| !(0.0..1.0).contains(value)) {
+        let fractions = [("momentum", self.momentum), ("average", self.average)];
+        if let Some((name, value)) = fractions.iter().find(|(_, value)| !(0.0..1.0).contains(value)) {
             return invalid(format!("{name} = {value}; allowed: from 0 to below 1"));
         }
-        let sizes = [("weight_decay", self.weight_decay), ("clip", self.clip)];
-        if let Some((name, value)) = sizes.iter().find(|(_, value)| !(0.0..1e9).contains(value)) {
+        let non_negative = [("weight_decay", self.weight_decay), ("clip", self.clip)];
+        if let Some((name, value)) = non_negative.iter().find(|(_, value)| !(0.0..1e9).contains(value)) {
             return invalid(format!("{name} = {value}; allowed: from 0 to below 1e9"));
         }
         if let Some(rate) = self.rate.0.filter(|rate| !(*rate > 0.0 && *rate < 1e3)) {
@@ -209,17 +209,17 @@ impl Training {
     /// Returns the learning rate in `epoch` of `epochs`, after `steps` steps.
     pub(super) fn rate_at(&self, epoch: f64, epochs: usize, steps: f64) -> f64 {
         let default_rate = if self.optimiser == Optimizer::Sgd { 0.05 } else { 1e-3 };
-        let warm = if self.warmup == 0 { 1.0 } else { (steps / self.warmup as f64).min(1.0) };
-        self.rate.0.unwrap_or(default_rate) * warm * self.schedule_at(epoch, epochs).unwrap_or(1.0)
+        let warmup_factor = if self.warmup == 0 { 1.0 } else { (steps / self.warmup as f64).min(1.0) };
+        self.rate.0.unwrap_or(default_rate) * warmup_factor * self.schedule_at(epoch, epochs).unwrap_or(1.0)
     }
 
     fn schedule_at(&self, epoch: f64, epochs: usize) -> Option<f64> {
-        let done = (epoch / epochs.max(1) as f64).min(1.0);
+        let progress = (epoch / epochs.max(1) as f64).min(1.0);
         match self.schedule.as_str() {
             "constant" => Some(1.0),
             // The floor keeps the rate positive throughout the last epoch.
-            "linear" => Some((1.0 - done).max(0.01)),
-            "cosine" => Some((0.5 + 0.5 * libm::cos(std::f64::consts::PI * done)).max(0.01)),
+            "linear" => Some((1.0 - progress).max(0.01)),
+            "cosine" => Some((0.5 + 0.5 * libm::cos(std::f64::consts::PI * progress)).max(0.01)),
             list => {
                 let milestones: Option<Vec<f64>> =
                     list.split(',').map(|text| text.trim().parse().ok()).collect();

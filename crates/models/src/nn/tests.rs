@@ -14,17 +14,17 @@ use dunlin::train::Source;
 use dunlin::{Algorithm, Block, Params};
 
 /// Generates the same pseudo-random values as `reference.py`.
-fn numbers(count: usize, seed: usize) -> Vec<f32> {
+fn pseudo_random(count: usize, seed: usize) -> Vec<f32> {
     (0..count).map(|at| ((7919 * at + 104_729 * seed) % 1009) as f32 / 1009.0 - 0.5).collect()
 }
 
 fn checksum(values: &[f32], seed: usize) -> f64 {
-    let weights = numbers(values.len(), seed);
+    let weights = pseudo_random(values.len(), seed);
     values.iter().zip(weights).map(|(value, weight)| f64::from(*value) * f64::from(weight)).sum()
 }
 
 fn initial_parameters(count: usize) -> Vec<f32> {
-    numbers(count, 5).into_iter().map(|number| 0.4 * number).collect()
+    pseudo_random(count, 5).into_iter().map(|number| 0.4 * number).collect()
 }
 
 /// Returns a block with the given class labels.
@@ -42,8 +42,8 @@ fn expected(network: &str, what: &str) -> f64 {
 }
 
 #[track_caller]
-fn assert_near(found: f64, expected: f64) {
-    assert!((found - expected).abs() <= 2e-5 * expected.abs().max(1.0), "{found}, PyTorch has {expected}");
+fn assert_near(actual: f64, expected: f64) {
+    assert!((actual - expected).abs() <= 2e-5 * expected.abs().max(1.0), "{actual}, PyTorch has {expected}");
 }
 
 #[test]
@@ -52,17 +52,17 @@ fn lenet_gradients_match_pytorch() {
     let layers = lenet::Layers::layers(&config, 256, 4).unwrap();
     let parameters = initial_parameters(layers::length(&layers));
     let mut pass = Pass::new(&layers);
-    pass.input = numbers(3 * 256, 1);
+    pass.input = pseudo_random(3 * 256, 1);
     pass.forward(&layers, &parameters, 3);
-    let found = pass.loss(&block(&[3, 2, 0]), [1, 2, 0].into_iter(), 4);
-    assert_near(found.loss, expected("lenet", "loss"));
+    let stats = pass.loss(&block(&[3, 2, 0]), [1, 2, 0].into_iter(), 4);
+    assert_near(stats.loss, expected("lenet", "loss"));
     let mut gradient = vec![0.0; parameters.len()];
     pass.backward(&layers, &parameters, &mut gradient, 3, |_, _| {});
     let mut rest = &gradient[..];
     for (number, (name, sizes)) in layers::parts(&layers).iter().enumerate() {
-        let (own, others) = rest.split_at(sizes.iter().product());
-        assert!(own.iter().any(|slope| *slope != 0.0), "{name}");
-        assert_near(checksum(own, number), expected("lenet", &number.to_string()));
+        let (tensor_gradient, others) = rest.split_at(sizes.iter().product());
+        assert!(tensor_gradient.iter().any(|value| *value != 0.0), "{name}");
+        assert_near(checksum(tensor_gradient, number), expected("lenet", &number.to_string()));
         rest = others;
     }
 }
@@ -80,7 +80,7 @@ fn ten_steps_of_every_optimizer_match_pytorch() {
             ..Training::default()
         };
         let config = Config {
-            own: mlp::ModelSettings { hidden: mlp::Hidden(vec![5]), ..Default::default() },
+            model: mlp::ModelSettings { hidden: mlp::Hidden(vec![5]), ..Default::default() },
             training,
         };
         let rows = data(&vec![vec![0.0; 6]; 4], 1, true, &[0, 1, 2]);
@@ -91,14 +91,14 @@ fn ten_steps_of_every_optimizer_match_pytorch() {
         params.table_mut::<f32>(PARAMETERS).row_mut(0).copy_from_slice(&initial_parameters(length));
         for step in 0..10 {
             network.with_pass(|pass| {
-                pass.input = numbers(4 * 6, step);
+                pass.input = pseudo_random(4 * 6, step);
                 let [parameters, mut gradient] = params.tables_mut([PARAMETERS, GRADIENT]);
                 pass.forward(&network.layers, parameters.row(0), 4);
                 pass.loss(&block(&[0, 1, 2, 1]), 0..4, 3);
                 pass.backward(&network.layers, parameters.row(0), gradient.row_mut(0), 4, |_, _| {});
                 gradient.row_mut(0)[length] = 4.0;
             });
-            Step { training: &config.training, epoch: 0.0, epochs: 1 }.take("mlp", &mut params).unwrap();
+            Step { training: &config.training, epoch: 0.0, epochs: 1 }.apply("mlp", &mut params).unwrap();
         }
         assert_near(checksum(params.table::<f32>(PARAMETERS).row(0), 9), expected(name, "parameters"));
     }
@@ -106,13 +106,13 @@ fn ten_steps_of_every_optimizer_match_pytorch() {
 
 fn train(
     model: &str,
-    set: &[(&str, &str)],
+    overrides: &[(&str, &str)],
     strategy: &str,
     lanes: usize,
     epochs: usize,
 ) -> dunlin::Result<Outcome> {
     let mut run = crate::run(model, "sample:digits")?;
-    run.settings = crate::find(model)?.settings(set.iter().copied())?;
+    run.settings = crate::find(model)?.settings(overrides.iter().copied())?;
     run.read = ReadOptions { blocks: 8 * lanes, ..run.read };
     (run.workers, run.lanes, run.strategy) = (lanes, lanes, strategy.parse()?);
     run.stop.epochs = epochs;
@@ -135,16 +135,16 @@ fn digits_are_learned_under_every_strategy() {
         ("easgd:2", 3),
         ("downpour", 3),
     ] {
-        let set = [("rate", "0.003"), ("hidden", "64")];
-        let outcome = train("mlp", &set, strategy, lanes, 20).unwrap();
+        let overrides = [("rate", "0.003"), ("hidden", "64")];
+        let outcome = train("mlp", &overrides, strategy, lanes, 20).unwrap();
         assert!(outcome.metrics["test_accuracy"] > 0.93, "{strategy}, {lanes} lanes: {:?}", outcome.metrics);
     }
 }
 
 #[test]
 fn invalid_settings_report_allowed_values() {
-    let assert_error = |model: &str, set: &[(&str, &str)], expected: &str| {
-        let text = train(model, set, "allreduce", 1, 1).unwrap_err().to_string();
+    let assert_error = |model: &str, overrides: &[(&str, &str)], expected: &str| {
+        let text = train(model, overrides, "allreduce", 1, 1).unwrap_err().to_string();
         assert!(text.contains(expected), "{text}");
     };
     assert_error("lenet", &[], "8 x 8 pixels; at least 16 x 16");
@@ -165,11 +165,11 @@ fn invalid_settings_report_allowed_values() {
 /// Parameter averaging changes the evaluation but not the training steps.
 #[test]
 fn parameter_averaging_affects_only_evaluation() {
-    let plain = train("mlp", &[("hidden", "32")], "allreduce", 1, 3).unwrap();
-    let mean = train("mlp", &[("hidden", "32"), ("average", "0.98")], "allreduce", 1, 3).unwrap();
+    let baseline = train("mlp", &[("hidden", "32")], "allreduce", 1, 3).unwrap();
+    let averaged = train("mlp", &[("hidden", "32"), ("average", "0.98")], "allreduce", 1, 3).unwrap();
     assert_eq!(
-        plain.metrics["train_objective"], mean.metrics["train_objective"],
+        baseline.metrics["train_objective"], averaged.metrics["train_objective"],
         "averaging must not change the training steps"
     );
-    assert_ne!(plain.metrics["test_log_loss"], mean.metrics["test_log_loss"]);
+    assert_ne!(baseline.metrics["test_log_loss"], averaged.metrics["test_log_loss"]);
 }

@@ -1,4 +1,4 @@
-//! The items that users already have, read again from a run's training data.
+//! The items that each user has already interacted with, reloaded from a run's training data.
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{Block, Contents, Data, ReadOptions, Reader, hold_out};
@@ -14,18 +14,19 @@ pub fn no_ratings(saved: &SavedModel) -> Data {
     Data { blocks: vec![block], ..saved.like() }
 }
 
-/// Reads all training ratings of the run directory `run`, or those of `source` instead.
+/// Reads all training ratings of the run directory `run`, or the ratings in `source` if it is given.
 ///
-/// The result is one block with the model's user and item numbers, sorted by user.
+/// The result is one block with the model's user and item indices, sorted by user.
 ///
 /// # Errors
-/// [`Error::Usage`] if the training data cannot be found or read; the reader's error for `source`.
+/// Returns [`Error::Usage`] if the training data cannot be found or read, or the reader's error if `source`
+/// cannot be read.
 pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) -> Result<Data> {
-    let like = no_ratings(saved);
+    let template = no_ratings(saved);
     let read = |source: &str, options: ReadOptions| {
         // Only the pairs matter, so the ratings may be absent.
         let options = ReadOptions { any_labels: true, ..options };
-        Reader::new(&options).for_evaluation(&like, saved.schema()).read(source).map(|loaded| loaded.data)
+        Reader::new(&options).for_evaluation(&template, saved.schema()).read(source).map(|loaded| loaded.data)
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.
@@ -37,10 +38,12 @@ pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) ->
         .map_err(|error| Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", "))))
 }
 
-/// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for validation.
+/// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for
+/// validation.
 ///
 /// # Errors
-/// As [`training_ratings`]; [`Error::Usage`] if the data have changed, so that the split cannot be reproduced.
+/// Fails like [`training_ratings`]. Also returns [`Error::Usage`] if the data has changed, so that the split
+/// cannot be reproduced.
 pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
     let (mut all, run) = (training_ratings(run, saved, None)?, stored_run(run)?);
     let Some(split) = run.held_out() else { return Ok(all) };

@@ -39,11 +39,11 @@ pub(super) fn codes(
 ) -> Codes {
     let rows = linear.len() / stride.max(1);
     let mut codes = Codes { values: vec![0.0; rows * width], explained: vec![0.0; rows] };
-    isa::run(Work { linear, stride, gram, width, lambda, tolerance, codes: &mut codes });
+    isa::run(Encode { linear, stride, gram, width, lambda, tolerance, codes: &mut codes });
     codes
 }
 
-struct Work<'a> {
+struct Encode<'a> {
     linear: &'a [f32],
     stride: usize,
     gram: &'a [f32],
@@ -53,11 +53,11 @@ struct Work<'a> {
     codes: &'a mut Codes,
 }
 
-impl Kernel for Work<'_> {
+impl Kernel for Encode<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Work { linear, stride, gram, width, lambda, tolerance, codes } = self;
+        let Encode { linear, stride, gram, width, lambda, tolerance, codes } = self;
         let mut lasso = Lasso { gram, width, lambda, residual: vec![0.0; width] };
         let mut nonzeros = Vec::with_capacity(width);
         let rows = linear.chunks_exact(stride).zip(codes.values.chunks_exact_mut(width));
@@ -83,22 +83,23 @@ impl Lasso<'_> {
     #[inline(always)]
     fn solve(&mut self, code: &mut [f32], tolerance: f32, nonzeros: &mut Vec<usize>) {
         for _ in 0..MAX_SWEEPS {
-            let mut moved = 0.0f32;
+            let mut max_change = 0.0f32;
             for k in 0..self.width {
                 // Most atoms are inactive and remain so.
                 if code[k] != 0.0 || self.residual[k].abs() > self.lambda {
-                    moved = moved.max(self.descend(k, code));
+                    max_change = max_change.max(self.descend(k, code));
                 }
             }
             nonzeros.clear();
             nonzeros.extend((0..self.width).filter(|k| code[*k] != 0.0));
             let largest = nonzeros.iter().fold(0.0f32, |largest, k| largest.max(code[*k].abs()));
-            if moved <= tolerance * largest {
+            if max_change <= tolerance * largest {
                 return;
             }
             for _ in 0..MAX_INNER_SWEEPS {
-                let moved = nonzeros.iter().fold(0.0f32, |moved, k| moved.max(self.descend(*k, code)));
-                if moved <= tolerance * largest {
+                let max_change =
+                    nonzeros.iter().fold(0.0f32, |max_change, k| max_change.max(self.descend(*k, code)));
+                if max_change <= tolerance * largest {
                     break;
                 }
             }

@@ -8,7 +8,7 @@ use dunlin::placement::{block_order, share};
 const SEED: u64 = 5;
 
 /// Returns `count` rows of `width` columns, each a sum of two or three of `groups` random directions.
-fn cloud(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
+fn synthetic(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let atoms: Vec<Vec<f64>> = (0..groups).map(|_| (0..width).map(|_| rng.normal()).collect()).collect();
     let mut row = || -> Vec<f32> {
@@ -53,13 +53,13 @@ fn dot(left: &[f64], right: &[f64]) -> f64 {
     left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
-fn wide(row: &[f32]) -> Vec<f64> {
+fn to_f64(row: &[f32]) -> Vec<f64> {
     row.iter().map(|value| f64::from(*value)).collect()
 }
 
 /// Returns x − D a.
 fn residual(row: &[f32], atoms: &[Vec<f64>], code: &[f64]) -> Vec<f64> {
-    let mut residual = wide(row);
+    let mut residual = to_f64(row);
     for (atom, weight) in atoms.iter().zip(code) {
         residual.iter_mut().zip(atom).for_each(|(residual, atom)| *residual -= weight * atom);
     }
@@ -88,12 +88,12 @@ fn reference_objective(row: &[f32], atoms: &[Vec<f64>], code: &[f64], lambda: f6
 
 #[test]
 fn codes_satisfy_the_lasso_optimality_conditions() {
-    for (count, width, number) in [(40, 7, 20), (60, 33, 9)] {
-        let rows = cloud(count, width, 6);
-        let mut run = serial(&config(number), data(&rows, 4, true), 2, 1);
+    for (count, width, atom_count) in [(40, 7, 20), (60, 33, 9)] {
+        let rows = synthetic(count, width, 6);
+        let mut run = serial(&config(atom_count), data(&rows, 4, true), 2, 1);
         train(&mut run, 3);
         let atoms = atoms(&run);
-        assert!(atoms.iter().all(|atom| dot(atom, atom) < 1.0 + 1e-5), "atoms are in the ball");
+        assert!(atoms.iter().all(|atom| dot(atom, atom) < 1.0 + 1e-5), "atoms must lie in the unit ball");
         for dense in [true, false] {
             let data = data(&rows, 1, dense);
             let mut out = |row: usize, code: &[f32]| {
@@ -101,13 +101,16 @@ fn codes_satisfy_the_lasso_optimality_conditions() {
                     code.iter().all(|value| value.to_bits() != (-0.0f32).to_bits()),
                     "no code is negative zero"
                 );
-                let code = wide(code);
+                let code = to_f64(code);
                 let residual = residual(&rows[row], &atoms, &code);
                 for (k, atom) in atoms.iter().enumerate() {
-                    let slope = dot(atom, &residual);
-                    let wanted =
-                        if code[k] == 0.0 { slope.clamp(-0.5, 0.5) } else { 0.5f64.copysign(code[k]) };
-                    assert!((slope - wanted).abs() < 2e-3, "row {row}, atom {k}: {slope} for {wanted}");
+                    let correlation = dot(atom, &residual);
+                    let expected =
+                        if code[k] == 0.0 { correlation.clamp(-0.5, 0.5) } else { 0.5f64.copysign(code[k]) };
+                    assert!(
+                        (correlation - expected).abs() < 2e-3,
+                        "row {row}, atom {k}: {correlation}, expected {expected}"
+                    );
                 }
             };
             run.algorithm.predict(&data.blocks[0], &run.params, &mut out).expect("rows");
@@ -117,7 +120,7 @@ fn codes_satisfy_the_lasso_optimality_conditions() {
 
 #[test]
 fn clocks_match_a_double_precision_reference() {
-    let rows = cloud(48, 9, 5);
+    let rows = synthetic(48, 9, 5);
     for (lanes, clocks, forgetting) in [(1, 1, 2.0), (1, 4, 1.0), (2, 2, 0.0)] {
         let settings = Config { forgetting, ..config(6) };
         let mut run = serial(&settings, data(&rows, 8, true), lanes, clocks);
@@ -132,8 +135,8 @@ fn clocks_match_a_double_precision_reference() {
                 for lane in 0..lanes {
                     let owned = share(8, lanes, lane);
                     let order = block_order(SEED, lane, epoch, owned.len());
-                    for place in &order[share(owned.len(), clocks, part)] {
-                        for row in &rows[share(48, 8, owned.start + place)] {
+                    for position in &order[share(owned.len(), clocks, part)] {
+                        for row in &rows[share(48, 8, owned.start + position)] {
                             let code = reference_code(row, &dictionary, 0.5);
                             for k in 0..6 {
                                 (0..6).for_each(|j| squares[k][j] += code[k] * code[j]);
@@ -156,9 +159,13 @@ fn clocks_match_a_double_precision_reference() {
                 squares.iter_mut().chain(&mut totals).flatten().for_each(|value| *value *= keep);
             }
             train(&mut run, 1);
-            for (atom, slow) in atoms(&run).iter().zip(&dictionary) {
-                let gap: f64 = atom.iter().zip(slow).map(|(left, right)| (left - right).powi(2)).sum();
-                assert!(gap < 1e-5, "{lanes} lanes, {clocks} clocks, epoch {epoch}: {gap}");
+            for (atom, reference) in atoms(&run).iter().zip(&dictionary) {
+                let squared_error: f64 =
+                    atom.iter().zip(reference).map(|(left, right)| (left - right).powi(2)).sum();
+                assert!(
+                    squared_error < 1e-5,
+                    "{lanes} lanes, {clocks} clocks, epoch {epoch}: {squared_error}"
+                );
             }
             let codes = rows.iter().map(|row| reference_code(row, &dictionary, 0.5));
             let sum: f64 = rows
@@ -166,8 +173,8 @@ fn clocks_match_a_double_precision_reference() {
                 .zip(codes)
                 .map(|(row, code)| reference_objective(row, &dictionary, &code, 0.5))
                 .sum();
-            let got = metric(&run, "train_objective");
-            assert!((48.0 * got / sum - 1.0).abs() < 1e-3, "{got} for {}", sum / 48.0);
+            let actual = metric(&run, "train_objective");
+            assert!((48.0 * actual / sum - 1.0).abs() < 1e-3, "{actual}, expected {}", sum / 48.0);
         }
     }
 }
@@ -183,14 +190,14 @@ fn one_atom_finds_the_line() {
     assert!((atom[0] - 0.6).abs() < 1e-5 && (atom[2] - 0.8).abs() < 1e-5, "{atom:?}");
     // ½ λ² + λ (t − λ) for t = 1..20: mean λ · 10.5 − ½ λ²
     let exact = 0.5 * 10.5 - 0.125;
-    let got = metric(&run, "train_objective");
-    assert!((got / exact - 1.0).abs() < 1e-4, "{got}, {exact}");
+    let actual = metric(&run, "train_objective");
+    assert!((actual / exact - 1.0).abs() < 1e-4, "{actual}, {exact}");
     assert_eq!(metric(&run, "nonzeros"), 1.0);
 }
 
 #[test]
 fn objective_decreases() {
-    let rows = cloud(200, 12, 8);
+    let rows = synthetic(200, 12, 8);
     let mut run = serial(&config(8), data(&rows, 10, true), 2, 5);
     let before = metric(&run, "train_objective");
     train(&mut run, 30);
@@ -202,7 +209,7 @@ fn objective_decreases() {
 
 #[test]
 fn unused_atom_is_reseeded() {
-    let mut rows = cloud(40, 10, 3);
+    let mut rows = synthetic(40, 10, 3);
     rows.iter_mut().for_each(|row| row[9] = 0.0);
     rows[3] = vec![0.0; 10];
     rows[3][9] = 50.0;
@@ -225,7 +232,7 @@ fn unused_atom_is_reseeded() {
 fn handles_degenerate_rows() {
     // Include a column of ones, a column of zeros, all-zero rows and duplicate rows, with more atoms than
     // features.
-    let mut rows = cloud(40, 6, 2);
+    let mut rows = synthetic(40, 6, 2);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
     rows[30].fill(0.0);
@@ -247,7 +254,7 @@ fn handles_degenerate_rows() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let rows = cloud(20, 4, 2);
+    let rows = synthetic(20, 4, 2);
     let assert_rejected = |settings: &Config, rows: &[Vec<f32>], what: &str| {
         for dense in [true, false] {
             let error = Serial::<SparseCoding>::new(settings, data(rows, 2, dense), 1, 1, SEED);

@@ -9,9 +9,9 @@ use dunlin::run::event::Event;
 use dunlin::train::StopToken;
 
 fn predictions(model: &SavedModel, data: &Data) -> Vec<f32> {
-    let mut all = Vec::new();
-    model.predict(data, &mut |_, values| all.extend_from_slice(values)).unwrap();
-    all
+    let mut outputs = Vec::new();
+    model.predict(data, &mut |_, values| outputs.extend_from_slice(values)).unwrap();
+    outputs
 }
 
 #[test]
@@ -48,12 +48,12 @@ fn stop_token_affects_only_its_own_run() {
         let (mut run, source) = run("mf", 1);
         run.stop.epochs = 30;
         let source = source.stopped_by(token);
-        let mut watch = |event: &Event| {
+        let mut on_event = |event: &Event| {
             if matches!(event, Event::Evaluated { epochs, .. } if *epochs == last) {
                 token.stop();
             }
         };
-        find("mf").unwrap().fit(&Cluster::Threads(1), &run, &source, &mut watch).unwrap()
+        find("mf").unwrap().fit(&Cluster::Threads(1), &run, &source, &mut on_event).unwrap()
     };
     let (stopped, completed) = std::thread::scope(|scope| {
         let stopped = scope.spawn(|| train(&StopToken::default(), 3));

@@ -25,22 +25,22 @@ fn validation_data_are_measured_as_test_data_are() {
     for model in MODELS {
         let metrics = |workers: usize, is_test: bool| {
             let (run, all) = run(model.name, workers);
-            let (train, held) = hold_out(all, run.held_out().unwrap(), &run.read).unwrap();
+            let (train, held_out) = hold_out(all, run.held_out().unwrap(), &run.read).unwrap();
             let test = read(samples(model.name)[1], &run.read, Some(&train)).unwrap();
             let source = match is_test {
-                true => Source::new(train, Some(held)),
-                false => Source::new(train, Some(test)).validated_on(held).unwrap(),
+                true => Source::new(train, Some(held_out)),
+                false => Source::new(train, Some(test)).validated_on(held_out).unwrap(),
             };
             crate::train(&Cluster::Threads(workers), &run, &source).unwrap().metrics
         };
         let (tested, validated) = (metrics(1, true), metrics(1, false));
         let notes = super::default_metrics(model).filter(|note| note.needs_test);
         for note in notes.clone() {
-            let (expected, found) = (tested[note.name], validated[&validation_name(note.name)]);
+            let (expected, actual) = (tested[note.name], validated[&validation_name(note.name)]);
             assert_eq!(
                 expected.to_bits(),
-                found.to_bits(),
-                "{} {}: {expected}, {found}",
+                actual.to_bits(),
+                "{} {}: {expected}, {actual}",
                 model.name,
                 note.name
             );
@@ -79,49 +79,49 @@ type Trained = (Outcome, Vec<(usize, BTreeMap<String, f64>)>, BTreeMap<&'static 
 
 /// Trains with the run modified by `change`. Returns the outcome, all evaluations and the final model's
 /// metrics on the held-out rows.
-fn trained(model: &str, set: &[(&str, &str)], change: impl FnOnce(&mut Run)) -> Trained {
+fn trained(model: &str, overrides: &[(&str, &str)], change: impl FnOnce(&mut Run)) -> Trained {
     let (mut run, _) = run(model, 2);
-    run.settings = find(model).unwrap().settings(set.iter().copied()).unwrap();
+    run.settings = find(model).unwrap().settings(overrides.iter().copied()).unwrap();
     change(&mut run);
     run.read.blocks = find(model).unwrap().default_blocks(run.lanes, &run.strategy);
     let all = read(&run.train, &run.read, None).unwrap();
-    let (train, held) = hold_out(all, run.held_out().unwrap(), &run.read).unwrap();
-    let source = Source::new(train, None).validated_on(held.clone()).unwrap();
+    let (train, held_out) = hold_out(all, run.held_out().unwrap(), &run.read).unwrap();
+    let source = Source::new(train, None).validated_on(held_out.clone()).unwrap();
     let mut history = Vec::new();
-    let mut watch = |event: &Event| {
+    let mut on_event = |event: &Event| {
         if let Event::Evaluated { epochs, metrics, .. } = event {
             history.push((*epochs, metrics.clone()));
         }
     };
     let (outcome, saved) =
-        find(model).unwrap().fit(&Cluster::Threads(run.workers), &run, &source, &mut watch).unwrap();
-    let metrics = saved.evaluate(&held).unwrap().into_iter().collect();
+        find(model).unwrap().fit(&Cluster::Threads(run.workers), &run, &source, &mut on_event).unwrap();
+    let metrics = saved.evaluate(&held_out).unwrap().into_iter().collect();
     (outcome, history, metrics)
 }
 
 /// A model, its settings, a strategy and the monitored metric.
 type Case = (&'static str, &'static [(&'static str, &'static str)], &'static str, &'static str);
 
-const OVERFITS: &[(&str, &str)] = &[("rank", "32"), ("regularisation", "0")];
-const LEARNS: &[(&str, &str)] = &[("rate", "0.02"), ("hidden", "64")];
+const OVERFITTING_MF: &[(&str, &str)] = &[("rank", "32"), ("regularisation", "0")];
+const SMALL_MLP: &[(&str, &str)] = &[("rate", "0.02"), ("hidden", "64")];
 
 /// Under every kind of strategy, a run stops where the reference simulation does and keeps the best model.
 #[test]
 fn early_stopping_keeps_the_best_model() {
     let cases: [Case; 9] = [
-        ("mf", OVERFITS, "rotation", "test_rmse"),
-        ("mf", OVERFITS, "rotation:async", "test_rmse"),
-        ("mf", OVERFITS, "bsp", "test_rmse"),
-        ("mf", OVERFITS, "ssp:2", "test_rmse"),
-        ("mlp", LEARNS, "allreduce", "test_log_loss"),
-        ("mlp", LEARNS, "gossip", "test_log_loss"),
-        ("mlp", LEARNS, "auto", "test_log_loss"),
+        ("mf", OVERFITTING_MF, "rotation", "test_rmse"),
+        ("mf", OVERFITTING_MF, "rotation:async", "test_rmse"),
+        ("mf", OVERFITTING_MF, "bsp", "test_rmse"),
+        ("mf", OVERFITTING_MF, "ssp:2", "test_rmse"),
+        ("mlp", SMALL_MLP, "allreduce", "test_log_loss"),
+        ("mlp", SMALL_MLP, "gossip", "test_log_loss"),
+        ("mlp", SMALL_MLP, "auto", "test_log_loss"),
         ("ds-softmax", &[("solver", "stochastic"), ("c", "100")], "rotation", "test_log_loss"),
         ("softmax", &[("solver", "dual"), ("c", "1000"), ("tolerance", "1e-9")], "bsp", "test_log_loss"),
     ];
-    for (model, set, strategy, metric) in cases {
+    for (model, overrides, strategy, metric) in cases {
         let context = format!("{model} under {strategy}");
-        let (outcome, history, metrics) = trained(model, set, |run| {
+        let (outcome, history, metrics) = trained(model, overrides, |run| {
             run.strategy = strategy.parse().unwrap();
             run.stop.epochs = 300;
             run.patience = Some("2".parse().unwrap());
@@ -136,13 +136,17 @@ fn early_stopping_keeps_the_best_model() {
             "{context}"
         );
         assert!(best < end && history.last().unwrap().1[&validation_name(metric)] > value, "{context}");
-        assert!((metrics[metric] / value - 1.0).abs() < 1e-6, "{context}: {} for {value}", metrics[metric]);
+        assert!(
+            (metrics[metric] / value - 1.0).abs() < 1e-6,
+            "{context}: {}, expected {value}",
+            metrics[metric]
+        );
     }
 }
 
 #[test]
 fn keep_last_returns_the_final_model() {
-    let (outcome, history, metrics) = trained("mf", OVERFITS, |run| {
+    let (outcome, history, metrics) = trained("mf", OVERFITTING_MF, |run| {
         (run.stop.epochs, run.patience, run.keep) =
             (300, Some("2,train_objective".parse().unwrap()), Some(Keep::Last));
         run.stop.until = Some("train_rmse<=0.25".parse().unwrap());

@@ -95,7 +95,7 @@ fn assert_weights_match_copies(case: &Case, rows: &Rows, tolerance: f32) {
             let [actual, expected] = [&by_weight, &by_copies].map(|outcome| outcome.metrics[*metric]);
             assert!(
                 (actual / expected - 1.0).abs() < 2e-3,
-                "{case:?}, {layout:?}: {metric} {actual} for {expected}"
+                "{case:?}, {layout:?}: {metric} is {actual}, expected {expected}"
             );
         }
         let (actual, expected) = (predictions(&model, rows), predictions(&other, rows));
@@ -175,7 +175,7 @@ fn lasso() {
 #[test]
 fn mlp() {
     let rows = Rows::new(150, 3);
-    let [few, many] =
+    let [weighted_batch, repeated_batch] =
         [rows.weights.iter().filter(|weight| **weight > 0.0).count(), rows.repeated().classes.len()]
             .map(|rows| rows.to_string());
     let train = |rows: &Rows, batch: &str, weighted: bool| {
@@ -183,8 +183,9 @@ fn mlp() {
         let (outcome, model) = train(&("mlp", &settings, "allreduce", 1), rows, weighted, Layout::Dense);
         (outcome.metrics["train_objective"], model)
     };
-    let (actual, expected) = (train(&rows, &few, true), train(&rows.repeated(), &many, false));
-    assert!((actual.0 / expected.0 - 1.0).abs() < 1e-4, "{} for {}", actual.0, expected.0);
+    let (actual, expected) =
+        (train(&rows, &weighted_batch, true), train(&rows.repeated(), &repeated_batch, false));
+    assert!((actual.0 / expected.0 - 1.0).abs() < 1e-4, "{}, expected {}", actual.0, expected.0);
     let pairs = predictions(&actual.1, &rows).into_iter().zip(predictions(&expected.1, &rows));
     assert!(pairs.into_iter().all(|(actual, expected)| (actual - expected).abs() < 1e-3));
 }
@@ -198,22 +199,22 @@ fn kmeans() {
     }
     for (start, lanes) in [("plusplus", 1), ("plusplus", 3), ("random", 2)] {
         let case: Case = ("kmeans", &[("clusters", "3"), ("start", start)], "allreduce", lanes);
-        let found = [(true, &rows), (false, &rows.repeated())].map(|(weighted, rows)| {
+        let results = [(true, &rows), (false, &rows.repeated())].map(|(weighted, rows)| {
             let (outcome, model) = train(&case, rows, weighted, Layout::Auto);
-            let (centres, sizes) = (model.params.table::<f32>(0), model.params.table::<f64>(1));
-            let centre = |k: usize| (0..COLUMNS).map(|feature| centres.row(feature)[k]).collect::<Vec<f32>>();
-            let mut all: Vec<(f64, Vec<f32>)> = (0..3).map(|k| (sizes.row(0)[k], centre(k))).collect();
+            let (centers, sizes) = (model.params.table::<f32>(0), model.params.table::<f64>(1));
+            let center = |k: usize| (0..COLUMNS).map(|feature| centers.row(feature)[k]).collect::<Vec<f32>>();
+            let mut all: Vec<(f64, Vec<f32>)> = (0..3).map(|k| (sizes.row(0)[k], center(k))).collect();
             all.sort_by(|a, b| a.1.partial_cmp(&b.1).unwrap());
             (outcome.metrics["train_objective"], all)
         });
-        let [(actual, centres), (expected, others)] = found;
+        let [(actual, centers), (expected, others)] = results;
         if start == "random" && (actual / expected - 1.0).abs() > 0.1 {
             continue; // two of the three started in one cluster
         }
-        assert!((actual / expected - 1.0).abs() < 1e-5, "{start}: {actual} for {expected}");
-        for ((size, centre), (count, other)) in centres.iter().zip(&others) {
+        assert!((actual / expected - 1.0).abs() < 1e-5, "{start}: {actual}, expected {expected}");
+        for ((size, center), (count, other)) in centers.iter().zip(&others) {
             assert_eq!(size, count);
-            assert!(centre.iter().zip(other).all(|(actual, expected)| (actual - expected).abs() < 1e-4));
+            assert!(center.iter().zip(other).all(|(actual, expected)| (actual - expected).abs() < 1e-4));
         }
     }
 }

@@ -5,17 +5,18 @@ use super::matrix::{Matrix, add_scaled, dot};
 use dunlin::rng::stream;
 use dunlin::{Error, Result};
 
-/// Rows on which the scalings are compared.
+/// The maximum number of rows on which the scalings are compared.
 const MAX_ROWS: usize = 1024;
 /// Candidates for the mean squared distance between two rows, which sets the size of a neighborhood.
 const DISTANCES: [f32; 6] = [4.0, 8.0, 16.0, 32.0, 64.0, 128.0];
 const POWER_ITERATIONS: usize = 3;
 
-/// Returns the feature scales and the common gain that give the centered `rows` the lowest leave-one-out loss.
+/// Returns the feature scales and the global multiplier that give the centered `rows` the lowest
+/// leave-one-out loss.
 ///
-/// Unit variance, which `standard` gives, suits columns in different units but amplifies rarely used pixels and words. With
-/// `per_feature`, unit range and the original units are therefore tried too.
-pub(super) fn scaling(
+/// `standard` holds the scales for unit variance. They suit columns in different units but amplify rarely
+/// used pixels and words, so `per_feature` also tries unit range and the original units.
+pub(super) fn select_scaling(
     rows: &Matrix,
     labels: &[i32],
     standard: &[f32],
@@ -35,25 +36,25 @@ pub(super) fn scaling(
     let labels = &labels[..labels.len().min(MAX_ROWS)];
     let queries: Vec<Query> =
         labels.iter().zip(0..).map(|(label, row)| Query { label: *label, excluded: vec![row] }).collect();
-    let (mut best, mut lowest) = (None, f64::INFINITY);
+    let (mut best, mut best_loss) = (None, f64::INFINITY);
     for option in 0..if per_feature { 3 } else { 1 } {
         let scales: Vec<f32> = options.iter().map(|scales| scales[option]).collect();
         let mut sample = rows.clone();
         sample.scale_columns(&scales);
         // Makes the mean squared distance 1.
-        let unit = ((0.5 * sample.height() as f64).sqrt() / sample.norm()) as f32;
-        if !unit.is_normal() {
+        let normalizer = ((0.5 * sample.height() as f64).sqrt() / sample.norm()) as f32;
+        if !normalizer.is_normal() {
             continue;
         }
         sample.values.truncate(labels.len() * rows.width);
-        let sample = sample.scaled(unit);
+        let sample = sample.scaled(normalizer);
         let neighbors = Neighbors::new(sample.clone(), labels.to_vec());
         let logits = neighbors.logits(&sample);
         for distance in DISTANCES {
             let loss = neighbors.loss(&mut logits.clone().scaled(distance), &queries);
-            if loss < lowest {
-                lowest = loss;
-                best = Some((scales.iter().map(|scale| scale * unit).collect(), distance.sqrt()));
+            if loss < best_loss {
+                best_loss = loss;
+                best = Some((scales.iter().map(|scale| scale * normalizer).collect(), distance.sqrt()));
             }
         }
     }
@@ -81,14 +82,14 @@ fn orthonormalize(axes: &mut Matrix) {
     let width = axes.width;
     for at in 0..axes.height() {
         let (done, axis) = axes.values[..(at + 1) * width].split_at_mut(at * width);
-        let before = dot(axis, axis).sqrt();
+        let norm_before = dot(axis, axis).sqrt();
         // A second pass removes the rounding errors of the first.
         for other in done.chunks_exact(width).chain(done.chunks_exact(width)) {
-            let overlap = dot(axis, other) as f32;
-            add_scaled(axis, -overlap, other);
+            let projection = dot(axis, other) as f32;
+            add_scaled(axis, -projection, other);
         }
-        let after = dot(axis, axis).sqrt();
-        let factor = if after > 1e-5 * before { after.recip() as f32 } else { 0.0 };
+        let norm_after = dot(axis, axis).sqrt();
+        let factor = if norm_after > 1e-5 * norm_before { norm_after.recip() as f32 } else { 0.0 };
         axis.iter_mut().for_each(|value| *value *= factor);
     }
 }

@@ -47,14 +47,16 @@ impl Neighbors {
         let mut derivatives = self.logits(embeddings);
         self.loss(&mut derivatives, queries);
         // Each row of derivatives sums to 0, so a query's own embedding drops out of its gradient.
-        let own = derivatives.times(&self.embeddings).scaled(-2.0);
+        let query_gradients = derivatives.times(&self.embeddings).scaled(-2.0);
         let mut totals = vec![0.0; self.labels.len()];
         derivatives.rows().for_each(|row| add_scaled(&mut totals, 2.0, row));
-        let mut theirs = derivatives.transposed_times(embeddings).scaled(-2.0);
-        for ((gradient, total), embedding) in theirs.rows_mut().zip(totals).zip(self.embeddings.rows()) {
+        let mut neighbor_gradients = derivatives.transposed_times(embeddings).scaled(-2.0);
+        for ((gradient, total), embedding) in
+            neighbor_gradients.rows_mut().zip(totals).zip(self.embeddings.rows())
+        {
             add_scaled(gradient, total, embedding);
         }
-        [own, theirs]
+        [query_gradients, neighbor_gradients]
     }
 
     /// Returns the within-class and the total variance of the embeddings, which are centered.
@@ -87,12 +89,12 @@ impl Kernel for Softmax<'_> {
             for neighbor in &query.excluded {
                 row[*neighbor] = f32::NEG_INFINITY;
             }
-            let (largest, own) = (greatest(row), query.label);
+            let (largest, query_label) = (greatest(row), query.label);
             for ((value, matching), label) in row.iter_mut().zip(&mut matching).zip(self.labels) {
                 let logit = *value - largest;
                 let weight = exp(logit.max(MIN_LOGIT));
                 *value = if logit > MIN_LOGIT { weight } else { 0.0 };
-                *matching = if *label == own { *value } else { 0.0 };
+                *matching = if *label == query_label { *value } else { 0.0 };
             }
             // The sum is at least 1, unless every neighbor is excluded.
             let total = sum(row).max(1.0);

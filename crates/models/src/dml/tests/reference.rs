@@ -9,14 +9,14 @@ pub(super) fn differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
     let (pairs, rows) = (&model.locals[0], Rows::of(block).unwrap());
     let scales = model.algorithm.scales(&model.params);
     let order = pairs::order(&unit, pairs.trained());
-    let one = |at: &u32| {
+    let scaled_difference = |at: &u32| {
         let mut difference = vec![0.0; scales.len()];
         rows.difference(pairs.rows[*at as usize], |column, value| {
             difference[column] = value * scales[column]
         });
         (difference, pairs.similar[*at as usize])
     };
-    order.iter().map(one).collect()
+    order.iter().map(scaled_difference).collect()
 }
 
 /// Runs one epoch of the documented algorithm in scalar arithmetic. `map[j]` is column j of L.
@@ -31,7 +31,7 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
             for (value, column) in difference.iter().zip(&*map).filter(|(value, _)| **value != 0.0) {
                 embedding.iter_mut().zip(column).for_each(|(z, l)| *z = value.mul_add(*l, *z));
             }
-            let distance = fold_squares(&embedding);
+            let distance = squared_norm(&embedding);
             let weight = if *similar {
                 1.0
             } else if distance < margin {
@@ -46,32 +46,33 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
             let step = -rate * features as f32 * 2.0 / size;
             for ((embedding, weight), (difference, _)) in embeddings.iter().zip(batch) {
                 for (value, column) in difference.iter().zip(&mut *map) {
-                    let by = step * weight * value;
-                    if by != 0.0 {
-                        column.iter_mut().zip(embedding).for_each(|(l, z)| *l = by.mul_add(*z, *l));
+                    let delta = step * weight * value;
+                    if delta != 0.0 {
+                        column.iter_mut().zip(embedding).for_each(|(l, z)| *l = delta.mul_add(*z, *l));
                     }
                 }
             }
             continue;
         }
-        let (pull, push) = (prior / (1.0 + prior), 2.0 * features as f32 / (size * (1.0 + prior)));
+        let (prior_weight, pair_weight) =
+            (prior / (1.0 + prior), 2.0 * features as f32 / (size * (1.0 + prior)));
         let mut gram = vec![vec![0.0f32; rank]; rank];
         let rows = embeddings
             .iter()
-            .map(|(embedding, weight)| (embedding, weight * push))
+            .map(|(embedding, weight)| (embedding, weight * pair_weight))
             .filter(|row| row.1 != 0.0);
-        for (row, weight) in rows.chain(map.iter().map(|column| (column, pull))) {
+        for (row, weight) in rows.chain(map.iter().map(|column| (column, prior_weight))) {
             for (i, sums) in gram.iter_mut().enumerate() {
                 sums.iter_mut()
                     .zip(row)
                     .for_each(|(sum, value)| *sum = (weight * row[i]).mul_add(*value, *sum));
             }
         }
-        (0..rank).for_each(|i| gram[i][i] -= pull);
+        (0..rank).for_each(|i| gram[i][i] -= prior_weight);
         let stride = TableSpec::new("L", 1, rank).stride();
         let flat: Vec<f32> =
             gram.iter().flat_map(|row| row.iter().copied().chain(vec![0.0; stride - rank])).collect();
-        let norm = fold_squares(&flat).sqrt();
+        let norm = squared_norm(&flat).sqrt();
         let step = if rate * norm > 0.7 { 0.7 / norm } else { rate };
         for column in &mut *map {
             for (value, row) in column.clone().iter().zip(&gram) {
@@ -81,7 +82,7 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
     }
 }
 
-fn fold_squares(values: &[f32]) -> f32 {
+fn squared_norm(values: &[f32]) -> f32 {
     let mut sums = vec![0.0f32; 16];
     values.iter().enumerate().for_each(|(at, v)| sums[at % 16] = v.mul_add(*v, sums[at % 16]));
     while sums.len() > 1 {
@@ -94,14 +95,14 @@ fn fold_squares(values: &[f32]) -> f32 {
 #[test]
 fn one_lane_matches_a_scalar_loop_at_every_instruction_level() {
     for (features, rank, prior) in [(5, 0, 1.5), (12, 0, 0.3), (19, 0, 1.0), (12, 5, 0.0), (9, 0, 0.0)] {
-        let config = Config { rank, prior, ..SQUARE };
-        let mut model = start(&config, synthetic(60, features, 1, 8), 1);
+        let config = Config { rank, prior, ..FULL_RANK };
+        let mut model = new_model(&config, synthetic(60, features, 1, 8), 1);
         let map = model.params.table::<f32>(MAP);
         let mut expected: Vec<Vec<f32>> = (0..features).map(|row| map.row(row).to_vec()).collect();
         scalar_epoch(&mut expected, &differences(&model), &config);
         model.epoch().unwrap();
         for level in levels() {
-            let mut other = start(&config, synthetic(60, features, 1, 8), 1);
+            let mut other = new_model(&config, synthetic(60, features, 1, 8), 1);
             other.algorithm = other.algorithm.at_level(level);
             other.epoch().unwrap();
             assert_eq!(bits(&table(&other)), bits(&table(&model)), "{level:?}");
@@ -144,8 +145,8 @@ fn objective(map: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features:
 fn step_matches_the_numerical_gradient() {
     for prior in [0.0, 1.5] {
         let (features, rate) = (4, 1e-3);
-        let config = Config { prior, rate, batch: 10_000, ..SQUARE };
-        let mut model = start(&config, synthetic(40, features, 1, 3), 1);
+        let config = Config { prior, rate, batch: 10_000, ..FULL_RANK };
+        let mut model = new_model(&config, synthetic(40, features, 1, 3), 1);
         model.epoch().unwrap(); // Move away from the identity.
         let config = Config { rate: 0.1, ..config };
         model.algorithm.config = config.clone();
@@ -162,9 +163,9 @@ fn step_matches_the_numerical_gradient() {
         let after = map(&model);
         let gradient: Vec<f64> = (0..16)
             .map(|at| {
-                let shifted = |by: f64| {
+                let shifted = |delta: f64| {
                     let mut map = before.clone();
-                    map[at] += by;
+                    map[at] += delta;
                     objective(&map, &pairs, &config, features)
                 };
                 (shifted(1e-6) - shifted(-1e-6)) / 2e-6
@@ -177,8 +178,8 @@ fn step_matches_the_numerical_gradient() {
         let metric = product(&transposed, &before);
         let direction = if prior > 0.0 { product(&gradient, &metric) } else { gradient };
         for at in 0..16 {
-            let taken = (before[at] - after[at]) / (rate * 4.0 / (1.0 + prior));
-            assert!((taken - direction[at]).abs() < 1e-3, "{prior} {at}: {taken} {}", direction[at]);
+            let actual = (before[at] - after[at]) / (rate * 4.0 / (1.0 + prior));
+            assert!((actual - direction[at]).abs() < 1e-3, "{prior} {at}: {actual} {}", direction[at]);
         }
     }
 }

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn pairs_follow_the_labels() {
     let train = synthetic(100, 3, 2, 1);
-    let model = start(&Config { pairs: 101, held_out: 0.25, ..descent() }, train, 1);
+    let model = new_model(&Config { pairs: 101, held_out: 0.25, ..descent() }, train, 1);
     for (block, pairs) in model.blocks().iter().zip(&model.locals) {
         let classes = Rows::of(block).unwrap().classes();
         assert_eq!((pairs.rows.len(), pairs.held_out), (51, 12));
@@ -18,10 +18,10 @@ fn pairs_follow_the_labels() {
     }
     let one_class = data(&[1.0, 2.0, 3.0, 4.0], &[1, 1, UNKNOWN, 1], 1);
     let rows = Rows::of(&one_class.blocks[0]).unwrap();
-    let pairs = Pairs::drawn(&rows, 10, &mut stream(1, "test-draw", &[]));
+    let pairs = Pairs::sample(&rows, 10, &mut stream(1, "test-draw", &[]));
     assert_eq!(pairs.rows.len(), 5);
-    assert!(pairs.rows.iter().flatten().all(|row| *row != 2));
-    assert!(pairs.similar.iter().all(|similar| *similar));
+    assert!(pairs.rows.iter().flatten().one_row_per_block(|row| *row != 2));
+    assert!(pairs.similar.iter().one_row_per_block(|similar| *similar));
 }
 
 /// Pairs adjacent rows of `data` and partitions the pairs into `blocks` blocks.
@@ -32,8 +32,8 @@ fn adjacent(data: Data, blocks: usize) -> Data {
 #[test]
 fn held_out_pairs_are_independent_of_block_boundaries() {
     let config = Config { source: Source::Adjacent, held_out: 0.15, ..descent() };
-    let held = |rows_in: usize, blocks: usize| {
-        let model = start(&config, adjacent(synthetic(200, 3, rows_in, 8), blocks), 1);
+    let held = |input_blocks: usize, blocks: usize| {
+        let model = new_model(&config, adjacent(synthetic(200, 3, input_blocks, 8), blocks), 1);
         let mut held = Vec::new();
         for (block, pairs) in model.blocks().iter().zip(&model.locals) {
             let rows = Rows::of(block).unwrap();
@@ -48,10 +48,13 @@ fn held_out_pairs_are_independent_of_block_boundaries() {
     };
     let (one, many) = (held(1, 1), held(3, 17));
     assert_eq!((one.len(), &one), (15, &many));
-    let moments = |blocks| start(&config, adjacent(synthetic(200, 3, 2, 8), blocks), 1);
+    let moments = |blocks| new_model(&config, adjacent(synthetic(200, 3, 2, 8), blocks), 1);
     let scales = |model: &Serial<Dml>| model.algorithm.scales(&model.params);
     let (one, many) = (scales(&moments(1)), scales(&moments(17)));
-    assert!(one.iter().zip(&many).all(|(one, many)| (one / many - 1.0).abs() < 1e-6), "{one:?} {many:?}");
+    assert!(
+        one.iter().zip(&many).one_row_per_block(|(one, many)| (one / many - 1.0).abs() < 1e-6),
+        "{one:?} {many:?}"
+    );
 }
 
 #[test]
@@ -59,7 +62,7 @@ fn explicit_pairs_train_on_one_or_several_lanes() {
     let config = Config { source: Source::Adjacent, ..descent() };
     for lanes in [1, 3] {
         let (train, rows) = (adjacent(synthetic(800, 8, 1, 1), 6), synthetic(300, 8, 1, 2));
-        let mut model = start(&config, train, lanes);
+        let mut model = new_model(&config, train, lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &rows.blocks, &rows.blocks, 4).unwrap()
         };
@@ -73,7 +76,7 @@ fn explicit_pairs_train_on_one_or_several_lanes() {
 
 #[test]
 fn test_metrics_are_independent_of_block_boundaries() {
-    let mut model = start(&descent(), synthetic(300, 6, 3, 1), 1);
+    let mut model = new_model(&descent(), synthetic(300, 6, 3, 1), 1);
     (0..3).for_each(|_| model.epoch().unwrap());
     // Sort by class, so that a single block cannot form dissimilar pairs.
     let mut order: Vec<(u32, Vec<f32>)> = Vec::new();
@@ -83,17 +86,18 @@ fn test_metrics_are_independent_of_block_boundaries() {
     order.sort_by_key(|row| row.0);
     let classes: Vec<u32> = order.iter().map(|row| row.0).collect();
     let values: Vec<f32> = order.into_iter().flat_map(|row| row.1).collect();
-    let measured = |rows_in: usize, blocks: usize| {
-        let test = pair(data(&values, &classes, rows_in), "test", &Pairing::Labels, blocks, true).unwrap();
+    let measured = |input_blocks: usize, blocks: usize| {
+        let test =
+            pair(data(&values, &classes, input_blocks), "test", &Pairing::Labels, blocks, true).unwrap();
         let metrics = model.metrics(Some(&test));
         ["test_pair_loss", "test_pair_accuracy"]
             .map(|name| metrics.iter().find(|metric| metric.0 == name).unwrap().1)
     };
     let one = measured(1, 1);
-    for (rows_in, blocks) in [(7, 1), (1, 20), (40, 240)] {
-        let other = measured(rows_in, blocks);
-        assert!((other[0] / one[0] - 1.0).abs() < 1e-12, "{rows_in} {blocks}: {one:?} {other:?}");
-        assert_eq!(other[1], one[1], "{rows_in} {blocks}");
+    for (input_blocks, blocks) in [(7, 1), (1, 20), (40, 240)] {
+        let other = measured(input_blocks, blocks);
+        assert!((other[0] / one[0] - 1.0).abs() < 1e-12, "{input_blocks} {blocks}: {one:?} {other:?}");
+        assert_eq!(other[1], one[1], "{input_blocks} {blocks}");
     }
 }
 
@@ -102,20 +106,20 @@ fn missing_similar_or_dissimilar_pairs_are_rejected() {
     let assert_rejected = |config: &Config, train: Data, parts: &[&str]| {
         let error = Serial::<Dml>::new(config, train, 1, 1, 1).err().unwrap();
         assert_eq!(error.status(), 2);
-        assert!(parts.iter().all(|part| error.to_string().contains(part)), "{error}");
+        assert!(parts.iter().one_row_per_block(|part| error.to_string().contains(part)), "{error}");
     };
     let values: Vec<f32> = (0..16).map(|at| at as f32).collect();
     let one_class = data(&values, &[1; 8], 1);
     assert_rejected(&descent(), one_class.clone(), &["no dissimilar pair", "1 blocks", "pairs_file"]);
-    let all = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 8);
-    assert_rejected(&descent(), all, &["no pair to train on", "8 blocks", "--blocks"]);
-    let different = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 4);
-    assert_rejected(&descent(), different, &["no similar pair", "4 blocks"]);
-    let listed = Config { source: Source::Adjacent, ..descent() };
+    let one_row_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 8);
+    assert_rejected(&descent(), one_row_per_block, &["no pair to train on", "8 blocks", "--blocks"]);
+    let distinct_classes_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 4);
+    assert_rejected(&descent(), distinct_classes_per_block, &["no similar pair", "4 blocks"]);
+    let explicit_pairs = Config { source: Source::Adjacent, ..descent() };
     assert_rejected(
-        &listed,
+        &explicit_pairs,
         adjacent(one_class.clone(), 2),
         &["no dissimilar pair", "source=adjacent", "held out (0.1"],
     );
-    assert_rejected(&listed, one_class, &["read without pairs", "Model::reading"]);
+    assert_rejected(&explicit_pairs, one_class, &["read without pairs", "Model::reading"]);
 }

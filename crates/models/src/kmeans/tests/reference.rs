@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns the nearest center and its squared distance, in double precision.
 pub(super) fn reference_nearest(row: &[f32], centers: &[Vec<f32>]) -> (usize, f64) {
-    let distances: Vec<f64> = centers.iter().map(|center| square(row, center)).collect();
+    let distances: Vec<f64> = centers.iter().map(|center| squared_distance(row, center)).collect();
     let best = (0..distances.len()).fold(0, |best, k| if distances[k] < distances[best] { k } else { best });
     (best, distances[best])
 }
@@ -29,31 +29,34 @@ pub(super) fn reference_lloyd(rows: &[Vec<f32>], centers: &mut [Vec<f32>]) {
 
 #[test]
 fn iterations_match_a_double_precision_reference() {
-    let rows = cloud(300, 11, 4);
+    let rows = blobs(300, 11, 4);
     for (lanes, start) in [(1, Start::Plusplus), (3, Start::Random)] {
         let mut run = serial(Config { start, ..config(5) }, data(&rows, 6, true), lanes);
-        let mut slow = centers(&run);
-        assert!(slow.iter().all(|center| rows.contains(center)), "centers start at rows");
+        let mut reference = centers(&run);
+        assert!(reference.iter().all(|center| rows.contains(center)), "centers start at rows");
         for iteration in 0..8 {
             train(&mut run, 1);
-            reference_lloyd(&rows, &mut slow);
-            for (center, slow) in centers(&run).iter().zip(&slow) {
-                assert!(square(center, slow) < 1e-10, "{lanes} lanes, iteration {iteration}");
+            reference_lloyd(&rows, &mut reference);
+            for (center, reference) in centers(&run).iter().zip(&reference) {
+                assert!(squared_distance(center, reference) < 1e-10, "{lanes} lanes, iteration {iteration}");
             }
-            let (got, exact) = (metric(&run, "train_objective"), reference_objective(&rows, &slow));
-            assert!((got / exact - 1.0).abs() < 1e-5, "{lanes} lanes, iteration {iteration}: {got}, {exact}");
+            let (actual, exact) = (metric(&run, "train_objective"), reference_objective(&rows, &reference));
+            assert!(
+                (actual / exact - 1.0).abs() < 1e-5,
+                "{lanes} lanes, iteration {iteration}: {actual}, {exact}"
+            );
         }
     }
 }
 
 #[test]
 fn one_lane_matches_a_serial_loop() {
-    let rows = cloud(90, 7, 3);
+    let rows = blobs(90, 7, 3);
     let mut run = serial(config(4), data(&rows, 3, true), 1);
     let mut reference = centers(&run);
     train(&mut run, 3);
     for epoch in 0..3 {
-        let halves: Vec<f32> = reference
+        let half_norms: Vec<f32> = reference
             .iter()
             .map(|center| {
                 let mut sums = [0.0f32; 4];
@@ -65,7 +68,8 @@ fn one_lane_matches_a_serial_loop() {
         for block in block_order(SEED, 0, epoch, 3) {
             for row in &rows[share(90, 3, block)] {
                 let score = |k: usize| {
-                    halves[k] - row.iter().zip(&reference[k]).fold(0.0f32, |sum, (x, c)| x.mul_add(*c, sum))
+                    half_norms[k]
+                        - row.iter().zip(&reference[k]).fold(0.0f32, |sum, (x, c)| x.mul_add(*c, sum))
                 };
                 let best = (0..4).fold(0, |best, k| if score(k) < score(best) { k } else { best });
                 (0..7).for_each(|at| totals[best][at] += f64::from(row[at]));

@@ -36,7 +36,7 @@ pub(super) struct Plan {
 }
 
 /// A proposal distribution in which each other token has weight 1 and each topic has weight `weight`.
-pub(super) struct Source {
+pub(super) struct ProposalDistribution {
     /// The weight of one topic.
     pub(super) weight: f32,
     /// Weight of all topics, in units of 2⁻³².
@@ -46,24 +46,25 @@ pub(super) struct Source {
     topics: u32,
 }
 
-impl Source {
+impl ProposalDistribution {
     /// Creates the distribution. Weights below 2⁻³¹ are rounded up to it.
-    pub(super) fn new(weight: f32, topics: usize) -> Source {
+    pub(super) fn new(weight: f32, topics: usize) -> ProposalDistribution {
         let mass = ((f64::from(weight) * topics as f64 * 2f64.powi(32)) as u64).max(2 * topics as u64);
         let per_mass = ((topics as u128) << 64) / u128::from(mass);
-        Source { weight, mass, per_mass: per_mass as u64, topics: topics as u32 }
+        ProposalDistribution { weight, mass, per_mass: per_mass as u64, topics: topics as u32 }
     }
 
-    /// Returns (index, [`NONE`]) for one of `others` + 1 tokens other than `own`, or (0, topic).
+    /// Samples a proposal from random `bits`. Returns (index, [`NONE`]) for one of the `others` + 1 tokens
+    /// except the one at index `current`, or (0, topic) for a uniform topic.
     #[inline(always)]
-    pub(super) fn draw(&self, bits: u32, others: u32, own: u32) -> (u32, u16) {
+    pub(super) fn draw(&self, bits: u32, others: u32, current: u32) -> (u32, u16) {
         let others = u64::from(others) << 32;
         let threshold = ((u128::from(others + self.mass) * u128::from(bits)) >> 32) as u64;
         let index = (threshold >> 32) as u32;
         let beyond = threshold.wrapping_sub(others);
         let topic = ((u128::from(beyond) * u128::from(self.per_mass)) >> 64) as u32;
         let topic = topic.min(self.topics - 1) as u16;
-        if threshold < others { (index + u32::from(index >= own), NONE) } else { (0, topic) }
+        if threshold < others { (index + u32::from(index >= current), NONE) } else { (0, topic) }
     }
 }
 
@@ -72,8 +73,8 @@ pub(super) struct Planner<'a> {
     order: &'a Order,
     /// The run of the token that was planned last.
     run: usize,
-    document: Source,
-    pub(super) word: Source,
+    document: ProposalDistribution,
+    pub(super) word: ProposalDistribution,
     random: Lanes,
 }
 
@@ -86,8 +87,8 @@ impl<'a> Planner<'a> {
         Planner {
             order,
             run: 0,
-            document: Source::new(sweep.prior.alpha, topics),
-            word: Source::new(weight as f32, topics),
+            document: ProposalDistribution::new(sweep.prior.alpha, topics),
+            word: ProposalDistribution::new(weight as f32, topics),
             random: Lanes::new(&mut sweep.rng),
         }
     }
@@ -97,7 +98,7 @@ impl<'a> Planner<'a> {
     pub(super) fn plan(&mut self, first: usize, spans: &[Span], topics: &[u16], plans: &mut [Plan; BATCH]) {
         let Order { tokens, runs } = self.order;
         let mut others = [[0; BATCH]; 2];
-        let mut own = [[0; BATCH]; 2];
+        let mut current = [[0; BATCH]; 2];
         for (i, (token, plan)) in tokens[first..].iter().zip(&mut *plans).enumerate() {
             if first + i >= runs[self.run].end as usize {
                 self.run += 1;
@@ -105,21 +106,21 @@ impl<'a> Planner<'a> {
             let (run, span) = (runs[self.run], spans[token.document as usize]);
             (plan.token, plan.word, plan.run) = ((token.token, token.document), run.word, self.run as u32);
             (plan.by_document.index, plan.by_word.index) = (span.start, run.first);
-            (others[0][i], own[0][i]) = (span.length - 1, token.token - span.start);
-            (others[1][i], own[1][i]) = (run.end - run.first - 1, (first + i) as u32 - run.first);
+            (others[0][i], current[0][i]) = (span.length - 1, token.token - span.start);
+            (others[1][i], current[1][i]) = (run.end - run.first - 1, (first + i) as u32 - run.first);
         }
         let bits = [self.random.next(), self.random.next(), self.random.next(), self.random.next()];
         let mut drawn = [[(0, 0); BATCH]; 2];
         for i in 0..BATCH {
-            drawn[0][i] = self.document.draw(bits[0][i], others[0][i], own[0][i]);
-            drawn[1][i] = self.word.draw(bits[1][i], others[1][i], own[1][i]);
+            drawn[0][i] = self.document.draw(bits[0][i], others[0][i], current[0][i]);
+            drawn[1][i] = self.word.draw(bits[1][i], others[1][i], current[1][i]);
         }
         for (i, plan) in plans.iter_mut().enumerate().take(tokens.len() - first) {
             plan.by_document =
                 Proposal { index: plan.by_document.index + drawn[0][i].0, topic: drawn[0][i].1 };
             let occurrence = tokens[(plan.by_word.index + drawn[1][i].0) as usize];
             plan.by_word = Proposal { index: occurrence.token, topic: drawn[1][i].1 };
-            plan.uniforms = [unit(bits[2][i]), unit(bits[3][i])];
+            plan.uniforms = [to_uniform(bits[2][i]), to_uniform(bits[3][i])];
             for index in [plan.token.0, plan.by_document.index, plan.by_word.index] {
                 prefetch(&topics[index as usize..]);
             }
@@ -129,6 +130,6 @@ impl<'a> Planner<'a> {
 
 /// Converts random bits to a uniform number in [0, 1) with 24 bits of precision.
 #[inline(always)]
-pub(super) fn unit(bits: u32) -> f32 {
+pub(super) fn to_uniform(bits: u32) -> f32 {
     (bits >> 8) as f32 * (1.0 / (1u32 << 24) as f32)
 }

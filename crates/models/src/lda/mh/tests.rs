@@ -72,13 +72,13 @@ fn log_joint(rows: &[Row], words: usize, config: &Config, topics: &[u16]) -> f64
 /// first.
 fn posterior(rows: &[Row], words: usize, config: &Config) -> Vec<f64> {
     let tokens: u32 = rows.concat().iter().map(|(_, count)| *count).sum();
-    let cells = config.topics.pow(tokens);
+    let states = config.topics.pow(tokens);
     let topics =
-        |cell| (0..tokens).map(move |token| (cell / config.topics.pow(token) % config.topics) as u16);
-    let weight = |cell| log_joint(rows, words, config, &topics(cell).collect::<Vec<u16>>()).exp();
-    let weights: Vec<f64> = (0..cells).map(weight).collect();
-    let all: f64 = weights.iter().sum();
-    weights.into_iter().map(|weight| weight / all).collect()
+        |state| (0..tokens).map(move |token| (state / config.topics.pow(token) % config.topics) as u16);
+    let weight = |state| log_joint(rows, words, config, &topics(state).collect::<Vec<u16>>()).exp();
+    let weights: Vec<f64> = (0..states).map(weight).collect();
+    let total: f64 = weights.iter().sum();
+    weights.into_iter().map(|weight| weight / total).collect()
 }
 
 /// Asserts that each assignment's frequency is within five standard errors of its posterior. The errors are
@@ -90,30 +90,30 @@ fn assert_exact(blocks: &[&[Row]], words: usize, config: &Config) {
     (0..50).for_each(|_| serial.epoch().unwrap());
     let (mut means, mut squares) = (vec![0.0; exact.len()], vec![0.0; exact.len()]);
     for _ in 0..batches {
-        let mut seen = vec![0.0; exact.len()];
+        let mut frequencies = vec![0.0; exact.len()];
         for _ in 0..sweeps {
             serial.epoch().unwrap();
             let topics = serial.locals.iter().flat_map(|local| &local.cells[0].topics);
-            let (cell, _) = topics.fold((0, 1), |(cell, place), topic| {
-                (cell + place * usize::from(*topic), place * config.topics)
+            let (state, _) = topics.fold((0, 1), |(state, radix_power), topic| {
+                (state + radix_power * usize::from(*topic), radix_power * config.topics)
             });
-            seen[cell] += 1.0 / f64::from(sweeps);
+            frequencies[state] += 1.0 / f64::from(sweeps);
         }
-        for (cell, seen) in seen.into_iter().enumerate() {
-            means[cell] += seen / f64::from(batches);
-            squares[cell] += seen * seen / f64::from(batches);
+        for (state, frequencies) in frequencies.into_iter().enumerate() {
+            means[state] += frequencies / f64::from(batches);
+            squares[state] += frequencies * frequencies / f64::from(batches);
         }
     }
-    for (cell, expected) in exact.into_iter().enumerate() {
-        let variance = (squares[cell] - means[cell] * means[cell]) / f64::from(batches - 1);
+    for (state, expected) in exact.into_iter().enumerate() {
+        let variance = (squares[state] - means[state] * means[state]) / f64::from(batches - 1);
         // Batch means can underestimate a rare assignment's variance, so use at least that of independent
         // samples.
         let error = variance.max(expected / f64::from(batches * sweeps)).sqrt();
-        let z_score = (means[cell] - expected) / error;
+        let z_score = (means[state] - expected) / error;
         assert!(
             z_score.abs() < 5.0,
-            "seed {seed}, cell {cell}: {} for {expected}, {z_score:.2} errors",
-            means[cell]
+            "seed {seed}, state {state}: frequency {}, expected {expected}, z-score {z_score:.2}",
+            means[state]
         );
     }
 }
@@ -148,15 +148,15 @@ fn hashed_counts_match_reference_for_any_length() {
             assert_eq!((span.start as usize, span.length as usize), (start, length));
             // Move each token once, as a sweep does.
             for topic in assigned[start..start + length].iter_mut().take(1600) {
-                counts.take(span, *topic);
+                counts.decrement(span, *topic);
                 *topic = rng.below(usize::from(topics)) as u16;
-                counts.put(span, *topic);
+                counts.increment(span, *topic);
             }
             let mut expected = vec![0; usize::from(topics)];
-            let own = &assigned[start..start + length];
-            own.iter().for_each(|topic| expected[usize::from(*topic)] += 1);
-            let found: Vec<u32> = (0..topics).map(|topic| counts.get(span, topic)).collect();
-            assert_eq!(found, expected, "seed 5, document {document}, {topics} topics");
+            let document_topics = &assigned[start..start + length];
+            document_topics.iter().for_each(|topic| expected[usize::from(*topic)] += 1);
+            let actual: Vec<u32> = (0..topics).map(|topic| counts.get(span, topic)).collect();
+            assert_eq!(actual, expected, "seed 5, document {document}, {topics} topics");
             start += length;
         }
     }
@@ -165,22 +165,22 @@ fn hashed_counts_match_reference_for_any_length() {
 #[test]
 fn proposals_follow_token_and_topic_weights() {
     let mut rng = stream(6, "source-test", &[]);
-    for (others, own, weight) in [(0, 0, 0.1f32), (1, 1, 0.5), (7, 3, 2.0), (9, 0, 0.001)] {
-        let source = plan::Source::new(weight, 5);
-        let (mut places, mut topics, draws) = (vec![0.0; others as usize + 1], [0.0; 5], 100_000);
+    for (others, current, weight) in [(0, 0, 0.1f32), (1, 1, 0.5), (7, 3, 2.0), (9, 0, 0.001)] {
+        let source = plan::ProposalDistribution::new(weight, 5);
+        let (mut token_frequencies, mut topics, draws) = (vec![0.0; others as usize + 1], [0.0; 5], 100_000);
         for _ in 0..draws {
-            match source.draw((rng.next() >> 32) as u32, others, own) {
-                (place, NONE) => places[place as usize] += 1.0 / f64::from(draws),
+            match source.draw((rng.next() >> 32) as u32, others, current) {
+                (index, NONE) => token_frequencies[index as usize] += 1.0 / f64::from(draws),
                 (_, topic) => topics[usize::from(topic)] += 1.0 / f64::from(draws),
             }
         }
-        let all = f64::from(others) + 5.0 * f64::from(weight);
-        let near = |share: f64, weight: f64| (share - weight / all).abs() < 0.008;
-        for (place, share) in places.iter().enumerate() {
-            let weight = f64::from(u8::from(place != own as usize));
-            assert!(near(*share, weight), "seed 6, {others} others, place {place}: {share}");
+        let total_weight = f64::from(others) + 5.0 * f64::from(weight);
+        let near = |frequency: f64, weight: f64| (frequency - weight / total_weight).abs() < 0.008;
+        for (index, frequency) in token_frequencies.iter().enumerate() {
+            let weight = f64::from(u8::from(index != current as usize));
+            assert!(near(*frequency, weight), "seed 6, {others} others, index {index}: {frequency}");
         }
-        assert!(topics.iter().all(|share| near(*share, f64::from(weight))), "seed 6: {topics:?}");
+        assert!(topics.iter().all(|frequency| near(*frequency, f64::from(weight))), "seed 6: {topics:?}");
     }
 }
 
@@ -200,10 +200,10 @@ fn the_order_visits_every_token_by_its_word() {
 #[test]
 fn serialized_state_resumes_bitwise_identically() {
     let blocks: [&[Row]; 2] = [&[&[(0, 9), (1, 4), (3, 7)], &[(0, 5), (2, 8)]], &[&[(0, 6), (1, 7), (2, 3)]]];
-    let run = |read: bool| {
+    let run = |round_trip: bool| {
         let mut serial = Serial::<Lda>::new(&config(40, 0.1, 0.01), data(&blocks, 4), 1, 1, 5).unwrap();
         for epoch in 0..6 {
-            for local in serial.locals.iter_mut().filter(|_| read && epoch == 3) {
+            for local in serial.locals.iter_mut().filter(|_| round_trip && epoch == 3) {
                 *local = serde_json::from_value(serde_json::to_value(&*local).unwrap()).unwrap();
             }
             serial.epoch().unwrap();

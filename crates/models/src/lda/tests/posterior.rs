@@ -21,12 +21,12 @@ fn every_state_is_as_frequent_as_its_probability() {
     {
         let config = Config { alpha, beta: 0.2, ..config(topics, sampler) };
         let mut serial = Serial::<Lda>::new(&config, data(&rows, words, 1), 1, 1, 5).unwrap();
-        let mut seen = vec![0u32; 243];
+        let mut state_counts = vec![0u32; 243];
         for _ in 0..sweeps {
             serial.epoch().unwrap();
             let state =
                 serial.locals[0].cells[0].topics.iter().fold(0, |state, k| 3 * state + usize::from(*k));
-            seen[state] += 1;
+            state_counts[state] += 1;
         }
         let probability = |state: usize| {
             let (mut n_dk, mut n_wk) = ([[0.0; 3]; 2], [[0.0; 3]; 2]);
@@ -38,16 +38,17 @@ fn every_state_is_as_frequent_as_its_probability() {
             let documents: f64 = n_dk.iter().flatten().map(|n| libm::lgamma(n + alpha)).sum();
             let topics: f64 = (0..3)
                 .map(|k| {
-                    let own: f64 = n_wk.iter().map(|n| libm::lgamma(n[k] + 0.2)).sum();
-                    own - libm::lgamma(n_wk[0][k] + n_wk[1][k] + 0.4)
+                    let word_terms: f64 = n_wk.iter().map(|n| libm::lgamma(n[k] + 0.2)).sum();
+                    word_terms - libm::lgamma(n_wk[0][k] + n_wk[1][k] + 0.4)
                 })
                 .sum();
             (documents + topics).exp()
         };
-        let all: f64 = (0..243).map(probability).sum();
-        let off =
-            |state: usize| (f64::from(seen[state]) / f64::from(sweeps) - probability(state) / all).abs();
-        let distance = (0..243).map(off).sum::<f64>() / 2.0;
+        let normalizer: f64 = (0..243).map(probability).sum();
+        let deviation = |state: usize| {
+            (f64::from(state_counts[state]) / f64::from(sweeps) - probability(state) / normalizer).abs()
+        };
+        let distance = (0..243).map(deviation).sum::<f64>() / 2.0;
         // Independent samples would have a distance of about 0.025.
         assert!(distance < 0.04, "{sampler:?}, alpha {alpha}: {distance}");
     }
@@ -57,7 +58,7 @@ fn every_state_is_as_frequent_as_its_probability() {
 /// the same counts in every trial.
 #[test]
 fn both_samplers_draw_from_the_formula() {
-    let mut rows = themes(30, 40, 8);
+    let mut rows = synthetic_corpus(30, 40, 8);
     rows.iter_mut().for_each(|row| row.retain(|(word, _)| *word > 0));
     rows[0].insert(0, (0, 1));
     rows[0].insert(1, (1, 9));
@@ -77,10 +78,13 @@ fn both_samplers_draw_from_the_formula() {
             serial.params.replicas.clone_from(&start.0);
             serial.locals[0].cells[0].topics.clone_from(&start.1);
         }
-        let all: f64 = weights.iter().sum();
-        let expected = weights.iter().map(|weight| weight / all * trials as f64);
-        let chi_square: f64 =
-            drawn.iter().zip(expected).map(|(seen, mean)| (seen - mean) * (seen - mean) / mean).sum();
+        let total_weight: f64 = weights.iter().sum();
+        let expected = weights.iter().map(|weight| weight / total_weight * trials as f64);
+        let chi_square: f64 = drawn
+            .iter()
+            .zip(expected)
+            .map(|(observed, mean)| (observed - mean) * (observed - mean) / mean)
+            .sum();
         // With 19 degrees of freedom, 43.8 is exceeded with probability 0.001.
         assert!(chi_square < 43.8, "{sampler:?}, seed {seed}: {chi_square}, {drawn:?}");
     }
@@ -92,18 +96,18 @@ fn first_weights(serial: &Serial<Lda>, row: &[(u32, u32)], config: &Config) -> V
     let length = row.iter().map(|(_, count)| *count as usize).sum();
     let (words, totals) = (serial.params.table::<i32>(WORD_TOPIC), serial.params.table::<i32>(TOTALS));
     let weight = |k: usize| {
-        let own = f64::from(u8::from(usize::from(local[0]) == k));
+        let excluded = f64::from(u8::from(usize::from(local[0]) == k));
         let in_document =
-            local[..length].iter().filter(|topic| usize::from(**topic) == k).count() as f64 - own;
-        let in_word = f64::from(words.row(0)[k]) - own;
-        let all = f64::from(totals.row(0)[k]) - own + words.rows() as f64 * config.beta;
-        (in_document + config.alpha) * (in_word + config.beta) / all
+            local[..length].iter().filter(|topic| usize::from(**topic) == k).count() as f64 - excluded;
+        let in_word = f64::from(words.row(0)[k]) - excluded;
+        let denominator = f64::from(totals.row(0)[k]) - excluded + words.rows() as f64 * config.beta;
+        (in_document + config.alpha) * (in_word + config.beta) / denominator
     };
     (0..config.topics).map(weight).collect()
 }
 
 /// Reads a docword file from the shared data sets, or prints a notice and returns `None` if it is missing.
-fn shared(path: &str) -> Option<(Rows, usize)> {
+fn read_shared_corpus(path: &str) -> Option<(Rows, usize)> {
     let path = format!("{}/../../../shared/data/{path}", env!("CARGO_MANIFEST_DIR"));
     let output = std::process::Command::new("gzip").args(["-dc", &path]).output().unwrap();
     if !output.status.success() {
@@ -123,7 +127,7 @@ fn shared(path: &str) -> Option<(Rows, usize)> {
 
 #[test]
 fn reuters_likelihood_matches_python_package_on_one_two_and_four_lanes() {
-    let Some((rows, words)) = shared("reuters-395/docword.reuters395.txt.gz") else { return };
+    let Some((rows, words)) = read_shared_corpus("reuters-395/docword.reuters395.txt.gz") else { return };
     let config = config(20, Sampler::Auto);
     let sparse = Config { sampler: Sampler::Sparse, ..config.clone() };
     let mh = Config { sampler: Sampler::Mh, ..config.clone() };
@@ -152,8 +156,11 @@ fn reuters_likelihood_matches_python_package_on_one_two_and_four_lanes() {
 }
 
 /// Trains under `rotation` with three lanes.
-fn rotated(config: &Config, seed: u64) -> dunlin::run::event::Outcome {
-    let source = Source::new(data(&themes(90, 60, 4), 60, 6), Some(data(&themes(20, 60, 5), 60, 2)));
+fn train_with_rotation(config: &Config, seed: u64) -> dunlin::run::event::Outcome {
+    let source = Source::new(
+        data(&synthetic_corpus(90, 60, 4), 60, 6),
+        Some(data(&synthetic_corpus(20, 60, 5), 60, 2)),
+    );
     let run = crate::run("lda", "documents").expect("known");
     let mut run = dunlin::run::Run { lanes: 3, strategy: StrategySpec::Rotation, seed, ..run };
     run.settings = serde_json::to_value(config).expect("a value");
@@ -167,19 +174,19 @@ fn rotation_preserves_the_posterior() {
         [(20, Sampler::Ahead), (40, Sampler::Sparse), (40, Sampler::Mh)].into_iter().take(cases(1, 3))
     {
         let config = config(topics, sampler);
-        let first = rotated(&config, 1);
+        let first = train_with_rotation(&config, 1);
         let (error, count) = first.report.merge_error["totals"];
         assert!(error > 0.0 && error < 0.5 * count as f64, "{error} over {count} laps and lanes");
         // The posterior must match single-lane training. Single runs differ by 0.045, and means of twelve by
         // 0.018.
         let (mut mean, mut one_lane) = (0.0, 0.0);
         for seed in 1..=12 {
-            mean += rotated(&config, seed).metrics["train_loglik_per_token"] / 12.0;
+            mean += train_with_rotation(&config, seed).metrics["train_loglik_per_token"] / 12.0;
             let mut serial =
-                Serial::<Lda>::new(&config, data(&themes(90, 60, 4), 60, 6), 1, 1, seed).unwrap();
+                Serial::<Lda>::new(&config, data(&synthetic_corpus(90, 60, 4), 60, 6), 1, 1, seed).unwrap();
             (0..60).for_each(|_| serial.epoch().expect("finite"));
             one_lane += metric(&serial.metrics(None), "train_loglik_per_token") / 12.0;
         }
-        assert!((mean - one_lane).abs() < 0.06, "{sampler:?}: {mean}, alone {one_lane}");
+        assert!((mean - one_lane).abs() < 0.06, "{sampler:?}: {mean}, one lane {one_lane}");
     }
 }

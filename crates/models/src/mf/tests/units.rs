@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns the rescaled metrics after ten epochs on ratings multiplied by `unit`.
-fn trained_in(unit: f32, solver: Solver) -> [f64; 2] {
+fn metrics_at_scale(unit: f32, solver: Solver) -> [f64; 2] {
     let mut train = synthetic(90, 40, 12, 12, 3);
     for block in &mut train.blocks {
         let Contents::Ratings(ratings) = &mut block.contents else { unreachable!("ratings") };
@@ -26,9 +26,9 @@ fn trained_in(unit: f32, solver: Solver) -> [f64; 2] {
 #[test]
 fn training_is_invariant_to_rating_scale() {
     for solver in [Solver::Sgd, Solver::Als] {
-        let [error, objective] = trained_in(1.0, solver);
+        let [error, objective] = metrics_at_scale(1.0, solver);
         for unit in [1e-7, 0.1, 20.0, 1e6] {
-            let [scaled_error, value] = trained_in(unit, solver);
+            let [scaled_error, value] = metrics_at_scale(unit, solver);
             assert!(
                 (scaled_error / error - 1.0).abs() < 0.05,
                 "{unit}, {solver:?}: {scaled_error} instead of {error}"

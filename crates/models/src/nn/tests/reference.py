@@ -22,10 +22,10 @@ def checksum(tensor: torch.Tensor, seed: int) -> float:
 def initialize(net: nn.Module) -> None:
     """Initializes the parameters from one flat array."""
     parameters = list(net.parameters())
-    values = 0.4 * numbers(sum(each.numel() for each in parameters), 5)
-    for each in parameters:
-        each.data = values[: each.numel()].reshape(each.shape).clone()
-        values = values[each.numel() :]
+    values = 0.4 * numbers(sum(parameter.numel() for parameter in parameters), 5)
+    for parameter in parameters:
+        parameter.data = values[: parameter.numel()].reshape(parameter.shape).clone()
+        values = values[parameter.numel() :]
 
 
 def lenet() -> None:
@@ -38,8 +38,8 @@ def lenet() -> None:
     loss = functional.cross_entropy(net(numbers(3 * 256, 1).reshape(3, 1, 16, 16)), torch.tensor([2, 0, 3]), reduction="sum")
     loss.backward()
     print(f"lenet\tloss\t{float(loss):.9g}")
-    for number, each in enumerate(net.parameters()):
-        print(f"lenet\t{number}\t{checksum(each.grad, number):.9g}")
+    for number, parameter in enumerate(net.parameters()):
+        print(f"lenet\t{number}\t{checksum(parameter.grad, number):.9g}")
 
 
 def steps(name: str, optimizer_class: type[torch.optim.Optimizer], **settings: float) -> None:
@@ -51,7 +51,7 @@ def steps(name: str, optimizer_class: type[torch.optim.Optimizer], **settings: f
         optimizer.zero_grad()
         functional.cross_entropy(net(numbers(4 * 6, step).reshape(4, 6)), torch.tensor([0, 1, 2, 1])).backward()
         optimizer.step()
-    after = torch.cat([each.data.flatten() for each in net.parameters()])
+    after = torch.cat([parameter.data.flatten() for parameter in net.parameters()])
     print(f"{name}\tparameters\t{checksum(after, 9):.9g}")
 
 
