@@ -26,14 +26,12 @@
 
 mod closed_form;
 mod details;
-mod divergence;
 mod kernel;
 mod nca;
 mod pairs;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod validate;
 
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, StrategyKind, TrainingContext};
@@ -48,6 +46,7 @@ use pairs::Rows;
 pub use pairs::{Pairs, Source};
 use settings::Options;
 pub use settings::{Config, Solver};
+use std::ops::ControlFlow;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Dml, Options>();
@@ -61,6 +60,8 @@ const CLASSES: usize = 3;
 /// Up to this many features, `nca` pads L with zeros to a square matrix, which is the shape that `rank = 0`
 /// requests.
 const MAX_PADDED_FEATURES: usize = 4096;
+/// The largest fraction of rows that may have no other row in their block.
+const MAX_UNPAIRED: f64 = 0.05;
 
 /// The distance metric learning model; see the module documentation.
 #[derive(Clone, Debug)]
@@ -242,6 +243,138 @@ impl Dml {
         // The closed form uses all rows, so no pair can be held out.
         pairs.shuffled(if self.is_closed_form { 0.0 } else { self.config.held_out }, &mut rng)
     }
+
+    /// Checks that there are both similar and dissimilar pairs. Similar pairs alone shrink L to zero, and
+    /// dissimilar pairs alone are satisfied by any large L.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if a kind of pair is missing or too many rows cannot be paired, and
+    /// [`Error::Usage`] if explicit pairs were requested but not read.
+    fn check_pairs(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<()> {
+        let has_explicit_pairs = self.config.pairs_file.is_some() || self.config.source == Source::Adjacent;
+        let [mut similar, mut dissimilar] = [false; 2];
+        let mut seen = vec![false; self.shape.classes.len()];
+        let (mut count, mut unpaired_rows, mut result) = (0, 0, Ok(()));
+        let mut visit = |block: &Block| {
+            count += 1;
+            unpaired_rows += usize::from(block.rows() == 1);
+            if result.is_err() || (similar && dissimilar && !self.trains_on_pairs()) {
+                return ControlFlow::Break(());
+            }
+            if similar && dissimilar {
+                return ControlFlow::Continue(());
+            }
+            let Some(rows) = Rows::of(block) else {
+                result = Err(Error::Data("dml: a block has no labeled rows".into()));
+                return ControlFlow::Break(());
+            };
+            if has_explicit_pairs && !matches!(block.contents, Contents::Pairs(_)) {
+                let text = "dml: pairs_file or source=adjacent is set, but the data was read without pairs; read \
+                 it with the options from Model::reading";
+                result = Err(Error::Usage(text.into()));
+                return ControlFlow::Break(());
+            }
+            if !self.trains_on_pairs() {
+                for class in rows.classes() {
+                    let Some(class_seen) = seen.get_mut(*class as usize) else { continue };
+                    similar |= std::mem::replace(class_seen, true);
+                }
+                dissimilar = seen.iter().filter(|seen| **seen).count() > 1;
+            } else {
+                let pairs = self.training_pairs(block, &rows, seed);
+                let trained = &pairs.similar[..pairs.trained()];
+                similar |= trained.contains(&true);
+                dissimilar |= trained.contains(&false);
+            }
+            ControlFlow::Continue(())
+        };
+        for lane in 0..lanes {
+            blocks(lane, &mut visit)?;
+        }
+        result?;
+        let kind = match (similar, dissimilar) {
+            (true, true)
+                if self.trains_on_pairs() && unpaired_rows as f64 > MAX_UNPAIRED * self.shape.rows as f64 =>
+            {
+                return Err(Error::Data(format!(
+                    "dml: solver=descent draws pairs within blocks and would ignore {unpaired_rows} of {} rows, which are alone in theirs; \
+                     use fewer --blocks, or solver=nca",
+                    self.shape.rows
+                )));
+            }
+            (true, true) => return Ok(()),
+            (false, false) => "pair",
+            (false, true) => "similar pair",
+            (true, false) => "dissimilar pair",
+        };
+        Err(self.missing_pairs_error(kind, count))
+    }
+
+    /// Returns the error for a missing `kind` of pair, with advice that fits the pair source.
+    fn missing_pairs_error(&self, kind: &str, blocks: usize) -> Error {
+        let held_out_note = match self.config.held_out {
+            fraction if fraction > 0.0 && self.trains_on_pairs() => {
+                format!(" after excluding those held out ({fraction} of all pairs)")
+            }
+            _ => String::new(),
+        };
+        let advice = match (&self.config.pairs_file, self.config.source) {
+            (Some(file), _) => format!(
+                "{} must list both similar pairs (row row 1) and dissimilar pairs (row row -1)",
+                file.display()
+            ),
+            (None, Source::Adjacent) => {
+                "source=adjacent: rows 2r and 2r + 1 must have equal labels for some r and different \
+                 labels for others"
+                    .into()
+            }
+            (None, Source::Labels) if !self.trains_on_pairs() => {
+                "the data needs at least two classes, one of them with at least two rows".into()
+            }
+            (None, Source::Labels) => format!(
+                "pairs are sampled by label within each of {blocks} blocks; add rows, increase pairs, \
+                 use fewer --blocks or --lanes, use solver=nca, or list pairs with pairs_file"
+            ),
+        };
+        Error::Data(format!("dml: no {kind} to train on{held_out_note}; {advice}"))
+    }
+
+    /// Returns tr(LᵀL) − log det(LᵀL) − d, which is infinite if L is singular.
+    fn divergence(&self, params: &Params) -> f64 {
+        let (table, rank) = (params.table::<f32>(MAP), self.rank);
+        let mut gram = vec![0.0f64; rank * rank];
+        let mut row = vec![0.0f64; rank];
+        for feature in 0..self.shape.columns {
+            row.iter_mut().zip(table.row(feature)).for_each(|(out, value)| *out = f64::from(*value));
+            for (out, left) in gram.chunks_exact_mut(rank).zip(&row) {
+                out.iter_mut().zip(&row).for_each(|(out, right)| *out += left * right);
+            }
+        }
+        let trace: f64 = (0..rank).map(|i| gram[i * rank + i]).sum();
+        trace - log_determinant(&mut gram, rank) - rank as f64
+    }
+}
+
+/// Returns the log determinant of a symmetric positive definite matrix, or −∞ if it is singular. Overwrites
+/// the lower triangle with the Cholesky factor.
+fn log_determinant(matrix: &mut [f64], size: usize) -> f64 {
+    let mut sum = 0.0;
+    for i in 0..size {
+        let (done, rest) = matrix.split_at_mut(i * size);
+        let row = &mut rest[..size];
+        for j in 0..i {
+            let earlier = &done[j * size..][..=j];
+            let product: f64 = row[..j].iter().zip(earlier).map(|(a, b)| a * b).sum();
+            row[j] = (row[j] - product) / earlier[j];
+        }
+        let pivot = row[i] - row[..i].iter().map(|v| v * v).sum::<f64>();
+        if pivot.is_nan() || pivot <= 0.0 {
+            return f64::NEG_INFINITY;
+        }
+        row[i] = pivot.sqrt();
+        sum += pivot.ln();
+    }
+    sum
 }
 
 impl Algorithm for Dml {

@@ -5,13 +5,13 @@
 //! x·a to rows of a table. K is processed in panels of compile-time width. Products use single precision
 //! and the same summation order on every instruction set; totals over rows use double precision.
 
-mod seed;
+mod reseed;
 
 use dunlin::data::Rows;
 use dunlin::data::{Block, Contents, Names, SparseRows, tsv_cell};
 use dunlin::{Error, Result, Shape, Table, TableMut};
 use dunlin_math::isa::{self, Kernel};
-pub(crate) use seed::{ReseedSlot, worst_row};
+pub(crate) use reseed::{ReseedSlot, worst_row};
 
 /// The density below which dense rows are converted to sparse rows. Both layouts are about equally fast at
 /// this density.

@@ -11,7 +11,7 @@
 //! hundred. `mh` takes two Metropolis-Hastings steps with the same stationary distribution, at a cost
 //! independent of the number of topics.
 //!
-//! The samplers are in `dense`, `sparse` and `mh` (with `mh_counts`). They use the 16-wide vectors of
+//! The samplers are in `dense`, `sparse` and `mh`. They use the 16-wide vectors of
 //! `dunlin_math::simd`, which give bitwise identical results on every CPU. `quality` computes
 //! likelihoods and the topic proportions of new documents.
 
@@ -19,7 +19,6 @@ mod assignments;
 mod dense;
 mod details;
 mod mh;
-mod mh_counts;
 mod prior;
 pub(crate) mod quality;
 mod sparse;

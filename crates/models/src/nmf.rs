@@ -15,7 +15,7 @@
 //!
 //! W and H start as absolute values of normal noise, scaled to the mean of X, like scikit-learn's `random`
 //! initialization. A component that is unused or all zero is replaced by the worst-fitting row
-//! (`factors/seed.rs`).
+//! (`factors/reseed.rs`).
 
 mod details;
 pub(crate) mod product;

@@ -14,7 +14,7 @@
 //! without the curvature A, which is a different algorithm and needs a step size.
 //!
 //! Atoms are initialized from data rows. An unused atom is replaced by the worst-fitting row
-//! (`factors/seed.rs`).
+//! (`factors/reseed.rs`).
 
 mod code;
 mod details;

@@ -4,9 +4,8 @@
 //! S) + tr(M⁻¹ T) is the geometric mean S⁻¹ # T, the solution of M S M = T (Zadeh, Hosseini and Sra 2016). It
 //! is computed by the arithmetic-harmonic mean iteration on S⁻¹ and T, which converges in about ten steps.
 
-use super::divergence::log_determinant;
 use super::pairs::Rows;
-use super::{CLASSES, Dml, MAP, MOMENTS, SQUARES};
+use super::{CLASSES, Dml, MAP, MOMENTS, SQUARES, log_determinant};
 use crate::factors::flat;
 use crate::nmf::product::add_products;
 use dunlin::{Error, Params, Result};

@@ -1,5 +1,4 @@
-mod reference;
-mod sources;
+//! Tests of metric learning against a scalar reference and finite differences, and of pair sampling.
 
 use super::*;
 use crate::testing::at;
@@ -7,7 +6,6 @@ use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair};
 use dunlin::placement::share;
-use reference::differences;
 
 /// Returns the default settings with the `descent` solver.
 fn descent() -> Config {
@@ -324,4 +322,308 @@ fn eight_workers_match_one_on_a_tiny_dataset() {
         outcome.metrics["train_objective"]
     };
     assert!((metrics(8) / metrics(1) - 1.0).abs() < 1e-2, "{} {}", metrics(8), metrics(1));
+}
+
+/// Returns the scaled differences of the pairs of block 0, in the order of epoch 0.
+fn differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
+    let block = &model.blocks()[0];
+    let unit = Unit { seed: 4, ..Unit::alone(block) };
+    let (pairs, rows) = (&model.locals[0], Rows::of(block).unwrap());
+    let scales = model.algorithm.scales(&model.params);
+    let order = pairs::order(&unit, pairs.trained());
+    let scaled_difference = |at: &u32| {
+        let mut difference = vec![0.0; scales.len()];
+        rows.difference(pairs.rows[*at as usize], |column, value| {
+            difference[column] = value * scales[column]
+        });
+        (difference, pairs.similar[*at as usize])
+    };
+    order.iter().map(scaled_difference).collect()
+}
+
+/// Runs one epoch of the documented algorithm in scalar arithmetic. `map[j]` is column j of L.
+fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Config) {
+    let (features, rank) = (map.len(), map[0].len());
+    let [rate, lambda, margin, prior] =
+        [config.rate, config.lambda, config.margin, config.prior].map(|value| value as f32);
+    for batch in pairs.chunks(config.batch) {
+        let mut embeddings = Vec::new();
+        for (difference, similar) in batch {
+            let mut embedding = vec![0.0f32; rank];
+            for (value, column) in difference.iter().zip(&*map).filter(|(value, _)| **value != 0.0) {
+                embedding.iter_mut().zip(column).for_each(|(z, l)| *z = value.mul_add(*l, *z));
+            }
+            let distance = squared_norm(&embedding);
+            let weight = if *similar {
+                1.0
+            } else if distance < margin {
+                -lambda
+            } else {
+                0.0
+            };
+            embeddings.push((embedding, weight));
+        }
+        let size = batch.len() as f32;
+        if prior == 0.0 {
+            let step = -rate * features as f32 * 2.0 / size;
+            for ((embedding, weight), (difference, _)) in embeddings.iter().zip(batch) {
+                for (value, column) in difference.iter().zip(&mut *map) {
+                    let delta = step * weight * value;
+                    if delta != 0.0 {
+                        column.iter_mut().zip(embedding).for_each(|(l, z)| *l = delta.mul_add(*z, *l));
+                    }
+                }
+            }
+            continue;
+        }
+        let (prior_weight, pair_weight) =
+            (prior / (1.0 + prior), 2.0 * features as f32 / (size * (1.0 + prior)));
+        let mut gram = vec![vec![0.0f32; rank]; rank];
+        let rows = embeddings
+            .iter()
+            .map(|(embedding, weight)| (embedding, weight * pair_weight))
+            .filter(|row| row.1 != 0.0);
+        for (row, weight) in rows.chain(map.iter().map(|column| (column, prior_weight))) {
+            for (i, sums) in gram.iter_mut().enumerate() {
+                sums.iter_mut()
+                    .zip(row)
+                    .for_each(|(sum, value)| *sum = (weight * row[i]).mul_add(*value, *sum));
+            }
+        }
+        (0..rank).for_each(|i| gram[i][i] -= prior_weight);
+        let stride = TableSpec::new("L", 1, rank).stride();
+        let flat: Vec<f32> =
+            gram.iter().flat_map(|row| row.iter().copied().chain(vec![0.0; stride - rank])).collect();
+        let norm = squared_norm(&flat).sqrt();
+        let step = if rate * norm > 0.7 { 0.7 / norm } else { rate };
+        for column in &mut *map {
+            for (value, row) in column.clone().iter().zip(&gram) {
+                column.iter_mut().zip(row).for_each(|(l, g)| *l = (-step * value).mul_add(*g, *l));
+            }
+        }
+    }
+}
+
+fn squared_norm(values: &[f32]) -> f32 {
+    let mut sums = vec![0.0f32; 16];
+    values.iter().enumerate().for_each(|(at, v)| sums[at % 16] = v.mul_add(*v, sums[at % 16]));
+    while sums.len() > 1 {
+        let half = sums.len() / 2;
+        sums = (0..half).map(|at| sums[at] + sums[at + half]).collect();
+    }
+    sums[0]
+}
+
+#[test]
+fn one_lane_matches_a_scalar_loop_at_every_instruction_level() {
+    for (features, rank, prior) in [(5, 0, 1.5), (12, 0, 0.3), (19, 0, 1.0), (12, 5, 0.0), (9, 0, 0.0)] {
+        let config = Config { rank, prior, ..FULL_RANK };
+        let mut model = new_model(&config, synthetic(60, features, 1, 8), 1);
+        let map = model.params.table::<f32>(MAP);
+        let mut expected: Vec<Vec<f32>> = (0..features).map(|row| map.row(row).to_vec()).collect();
+        scalar_epoch(&mut expected, &differences(&model), &config);
+        model.epoch().unwrap();
+        for level in levels() {
+            let mut other = new_model(&config, synthetic(60, features, 1, 8), 1);
+            other.algorithm = other.algorithm.at_level(level);
+            other.epoch().unwrap();
+            assert_eq!(bits(&table(&other)), bits(&table(&model)), "{level:?}");
+        }
+        let map = model.params.table::<f32>(MAP);
+        for (row, expected) in expected.iter().enumerate() {
+            assert_eq!(bits(map.row(row)), bits(expected), "{features} features, rank {rank}, prior {prior}");
+            assert!(expected.iter().all(|value| value.is_finite()));
+        }
+    }
+}
+
+/// Returns the objective J in double precision. `map` is L in row-major order, (rank, features).
+fn objective(map: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features: usize) -> f64 {
+    let mut sum = 0.0;
+    for (difference, similar) in pairs {
+        let embedding = map
+            .chunks(features)
+            .map(|row| -> f64 { row.iter().zip(difference).map(|(l, v)| l * f64::from(*v)).sum() });
+        let distance: f64 = embedding.map(|z| z * z).sum();
+        sum += if *similar { distance } else { config.lambda * (config.margin - distance).max(0.0) };
+    }
+    let mut objective = sum / pairs.len() as f64;
+    if config.prior > 0.0 {
+        let mut gram = vec![0.0; features * features];
+        for (i, left) in map.chunks(features).enumerate() {
+            for (j, right) in map.chunks(features).enumerate() {
+                gram[i * features + j] = left.iter().zip(right).map(|(a, b)| a * b).sum();
+            }
+        }
+        let trace: f64 = map.iter().map(|v| v * v).sum();
+        let divergence = trace - log_determinant(&mut gram, features) - features as f64;
+        objective += config.prior / (2.0 * features as f64) * divergence;
+    }
+    objective
+}
+
+/// A full-batch step follows the numerical gradient, multiplied by LᵀL if the prior is enabled.
+#[test]
+fn step_matches_the_numerical_gradient() {
+    for prior in [0.0, 1.5] {
+        let (features, rate) = (4, 1e-3);
+        let config = Config { prior, rate, batch: 10_000, ..FULL_RANK };
+        let mut model = new_model(&config, synthetic(40, features, 1, 3), 1);
+        model.epoch().unwrap(); // Move away from the identity.
+        let config = Config { rate: 0.1, ..config };
+        model.algorithm.config = config.clone();
+        (0..3).for_each(|_| model.epoch().unwrap());
+        let config = Config { rate, ..config };
+        model.algorithm.config = config.clone();
+        let pairs = differences(&model);
+        let map = |model: &Serial<Dml>| -> Vec<f64> {
+            let table = model.params.table::<f32>(MAP);
+            (0..16).map(|at| f64::from(table.row(at % 4)[at / 4])).collect()
+        };
+        let before = map(&model);
+        model.epoch().unwrap();
+        let after = map(&model);
+        let gradient: Vec<f64> = (0..16)
+            .map(|at| {
+                let shifted = |delta: f64| {
+                    let mut map = before.clone();
+                    map[at] += delta;
+                    objective(&map, &pairs, &config, features)
+                };
+                (shifted(1e-6) - shifted(-1e-6)) / 2e-6
+            })
+            .collect();
+        let product = |a: &[f64], b: &[f64]| -> Vec<f64> {
+            (0..16).map(|at| (0..4).map(|k| a[at / 4 * 4 + k] * b[k * 4 + at % 4]).sum()).collect()
+        };
+        let transposed: Vec<f64> = (0..16).map(|at| before[at % 4 * 4 + at / 4]).collect();
+        let metric = product(&transposed, &before);
+        let direction = if prior > 0.0 { product(&gradient, &metric) } else { gradient };
+        for at in 0..16 {
+            let actual = (before[at] - after[at]) / (rate * 4.0 / (1.0 + prior));
+            assert!((actual - direction[at]).abs() < 1e-3, "{prior} {at}: {actual} {}", direction[at]);
+        }
+    }
+}
+
+#[test]
+fn pairs_follow_the_labels() {
+    let train = synthetic(100, 3, 2, 1);
+    let model = new_model(&Config { pairs: 101, held_out: 0.25, ..descent() }, train, 1);
+    for (block, pairs) in model.blocks().iter().zip(&model.locals) {
+        let classes = Rows::of(block).unwrap().classes();
+        assert_eq!((pairs.rows.len(), pairs.held_out), (51, 12));
+        for ([a, b], similar) in pairs.rows.iter().zip(&pairs.similar) {
+            assert_ne!(a, b);
+            assert_eq!(classes[*a as usize] == classes[*b as usize], *similar);
+        }
+        let similar = pairs.similar.iter().filter(|similar| **similar).count();
+        assert_eq!(similar, 26);
+    }
+    let one_class = data(&[1.0, 2.0, 3.0, 4.0], &[1, 1, UNKNOWN, 1], 1);
+    let rows = Rows::of(&one_class.blocks[0]).unwrap();
+    let pairs = Pairs::sample(&rows, 10, &mut stream(1, "test-draw", &[]));
+    assert_eq!(pairs.rows.len(), 5);
+    assert!(pairs.rows.iter().flatten().one_row_per_block(|row| *row != 2));
+    assert!(pairs.similar.iter().one_row_per_block(|similar| *similar));
+}
+
+/// Pairs adjacent rows of `data` and partitions the pairs into `blocks` blocks.
+fn adjacent(data: Data, blocks: usize) -> Data {
+    pair(data, "test", &Pairing::Adjacent, blocks, false).unwrap()
+}
+
+#[test]
+fn held_out_pairs_are_independent_of_block_boundaries() {
+    let config = Config { source: Source::Adjacent, held_out: 0.15, ..descent() };
+    let held = |input_blocks: usize, blocks: usize| {
+        let model = new_model(&config, adjacent(synthetic(200, 3, input_blocks, 8), blocks), 1);
+        let mut held = Vec::new();
+        for (block, pairs) in model.blocks().iter().zip(&model.locals) {
+            let rows = Rows::of(block).unwrap();
+            for at in pairs.trained()..pairs.rows.len() {
+                let mut difference = Vec::new();
+                rows.difference(pairs.rows[at], |_, value| difference.push(value.to_bits()));
+                held.push((difference, pairs.similar[at]));
+            }
+        }
+        held.sort();
+        held
+    };
+    let (one, many) = (held(1, 1), held(3, 17));
+    assert_eq!((one.len(), &one), (15, &many));
+    let moments = |blocks| new_model(&config, adjacent(synthetic(200, 3, 2, 8), blocks), 1);
+    let scales = |model: &Serial<Dml>| model.algorithm.scales(&model.params);
+    let (one, many) = (scales(&moments(1)), scales(&moments(17)));
+    assert!(
+        one.iter().zip(&many).one_row_per_block(|(one, many)| (one / many - 1.0).abs() < 1e-6),
+        "{one:?} {many:?}"
+    );
+}
+
+#[test]
+fn explicit_pairs_train_on_one_or_several_lanes() {
+    let config = Config { source: Source::Adjacent, ..descent() };
+    for lanes in [1, 3] {
+        let (train, rows) = (adjacent(synthetic(800, 8, 1, 1), 6), synthetic(300, 8, 1, 2));
+        let mut model = new_model(&config, train, lanes);
+        let error = |model: &Serial<Dml>| {
+            model.algorithm.knn_error(&model.params, &rows.blocks, &rows.blocks, 4).unwrap()
+        };
+        let (objective, before) = (metric(&model, "train_objective"), error(&model));
+        (0..10).for_each(|_| model.epoch().unwrap());
+        let (objective_after, after) = (metric(&model, "train_objective"), error(&model));
+        assert!(objective_after < 0.95 * objective, "{lanes} lanes: {objective} to {objective_after}");
+        assert!(after < 0.5 * before, "{lanes} lanes: {before} to {after}");
+    }
+}
+
+#[test]
+fn test_metrics_are_independent_of_block_boundaries() {
+    let mut model = new_model(&descent(), synthetic(300, 6, 3, 1), 1);
+    (0..3).for_each(|_| model.epoch().unwrap());
+    // Sort by class, so that a single block cannot form dissimilar pairs.
+    let mut order: Vec<(u32, Vec<f32>)> = Vec::new();
+    if let Contents::Dense(rows) = &synthetic(120, 6, 1, 7).blocks[0].contents {
+        order = rows.classes.iter().copied().zip(rows.values.chunks(6).map(<[f32]>::to_vec)).collect();
+    }
+    order.sort_by_key(|row| row.0);
+    let classes: Vec<u32> = order.iter().map(|row| row.0).collect();
+    let values: Vec<f32> = order.into_iter().flat_map(|row| row.1).collect();
+    let measured = |input_blocks: usize, blocks: usize| {
+        let test =
+            pair(data(&values, &classes, input_blocks), "test", &Pairing::Labels, blocks, true).unwrap();
+        let metrics = model.metrics(Some(&test));
+        ["test_pair_loss", "test_pair_accuracy"]
+            .map(|name| metrics.iter().find(|metric| metric.0 == name).unwrap().1)
+    };
+    let one = measured(1, 1);
+    for (input_blocks, blocks) in [(7, 1), (1, 20), (40, 240)] {
+        let other = measured(input_blocks, blocks);
+        assert!((other[0] / one[0] - 1.0).abs() < 1e-12, "{input_blocks} {blocks}: {one:?} {other:?}");
+        assert_eq!(other[1], one[1], "{input_blocks} {blocks}");
+    }
+}
+
+#[test]
+fn missing_similar_or_dissimilar_pairs_are_rejected() {
+    let assert_rejected = |config: &Config, train: Data, parts: &[&str]| {
+        let error = Serial::<Dml>::new(config, train, 1, 1, 1).err().unwrap();
+        assert_eq!(error.status(), 2);
+        assert!(parts.iter().one_row_per_block(|part| error.to_string().contains(part)), "{error}");
+    };
+    let values: Vec<f32> = (0..16).map(|at| at as f32).collect();
+    let one_class = data(&values, &[1; 8], 1);
+    assert_rejected(&descent(), one_class.clone(), &["no dissimilar pair", "1 blocks", "pairs_file"]);
+    let one_row_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 8);
+    assert_rejected(&descent(), one_row_per_block, &["no pair to train on", "8 blocks", "--blocks"]);
+    let distinct_classes_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 4);
+    assert_rejected(&descent(), distinct_classes_per_block, &["no similar pair", "4 blocks"]);
+    let explicit_pairs = Config { source: Source::Adjacent, ..descent() };
+    assert_rejected(
+        &explicit_pairs,
+        adjacent(one_class.clone(), 2),
+        &["no dissimilar pair", "source=adjacent", "held out (0.1"],
+    );
+    assert_rejected(&explicit_pairs, one_class, &["read without pairs", "Model::reading"]);
 }

@@ -1,3 +1,5 @@
+//! Tests of implicit ALS against the dense objective and a full sort of the scores.
+
 use super::*;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;

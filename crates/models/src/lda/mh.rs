@@ -16,6 +16,7 @@
 //! are pipelined: the first stage prefetches the proposing tokens, the second prefetches the counts of
 //! their current topics, and the third reads the actual proposals and takes the steps.
 
+mod counts;
 mod plan;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -23,8 +24,8 @@ mod tests;
 
 use super::by_document;
 use super::dense::Sweep;
-use super::mh_counts::Counts;
 use super::prior::Prior;
+use counts::Counts;
 use dunlin::data::Documents;
 use dunlin::table::prefetch;
 use dunlin_math::isa::Isa;

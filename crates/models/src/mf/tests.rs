@@ -1,5 +1,4 @@
-mod als;
-mod units;
+//! Tests of SGD and ALS against reference loops, and on ratings of any scale.
 
 use super::*;
 use crate::testing::at;
@@ -362,4 +361,106 @@ fn movielens_reaches_the_published_error() {
         });
         assert!(reached.is_some(), "{lanes} lanes: {:?}", model.metrics(Some(&test)));
     }
+}
+
+/// Trains with `solver=als`.
+fn train_als(workers: usize, lanes: usize, epochs: usize) -> dunlin::run::event::Outcome {
+    let source = dunlin::train::Source::new(synthetic(90, 40, 12, 12, 3), None);
+    let strategy = dunlin::strategy::StrategySpec::Rotation;
+    let run = crate::run("mf", "ratings").expect("known");
+    let mut run = dunlin::run::Run { workers, lanes, strategy, ..run };
+    run.settings =
+        serde_json::to_value(Config { solver: Solver::Als, rank: 4, ..Config::default() }).unwrap();
+    run.stop.epochs = epochs;
+    crate::train(&dunlin::comm::Cluster::Threads(workers), &run, &source).expect("trained")
+}
+
+#[test]
+fn als_decreases_objective_every_epoch_and_matches_sgd() {
+    let mut before = f64::INFINITY;
+    for epochs in 1..8 {
+        let now = train_als(1, 1, epochs).metrics["train_objective"];
+        assert!(now < before, "epoch {epochs}: {now} after {before}");
+        before = now;
+    }
+    let als_objective = train_als(1, 1, 60).metrics["train_objective"];
+    let config = Config { rank: 4, rate: 0.05, decay: 0.05, ..Config::default() };
+    let mut serial = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 1, 1, 1).unwrap();
+    (0..400).for_each(|_| serial.epoch().unwrap());
+    let sgd_objective = serial.metrics(None).iter().find(|(name, _)| *name == "train_objective").unwrap().1;
+    assert!(als_objective < sgd_objective * 1.02, "ALS {als_objective}, SGD {sgd_objective}");
+}
+
+#[test]
+fn als_is_reproducible_across_workers_and_requires_rotation() {
+    let (one_lane, first) = (train_als(1, 1, 20), train_als(1, 3, 20));
+    assert_eq!(train_als(2, 3, 20).metrics, first.metrics);
+    assert_eq!(train_als(3, 3, 20).metrics, first.metrics);
+    // A single lane sums in a different order.
+    let [one, three] = [&one_lane, &first].map(|outcome| outcome.metrics["train_objective"]);
+    assert!((one / three - 1.0).abs() < 1e-4, "{one} and {three}");
+    let config = Config { solver: Solver::Als, rank: 4, ..Config::default() };
+    let error = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 3, 1, 1).expect_err("rejected");
+    assert!(error.to_string().contains("use --strategy rotation"), "{error}");
+}
+
+/// Returns the rescaled metrics after ten epochs on ratings multiplied by `unit`.
+fn metrics_at_scale(unit: f32, solver: Solver) -> [f64; 2] {
+    let mut train = synthetic(90, 40, 12, 12, 3);
+    for block in &mut train.blocks {
+        let Contents::Ratings(ratings) = &mut block.contents else { unreachable!("ratings") };
+        ratings.ratings.iter_mut().for_each(|rating| *rating *= unit);
+    }
+    train.shape.mean_target *= f64::from(unit);
+    train.shape.mean_square *= f64::from(unit).powi(2);
+    train.shape.min_target *= unit;
+    train.shape.max_target *= unit;
+    // Ratings from 1 to 5 are normally unscaled. Scale them by their standard deviation, like the others.
+    let deviation = (train.shape.mean_square - train.shape.mean_target.powi(2)).sqrt();
+    let config =
+        Config { solver, rank: 8, unit: if unit == 1.0 { deviation } else { 0.0 }, ..Config::default() };
+    let mut model = Serial::<Mf>::new(&config, train, 1, 1, 1).unwrap();
+    (0..10).for_each(|_| model.epoch().unwrap());
+    let unit = f64::from(unit);
+    [metric(&model, None, "train_rmse") / unit, metric(&model, None, "train_objective") / unit.powi(2)]
+}
+
+#[test]
+fn training_is_invariant_to_rating_scale() {
+    for solver in [Solver::Sgd, Solver::Als] {
+        let [error, objective] = metrics_at_scale(1.0, solver);
+        for unit in [1e-7, 0.1, 20.0, 1e6] {
+            let [scaled_error, value] = metrics_at_scale(unit, solver);
+            assert!(
+                (scaled_error / error - 1.0).abs() < 0.05,
+                "{unit}, {solver:?}: {scaled_error} instead of {error}"
+            );
+            assert!((value / objective - 1.0).abs() < 0.05, "{unit}, {solver:?}: {value}, {objective}");
+        }
+    }
+}
+
+#[test]
+fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
+    let mut shape = synthetic(5, 5, 1, 1, 1).shape;
+    for (low, mean, high, deviation, expected) in [
+        (1.0, 3.5, 5.0, 1.1, 1.0),
+        (1.0, 4.7, 5.0, 0.4, 1.0),
+        (0.5, 3.0, 5.0, 1.1, 1.0),
+        (0.0, 50.0, 100.0, 20.0, 20.0),
+        (0.0, 2.0, 3200.0, 8.0, 100.0),
+        (3.0, 3.0, 3.0, 0.0, 1.0),
+    ] {
+        (shape.min_target, shape.mean_target, shape.max_target) = (low, mean, high);
+        shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
+        assert_eq!(unit(&shape), expected, "{low} to {high}");
+    }
+    // Play counts: all are 1, except for one of 10,000.
+    let mut rows: Vec<_> = (0..400).map(|at| (at / 10, at % 10, 1.0f32)).collect();
+    rows[200].2 = 10_000.0;
+    let mut train = data(&rows, [40, 10], 1, None);
+    (train.shape.min_target, train.shape.max_target) = (1.0, 10_000.0);
+    let mut model = Serial::<Mf>::new(&Config::default(), train, 1, 1, 1).unwrap();
+    (0..5).for_each(|_| model.epoch().unwrap());
+    assert!(metric(&model, None, "train_rmse") < 500.0); // the RMSE of predicting the mean
 }

@@ -1,8 +1,8 @@
 //! The parts of a token's Metropolis-Hastings steps that can be computed in advance.
 
+use super::counts::{NONE, Span};
 use super::{BATCH, Order};
 use crate::lda::dense::Sweep;
-use crate::lda::mh_counts::{NONE, Span};
 use dunlin::rng::Lanes;
 use dunlin::table::prefetch;
 

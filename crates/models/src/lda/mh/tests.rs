@@ -1,6 +1,8 @@
+//! Tests of the Metropolis-Hastings sampler against the exact posterior, and of its data structures.
+
 use super::super::{Config, Lda, Sampler};
+use super::counts::NONE;
 use super::*;
-use crate::lda::mh_counts::NONE;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Block, Contents, Data, Kind, Names, Shape};
 use dunlin::rng::stream;
