@@ -91,8 +91,8 @@ impl Product {
         }
     }
 
-    /// Sets the left factor, with shape (lines, depth). Its element (l, d) is `values[l * strides[0] + d *
-    /// strides[1]]`.
+    /// Sets the left factor, with shape (lines, depth). Its element (l, d) is
+    /// `values[l * strides[0] + d * strides[1]]`.
     pub fn left(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) -> &mut Product {
         match self.level {
             Isa::Avx512 => self.left.pack::<12>(values, strides, lines, depth),
@@ -101,8 +101,8 @@ impl Product {
         self
     }
 
-    /// Sets the right factor, with shape (depth, lines). Its element (d, l) is `values[l * strides[0] + d *
-    /// strides[1]]`.
+    /// Sets the right factor, with shape (depth, lines). Its element (d, l) is
+    /// `values[l * strides[0] + d * strides[1]]`.
     pub fn right(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) -> &mut Product {
         match self.level {
             Isa::Avx512 => self.right.pack::<32>(values, strides, lines, depth),

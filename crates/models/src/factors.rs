@@ -9,9 +9,11 @@ mod reseed;
 
 use dunlin::data::Rows;
 use dunlin::data::{Block, Contents, Names, SparseRows, tsv_cell};
+use dunlin::rng::Stream;
 use dunlin::{Error, Result, Shape, Table, TableMut};
 use dunlin_math::isa::{self, Kernel};
 pub(crate) use reseed::{ReseedSlot, worst_row};
+use std::collections::BTreeSet;
 
 /// The density below which dense rows are converted to sparse rows. Both layouts are about equally fast at
 /// this density.
@@ -70,6 +72,19 @@ pub(crate) fn check_initial(
     }
 }
 
+/// Samples `count` distinct indices below `total` uniformly, by Floyd's algorithm, and returns them in
+/// ascending order. Requires `count` ≤ `total`.
+pub(crate) fn sample_distinct(mut rng: Stream, total: usize, count: usize) -> Vec<usize> {
+    let mut sampled = BTreeSet::new();
+    for last in total - count..total {
+        let index = rng.below(last + 1);
+        if !sampled.insert(index) {
+            sampled.insert(last);
+        }
+    }
+    sampled.into_iter().collect()
+}
+
 /// Stores dense rows that are mostly zeros as sparse ones.
 pub(crate) fn sparsify(block: &mut Block) {
     let Contents::Dense(rows) = &mut block.contents else { return };
@@ -95,7 +110,7 @@ pub(crate) fn sparsify(block: &mut Block) {
 
 /// Runs a body for every (column, value) of row `$row`. Unlike [`Rows::each`] or `for_each`, this expands to
 /// a plain loop: a closure would be compiled outside the vectorized function.
-macro_rules! each {
+macro_rules! for_each_entry {
     ($rows:expr, $row:expr, |$column:ident, $value:ident| $body:block) => {
         match $rows {
             Rows::Dense { width, values, .. } => {
@@ -111,7 +126,7 @@ macro_rules! each {
 
 /// Splits `width` columns into panels of 32, 16, 8, 4, 2 and 1, and calls `$work::<P>` with the first column
 /// of each.
-macro_rules! panels {
+macro_rules! for_each_panel {
     ($width:expr, $self:ident . $work:ident) => {{
         let mut at = 0;
         while at < $width {
@@ -146,7 +161,7 @@ impl Kernel for Products<'_> {
     type Out = ();
     #[inline(always)]
     fn run(mut self) {
-        panels!(self.stride, self.panel);
+        for_each_panel!(self.stride, self.panel);
     }
 }
 
@@ -157,7 +172,7 @@ impl Products<'_> {
         let (factors, stride) = (&self.factors[at..], self.stride);
         for row in 0..self.rows.count() {
             let mut sums = [0.0f32; P];
-            each!(self.rows, row, |column, value| {
+            for_each_entry!(self.rows, row, |column, value| {
                 let start = column * stride;
                 if let Some(factor) = factors.get(start..).and_then(|rest| rest.first_chunk::<P>()) {
                     for p in 0..P {
@@ -190,7 +205,7 @@ impl Kernel for AddProducts<'_, '_, '_> {
     type Out = ();
     #[inline(always)]
     fn run(mut self) {
-        panels!(self.stride, self.panel);
+        for_each_panel!(self.stride, self.panel);
     }
 }
 
@@ -209,7 +224,7 @@ impl AddProducts<'_, '_, '_> {
             if is_zero {
                 continue;
             }
-            each!(self.rows, row, |column, value| {
+            for_each_entry!(self.rows, row, |column, value| {
                 if let Some(total) = self.totals.padded_mut(column)[at..].first_chunk_mut::<P>() {
                     let value = f64::from(*value);
                     for p in 0..P {

@@ -24,10 +24,11 @@ mod solve;
 #[cfg(test)]
 mod tests;
 
+use crate::mf::ratings;
 use crate::ranking::{self, Factors};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TrainingContext};
-use dunlin::data::{Contents, Kind, Names, Ratings};
+use dunlin::data::{Kind, Names, Ratings};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
@@ -131,13 +132,6 @@ impl Implicit {
             sums.row_mut(item).iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
         };
         simd::run(isa::level(), PartialSums { lists, unknowns, fixed: users, part, out });
-    }
-}
-
-fn ratings(block: &Block) -> Option<&Ratings> {
-    match &block.contents {
-        Contents::Ratings(ratings) => Some(ratings),
-        _ => None,
     }
 }
 

@@ -180,7 +180,8 @@ fn count_items(block: &Block, counts: &mut [usize]) {
     }
 }
 
-fn ratings(block: &Block) -> Option<&Ratings> {
+/// Returns the ratings of `block`, or `None` if it holds another kind of data.
+pub(crate) fn ratings(block: &Block) -> Option<&Ratings> {
     match &block.contents {
         Contents::Ratings(ratings) => Some(ratings),
         _ => None,

@@ -22,8 +22,8 @@ mod details;
 mod tests;
 
 use crate::factors::{
-    ReseedSlot, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products, sparsify,
-    worst_row,
+    ReseedSlot, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products,
+    sample_distinct, sparsify, worst_row,
 };
 use code::{Codes, codes};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -34,7 +34,6 @@ use dunlin::rng::stream;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<SparseCoding>();
@@ -203,20 +202,6 @@ impl SparseCoding {
     }
 }
 
-/// Samples `count` distinct indices below `total` uniformly, by Floyd's algorithm. Requires `count` ≤
-/// `total`.
-fn sample(seed: u64, total: usize, count: usize) -> BTreeSet<usize> {
-    let mut rng = stream(seed, "sparse-coding rows", &[]);
-    let mut drawn = BTreeSet::new();
-    for last in total - count..total {
-        let row = rng.below(last + 1);
-        if !drawn.insert(row) {
-            drawn.insert(last);
-        }
-    }
-    drawn
-}
-
 impl Settings for Config {
     fn reading(&self, options: &mut ReadOptions) {
         options.any_labels = true;
@@ -282,7 +267,8 @@ impl Algorithm for SparseCoding {
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
         let first = unit.block.first_row;
         let mut atoms = params.table_mut::<f32>(ATOMS);
-        for (atom, row) in sample(unit.seed, self.rows, self.config.atoms).into_iter().enumerate() {
+        let rng = stream(unit.seed, "sparse-coding rows", &[]);
+        for (atom, row) in sample_distinct(rng, self.rows, self.config.atoms).into_iter().enumerate() {
             if !(first..unit.block.end_row).contains(&row) {
                 continue;
             }

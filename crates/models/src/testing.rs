@@ -1,5 +1,7 @@
-//! Test fixtures for models that take feature rows.
+//! Fixtures and helpers that the tests of several models share.
 
+use dunlin::Algorithm;
+use dunlin::algorithm::serial::Serial;
 use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{Block, Contents, Data, DenseRows, Kind, Shape, SparseRows};
 use dunlin::placement::share;
@@ -52,4 +54,19 @@ pub(crate) fn data(rows: &[Vec<f32>], blocks: usize, dense: bool, classes: &[i64
 /// Returns the context of a single lane under `allreduce`.
 pub(crate) fn at(shape: &Shape) -> TrainingContext<'_> {
     TrainingContext::alone(StrategyKind::AllReduce, shape)
+}
+
+/// Trains for `epochs` epochs, panicking on an error.
+pub(crate) fn train<A: Algorithm>(run: &mut Serial<A>, epochs: usize) {
+    (0..epochs).for_each(|_| run.epoch().expect("training succeeds"));
+}
+
+/// Returns the training metric `name`, panicking if the model does not report it.
+pub(crate) fn metric<A: Algorithm>(run: &Serial<A>, name: &str) -> f64 {
+    run.metrics(None).into_iter().find(|(key, _)| *key == name).expect("a known metric").1
+}
+
+/// Returns left · right.
+pub(crate) fn dot(left: &[f64], right: &[f64]) -> f64 {
+    left.iter().zip(right).map(|(left, right)| left * right).sum()
 }

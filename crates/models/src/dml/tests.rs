@@ -1,7 +1,7 @@
 //! Tests of metric learning against a scalar reference and finite differences, and of pair sampling.
 
 use super::*;
-use crate::testing::at;
+use crate::testing::{at, metric};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair};
@@ -10,11 +10,6 @@ use dunlin::placement::share;
 /// Returns the default settings with the `descent` solver.
 fn descent() -> Config {
     Config { solver: Solver::Descent, ..Config::default() }
-}
-
-/// Returns the instruction levels that this machine supports.
-fn levels() -> Vec<Isa> {
-    [Isa::Portable, Isa::Avx2, Isa::Avx512].into_iter().filter(|level| *level <= Isa::detected()).collect()
 }
 
 /// Returns rows of three classes that differ only in features 0 and 1. The other features are stronger noise
@@ -85,10 +80,6 @@ fn sparse(mut data: Data) -> Data {
 
 fn new_model(config: &Config, data: Data, lanes: usize) -> Serial<Dml> {
     Serial::<Dml>::new(config, data, lanes, 1, 4).unwrap()
-}
-
-fn metric(model: &Serial<Dml>, name: &str) -> f64 {
-    model.metrics(None).into_iter().find(|metric| metric.0 == name).unwrap().1
 }
 
 fn table(model: &Serial<Dml>) -> Vec<f32> {
@@ -423,7 +414,7 @@ fn one_lane_matches_a_scalar_loop_at_every_instruction_level() {
         let mut expected: Vec<Vec<f32>> = (0..features).map(|row| map.row(row).to_vec()).collect();
         scalar_epoch(&mut expected, &differences(&model), &config);
         model.epoch().unwrap();
-        for level in levels() {
+        for level in Isa::available() {
             let mut other = new_model(&config, synthetic(60, features, 1, 8), 1);
             other.algorithm = other.algorithm.at_level(level);
             other.epoch().unwrap();
@@ -524,8 +515,8 @@ fn pairs_follow_the_labels() {
     let rows = Rows::of(&one_class.blocks[0]).unwrap();
     let pairs = Pairs::sample(&rows, 10, &mut stream(1, "test-draw", &[]));
     assert_eq!(pairs.rows.len(), 5);
-    assert!(pairs.rows.iter().flatten().one_row_per_block(|row| *row != 2));
-    assert!(pairs.similar.iter().one_row_per_block(|similar| *similar));
+    assert!(pairs.rows.iter().flatten().all(|row| *row != 2));
+    assert!(pairs.similar.iter().all(|similar| *similar));
 }
 
 /// Pairs adjacent rows of `data` and partitions the pairs into `blocks` blocks.
@@ -555,10 +546,7 @@ fn held_out_pairs_are_independent_of_block_boundaries() {
     let moments = |blocks| new_model(&config, adjacent(synthetic(200, 3, 2, 8), blocks), 1);
     let scales = |model: &Serial<Dml>| model.algorithm.scales(&model.params);
     let (one, many) = (scales(&moments(1)), scales(&moments(17)));
-    assert!(
-        one.iter().zip(&many).one_row_per_block(|(one, many)| (one / many - 1.0).abs() < 1e-6),
-        "{one:?} {many:?}"
-    );
+    assert!(one.iter().zip(&many).all(|(one, many)| (one / many - 1.0).abs() < 1e-6), "{one:?} {many:?}");
 }
 
 #[test]
@@ -610,7 +598,7 @@ fn missing_similar_or_dissimilar_pairs_are_rejected() {
     let assert_rejected = |config: &Config, train: Data, parts: &[&str]| {
         let error = Serial::<Dml>::new(config, train, 1, 1, 1).err().unwrap();
         assert_eq!(error.status(), 2);
-        assert!(parts.iter().one_row_per_block(|part| error.to_string().contains(part)), "{error}");
+        assert!(parts.iter().all(|part| error.to_string().contains(part)), "{error}");
     };
     let values: Vec<f32> = (0..16).map(|at| at as f32).collect();
     let one_class = data(&values, &[1; 8], 1);

@@ -28,20 +28,20 @@ macro_rules! by_chunks {
 /// Computes out_n = x · (row n of `rows`) for every n in `ids`.
 #[inline(always)]
 fn dots<S: Simd>(simd: S, rows: &Rows, ids: &[u32], x: &[Chunk], out: &mut [f32]) {
-    let mut from = 0;
+    let mut start = 0;
     for panel in x.chunks(MAX_PANEL_CHUNKS) {
-        by_chunks!(panel.len(), dots_panel(simd, rows, from, ids, panel, out));
-        from += MAX_PANEL_CHUNKS;
+        by_chunks!(panel.len(), dots_panel(simd, rows, start, ids, panel, out));
+        start += MAX_PANEL_CHUNKS;
     }
 }
 
-/// Computes the dot products over C chunks starting at `from`. The first panel overwrites `out`, and later
+/// Computes the dot products over C chunks starting at `start`. The first panel overwrites `out`, and later
 /// panels add to it.
 #[inline(always)]
 fn dots_panel<S: Simd, const C: usize>(
     simd: S,
     rows: &Rows,
-    from: usize,
+    start: usize,
     ids: &[u32],
     panel: &[Chunk],
     out: &mut [f32],
@@ -52,12 +52,12 @@ fn dots_panel<S: Simd, const C: usize>(
         x[c] = simd.floats(&panel[c]);
     }
     for (id, out) in ids.iter().zip(out) {
-        let Some(row) = rows.row(*id as usize)[from..].first_chunk::<C>() else { return };
+        let Some(row) = rows.row(*id as usize)[start..].first_chunk::<C>() else { return };
         let mut sum = simd.splat(0.0);
         for c in 0..C {
             sum = simd.fma(simd.floats(&row[c]), x[c], sum);
         }
-        let before = if from == 0 { 0.0 } else { *out };
+        let before = if start == 0 { 0.0 } else { *out };
         *out = before + simd.total(sum);
     }
 }
@@ -75,19 +75,19 @@ fn dot<S: Simd>(simd: S, left: &[Chunk], right: &[Chunk]) -> f32 {
 /// Computes out += Σ weight_n · (row n of `rows`) over `ids` and `weights`.
 #[inline(always)]
 fn add_weighted_rows<S: Simd>(simd: S, rows: &Rows, ids: &[u32], weights: &[f32], out: &mut [Chunk]) {
-    let mut from = 0;
+    let mut start = 0;
     for panel in out.chunks_mut(MAX_PANEL_CHUNKS) {
-        by_chunks!(panel.len(), add_weighted_panel(simd, rows, from, ids, weights, panel));
-        from += MAX_PANEL_CHUNKS;
+        by_chunks!(panel.len(), add_weighted_panel(simd, rows, start, ids, weights, panel));
+        start += MAX_PANEL_CHUNKS;
     }
 }
 
-/// Runs [`add_weighted_rows`] on C chunks starting at `from`.
+/// Runs [`add_weighted_rows`] on C chunks starting at `start`.
 #[inline(always)]
 fn add_weighted_panel<S: Simd, const C: usize>(
     simd: S,
     rows: &Rows,
-    from: usize,
+    start: usize,
     ids: &[u32],
     weights: &[f32],
     out: &mut [Chunk],
@@ -98,7 +98,7 @@ fn add_weighted_panel<S: Simd, const C: usize>(
         sums[c] = simd.floats(&out[c]);
     }
     for (id, weight) in ids.iter().zip(weights) {
-        let Some(row) = rows.row(*id as usize)[from..].first_chunk::<C>() else { return };
+        let Some(row) = rows.row(*id as usize)[start..].first_chunk::<C>() else { return };
         let weight = simd.splat(*weight);
         for c in 0..C {
             sums[c] = simd.fma(weight, simd.floats(&row[c]), sums[c]);
@@ -253,10 +253,10 @@ fn cg_step<S: Simd>(
 }
 
 #[inline(always)]
-fn zip_apply(to: &mut [Chunk], from: &[Chunk], op: impl Fn(f32, f32) -> f32) {
-    for (to, from) in to.iter_mut().zip(from) {
+fn zip_apply(to: &mut [Chunk], start: &[Chunk], op: impl Fn(f32, f32) -> f32) {
+    for (to, start) in to.iter_mut().zip(start) {
         for i in 0..CHUNK_LEN {
-            to[i] = op(to[i], from[i]);
+            to[i] = op(to[i], start[i]);
         }
     }
 }
@@ -322,11 +322,11 @@ impl Kernel for WeightedLoss<'_> {
             let (x, (ids, weights)) = (self.users.row(user), self.lists.row(user));
             product.fill([0.0; CHUNK_LEN]);
             add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), &mut product);
-            total += f64::from(dot(simd, x, &product));
+            total += f64::start(dot(simd, x, &product));
             scores.resize(ids.len(), 0.0);
             dots(simd, self.items, ids, x, &mut scores);
             for (score, weight) in scores.iter().zip(weights) {
-                total += f64::from((1.0 + weight) * (1.0 - score) * (1.0 - score) - score * score);
+                total += f64::start((1.0 + weight) * (1.0 - score) * (1.0 - score) - score * score);
             }
         }
         total

@@ -1,6 +1,7 @@
 //! Tests of implicit ALS against the dense objective and a full sort of the scores.
 
 use super::*;
+use crate::testing::dot;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::ReadOptions;
@@ -49,10 +50,6 @@ fn counts(data: &Data) -> Vec<Vec<f64>> {
         }
     }
     matrix
-}
-
-fn dot(left: &[f64], right: &[f64]) -> f64 {
-    left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
 /// Computes the objective directly from its definition.

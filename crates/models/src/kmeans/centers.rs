@@ -91,16 +91,16 @@ impl<'a> Centers<'a> {
     }
 
     /// Returns how much the scores of two centers may differ through rounding alone, for a row with ‖x‖² =
-    /// `square` and `entries` stored values, if one center has this `score`.
+    /// `squared_norm` and `entries` stored values, if one center has this `score`.
     ///
     /// The other center matters only if it is closer to x. Then ‖c‖ ≤ ‖x‖ + d with d² = ‖x‖² + 2 `score`, so
     /// ‖c‖² ≤ 4 (‖x‖² + `score`) and ‖x‖ ‖c‖ ≤ 5/2 ‖x‖² + 2 `score`.
     #[inline(always)]
-    pub(super) fn margin(&self, square: f32, score: f32, entries: usize) -> f32 {
+    pub(super) fn margin(&self, squared_norm: f32, score: f32, entries: usize) -> f32 {
         let score = if score > 0.0 { score } else { 0.0 };
         let [largest, relative_error] = self.half_norm_error;
-        let half_norms = relative_error * 2.0 * (square + score);
-        rounding_error(entries) * (5.0 * square + 4.0 * score)
+        let half_norms = relative_error * 2.0 * (squared_norm + score);
+        rounding_error(entries) * (5.0 * squared_norm + 4.0 * score)
             + if half_norms < largest { half_norms } else { largest }
     }
 }

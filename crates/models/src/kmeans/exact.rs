@@ -77,10 +77,10 @@ impl isa::Kernel for ResolveTies<'_> {
 }
 
 impl Centers<'_> {
-    /// Returns ‖x − c‖² between row `row` and its nearest center. `square` is ‖x‖².
-    pub(super) fn distance(&self, rows: Rows, row: usize, square: f64, nearest: &Nearest) -> f64 {
-        let distance = square + 2.0 * nearest.score;
-        if distance > CANCELLATION_THRESHOLD * square || !distance.is_finite() {
+    /// Returns ‖x − c‖² between row `row` and its nearest center. `squared_norm` is ‖x‖².
+    pub(super) fn distance(&self, rows: Rows, row: usize, squared_norm: f64, nearest: &Nearest) -> f64 {
+        let distance = squared_norm + 2.0 * nearest.score;
+        if distance > CANCELLATION_THRESHOLD * squared_norm || !distance.is_finite() {
             return distance.max(0.0);
         }
         let cluster = nearest.cluster as usize;
@@ -89,7 +89,7 @@ impl Centers<'_> {
             let center = self.feature_row(column).get(cluster).copied().unwrap_or(0.0);
             score -= f64::from(value) * f64::from(center);
         });
-        (square + 2.0 * score).max(0.0)
+        (squared_norm + 2.0 * score).max(0.0)
     }
 }
 

@@ -15,11 +15,11 @@ use super::exact::distances;
 use super::{
     Assigned, CENTRES, CHOSEN, Kmeans, MOVED, ROUND, SIZES, STATE, Start, greedy, propose, take_proposals,
 };
+use crate::factors::sample_distinct;
 use dunlin::algorithm::LaneBlocks;
 use dunlin::data::Rows;
 use dunlin::rng::stream;
 use dunlin::{Error, Params, Result, Unit};
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 /// The purpose of a round. The k-means++ phases carry the index of the center being chosen.
@@ -65,8 +65,9 @@ pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mu
         Phase::First if model.initial.is_some() => {}
         Phase::First if model.config.start == Start::Random => {
             let sampled_rows = model.sampled_rows.get().cloned();
-            let sampled_rows =
-                sampled_rows.unwrap_or_else(|| sample(unit.seed, model.rows, model.config.clusters));
+            let sampled_rows = sampled_rows.unwrap_or_else(|| {
+                sample_distinct(stream(unit.seed, "kmeans rows", &[]), model.rows, model.config.clusters)
+            });
             sampled_rows.iter().enumerate().for_each(|(cluster, row)| write(params, cluster, *row));
         }
         Phase::First => {
@@ -121,20 +122,6 @@ fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
         }
     });
     params.table_mut::<f64>(SIZES).row_mut(0)[cluster] = 1.0;
-}
-
-/// Samples `count` distinct indices below `total` uniformly, by Floyd's algorithm. Requires `count` ≤
-/// `total`.
-fn sample(seed: u64, total: usize, count: usize) -> Vec<usize> {
-    let mut rng = stream(seed, "kmeans rows", &[]);
-    let mut sampled_rows = BTreeSet::new();
-    for last in total - count..total {
-        let row = rng.below(last + 1);
-        if !sampled_rows.insert(row) {
-            sampled_rows.insert(last);
-        }
-    }
-    sampled_rows.into_iter().collect()
 }
 
 /// Samples the initial rows without replacement, in proportion to their weights. Each row draws an

@@ -97,16 +97,16 @@ pub(super) fn nearest_for_rows(
     centers: &Centers,
 ) -> Vec<Nearest> {
     let initial = ApproximateNearest { cluster: 0, score: f32::INFINITY, next: f32::INFINITY };
-    let mut found = vec![initial; selected.len()];
-    simd::run(level, Search { rows, selected, centers, found: &mut found });
-    resolve_ties(rows, selected, squares, centers, &found)
+    let mut best_so_far = vec![initial; selected.len()];
+    simd::run(level, Search { rows, selected, centers, best_so_far: &mut best_so_far });
+    resolve_ties(rows, selected, squares, centers, &best_so_far)
 }
 
 struct Search<'a> {
     rows: Rows<'a>,
     selected: &'a [u32],
     centers: &'a Centers<'a>,
-    found: &'a mut [ApproximateNearest],
+    best_so_far: &'a mut [ApproximateNearest],
 }
 
 impl Kernel for Search<'_> {
@@ -124,7 +124,7 @@ impl Kernel for Search<'_> {
         for tile in 0..tiles {
             let (first, end) = (vectors * tile / tiles, vectors * (tile + 1) / tiles);
             let Search { rows, selected, centers, .. } = self;
-            let search_tile = Tile { rows, selected, centers, first, found: self.found };
+            let search_tile = Tile { rows, selected, centers, first, best_so_far: self.best_so_far };
             // The guards are constants, so unreachable tile sizes are not compiled.
             match end - first {
                 8 if S::WIDE => search_tile.run::<S, 8>(simd),
@@ -146,7 +146,7 @@ struct Tile<'a, 'b> {
     selected: &'a [u32],
     centers: &'a Centers<'a>,
     first: usize,
-    found: &'b mut [ApproximateNearest],
+    best_so_far: &'b mut [ApproximateNearest],
 }
 
 /// The number of rows whose partial products are buffered between panels.
@@ -353,7 +353,7 @@ impl Tile<'_, '_> {
         for (v, score) in scores.iter_mut().enumerate() {
             *score = simd.sub(simd.floats(&half_norms[v]), products[v]);
         }
-        let (score, best) = (min_element(simd, &scores), &mut self.found[at]);
+        let (score, best) = (min_element(simd, &scores), &mut self.best_so_far[at]);
         // On a tie, keep the earlier center, which has the lower index.
         if score >= best.score {
             best.next = best.next.min(score);

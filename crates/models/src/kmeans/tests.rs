@@ -1,7 +1,7 @@
 //! Tests of k-means against independent reference implementations.
 
 use super::*;
-use crate::testing::at;
+use crate::testing::{at, metric, train};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::placement::{block_order, share};
@@ -33,14 +33,6 @@ fn serial(config: Config, data: Data, lanes: usize) -> Serial<Kmeans> {
     Serial::new(&config, data, lanes, 1, SEED).expect("valid settings")
 }
 
-fn metric(run: &Serial<Kmeans>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
-}
-
-fn train(run: &mut Serial<Kmeans>, epochs: usize) {
-    (0..epochs).for_each(|_| run.epoch().expect("finite"));
-}
-
 fn centers(run: &Serial<Kmeans>) -> Vec<Vec<f32>> {
     (0..run.algorithm.config.clusters).map(|k| Kmeans::center(&run.params, k)).collect()
 }
@@ -59,9 +51,9 @@ fn finds_the_known_optimum_on_a_line() {
     let rows: Vec<Vec<f32>> = [0.0, 1.0, 2.0, 10.0, 11.0, 12.0, 50.0, 54.0].map(|x| vec![x]).to_vec();
     let mut run = serial(config(3), data(&rows, 2, true), 1);
     train(&mut run, 10);
-    let mut found: Vec<f32> = centers(&run).concat();
-    found.sort_by(f32::total_cmp);
-    assert_eq!(found, [1.0, 11.0, 52.0]);
+    let mut sorted_centers: Vec<f32> = centers(&run).concat();
+    sorted_centers.sort_by(f32::total_cmp);
+    assert_eq!(sorted_centers, [1.0, 11.0, 52.0]);
     // (1 + 0 + 1 + 1 + 0 + 1 + 4 + 4) / 8
     assert!((metric(&run, "train_objective") - 1.5).abs() < 1e-3);
     assert_eq!(metric(&run, "moved"), 0.0);
@@ -93,12 +85,12 @@ fn instruction_levels_and_layouts_are_bitwise_identical() {
         };
         let first = find(Isa::Portable, &dense);
         let center_rows: Vec<Vec<f32>> = (0..clusters).map(|k| Kmeans::center(&params, k)).collect();
-        for (row, found) in rows.iter().zip(&first) {
-            let distance = squared_distance(row, &center_rows[found.cluster as usize]);
+        for (row, assignment) in rows.iter().zip(&first) {
+            let distance = squared_distance(row, &center_rows[assignment.cluster as usize]);
             let non_empty = (0..clusters).filter(|k| sizes[*k] > 0.0);
             let best =
                 non_empty.map(|k| squared_distance(row, &center_rows[k])).fold(f64::INFINITY, f64::min);
-            assert!(sizes[found.cluster as usize] > 0.0, "an empty cluster must not be assigned rows");
+            assert!(sizes[assignment.cluster as usize] > 0.0, "an empty cluster must not be assigned rows");
             assert!(
                 distance <= best * (1.0 + 1e-5) + 1e-4,
                 "{clusters} x {width}: distance {distance}, minimum {best}"
@@ -118,14 +110,14 @@ fn initialization_keeps_the_best_candidate() {
     let (mut zeros, mut threes) = (0, 0);
     for seed in 0..2000 {
         let run = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 1, 1, seed).expect("valid");
-        let found = centers(&run).concat();
-        assert_ne!(found[0], found[1], "seed {seed}");
-        if found[0] == 0.0 {
+        let initial_centers = centers(&run).concat();
+        assert_ne!(initial_centers[0], initial_centers[1], "seed {seed}");
+        if initial_centers[0] == 0.0 {
             zeros += 1;
-            threes += usize::from(found[1] == 3.0);
+            threes += usize::from(initial_centers[1] == 3.0);
         }
         let lanes = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 2, 1, seed).expect("valid");
-        assert_eq!(found, centers(&lanes).concat(), "lanes do not change the draw");
+        assert_eq!(initial_centers, centers(&lanes).concat(), "lanes do not change the draw");
     }
     assert!((900..1100).contains(&zeros), "{zeros} of 2000 start at 0");
     assert_eq!(threes, zeros);

@@ -26,8 +26,8 @@ impl Kernel for Blend<'_> {
         let Blend { keep, prior, scale, .. } = self;
         for word in 0..self.lambda.rows() {
             let lambda = self.lambda.row_mut(word);
-            let own = self.statistics.row(word);
-            if own.iter().all(|sum| *sum == 0.0) {
+            let word_row = self.statistics.row(word);
+            if word_row.iter().all(|sum| *sum == 0.0) {
                 lambda.iter_mut().for_each(|lambda| *lambda = keep * *lambda + prior);
                 continue;
             }
@@ -65,14 +65,14 @@ impl Kernel for ComputeWeights<'_> {
         let finite = self.inverse.iter().all(|inverse| inverse.is_finite());
         for word in 0..self.lambda.rows() {
             let lambda = self.lambda.row(word);
-            let (own, log_scale) = self.weights.row_mut(word).split_at_mut(lambda.len());
-            for ((weight, lambda), inverse) in own.iter_mut().zip(lambda).zip(self.inverse) {
+            let (word_row, log_scale) = self.weights.row_mut(word).split_at_mut(lambda.len());
+            for ((weight, lambda), inverse) in word_row.iter_mut().zip(lambda).zip(self.inverse) {
                 let value = exp_digamma(*lambda) * inverse;
                 *weight = if value > super::document::FLOOR { value } else { super::document::FLOOR };
             }
             log_scale.fill(0.0);
-            if !finite || !own.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
-                log_scale.fill(rescaled_weights(lambda, self.logs, own) as f32);
+            if !finite || !word_row.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
+                log_scale.fill(rescaled_weights(lambda, self.logs, word_row) as f32);
             }
         }
     }

@@ -9,11 +9,6 @@ use dunlin::placement::share;
 use dunlin::rng::stream;
 use std::path::Path;
 
-/// Returns the instruction sets that this CPU supports.
-fn levels() -> Vec<Isa> {
-    [Isa::Portable, Isa::Avx2, Isa::Avx512].into_iter().filter(|level| *level <= Isa::detected()).collect()
-}
-
 /// Generates ratings from 1 to 5 from rank-2 factors plus noise. Every user and item occurs.
 fn synthetic(users: usize, items: usize, ratings_per_user: usize, blocks: usize, seed: u64) -> Data {
     let mut rng = stream(seed, "test-ratings", &[]);
@@ -106,7 +101,7 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
         let train = synthetic(31, 17, 6, 2, 5);
         let mean = train.shape.mean_target as f32;
         let mut expected: Option<[Vec<Vec<f32>>; 2]> = None;
-        for level in levels() {
+        for level in Isa::available() {
             let mut model = Serial::<Mf>::new(&config, train.clone(), 1, 1, 7).unwrap();
             model.algorithm = model.algorithm.clone().at_level(level);
             let rows = |model: &Serial<Mf>| {
@@ -143,14 +138,14 @@ fn predictions_agree_on_all_levels() {
         let config = Config { rank, ..Config::default() };
         let mut model = Serial::<Mf>::new(&config, synthetic(31, 17, 6, 1, 5), 1, 1, 7).unwrap();
         model.epoch().unwrap();
-        let found = levels().into_iter().map(|level| {
+        let predictions = Isa::available().into_iter().map(|level| {
             let algorithm = model.algorithm.clone().at_level(level);
             let mut bits = Vec::new();
             let block = &model.blocks()[0];
             algorithm.predict(block, &model.params, &mut |_, values| bits.push(values[0].to_bits())).unwrap();
             bits
         });
-        let levels: Vec<Vec<u32>> = found.collect();
+        let levels: Vec<Vec<u32>> = predictions.collect();
         assert!(levels.iter().all(|level| *level == levels[0] && level.len() == 31 * 6));
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of NMF against reference loops, known factors and the optimality conditions.
 
 use super::*;
+use crate::testing::{dot, metric, train};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::rng::stream;
@@ -36,14 +37,6 @@ fn serial(config: &Config, data: Data, lanes: usize) -> Serial<Nmf> {
     Serial::new(config, data, lanes, 1, SEED).expect("valid settings")
 }
 
-fn train(run: &mut Serial<Nmf>, epochs: usize) {
-    (0..epochs).for_each(|_| run.epoch().expect("finite"));
-}
-
-fn metric(run: &Serial<Nmf>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
-}
-
 type Matrix = Vec<Vec<f64>>;
 
 /// Returns W, (rows, K), and Hᵀ, (features, K).
@@ -53,10 +46,6 @@ fn factors(run: &Serial<Nmf>) -> (Matrix, Matrix) {
     let weights = run.locals.iter().flat_map(|local| local.0.chunks_exact(width)).map(to_f64).collect();
     let table = run.params.table::<f32>(COMPONENTS);
     (weights, (0..table.rows()).map(|row| to_f64(table.row(row))).collect())
-}
-
-fn dot(left: &[f64], right: &[f64]) -> f64 {
-    left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
 /// Returns ½ ‖X − WH‖² plus the penalties, computed entry by entry.
@@ -305,14 +294,14 @@ fn predictions_are_the_optimal_weights() {
     for dense in [true, false] {
         let data = data(&rows, 1, dense);
         let mut errors = 0.0;
-        let mut out = |row: usize, found: &[f32]| {
-            let found: Vec<f64> = found.iter().map(|value| f64::from(*value)).collect();
+        let mut out = |row: usize, predicted: &[f32]| {
+            let predicted: Vec<f64> = predicted.iter().map(|value| f64::from(*value)).collect();
             let error = |weight: &[f64]| -> f64 {
                 let residual = rows[row].iter().zip(&components);
                 residual.map(|(value, part)| (f64::from(*value) - dot(weight, part)).powi(2)).sum()
             };
-            assert!(error(&found) <= error(&weights[row]) * (1.0 + 1e-3) + 1e-4, "row {row}");
-            errors += 0.5 * error(&found) / 60.0;
+            assert!(error(&predicted) <= error(&weights[row]) * (1.0 + 1e-3) + 1e-4, "row {row}");
+            errors += 0.5 * error(&predicted) / 60.0;
         };
         run.algorithm.predict(&data.blocks[0], &run.params, &mut out).expect("rows");
         let metrics = run.metrics(Some(&data));

@@ -21,9 +21,9 @@ pub(super) struct Codes {
 }
 
 impl Codes {
-    /// Returns ‖x − D a‖² for row `row`, given `square` = ‖x‖².
-    pub(super) fn error(&self, row: usize, square: f64) -> f64 {
-        (square - self.explained[row]).max(0.0)
+    /// Returns ‖x − D a‖² for row `row`, given `squared_norm` = ‖x‖².
+    pub(super) fn error(&self, row: usize, squared_norm: f64) -> f64 {
+        (squared_norm - self.explained[row]).max(0.0)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of sparse coding against reference loops and the optimality conditions.
 
 use super::*;
+use crate::testing::{dot, metric, train};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::placement::{block_order, share};
@@ -34,23 +35,11 @@ fn serial(config: &Config, data: Data, lanes: usize, clocks: usize) -> Serial<Sp
     Serial::new(config, data, lanes, clocks, SEED).expect("valid settings")
 }
 
-fn train(run: &mut Serial<SparseCoding>, epochs: usize) {
-    (0..epochs).for_each(|_| run.epoch().expect("finite"));
-}
-
-fn metric(run: &Serial<SparseCoding>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
-}
-
 /// Returns the atoms, one per row.
 fn atoms(run: &Serial<SparseCoding>) -> Vec<Vec<f64>> {
     let table = run.params.table::<f32>(ATOMS);
     let atom = |k: usize| (0..table.rows()).map(|feature| f64::from(table.row(feature)[k])).collect();
     (0..run.algorithm.config.atoms).map(atom).collect()
-}
-
-fn dot(left: &[f64], right: &[f64]) -> f64 {
-    left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
 fn to_f64(row: &[f32]) -> Vec<f64> {
