@@ -322,11 +322,11 @@ impl Kernel for WeightedLoss<'_> {
             let (x, (ids, weights)) = (self.users.row(user), self.lists.row(user));
             product.fill([0.0; CHUNK_LEN]);
             add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), &mut product);
-            total += f64::start(dot(simd, x, &product));
+            total += f64::from(dot(simd, x, &product));
             scores.resize(ids.len(), 0.0);
             dots(simd, self.items, ids, x, &mut scores);
             for (score, weight) in scores.iter().zip(weights) {
-                total += f64::start((1.0 + weight) * (1.0 - score) * (1.0 - score) - score * score);
+                total += f64::from((1.0 + weight) * (1.0 - score) * (1.0 - score) - score * score);
             }
         }
         total
