@@ -1,22 +1,15 @@
-mod reference;
-mod sources;
+//! Tests of metric learning against a scalar reference and finite differences, and of pair sampling.
 
 use super::*;
-use crate::testing::at;
+use crate::testing::{at, metric};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair};
 use dunlin::placement::share;
-use reference::differences;
 
 /// Returns the default settings with the `descent` solver.
 fn descent() -> Config {
     Config { solver: Solver::Descent, ..Config::default() }
-}
-
-/// Returns the instruction levels that this machine supports.
-fn levels() -> Vec<Isa> {
-    [Isa::Portable, Isa::Avx2, Isa::Avx512].into_iter().filter(|level| *level <= Isa::detected()).collect()
 }
 
 /// Returns rows of three classes that differ only in features 0 and 1. The other features are stronger noise
@@ -85,12 +78,8 @@ fn sparse(mut data: Data) -> Data {
     data
 }
 
-fn start(config: &Config, data: Data, lanes: usize) -> Serial<Dml> {
+fn new_model(config: &Config, data: Data, lanes: usize) -> Serial<Dml> {
     Serial::<Dml>::new(config, data, lanes, 1, 4).unwrap()
-}
-
-fn metric(model: &Serial<Dml>, name: &str) -> f64 {
-    model.metrics(None).into_iter().find(|metric| metric.0 == name).unwrap().1
 }
 
 fn table(model: &Serial<Dml>) -> Vec<f32> {
@@ -101,7 +90,7 @@ fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
 }
 
-const SQUARE: Config = Config {
+const FULL_RANK: Config = Config {
     solver: Solver::Descent,
     rank: 0,
     rate: 0.1,
@@ -121,7 +110,7 @@ const SQUARE: Config = Config {
 fn training_lowers_the_objective_and_knn_error() {
     for lanes in [1, 2, 4] {
         let (train, test) = (synthetic(600, 12, 4, 1), synthetic(200, 12, 1, 2));
-        let mut model = start(&descent(), train.clone(), lanes);
+        let mut model = new_model(&descent(), train.clone(), lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &train.blocks, &test.blocks, 3).unwrap()
         };
@@ -141,7 +130,7 @@ fn low_rank_without_the_prior_learns_too() {
     let config = Config { rank: 3, prior: 0.0, rate: 0.05, ..descent() };
     for lanes in [1, 2, 4] {
         let train = synthetic(600, 12, 4, 1);
-        let mut model = start(&config, train.clone(), lanes);
+        let mut model = new_model(&config, train.clone(), lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &train.blocks, &train.blocks, 4).unwrap()
         };
@@ -156,14 +145,15 @@ fn low_rank_without_the_prior_learns_too() {
 #[test]
 fn sparse_and_dense_rows_train_identically() {
     for (rank, prior) in [(0, 1.0), (3, 0.0)] {
-        let config = Config { rank, prior, ..SQUARE };
+        let config = Config { rank, prior, ..FULL_RANK };
         let mut zeros = synthetic(90, 7, 2, 5);
         for block in &mut zeros.blocks {
             if let Contents::Dense(rows) = &mut block.contents {
                 rows.values.iter_mut().step_by(3).for_each(|value| *value = 0.0);
             }
         }
-        let (mut dense, mut sparse) = (start(&config, zeros.clone(), 1), start(&config, sparse(zeros), 1));
+        let (mut dense, mut sparse) =
+            (new_model(&config, zeros.clone(), 1), new_model(&config, sparse(zeros), 1));
         (0..2).for_each(|_| [&mut dense, &mut sparse].map(|model| model.epoch().unwrap()).fill(()));
         assert_eq!(bits(&table(&dense)), bits(&table(&sparse)));
         let block = &sparse.blocks()[0];
@@ -187,7 +177,7 @@ fn sparse_and_dense_rows_train_identically() {
 #[test]
 fn the_metric_is_the_square_of_the_map_and_distances_start_at_one() {
     let config = Config { pairs: 20_000, held_out: 0.0, ..descent() };
-    let model = start(&config, synthetic(400, 6, 1, 9), 1);
+    let model = new_model(&config, synthetic(400, 6, 1, 9), 1);
     let (map, metric) = (model.algorithm.map(&model.params), model.algorithm.metric(&model.params));
     let direct = |i: usize, j: usize| (0..6).map(|k| map[k * 6 + i] * map[k * 6 + j]).sum::<f64>();
     assert!((0..36).all(|at| (metric[at] - direct(at / 6, at % 6)).abs() < 1e-12));
@@ -207,10 +197,10 @@ fn the_metric_is_the_square_of_the_map_and_distances_start_at_one() {
 #[test]
 fn divergence_error_reports_the_rate() {
     let config = Config { rate: 500.0, decay: 0.0, prior: 0.0, lambda: 0.0, ..descent() };
-    let mut model = start(&config, synthetic(100, 4, 1, 2), 1);
+    let mut model = new_model(&config, synthetic(100, 4, 1, 2), 1);
     let error = (0..20).find_map(|_| model.epoch().err()).unwrap();
     assert!(matches!(&error, Error::Diverged(text) if text.contains("rate = 500")), "{error}");
-    let mut model = start(&Config { rate: 500.0, ..descent() }, synthetic(100, 4, 1, 2), 1);
+    let mut model = new_model(&Config { rate: 500.0, ..descent() }, synthetic(100, 4, 1, 2), 1);
     (0..20).for_each(|_| model.epoch().unwrap()); // The relative step is bounded.
     assert!(table(&model).iter().all(|value| value.is_finite()));
 }
@@ -218,7 +208,7 @@ fn divergence_error_reports_the_rate() {
 #[test]
 fn settings_and_data_are_checked() {
     let train = synthetic(10, 4, 1, 1);
-    let wrong = [
+    let invalid_configs = [
         Config { rank: 5, ..descent() },
         Config { rank: 2, ..descent() },
         Config { rate: f64::NAN, ..descent() },
@@ -230,7 +220,7 @@ fn settings_and_data_are_checked() {
         Config { pairs_file: Some("p".into()), pairs: 5, ..descent() },
         Config { pairs_file: Some("p".into()), source: Source::Adjacent, ..descent() },
     ];
-    for config in wrong {
+    for config in invalid_configs {
         assert!(matches!(Dml::new(&config, &at(&train.shape)), Err(Error::Usage(_))), "{config:?}");
     }
     let huge = Shape { columns: 1 << 20, ..train.shape.clone() };
@@ -251,7 +241,7 @@ fn a_constant_feature_is_left_out() {
     if let Contents::Dense(rows) = &mut train.blocks[0].contents {
         rows.values.iter_mut().skip(2).step_by(4).for_each(|value| *value = 7.0);
     }
-    let mut model = start(&descent(), train, 1);
+    let mut model = new_model(&descent(), train, 1);
     model.epoch().unwrap();
     assert_eq!(model.algorithm.scales(&model.params)[2], 0.0);
     assert!(metric(&model, "train_objective").is_finite());
@@ -260,21 +250,21 @@ fn a_constant_feature_is_left_out() {
 #[test]
 fn closed_form_is_independent_of_lanes_and_layout() {
     let train = synthetic(300, 12, 60, 4);
-    let one = start(&Config::default(), train.clone(), 1);
-    assert!(one.algorithm.is_closed);
+    let one = new_model(&Config::default(), train.clone(), 1);
+    assert!(one.algorithm.is_closed_form);
     let expected = one.algorithm.metric(&one.params);
     let largest = expected.iter().fold(0.0f64, |largest, value| largest.max(value.abs()));
     for (data, lanes) in [(train.clone(), 8), (sparse(train.clone()), 1), (synthetic(300, 12, 1, 4), 1)] {
-        let other = start(&Config::default(), data, lanes);
-        for (found, expected) in other.algorithm.metric(&other.params).iter().zip(&expected) {
-            assert!((found - expected).abs() < 1e-5 * largest, "{lanes} lanes: {found}, {expected}");
+        let other = new_model(&Config::default(), data, lanes);
+        for (actual, expected) in other.algorithm.metric(&other.params).iter().zip(&expected) {
+            assert!((actual - expected).abs() < 1e-5 * largest, "{lanes} lanes: {actual}, {expected}");
         }
     }
     let error = |model: &Serial<Dml>| {
         let test = synthetic(200, 12, 1, 5).blocks;
         model.algorithm.knn_error(&model.params, model.blocks(), &test, 5).unwrap()
     };
-    let mut reference = start(&descent(), train, 1);
+    let mut reference = new_model(&descent(), train, 1);
     let (before, closed) = (error(&reference), error(&one));
     (0..20).for_each(|_| reference.epoch().unwrap());
     assert!(
@@ -288,21 +278,28 @@ fn closed_form_is_independent_of_lanes_and_layout() {
 #[test]
 fn auto_selects_closed_form_for_few_rows_or_many_features() {
     let shape = |rows, columns| Shape { rows, columns, ..synthetic(9, 2, 1, 1).shape };
-    let is_closed = |config: &Config, shape| Dml::new(config, &at(&shape)).unwrap().0.is_closed;
+    let is_closed_form = |config: &Config, shape| Dml::new(config, &at(&shape)).unwrap().0.is_closed_form;
     let reference = Config::default();
     for (rows, columns, expected) in
         [(90, 2, true), (1500, 200, true), (1500, 64, false), (900_000, 500, true)]
     {
-        assert_eq!(is_closed(&reference, shape(rows, columns)), expected, "{rows} x {columns}");
+        assert_eq!(is_closed_form(&reference, shape(rows, columns)), expected, "{rows} x {columns}");
     }
-    assert!(!is_closed(&Config { rate: 0.2, ..reference.clone() }, shape(90, 2)));
-    let listed = Config { solver: Solver::Closed, source: Source::Adjacent, ..reference.clone() };
-    assert!(Dml::new(&listed, &at(&shape(90, 2))).unwrap_err().to_string().contains("requires labels"));
-    let under =
+    assert!(!is_closed_form(&Config { rate: 0.2, ..reference.clone() }, shape(90, 2)));
+    let explicit_pairs = Config { solver: Solver::Closed, source: Source::Adjacent, ..reference.clone() };
+    assert!(
+        Dml::new(&explicit_pairs, &at(&shape(90, 2))).unwrap_err().to_string().contains("requires labels")
+    );
+    let with_strategy =
         |config: &Config, strategy| Dml::new(config, &TrainingContext::alone(strategy, &shape(90, 2)));
-    assert!(!under(&reference, StrategyKind::Ssp).unwrap().0.is_closed);
-    let asked = Config { solver: Solver::Closed, ..reference };
-    assert!(under(&asked, StrategyKind::Asp).unwrap_err().to_string().contains("bsp or allreduce"));
+    assert!(!with_strategy(&reference, StrategyKind::Ssp).unwrap().0.is_closed_form);
+    let closed_config = Config { solver: Solver::Closed, ..reference };
+    assert!(
+        with_strategy(&closed_config, StrategyKind::Asp)
+            .unwrap_err()
+            .to_string()
+            .contains("bsp or allreduce")
+    );
 }
 
 /// Each lane has about eleven rows, in blocks of one row.
@@ -316,4 +313,305 @@ fn eight_workers_match_one_on_a_tiny_dataset() {
         outcome.metrics["train_objective"]
     };
     assert!((metrics(8) / metrics(1) - 1.0).abs() < 1e-2, "{} {}", metrics(8), metrics(1));
+}
+
+/// Returns the scaled differences of the pairs of block 0, in the order of epoch 0.
+fn differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
+    let block = &model.blocks()[0];
+    let unit = Unit { seed: 4, ..Unit::alone(block) };
+    let (pairs, rows) = (&model.locals[0], Rows::of(block).unwrap());
+    let scales = model.algorithm.scales(&model.params);
+    let order = pairs::order(&unit, pairs.trained());
+    let scaled_difference = |at: &u32| {
+        let mut difference = vec![0.0; scales.len()];
+        rows.difference(pairs.rows[*at as usize], |column, value| {
+            difference[column] = value * scales[column]
+        });
+        (difference, pairs.similar[*at as usize])
+    };
+    order.iter().map(scaled_difference).collect()
+}
+
+/// Runs one epoch of the documented algorithm in scalar arithmetic. `map[j]` is column j of L.
+fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Config) {
+    let (features, rank) = (map.len(), map[0].len());
+    let [rate, lambda, margin, prior] =
+        [config.rate, config.lambda, config.margin, config.prior].map(|value| value as f32);
+    for batch in pairs.chunks(config.batch) {
+        let mut embeddings = Vec::new();
+        for (difference, similar) in batch {
+            let mut embedding = vec![0.0f32; rank];
+            for (value, column) in difference.iter().zip(&*map).filter(|(value, _)| **value != 0.0) {
+                embedding.iter_mut().zip(column).for_each(|(z, l)| *z = value.mul_add(*l, *z));
+            }
+            let distance = squared_norm(&embedding);
+            let weight = if *similar {
+                1.0
+            } else if distance < margin {
+                -lambda
+            } else {
+                0.0
+            };
+            embeddings.push((embedding, weight));
+        }
+        let size = batch.len() as f32;
+        if prior == 0.0 {
+            let step = -rate * features as f32 * 2.0 / size;
+            for ((embedding, weight), (difference, _)) in embeddings.iter().zip(batch) {
+                for (value, column) in difference.iter().zip(&mut *map) {
+                    let delta = step * weight * value;
+                    if delta != 0.0 {
+                        column.iter_mut().zip(embedding).for_each(|(l, z)| *l = delta.mul_add(*z, *l));
+                    }
+                }
+            }
+            continue;
+        }
+        let (prior_weight, pair_weight) =
+            (prior / (1.0 + prior), 2.0 * features as f32 / (size * (1.0 + prior)));
+        let mut gram = vec![vec![0.0f32; rank]; rank];
+        let rows = embeddings
+            .iter()
+            .map(|(embedding, weight)| (embedding, weight * pair_weight))
+            .filter(|row| row.1 != 0.0);
+        for (row, weight) in rows.chain(map.iter().map(|column| (column, prior_weight))) {
+            for (i, sums) in gram.iter_mut().enumerate() {
+                sums.iter_mut()
+                    .zip(row)
+                    .for_each(|(sum, value)| *sum = (weight * row[i]).mul_add(*value, *sum));
+            }
+        }
+        (0..rank).for_each(|i| gram[i][i] -= prior_weight);
+        let stride = TableSpec::new("L", 1, rank).stride();
+        let flat: Vec<f32> =
+            gram.iter().flat_map(|row| row.iter().copied().chain(vec![0.0; stride - rank])).collect();
+        let norm = squared_norm(&flat).sqrt();
+        let step = if rate * norm > 0.7 { 0.7 / norm } else { rate };
+        for column in &mut *map {
+            for (value, row) in column.clone().iter().zip(&gram) {
+                column.iter_mut().zip(row).for_each(|(l, g)| *l = (-step * value).mul_add(*g, *l));
+            }
+        }
+    }
+}
+
+fn squared_norm(values: &[f32]) -> f32 {
+    let mut sums = vec![0.0f32; 16];
+    values.iter().enumerate().for_each(|(at, v)| sums[at % 16] = v.mul_add(*v, sums[at % 16]));
+    while sums.len() > 1 {
+        let half = sums.len() / 2;
+        sums = (0..half).map(|at| sums[at] + sums[at + half]).collect();
+    }
+    sums[0]
+}
+
+#[test]
+fn one_lane_matches_a_scalar_loop_at_every_instruction_level() {
+    for (features, rank, prior) in [(5, 0, 1.5), (12, 0, 0.3), (19, 0, 1.0), (12, 5, 0.0), (9, 0, 0.0)] {
+        let config = Config { rank, prior, ..FULL_RANK };
+        let mut model = new_model(&config, synthetic(60, features, 1, 8), 1);
+        let map = model.params.table::<f32>(MAP);
+        let mut expected: Vec<Vec<f32>> = (0..features).map(|row| map.row(row).to_vec()).collect();
+        scalar_epoch(&mut expected, &differences(&model), &config);
+        model.epoch().unwrap();
+        for level in Isa::available() {
+            let mut other = new_model(&config, synthetic(60, features, 1, 8), 1);
+            other.algorithm = other.algorithm.at_level(level);
+            other.epoch().unwrap();
+            assert_eq!(bits(&table(&other)), bits(&table(&model)), "{level:?}");
+        }
+        let map = model.params.table::<f32>(MAP);
+        for (row, expected) in expected.iter().enumerate() {
+            assert_eq!(bits(map.row(row)), bits(expected), "{features} features, rank {rank}, prior {prior}");
+            assert!(expected.iter().all(|value| value.is_finite()));
+        }
+    }
+}
+
+/// Returns the objective J in double precision. `map` is L in row-major order, (rank, features).
+fn objective(map: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features: usize) -> f64 {
+    let mut sum = 0.0;
+    for (difference, similar) in pairs {
+        let embedding = map
+            .chunks(features)
+            .map(|row| -> f64 { row.iter().zip(difference).map(|(l, v)| l * f64::from(*v)).sum() });
+        let distance: f64 = embedding.map(|z| z * z).sum();
+        sum += if *similar { distance } else { config.lambda * (config.margin - distance).max(0.0) };
+    }
+    let mut objective = sum / pairs.len() as f64;
+    if config.prior > 0.0 {
+        let mut gram = vec![0.0; features * features];
+        for (i, left) in map.chunks(features).enumerate() {
+            for (j, right) in map.chunks(features).enumerate() {
+                gram[i * features + j] = left.iter().zip(right).map(|(a, b)| a * b).sum();
+            }
+        }
+        let trace: f64 = map.iter().map(|v| v * v).sum();
+        let divergence = trace - log_determinant(&mut gram, features) - features as f64;
+        objective += config.prior / (2.0 * features as f64) * divergence;
+    }
+    objective
+}
+
+/// A full-batch step follows the numerical gradient, multiplied by LᵀL if the prior is enabled.
+#[test]
+fn step_matches_the_numerical_gradient() {
+    for prior in [0.0, 1.5] {
+        let (features, rate) = (4, 1e-3);
+        let config = Config { prior, rate, batch: 10_000, ..FULL_RANK };
+        let mut model = new_model(&config, synthetic(40, features, 1, 3), 1);
+        model.epoch().unwrap(); // Move away from the identity.
+        let config = Config { rate: 0.1, ..config };
+        model.algorithm.config = config.clone();
+        (0..3).for_each(|_| model.epoch().unwrap());
+        let config = Config { rate, ..config };
+        model.algorithm.config = config.clone();
+        let pairs = differences(&model);
+        let map = |model: &Serial<Dml>| -> Vec<f64> {
+            let table = model.params.table::<f32>(MAP);
+            (0..16).map(|at| f64::from(table.row(at % 4)[at / 4])).collect()
+        };
+        let before = map(&model);
+        model.epoch().unwrap();
+        let after = map(&model);
+        let gradient: Vec<f64> = (0..16)
+            .map(|at| {
+                let shifted = |delta: f64| {
+                    let mut map = before.clone();
+                    map[at] += delta;
+                    objective(&map, &pairs, &config, features)
+                };
+                (shifted(1e-6) - shifted(-1e-6)) / 2e-6
+            })
+            .collect();
+        let product = |a: &[f64], b: &[f64]| -> Vec<f64> {
+            (0..16).map(|at| (0..4).map(|k| a[at / 4 * 4 + k] * b[k * 4 + at % 4]).sum()).collect()
+        };
+        let transposed: Vec<f64> = (0..16).map(|at| before[at % 4 * 4 + at / 4]).collect();
+        let metric = product(&transposed, &before);
+        let direction = if prior > 0.0 { product(&gradient, &metric) } else { gradient };
+        for at in 0..16 {
+            let actual = (before[at] - after[at]) / (rate * 4.0 / (1.0 + prior));
+            assert!((actual - direction[at]).abs() < 1e-3, "{prior} {at}: {actual} {}", direction[at]);
+        }
+    }
+}
+
+#[test]
+fn pairs_follow_the_labels() {
+    let train = synthetic(100, 3, 2, 1);
+    let model = new_model(&Config { pairs: 101, held_out: 0.25, ..descent() }, train, 1);
+    for (block, pairs) in model.blocks().iter().zip(&model.locals) {
+        let classes = Rows::of(block).unwrap().classes();
+        assert_eq!((pairs.rows.len(), pairs.held_out), (51, 12));
+        for ([a, b], similar) in pairs.rows.iter().zip(&pairs.similar) {
+            assert_ne!(a, b);
+            assert_eq!(classes[*a as usize] == classes[*b as usize], *similar);
+        }
+        let similar = pairs.similar.iter().filter(|similar| **similar).count();
+        assert_eq!(similar, 26);
+    }
+    let one_class = data(&[1.0, 2.0, 3.0, 4.0], &[1, 1, UNKNOWN, 1], 1);
+    let rows = Rows::of(&one_class.blocks[0]).unwrap();
+    let pairs = Pairs::sample(&rows, 10, &mut stream(1, "test-draw", &[]));
+    assert_eq!(pairs.rows.len(), 5);
+    assert!(pairs.rows.iter().flatten().all(|row| *row != 2));
+    assert!(pairs.similar.iter().all(|similar| *similar));
+}
+
+/// Pairs adjacent rows of `data` and partitions the pairs into `blocks` blocks.
+fn adjacent(data: Data, blocks: usize) -> Data {
+    pair(data, "test", &Pairing::Adjacent, blocks, false).unwrap()
+}
+
+#[test]
+fn held_out_pairs_are_independent_of_block_boundaries() {
+    let config = Config { source: Source::Adjacent, held_out: 0.15, ..descent() };
+    let held = |input_blocks: usize, blocks: usize| {
+        let model = new_model(&config, adjacent(synthetic(200, 3, input_blocks, 8), blocks), 1);
+        let mut held = Vec::new();
+        for (block, pairs) in model.blocks().iter().zip(&model.locals) {
+            let rows = Rows::of(block).unwrap();
+            for at in pairs.trained()..pairs.rows.len() {
+                let mut difference = Vec::new();
+                rows.difference(pairs.rows[at], |_, value| difference.push(value.to_bits()));
+                held.push((difference, pairs.similar[at]));
+            }
+        }
+        held.sort();
+        held
+    };
+    let (one, many) = (held(1, 1), held(3, 17));
+    assert_eq!((one.len(), &one), (15, &many));
+    let moments = |blocks| new_model(&config, adjacent(synthetic(200, 3, 2, 8), blocks), 1);
+    let scales = |model: &Serial<Dml>| model.algorithm.scales(&model.params);
+    let (one, many) = (scales(&moments(1)), scales(&moments(17)));
+    assert!(one.iter().zip(&many).all(|(one, many)| (one / many - 1.0).abs() < 1e-6), "{one:?} {many:?}");
+}
+
+#[test]
+fn explicit_pairs_train_on_one_or_several_lanes() {
+    let config = Config { source: Source::Adjacent, ..descent() };
+    for lanes in [1, 3] {
+        let (train, rows) = (adjacent(synthetic(800, 8, 1, 1), 6), synthetic(300, 8, 1, 2));
+        let mut model = new_model(&config, train, lanes);
+        let error = |model: &Serial<Dml>| {
+            model.algorithm.knn_error(&model.params, &rows.blocks, &rows.blocks, 4).unwrap()
+        };
+        let (objective, before) = (metric(&model, "train_objective"), error(&model));
+        (0..10).for_each(|_| model.epoch().unwrap());
+        let (objective_after, after) = (metric(&model, "train_objective"), error(&model));
+        assert!(objective_after < 0.95 * objective, "{lanes} lanes: {objective} to {objective_after}");
+        assert!(after < 0.5 * before, "{lanes} lanes: {before} to {after}");
+    }
+}
+
+#[test]
+fn test_metrics_are_independent_of_block_boundaries() {
+    let mut model = new_model(&descent(), synthetic(300, 6, 3, 1), 1);
+    (0..3).for_each(|_| model.epoch().unwrap());
+    // Sort by class, so that a single block cannot form dissimilar pairs.
+    let mut order: Vec<(u32, Vec<f32>)> = Vec::new();
+    if let Contents::Dense(rows) = &synthetic(120, 6, 1, 7).blocks[0].contents {
+        order = rows.classes.iter().copied().zip(rows.values.chunks(6).map(<[f32]>::to_vec)).collect();
+    }
+    order.sort_by_key(|row| row.0);
+    let classes: Vec<u32> = order.iter().map(|row| row.0).collect();
+    let values: Vec<f32> = order.into_iter().flat_map(|row| row.1).collect();
+    let measured = |input_blocks: usize, blocks: usize| {
+        let test =
+            pair(data(&values, &classes, input_blocks), "test", &Pairing::Labels, blocks, true).unwrap();
+        let metrics = model.metrics(Some(&test));
+        ["test_pair_loss", "test_pair_accuracy"]
+            .map(|name| metrics.iter().find(|metric| metric.0 == name).unwrap().1)
+    };
+    let one = measured(1, 1);
+    for (input_blocks, blocks) in [(7, 1), (1, 20), (40, 240)] {
+        let other = measured(input_blocks, blocks);
+        assert!((other[0] / one[0] - 1.0).abs() < 1e-12, "{input_blocks} {blocks}: {one:?} {other:?}");
+        assert_eq!(other[1], one[1], "{input_blocks} {blocks}");
+    }
+}
+
+#[test]
+fn missing_similar_or_dissimilar_pairs_are_rejected() {
+    let assert_rejected = |config: &Config, train: Data, parts: &[&str]| {
+        let error = Serial::<Dml>::new(config, train, 1, 1, 1).err().unwrap();
+        assert_eq!(error.status(), 2);
+        assert!(parts.iter().all(|part| error.to_string().contains(part)), "{error}");
+    };
+    let values: Vec<f32> = (0..16).map(|at| at as f32).collect();
+    let one_class = data(&values, &[1; 8], 1);
+    assert_rejected(&descent(), one_class.clone(), &["no dissimilar pair", "1 blocks", "pairs_file"]);
+    let one_row_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 8);
+    assert_rejected(&descent(), one_row_per_block, &["no pair to train on", "8 blocks", "--blocks"]);
+    let distinct_classes_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 4);
+    assert_rejected(&descent(), distinct_classes_per_block, &["no similar pair", "4 blocks"]);
+    let explicit_pairs = Config { source: Source::Adjacent, ..descent() };
+    assert_rejected(
+        &explicit_pairs,
+        adjacent(one_class.clone(), 2),
+        &["no dissimilar pair", "source=adjacent", "held out (0.1"],
+    );
+    assert_rejected(&explicit_pairs, one_class, &["read without pairs", "Model::reading"]);
 }

@@ -1,5 +1,4 @@
-mod als;
-mod units;
+//! Tests of SGD and ALS against reference loops, and on ratings of any scale.
 
 use super::*;
 use crate::testing::at;
@@ -10,20 +9,15 @@ use dunlin::placement::share;
 use dunlin::rng::stream;
 use std::path::Path;
 
-/// Returns the instruction sets that this CPU supports.
-fn levels() -> Vec<Isa> {
-    [Isa::Portable, Isa::Avx2, Isa::Avx512].into_iter().filter(|level| *level <= Isa::detected()).collect()
-}
-
 /// Generates ratings from 1 to 5 from rank-2 factors plus noise. Every user and item occurs.
-fn synthetic(users: usize, items: usize, each: usize, blocks: usize, seed: u64) -> Data {
+fn synthetic(users: usize, items: usize, ratings_per_user: usize, blocks: usize, seed: u64) -> Data {
     let mut rng = stream(seed, "test-ratings", &[]);
     let mut factors =
         |rows: usize| -> Vec<[f64; 2]> { (0..rows).map(|_| [rng.normal(), rng.normal()]).collect() };
     let (p, q) = (factors(users), factors(items));
     let mut rows = Vec::new();
     for (user, factors) in p.iter().enumerate() {
-        for at in 0..each {
+        for at in 0..ratings_per_user {
             let item = if at == 0 { user % items } else { rng.below(items) };
             let value = 3.0 + factors[0] * q[item][0] + factors[1] * q[item][1] + 0.3 * rng.normal();
             rows.push((user as u32, item as u32, value.clamp(1.0, 5.0) as f32));
@@ -51,8 +45,9 @@ fn data(rows: &[(u32, u32, f32)], counts: [usize; 2], blocks: usize, like: Optio
     let block = |at: usize| {
         let users = share(counts[0], blocks, at);
         let last = at + 1 == blocks;
-        let mine = |row: &&(u32, u32, f32)| users.contains(&(row.0 as usize)) || (last && row.0 == UNKNOWN);
-        let part: Vec<_> = rows.iter().filter(mine).collect();
+        let is_in_block =
+            |row: &&(u32, u32, f32)| users.contains(&(row.0 as usize)) || (last && row.0 == UNKNOWN);
+        let part: Vec<_> = rows.iter().filter(is_in_block).collect();
         let contents = Contents::Ratings(Ratings {
             users: part.iter().map(|row| row.0).collect(),
             items: part.iter().map(|row| row.1).collect(),
@@ -106,7 +101,7 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
         let train = synthetic(31, 17, 6, 2, 5);
         let mean = train.shape.mean_target as f32;
         let mut expected: Option<[Vec<Vec<f32>>; 2]> = None;
-        for level in levels() {
+        for level in Isa::available() {
             let mut model = Serial::<Mf>::new(&config, train.clone(), 1, 1, 7).unwrap();
             model.algorithm = model.algorithm.clone().at_level(level);
             let rows = |model: &Serial<Mf>| {
@@ -143,14 +138,14 @@ fn predictions_agree_on_all_levels() {
         let config = Config { rank, ..Config::default() };
         let mut model = Serial::<Mf>::new(&config, synthetic(31, 17, 6, 1, 5), 1, 1, 7).unwrap();
         model.epoch().unwrap();
-        let found = levels().into_iter().map(|level| {
+        let predictions = Isa::available().into_iter().map(|level| {
             let algorithm = model.algorithm.clone().at_level(level);
             let mut bits = Vec::new();
             let block = &model.blocks()[0];
             algorithm.predict(block, &model.params, &mut |_, values| bits.push(values[0].to_bits())).unwrap();
             bits
         });
-        let levels: Vec<Vec<u32>> = found.collect();
+        let levels: Vec<Vec<u32>> = predictions.collect();
         assert!(levels.iter().all(|level| *level == levels[0] && level.len() == 31 * 6));
     }
 }
@@ -161,35 +156,35 @@ fn the_step_is_the_gradient() {
     let config =
         Config { rank: 5, rate: 1e-3, schedule: Schedule::Constant, scale: 2.0, ..Config::default() };
     let rows = [(0, 0, 1.5f32), (0, 1, 4.0)];
-    let mut one = data(&rows, [1, 2], 1, None);
-    if let Contents::Ratings(ratings) = &mut one.blocks[0].contents {
+    let mut single_rating = data(&rows, [1, 2], 1, None);
+    if let Contents::Ratings(ratings) = &mut single_rating.blocks[0].contents {
         ratings.users.truncate(1);
         ratings.items.truncate(1);
         ratings.ratings.truncate(1);
     }
-    let mean = one.shape.mean_target;
-    let mut model = Serial::<Mf>::new(&config, one, 1, 1, 3).unwrap();
+    let mean = single_rating.shape.mean_target;
+    let mut model = Serial::<Mf>::new(&config, single_rating, 1, 1, 3).unwrap();
     let row = |model: &Serial<Mf>, table| -> Vec<f64> {
         model.params.table::<f32>(table).row(0).iter().map(|v| f64::from(*v)).collect()
     };
     let before = [row(&model, USERS), row(&model, ITEMS)].concat();
     model.epoch().unwrap();
     let after = [row(&model, USERS), row(&model, ITEMS)].concat();
-    let objective = |at: &[f64]| {
-        let (p, q) = at.split_at(6);
+    let objective = |parameters: &[f64]| {
+        let (p, q) = parameters.split_at(6);
         let product: f64 = p.iter().zip(q).take(5).map(|(p, q)| p * q).sum();
-        let squares: f64 = at.iter().map(|v| v * v).sum();
+        let squares: f64 = parameters.iter().map(|v| v * v).sum();
         0.5 * (1.5 - (mean + p[5] + q[5] + product)).powi(2) + 0.5 * config.regularisation * squares
     };
     for c in 0..12 {
-        let shifted = |by: f64| {
-            let mut at = before.clone();
-            at[c] += by;
-            objective(&at)
+        let shifted = |delta: f64| {
+            let mut parameters = before.clone();
+            parameters[c] += delta;
+            objective(&parameters)
         };
         let gradient = (shifted(1e-5) - shifted(-1e-5)) / 2e-5;
-        let taken = (before[c] - after[c]) / config.rate;
-        assert!((gradient - taken).abs() < 2e-3 * (1.0 + gradient.abs()), "{c}: {gradient} {taken}");
+        let actual = (before[c] - after[c]) / config.rate;
+        assert!((gradient - actual).abs() < 2e-3 * (1.0 + gradient.abs()), "{c}: {gradient} {actual}");
     }
 }
 
@@ -198,10 +193,10 @@ fn lanes_converge() {
     for lanes in [1, 2, 4] {
         let config = Config { rank: 8, ..Config::default() };
         let train = synthetic(200, 60, 20, 16, 11);
-        let (sized, _) = Mf::new(&config, &at(&train.shape)).unwrap();
+        let (planner, _) = Mf::new(&config, &at(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(16, lanes, lane)];
-        let hottest = (0..lanes).map(|at| sized.hottest_updates_per_epoch(lane(at))).max().unwrap();
-        let clocks = sized.suggested_clocks(lanes, hottest);
+        let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
+        let clocks = planner.suggested_clocks(lanes, hottest);
         assert!(lanes > 1 || clocks == 1);
         let mut model = Serial::<Mf>::new(&config, train.clone(), lanes, clocks, 1).unwrap();
         let start = metric(&model, None, "train_objective");
@@ -261,16 +256,16 @@ fn unseen_ids_fall_back_to_mean_and_known_bias() {
     model.epoch().unwrap();
     let rows = [(3, UNKNOWN, 3.0), (UNKNOWN, 4, 3.0), (UNKNOWN, UNKNOWN, 5.0)];
     let test = data(&rows, [20, 10], 1, Some(&shape));
-    let mut seen = Vec::new();
+    let mut predictions = Vec::new();
     let (algorithm, params) = (&model.algorithm, &model.params);
-    algorithm.predict(&test.blocks[0], params, &mut |_, values| seen.push(values[0])).unwrap();
+    algorithm.predict(&test.blocks[0], params, &mut |_, values| predictions.push(values[0])).unwrap();
     let mean = shape.mean_target as f32;
     let bias = |table: usize, row: usize| params.table::<f32>(table).row(row)[32];
-    assert_eq!(seen, [mean + bias(USERS, 3), mean + bias(ITEMS, 4), mean]);
+    assert_eq!(predictions, [mean + bias(USERS, 3), mean + bias(ITEMS, 4), mean]);
     assert!(metric(&model, Some(&test), "test_rmse").is_finite());
     // An empty test set has no RMSE, rather than an RMSE of 0.
-    let none = Data { blocks: Vec::new(), ..test };
-    assert!(model.metrics(Some(&none)).iter().all(|(name, _)| *name != "test_rmse"));
+    let empty = Data { blocks: Vec::new(), ..test };
+    assert!(model.metrics(Some(&empty)).iter().all(|(name, _)| *name != "test_rmse"));
 }
 
 #[test]
@@ -350,10 +345,10 @@ fn movielens_reaches_the_published_error() {
     let train = data(&train, [943, 1682], 128, None);
     let test = data(&test, [943, 1682], 1, Some(&train.shape));
     for (lanes, epochs) in [(1, 10), (2, 12), (4, 14)] {
-        let (sized, _) = Mf::new(&Config::default(), &at(&train.shape)).unwrap();
+        let (planner, _) = Mf::new(&Config::default(), &at(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(128, lanes, lane)];
-        let hottest = (0..lanes).map(|at| sized.hottest_updates_per_epoch(lane(at))).max().unwrap();
-        let clocks = sized.suggested_clocks(lanes, hottest);
+        let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
+        let clocks = planner.suggested_clocks(lanes, hottest);
         let mut model = Serial::<Mf>::new(&Config::default(), train.clone(), lanes, clocks, 1).unwrap();
         let reached = (1..=epochs).find(|_| {
             model.epoch().unwrap();
@@ -361,4 +356,106 @@ fn movielens_reaches_the_published_error() {
         });
         assert!(reached.is_some(), "{lanes} lanes: {:?}", model.metrics(Some(&test)));
     }
+}
+
+/// Trains with `solver=als`.
+fn train_als(workers: usize, lanes: usize, epochs: usize) -> dunlin::run::event::Outcome {
+    let source = dunlin::train::Source::new(synthetic(90, 40, 12, 12, 3), None);
+    let strategy = dunlin::strategy::StrategySpec::Rotation;
+    let run = crate::run("mf", "ratings").expect("known");
+    let mut run = dunlin::run::Run { workers, lanes, strategy, ..run };
+    run.settings =
+        serde_json::to_value(Config { solver: Solver::Als, rank: 4, ..Config::default() }).unwrap();
+    run.stop.epochs = epochs;
+    crate::train(&dunlin::comm::Cluster::Threads(workers), &run, &source).expect("trained")
+}
+
+#[test]
+fn als_decreases_objective_every_epoch_and_matches_sgd() {
+    let mut before = f64::INFINITY;
+    for epochs in 1..8 {
+        let now = train_als(1, 1, epochs).metrics["train_objective"];
+        assert!(now < before, "epoch {epochs}: {now} after {before}");
+        before = now;
+    }
+    let als_objective = train_als(1, 1, 60).metrics["train_objective"];
+    let config = Config { rank: 4, rate: 0.05, decay: 0.05, ..Config::default() };
+    let mut serial = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 1, 1, 1).unwrap();
+    (0..400).for_each(|_| serial.epoch().unwrap());
+    let sgd_objective = serial.metrics(None).iter().find(|(name, _)| *name == "train_objective").unwrap().1;
+    assert!(als_objective < sgd_objective * 1.02, "ALS {als_objective}, SGD {sgd_objective}");
+}
+
+#[test]
+fn als_is_reproducible_across_workers_and_requires_rotation() {
+    let (one_lane, first) = (train_als(1, 1, 20), train_als(1, 3, 20));
+    assert_eq!(train_als(2, 3, 20).metrics, first.metrics);
+    assert_eq!(train_als(3, 3, 20).metrics, first.metrics);
+    // A single lane sums in a different order.
+    let [one, three] = [&one_lane, &first].map(|outcome| outcome.metrics["train_objective"]);
+    assert!((one / three - 1.0).abs() < 1e-4, "{one} and {three}");
+    let config = Config { solver: Solver::Als, rank: 4, ..Config::default() };
+    let error = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 3, 1, 1).expect_err("rejected");
+    assert!(error.to_string().contains("use --strategy rotation"), "{error}");
+}
+
+/// Returns the rescaled metrics after ten epochs on ratings multiplied by `unit`.
+fn metrics_at_scale(unit: f32, solver: Solver) -> [f64; 2] {
+    let mut train = synthetic(90, 40, 12, 12, 3);
+    for block in &mut train.blocks {
+        let Contents::Ratings(ratings) = &mut block.contents else { unreachable!("ratings") };
+        ratings.ratings.iter_mut().for_each(|rating| *rating *= unit);
+    }
+    train.shape.mean_target *= f64::from(unit);
+    train.shape.mean_square *= f64::from(unit).powi(2);
+    train.shape.min_target *= unit;
+    train.shape.max_target *= unit;
+    // Ratings from 1 to 5 are normally unscaled. Scale them by their standard deviation, like the others.
+    let deviation = (train.shape.mean_square - train.shape.mean_target.powi(2)).sqrt();
+    let config =
+        Config { solver, rank: 8, unit: if unit == 1.0 { deviation } else { 0.0 }, ..Config::default() };
+    let mut model = Serial::<Mf>::new(&config, train, 1, 1, 1).unwrap();
+    (0..10).for_each(|_| model.epoch().unwrap());
+    let unit = f64::from(unit);
+    [metric(&model, None, "train_rmse") / unit, metric(&model, None, "train_objective") / unit.powi(2)]
+}
+
+#[test]
+fn training_is_invariant_to_rating_scale() {
+    for solver in [Solver::Sgd, Solver::Als] {
+        let [error, objective] = metrics_at_scale(1.0, solver);
+        for unit in [1e-7, 0.1, 20.0, 1e6] {
+            let [scaled_error, value] = metrics_at_scale(unit, solver);
+            assert!(
+                (scaled_error / error - 1.0).abs() < 0.05,
+                "{unit}, {solver:?}: {scaled_error} instead of {error}"
+            );
+            assert!((value / objective - 1.0).abs() < 0.05, "{unit}, {solver:?}: {value}, {objective}");
+        }
+    }
+}
+
+#[test]
+fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
+    let mut shape = synthetic(5, 5, 1, 1, 1).shape;
+    for (low, mean, high, deviation, expected) in [
+        (1.0, 3.5, 5.0, 1.1, 1.0),
+        (1.0, 4.7, 5.0, 0.4, 1.0),
+        (0.5, 3.0, 5.0, 1.1, 1.0),
+        (0.0, 50.0, 100.0, 20.0, 20.0),
+        (0.0, 2.0, 3200.0, 8.0, 100.0),
+        (3.0, 3.0, 3.0, 0.0, 1.0),
+    ] {
+        (shape.min_target, shape.mean_target, shape.max_target) = (low, mean, high);
+        shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
+        assert_eq!(unit(&shape), expected, "{low} to {high}");
+    }
+    // Play counts: all are 1, except for one of 10,000.
+    let mut rows: Vec<_> = (0..400).map(|at| (at / 10, at % 10, 1.0f32)).collect();
+    rows[200].2 = 10_000.0;
+    let mut train = data(&rows, [40, 10], 1, None);
+    (train.shape.min_target, train.shape.max_target) = (1.0, 10_000.0);
+    let mut model = Serial::<Mf>::new(&Config::default(), train, 1, 1, 1).unwrap();
+    (0..5).for_each(|_| model.epoch().unwrap());
+    assert!(metric(&model, None, "train_rmse") < 500.0); // the RMSE of predicting the mean
 }
