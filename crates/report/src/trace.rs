@@ -15,7 +15,7 @@ const WIDTH: usize = 60;
 /// The maximum number of rows in the plot.
 const MAX_ROWS: usize = 24;
 /// The plot characters, from zero machines to the maximum.
-const MARKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// The forecast horizons to score, in intervals. Each forecast uses a history of the same length.
 pub const HORIZONS: [usize; 2] = [8, 12];
@@ -97,15 +97,15 @@ impl TraceReport {
     }
 }
 
-fn table(facts: &TraceReport) -> String {
+fn table(report: &TraceReport) -> String {
     let mut text = String::new();
-    for (name, value) in self::facts(facts) {
-        let _ = writeln!(text, "{name:<28} {value}"); // writing to a String cannot fail, here and below
+    for (name, value) in statistics_rows(report) {
+        let _ = writeln!(text, "{name:<28} {value}"); // Writing to a `String` cannot fail, here and below.
     }
-    plot(&mut text, &facts.availability.intervals, facts.availability.interval_ms);
-    if !facts.scores.is_empty() {
-        let _ = writeln!(text, "\n{}", scores_caption(facts));
-        let rows = scores(facts);
+    plot(&mut text, &report.availability.intervals, report.availability.interval_ms);
+    if !report.scores.is_empty() {
+        let _ = writeln!(text, "\n{}", scores_caption(report));
+        let rows = scores(report);
         let head = SCORE_COLUMNS.map(String::from).to_vec();
         for row in std::iter::once(&head).chain(&rows) {
             let cells: String = row[1..].iter().map(|cell| format!("{cell:>11}")).collect();
@@ -116,10 +116,10 @@ fn table(facts: &TraceReport) -> String {
 }
 
 /// Returns the statistics as name-value pairs, for both the text and the HTML report.
-fn facts(facts: &TraceReport) -> Vec<(String, String)> {
-    let s = &facts.statistics;
+fn statistics_rows(report: &TraceReport) -> Vec<(String, String)> {
+    let s = &report.statistics;
     let mut rows = vec![
-        ("trace", format!("{} ({})", facts.name, facts.form)),
+        ("trace", format!("{} ({})", report.name, report.form)),
         ("intervals", {
             let seconds = s.interval_ms as f64 / 1000.0;
             format!("{} of {seconds} s: {}", s.intervals, duration(seconds * s.intervals as f64))
@@ -142,7 +142,7 @@ fn facts(facts: &TraceReport) -> Vec<(String, String)> {
             s.autocorrelation.iter().take(6).map(|value| format!("{value:.2}")).collect::<Vec<_>>().join(" ")
         }),
     ];
-    rows.extend(facts.notes.iter().map(|note| ("note", note.clone())));
+    rows.extend(report.notes.iter().map(|note| ("note", note.clone())));
     rows.into_iter().map(|(name, value)| (name.to_string(), value)).collect()
 }
 
@@ -159,14 +159,14 @@ fn sizes(sizes: &BTreeMap<u32, u64>) -> String {
 
 /// Formats the median, mean and maximum of a histogram of gaps.
 fn gaps(gaps: &BTreeMap<u32, u64>) -> String {
-    let all: u64 = gaps.values().sum();
+    let total: u64 = gaps.values().sum();
     let Some((longest, _)) = gaps.last_key_value() else { return "fewer than two removals".into() };
-    let mut below = 0;
-    let median = gaps.iter().find(|(_, times)| {
-        below += *times;
-        2 * below >= all
+    let mut cumulative = 0;
+    let median = gaps.iter().find(|(_, count)| {
+        cumulative += *count;
+        2 * cumulative >= total
     });
-    let mean = gaps.iter().map(|(gap, times)| f64::from(*gap) * *times as f64).sum::<f64>() / all as f64;
+    let mean = gaps.iter().map(|(gap, count)| f64::from(*gap) * *count as f64).sum::<f64>() / total as f64;
     format!("median {}, mean {mean:.1}, longest {longest}", median.map_or(0, |(gap, _)| *gap))
 }
 
@@ -186,20 +186,20 @@ fn plot(text: &mut String, intervals: &[Interval], interval_ms: u64) {
     let _ = writeln!(text, "\nmachines over time, █ = {maximum} ({legend})");
     for (row, counts) in minima.chunks(WIDTH).enumerate() {
         let seconds = (row * WIDTH * group_size) as f64 * interval_ms as f64 / 1000.0;
-        let marks: String = counts.iter().map(|count| mark(*count, maximum)).collect();
+        let bars: String = counts.iter().map(|count| bar(*count, maximum)).collect();
         let (low, high) = (counts.iter().min().unwrap_or(&0), counts.iter().max().unwrap_or(&0));
-        let _ = writeln!(text, "{:>8}  {marks:<WIDTH$}  {low}..{high}", clock(seconds));
+        let _ = writeln!(text, "{:>8}  {bars:<WIDTH$}  {low}..{high}", format_time(seconds));
     }
 }
 
 /// Returns the plot character for `count`. Only zero is blank.
-fn mark(count: u32, maximum: u32) -> char {
+fn bar(count: u32, maximum: u32) -> char {
     let eighths = (u64::from(count) * 8).div_ceil(u64::from(maximum));
-    MARKS[(eighths as usize).min(8)]
+    BARS[(eighths as usize).min(8)]
 }
 
 /// Formats a time as H:MM, or as H:MM:SS if the seconds are not zero.
-fn clock(seconds: f64) -> String {
+fn format_time(seconds: f64) -> String {
     let total = seconds as u64;
     let (hours, minutes, rest) = (total / 3600, total / 60 % 60, total % 60);
     if rest == 0 { format!("{hours}:{minutes:02}") } else { format!("{hours}:{minutes:02}:{rest:02}") }
@@ -210,17 +210,17 @@ const SCORE_COLUMNS: [&str; 7] =
     ["forecaster", "error 8", "error 12", "CRPS 12", "in 50 %", "in 90 %", "width 90 %"];
 
 /// Returns the caption that explains the score table.
-fn scores_caption(facts: &TraceReport) -> String {
+fn scores_caption(report: &TraceReport) -> String {
     format!(
         "one forecast every {} intervals, {} and {} intervals ahead, from a history of the same length: \
          mean absolute error and CRPS in machines; at horizon {}, the coverage of the central 50 % and \
          90 % intervals and the width of the latter",
-        facts.stride, HORIZONS[0], HORIZONS[1], HORIZONS[1]
+        report.stride, HORIZONS[0], HORIZONS[1], HORIZONS[1]
     )
 }
 
 /// Returns the score table, with one row per forecaster.
-fn scores(facts: &TraceReport) -> Vec<Vec<String>> {
+fn scores(report: &TraceReport) -> Vec<Vec<String>> {
     let row = |(name, scores): &(&'static str, Vec<Score>)| {
         let [short, long] = &scores[..] else { return vec![name.to_string(); SCORE_COLUMNS.len()] };
         let (coverage_50, coverage_90) = long.mean_coverage();
@@ -231,7 +231,7 @@ fn scores(facts: &TraceReport) -> Vec<Vec<String>> {
         cells.extend([percent(coverage_50), percent(coverage_90), format!("{width:.2}")]);
         cells
     };
-    facts.scores.iter().map(row).collect()
+    report.scores.iter().map(row).collect()
 }
 
 /// Returns the name and description of each forecaster.
@@ -252,7 +252,7 @@ mod tests {
             plot(&mut text, &intervals, 60_000);
             assert!(text.lines().count() <= MAX_ROWS + 2, "{length}: {text}");
         }
-        assert_eq!([0, 1, 4, 31, 32].map(|count| mark(count, 32)), [' ', '▁', '▁', '█', '█']);
-        assert_eq!((clock(36_300.0), clock(61.0)), ("10:05".into(), "0:01:01".into()));
+        assert_eq!([0, 1, 4, 31, 32].map(|count| bar(count, 32)), [' ', '▁', '▁', '█', '█']);
+        assert_eq!((format_time(36_300.0), format_time(61.0)), ("10:05".into(), "0:01:01".into()));
     }
 }

@@ -29,18 +29,20 @@ fn milliseconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
 fn fastest(run: impl Fn() -> [f64; 2]) -> [f64; 2] {
     let (mut best, mut spent) = (run(), 0.0);
     while spent < 400.0 {
-        let again = run();
-        spent += again[0] + again[1];
-        best = [best[0].min(again[0]), best[1].min(again[1])];
+        let repeat = run();
+        spent += repeat[0] + repeat[1];
+        best = [best[0].min(repeat[0]), best[1].min(repeat[1])];
     }
     best
 }
 
 /// Returns an outlook that resembles the sample trace.
-fn outlook(event: f64) -> Outlook {
+fn outlook(event_probability: f64) -> Outlook {
     let sizes: [f64; 6] = [0.5, 0.25, 0.12, 0.06, 0.04, 0.03];
-    let side = |event: f64| std::iter::once(1.0 - event).chain(sizes.map(|size| size * event)).collect();
-    Outlook { lost: side(event), gained: side(event) }
+    let distribution = |event_probability: f64| {
+        std::iter::once(1.0 - event_probability).chain(sizes.map(|size| size * event_probability)).collect()
+    };
+    Outlook { lost: distribution(event_probability), gained: distribution(event_probability) }
 }
 
 /// Returns a path with some preemptions and arrivals, starting from `machines`.
@@ -55,28 +57,28 @@ fn path(machines: u32) -> Vec<Interval> {
 
 /// Prints one row of latencies. For each planner, it times a cold decision and then a second one with one
 /// machine fewer and a slightly different outlook, which can reuse cached results.
-fn times(profile: &Profile, machines: u32) {
+fn print_latencies(profile: &Profile, machines: u32) {
     let costs = CostModel::new(profile);
     let now = machines - machines / 16;
     let standing = Standing { layout: profile.best(now - 4), owed_ms: 0.0 };
     let paths = [path(now), path(now - 1)];
-    let along = fastest(|| {
+    let point_forecast = fastest(|| {
         let mut planner = Planner::new(&costs, 60.0);
-        [0, 1].map(|at| milliseconds(|| planner.plan(standing, &paths[at])).0)
+        [0, 1].map(|call| milliseconds(|| planner.plan(standing, &paths[call])).0)
     });
     let outlooks = [0.15, 0.17].map(|event| vec![outlook(event); HORIZON]);
-    let chances = |timing: Timing| {
+    let stochastic_times = |timing: Timing| {
         fastest(|| {
             let mut planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, timing);
-            [0, 1].map(|at| {
-                let certain = if timing == Timing::BeforeDraw { &[] } else { &paths[at][..1] };
+            [0, 1].map(|call| {
+                let certain = if timing == Timing::BeforeDraw { &[] } else { &paths[call][..1] };
                 let decide =
-                    || planner.candidates(standing, paths[at][0].before, certain, &outlooks[at]).len();
+                    || planner.candidates(standing, paths[call][0].before, certain, &outlooks[call]).len();
                 milliseconds(decide).0
             })
         })
     };
-    let (before, after) = (chances(Timing::BeforeDraw), chances(Timing::AfterDraw));
+    let (before, after) = (stochastic_times(Timing::BeforeDraw), stochastic_times(Timing::AfterDraw));
     let mut planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, Timing::BeforeDraw);
     planner.candidates(standing, now, &[], &outlooks[0]);
     println!(
@@ -84,8 +86,8 @@ fn times(profile: &Profile, machines: u32) {
         profile.name,
         profile.layouts().len(),
         planner.considered(),
-        along[0],
-        along[1],
+        point_forecast[0],
+        point_forecast[1],
         before[0],
         before[1],
         after[0],
@@ -93,9 +95,9 @@ fn times(profile: &Profile, machines: u32) {
     );
 }
 
-/// Returns the trace with every count multiplied by `times` and increased by `more`.
-fn scaled_trace(full: &Availability, more: u32, times: u32) -> Availability {
-    let counts: Vec<u32> = full.counts().iter().map(|count| count * times + more).collect();
+/// Returns the trace with every count multiplied by `multiplier` and increased by `offset`.
+fn scaled_trace(full: &Availability, offset: u32, multiplier: u32) -> Availability {
+    let counts: Vec<u32> = full.counts().iter().map(|count| count * multiplier + offset).collect();
     Availability::from_counts(60_000, &counts)
 }
 
@@ -106,40 +108,40 @@ fn loss(machines: u32, factor: f64, name: &str, trace: &Availability, timing: Ti
     let mut profile = synthetic(machines)?;
     profile.costs = profile.costs.scaled(factor);
     let costs = CostModel::new(&profile);
-    let planner = |all: Option<usize>| {
+    let planner = |threshold: Option<usize>| {
         let planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, timing);
-        all.map_or(planner.clone(), |all| planner.considering(all))
+        threshold.map_or(planner.clone(), |threshold| planner.considering(threshold))
     };
     let (mut pruned, mut exhaustive) = (planner(None), planner(Some(usize::MAX)));
     let mut forecaster = Kind::named("hazard")?.make(&Settings::default())?;
     let mut accounts = [Account::new(&costs, 60.0), Account::new(&costs, 60.0)];
     let (mut samples, mut worst, mut sum) = ([0.0; 2], 0.0f64, 0.0);
-    let seen = usize::from(timing == Timing::AfterDraw);
+    let known_intervals = usize::from(timing == Timing::AfterDraw);
     for (now, &interval) in trace.intervals.iter().enumerate() {
-        let certain = if now == 0 || seen == 1 { &trace.intervals[now..=now] } else { &[] };
+        let certain = if now == 0 || known_intervals == 1 { &trace.intervals[now..=now] } else { &[] };
         let known = certain.last().map_or(interval.before, Interval::after);
-        if seen == 1 {
+        if known_intervals == 1 {
             forecaster.observe(interval);
         }
         let outlooks = forecaster.outlook(known, HORIZON);
         let best = |planner: &mut Stochastic<'_>, standing| {
             planner.candidates(standing, interval.before, certain, &outlooks)[0]
         };
-        let here = accounts[0].standing();
-        let pruned_choice = best(&mut pruned, here);
-        let lost = 1.0 - pruned_choice.samples / best(&mut exhaustive, here).samples;
-        (worst, sum) = (worst.max(lost), sum + lost);
+        let state = accounts[0].standing();
+        let pruned_choice = best(&mut pruned, state);
+        let value_loss = 1.0 - pruned_choice.samples / best(&mut exhaustive, state).samples;
+        (worst, sum) = (worst.max(value_loss), sum + value_loss);
         let exhaustive_choice = best(&mut exhaustive, accounts[1].standing());
         samples[0] += accounts[0].migrate(interval, pruned_choice.layout).samples;
         samples[1] += accounts[1].migrate(interval, exhaustive_choice.layout).samples;
-        if seen == 0 {
+        if known_intervals == 0 {
             forecaster.observe(interval);
         }
     }
     println!(
         "| {} | {factor} | {name} | {} | {} | {} | {:.3} % | {:.3} % | {:.3} % |",
         profile.name,
-        if seen == 1 { "at-event" } else { "none" },
+        if known_intervals == 1 { "at-event" } else { "none" },
         pruned.considered(),
         exhaustive.considered(),
         100.0 * sum / trace.intervals.len() as f64,
@@ -153,17 +155,17 @@ fn main() -> Result<()> {
     let mode = std::env::args().nth(1).unwrap_or_default();
     let smoke = mode == "smoke";
     if mode != "loss" {
-        println!("milliseconds of a decision, cold (the next one)\n");
+        println!("decision time in milliseconds: cold (warm)\n");
         println!(
             "| profile | machines | layouts | considered | point forecast | stochastic, no notice | at \
              event |"
         );
         println!("|---|---|---|---|---|---|---|");
         for (name, _) in &BUILT_IN[..if smoke { 1 } else { BUILT_IN.len() }] {
-            times(&Profile::built_in(name)?, 32);
+            multiplier(&Profile::built_in(name)?, 32);
         }
         for machines in if smoke { &[32][..] } else { &[32, 128, 1024] } {
-            times(&synthetic(*machines)?, *machines);
+            multiplier(&synthetic(*machines)?, *machines);
         }
     }
     if mode.is_empty() {
@@ -176,14 +178,16 @@ fn main() -> Result<()> {
     let full = read(TRACE, "p3_minutes.csv", &ReadOptions::default())?.availability(60_000)?;
     let minutes = |trace: Availability, from, to| trace.segment(from, if smoke { from + 3 } else { to });
     for timing in [Timing::BeforeDraw, Timing::AfterDraw] {
-        let part = |more, times, length: usize| minutes(scaled_trace(&full, more, times), 330, 330 + length);
-        loss(128, 1.0, "p3 + 96, 120 min", &part(96, 1, 120)?, timing)?;
+        let segment_of = |offset, multiplier, length: usize| {
+            minutes(scaled_trace(&full, offset, multiplier), 330, 330 + length)
+        };
+        loss(128, 1.0, "p3 + 96, 120 min", &segment_of(96, 1, 120)?, timing)?;
         if smoke {
             return Ok(());
         }
-        loss(128, 1.0, "p3 x 4, 120 min", &part(0, 4, 120)?, timing)?;
-        loss(512, 0.1, "p3 + 480, 20 min", &part(480, 1, 20)?, timing)?;
-        loss(1024, 0.05, "p3 + 992, 24 min", &part(992, 1, 24)?, timing)?;
+        loss(128, 1.0, "p3 x 4, 120 min", &segment_of(0, 4, 120)?, timing)?;
+        loss(512, 0.1, "p3 + 480, 20 min", &segment_of(480, 1, 20)?, timing)?;
+        loss(1024, 0.05, "p3 + 992, 24 min", &segment_of(992, 1, 24)?, timing)?;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use crate::{Interval, Layout};
 /// The breakdown of one interval. `useful + redone + migrating + idle` equals its length, in job time rather
 /// than machine time.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
+#[doc(alias = "TimeBreakdown")]
 pub struct Spent {
     /// The layout at the end of the interval. If pipelines differ in depth, it gives their count and the
     /// smallest depth.
@@ -36,6 +37,7 @@ pub struct Account<'a> {
 
 /// The starting state of a plan: a layout and its outstanding migration time.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[doc(alias = "PlanState")]
 pub struct Standing {
     /// The current layout.
     pub layout: Layout,
@@ -54,10 +56,10 @@ impl<'a> Account<'a> {
         Standing { layout: self.layout, owed_ms: self.owed_ms }
     }
 
-    /// Accounts for `interval` at the expected migration cost, after adapting `wanted` to the machines
+    /// Accounts for `interval` at the expected migration cost, after adapting `requested` to the machines
     /// available at its end.
-    pub fn migrate(&mut self, interval: Interval, wanted: Layout) -> Spent {
-        let to = adapt(self.costs, wanted, interval.after());
+    pub fn migrate(&mut self, interval: Interval, requested: Layout) -> Spent {
+        let to = adapt(self.costs, requested, interval.after());
         let step = Step { machines: interval.before, lost: interval.removed, from: self.layout, to };
         let cost = self.costs.expected_ms(step);
         self.spend(to, cost, step.change())
@@ -109,23 +111,24 @@ pub(crate) fn total_ms(costs: &CostModel, owed_ms: f64, to: Layout, cost_ms: f64
     }
 }
 
-/// Shrinks `wanted` to fit on `machines` by keeping P and reducing D. If no pipeline of that depth fits,
+/// Shrinks `requested` to fit on `machines` by keeping P and reducing D. If no pipeline of that depth fits,
 /// falls back to one pipeline on all machines, or to idle if the profile lacks that layout. A mixed layout
 /// shrinks to its fastest subset of pipelines that fits.
-pub fn adapt(costs: &CostModel, wanted: Layout, machines: u32) -> Layout {
-    if wanted.machines() <= machines {
-        return wanted;
+pub fn adapt(costs: &CostModel, requested: Layout, machines: u32) -> Layout {
+    if requested.machines() <= machines {
+        return requested;
     }
     let profile = costs.profile();
-    if wanted.is_mixed() {
-        let left = profile.layouts().iter().filter(|layout| layout.machines() <= machines);
-        let part = left.filter(|layout| layout.common(wanted) == **layout);
+    if requested.is_mixed() {
+        let fitting = profile.layouts().iter().filter(|layout| layout.machines() <= machines);
+        let subsets = fitting.filter(|layout| layout.common(requested) == **layout);
         let rate = |layout: &&Layout| profile.samples_per_second(**layout);
-        if let Some(fastest) = part.max_by(|a, b| rate(a).total_cmp(&rate(b))) {
+        if let Some(fastest) = subsets.max_by(|a, b| rate(a).total_cmp(&rate(b))) {
             return *fastest;
         }
     }
-    let pipelines = machines / wanted.stages;
-    let layout = if pipelines > 0 { Layout::new(pipelines, wanted.stages) } else { Layout::new(1, machines) };
+    let pipelines = machines / requested.stages;
+    let layout =
+        if pipelines > 0 { Layout::new(pipelines, requested.stages) } else { Layout::new(1, machines) };
     if profile.samples_per_second(layout) > 0.0 { layout } else { Layout::IDLE }
 }

@@ -26,23 +26,23 @@ pub const LABEL: &str = "modelled, unchecked";
 
 /// Seconds of overhead that must elapse before training continues.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Debt(f64);
+struct PendingOverhead(f64);
 
-impl Debt {
-    /// Pays off up to `seconds` and returns the amount paid.
-    fn pay(&mut self, seconds: f64) -> f64 {
-        let paid = self.0.min(seconds);
-        self.0 -= paid;
-        paid
+impl PendingOverhead {
+    /// Works off up to `seconds` of the overhead and returns the seconds used.
+    fn consume(&mut self, seconds: f64) -> f64 {
+        let overhead_s = self.0.min(seconds);
+        self.0 -= overhead_s;
+        overhead_s
     }
 }
 
 /// Describes the interval's preemptions and arrivals.
-fn events(interval: Interval) -> String {
+fn describe_events(interval: Interval) -> String {
     match (interval.removed, interval.added) {
         (0, 0) => "no change".into(),
-        (0, came) => format!("{came} came"),
-        (lost, 0) => format!("{lost} lost"),
-        (lost, came) => format!("{lost} lost, {came} came"),
+        (0, added) => format!("{added} added"),
+        (removed, 0) => format!("{removed} preempted"),
+        (removed, added) => format!("{removed} preempted, {added} added"),
     }
 }

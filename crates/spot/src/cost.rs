@@ -19,13 +19,14 @@ mod stage;
 use crate::hypergeometric::Chances;
 use crate::profile::{Groups, MAX_MACHINES, Profile};
 use crate::{Error, Layout, Result};
-pub(crate) use corrected::Price;
-pub(crate) use pipeline::Fetches;
-pub(crate) use row::{Row, Target};
+pub(crate) use corrected::MigrationCost;
+pub(crate) use pipeline::FetchCache;
+pub(crate) use row::{SourceCosts, TargetCosts};
 use std::collections::BTreeMap;
 
 /// The variant of the cost model. Results of the two variants are never combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "CostModelVariant")]
 pub enum Rules {
     /// Parcae's published model, including its quirks.
     #[default]
@@ -42,11 +43,11 @@ impl Rules {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the name is unknown.
-    pub fn parse(word: &str) -> Result<Rules> {
-        let known = Rules::WORDS.iter().find(|(known, _)| *known == word);
+    pub fn parse(name: &str) -> Result<Rules> {
+        let known = Rules::WORDS.iter().find(|(known, _)| *known == name);
         known.map(|(_, rules)| *rules).ok_or_else(|| {
-            let words = Rules::WORDS.map(|(word, _)| word).join(", ");
-            Error::usage(format!("unknown rules '{word}': expected one of {words}"))
+            let names = Rules::WORDS.map(|(name, _)| name).join(", ");
+            Error::usage(format!("unknown rules '{name}': expected one of {names}"))
         })
     }
 
@@ -67,8 +68,9 @@ pub enum Change {
 
 /// A proposed layout change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[doc(alias = "LayoutChange")]
 pub struct Step {
-    /// Machines at the start of the interval; victims are drawn from them uniformly.
+    /// Machines at the start of the interval. The preempted machines (victims) are a uniform sample of them.
     pub machines: u32,
     /// Number of machines preempted.
     pub lost: u32,
@@ -81,26 +83,26 @@ pub struct Step {
 impl Step {
     /// Returns [`Change::Add`] if the target layout needs more than the surviving active machines.
     pub fn change(&self) -> Change {
-        let left = self.from.machines().saturating_sub(self.lost);
-        if self.to.machines() > left { Change::Add } else { Change::Remove }
+        let survivors = self.from.machines().saturating_sub(self.lost);
+        if self.to.machines() > survivors { Change::Add } else { Change::Remove }
     }
 }
 
 /// The partition and transfer times for one pipeline depth.
 #[derive(Clone, Debug)]
 struct Stages {
-    /// Layers of each stage.
+    /// The layer range of each stage.
     cut: Vec<std::ops::Range<usize>>,
     /// Time to copy each stage's state, in milliseconds.
     copy_ms: Vec<f64>,
-    /// The distinct copy times in ascending order, starting with 0. `copy_time` holds each stage's index into
+    /// The distinct copy times in ascending order, starting with 0. `copy_time_index` holds each stage's index into
     /// them.
     copy_times: Vec<f64>,
-    copy_time: Vec<usize>,
+    copy_time_index: Vec<usize>,
     /// The longest copy time.
-    longest_ms: f64,
+    max_copy_ms: f64,
     /// The sum of all copy times.
-    all_ms: f64,
+    total_copy_ms: f64,
     /// Bytes of state up to the end of each stage.
     ends: Vec<f64>,
 }
@@ -110,8 +112,8 @@ struct Stages {
 pub struct CostModel {
     profile: Profile,
     rules: Rules,
-    hands_over: bool,
-    releases: bool,
+    drains: bool,
+    releases_unused: bool,
     stages: BTreeMap<u32, Stages>,
     chances: Chances,
 }
@@ -134,7 +136,7 @@ impl CostModel {
             stages.entry(run.stages).or_insert_with(|| Stages::new(&profile, run.stages));
         }
         let chances = Chances::new(2 * MAX_MACHINES);
-        CostModel { profile, rules, hands_over: false, releases: false, stages, chances }
+        CostModel { profile, rules, drains: false, releases_unused: false, stages, chances }
     }
 
     /// Returns a copy restricted to the measured layouts.
@@ -143,20 +145,21 @@ impl CostModel {
     }
 
     /// Sets whether preempted machines drain their state before leaving, so that no stage is lost.
-    pub fn handing_over(self, hands_over: bool) -> CostModel {
-        CostModel { hands_over, ..self }
+    #[doc(alias = "with_draining")]
+    pub fn handing_over(self, drains: bool) -> CostModel {
+        CostModel { drains, ..self }
     }
 
     /// Assumes that unused machines are released, so any additional machine must join in the interval that
     /// needs it.
     pub fn releasing(self) -> CostModel {
-        CostModel { releases: true, ..self }
+        CostModel { releases_unused: true, ..self }
     }
 
     /// Returns the number of ready machines after `lost` of `machines` are preempted, of which `hit` were
     /// active in `from`.
     pub(crate) fn ready(&self, machines: u32, lost: u32, hit: u32, from: Layout) -> u32 {
-        if self.releases { from.machines().saturating_sub(hit) } else { machines.saturating_sub(lost) }
+        if self.releases_unused { from.machines().saturating_sub(hit) } else { machines.saturating_sub(lost) }
     }
 
     /// Returns the underlying profile.
@@ -184,7 +187,7 @@ impl CostModel {
         let adds = change == Change::Add;
         let pick = |add: f64, remove: f64| if adds { add } else { remove };
         let machines = f64::from(layout.machines());
-        let growing = match &self.profile.costs.groups {
+        let layout_dependent_ms = match &self.profile.costs.groups {
             Groups::ByGroup { add_ms, remove_ms } => {
                 let groups = f64::from(layout.pipelines + layout.stages + 1) + machines;
                 groups * pick(*add_ms, *remove_ms)
@@ -195,7 +198,7 @@ impl CostModel {
                 step.1 * pick(*add_factor, 1.0)
             }
         };
-        self.profile.costs.base_group_ms + growing
+        self.profile.costs.base_group_ms + layout_dependent_ms
     }
 
     /// Returns R(D, P, change), the time to restart all processes: rendezvous (if machines join), creating
@@ -216,7 +219,7 @@ impl CostModel {
 
     /// Returns the time to fetch the whole model, one stage at a time.
     pub fn fetch_ms(&self, stages: u32) -> f64 {
-        self.stages.get(&stages).map_or(0.0, |stages| stages.all_ms)
+        self.stages.get(&stages).map_or(0.0, |stages| stages.total_copy_ms)
     }
 
     /// Returns the mean cost of `step` over all sets of victims, in milliseconds.
@@ -231,8 +234,8 @@ impl CostModel {
     }
 
     fn published_ms(&self, step: Step) -> f64 {
-        let mut row = Row::new(step.machines, step.lost, step.from);
-        row.price_ms(self, &mut Fetches::default(), &self.target(step.to))
+        let mut row = SourceCosts::new(step.machines, step.lost, step.from);
+        row.cost_ms(self, &mut FetchCache::default(), &self.target(step.to))
     }
 }
 
@@ -246,8 +249,16 @@ impl Stages {
         let mut copy_times: Vec<f64> = copy_ms.iter().copied().chain([0.0]).collect();
         copy_times.sort_by(f64::total_cmp);
         copy_times.dedup();
-        let copy_time = copy_ms.iter().map(|ms| copy_times.partition_point(|time| time < ms)).collect();
-        let longest_ms = copy_ms.iter().copied().fold(0.0, f64::max);
-        Stages { cut, longest_ms, all_ms: copy_ms.iter().sum(), copy_ms, copy_times, copy_time, ends }
+        let copy_time_index = copy_ms.iter().map(|ms| copy_times.partition_point(|time| time < ms)).collect();
+        let max_copy_ms = copy_ms.iter().copied().fold(0.0, f64::max);
+        Stages {
+            cut,
+            max_copy_ms,
+            total_copy_ms: copy_ms.iter().sum(),
+            copy_ms,
+            copy_times,
+            copy_time_index,
+            ends,
+        }
     }
 }

@@ -25,6 +25,7 @@ use crate::{Error, Interval, Result};
 /// Each sums to 1. They are assumed independent of each other and of the machine count, except that the count
 /// stays between zero and the ceiling.
 #[derive(Clone, Debug, PartialEq)]
+#[doc(alias = "ProbabilisticForecast")]
 pub struct Outlook {
     /// Probability of losing 0, 1, 2, ... machines.
     pub lost: Vec<f64>,
@@ -35,9 +36,9 @@ pub struct Outlook {
 impl Outlook {
     /// Creates an outlook in which the given counts have probability 1.
     pub fn certain(lost: u32, gained: u32) -> Outlook {
-        let point_mass = |number: u32| {
-            let mut probabilities = vec![0.0; number as usize + 1];
-            probabilities[number as usize] = 1.0;
+        let point_mass = |count: u32| {
+            let mut probabilities = vec![0.0; count as usize + 1];
+            probabilities[count as usize] = 1.0;
             probabilities
         };
         Outlook { lost: point_mass(lost), gained: point_mass(gained) }
@@ -55,7 +56,7 @@ pub trait Forecaster: Send {
     }
 
     /// Records the interval that just ended.
-    fn observe(&mut self, seen: Interval);
+    fn observe(&mut self, interval: Interval);
 
     /// Predicts the machine count at the end of each of the next `horizon` intervals. Returns zeros before
     /// the first observation.
@@ -118,9 +119,11 @@ impl Settings {
 }
 
 /// Maximum length of the history window, in intervals.
+#[doc(alias = "MAX_HISTORY")]
 pub const MOST_HISTORY: usize = 1000;
 
 /// A named forecaster type.
+#[doc(alias = "ForecasterKind")]
 pub struct Kind {
     /// The name used in tables and on the command line.
     pub name: &'static str,

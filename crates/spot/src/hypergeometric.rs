@@ -18,8 +18,8 @@ impl Chances {
     }
 
     fn ln_choose(&self, n: u32, k: u32) -> f64 {
-        let at = |n: u32| self.ln_factorial[n as usize];
-        at(n) - at(k) - at(n - k)
+        let ln_factorial_of = |n: u32| self.ln_factorial[n as usize];
+        ln_factorial_of(n) - ln_factorial_of(k) - ln_factorial_of(n - k)
     }
 
     /// Returns the probability that exactly `hit` of `drawn` machines, sampled uniformly from `total`, are
@@ -31,6 +31,7 @@ impl Chances {
     /// assert!((table.hit(4, 2, 1, 1) - 0.5).abs() < 1e-12); // One draw from four, two of them marked.
     /// assert_eq!(table.hit(4, 2, 1, 2), 0.0);
     /// ```
+    #[doc(alias = "pmf")]
     pub fn hit(&self, total: u32, marked: u32, drawn: u32, hit: u32) -> f64 {
         if hit > marked || hit > drawn || drawn > total || marked > total || drawn - hit > total - marked {
             return 0.0;
@@ -52,16 +53,19 @@ impl Chances {
     /// let table = dunlin_spot::hypergeometric::Chances::new(10);
     /// assert!((table.falls(2, 2, &[1, 1]) - 2.0 / 3.0).abs() < 1e-12); // Two of four, in different stages.
     /// ```
+    #[doc(alias = "pattern_probability")]
     pub fn falls(&self, size: u32, stages: u32, parts: &[u32]) -> f64 {
         let drawn: u32 = parts.iter().sum();
         if parts.len() > stages as usize || parts.iter().any(|&part| part > size) {
             return 0.0;
         }
-        let same = |j: u32| parts.iter().filter(|&&part| part == j).count();
-        let zero = stages as usize - parts.iter().filter(|&&part| part > 0).count();
-        let ways = (1..=drawn).map(|j| self.ln_factorial[same(j)]).sum::<f64>() + self.ln_factorial[zero];
-        let within: f64 = parts.iter().map(|&part| self.ln_choose(size, part)).sum();
-        (self.ln_factorial[stages as usize] - ways + within - self.ln_choose(size * stages, drawn)).exp()
+        let stages_losing = |j: u32| parts.iter().filter(|&&part| part == j).count();
+        let unaffected = stages as usize - parts.iter().filter(|&&part| part > 0).count();
+        let ln_repeats = (1..=drawn).map(|j| self.ln_factorial[stages_losing(j)]).sum::<f64>()
+            + self.ln_factorial[unaffected];
+        let ln_choices: f64 = parts.iter().map(|&part| self.ln_choose(size, part)).sum();
+        (self.ln_factorial[stages as usize] - ln_repeats + ln_choices - self.ln_choose(size * stages, drawn))
+            .exp()
     }
 
     /// Returns the probability that no stage exceeds its limit when `drawn` of `total` machines are preempted
@@ -70,21 +74,21 @@ impl Chances {
     ///
     /// Conditional on the earlier stages, the number of preemptions in each stage is hypergeometric.
     pub fn all_within(&self, total: u32, drawn: u32, stages: impl Iterator<Item = (u32, u32)>) -> f64 {
-        let mut left = total; // Machines not yet visited.
+        let mut unvisited = total; // Machines not yet visited.
         // Distribution of the number of preemptions in the stages visited so far.
-        let mut by_used = vec![0.0; drawn as usize + 1];
-        by_used[0] = 1.0;
+        let mut by_victims = vec![0.0; drawn as usize + 1];
+        by_victims[0] = 1.0;
         for (size, limit) in stages {
             let mut next = vec![0.0; drawn as usize + 1];
-            for (used, &probability) in by_used.iter().enumerate().filter(|(_, p)| **p > 0.0) {
-                let remaining = drawn - used as u32;
+            for (victims, &probability) in by_victims.iter().enumerate().filter(|(_, p)| **p > 0.0) {
+                let remaining = drawn - victims as u32;
                 for lost in 0..=limit.min(size).min(remaining) {
-                    next[used + lost as usize] += probability * self.hit(left, size, remaining, lost);
+                    next[victims + lost as usize] += probability * self.hit(unvisited, size, remaining, lost);
                 }
             }
-            by_used = next;
-            left -= size;
+            by_victims = next;
+            unvisited -= size;
         }
-        by_used.iter().sum()
+        by_victims.iter().sum()
     }
 }

@@ -32,8 +32,9 @@ impl Interval {
     }
 }
 
-/// Pipelines of one depth.
+/// A group of pipelines with the same depth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[doc(alias = "PipelineGroup")]
 pub struct Run {
     /// Number of pipelines.
     pub pipelines: u32,
@@ -88,17 +89,17 @@ impl Layout {
     /// assert_eq!(Layout::mixed((0, 9), (3, 7)), Layout::new(3, 7));
     /// ```
     pub const fn mixed(a: (u32, u32), b: (u32, u32)) -> Layout {
-        let (low, high) = if a.1 <= b.1 { (a, b) } else { (b, a) };
-        if low.0 == 0 || low.1 == 0 {
-            return if high.0 == 0 { Layout::IDLE } else { Layout::new(high.0, high.1) };
+        let (shallow, deep) = if a.1 <= b.1 { (a, b) } else { (b, a) };
+        if shallow.0 == 0 || shallow.1 == 0 {
+            return if deep.0 == 0 { Layout::IDLE } else { Layout::new(deep.0, deep.1) };
         }
-        if high.0 == 0 {
-            return Layout::new(low.0, low.1);
+        if deep.0 == 0 {
+            return Layout::new(shallow.0, shallow.1);
         }
-        if low.1 == high.1 {
-            return Layout::new(low.0 + high.0, low.1);
+        if shallow.1 == deep.1 {
+            return Layout::new(shallow.0 + deep.0, shallow.1);
         }
-        Layout { pipelines: low.0, stages: low.1, deeper: Run { pipelines: high.0, stages: high.1 } }
+        Layout { pipelines: shallow.0, stages: shallow.1, deeper: Run { pipelines: deep.0, stages: deep.1 } }
     }
 
     /// Parses `3x7` or `3x7+1x9` (ascending depths). Returns `None` for any other form.
@@ -112,7 +113,7 @@ impl Layout {
                 let (pipelines, stages) = run(text)?;
                 Layout::new(pipelines, stages)
             }
-            Some((low, high)) => Layout::mixed(run(low)?, run(high)?),
+            Some((shallow, deep)) => Layout::mixed(run(shallow)?, run(deep)?),
         };
         (layout.to_string() == text).then_some(layout)
     }
@@ -140,8 +141,8 @@ impl Layout {
 
     /// Returns the pipelines that both layouts contain.
     pub fn common(&self, other: Layout) -> Layout {
-        let each = |run: Run| (run.pipelines.min(other.pipelines_of(run.stages)), run.stages);
-        Layout::mixed(each(Run { pipelines: self.pipelines, stages: self.stages }), each(self.deeper))
+        let shared = |run: Run| (run.pipelines.min(other.pipelines_of(run.stages)), run.stages);
+        Layout::mixed(shared(Run { pipelines: self.pipelines, stages: self.stages }), shared(self.deeper))
     }
 
     /// Returns the number of active machines.

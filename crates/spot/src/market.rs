@@ -39,17 +39,18 @@ impl Bill {
     /// Returns the hourly cost of the cheapest `machines` machines. Any beyond those available are charged
     /// the highest price.
     pub fn dollars_per_hour(&self, machines: u32) -> f64 {
-        let mut left = machines;
+        let mut remaining = machines;
         let mut sum = self.booting;
         for &(count, dollars) in &self.groups {
-            let taken = left.min(count);
-            sum += f64::from(taken) * dollars;
-            left -= taken;
+            let rented = remaining.min(count);
+            sum += f64::from(rented) * dollars;
+            remaining -= rented;
         }
-        sum + f64::from(left) * self.groups.last().map_or(0.0, |group| group.1)
+        sum + f64::from(remaining) * self.groups.last().map_or(0.0, |group| group.1)
     }
 
     /// Returns the hourly cost of all available machines.
+    #[doc(alias = "total_dollars_per_hour")]
     pub fn of_all(&self) -> f64 {
         self.groups.iter().map(|&(count, dollars)| f64::from(count) * dollars).sum()
     }
@@ -60,7 +61,8 @@ impl Bill {
     }
 }
 
-/// The bills of a trace. An interval is billed by the machines at its end for its whole length, at prices averaged over it.
+/// The bills of a trace. Each interval is billed in full for the machines present at its end, at the mean
+/// price over the interval.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Market {
     bills: Vec<Bill>,
@@ -83,14 +85,14 @@ impl Market {
         supply: Supply,
     ) -> Result<Market> {
         let usable = supply.usable(trace)?;
-        let priced = series.map(|series| match_zones(series, zones)).transpose()?;
+        let zone_prices = series.map(|series| match_zones(series, zones)).transpose()?;
         let seconds = trace.interval_ms as f64 / 1000.0;
         let bill = |(at, (interval, usable)): (usize, (&Interval, &Interval))| {
             let (from_s, to_s) = (at as f64 * seconds, (at + 1) as f64 * seconds);
             let available = interval.after();
-            let mut groups = match &priced {
+            let mut groups = match &zone_prices {
                 None => vec![(available, dollars.spot)],
-                Some(priced) => priced.groups(at, available, from_s, to_s),
+                Some(zone_prices) => zone_prices.groups(at, available, from_s, to_s),
             };
             let sum: f64 = groups.iter().map(|&(count, dollars)| f64::from(count) * dollars).sum();
             let booting = available.saturating_sub(usable.after().saturating_sub(supply.on_demand));
@@ -116,7 +118,7 @@ impl Market {
 /// A price series with the machines' locations: either a single zone or a count per zone.
 struct ZonePrices<'a> {
     series: &'a PriceSeries,
-    only: Option<&'a str>,
+    single_zone: Option<&'a str>,
     zones: Option<&'a ByZone>,
 }
 
@@ -124,9 +126,9 @@ struct ZonePrices<'a> {
 fn match_zones<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result<ZonePrices<'a>> {
     let names: Vec<&str> = series.zones().collect();
     let zones = zones.filter(|zones| zones.names().next().is_some());
-    let (only, zones) = match (names.as_slice(), zones) {
+    let (single_zone, zones) = match (names.as_slice(), zones) {
         ([""], _) => (Some(""), None),
-        ([only], None) => (Some(*only), None),
+        ([single_zone], None) => (Some(*single_zone), None),
         (_, None) => {
             return Err(Error::usage(format!(
                 "the prices cover zones {}, but the trace has no zones; provide prices for one zone, or \
@@ -149,7 +151,7 @@ fn match_zones<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result
             )));
         }
     }
-    Ok(ZonePrices { series, only, zones })
+    Ok(ZonePrices { series, single_zone, zones })
 }
 
 impl ZonePrices<'_> {
@@ -157,16 +159,16 @@ impl ZonePrices<'_> {
     fn groups(&self, at: usize, available: u32, from_s: f64, to_s: f64) -> Vec<(u32, f64)> {
         let price = |zone: &str| self.series.mean(zone, from_s, to_s).unwrap_or(0.0);
         let Some(zones) = self.zones else {
-            return vec![(available, price(self.only.unwrap_or("")))];
+            return vec![(available, price(self.single_zone.unwrap_or("")))];
         };
         let mut groups: Vec<(u32, f64)> = zones.at(at).map(|(zone, count)| (count, price(zone))).collect();
         // If the trace was modified after reading, the counts differ. The largest zone absorbs the
         // difference.
         let sum: u32 = groups.iter().map(|group| group.0).sum();
-        let mut over = sum.saturating_sub(available);
-        while let Some(largest) = groups.iter_mut().max_by_key(|group| group.0).filter(|_| over > 0) {
-            let less = over.min(largest.0.max(1));
-            (largest.0, over) = (largest.0.saturating_sub(less), over - less);
+        let mut excess = sum.saturating_sub(available);
+        while let Some(largest) = groups.iter_mut().max_by_key(|group| group.0).filter(|_| excess > 0) {
+            let reduction = excess.min(largest.0.max(1));
+            (largest.0, excess) = (largest.0.saturating_sub(reduction), excess - reduction);
         }
         if let Some(largest) = groups.iter_mut().max_by_key(|group| group.0) {
             largest.0 += available.saturating_sub(sum);

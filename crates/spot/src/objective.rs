@@ -24,6 +24,7 @@ use crate::{Error, Result};
 /// The ratio of λ to the cost per sample so far.
 pub const HEADROOM: f64 = 1.1;
 /// The weight of the maximum cost, in units of probability.
+#[doc(alias = "COST_WEIGHT")]
 pub const MONEY: f64 = 0.01;
 /// Maximum sample count or value in an objective.
 const MAX_VALUE: f64 = 1e15;
@@ -68,19 +69,18 @@ impl Objective {
         let number = |text: &str, max: f64| {
             text.trim().parse::<f64>().ok().filter(|value| *value > 0.0 && *value <= max)
         };
-        let found = match spec.split_once(':') {
+        let parsed = match spec.split_once(':') {
             None if spec == "samples" => Some(Objective::Samples),
             None if spec == "dollars" => Some(Objective::Dollars { per_million: None }),
-            Some(("dollars", worth)) => {
-                number(worth, MAX_VALUE).map(|worth| Objective::Dollars { per_million: Some(worth) })
-            }
+            Some(("dollars", sample_value)) => number(sample_value, MAX_VALUE)
+                .map(|sample_value| Objective::Dollars { per_million: Some(sample_value) }),
             Some(("deadline", rest)) => rest.split_once('@').and_then(|(samples, hours)| {
                 let seconds = 3600.0 * number(hours, MAX_HOURS)?;
                 Some(Objective::Deadline { samples: number(samples, MAX_VALUE)?, seconds })
             }),
             _ => None,
         };
-        found.ok_or_else(|| {
+        parsed.ok_or_else(|| {
             Error::usage(format!(
                 "invalid objective {spec}: expected samples, dollars, dollars:WORTH (per million \
                  samples) or deadline:SAMPLES@HOURS, with positive numbers and at most {MAX_HOURS} \

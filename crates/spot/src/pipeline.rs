@@ -1,6 +1,6 @@
 //! Simulates the throughput of every layout from a layer table, for `dunlin spot profile`.
 //!
-//! For D pipelines of P stages, the layers are partitioned into P contiguous stages ([`cut`]). Each pipeline
+//! For D pipelines of P stages, the layers are partitioned into P contiguous stages ([`Cut`]). Each pipeline
 //! processes ceil(batch / (micro-batch x D)) micro-batches on a 1F1B schedule ([`schedule`]), followed by the
 //! gradient all-reduce and the optimizer step. The slowest machine determines the iteration time:
 //!
@@ -35,11 +35,12 @@ pub use shapes::{Shape, shapes};
 pub use table::{Layer, LayerTable};
 
 /// Maximum number of machines to simulate.
+#[doc(alias = "MAX_MACHINES")]
 pub const MOST_MACHINES: u32 = 1024;
 /// Maximum number of micro-batches per pipeline.
 const MAX_MICRO_BATCHES: u32 = 16_384;
-/// MiB in a GiB.
-const MIB: f64 = 1024.0;
+/// The ratio between consecutive binary units, such as MiB per GiB.
+const KIBI: f64 = 1024.0;
 
 /// The policy for activation recomputation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,12 +59,12 @@ impl Recompute {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] for any other value.
-    pub fn from_word(word: &str) -> Result<Recompute> {
-        match word {
+    pub fn from_word(name: &str) -> Result<Recompute> {
+        match name {
             "rule" => Ok(Recompute::Rule),
             "always" => Ok(Recompute::Always),
             "never" => Ok(Recompute::Never),
-            _ => Err(Error::usage(format!("recompute {word} is invalid: expected rule, always or never"))),
+            _ => Err(Error::usage(format!("recompute {name} is invalid: expected rule, always or never"))),
         }
     }
 }
@@ -120,13 +121,13 @@ pub fn profile(table: &LayerTable, settings: &Settings, machines: u32) -> Result
             "machines {machines} is out of range: expected 1 to {MOST_MACHINES}"
         )));
     }
-    let deepest = machines.min(u32::try_from(table.layers.len()).unwrap_or(u32::MAX));
-    let cuts = settings.cut.all(&table.weights(), deepest as usize);
+    let max_depth = machines.min(u32::try_from(table.layers.len()).unwrap_or(u32::MAX));
+    let boundaries = settings.cut.boundaries_by_depth(&table.weights(), max_depth as usize);
     let mut entries = Vec::new();
     for pipelines in 1..=machines {
-        for stages in 1..=deepest.min(machines / pipelines) {
+        for stages in 1..=max_depth.min(machines / pipelines) {
             let layout = Layout::new(pipelines, stages);
-            entries.push(entry(table, settings, layout, &cuts[stages as usize - 1])?);
+            entries.push(entry(table, settings, layout, &boundaries[stages as usize - 1])?);
         }
     }
     Ok(entries)
@@ -145,8 +146,8 @@ pub fn layout(table: &LayerTable, settings: &Settings, layout: Layout) -> Result
             table.layers.len()
         )));
     }
-    let cuts = settings.cut.all(&table.weights(), stages);
-    entry(table, settings, layout, &cuts[stages - 1])
+    let boundaries = settings.cut.boundaries_by_depth(&table.weights(), stages);
+    entry(table, settings, layout, &boundaries[stages - 1])
 }
 
 /// Returns each stage's layers and whether it needs activation recomputation to fit in memory. The result
@@ -160,13 +161,13 @@ pub fn stages(
     stages: u32,
 ) -> Result<Vec<(std::ops::Range<usize>, bool)>> {
     layout(table, settings, Layout::new(1, stages))?;
-    let cuts = settings.cut.all(&table.weights(), stages as usize);
+    let boundaries = settings.cut.boundaries_by_depth(&table.weights(), stages as usize);
     let stage = |(at, ends): (usize, &[usize])| {
-        let part = Part::of(&table.layers[ends[0]..ends[1]]);
-        let unsegmented = part.memory(table, Recompute::Never, stages - at as u32);
+        let totals = StageTotals::new(&table.layers[ends[0]..ends[1]]);
+        let unsegmented = totals.memory(table, Recompute::Never, stages - at as u32);
         (ends[0]..ends[1], unsegmented.gib > table.memory_gib)
     };
-    Ok(cuts[stages as usize - 1].windows(2).enumerate().map(stage).collect())
+    Ok(boundaries[stages as usize - 1].windows(2).enumerate().map(stage).collect())
 }
 
 /// Returns the fastest entry that fits for each machine count from 1 to `machines`, or `None` if none fits.
@@ -183,8 +184,8 @@ pub fn best(entries: &[Entry], machines: u32) -> Vec<Option<&Entry>> {
     (1..=machines).map(|available| fits(available).map(|(_, e)| e)).collect()
 }
 
-/// Simulates `layout` with the P + 1 stage boundaries `cuts`.
-fn entry(table: &LayerTable, settings: &Settings, layout: Layout, cuts: &[usize]) -> Result<Entry> {
+/// Simulates `layout` with the P + 1 stage boundaries `boundaries`.
+fn entry(table: &LayerTable, settings: &Settings, layout: Layout, boundaries: &[usize]) -> Result<Entry> {
     let scale = settings.compute_scale;
     if !(scale.is_finite() && scale > 0.0) {
         return Err(Error::usage(format!("compute scale {scale} is invalid: expected a positive number")));
@@ -197,21 +198,22 @@ fn entry(table: &LayerTable, settings: &Settings, layout: Layout, cuts: &[usize]
             table.global_batch, table.micro_batch
         )));
     }
-    let parts: Vec<Part> = cuts.windows(2).map(|ends| Part::of(&table.layers[ends[0]..ends[1]])).collect();
+    let stage_totals: Vec<StageTotals> =
+        boundaries.windows(2).map(|ends| StageTotals::new(&table.layers[ends[0]..ends[1]])).collect();
     let mut stages = Vec::new();
     let (mut memory_gib, mut recomputing, mut overflow) = (0.0f64, 0, None);
-    for (index, part) in parts.iter().enumerate() {
+    for (index, totals) in stage_totals.iter().enumerate() {
         let in_flight = (layout.stages - index as u32).min(micro_batches);
-        let usage = part.memory(table, settings.recompute, in_flight);
+        let usage = totals.memory(table, settings.recompute, in_flight);
         if usage.gib > table.memory_gib && overflow.is_none() {
             overflow = Some((index, usage.gib));
         }
         memory_gib = memory_gib.max(usage.gib);
         recomputing += u32::from(usage.recompute);
-        let recompute_ms = if usage.recompute { part.forward_ms } else { 0.0 };
+        let recompute_ms = if usage.recompute { totals.forward_ms } else { 0.0 };
         stages.push(Stage {
-            forward_ms: part.forward_ms * scale,
-            backward_ms: (part.backward_ms + recompute_ms) * scale,
+            forward_ms: totals.forward_ms * scale,
+            backward_ms: (totals.backward_ms + recompute_ms) * scale,
         });
     }
     let refused = overflow.map(|(stage, gib)| {
@@ -224,18 +226,18 @@ fn entry(table: &LayerTable, settings: &Settings, layout: Layout, cuts: &[usize]
     });
     let iteration_ms = refused.is_none().then(|| {
         let ends = one_forward_one_backward(&stages, micro_batches as usize, table.hop_ms());
-        let after = parts.iter().enumerate().map(|(index, part)| {
-            let ranks =
-                layout.pipelines * if index == 0 && table.tied_embedding && parts.len() > 1 { 2 } else { 1 };
-            table.all_reduce_ms(part.parameters * 2.0, ranks) + part.optimizer_ms * scale
+        let update_ms = stage_totals.iter().enumerate().map(|(index, totals)| {
+            let ranks = layout.pipelines
+                * if index == 0 && table.tied_embedding && stage_totals.len() > 1 { 2 } else { 1 };
+            table.all_reduce_ms(totals.parameters * 2.0, ranks) + totals.optimizer_ms * scale
         });
-        ends.into_iter().zip(after).map(|(end, after)| end + after).fold(0.0, f64::max)
+        ends.into_iter().zip(update_ms).map(|(end, update_ms)| end + update_ms).fold(0.0, f64::max)
     });
     Ok(Entry { layout, iteration_ms, memory_gib, recomputing, refused })
 }
 
 /// Totals over the layers of one stage.
-struct Part {
+struct StageTotals {
     layers: u32,
     forward_ms: f64,
     backward_ms: f64,
@@ -251,10 +253,10 @@ struct MemoryUse {
     recompute: bool,
 }
 
-impl Part {
-    fn of(layers: &[Layer]) -> Part {
-        let sum = |of: fn(&Layer) -> f64| layers.iter().map(of).sum::<f64>();
-        Part {
+impl StageTotals {
+    fn new(layers: &[Layer]) -> StageTotals {
+        let sum = |field: fn(&Layer) -> f64| layers.iter().map(field).sum::<f64>();
+        StageTotals {
             layers: layers.len() as u32,
             forward_ms: sum(|layer| layer.forward_ms),
             backward_ms: sum(|layer| layer.backward_ms),
@@ -275,12 +277,12 @@ impl Part {
     /// min over c of  in_flight x c x bytes of a hop + max(activations / c, the largest layer's activations)
     /// ```
     fn memory(&self, table: &LayerTable, rule: Recompute, in_flight: u32) -> MemoryUse {
-        let state = self.parameters * table.bytes_per_parameter / (MIB * MIB * MIB);
-        let unsegmented = f64::from(in_flight) * self.activation_mib / MIB;
-        let hop = table.hop_bytes() / (MIB * MIB * MIB);
+        let state = self.parameters * table.bytes_per_parameter / (KIBI * KIBI * KIBI);
+        let unsegmented = f64::from(in_flight) * self.activation_mib / KIBI;
+        let transfer_gib = table.hop_bytes() / (KIBI * KIBI * KIBI);
         let segmented = (1..=self.layers).map(|segments| {
-            let alive = (self.activation_mib / f64::from(segments)).max(self.largest_mib) / MIB;
-            f64::from(in_flight) * f64::from(segments) * hop + alive
+            let live = (self.activation_mib / f64::from(segments)).max(self.largest_mib) / KIBI;
+            f64::from(in_flight) * f64::from(segments) * transfer_gib + live
         });
         let min_segmented = segmented.fold(f64::INFINITY, f64::min);
         let recompute = match rule {
@@ -288,7 +290,10 @@ impl Part {
             Recompute::Always => true,
             Recompute::Never => false,
         };
-        let spilled = rule == Recompute::Rule && state + unsegmented > table.memory_gib;
-        MemoryUse { gib: state + if recompute || spilled { min_segmented } else { unsegmented }, recompute }
+        let exceeds_memory = rule == Recompute::Rule && state + unsegmented > table.memory_gib;
+        MemoryUse {
+            gib: state + if recompute || exceeds_memory { min_segmented } else { unsegmented },
+            recompute,
+        }
     }
 }

@@ -33,9 +33,9 @@ struct PartialPlan {
     /// Outstanding migration time in milliseconds; 0 if the layout is training.
     owed_ms: f64,
     /// Index of the layout chosen for the first interval.
-    first: usize,
+    first_layout: usize,
     /// Depth of the previous layout. Ties go to the smaller depth, as in the published plans.
-    stages_before: u32,
+    previous_depth: u32,
 }
 
 /// The planner's choice and its expected gain over keeping the current layout.
@@ -45,7 +45,8 @@ pub struct Planned {
     pub layout: Layout,
     /// Samples expected over the horizon.
     pub samples: f64,
-    /// Samples expected over the horizon if the present layout is kept (adapted to the machines) for the next interval.
+    /// Samples expected over the horizon if the next interval keeps the current layout, adapted to the
+    /// available machines.
     pub samples_if_kept: f64,
 }
 
@@ -70,8 +71,12 @@ impl<'a> Planner<'a> {
     pub fn plan(&mut self, standing: Standing, path: &[Interval]) -> Planned {
         let layouts = self.prices.layouts().len();
         let start = self.prices.index(standing.layout);
-        let partial =
-            PartialPlan { samples: 0.0, owed_ms: standing.owed_ms, first: usize::MAX, stages_before: 0 };
+        let partial = PartialPlan {
+            samples: 0.0,
+            owed_ms: standing.owed_ms,
+            first_layout: usize::MAX,
+            previous_depth: 0,
+        };
         let mut training: Vec<Option<PartialPlan>> = vec![None; layouts];
         let mut migrating: Vec<Option<PartialPlan>> = vec![None; layouts];
         if partial.owed_ms > 0.0 {
@@ -98,7 +103,7 @@ impl<'a> Planner<'a> {
         for to in self.prices.fitting(interval.after()) {
             (next_training[to], next_migrating[to]) = sources.best(&mut self.prices, to);
         }
-        sources.close(&mut self.prices);
+        sources.release_costs(&mut self.prices);
         (next_training, next_migrating)
     }
 
@@ -108,22 +113,22 @@ impl<'a> Planner<'a> {
         path: &[Interval],
         partials: impl Iterator<Item = PartialPlan>,
     ) -> Planned {
-        let kept = path.first().map_or(standing.layout, |interval| {
+        let current = path.first().map_or(standing.layout, |interval| {
             crate::account::adapt(self.prices.costs(), standing.layout, interval.after())
         });
-        let kept = self.prices.index(kept);
+        let current = self.prices.index(current);
         let mut best: Option<PartialPlan> = None;
         let mut samples_if_kept: f64 = 0.0;
         for partial in partials {
-            if partial.first == kept {
+            if partial.first_layout == current {
                 samples_if_kept = samples_if_kept.max(partial.samples);
             }
             if best.is_none_or(|best| partial.is_better(&best)) {
                 best = Some(partial);
             }
         }
-        let best = best.filter(|partial| partial.first != usize::MAX);
-        let layout = best.map_or(standing.layout, |partial| self.prices.layouts()[partial.first]);
+        let best = best.filter(|partial| partial.first_layout != usize::MAX);
+        let layout = best.map_or(standing.layout, |partial| self.prices.layouts()[partial.first_layout]);
         Planned { layout, samples: best.map_or(0.0, |partial| partial.samples), samples_if_kept }
     }
 }
@@ -131,7 +136,7 @@ impl<'a> Planner<'a> {
 impl PartialPlan {
     fn is_better(&self, other: &PartialPlan) -> bool {
         let key =
-            |partial: &PartialPlan| (partial.samples, -partial.owed_ms, -f64::from(partial.stages_before));
+            |partial: &PartialPlan| (partial.samples, -partial.owed_ms, -f64::from(partial.previous_depth));
         key(self) > key(other)
     }
 }

@@ -44,11 +44,11 @@ impl Notice {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the name is unknown.
-    pub fn parse(word: &str) -> Result<Notice> {
-        let known = Notice::WORDS.iter().find(|(known, _)| *known == word);
+    pub fn parse(name: &str) -> Result<Notice> {
+        let known = Notice::WORDS.iter().find(|(known, _)| *known == name);
         known.map(|(_, notice)| *notice).ok_or_else(|| {
-            let words = Notice::WORDS.map(|(word, _)| word).join(", ");
-            Error::usage(format!("unknown notice '{word}': expected one of {words}"))
+            let names = Notice::WORDS.map(|(name, _)| name).join(", ");
+            Error::usage(format!("unknown notice '{name}': expected one of {names}"))
         })
     }
 
@@ -129,7 +129,7 @@ pub const POLICIES: [PolicyName; 12] = [
         word: "bamboo",
         about: "each machine also computes its neighbor's stage (modelled, unchecked)",
     },
-    PolicyName { word: "oobleck", about: "pipelines of different depths, templates (modelled, unchecked)" },
+    PolicyName { word: "oobleck", about: "combines pipelines of different depths (modelled, unchecked)" },
     PolicyName {
         word: "reactive",
         about: "best layout for the available machines, restarting from a checkpoint at every event",
@@ -146,12 +146,12 @@ pub const POLICIES: [PolicyName; 12] = [
     PolicyName { word: "ideal", about: "best layout each interval with free migration: an upper bound" },
 ];
 
-/// Creates the decider for the policy called `word`, or returns `None` if that policy is not a decider.
+/// Creates the decider for the policy called `policy`, or returns `None` if that policy is not a decider.
 ///
 /// # Errors
 /// Returns the errors of [`Settings::check`].
 pub fn decider<'a>(
-    word: &str,
+    policy: &str,
     costs: &'a CostModel,
     interval_s: f64,
     notice: Notice,
@@ -163,7 +163,7 @@ pub fn decider<'a>(
         let planned = Planned::new(forecaster(name)?, costs, interval_s, hysteresis_s);
         Ok(Some(Box::new(planned) as Box<dyn Decider + 'a>))
     };
-    match word {
+    match policy {
         "reactive-live" => Ok(Some(Box::new(BestNow::new(costs)))),
         "parcae" => planned("parcae", 0.0),
         "persistence" => planned("persistence", 0.0),

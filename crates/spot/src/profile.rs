@@ -36,7 +36,7 @@ const MAX_THROUGHPUT: f64 = 1e12;
 /// The file's contents before validation.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ProfileFile {
     name: String,
     #[serde(default)]
     description: String,
@@ -50,11 +50,11 @@ struct File {
     allowed: Allowed,
     #[serde(default)]
     costs: Costs,
-    #[serde(default = "adam")]
+    #[serde(default = "default_bytes_per_parameter")]
     bytes_per_parameter: f64,
     #[serde(default)]
     cut_points: u32,
-    #[serde(default = "for_transformers")]
+    #[serde(default = "default_redundancy_overhead")]
     redundancy_overhead: f64,
     layers: Vec<Layers>,
     #[serde(default)]
@@ -65,12 +65,12 @@ struct File {
 }
 
 /// Returns the bytes for an fp32 weight and Adam's two moments.
-fn adam() -> f64 {
+fn default_bytes_per_parameter() -> f64 {
     12.0
 }
 
 /// Returns Bamboo's measured overhead for BERT.
-fn for_transformers() -> f64 {
+fn default_redundancy_overhead() -> f64 {
     0.198
 }
 
@@ -85,11 +85,11 @@ pub struct Profile {
     pub source: String,
     /// Samples per optimizer step.
     pub global_batch: u32,
-    /// Samples of one pass through a pipeline.
+    /// Samples per micro-batch.
     pub micro_batch: u32,
     /// Prices of a machine.
     pub dollars_per_hour: Dollars,
-    /// Constants of migration, milliseconds.
+    /// Migration constants, in milliseconds.
     pub costs: Costs,
     /// Bytes of weight and optimizer state per parameter.
     pub bytes_per_parameter: f64,
@@ -109,7 +109,7 @@ pub struct Profile {
     /// Samples per second of the simulated layouts.
     shapes: BTreeMap<Layout, f64>,
     /// Whether the simulated layouts are enabled.
-    shaped: bool,
+    shapes_enabled: bool,
     /// GPUs per machine. If there are several, `on_gpus` maps machine layouts to GPU layouts.
     gpus: u32,
     on_gpus: BTreeMap<Layout, Layout>,
@@ -141,7 +141,7 @@ impl Profile {
         Ok(profile)
     }
 
-    /// Parses a JSON profile. `place` identifies the input in errors.
+    /// Parses a JSON profile. `source_name` identifies the input in errors.
     ///
     /// The required keys are `name`, `global_batch`, `micro_batch`, `layers` (rows `{"count", "parameters"}`)
     /// and `throughput` (rows `[pipelines, stages, samples per second]`, with 0 for a layout that does not
@@ -154,10 +154,10 @@ impl Profile {
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the JSON is malformed, a value is out of range, or no layout is usable.
-    pub fn parse(text: &str, place: &str) -> Result<Profile> {
-        let file: File =
-            serde_json::from_str(text).map_err(|error| Error::data(format!("profile {place}: {error}")))?;
-        Profile::check(file, text).map_err(|problem| Error::data(format!("profile {place}: {problem}")))
+    pub fn parse(text: &str, source_name: &str) -> Result<Profile> {
+        let file: ProfileFile = serde_json::from_str(text)
+            .map_err(|error| Error::data(format!("profile {source_name}: {error}")))?;
+        Profile::check(file, text).map_err(|problem| Error::data(format!("profile {source_name}: {problem}")))
     }
 
     /// Parses a profile from JSON ([`Profile::parse`]) or from the output of `dunlin spot profile --csv`.
@@ -168,16 +168,16 @@ impl Profile {
     /// # Errors
     /// Returns the errors of [`Profile::parse`], and [`Error::Data`] with the line number for a malformed
     /// row.
-    pub fn read(text: &str, place: &str, model: Option<&str>) -> Result<Profile> {
+    pub fn read(text: &str, source_name: &str, model: Option<&str>) -> Result<Profile> {
         if text.trim_start().starts_with('{') {
-            return Profile::parse(text, place);
+            return Profile::parse(text, source_name);
         }
         table::parse(text, model)
             .and_then(|file| Profile::check(file, text))
-            .map_err(|problem| Error::data(format!("profile {place}: {problem}")))
+            .map_err(|problem| Error::data(format!("profile {source_name}: {problem}")))
     }
 
-    fn check(file: File, text: &str) -> std::result::Result<Profile, String> {
+    fn check(file: ProfileFile, text: &str) -> std::result::Result<Profile, String> {
         check_numbers(&file)?;
         let layers = parts::expand(&file.layers, MAX_LAYERS)?;
         let rates = rates(&file.throughput)?;
@@ -213,7 +213,7 @@ impl Profile {
             layouts,
             rates,
             shapes,
-            shaped: false,
+            shapes_enabled: false,
             gpus: 1,
             on_gpus: BTreeMap::new(),
             fingerprint: crate::fingerprint(text.as_bytes()),
@@ -232,7 +232,7 @@ impl Profile {
     /// assert_eq!(gpt.with_shapes().best(31), Layout::mixed((1, 13), (1, 18)));
     /// ```
     pub fn with_shapes(&self) -> Profile {
-        let mut profile = Profile { shaped: true, ..self.clone() };
+        let mut profile = Profile { shapes_enabled: true, ..self.clone() };
         let measured = self.without_shapes().layouts;
         profile.layouts =
             shapes::selectable(&measured, &self.shapes, |layout| profile.samples_per_second(layout));
@@ -241,7 +241,7 @@ impl Profile {
 
     /// Returns a copy without simulated layouts.
     pub fn without_shapes(&self) -> Profile {
-        let mut profile = Profile { shaped: false, ..self.clone() };
+        let mut profile = Profile { shapes_enabled: false, ..self.clone() };
         profile.layouts.retain(|layout| !self.shapes.contains_key(layout));
         profile
     }
@@ -259,7 +259,7 @@ impl Profile {
     /// Returns a layout's measured throughput, or its simulated throughput if enabled. Returns 0 for an idle
     /// or unknown layout.
     pub fn samples_per_second(&self, layout: Layout) -> f64 {
-        let simulated = || self.shapes.get(&layout).filter(|_| self.shaped);
+        let simulated = || self.shapes.get(&layout).filter(|_| self.shapes_enabled);
         self.rates.get(&layout).or_else(simulated).copied().unwrap_or(0.0)
     }
 
@@ -285,10 +285,10 @@ impl Profile {
     pub fn cut(&self, stages: u32) -> Vec<std::ops::Range<usize>> {
         let (count, machines, gpus) = (self.layers.len(), stages.max(1) as usize, self.gpus as usize);
         let stages = if gpus > 1 { self.stages_on(stages.max(1)) as usize } else { machines };
-        let (each, longer) = (count / stages, count % stages);
+        let (per_stage, longer) = (count / stages, count % stages);
         let start = |machine: usize| {
             let stage = (machine * gpus).min(stages);
-            stage * each + stage.min(longer)
+            stage * per_stage + stage.min(longer)
         };
         (0..machines).map(|machine| start(machine)..start(machine + 1)).collect()
     }
@@ -335,18 +335,18 @@ fn rates(rows: &[(u32, u32, f64)]) -> std::result::Result<BTreeMap<Layout, f64>,
 }
 
 /// Validates batch sizes, costs and state sizes.
-fn check_numbers(file: &File) -> std::result::Result<(), String> {
+fn check_numbers(file: &ProfileFile) -> std::result::Result<(), String> {
     if file.global_batch == 0 || file.micro_batch == 0 {
         return Err("global_batch and micro_batch must be at least 1".into());
     }
     file.costs.check()?;
     file.network.check()?;
     file.dollars_per_hour.check()?;
-    if !parts::is_amount(file.bytes_per_parameter) {
+    if !parts::is_in_range(file.bytes_per_parameter) {
         return Err(format!(
             "bytes_per_parameter is {}; expected 0 to {:e}",
             file.bytes_per_parameter,
-            parts::MAX_AMOUNT
+            parts::MAX_CONSTANT
         ));
     }
     if !(0.0..1.0).contains(&file.redundancy_overhead) {

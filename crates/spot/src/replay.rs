@@ -20,10 +20,11 @@ use serde::Serialize;
 
 /// One interval of a replay.
 #[derive(Clone, Debug, Serialize)]
+#[doc(alias = "IntervalRecord")]
 pub struct Turn {
     /// The interval's arrivals and preemptions.
     pub interval: Interval,
-    /// What the interval was spent on.
+    /// The interval's time breakdown.
     pub spent: Spent,
     /// The reason for the chosen layout.
     pub why: String,
@@ -49,7 +50,7 @@ pub struct Hours {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
-fn is_none(hours: &f64) -> bool {
+fn is_zero(hours: &f64) -> bool {
     *hours == 0.0
 }
 
@@ -60,12 +61,12 @@ pub struct Replay {
     pub policy: &'static str,
     /// Samples trained and kept, per second of the trace.
     pub samples_per_second: f64,
-    /// Dollars for the machines.
+    /// Total cost of the machines, in dollars.
     pub dollars: f64,
     /// Dollars per interval; empty if the price per machine-hour is constant.
     #[serde(skip)]
     pub dollars_each: Vec<f64>,
-    /// Dollars for the machines, per million samples; none if nothing was trained.
+    /// Dollars per million samples, or `None` if nothing was trained.
     pub dollars_per_million_samples: Option<f64>,
     /// The outcome relative to the deadline, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -156,10 +157,10 @@ pub fn replay(policy: &str, trace: &Availability, costs: &CostModel, notice: Not
         )));
     }
     let interval_s = trace.interval_ms as f64 / 1000.0;
-    let table;
+    let measured_only;
     let costs = if AS_PUBLISHED.contains(&known.word) {
-        table = costs.without_shapes();
-        &table
+        measured_only = costs.without_shapes();
+        &measured_only
     } else {
         costs
     };
@@ -187,23 +188,23 @@ pub fn replay(policy: &str, trace: &Availability, costs: &CostModel, notice: Not
             replay_baseline(trace, |interval| system.step(interval, interval_s))
         }
         "parcae-truth" => oracle::planned(trace, costs, interval_s),
-        word => replay_decider(word, trace, costs, interval_s, notice)?,
+        name => replay_decider(name, trace, costs, interval_s, notice)?,
     };
     Ok(summary(known.word, turns, costs, interval_s))
 }
 
 /// Replays a policy that is a [`policy::Decider`].
 fn replay_decider(
-    word: &str,
+    name: &str,
     trace: &Availability,
     costs: &CostModel,
     interval_s: f64,
     notice: Notice,
 ) -> Result<Vec<Turn>> {
-    let Some(mut decider) = policy::decider(word, costs, interval_s, notice)? else { return Ok(Vec::new()) };
+    let Some(mut decider) = policy::decider(name, costs, interval_s, notice)? else { return Ok(Vec::new()) };
     let mut account = Account::new(costs, interval_s);
     let mut observed = 0;
-    let each = trace.intervals.iter().enumerate().map(|(now, &interval)| {
+    let turns = trace.intervals.iter().enumerate().map(|(now, &interval)| {
         // The initial machines are always known.
         let known = (now + notice.certain_intervals()).max(1).min(trace.intervals.len());
         let certain = &trace.intervals[now.min(known)..known];
@@ -211,30 +212,30 @@ fn replay_decider(
             decider.observe(trace.intervals[observed]);
             observed += 1;
         }
-        let sight = Sight { machines: interval.before, certain };
-        let Decision { layout, why, forecast } = decider.decide(account.standing(), sight);
+        let observation = Sight { machines: interval.before, certain };
+        let Decision { layout, why, forecast } = decider.decide(account.standing(), observation);
         Turn { interval, spent: account.migrate(interval, layout), why, forecast }
     });
-    Ok(each.collect())
+    Ok(turns.collect())
 }
 
 /// Replays a baseline system that does its own accounting.
 fn replay_baseline(trace: &Availability, mut step: impl FnMut(Interval) -> (Spent, String)) -> Vec<Turn> {
-    let each = trace.intervals.iter().map(|&interval| {
+    let turns = trace.intervals.iter().map(|&interval| {
         let (spent, why) = step(interval);
         Turn { interval, spent, why, forecast: Vec::new() }
     });
-    each.collect()
+    turns.collect()
 }
 
 /// Replays the best layout of each interval with free migration.
 fn ideal(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut account = Account::new(costs, interval_s);
-    let each = trace.intervals.iter().map(|&interval| {
+    let turns = trace.intervals.iter().map(|&interval| {
         let spent = account.spend(costs.profile().best(interval.after()), 0.0, Change::Remove);
-        Turn { interval, spent, why: "best layout, free of cost".into(), forecast: Vec::new() }
+        Turn { interval, spent, why: "best layout, with free migration".into(), forecast: Vec::new() }
     });
-    each.collect()
+    turns.collect()
 }
 
 /// Replays a fixed cluster of the trace's peak size.
@@ -246,7 +247,7 @@ fn on_demand(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Tu
     let turn = |spent| Turn {
         interval: steady,
         spent,
-        why: "nothing is ever taken away".into(),
+        why: "on-demand machines are never preempted".into(),
         forecast: Vec::new(),
     };
     trace.intervals.iter().map(|_| turn(spend(&mut account))).collect()
@@ -256,29 +257,29 @@ fn on_demand(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Tu
 /// plus saving, loading and fetching the whole model.
 fn reactive(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut account = Account::new(costs, interval_s);
-    let each = trace.intervals.iter().map(|&interval| {
+    let turns = trace.intervals.iter().map(|&interval| {
         let to = costs.profile().best(interval.after());
         let change = if interval.added > 0 { Change::Add } else { Change::Remove };
         let restart =
             costs.restart_ms(to, change) + costs.profile().costs.save_and_load_ms + costs.fetch_ms(to.stages);
         let free = interval.is_quiet() || to.is_idle();
-        let why = if free { "nothing happened" } else { "restarts from a checkpoint" };
+        let why = if free { "no change" } else { "restarts from a checkpoint" };
         let spent = account.spend(to, if free { 0.0 } else { restart }, change);
         Turn { interval, spent, why: why.into(), forecast: Vec::new() }
     });
-    each.collect()
+    turns.collect()
 }
 
 fn summary(policy: &'static str, turns: Vec<Turn>, costs: &CostModel, interval_s: f64) -> Replay {
     let mut hours = Hours::default();
     let (mut samples, mut machine_hours, mut relayouts, mut layout) = (0.0, 0.0, 0, Layout::IDLE);
     for Turn { interval, spent, .. } in &turns {
-        let working = f64::from(spent.machines.min(interval.after())) / 3600.0;
-        let spare = f64::from(interval.after()) / 3600.0 - working;
-        hours.useful += working * spent.useful_s;
-        hours.redone += working * spent.redone_s;
-        hours.migrating += working * spent.migrating_s;
-        hours.idle += working * spent.idle_s + spare * interval_s;
+        let active = f64::from(spent.machines.min(interval.after())) / 3600.0;
+        let spare = f64::from(interval.after()) / 3600.0 - active;
+        hours.useful += active * spent.useful_s;
+        hours.redone += active * spent.redone_s;
+        hours.migrating += active * spent.migrating_s;
+        hours.idle += active * spent.idle_s + spare * interval_s;
         machine_hours += f64::from(interval.after()) * interval_s / 3600.0;
         samples += spent.samples;
         relayouts += usize::from(spent.layout != layout);

@@ -58,24 +58,24 @@ impl Supply {
         // Machines that become usable in each interval.
         let mut ready_at: Vec<u32> = vec![0; trace.intervals.len() + delay];
         let mut before = trace.intervals.first().map_or(0, |first| first.before);
-        let each = trace.intervals.iter().enumerate().map(|(at, interval)| {
-            let ready = if at == 0 { at } else { at + delay };
+        let usable_intervals = trace.intervals.iter().enumerate().map(|(index, interval)| {
+            let ready = if index == 0 { index } else { index + delay };
             ready_at[ready] += interval.added;
-            let added = std::mem::take(&mut ready_at[at]);
+            let added = std::mem::take(&mut ready_at[index]);
             let removed = interval.removed.min(before + added);
-            let mut others = interval.removed - removed;
-            for booting in ready_at[at..].iter_mut().rev() {
-                let lost = others.min(*booting);
-                (*booting, others) = (*booting - lost, others - lost);
+            let mut unassigned = interval.removed - removed;
+            for booting in ready_at[index..].iter_mut().rev() {
+                let lost = unassigned.min(*booting);
+                (*booting, unassigned) = (*booting - lost, unassigned - lost);
             }
             let usable = Interval { before, added, removed };
             before = usable.after();
             usable
         });
-        let mut intervals: Vec<Interval> = each.collect();
-        for (at, interval) in intervals.iter_mut().enumerate() {
+        let mut intervals: Vec<Interval> = usable_intervals.collect();
+        for (index, interval) in intervals.iter_mut().enumerate() {
             // If the trace starts empty, on-demand machines arrive with its first machines.
-            let arrives = at == 0 && interval.before == 0;
+            let arrives = index == 0 && interval.before == 0;
             *(if arrives { &mut interval.added } else { &mut interval.before }) += self.on_demand;
         }
         Ok(Availability { interval_ms: trace.interval_ms, intervals })

@@ -21,8 +21,10 @@ use std::io::Write;
 /// instances. It comes from the trace published by the authors of Parcae (MIT license).
 pub const SAMPLE: &str = include_str!("../data/p3_minutes.csv");
 /// Maximum number of intervals in an [`Availability`].
+#[doc(alias = "MAX_INTERVALS")]
 pub const MOST_INTERVALS: u64 = 10_000_000;
 /// Maximum number of machines at any time.
+#[doc(alias = "MAX_MACHINES")]
 pub const MOST_MACHINES: u32 = 1_000_000;
 /// Maximum arrivals or preemptions per interval, so that sums with [`MOST_MACHINES`] do not overflow.
 const MAX_CHANGES: u32 = 1_000_000_000;
@@ -50,20 +52,20 @@ impl Availability {
         Availability { interval_ms, intervals: intervals.collect() }
     }
 
-    /// Returns a copy in which the first drop below `fewest` machines, after reaching that count, stops at
-    /// `fewest`. Later counts rise by the same amount.
-    pub fn without_first_fall_below(&self, fewest: u32) -> Availability {
-        let (mut reached, mut kept) = (false, 0);
-        let each = self.intervals.iter().map(|interval| {
-            let mut interval = Interval { before: interval.before + kept, ..*interval };
-            reached |= interval.before >= fewest;
-            if reached && kept == 0 && interval.after() < fewest {
-                kept = (fewest - interval.after()).min(interval.removed);
-                interval.removed -= kept;
+    /// Returns a copy in which the first drop below `minimum` machines, after reaching that count, stops at
+    /// `minimum`. Later counts rise by the same amount.
+    pub fn without_first_fall_below(&self, minimum: u32) -> Availability {
+        let (mut reached, mut retained) = (false, 0);
+        let adjusted = self.intervals.iter().map(|interval| {
+            let mut interval = Interval { before: interval.before + retained, ..*interval };
+            reached |= interval.before >= minimum;
+            if reached && retained == 0 && interval.after() < minimum {
+                retained = (minimum - interval.after()).min(interval.removed);
+                interval.removed -= retained;
             }
             interval
         });
-        Availability { interval_ms: self.interval_ms, intervals: each.collect() }
+        Availability { interval_ms: self.interval_ms, intervals: adjusted.collect() }
     }
 
     /// Returns the machine count at the end of each interval.
@@ -112,12 +114,12 @@ impl Availability {
         let changes = (0..).zip(&self.intervals).map(|(at, interval)| {
             (self.interval_ms.saturating_mul(at), u64::from(interval.added), u64::from(interval.removed))
         });
-        merged(interval_ms, end_ms, before, changes)
+        aggregate(interval_ms, end_ms, before, changes)
     }
 }
 
 /// Aggregates unordered (milliseconds, added, removed) changes into intervals up to `end_ms`, exclusive.
-fn merged(
+fn aggregate(
     interval_ms: u64,
     end_ms: u64,
     before: u32,
@@ -193,13 +195,13 @@ impl Trace {
         let mut present = PresentMachines::default();
         for (at, event) in events.iter().enumerate() {
             present
-                .take(event, MOST_MACHINES)
+                .apply(event, MOST_MACHINES)
                 .map_err(|problem| Error::data(format!("event {}: {problem}", at + 1)))?;
         }
-        Ok(Trace::checked(events, end_ms))
+        Ok(Trace::from_validated(events, end_ms))
     }
 
-    fn checked(events: Vec<Event>, end_ms: u64) -> Trace {
+    fn from_validated(events: Vec<Event>, end_ms: u64) -> Trace {
         let last = events.last().map_or(0, |event| event.ms + 1);
         Trace { events, end_ms: end_ms.max(last) }
     }
@@ -233,7 +235,7 @@ impl Trace {
             Change::Add => (event.ms, 1, 0),
             Change::Remove => (event.ms, 0, 1),
         });
-        merged(interval_ms, self.end_ms, 0, changes)
+        aggregate(interval_ms, self.end_ms, 0, changes)
     }
 
     /// Returns the events in `from_ms..to_ms`, with times relative to `from_ms`. Machines present at
@@ -263,19 +265,19 @@ impl Trace {
         let initial = initial.into_iter().map(|at| Event { ms: 0, ..self.events[at].clone() });
         let within = self.events[first..last].iter();
         let within = within.map(|event| Event { ms: event.ms - from_ms, ..event.clone() });
-        Ok(Trace::checked(initial.chain(within).collect(), to_ms.min(self.end_ms) - from_ms))
+        Ok(Trace::from_validated(initial.chain(within).collect(), to_ms.min(self.end_ms) - from_ms))
     }
 
     /// Returns the time-weighted mean machine count up to the last event, or the final count if all events
     /// are at time 0.
     pub fn time_average(&self) -> f64 {
-        let (mut weighted, mut count, mut since) = (0.0, 0.0, 0);
+        let (mut weighted, mut count, mut previous_ms) = (0.0, 0.0, 0);
         for event in &self.events {
-            weighted += count * (event.ms - since) as f64;
-            since = event.ms;
+            weighted += count * (event.ms - previous_ms) as f64;
+            previous_ms = event.ms;
             count += if event.change == Change::Add { 1.0 } else { -1.0 };
         }
-        if since == 0 { count } else { weighted / since as f64 }
+        if previous_ms == 0 { count } else { weighted / previous_ms as f64 }
     }
 
     /// Writes `ms,add|remove,machine[,zone]` rows that [`read`](read::read) can parse. The written trace ends
@@ -303,7 +305,7 @@ pub(crate) struct PresentMachines {
 }
 
 impl PresentMachines {
-    pub(crate) fn take(&mut self, event: &Event, capacity: u32) -> std::result::Result<(), String> {
+    pub(crate) fn apply(&mut self, event: &Event, capacity: u32) -> std::result::Result<(), String> {
         let Event { ms, change, machine, .. } = event;
         if *ms < self.ms {
             return Err(format!(

@@ -21,8 +21,8 @@ fn feed_trace(bytes: &[u8]) {
                 "{statistics:?}"
             );
             if let Content::Events(trace) = &source.content {
-                let whole = trace.segment(0, trace.end_ms()).unwrap();
-                assert_eq!(whole.events(), trace.events());
+                let full_segment = trace.segment(0, trace.end_ms()).unwrap();
+                assert_eq!(full_segment.events(), trace.events());
             }
         }
     }
@@ -69,7 +69,7 @@ fn feed_prices(bytes: &[u8]) {
     }
 }
 
-fn no_panic(corpus: &str, files: usize, feed: fn(&[u8])) {
+fn assert_never_panics(corpus: &str, files: usize, feed: fn(&[u8])) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(corpus);
     let mut names: Vec<_> = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()).collect();
     names.sort();
@@ -88,15 +88,15 @@ fn no_panic(corpus: &str, files: usize, feed: fn(&[u8])) {
 
 #[test]
 fn trace_reader_never_panics() {
-    no_panic("spottrace", 8, feed_trace);
+    assert_never_panics("spottrace", 8, feed_trace);
 }
 
 #[test]
 fn profile_reader_never_panics() {
-    no_panic("spotprofile", 8, feed_profile);
+    assert_never_panics("spotprofile", 8, feed_profile);
 }
 
 #[test]
 fn price_reader_never_panics() {
-    no_panic("spotprices", 4, feed_prices);
+    assert_never_panics("spotprices", 4, feed_prices);
 }

@@ -10,7 +10,8 @@ use dunlin_spot::replay::{ceiling, replay, told_the_future};
 use dunlin_spot::trace::Availability;
 use dunlin_spot::{Interval, Layout};
 
-/// The trace and the number of minutes behind the published numbers of each model.
+/// Each model, whether its published results use the trace variant that stays at or above 12 machines, and
+/// the trace length in minutes.
 const RUNS: [(&str, bool, usize); 5] = [
     ("resnet152", true, 683),
     ("vgg19", false, 666),
@@ -24,8 +25,8 @@ fn p3(variant: bool, minutes: usize) -> Availability {
     let text = include_str!("../data/p3_minutes.csv");
     let rows = text.lines().filter(|line| line.starts_with(|first: char| first.is_ascii_digit()));
     let intervals = rows.map(|line| {
-        let at: Vec<u32> = line.split(',').map(|field| field.parse().unwrap()).collect();
-        let interval = Interval { before, added: at[2], removed: at[3] };
+        let fields: Vec<u32> = line.split(',').map(|field| field.parse().unwrap()).collect();
+        let interval = Interval { before, added: fields[2], removed: fields[3] };
         before = interval.after();
         interval
     });
@@ -47,7 +48,7 @@ fn models(scale: f64) -> impl Iterator<Item = (Profile, Availability)> {
 }
 
 /// Throughputs under corrected rules.
-struct Corrected {
+struct Throughputs {
     name: String,
     ideal: f64,
     /// The published planner with perfect foresight, on measured layouts (`truth`) and on all layouts
@@ -59,11 +60,11 @@ struct Corrected {
     dunlin: f64,
 }
 
-impl Corrected {
-    fn of(profile: &Profile, trace: &Availability, notice: Notice) -> Corrected {
+impl Throughputs {
+    fn measure(profile: &Profile, trace: &Availability, notice: Notice) -> Throughputs {
         let costs = CostModel::with_rules(profile, Rules::Corrected).handing_over(notice.hands_over());
         let rate = |policy| rate(policy, trace, &costs, notice);
-        Corrected {
+        Throughputs {
             name: format!("{} {}", profile.name, notice.word()),
             ideal: rate("ideal"),
             truth: rate("parcae-truth"),
@@ -74,18 +75,19 @@ impl Corrected {
     }
 
     /// Returns the fraction of the gap between `from` and the ideal that `rate` closes.
-    fn share(&self, from: f64, rate: f64) -> f64 {
+    fn gap_closed(&self, from: f64, rate: f64) -> f64 {
         (rate - from) / (self.ideal - from)
     }
 
     fn print(&self) {
-        let Corrected { name, ideal, truth, oracle, ceiling, dunlin } = self;
+        let Throughputs { name, ideal, truth, oracle, ceiling, dunlin } = self;
         println!(
-            "{name}: ideal {ideal:.4}, truth {truth:.4} (with all layouts {oracle:.4}), ceiling {ceiling:.4}, dunlin {dunlin:.4}: \
-            {:.3} of truth to ideal; with all layouts {:.3}, {:.3} can be had",
-            self.share(*truth, *dunlin),
-            self.share(*oracle, *dunlin),
-            self.share(*oracle, *ceiling)
+            "{name}: ideal {ideal:.4}, truth {truth:.4} (with all layouts {oracle:.4}), ceiling \
+             {ceiling:.4}, dunlin {dunlin:.4}: closes {:.3} of the gap from truth to ideal; with all \
+             layouts {:.3}, of an attainable {:.3}",
+            self.gap_closed(*truth, *dunlin),
+            self.gap_closed(*oracle, *dunlin),
+            self.gap_closed(*oracle, *ceiling)
         );
     }
 }
@@ -95,20 +97,24 @@ impl Corrected {
 fn simulated_layouts_narrow_the_gap_to_ideal() {
     let mut pooled = (0.0, 0.0);
     for (profile, trace) in models(1.0) {
-        let run = Corrected::of(&profile, &trace, Notice::AtEvent);
+        let run = Throughputs::measure(&profile, &trace, Notice::AtEvent);
         run.print();
         pooled.0 += (run.dunlin - run.truth) / run.ideal;
         pooled.1 += (run.ideal - run.truth) / run.ideal;
         let has_layers = profile.name.starts_with("gpt");
         assert!(run.dunlin <= run.ceiling && run.oracle <= run.ceiling && run.ceiling < run.ideal);
-        assert!(run.share(run.truth, run.dunlin) >= if has_layers { 0.30 } else { -0.1 }, "{}", run.name);
+        assert!(
+            run.gap_closed(run.truth, run.dunlin) >= if has_layers { 0.30 } else { -0.1 },
+            "{}",
+            run.name
+        );
         // With equal layouts, almost no gap is left to close: foresight of 12 intervals is as good as knowing
         // the whole trace.
-        assert!(run.share(run.oracle, run.ceiling) <= 0.02, "{}", run.name);
-        assert!(run.share(run.oracle, run.dunlin) >= -0.1, "{}", run.name);
+        assert!(run.gap_closed(run.oracle, run.ceiling) <= 0.02, "{}", run.name);
+        assert!(run.gap_closed(run.oracle, run.dunlin) >= -0.1, "{}", run.name);
         // Compare with the published cost model, counting all improvements together.
-        let old = rate("parcae-truth", &trace, &CostModel::new(&profile), Notice::None);
-        assert!(run.share(old, run.dunlin) >= 0.30, "{}: {old}", run.name);
+        let published = rate("parcae-truth", &trace, &CostModel::new(&profile), Notice::None);
+        assert!(run.gap_closed(published, run.dunlin) >= 0.30, "{}: {published}", run.name);
     }
     println!("pooled over the models {:.3}", pooled.0 / pooled.1);
     assert!(pooled.0 / pooled.1 >= 0.30);
@@ -116,10 +122,10 @@ fn simulated_layouts_narrow_the_gap_to_ideal() {
 
 #[test]
 #[ignore = "minutes: prints the table over all notices"]
-fn shares_with_every_notice() {
+fn gap_closed_with_every_notice() {
     for (profile, trace) in models(1.0) {
         for (_, notice) in Notice::WORDS {
-            let run = Corrected::of(&profile, &trace, notice);
+            let run = Throughputs::measure(&profile, &trace, notice);
             run.print();
             assert!(run.dunlin <= run.ceiling, "{}", run.name);
         }
@@ -163,7 +169,7 @@ fn policy_ranking_holds_on_full_traces() {
     check_scaled_constants(usize::MAX);
 }
 
-fn price(costs: &CostModel, machines: u32, lost: u32, from: (u32, u32), to: (u32, u32)) -> f64 {
+fn change_ms(costs: &CostModel, machines: u32, lost: u32, from: (u32, u32), to: (u32, u32)) -> f64 {
     let (from, to) = (Layout::new(from.0, from.1), Layout::new(to.0, to.1));
     costs.expected_ms(Step { machines, lost, from, to })
 }
@@ -173,32 +179,32 @@ fn single_changes_match_the_cost_formulas() {
     let gpt = Profile::built_in("gpt-1.5b").unwrap();
     let costs = CostModel::with_rules(&gpt, Rules::Corrected);
     let pause = 35.0 + 240.0;
-    assert_eq!(price(&costs, 32, 0, (4, 8), (4, 8)), 0.0);
-    assert_eq!(price(&costs, 32, 0, (4, 8), (3, 8)), pause);
+    assert_eq!(change_ms(&costs, 32, 0, (4, 8), (4, 8)), 0.0);
+    assert_eq!(change_ms(&costs, 32, 0, (4, 8), (3, 8)), pause);
     // Every stage keeps three of four machines, so regrouping suffices.
-    let one = price(&costs, 32, 1, (4, 8), (3, 8));
-    assert!((one - pause).abs() < 1e-9, "{one}");
+    let one_preemption = change_ms(&costs, 32, 1, (4, 8), (3, 8));
+    assert!((one_preemption - pause).abs() < 1e-9, "{one_preemption}");
     // A single pipeline has no replica of the lost stage, so it stops while a spare fetches the stage from
     // the server.
     let copies: Vec<f64> =
         gpt.cut(8).into_iter().map(|stage| gpt.network.transfer_ms(gpt.bytes(stage))).collect();
-    let lost = price(&costs, 9, 1, (1, 8), (1, 8));
-    let with = |copy: f64| 8.0 / 9.0 * (gpt.costs.build_ms(8) + copy + pause);
+    let lost = change_ms(&costs, 9, 1, (1, 8), (1, 8));
+    let cost_with_copy = |copy: f64| 8.0 / 9.0 * (gpt.costs.build_ms(8) + copy + pause);
     let (min_copy, max_copy) =
         (copies.iter().copied().fold(f64::INFINITY, f64::min), copies.iter().copied().fold(0.0, f64::max));
     assert!(
-        lost >= with(min_copy) - 1e-6 && lost <= with(max_copy) + 1e-6,
+        lost >= cost_with_copy(min_copy) - 1e-6 && lost <= cost_with_copy(max_copy) + 1e-6,
         "{lost}: {min_copy} to {max_copy}"
     );
     // The run waits for machines that arrive in the current interval.
-    let grown = [40, 32].map(|machines| price(&costs, machines, 0, (3, 10), (4, 8)));
+    let grown = [40, 32].map(|machines| change_ms(&costs, machines, 0, (3, 10), (4, 8)));
     assert!(grown[0] == grown[1], "{grown:?}");
-    let waited = price(&costs, 30, 0, (3, 10), (4, 8));
+    let waited = change_ms(&costs, 30, 0, (3, 10), (4, 8));
     assert!(waited > grown[0] && waited < grown[0] + 6600.0, "{waited} {grown:?}");
     // A start fetches the model over one link.
     let start = costs.expected_ms(Step { machines: 8, lost: 0, from: Layout::IDLE, to: Layout::new(1, 8) });
-    let whole = gpt.network.transfer_ms(gpt.bytes(0..gpt.layers.len()));
-    assert!((start - (gpt.costs.build_ms(8) + whole + pause)).abs() < 1e-6, "{start}");
+    let model_transfer = gpt.network.transfer_ms(gpt.bytes(0..gpt.layers.len()));
+    assert!((start - (gpt.costs.build_ms(8) + model_transfer + pause)).abs() < 1e-6, "{start}");
 }
 
 #[test]
@@ -222,7 +228,7 @@ fn costs_lie_between_zero_and_a_cold_start() {
 }
 
 /// Returns a synthetic profile with many layouts for about 128 machines.
-fn wide() -> Profile {
+fn many_layouts() -> Profile {
     let mut rows = Vec::new();
     for stages in 4..=32u32 {
         for pipelines in 1..=136 / stages {
@@ -242,10 +248,10 @@ fn assert_decision_fits(profile: &Profile, machines: u32) {
     let mut decider = decider("dunlin", &costs, 60.0, Notice::AtEvent).unwrap().unwrap();
     let mut counts: Vec<u32> = (0..40).map(|minute| machines - minute % 3).collect();
     counts.push(machines - 4);
-    let seen = Availability::from_counts(60_000, &counts).intervals;
-    seen.iter().for_each(|&interval| decider.observe(interval));
+    let history = Availability::from_counts(60_000, &counts).intervals;
+    history.iter().for_each(|&interval| decider.observe(interval));
     let standing = Standing { layout: profile.best(machines - 1), owed_ms: 0.0 };
-    let last = seen[seen.len() - 1];
+    let last = history[history.len() - 1];
     let decision = decider.decide(standing, Sight { machines: last.before, certain: &[last] });
     assert!(decision.layout.machines() <= machines - 4 && !decision.layout.is_idle(), "{decision:?}");
 }
@@ -257,7 +263,7 @@ fn a_decision_on_32_machines() {
 
 #[test]
 fn a_decision_on_128_machines() {
-    assert_decision_fits(&wide(), 128);
+    assert_decision_fits(&many_layouts(), 128);
 }
 
 #[test]

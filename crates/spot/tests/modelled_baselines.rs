@@ -48,7 +48,7 @@ fn replay(trace: &[Interval], mut step: impl FnMut(Interval) -> Spent) -> (f64, 
 }
 
 #[test]
-fn the_modelled_systems_stay_below_the_ideal() {
+fn modeled_systems_stay_below_the_ideal() {
     let Some(trace) = shared("spot/derived/p3_minutes.csv") else { return };
     let Some(profile) = shared("spot/derived/parcae_strategy_throughput.csv") else { return };
     let trace = minutes(&trace);

@@ -12,8 +12,9 @@ use dunlin_spot::trace::{Availability, ReadOptions, read};
 
 fn p3(minutes: usize) -> Availability {
     let text: &[u8] = include_bytes!("../data/p3_minutes.csv");
-    let whole = read(text, "p3_minutes.csv", &ReadOptions::default()).unwrap().availability(60_000).unwrap();
-    whole.segment(0, minutes).unwrap()
+    let full_trace =
+        read(text, "p3_minutes.csv", &ReadOptions::default()).unwrap().availability(60_000).unwrap();
+    full_trace.segment(0, minutes).unwrap()
 }
 
 fn bert() -> CostModel {
@@ -46,27 +47,27 @@ fn default_terms_match_plain_replay() {
 fn cost_objective_selects_cheapest_layout_per_sample() {
     // 1x2 trains 34.09 samples/s per machine; every larger layout trains less.
     let (trace, costs) = (Availability::from_counts(60_000, &[16; 60]), bert());
-    let found = replay_objective(&trace, &costs, "dollars", None);
-    assert!(found.turns.iter().all(|turn| turn.spent.layout.to_string() == "1x2"));
+    let result = replay_objective(&trace, &costs, "dollars", None);
+    assert!(result.turns.iter().all(|turn| turn.spent.layout.to_string() == "1x2"));
     let closed_form =
-        2.0 * 0.918 / 3600.0 / costs.profile().samples_per_second(found.turns[0].spent.layout) * 1e6;
-    assert!((found.dollars_per_million_samples.unwrap() / closed_form - 1.0).abs() < 1e-9);
-    assert!((found.hours.released - 14.0).abs() < 1e-9, "{:?}", found.hours);
+        2.0 * 0.918 / 3600.0 / costs.profile().samples_per_second(result.turns[0].spent.layout) * 1e6;
+    assert!((result.dollars_per_million_samples.unwrap() / closed_form - 1.0).abs() < 1e-9);
+    assert!((result.hours.released - 14.0).abs() < 1e-9, "{:?}", result.hours);
     // A high sample value leads to maximum throughput.
-    let rich = replay_objective(&trace, &costs, "dollars:1e6", None);
+    let high_value = replay_objective(&trace, &costs, "dollars:1e6", None);
     let fastest = replay_objective(&trace, &costs, "samples", None);
-    assert!((rich.samples_per_second / fastest.samples_per_second - 1.0).abs() < 1e-9);
+    assert!((high_value.samples_per_second / fastest.samples_per_second - 1.0).abs() < 1e-9);
 }
 
 #[test]
 fn price_spikes_pause_or_shrink_the_run() {
     let (trace, costs) = (Availability::from_counts(60_000, &[16; 90]), bert());
     let rate = |layout| costs.profile().samples_per_second(layout);
-    for (worth, expected) in [("dollars", "idle"), ("dollars:20", "smaller")] {
+    for (objective, expected) in [("dollars", "idle"), ("dollars:20", "smaller")] {
         let spike = if expected == "idle" { "9.18" } else { "1.5" };
         let rows = format!("seconds,dollars_per_hour\n0,0.918\n1800,{spike}\n3600,0.918\n");
-        let found = replay_objective(&trace, &costs, worth, Some(&market(&trace, &costs, &rows)));
-        let layout = |minute: usize| found.turns[minute].spent.layout;
+        let result = replay_objective(&trace, &costs, objective, Some(&market(&trace, &costs, &rows)));
+        let layout = |minute: usize| result.turns[minute].spent.layout;
         // Price changes are observed immediately, together with the machine count.
         for minute in 31..60 {
             let smaller = !layout(minute).is_idle() && layout(minute).machines() < layout(10).machines();
@@ -76,8 +77,12 @@ fn price_spikes_pause_or_shrink_the_run() {
                 layout(minute)
             );
         }
-        assert!(rate(layout(75)) >= rate(layout(10)), "{worth}: it comes back: {}", layout(75));
-        let paid: f64 = found.dollars_each[31..60].iter().sum();
+        assert!(
+            rate(layout(75)) >= rate(layout(10)),
+            "{objective}: the layout recovers after the spike: {}",
+            layout(75)
+        );
+        let paid: f64 = result.dollars_each[31..60].iter().sum();
         assert!(expected != "idle" || paid == 0.0, "{paid}");
     }
 }
@@ -96,9 +101,9 @@ fn cost_objective_lowers_cost_per_sample() {
     {
         let trace = p3(120);
         let costs = CostModel::with_rules(&Profile::built_in(model).unwrap(), rules);
-        let million =
+        let cost_per_million =
             |spec: &str| replay_objective(&trace, &costs, spec, None).dollars_per_million_samples.unwrap();
-        let (dollars, samples) = (million("dollars"), million("samples"));
+        let (dollars, samples) = (cost_per_million("dollars"), cost_per_million("samples"));
         assert!(dollars < samples, "{model}: ${dollars} against ${samples}");
     }
 }
@@ -115,8 +120,8 @@ fn easy_and_impossible_deadlines_have_probability_one_and_zero() {
     let finish = hard.finish.unwrap();
     assert_eq!((finish.chance, finish.seconds, finish.dollars), (Some(0.0), None, 0.0));
     // Closed form: sixteen machines train at full speed and are charged until the target is reached.
-    let sure = replay_objective(&trace, &costs, &format!("deadline:{}@2", 1.95 * hour), None);
-    let finish = sure.finish.unwrap();
+    let tight = replay_objective(&trace, &costs, &format!("deadline:{}@2", 1.95 * hour), None);
+    let finish = tight.finish.unwrap();
     assert!((1.95 * 3600.0 - 1.0..=7200.0).contains(&finish.seconds.unwrap()), "{finish:?}");
     assert!((finish.dollars - 1.95 * 16.0 * 0.918).abs() < 0.5, "{finish:?}");
 }
@@ -133,9 +138,9 @@ fn on_demand_machines_cover_a_spot_shortage() {
         replay_on("dunlin", &trace, &costs, Notice::AtEvent, terms).unwrap()
     };
     assert_eq!(replay_on_demand(0).finish.unwrap().seconds, None);
-    let bought = replay_on_demand(16);
-    assert!(bought.finish.unwrap().seconds.is_some(), "{:?}", bought.finish);
-    let paid = |minutes: std::ops::Range<usize>| bought.dollars_each[minutes].iter().sum::<f64>();
+    let with_on_demand = replay_on_demand(16);
+    assert!(with_on_demand.finish.unwrap().seconds.is_some(), "{:?}", with_on_demand.finish);
+    let paid = |minutes: std::ops::Range<usize>| with_on_demand.dollars_each[minutes].iter().sum::<f64>();
     let spot_alone = 16.0 * 0.918 / 60.0;
     assert!(
         paid(5..15) <= 10.0 * spot_alone + 1e-9,
@@ -164,7 +169,7 @@ fn invalid_replays_are_rejected_and_zero_machines_cost_nothing() {
     // With no machines for an hour, the policy waits and pays nothing.
     let no_machines = Availability::from_counts(60_000, &[0; 60]);
     for spec in ["dollars", "dollars:5", "deadline:1e6@1"] {
-        let found = replay_objective(&no_machines, &costs, spec, None);
-        assert_eq!((found.samples_per_second, found.dollars), (0.0, 0.0));
+        let result = replay_objective(&no_machines, &costs, spec, None);
+        assert_eq!((result.samples_per_second, result.dollars), (0.0, 0.0));
     }
 }

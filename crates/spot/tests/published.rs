@@ -25,11 +25,11 @@ fn layout(value: &Value) -> Layout {
 }
 
 fn interval(value: &Value) -> Interval {
-    let at = |i: usize| value[i].as_u64().unwrap() as u32;
-    Interval { before: at(0), added: at(1), removed: at(2) }
+    let field = |i: usize| value[i].as_u64().unwrap() as u32;
+    Interval { before: field(0), added: field(1), removed: field(2) }
 }
 
-fn golden() -> Vec<(&'static str, Vec<Value>)> {
+fn published_plans() -> Vec<(&'static str, Vec<Value>)> {
     let files = [
         ("resnet152", "resnet152_gbs2048_mbs32"),
         ("bert", "bert_p3_gbs1024_mbs8"),
@@ -56,7 +56,7 @@ fn reference_of(model: &str, policy: &str, segment: &str) -> f64 {
 fn cost_model_matches_published_examples() {
     let Some(text) = shared("derived/parcae_cost_constants.json") else { return };
     let constants: Value = serde_json::from_str(&text).unwrap();
-    let mut seen = 0;
+    let mut checked = 0;
     for (model, entry) in
         constants.as_object().unwrap().iter().filter(|(_, entry)| entry["examples"].is_object())
     {
@@ -74,16 +74,16 @@ fn cost_model_matches_published_examples() {
                     (actual - published).abs() < 1.0,
                     "{model} {name} {key}: {actual} ms, published {published} ms"
                 );
-                seen += 1;
+                checked += 1;
             }
         }
     }
-    assert_eq!(seen, 78);
+    assert_eq!(checked, 78);
 }
 
 #[test]
-fn the_fastest_layout_is_the_published_one_in_every_entry() {
-    for (model, entries) in golden() {
+fn fastest_layouts_match_the_published_ones() {
+    for (model, entries) in published_plans() {
         let profile = Profile::built_in(model).unwrap();
         for (minute, entry) in entries.iter().enumerate() {
             let available = interval(&entry["interval"]).after();
@@ -94,7 +94,7 @@ fn the_fastest_layout_is_the_published_one_in_every_entry() {
 
 #[test]
 fn published_plans_match_the_reference() {
-    for (model, entries) in golden() {
+    for (model, entries) in published_plans() {
         let profile = Profile::built_in(model).unwrap();
         let costs = CostModel::new(&profile);
         for plan in ["liveput-truth", "liveput-predict"] {
@@ -118,10 +118,10 @@ fn p3(variant: bool) -> Option<Vec<Interval>> {
     let text = shared(&format!("derived/{name}.csv"))?;
     let mut before = 0;
     let minutes = text.lines().skip(1).map(|line| {
-        let at: Vec<u32> = line.split(',').map(|field| field.parse().unwrap()).collect();
-        let minute = Interval { before, added: at[2], removed: at[3] };
+        let fields: Vec<u32> = line.split(',').map(|field| field.parse().unwrap()).collect();
+        let minute = Interval { before, added: fields[2], removed: fields[3] };
         before = minute.after();
-        assert_eq!(before, at[1]);
+        assert_eq!(before, fields[1]);
         minute
     });
     Some(minutes.collect())
@@ -146,14 +146,16 @@ fn trace_of(variant: bool, minutes: usize) -> Option<Availability> {
 }
 
 #[test]
-fn a_plan_with_the_true_future_is_as_good_as_the_published_one() {
+fn perfect_foresight_matches_the_published_plans() {
     for (model, variant, minutes) in RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         let actual = replay("parcae-truth", &trace, &costs, Notice::None).unwrap();
         let (rate, expected) = (actual.samples_per_second, reference(model, "liveput-truth"));
         assert!(rate >= 0.995 * expected, "{model}: {rate:.3} samples/s, reference {expected:.3}");
-        let Some((_, entries)) = golden().into_iter().find(|(name, _)| *name == model) else { continue };
+        let Some((_, entries)) = published_plans().into_iter().find(|(name, _)| *name == model) else {
+            continue;
+        };
         let published = entries.iter().map(|entry| layout(&entry["liveput-truth"]));
         let agree = actual
             .turns
@@ -176,14 +178,14 @@ fn ideal_and_reactive_match_the_reference_on_every_segment() {
     for (model, variant, minutes) in RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
-        for (policy, published, slack) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
+        for (policy, published, tolerance) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
             let actual = replay(policy, &trace, &costs, Notice::None).unwrap();
             for (segment, from, to) in SEGMENTS {
                 let (rate, expected) =
                     (actual.rate(from..to.min(minutes)), reference_of(model, published, segment));
-                let off = rate / expected - 1.0;
+                let relative_error = rate / expected - 1.0;
                 assert!(
-                    off.abs() < slack,
+                    relative_error.abs() < tolerance,
                     "{model} {policy} {segment}: {rate:.3} samples/s, reference {expected:.3}"
                 );
             }
@@ -214,7 +216,7 @@ fn wins(policy: &str, notice: Notice, factor: f64) -> Vec<bool> {
 
 #[test]
 #[ignore = "half a minute: ./check long"]
-fn the_published_forecast_is_beaten_on_segments_too() {
+fn stochastic_policy_beats_published_forecast_on_segments() {
     let wins_at_event = wins("dunlin", Notice::AtEvent, 1.0);
     assert!(wins_at_event.chunks(5).all(|model| model[0]), "all full traces: {wins_at_event:?}");
     let cells = wins_at_event.chunks(5).flat_map(|model| &model[1..]).filter(|won| **won).count();

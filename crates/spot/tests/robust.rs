@@ -13,13 +13,14 @@ const MINUTES: usize = 180;
 
 fn trace() -> Availability {
     let text: &[u8] = include_bytes!("../data/p3_minutes.csv");
-    let whole = read(text, "p3_minutes.csv", &ReadOptions::default()).unwrap().availability(60_000).unwrap();
-    whole.segment(0, MINUTES).unwrap()
+    let full_trace =
+        read(text, "p3_minutes.csv", &ReadOptions::default()).unwrap().availability(60_000).unwrap();
+    full_trace.segment(0, MINUTES).unwrap()
 }
 
 #[test]
 fn dunlin_keeps_up_with_baselines_on_synthetic_traces() {
-    let like = trace();
+    let reference = trace();
     for (model, generator, seed, factor) in [
         ("resnet152", "bootstrap", 101, 1.0),
         ("gpt-1.5b", "bootstrap", 102, 1.0),
@@ -31,10 +32,13 @@ fn dunlin_keeps_up_with_baselines_on_synthetic_traces() {
         profile.costs = profile.costs.scaled(factor);
         let costs = CostModel::new(&profile);
         let source = GENERATORS.iter().find(|source| source.name == generator).unwrap();
-        let new =
-            source.generate(&like, like.highest(), MINUTES, seed).unwrap().availability(60_000).unwrap();
+        let generated = source
+            .generate(&reference, reference.highest(), MINUTES, seed)
+            .unwrap()
+            .availability(60_000)
+            .unwrap();
         for notice in [Notice::None, Notice::AtEvent] {
-            let rate = |policy: &str| replay(policy, &new, &costs, notice).unwrap().samples_per_second;
+            let rate = |policy: &str| replay(policy, &generated, &costs, notice).unwrap().samples_per_second;
             let (dunlin, persistence, reactive) = (rate("dunlin"), rate("persistence"), rate("reactive"));
             let context = format!("{model} {generator} seed {seed} costs x {factor} {}", notice.word());
             assert!(dunlin >= 0.99 * persistence, "{context}: {dunlin:.3}, persistence {persistence:.3}");
@@ -45,27 +49,30 @@ fn dunlin_keeps_up_with_baselines_on_synthetic_traces() {
 
 #[test]
 fn on_demand_machines_add_throughput_and_cost() {
-    let like = trace().segment(0, 120).unwrap();
+    let reference = trace().segment(0, 120).unwrap();
     let costs = CostModel::new(&Profile::built_in("gpt-1.5b").unwrap());
     let replay_supply = |on_demand: u32, boot_s: f64| {
-        replay_with("dunlin", &like, &costs, Notice::None, Supply { on_demand, boot_s }).unwrap()
+        replay_with("dunlin", &reference, &costs, Notice::None, Supply { on_demand, boot_s }).unwrap()
     };
-    let (plain, more, slow) = (replay_supply(0, 0.0), replay_supply(8, 0.0), replay_supply(0, 180.0));
-    assert!(more.samples_per_second > plain.samples_per_second);
-    assert!(slow.samples_per_second < plain.samples_per_second);
+    let (plain, with_on_demand, slow_boot) =
+        (replay_supply(0, 0.0), replay_supply(8, 0.0), replay_supply(0, 180.0));
+    assert!(with_on_demand.samples_per_second > plain.samples_per_second);
+    assert!(slow_boot.samples_per_second < plain.samples_per_second);
     // Booting machines are charged too.
     let dollars =
         |r: &dunlin_spot::replay::Replay| r.dollars_per_million_samples.unwrap() * r.samples_per_second;
-    assert!((dollars(&slow) / dollars(&plain) - 1.0).abs() < 1e-9);
+    assert!((dollars(&slow_boot) / dollars(&plain) - 1.0).abs() < 1e-9);
     let price = costs.profile().dollars_per_hour;
     let per_second = 8.0 * price.on_demand / 3600.0 * 1e6;
-    assert!((dollars(&more) - dollars(&plain) - per_second).abs() < 1e-6 * dollars(&more));
+    assert!(
+        (dollars(&with_on_demand) - dollars(&plain) - per_second).abs() < 1e-6 * dollars(&with_on_demand)
+    );
 }
 
 #[test]
 fn preemptions_take_usable_machines_first_and_invalid_supplies_are_rejected() {
-    let like = Availability::from_counts(60_000, &[2, 6, 1, 3, 0]);
-    let usable = Supply { on_demand: 0, boot_s: 61.0 }.usable(&like).unwrap();
+    let reference = Availability::from_counts(60_000, &[2, 6, 1, 3, 0]);
+    let usable = Supply { on_demand: 0, boot_s: 61.0 }.usable(&reference).unwrap();
     // Five preemptions take the two usable machines and three of the four booting ones. The last is ready a
     // minute later. The next two arrivals are preempted while booting.
     assert_eq!(usable.counts(), [2, 2, 0, 1, 0]);
@@ -75,7 +82,7 @@ fn preemptions_take_usable_machines_first_and_invalid_supplies_are_rejected() {
         Supply { on_demand: 0, boot_s: f64::NAN },
         Supply { on_demand: 0, boot_s: -1.0 },
     ] {
-        assert!(supply.usable(&like).is_err(), "{supply:?}");
+        assert!(supply.usable(&reference).is_err(), "{supply:?}");
     }
     let costs = CostModel::new(&Profile::built_in("bert").unwrap());
     let many = Availability::from_counts(60_000, &[8000, 8193, 8000]);

@@ -27,8 +27,8 @@ fn built_in_shapes_match_the_simulation() {
             .into_iter()
             .map(|(layout, rate)| Measured { layout, iteration_ms: batch_ms / rate })
             .collect();
-        let head = text.lines().find_map(|line| line.strip_prefix("# compute_scale,")).unwrap();
-        let (scale, machines) = head.split_once(",machines,").unwrap();
+        let header = text.lines().find_map(|line| line.strip_prefix("# compute_scale,")).unwrap();
+        let (scale, machines) = header.split_once(",machines,").unwrap();
         let settings = Settings { compute_scale: scale.parse().unwrap(), ..Settings::default() };
         let generated = shapes(&table, &settings, &measured, machines.parse().unwrap()).unwrap();
         let generated: Vec<String> = generated
@@ -53,10 +53,11 @@ fn shapes_are_opt_in() {
         assert_eq!(shaped.measured(), plain.measured());
         let mut gains = 0;
         for machines in 0..=32 {
-            let (with, without) = (shaped.best(machines), plain.best(machines));
-            let (fast, slow) = (shaped.samples_per_second(with), plain.samples_per_second(without));
-            assert!(with.machines() <= machines && fast >= slow, "{with} {without}");
-            assert!(with == without || plain.samples_per_second(with) == 0.0);
+            let (shaped_best, measured_best) = (shaped.best(machines), plain.best(machines));
+            let (fast, slow) =
+                (shaped.samples_per_second(shaped_best), plain.samples_per_second(measured_best));
+            assert!(shaped_best.machines() <= machines && fast >= slow, "{shaped_best} {measured_best}");
+            assert!(shaped_best == measured_best || plain.samples_per_second(shaped_best) == 0.0);
             gains += usize::from(fast > slow);
         }
         assert!(gains >= 8, "{name}: {gains}");
@@ -78,10 +79,13 @@ fn every_machine_works_in_one_stage_at_most() {
             assert_eq!(layout.machines(), sum);
             assert_eq!(Layout::parse(&layout.to_string()), Some(layout));
             for machines in 0..=34 {
-                let left = adapt(&costs, layout, machines);
-                assert!(left.machines() <= machines, "{layout} on {machines}: {left}");
-                assert!(left.is_idle() || costs.profile().layouts().contains(&left), "{layout}: {left}");
-                assert!(machines < layout.machines() || left == layout);
+                let adapted = adapt(&costs, layout, machines);
+                assert!(adapted.machines() <= machines, "{layout} on {machines}: {adapted}");
+                assert!(
+                    adapted.is_idle() || costs.profile().layouts().contains(&adapted),
+                    "{layout}: {adapted}"
+                );
+                assert!(machines < layout.machines() || adapted == layout);
             }
         }
     }
@@ -96,13 +100,13 @@ fn shared_pipelines_keep_training() {
     assert!(mixed.common(Layout::new(4, 8)).is_idle());
     let costs = CostModel::with_rules(&Profile::built_in("gpt-1.5b").unwrap(), Rules::Corrected);
     let ms = |lost, from, to| costs.expected_ms(Step { machines: 32, lost, from, to });
-    let (both, low) = (Layout::mixed((2, 8), (1, 9)), Layout::new(2, 8));
+    let (with_deep, shallow_only) = (Layout::mixed((2, 8), (1, 9)), Layout::new(2, 8));
     let pause = 35.0 + 240.0;
-    assert_eq!(ms(0, both, both), 0.0);
-    assert_eq!(ms(0, both, low), pause, "the deeper pipeline is dropped");
+    assert_eq!(ms(0, with_deep, with_deep), 0.0);
+    assert_eq!(ms(0, with_deep, shallow_only), pause, "the deeper pipeline is dropped");
     // Nine machines build and load a pipeline while the other two pipelines train. This costs more than a
     // pause and less than a full stop.
-    let grown = ms(0, low, both);
+    let grown = ms(0, shallow_only, with_deep);
     let stage = costs.profile().network.transfer_ms(costs.profile().bytes(0..6));
     let stopped = costs.profile().costs.build_ms(8) + stage + pause;
     assert!(grown > pause && grown < stopped, "{grown}, stopped {stopped}");
@@ -110,14 +114,14 @@ fn shared_pipelines_keep_training() {
 
 #[test]
 fn profile_files_can_define_shapes() {
-    let with = |shapes: &str| {
+    let parse_with_shapes = |shapes: &str| {
         let text = format!(
             r#"{{"name":"m","global_batch":64,"micro_batch":1,"layers":[{{"count":24,"parameters":1e7}}],
             "throughput":[[1,2,10],[2,2,19],[1,4,18]],"shapes":{{{shapes}}}}}"#
         );
         Profile::parse(&text, "m").map_err(|error| error.to_string())
     };
-    let profile = with(r#""1x2+1x3": 23, "1x3": 14, "2x2": 99"#).unwrap();
+    let profile = parse_with_shapes(r#""1x2+1x3": 23, "1x3": 14, "2x2": 99"#).unwrap();
     assert_eq!((profile.best(5), profile.best(4)), (Layout::new(2, 2), Layout::new(2, 2)));
     let shaped = profile.with_shapes();
     assert_eq!((shaped.best(5), shaped.best(3)), (Layout::mixed((1, 2), (1, 3)), Layout::new(1, 3)));
@@ -146,7 +150,7 @@ fn profile_files_can_define_shapes() {
         (r#""1x3": -5"#, "-5 samples/s"),
         (r#""1x3": 0"#, "0 samples/s"),
     ] {
-        let error = with(shapes).unwrap_err();
+        let error = parse_with_shapes(shapes).unwrap_err();
         assert!(error.starts_with("profile m: ") && error.contains(expected), "{shapes}: {error}");
     }
 }

@@ -1,6 +1,6 @@
 //! Renders an availability trace as an HTML report.
 
-use super::{SCORE_COLUMNS, TraceReport, facts, forecasters, scores, scores_caption};
+use super::{SCORE_COLUMNS, TraceReport, forecasters, scores, scores_caption, statistics_rows};
 use crate::html::{Curve, Page};
 use crate::svg::{self, bins};
 use std::collections::BTreeMap;
@@ -41,8 +41,8 @@ pub(super) fn page(report: &TraceReport) -> String {
         page.fold(None);
     }
     page.heading("Trace statistics");
-    let facts = facts(report).into_iter().map(|(name, value)| vec![name, value]);
-    page.table(&[], &facts.collect::<Vec<_>>());
+    let rows = statistics_rows(report).into_iter().map(|(name, value)| vec![name, value]);
+    page.table(&[], &rows.collect::<Vec<_>>());
     page.finish()
 }
 

@@ -8,7 +8,7 @@ use dunlin_spot::trace::Availability;
 use dunlin_spot::trace::generate::GENERATORS;
 use dunlin_spot::{Error, Result};
 
-const ALL: [&str; 7] =
+const POLICIES: [&str; 7] =
     ["reactive", "persistence", "persistence+hysteresis", "parcae", "dunlin", "parcae-truth", "ideal"];
 
 /// Replays every policy on each half of the trace separately.
@@ -55,17 +55,19 @@ fn gap_table(
     notice: Notice,
     setup: impl Fn(&Profile, &Availability) -> Result<(CostModel, Availability)>,
 ) -> Result<()> {
-    println!("| model | {} |\n|---{}|", ALL.join(" | "), "|---".repeat(ALL.len()));
-    let mut sums = [0.0; ALL.len()];
+    println!("| model | {} |\n|---{}|", POLICIES.join(" | "), "|---".repeat(POLICIES.len()));
+    let mut sums = [0.0; POLICIES.len()];
     for (profile, trace) in runs {
         let (costs, trace) = setup(profile, trace)?;
-        let found = rates(&ALL, &trace, &costs, notice)?;
-        let low = rates(&["parcae"], &trace, &costs, Notice::None)?[0];
-        let share = |rate: f64| (rate - low) / (found[5] - low);
+        let throughputs = rates(&POLICIES, &trace, &costs, notice)?;
+        let parcae = rates(&["parcae"], &trace, &costs, Notice::None)?[0];
+        let gap_fraction = |rate: f64| (rate - parcae) / (throughputs[5] - parcae);
         let cells: Vec<String> =
-            found.iter().map(|&rate| format!("{rate:.2} ({:.3})", share(rate))).collect();
+            throughputs.iter().map(|&rate| format!("{rate:.2} ({:.3})", gap_fraction(rate))).collect();
         println!("| {} | {} |", profile.name, cells.join(" | "));
-        sums.iter_mut().zip(&found).for_each(|(sum, &rate)| *sum += share(rate) / runs.len() as f64);
+        sums.iter_mut()
+            .zip(&throughputs)
+            .for_each(|(sum, &rate)| *sum += gap_fraction(rate) / runs.len() as f64);
     }
     println!("| mean share | {} |", sums.map(|sum| format!("{sum:.3}")).join(" | "));
     Ok(())
@@ -97,33 +99,36 @@ fn synthetic(study: &Study, name: &str, seeds: u64) -> Result<()> {
         for (profile, trace) in study.runs()? {
             let costs = CostModel::new(&profile);
             let length = trace.intervals.len();
-            let like = if study.tune { trace.segment(0, FIRST_HALF.min(length))? } else { trace };
-            let first = if study.tune { 10_000 } else { 1 };
+            let reference = if study.tune { trace.segment(0, FIRST_HALF.min(length))? } else { trace };
+            let first_seed = if study.tune { 10_000 } else { 1 };
             let mut ratios = Vec::new();
-            for seed in first..first + seeds {
-                let new = generator.generate(&like, like.highest(), length, seed)?.availability(60_000)?;
-                let found = rates(&["dunlin", "persistence", "reactive"], &new, &costs, notice)?;
-                ratios.push((found[0] / found[1], found[0] / found[2], seed));
+            for seed in first_seed..first_seed + seeds {
+                let generated = generator
+                    .generate(&reference, reference.highest(), length, seed)?
+                    .availability(60_000)?;
+                let throughputs = rates(&["dunlin", "persistence", "reactive"], &generated, &costs, notice)?;
+                ratios.push((throughputs[0] / throughputs[1], throughputs[0] / throughputs[2], seed));
             }
-            row(&profile.name, &ratios);
+            print_ratios(&profile.name, &ratios);
         }
     }
     Ok(())
 }
 
-fn row(model: &str, ratios: &[(f64, f64, u64)]) {
+fn print_ratios(model: &str, ratios: &[(f64, f64, u64)]) {
     let count = ratios.len() as f64;
-    let share =
-        |is: &dyn Fn(&&(f64, f64, u64)) -> bool| 100.0 * ratios.iter().filter(is).count() as f64 / count;
+    let percent_where = |predicate: &dyn Fn(&&(f64, f64, u64)) -> bool| {
+        100.0 * ratios.iter().filter(predicate).count() as f64 / count
+    };
     let worst =
         ratios.iter().fold((f64::INFINITY, 0), |worst, r| if r.0 < worst.0 { (r.0, r.2) } else { worst });
     let reactive = ratios.iter().map(|r| r.1).fold(f64::INFINITY, f64::min);
     let mean = ratios.iter().map(|r| r.0).sum::<f64>() / count;
     println!(
         "| {model} | {:.0} % | {:.4} ({}) | {mean:.4} | {reactive:.4} | {:.0} % |",
-        share(&|r| r.0 >= 1.0),
+        percent_where(&|r| r.0 >= 1.0),
         worst.0,
         worst.1,
-        share(&|r| r.1 < 1.0),
+        percent_where(&|r| r.1 < 1.0),
     );
 }

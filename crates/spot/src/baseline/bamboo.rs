@@ -19,8 +19,8 @@
 //! P(two adjacent machines are preempted) = 1 - exp(-w k (k - 1) / (N (N - 1)))
 //! ```
 
-use super::speeds::Speeds;
-use super::{Debt, events};
+use super::speeds::ThroughputTable;
+use super::{PendingOverhead, describe_events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};
 
@@ -58,7 +58,7 @@ impl Default for BambooRules {
 /// A simulation of training with Bamboo.
 #[derive(Clone, Debug)]
 pub struct Bamboo {
-    speeds: Speeds,
+    speeds: ThroughputTable,
     rules: BambooRules,
     /// Depth of every pipeline. `None` if the profile has no layout deep enough, in which case nothing is
     /// trained.
@@ -67,8 +67,8 @@ pub struct Bamboo {
     ready: u32,
     joining: u32,
     join_remaining_s: f64,
-    debt: Debt,
-    redo: Debt,
+    pending_migration: PendingOverhead,
+    pending_redo: PendingOverhead,
 }
 
 impl Bamboo {
@@ -79,29 +79,39 @@ impl Bamboo {
     /// Returns [`Error::Data`] if the profile is empty or invalid, and [`Error::Usage`] if `rules` is
     /// invalid.
     pub fn new(speeds: &[(Layout, f64)], global_batch: f64, rules: BambooRules) -> Result<Bamboo> {
-        let numbers =
+        let nonnegative =
             [rules.rebalance_s, rules.meet_s, rules.join_s, rules.slowdown - 1.0, rules.depth_factor - 1.0];
         let valid =
-            (0.0..1.0).contains(&rules.overhead) && numbers.iter().all(|n| n.is_finite() && *n >= 0.0);
+            (0.0..1.0).contains(&rules.overhead) && nonnegative.iter().all(|n| n.is_finite() && *n >= 0.0);
         if !valid {
             return Err(Error::usage(format!(
                 "invalid {rules:?}: overhead must be in [0, 1), slowdown and depth_factor at least 1, \
                  and durations at least 0"
             )));
         }
-        let speeds = Speeds::new(speeds, global_batch)?;
+        let speeds = ThroughputTable::new(speeds, global_batch)?;
         let depths = speeds.depths();
         let min_depth = f64::from(depths[0]) * rules.depth_factor;
         let depth = depths.into_iter().find(|depth| f64::from(*depth) >= min_depth);
         let (ready, joining, join_remaining_s) = (0, 0, 0.0);
-        let (debt, redo) = (Debt(0.0), Debt(0.0));
-        Ok(Bamboo { speeds, rules, depth, running: None, ready, joining, join_remaining_s, debt, redo })
+        let (pending_migration, pending_redo) = (PendingOverhead(0.0), PendingOverhead(0.0));
+        Ok(Bamboo {
+            speeds,
+            rules,
+            depth,
+            running: None,
+            ready,
+            joining,
+            join_remaining_s,
+            pending_migration,
+            pending_redo,
+        })
     }
 
     /// Simulates an interval of `seconds`, with preemptions and arrivals at its start.
     pub fn step(&mut self, interval: Interval, seconds: f64) -> (Spent, String) {
         let mut spent = Spent::default();
-        let mut reasons = vec![events(interval)];
+        let mut reasons = vec![describe_events(interval)];
         if interval.added > 0 {
             (self.joining, self.join_remaining_s) = (self.joining + interval.added, self.rules.join_s);
         }
@@ -110,22 +120,22 @@ impl Bamboo {
         }
         self.joining = self.joining.min(interval.after());
         self.ready = interval.after() - self.joining;
-        let mut left = seconds.max(0.0);
+        let mut remaining_s = seconds.max(0.0);
         if self.joining > 0 {
-            let before = self.join_remaining_s.min(left);
-            self.advance(before, &mut spent);
-            self.join_remaining_s -= before;
-            left -= before;
+            let until_joined_s = self.join_remaining_s.min(remaining_s);
+            self.advance(until_joined_s, &mut spent);
+            self.join_remaining_s -= until_joined_s;
+            remaining_s -= until_joined_s;
         }
         if self.join_remaining_s <= 0.0 {
             (self.ready, self.joining) = (interval.after(), 0);
-            self.grow(&mut reasons);
+            self.scale_up(&mut reasons);
         }
-        self.advance(left, &mut spent);
+        self.advance(remaining_s, &mut spent);
         spent.layout = self.running.map_or(Layout::IDLE, |(layout, _)| layout);
         spent.machines = spent.layout.machines();
         if self.depth.is_none() {
-            reasons.push("no depth of the profile leaves room for the redundant stage".into());
+            reasons.push("no profiled depth leaves room for the redundant stage".into());
         }
         (spent, reasons.join(", "))
     }
@@ -136,35 +146,39 @@ impl Bamboo {
     }
 
     fn handle_preemption(&mut self, interval: Interval, reasons: &mut Vec<String>) {
-        let before = f64::from(interval.before) + f64::from(interval.added);
+        let machines = f64::from(interval.before) + f64::from(interval.added);
         let Some((layout, speed)) = self.running else { return };
-        let (lost, working) = (f64::from(interval.removed), f64::from(layout.machines()));
-        let hit = 1.0 - miss_probability(before, working, interval.removed);
-        let adjacent_pairs = working * lost * (lost - 1.0) / (before * (before - 1.0)).max(1.0);
+        let (lost, active) = (f64::from(interval.removed), f64::from(layout.machines()));
+        let active_lost = 1.0 - miss_probability(machines, active, interval.removed);
+        let adjacent_pairs = active * lost * (lost - 1.0) / (machines * (machines - 1.0)).max(1.0);
         let state_lost = if layout.stages > 1 { 1.0 - (-adjacent_pairs).exp() } else { 0.0 };
         let iteration_s = self.speeds.global_batch / speed;
-        self.redo.0 += hit * iteration_s * (self.rules.slowdown - 1.0) / 2.0 + state_lost * iteration_s / 2.0;
-        self.debt.0 += hit * self.rules.rebalance_s + state_lost * self.rules.meet_s;
+        self.pending_redo.0 +=
+            active_lost * iteration_s * (self.rules.slowdown - 1.0) / 2.0 + state_lost * iteration_s / 2.0;
+        self.pending_migration.0 += active_lost * self.rules.rebalance_s + state_lost * self.rules.meet_s;
         let ready = interval.after().saturating_sub(self.joining.min(interval.added));
         self.running = self.best(ready);
-        reasons.push(format!("hits a pipeline with chance {hit:.2}, two neighbours with {state_lost:.2}"));
+        reasons.push(format!(
+            "probability of losing an active machine {active_lost:.2}, two adjacent machines {state_lost:.2}"
+        ));
         match self.running {
-            Some((layout, _)) => reasons.push(format!("goes on with {layout}")),
-            None => reasons.push("no pipeline is left".into()),
+            Some((layout, _)) => reasons.push(format!("continues with {layout}")),
+            None => reasons.push("no pipeline remains".into()),
         }
     }
 
     /// Adds the machines that are ready, if that increases throughput.
-    fn grow(&mut self, reasons: &mut Vec<String>) {
+    fn scale_up(&mut self, reasons: &mut Vec<String>) {
         let target = self.best(self.ready);
         match (self.running, target) {
             (None, Some((layout, _))) => {
-                (self.debt, self.redo) = (Debt(self.rules.meet_s), Debt(0.0));
-                reasons.push(format!("starts {layout}"));
+                (self.pending_migration, self.pending_redo) =
+                    (PendingOverhead(self.rules.meet_s), PendingOverhead(0.0));
+                reasons.push(format!("starts with {layout}"));
             }
-            (Some((_, speed)), Some((layout, faster))) if faster > speed => {
-                self.debt.0 += self.rules.rebalance_s;
-                reasons.push(format!("grows to {layout}"));
+            (Some((_, speed)), Some((layout, target_speed))) if target_speed > speed => {
+                self.pending_migration.0 += self.rules.rebalance_s;
+                reasons.push(format!("scales up to {layout}"));
             }
             _ => return,
         }
@@ -176,8 +190,8 @@ impl Bamboo {
             spent.idle_s += seconds;
             return;
         };
-        let migrating = self.debt.pay(seconds);
-        let redone = self.redo.pay(seconds - migrating);
+        let migrating = self.pending_migration.consume(seconds);
+        let redone = self.pending_redo.consume(seconds - migrating);
         let useful = seconds - migrating - redone;
         spent.migrating_s += migrating;
         spent.redone_s += redone;

@@ -23,8 +23,8 @@
 //! ```
 
 use super::bamboo::miss_probability;
-use super::speeds::Speeds;
-use super::{Debt, events};
+use super::speeds::ThroughputTable;
+use super::{PendingOverhead, describe_events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};
 
@@ -65,32 +65,32 @@ impl OobleckRules {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Mix {
     /// Two (pipelines, depth) pairs. The second is deeper and may have no pipelines.
-    parts: [(u32, u32); 2],
+    groups: [(u32, u32); 2],
     speed: f64,
 }
 
 impl Mix {
     fn pipelines(&self) -> u32 {
-        self.parts[0].0 + self.parts[1].0
+        self.groups[0].0 + self.groups[1].0
     }
 
     fn machines(&self) -> u32 {
-        self.parts.iter().map(|(pipelines, depth)| pipelines * depth).sum()
+        self.groups.iter().map(|(pipelines, depth)| pipelines * depth).sum()
     }
 
-    fn deepest(&self) -> u32 {
-        self.parts.iter().filter(|(pipelines, _)| *pipelines > 0).map(|(_, depth)| *depth).max().unwrap_or(0)
+    fn max_depth(&self) -> u32 {
+        self.groups.iter().filter(|(pipelines, _)| *pipelines > 0).map(|(_, depth)| *depth).max().unwrap_or(0)
     }
 
     fn layout(&self) -> Layout {
-        let used = self.parts.iter().find(|(pipelines, _)| *pipelines > 0);
+        let used = self.groups.iter().find(|(pipelines, _)| *pipelines > 0);
         used.map_or(Layout::IDLE, |(_, depth)| Layout::new(self.pipelines(), *depth))
     }
 }
 
 impl std::fmt::Display for Mix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let used = self.parts.iter().filter(|(pipelines, _)| *pipelines > 0);
+        let used = self.groups.iter().filter(|(pipelines, _)| *pipelines > 0);
         let labels: Vec<String> = used.map(|(pipelines, depth)| format!("{pipelines}x{depth}")).collect();
         f.write_str(&labels.join(" + "))
     }
@@ -99,10 +99,10 @@ impl std::fmt::Display for Mix {
 /// A simulation of training with Oobleck.
 #[derive(Clone, Debug)]
 pub struct Oobleck {
-    speeds: Speeds,
+    speeds: ThroughputTable,
     rules: OobleckRules,
     running: Option<Mix>,
-    debt: Debt,
+    pending_migration: PendingOverhead,
     /// Seconds trained since the last iteration ended.
     in_iteration_s: f64,
     /// Seconds trained since the last checkpoint.
@@ -123,14 +123,21 @@ impl Oobleck {
                 "invalid {rules:?}: durations must be at least 0 and checkpoint_iterations at least 1"
             )));
         }
-        let speeds = Speeds::new(speeds, global_batch)?;
-        Ok(Oobleck { speeds, rules, running: None, debt: Debt(0.0), in_iteration_s: 0.0, at_risk_s: 0.0 })
+        let speeds = ThroughputTable::new(speeds, global_batch)?;
+        Ok(Oobleck {
+            speeds,
+            rules,
+            running: None,
+            pending_migration: PendingOverhead(0.0),
+            in_iteration_s: 0.0,
+            at_risk_s: 0.0,
+        })
     }
 
     /// Simulates an interval of `seconds`, with preemptions and arrivals at its start.
     pub fn step(&mut self, interval: Interval, seconds: f64) -> (Spent, String) {
         let mut spent = Spent::default();
-        let why = format!("{}: {}", events(interval), self.change(interval, &mut spent));
+        let why = format!("{}: {}", describe_events(interval), self.reconfigure(interval, &mut spent));
         self.advance(seconds.max(0.0), &mut spent);
         spent.layout = self.running.map_or(Layout::IDLE, |mix| mix.layout());
         spent.machines = self.running.map_or(0, |mix| mix.machines());
@@ -139,8 +146,8 @@ impl Oobleck {
 
     /// Returns the fastest mix that fits on `machines`, preferring mixes with at least f + 1 pipelines.
     fn best(&self, machines: u32) -> Option<Mix> {
-        let safe = self.rules.fault_threshold.saturating_add(1);
-        self.fastest(machines, safe).or_else(|| self.fastest(machines, 1))
+        let min_pipelines = self.rules.fault_threshold.saturating_add(1);
+        self.fastest(machines, min_pipelines).or_else(|| self.fastest(machines, 1))
     }
 
     fn fastest(&self, machines: u32, min_pipelines: u32) -> Option<Mix> {
@@ -157,21 +164,22 @@ impl Oobleck {
     /// Returns `pipelines` pipelines of `depth`, extending as many as fit to depth `next` if that is faster.
     /// Throughputs add up, so extending either all that fit or none is optimal.
     fn mix(&self, machines: u32, pipelines: u32, depth: u32, next: Option<&u32>) -> Option<Mix> {
-        let left = machines.checked_sub(pipelines.checked_mul(depth)?)?;
-        let each = self.speeds.per_pipeline(pipelines, depth)?;
-        let plain = Mix { parts: [(pipelines, depth), (0, depth)], speed: f64::from(pipelines) * each };
-        let Some((deeper, faster)) =
+        let spare = machines.checked_sub(pipelines.checked_mul(depth)?)?;
+        let pipeline_speed = self.speeds.per_pipeline(pipelines, depth)?;
+        let uniform =
+            Mix { groups: [(pipelines, depth), (0, depth)], speed: f64::from(pipelines) * pipeline_speed };
+        let Some((next_depth, next_speed)) =
             next.and_then(|next| Some((*next, self.speeds.per_pipeline(pipelines, *next)?)))
         else {
-            return Some(plain);
+            return Some(uniform);
         };
-        let grown = (left / (deeper - depth)).min(pipelines);
-        let parts = [(pipelines - grown, depth), (grown, deeper)];
-        let speed = f64::from(pipelines - grown) * each + f64::from(grown) * faster;
-        Some(if speed > plain.speed { Mix { parts, speed } } else { plain })
+        let extended = (spare / (next_depth - depth)).min(pipelines);
+        let groups = [(pipelines - extended, depth), (extended, next_depth)];
+        let speed = f64::from(pipelines - extended) * pipeline_speed + f64::from(extended) * next_speed;
+        Some(if speed > uniform.speed { Mix { groups, speed } } else { uniform })
     }
 
-    fn change(&mut self, interval: Interval, spent: &mut Spent) -> String {
+    fn reconfigure(&mut self, interval: Interval, spent: &mut Spent) -> String {
         let target = self.best(interval.after());
         let reconfigure_s = self.rules.reconfigure_s + self.rules.copy_s;
         let reason = match (self.running, target) {
@@ -179,24 +187,27 @@ impl Oobleck {
                 self.handle_preemption(mix, interval, target.is_some(), spent)
             }
             (Some(mix), Some(better)) if better.speed > mix.speed => {
-                self.debt.0 += reconfigure_s;
+                self.pending_migration.0 += reconfigure_s;
                 (self.in_iteration_s, self.at_risk_s) = (0.0, 0.0); // Joining waits for the iteration to end.
-                format!("newcomers join in {reconfigure_s:.1} s")
+                format!("new machines join in {reconfigure_s:.1} s")
             }
-            (Some(_), _) => return "goes on".into(),
+            (Some(_), _) => return "continues training".into(),
             (None, Some(_)) => {
-                self.debt = Debt(self.rules.restart_s);
+                self.pending_migration = PendingOverhead(self.rules.restart_s);
                 "starts from a checkpoint".into()
             }
-            (None, None) => return "waits, nothing fits".into(),
+            (None, None) => return "waiting, because no layout fits".into(),
         };
         self.running = target;
         match target {
             Some(mix) if mix.pipelines() <= self.rules.fault_threshold => {
-                format!("{reason}; {mix}, too few for {} losses at once", self.rules.fault_threshold)
+                format!(
+                    "{reason}; {mix}, too few pipelines for a fault threshold of {}",
+                    self.rules.fault_threshold
+                )
             }
             Some(mix) => format!("{reason}; {mix}"),
-            None => format!("{reason}; nothing fits any more"),
+            None => format!("{reason}; no layout fits the remaining machines"),
         }
     }
 
@@ -207,30 +218,33 @@ impl Oobleck {
         can_continue: bool,
         spent: &mut Spent,
     ) -> String {
-        let before = f64::from(interval.before) + f64::from(interval.added);
-        let hit = 1.0 - miss_probability(before, f64::from(mix.machines()), interval.removed);
+        let machines = f64::from(interval.before) + f64::from(interval.added);
+        let active_lost = 1.0 - miss_probability(machines, f64::from(mix.machines()), interval.removed);
         let state_lost = match can_continue {
-            true => stage_loss_probability(before, interval.removed, mix.pipelines(), mix.deepest()).min(hit),
+            true => stage_loss_probability(machines, interval.removed, mix.pipelines(), mix.max_depth())
+                .min(active_lost),
             false => 1.0, // The next start loads a checkpoint.
         };
-        let lost_s = (hit - state_lost).max(0.0) * self.in_iteration_s + state_lost * self.at_risk_s;
+        let lost_s = (active_lost - state_lost).max(0.0) * self.in_iteration_s + state_lost * self.at_risk_s;
         spent.samples -= lost_s * mix.speed;
         spent.useful_s -= lost_s;
         spent.redone_s += lost_s;
         self.at_risk_s -= lost_s;
         self.in_iteration_s = 0.0;
         let reconfigure_s = self.rules.reconfigure_s + self.rules.copy_s;
-        self.debt.0 += hit * reconfigure_s + state_lost * self.rules.restart_s;
-        format!("hits a pipeline with chance {hit:.2}, the last replica of a stage with {state_lost:.2}")
+        self.pending_migration.0 += active_lost * reconfigure_s + state_lost * self.rules.restart_s;
+        format!(
+            "probability of losing an active machine {active_lost:.2}, all replicas of a stage {state_lost:.2}"
+        )
     }
 
     fn advance(&mut self, seconds: f64, spent: &mut Spent) {
         let Some(mix) = self.running else {
-            self.debt = Debt(0.0);
+            self.pending_migration = PendingOverhead(0.0);
             spent.idle_s += seconds;
             return;
         };
-        let migrating = self.debt.pay(seconds);
+        let migrating = self.pending_migration.consume(seconds);
         let useful = seconds - migrating;
         spent.migrating_s += migrating;
         spent.useful_s += useful;
@@ -247,6 +261,7 @@ fn stage_loss_probability(machines: f64, lost: u32, replicas: u32, stages: u32) 
     if lost < replicas {
         return 0.0;
     }
-    let each = (0..replicas).map(|r| f64::from(lost - r) / (machines - f64::from(r)).max(1.0));
-    1.0 - (1.0 - each.product::<f64>().clamp(0.0, 1.0)).powi(stages as i32)
+    let per_replica =
+        (0..replicas).map(|replica| f64::from(lost - replica) / (machines - f64::from(replica)).max(1.0));
+    1.0 - (1.0 - per_replica.product::<f64>().clamp(0.0, 1.0)).powi(stages as i32)
 }

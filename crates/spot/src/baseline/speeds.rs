@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 /// Samples per second by layout.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Speeds {
+pub(super) struct ThroughputTable {
     by_layout: BTreeMap<Layout, f64>,
     pub(super) global_batch: f64,
 }
 
-impl Speeds {
+impl ThroughputTable {
     /// Builds the table.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if `rows` is empty, a layout is idle or duplicated, or a throughput or the
     /// batch size is not positive and finite.
-    pub(super) fn new(rows: &[(Layout, f64)], global_batch: f64) -> Result<Speeds> {
+    pub(super) fn new(rows: &[(Layout, f64)], global_batch: f64) -> Result<ThroughputTable> {
         if !(global_batch.is_finite() && global_batch > 0.0) {
             return Err(Error::data(format!(
                 "global batch {global_batch} is invalid: expected a positive number"
@@ -38,7 +38,7 @@ impl Speeds {
                 return Err(Error::data(format!("profile: layout {layout} is given twice")));
             }
         }
-        Ok(Speeds { by_layout, global_batch })
+        Ok(ThroughputTable { by_layout, global_batch })
     }
 
     /// Returns the fastest layout of an allowed depth that fits on `machines`. Ties go to fewer machines.
@@ -63,11 +63,11 @@ impl Speeds {
     /// Returns the throughput per pipeline of the largest measured layout with this depth and at most
     /// `pipelines` pipelines.
     pub(super) fn per_pipeline(&self, pipelines: u32, depth: u32) -> Option<f64> {
-        let fleets = self
+        let candidates = self
             .by_layout
             .iter()
             .filter(|(layout, _)| layout.stages == depth && layout.pipelines <= pipelines);
-        let (layout, speed) = fleets.max_by_key(|(layout, _)| layout.pipelines)?;
+        let (layout, speed) = candidates.max_by_key(|(layout, _)| layout.pipelines)?;
         Some(speed / f64::from(layout.pipelines))
     }
 }

@@ -6,8 +6,8 @@ use dunlin_rng::stream;
 
 /// Returns a profile of up to 12 machines, with 1, 0.9 and 0.8 samples/s per machine at depths 2, 3 and 4.
 fn profile() -> Vec<(Layout, f64)> {
-    let each = [(2, 1.0), (3, 0.9), (4, 0.8)];
-    let layouts = each.iter().flat_map(|(depth, rate)| {
+    let rate_per_machine = [(2, 1.0), (3, 0.9), (4, 0.8)];
+    let layouts = rate_per_machine.iter().flat_map(|(depth, rate)| {
         (1..=12 / depth)
             .map(move |pipelines| (Layout::new(pipelines, *depth), f64::from(pipelines * depth) * rate))
     });
@@ -47,7 +47,7 @@ fn arrivals(added: u32) -> Interval {
 }
 
 #[test]
-fn varuna_pays_a_restart_and_loses_what_no_checkpoint_covers() {
+fn varuna_restarts_and_loses_work_since_the_last_checkpoint() {
     let mut policy = varuna();
     let (first, _) = policy.step(arrivals(10), 60.0);
     assert_eq!((first.migrating_s, first.useful_s, first.samples), (30.0, 30.0, 300.0));
@@ -56,14 +56,14 @@ fn varuna_pays_a_restart_and_loses_what_no_checkpoint_covers() {
         (Layout::new(5, 2), 10),
         "depth 3 does not divide 4 cut points"
     );
-    // iterations of 6 s, a checkpoint each: 63 s are 10 iterations and 3 s
+    // Each iteration takes 6 s and ends with a checkpoint, so 63 s cover 10 iterations plus 3 s.
     let (second, _) = policy.step(quiet(10), 63.0);
     assert_eq!((second.useful_s, second.samples), (63.0, 630.0));
     let (third, why) = policy.step(Interval { before: 10, added: 0, removed: 3 }, 60.0);
     assert!((third.redone_s - 3.0).abs() < 1e-9, "{third:?}");
     assert!((third.samples - (30.0 * 6.0 - 30.0)).abs() < 1e-9, "{third:?}");
     assert_eq!((third.migrating_s, third.layout), (30.0, Layout::new(3, 2)));
-    assert!(why.contains("3 lost") && why.contains("3x2 after 30 s"), "{}", why);
+    assert!(why.contains("3 preempted") && why.contains("3x2 after 30 s"), "{}", why);
     let (last, _) = policy.step(Interval { before: 7, added: 0, removed: 6 }, 60.0);
     assert_eq!((last.idle_s, last.layout), (60.0, Layout::IDLE));
 }
@@ -75,26 +75,34 @@ fn varuna_checkpoints_before_scaling_up() {
     let (grown, _) = policy.step(Interval { before: 4, added: 4, removed: 0 }, 60.0);
     assert_eq!((grown.redone_s, grown.migrating_s, grown.layout), (0.0, 30.0, Layout::new(4, 2)));
     let (odd, _) = policy.step(Interval { before: 8, added: 1, removed: 0 }, 60.0);
-    assert_eq!((odd.migrating_s, odd.useful_s), (0.0, 60.0), "a ninth machine makes no faster layout");
+    assert_eq!(
+        (odd.migrating_s, odd.useful_s),
+        (0.0, 60.0),
+        "a ninth machine does not allow a faster layout"
+    );
 }
 
 #[test]
 fn unfinished_checkpoint_protects_nothing() {
     let rules = VarunaRules { checkpoint_copy_s: 100.0, restart_s: 0.0, ..VarunaRules::for_model(0.0, 0) };
     let mut policy = Varuna::new(&profile(), 10.0, rules).unwrap();
-    policy.step(arrivals(10), 60.0); // a snapshot after 10 s, durable after 110 s
+    policy.step(arrivals(10), 60.0); // The snapshot is taken after 10 s and is durable after 110 s.
     let (lost, _) = policy.step(Interval { before: 10, added: 0, removed: 2 }, 60.0);
     assert_eq!(lost.redone_s, 60.0);
-    policy.step(quiet(8), 60.0); // 12.5 s + 100 s: durable after 112.5 s of 120
+    policy.step(quiet(8), 60.0); // The snapshot is durable after 12.5 s + 100 s, within the 120 s.
     let (lost, _) = policy.step(Interval { before: 8, added: 0, removed: 2 }, 60.0);
-    assert!((lost.redone_s - 107.5).abs() < 1e-9, "what was trained after the snapshot: {lost:?}");
+    assert!((lost.redone_s - 107.5).abs() < 1e-9, "the work after the snapshot is lost: {lost:?}");
 }
 
 #[test]
-fn bamboo_goes_deeper_and_slower_but_survives() {
+fn bamboo_survives_preemptions_with_deeper_pipelines() {
     let mut policy = Bamboo::new(&profile(), BATCH, BambooRules::default()).unwrap();
     let (first, _) = policy.step(arrivals(12), 60.0);
-    assert_eq!((first.idle_s, first.layout), (45.0, Layout::new(4, 3)), "1.5 x the shallowest, after 45 s");
+    assert_eq!(
+        (first.idle_s, first.layout),
+        (45.0, Layout::new(4, 3)),
+        "1.5 x the minimum depth, after 45 s"
+    );
     assert_eq!(first.migrating_s, 15.0);
     let (second, _) = policy.step(quiet(12), 60.0);
     assert!(
@@ -115,7 +123,7 @@ fn bamboo_goes_deeper_and_slower_but_survives() {
     );
     let shallow: Vec<_> = profile().into_iter().filter(|(layout, _)| layout.stages == 2).collect();
     let mut policy = Bamboo::new(&shallow, BATCH, BambooRules::default()).unwrap();
-    assert_eq!(policy.step(arrivals(12), 60.0).0.idle_s, 60.0, "no depth leaves room");
+    assert_eq!(policy.step(arrivals(12), 60.0).0.idle_s, 60.0, "no layout is deep enough for redundancy");
 }
 
 #[test]
@@ -134,9 +142,9 @@ fn oobleck_mixes_depths_to_use_all_machines() {
 }
 
 #[test]
-fn oobleck_without_a_replica_goes_back_to_a_checkpoint() {
+fn oobleck_without_a_replica_rolls_back_to_a_checkpoint() {
     let mut policy = oobleck();
-    policy.step(arrivals(3), 60.0); // one pipeline, of all three
+    policy.step(arrivals(3), 60.0); // One pipeline uses all three machines.
     let (lost, why) = policy.step(Interval { before: 3, added: 0, removed: 1 }, 60.0);
     // Some stage is lost with probability 1 - (2/3)^3, which loses all work. Otherwise only the iteration is
     // lost.
@@ -145,7 +153,7 @@ fn oobleck_without_a_replica_goes_back_to_a_checkpoint() {
     let expected = (1.0 - stage_lost) * in_iteration + stage_lost * 30.0;
     assert!((lost.redone_s - expected).abs() < 1e-9, "{lost:?}, {expected}");
     assert!((lost.migrating_s - (5.0 + stage_lost * 30.0)).abs() < 1e-9, "{lost:?}");
-    assert!(why.contains("too few for 1 losses"), "{}", why);
+    assert!(why.contains("too few pipelines for a fault threshold of 1"), "{}", why);
 }
 
 #[test]
@@ -159,12 +167,12 @@ fn time_breakdown_sums_to_the_interval() {
         let interval = Interval { before: machines, added, removed };
         machines = interval.after();
         let seconds = rng.unit() * 100.0;
-        let all = [
+        let breakdowns = [
             policies.0.step(interval, seconds).0,
             policies.1.step(interval, seconds).0,
             policies.2.step(interval, seconds).0,
         ];
-        for (spent, total) in all.iter().zip(&mut samples) {
+        for (spent, total) in breakdowns.iter().zip(&mut samples) {
             let sum = spent.useful_s + spent.redone_s + spent.migrating_s + spent.idle_s;
             assert!((sum - seconds).abs() < 1e-6, "seed 11, minute {minute}: {spent:?}, {seconds} s");
             assert!(spent.machines <= machines, "seed 11, minute {minute}: {spent:?} of {machines}");
@@ -175,7 +183,7 @@ fn time_breakdown_sums_to_the_interval() {
     }
     assert!(
         samples[2] > samples[0] && samples[2] > samples[1],
-        "Oobleck's ideas are the cheapest here: {samples:?}"
+        "Oobleck should train the most samples: {samples:?}"
     );
 }
 

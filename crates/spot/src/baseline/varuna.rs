@@ -9,8 +9,8 @@
 //!             it is durable checkpoint_copy_s later, and the next one cannot start before then
 //! ```
 
-use super::speeds::Speeds;
-use super::{Debt, events};
+use super::speeds::ThroughputTable;
+use super::{PendingOverhead, describe_events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};
 
@@ -53,10 +53,10 @@ impl VarunaRules {
 /// A simulation of training with Varuna.
 #[derive(Clone, Debug)]
 pub struct Varuna {
-    speeds: Speeds,
+    speeds: ThroughputTable,
     rules: VarunaRules,
     running: Option<(Layout, f64)>,
-    debt: Debt,
+    pending_migration: PendingOverhead,
     /// Seconds trained that no durable checkpoint covers.
     at_risk_s: f64,
     /// Seconds trained since the last snapshot.
@@ -67,7 +67,7 @@ pub struct Varuna {
 /// A snapshot that is being copied to durable storage.
 #[derive(Clone, Copy, Debug)]
 struct Copy {
-    left_s: f64,
+    remaining_s: f64,
     /// Seconds of training that the snapshot covers.
     covers_s: f64,
 }
@@ -86,13 +86,13 @@ impl Varuna {
                 "invalid {rules:?}: durations must be at least 0 and checkpoint_iterations at least 1"
             )));
         }
-        let speeds = Speeds::new(speeds, global_batch)?;
+        let speeds = ThroughputTable::new(speeds, global_batch)?;
         let (at_risk_s, since_snapshot_s) = (0.0, 0.0);
         Ok(Varuna {
             speeds,
             rules,
             running: None,
-            debt: Debt(0.0),
+            pending_migration: PendingOverhead(0.0),
             at_risk_s,
             since_snapshot_s,
             copying: None,
@@ -105,7 +105,8 @@ impl Varuna {
         let machines = interval.after();
         let cut_points = self.rules.cut_points;
         let target = self.speeds.best(machines, |depth| cut_points == 0 || cut_points.is_multiple_of(depth));
-        let why = format!("{}: {}", events(interval), self.change(interval, target, &mut spent));
+        let why =
+            format!("{}: {}", describe_events(interval), self.reconfigure(interval, target, &mut spent));
         self.advance(seconds.max(0.0), &mut spent);
         spent.layout = self.running.map_or(Layout::IDLE, |(layout, _)| layout);
         spent.machines = spent.layout.machines();
@@ -113,10 +114,15 @@ impl Varuna {
     }
 
     /// Stops and restarts training if the interval requires it, and returns an explanation.
-    fn change(&mut self, interval: Interval, target: Option<(Layout, f64)>, spent: &mut Spent) -> String {
+    fn reconfigure(
+        &mut self,
+        interval: Interval,
+        target: Option<(Layout, f64)>,
+        spent: &mut Spent,
+    ) -> String {
         let layout = |choice: Option<(Layout, f64)>| choice.map(|(layout, _)| layout);
         let restart_s = self.rules.restart_s;
-        let (cost_s, how) = match self.running {
+        let (cost_s, action) = match self.running {
             Some((_, speed)) if interval.removed > 0 => {
                 let lost_s = self.at_risk_s;
                 spent.samples -= lost_s * speed;
@@ -124,23 +130,23 @@ impl Varuna {
                 spent.redone_s += lost_s;
                 (
                     restart_s,
-                    format!("everything stops, {lost_s:.0} s of work since the last checkpoint are lost"),
+                    format!("training stops and loses the {lost_s:.0} s of work since the last checkpoint"),
                 )
             }
-            Some(_) if layout(target) == layout(self.running) => return "goes on".into(),
+            Some(_) if layout(target) == layout(self.running) => return "continues training".into(),
             Some(_) => {
                 let saving_s = self.rules.checkpoint_stall_s + self.rules.checkpoint_copy_s;
-                (saving_s + restart_s, format!("saves for {saving_s:.0} s"))
+                (saving_s + restart_s, format!("saves a checkpoint for {saving_s:.0} s"))
             }
-            None if target.is_none() => return "waits, nothing fits".into(),
+            None if target.is_none() => return "waiting, because no layout fits".into(),
             None => (restart_s, "starts".into()),
         };
         (self.at_risk_s, self.since_snapshot_s, self.copying) = (0.0, 0.0, None);
         self.running = target;
-        self.debt = Debt(if target.is_some() { cost_s } else { 0.0 });
+        self.pending_migration = PendingOverhead(if target.is_some() { cost_s } else { 0.0 });
         match target {
-            Some((layout, _)) => format!("{how}; {layout} after {cost_s:.0} s"),
-            None => format!("{how}; nothing fits any more"),
+            Some((layout, _)) => format!("{action}; {layout} after {cost_s:.0} s"),
+            None => format!("{action}; no layout fits the remaining machines"),
         }
     }
 
@@ -152,12 +158,12 @@ impl Varuna {
         let iteration_s = self.speeds.global_batch / speed;
         let period_s = (f64::from(self.rules.checkpoint_iterations) * iteration_s).max(MIN_PERIOD_S);
         while seconds > 0.0 {
-            let paid = self.debt.pay(seconds);
-            spent.migrating_s += paid;
-            seconds -= paid;
+            let overhead_s = self.pending_migration.consume(seconds);
+            spent.migrating_s += overhead_s;
+            seconds -= overhead_s;
             let mut trained = seconds;
             match self.copying {
-                Some(copy) => trained = trained.min(copy.left_s),
+                Some(copy) => trained = trained.min(copy.remaining_s),
                 None => trained = trained.min((period_s - self.since_snapshot_s).max(0.0)),
             }
             spent.useful_s += trained;
@@ -165,23 +171,23 @@ impl Varuna {
             seconds -= trained;
             self.at_risk_s += trained;
             self.since_snapshot_s += trained;
-            self.save(trained, period_s);
+            self.advance_checkpoint(trained, period_s);
         }
     }
 
     /// Advances the background copy by `trained` seconds and takes a snapshot if one is due.
-    fn save(&mut self, trained: f64, period_s: f64) {
+    fn advance_checkpoint(&mut self, trained: f64, period_s: f64) {
         if let Some(copy) = &mut self.copying {
-            copy.left_s -= trained;
-            if copy.left_s <= 0.0 {
+            copy.remaining_s -= trained;
+            if copy.remaining_s <= 0.0 {
                 self.at_risk_s = (self.at_risk_s - copy.covers_s).max(0.0);
                 self.copying = None;
             }
         }
         if self.copying.is_none() && self.since_snapshot_s >= period_s {
-            self.copying = Some(Copy { left_s: self.rules.checkpoint_copy_s, covers_s: self.at_risk_s });
+            self.copying = Some(Copy { remaining_s: self.rules.checkpoint_copy_s, covers_s: self.at_risk_s });
             self.since_snapshot_s = 0.0;
-            self.debt.0 += self.rules.checkpoint_stall_s;
+            self.pending_migration.0 += self.rules.checkpoint_stall_s;
         }
     }
 }

@@ -57,8 +57,8 @@ mod victims;
 
 use super::{CostModel, Step};
 use crate::{Layout, Run};
-use roles::{Moved, mixed::Span};
-use victims::Case;
+use roles::{TransferBytes, mixed::Span};
+use victims::Scenario;
 
 /// Fraction of a link available to state transfer during training. Gradients and activations have priority on
 /// the other half; for the built-in profiles they occupy the link for 14 to 39% of an iteration.
@@ -79,27 +79,29 @@ const GRADIENT_BYTES: f64 = 2.0;
 
 /// The expected cost of a layout change, in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Price {
+pub(crate) struct MigrationCost {
     /// The cost if all required machines are ready.
     pub(crate) ready_ms: f64,
     /// The cost if some required machines arrived in this interval.
     pub(crate) waiting_ms: f64,
 }
 
-impl Price {
-    /// Returns the cost of changing to `to` when `left` machines are ready.
-    pub(crate) fn with(self, left: u32, to: Layout) -> f64 {
-        if to.machines() > left { self.waiting_ms } else { self.ready_ms }
+impl MigrationCost {
+    /// Returns the cost of changing to `to` when `ready_machines` machines are ready.
+    pub(crate) fn for_layout(self, ready_machines: u32, to: Layout) -> f64 {
+        if to.machines() > ready_machines { self.waiting_ms } else { self.ready_ms }
     }
 }
 
 impl CostModel {
     /// Returns the mean cost over all sets of victims.
     pub(super) fn corrected_ms(&self, step: Step) -> f64 {
-        let left = |hit| self.ready(step.machines, step.lost, hit, step.from);
+        let ready = |hit| self.ready(step.machines, step.lost, hit, step.from);
         let hits = self.hits(step.machines, step.lost, step.from);
-        let price = |hit| self.prices_after(hit, step.from, std::iter::once(step.to));
-        hits.iter().map(|&(hit, probability)| probability * price(hit)[0].with(left(hit), step.to)).sum()
+        let costs_for = |hit| self.costs_after_preemption(hit, step.from, std::iter::once(step.to));
+        hits.iter()
+            .map(|&(hit, probability)| probability * costs_for(hit)[0].for_layout(ready(hit), step.to))
+            .sum()
     }
 
     /// Returns the distribution of the number of victims active in `from` when `lost` of `machines` are
@@ -108,152 +110,168 @@ impl CostModel {
         victims::hits(self.chances(), machines, lost, from)
     }
 
-    /// Returns the cost of changing to each of `wanted` after `from` has lost `hit` machines.
-    pub(crate) fn prices_after(
+    /// Returns the cost of changing to each of `targets` after `from` has lost `hit` machines.
+    pub(crate) fn costs_after_preemption(
         &self,
         hit: u32,
         from: Layout,
-        wanted: impl Iterator<Item = Layout>,
-    ) -> Vec<Price> {
-        let cases = victims::cases(self.chances(), hit, from);
+        targets: impl Iterator<Item = Layout>,
+    ) -> Vec<MigrationCost> {
+        let scenarios = victims::scenarios(self.chances(), hit, from);
         let mean = |to: Layout| {
-            let mut mean = Price { ready_ms: 0.0, waiting_ms: 0.0 };
-            for case in &cases {
-                let price = self.case(case, from, to);
-                mean.ready_ms += case.probability * price.ready_ms;
-                mean.waiting_ms += case.probability * price.waiting_ms;
+            let mut mean = MigrationCost { ready_ms: 0.0, waiting_ms: 0.0 };
+            for scenario in &scenarios {
+                let cost = self.scenario_cost(scenario, from, to);
+                mean.ready_ms += scenario.probability * cost.ready_ms;
+                mean.waiting_ms += scenario.probability * cost.waiting_ms;
             }
             mean
         };
-        wanted.map(mean).collect()
+        targets.map(mean).collect()
     }
 
     /// Returns the cost for one set of survivors. With a preemption notice, machines drain only if that is
     /// cheaper.
-    fn case(&self, case: &Case, from: Layout, to: Layout) -> Price {
-        let undrained = self.case_with(false, case, from, to);
-        if !self.hands_over {
+    fn scenario_cost(&self, scenario: &Scenario, from: Layout, to: Layout) -> MigrationCost {
+        let undrained = self.scenario_cost_with_draining(false, scenario, from, to);
+        if !self.drains {
             return undrained;
         }
-        let drained = self.case_with(true, case, from, to);
-        Price {
+        let drained = self.scenario_cost_with_draining(true, scenario, from, to);
+        MigrationCost {
             ready_ms: undrained.ready_ms.min(drained.ready_ms),
             waiting_ms: undrained.waiting_ms.min(drained.waiting_ms),
         }
     }
 
-    fn case_with(&self, hands_over: bool, case: &Case, from: Layout, to: Layout) -> Price {
-        let always = |ms: f64| Price { ready_ms: ms, waiting_ms: ms };
-        if to.is_idle() || (to == from && case.hit == 0) {
-            return always(0.0);
+    fn scenario_cost_with_draining(
+        &self,
+        drains: bool,
+        scenario: &Scenario,
+        from: Layout,
+        to: Layout,
+    ) -> MigrationCost {
+        let fixed = |ms: f64| MigrationCost { ready_ms: ms, waiting_ms: ms };
+        if to.is_idle() || (to == from && scenario.hit == 0) {
+            return fixed(0.0);
         }
-        let left = complete_pipelines(case, from);
-        if left.common(to) == to {
-            return always(self.intra_stage_ms(to));
+        let intact = complete_pipelines(scenario, from);
+        if intact.common(to) == to {
+            return fixed(self.intra_stage_ms(to));
         }
-        let moved = self.moved(hands_over, case, from, to);
+        let moved = self.moved(drains, scenario, from, to);
         let costs = &self.profile.costs;
-        let price = |wait_ms: f64| self.moving_ms(hands_over, case.hit, left, wait_ms, &moved, from, to);
-        Price { ready_ms: price(0.0), waiting_ms: price(costs.rendezvous_ms + costs.extra_add_ms) }
+        let cost_after_wait =
+            |wait_ms: f64| self.migration_ms(drains, scenario.hit, intact, wait_ms, &moved, from, to);
+        MigrationCost {
+            ready_ms: cost_after_wait(0.0),
+            waiting_ms: cost_after_wait(costs.rendezvous_ms + costs.extra_add_ms),
+        }
     }
 
     /// Returns the cost of transferring `moved` after `wait_ms`, when the old layout has lost `hit` machines
-    /// and the pipelines `left` are complete.
+    /// and the pipelines `intact` are complete.
     #[expect(clippy::too_many_arguments, reason = "the arguments together describe one layout change")]
-    fn moving_ms(
+    fn migration_ms(
         &self,
-        hands_over: bool,
+        drains: bool,
         hit: u32,
-        left: Layout,
+        intact: Layout,
         wait_ms: f64,
-        moved: &Moved,
+        moved: &TransferBytes,
         from: Layout,
         to: Layout,
     ) -> f64 {
-        let pause = self.intra_stage_ms(to);
+        let pause_ms = self.intra_stage_ms(to);
         let stages = |run: Run| self.profile.on_gpus(Layout::new(run.pipelines, run.stages)).stages;
         let build = |run: Run| self.profile.costs.build_ms(stages(run));
         let build = to.runs().map(build).fold(0.0, f64::max);
         let transfer = self.transfer_ms(moved);
-        let stopped = wait_ms + build + transfer + pause;
-        let in_time = hands_over && wait_ms + build + transfer / LINK_SHARE <= DRAIN_NOTICE_MS;
-        let (now, regroup_ms) = match hit {
-            0 => (left, 0.0),
-            _ if in_time => (from, 0.0),
-            _ => (left, pause),
+        let stop_training_ms = wait_ms + build + transfer + pause_ms;
+        let fits_in_notice = drains && wait_ms + build + transfer / LINK_SHARE <= DRAIN_NOTICE_MS;
+        let (running, regroup_ms) = match hit {
+            0 => (intact, 0.0),
+            _ if fits_in_notice => (from, 0.0),
+            _ => (intact, pause_ms),
         };
         let target_rate = self.profile.samples_per_second(to);
-        let share = |layout: Layout| (self.profile.samples_per_second(layout) / target_rate).min(1.0);
+        let relative_rate = |layout: Layout| (self.profile.samples_per_second(layout) / target_rate).min(1.0);
         if target_rate <= 0.0 {
-            return stopped;
+            return stop_training_ms;
         }
-        let kept = now.common(to);
+        let shared = running.common(to);
         // Shared pipelines train throughout. The others either stop immediately or train until the transfer
         // ends.
-        let sending = |layout: Layout| {
+        let overlapped_ms = |layout: Layout| {
             let rate = self.profile.samples_per_second(layout);
-            (rate > 0.0).then(|| self.overlapped_transfer_ms(transfer, share(layout), rate))
+            (rate > 0.0).then(|| self.overlapped_transfer_ms(transfer, relative_rate(layout), rate))
         };
-        let at_once = sending(kept).map_or(stopped, |sending| {
-            regroup_ms + (wait_ms + build) * (1.0 - share(kept)) + sending + pause
+        let stop_others_now_ms = overlapped_ms(shared).map_or(stop_training_ms, |overlapped_ms| {
+            regroup_ms + (wait_ms + build) * (1.0 - relative_rate(shared)) + overlapped_ms + pause_ms
         });
-        if kept == now {
-            return stopped.min(at_once);
+        if shared == running {
+            return stop_training_ms.min(stop_others_now_ms);
         }
-        let after = (build + moved.largest / HOST_BYTES_PER_MS) * (1.0 - share(kept));
-        let later = sending(now)
-            .map_or(stopped, |sending| regroup_ms + wait_ms * (1.0 - share(now)) + sending + after + pause);
-        stopped.min(at_once).min(later)
+        let build_and_load_ms =
+            (build + moved.max_received / HOST_BYTES_PER_MS) * (1.0 - relative_rate(shared));
+        let stop_others_later_ms = overlapped_ms(running).map_or(stop_training_ms, |overlapped_ms| {
+            regroup_ms
+                + wait_ms * (1.0 - relative_rate(running))
+                + overlapped_ms
+                + build_and_load_ms
+                + pause_ms
+        });
+        stop_training_ms.min(stop_others_now_ms).min(stop_others_later_ms)
     }
 
     /// Returns the bytes moved under the optimal stage assignment. If no state survives, everything moves.
-    fn moved(&self, hands_over: bool, case: &Case, from: Layout, to: Layout) -> Moved {
+    fn moved(&self, drains: bool, scenario: &Scenario, from: Layout, to: Layout) -> TransferBytes {
         let ends = |stages: u32| self.stages.get(&stages).map_or(&[][..], |stages| &stages.ends);
         if from.is_mixed() || to.is_mixed() {
-            let held = spans(from, &case.survivors, ends);
-            let senders: Vec<u32> = match hands_over {
+            let old_spans = spans(from, &scenario.survivors, ends);
+            let senders: Vec<u32> = match drains {
                 true => from.runs().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect(),
-                false => case.survivors.clone(),
+                false => scenario.survivors.clone(),
             };
-            let wanted: Vec<u32> =
+            let required: Vec<u32> =
                 to.runs().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect();
-            return roles::mixed::moved(&held, &senders, &spans(to, &wanted, ends));
+            return roles::mixed::moved(&old_spans, &senders, &spans(to, &required, ends));
         }
         let old = ends(from.stages);
-        let survivors = if old.is_empty() { &[] } else { case.survivors.as_slice() };
-        let handing = if hands_over { from.pipelines } else { 0 };
-        roles::moved(old, survivors, handing, ends(to.stages), to.pipelines)
+        let survivors = if old.is_empty() { &[] } else { scenario.survivors.as_slice() };
+        let draining_senders = if drains { from.pipelines } else { 0 };
+        roles::moved(old, survivors, draining_senders, ends(to.stages), to.pipelines)
     }
 
     /// Returns T, the transfer time on the busiest link.
-    fn transfer_ms(&self, moved: &Moved) -> f64 {
-        let busiest = moved.largest.max(moved.sent).max(moved.orphaned);
+    fn transfer_ms(&self, moved: &TransferBytes) -> f64 {
+        let busiest = moved.max_received.max(moved.max_sent).max(moved.orphaned);
         self.profile.network.transfer_ms(busiest)
     }
 
     /// Returns the training time lost to a transfer that takes `transfer_ms` on a dedicated link, choosing
-    /// the cheaper of overlapping and pausing. Overlapped training runs at `rate` samples/s, which is `share`
+    /// the cheaper of overlapping and pausing. Overlapped training runs at `rate` samples/s, which is `relative_rate`
     /// of the new layout's throughput.
-    fn overlapped_transfer_ms(&self, transfer_ms: f64, share: f64, rate: f64) -> f64 {
+    fn overlapped_transfer_ms(&self, transfer_ms: f64, relative_rate: f64, rate: f64) -> f64 {
         let iteration_ms = f64::from(self.profile.global_batch) / rate * 1000.0;
         let bytes = self.profile.bytes_per_parameter.max(GRADIENT_BYTES);
-        let link = LINK_SHARE - GRADIENT_BYTES / bytes * transfer_ms / iteration_ms;
-        let long_ms = transfer_ms / link;
-        if link <= 0.0 || long_ms > MAX_OVERLAP_MS {
+        let link_share = LINK_SHARE - GRADIENT_BYTES / bytes * transfer_ms / iteration_ms;
+        let overlapped_ms = transfer_ms / link_share;
+        if link_share <= 0.0 || overlapped_ms > MAX_OVERLAP_MS {
             return transfer_ms;
         }
-        transfer_ms.min(long_ms * (1.0 - (1.0 - SLOWED) * share))
+        transfer_ms.min(overlapped_ms * (1.0 - (1.0 - SLOWED) * relative_rate))
     }
 }
 
 /// Returns the pipelines that can run without moving state: for each depth, the minimum number of survivors
 /// in any stage.
-fn complete_pipelines(case: &Case, from: Layout) -> Layout {
-    let mut stages = case.survivors.as_slice();
+fn complete_pipelines(scenario: &Scenario, from: Layout) -> Layout {
+    let mut stages = scenario.survivors.as_slice();
     let mut runs = from.runs().map(|run| {
-        let (of_run, rest) = stages.split_at(stages.len().min(run.stages as usize));
+        let (group_stages, rest) = stages.split_at(stages.len().min(run.stages as usize));
         stages = rest;
-        (of_run.iter().copied().min().unwrap_or(0), run.stages)
+        (group_stages.iter().copied().min().unwrap_or(0), run.stages)
     });
     let (first, second) = (runs.next().unwrap_or_default(), runs.next().unwrap_or_default());
     Layout::mixed(first, second)
@@ -262,12 +280,12 @@ fn complete_pipelines(case: &Case, from: Layout) -> Layout {
 /// Returns a layout's stages as byte ranges, ordered by depth. `ends` gives the stages' end offsets for a
 /// depth.
 fn spans<'e>(layout: Layout, machines: &[u32], ends: impl Fn(u32) -> &'e [f64]) -> Vec<Span> {
-    let of_run = |run: Run| {
+    let group_spans = |run: Run| {
         let ends = ends(run.stages);
         let start = move |stage: usize| if stage == 0 { 0.0 } else { ends[stage - 1] };
         ends.iter().enumerate().map(move |(stage, &end)| Span { start: start(stage), end, machines: 0 })
     };
-    let mut spans: Vec<Span> = layout.runs().flat_map(of_run).collect();
+    let mut spans: Vec<Span> = layout.runs().flat_map(group_spans).collect();
     spans.iter_mut().zip(machines).for_each(|(span, &machines)| span.machines = machines);
     spans
 }

@@ -1,13 +1,16 @@
-//! Published migration costs from one layout, with shared terms cached.
+//! The published cost model ([`super::Rules::Published`]), which follows Parcae's released code.
+//!
+//! [`SourceCosts`] caches the terms that all changes from one layout share, and [`TargetCosts`] holds the
+//! terms that depend only on the new layout.
 
-use super::pipeline::{Fetches, VictimPattern};
+use super::pipeline::{FetchCache, VictimPattern};
 use super::stage::SameDepthCache;
 use super::{Change, CostModel};
 use crate::Layout;
 
 /// A target layout with the cost terms that do not depend on the source layout.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Target {
+pub(crate) struct TargetCosts {
     pub(super) layout: Layout,
     /// The restart time R when machines join; `remove_ms` applies when they only leave.
     pub(super) add_ms: f64,
@@ -17,14 +20,14 @@ pub(crate) struct Target {
     /// Cost of starting from idle.
     start_ms: f64,
     /// Cost of replicating each stage across pipelines.
-    spread_ms: f64,
+    replicate_ms: f64,
     /// Index of the layout's depth in the cost model.
     depth: Option<usize>,
 }
 
 /// The costs of changes from one layout when `lost` of `machines` are preempted.
 #[derive(Clone, Debug)]
-pub(crate) struct Row {
+pub(crate) struct SourceCosts {
     pub(super) machines: u32,
     pub(super) lost: u32,
     pub(super) from: Layout,
@@ -37,39 +40,41 @@ pub(crate) struct Row {
 
 impl CostModel {
     /// Computes the cost terms shared by all changes to `layout`.
-    pub(crate) fn target(&self, layout: Layout) -> Target {
+    pub(crate) fn target(&self, layout: Layout) -> TargetCosts {
         let add_ms = self.restart_ms(layout, Change::Add);
-        let found = self.stages.get(&layout.stages);
-        Target {
+        let stages_entry = self.stages.get(&layout.stages);
+        TargetCosts {
             layout,
             add_ms,
             remove_ms: self.restart_ms(layout, Change::Remove),
             intra_ms: self.intra_stage_ms(layout),
             start_ms: add_ms + self.fetch_ms(layout.stages),
-            spread_ms: found.filter(|_| layout.pipelines > 1).map_or(0.0, |stages| stages.longest_ms),
-            depth: found.map(|_| self.stages.range(..layout.stages).count()),
+            replicate_ms: stages_entry
+                .filter(|_| layout.pipelines > 1)
+                .map_or(0.0, |stages| stages.max_copy_ms),
+            depth: stages_entry.map(|_| self.stages.range(..layout.stages).count()),
         }
     }
 }
 
-impl Target {
+impl TargetCosts {
     /// Returns a lower bound, valid in both cost models, on a change from another layout. Every change at
     /// least regroups.
     pub(crate) fn lower_bound_ms(&self) -> f64 {
-        if self.layout.is_idle() { 0.0 } else { below(self.intra_ms.min(self.add_ms).min(self.remove_ms)) }
+        if self.layout.is_idle() { 0.0 } else { loosen(self.intra_ms.min(self.add_ms).min(self.remove_ms)) }
     }
 }
 
 /// Lowers a bound slightly to allow for rounding in a mean of costs.
-fn below(ms: f64) -> f64 {
+fn loosen(ms: f64) -> f64 {
     ms * (1.0 - 1e-9)
 }
 
-impl Row {
-    /// Creates a row with empty caches.
-    pub(crate) fn new(machines: u32, lost: u32, from: Layout) -> Row {
+impl SourceCosts {
+    /// Creates the costs of changes from `from`, with empty caches.
+    pub(crate) fn new(machines: u32, lost: u32, from: Layout) -> SourceCosts {
         let (same_depth, patterns, fetch_ms) = (SameDepthCache::default(), Vec::new(), Vec::new());
-        Row { machines, lost, from, same_depth, patterns, fetch_ms }
+        SourceCosts { machines, lost, from, same_depth, patterns, fetch_ms }
     }
 
     /// Frees intermediate results.
@@ -79,7 +84,7 @@ impl Row {
     }
 
     /// Returns the mean cost of changing to `to` over all sets of victims.
-    pub(crate) fn price_ms(&mut self, costs: &CostModel, fetches: &mut Fetches, to: &Target) -> f64 {
+    pub(crate) fn cost_ms(&mut self, costs: &CostModel, fetches: &mut FetchCache, to: &TargetCosts) -> f64 {
         if to.layout.is_idle() {
             return 0.0;
         }
@@ -87,32 +92,32 @@ impl Row {
             return to.start_ms;
         }
         if self.from.stages == to.layout.stages {
-            return self.same_stages_ms(costs, to);
+            return self.same_depth_ms(costs, to);
         }
         let restart = self.restart_ms(to);
         let (old, new) = (costs.stages.get(&self.from.stages), costs.stages.get(&to.layout.stages));
         let (Some(old), Some(new), Some(depth)) = (old, new, to.depth) else { return restart };
-        restart + to.spread_ms + self.fetch_ms(costs, fetches, old, new, depth)
+        restart + to.replicate_ms + self.fetch_ms(costs, fetches, old, new, depth)
     }
 
     /// Returns the restart time R for changing to `to`.
-    pub(super) fn restart_ms(&self, to: &Target) -> f64 {
-        let left = self.from.machines().saturating_sub(self.lost);
-        if to.layout.machines() > left { to.add_ms } else { to.remove_ms }
+    pub(super) fn restart_ms(&self, to: &TargetCosts) -> f64 {
+        let survivors = self.from.machines().saturating_sub(self.lost);
+        if to.layout.machines() > survivors { to.add_ms } else { to.remove_ms }
     }
 
     /// Returns a lower bound on the cost of changing to a different layout `to`.
-    pub(crate) fn lower_bound_ms(&self, to: &Target) -> f64 {
+    pub(crate) fn lower_bound_ms(&self, to: &TargetCosts) -> f64 {
         if to.layout.is_idle() || self.from.is_idle() {
-            return if to.layout.is_idle() { 0.0 } else { below(to.start_ms) };
+            return if to.layout.is_idle() { 0.0 } else { loosen(to.start_ms) };
         }
         if self.from.stages != to.layout.stages {
-            return below(self.restart_ms(to) + to.spread_ms);
+            return loosen(self.restart_ms(to) + to.replicate_ms);
         }
         match self.from.pipelines.checked_sub(to.layout.pipelines) {
-            None => below(self.restart_ms(to)),
-            Some(fewer) if fewer >= self.lost => below(to.intra_ms),
-            Some(_) => below(to.intra_ms.min(self.restart_ms(to))),
+            None => loosen(self.restart_ms(to)),
+            Some(dropped) if dropped >= self.lost => loosen(to.intra_ms),
+            Some(_) => loosen(to.intra_ms.min(self.restart_ms(to))),
         }
     }
 }

@@ -26,38 +26,42 @@ const MAX_SLOPE: f64 = 0.999;
 impl Autoregression {
     /// Fits the model to `differences`, which must not be empty.
     pub fn fit(differences: &[f64], drift: bool) -> Autoregression {
-        let at = |slope: f64| Autoregression { slope, mean: mean(differences, slope, drift) };
-        let mean = at(0.0).mean;
+        let with_slope = |slope: f64| Autoregression { slope, mean: mean(differences, slope, drift) };
+        let mean = with_slope(0.0).mean;
         if differences.iter().all(|difference| (difference - mean).abs() < 1e-12) {
-            return at(0.0); // Constant differences do not determine a slope.
+            return with_slope(0.0); // Constant differences do not determine a slope.
         }
-        let likelihood = |slope: f64| at(slope).log_likelihood(differences);
+        let likelihood = |slope: f64| with_slope(slope).log_likelihood(differences);
         let points = (-GRID..=GRID).map(|point| f64::from(point) / f64::from(GRID) * MAX_SLOPE);
         let best =
             points.map(|slope| (likelihood(slope), slope)).reduce(|a, b| if b.0 > a.0 { b } else { a });
         let best = best.map_or(0.0, |point| point.1);
         let width = MAX_SLOPE / f64::from(GRID);
-        at(golden_section_search(likelihood, (best - width).max(-MAX_SLOPE), (best + width).min(MAX_SLOPE)))
+        with_slope(golden_section_search(
+            likelihood,
+            (best - width).max(-MAX_SLOPE),
+            (best + width).min(MAX_SLOPE),
+        ))
     }
 
     fn log_likelihood(&self, differences: &[f64]) -> f64 {
-        let rest = 1.0 - self.slope * self.slope;
+        let stationary_factor = 1.0 - self.slope * self.slope;
         let first = differences[0] - self.mean;
         let pairs = differences.windows(2).map(|pair| {
             let noise = (pair[1] - self.mean) - self.slope * (pair[0] - self.mean);
             noise * noise
         });
-        let squares = rest * first * first + pairs.sum::<f64>();
-        let number = differences.len() as f64;
-        -number / 2.0 * (squares / number).max(1e-12).ln() + rest.ln() / 2.0
+        let sum_of_squares = stationary_factor * first * first + pairs.sum::<f64>();
+        let count = differences.len() as f64;
+        -count / 2.0 * (sum_of_squares / count).max(1e-12).ln() + stationary_factor.ln() / 2.0
     }
 
     /// Predicts the `horizon` values after `last`, given the most recent `difference`.
     pub fn path(&self, last: f64, difference: f64, horizon: usize) -> Vec<f64> {
-        let (mut value, mut above) = (last, difference - self.mean);
+        let (mut value, mut deviation) = (last, difference - self.mean);
         let path = (0..horizon).map(|_| {
-            above *= self.slope;
-            value += self.mean + above;
+            deviation *= self.slope;
+            value += self.mean + deviation;
             value
         });
         path.collect()
@@ -70,8 +74,8 @@ fn mean(differences: &[f64], slope: f64, drift: bool) -> f64 {
         return 0.0;
     }
     let pairs: f64 = differences.windows(2).map(|pair| pair[1] - slope * pair[0]).sum();
-    let rest = 1.0 - slope;
-    let weights = (1.0 + slope) + (differences.len() - 1) as f64 * rest;
+    let complement = 1.0 - slope;
+    let weights = (1.0 + slope) + (differences.len() - 1) as f64 * complement;
     ((1.0 + slope) * differences[0] + pairs) / weights
 }
 
@@ -100,13 +104,13 @@ impl Arima {
     }
 }
 
-/// Returns the forecast for `seen`, or `None` if the history is too short or constant.
-pub(super) fn forecast(seen: &[f64], drift: bool, horizon: usize) -> Option<Vec<f64>> {
-    let differences: Vec<f64> = seen.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    if seen.len() < 4 || differences.iter().all(|difference| *difference == 0.0) {
+/// Returns the forecast for `history`, or `None` if the history is too short or constant.
+pub(super) fn forecast(history: &[f64], drift: bool, horizon: usize) -> Option<Vec<f64>> {
+    let differences: Vec<f64> = history.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    if history.len() < 4 || differences.iter().all(|difference| *difference == 0.0) {
         return None;
     }
-    let (last, difference) = (*seen.last()?, *differences.last()?);
+    let (last, difference) = (*history.last()?, *differences.last()?);
     Some(Autoregression::fit(&differences, drift).path(last, difference, horizon))
 }
 
@@ -115,8 +119,8 @@ impl Forecaster for Arima {
         if self.drift { "arima" } else { "arima-nodrift" }
     }
 
-    fn observe(&mut self, seen: Interval) {
-        self.history.observe(seen);
+    fn observe(&mut self, interval: Interval) {
+        self.history.observe(interval);
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {

@@ -22,8 +22,8 @@ const NEGLIGIBLE: f64 = 1e-9;
 /// microsecond, and a 12-interval outlook takes tens of microseconds.
 #[derive(Clone, Debug)]
 pub struct Hazard {
-    losses: EventProcess,
-    gains: EventProcess,
+    preemptions: EventProcess,
+    arrivals: EventProcess,
     now: u32,
     highest: u32,
     capacity: Option<u32>,
@@ -36,8 +36,8 @@ impl Hazard {
     /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Hazard {
         Hazard {
-            losses: EventProcess::new(),
-            gains: EventProcess::new(),
+            preemptions: EventProcess::new(),
+            arrivals: EventProcess::new(),
             now: 0,
             highest: 0,
             capacity: settings.capacity,
@@ -48,21 +48,21 @@ impl Hazard {
 
     /// Returns the number of regime changes detected in preemptions and in arrivals.
     pub fn changes(&self) -> (u32, u32) {
-        (self.losses.changes(), self.gains.changes())
+        (self.preemptions.changes(), self.arrivals.changes())
     }
 
-    fn learn(&mut self, seen: Interval) {
-        self.losses.observe(seen.removed.min(seen.before), seen.before > 0);
-        let is_top = match self.capacity {
-            Some(capacity) => seen.before >= capacity,
-            None => seen.before >= self.highest,
+    fn learn(&mut self, interval: Interval) {
+        self.preemptions.observe(interval.removed.min(interval.before), interval.before > 0);
+        let at_ceiling = match self.capacity {
+            Some(capacity) => interval.before >= capacity,
+            None => interval.before >= self.highest,
         };
-        if is_top && seen.added == 0 && seen.removed == 0 {
-            self.ln_no_arrivals += (1.0 - self.gains.probability()).ln();
+        if at_ceiling && interval.added == 0 && interval.removed == 0 {
+            self.ln_no_arrivals += (1.0 - self.arrivals.probability()).ln();
         }
         // At the highest count arrivals may be impossible, so their absence is uninformative.
-        self.gains.observe(seen.added, !is_top || seen.added > 0);
-        if seen.before + seen.added > self.highest {
+        self.arrivals.observe(interval.added, !at_ceiling || interval.added > 0);
+        if interval.before + interval.added > self.highest {
             self.ln_no_arrivals = 0.0;
         }
     }
@@ -77,13 +77,13 @@ impl Forecaster for Hazard {
         self.capacity.or_else(|| (self.ln_no_arrivals < CEILING_SIGNIFICANCE.ln()).then_some(self.highest))
     }
 
-    fn observe(&mut self, seen: Interval) {
+    fn observe(&mut self, interval: Interval) {
         // The initial machines are not arrivals.
-        if !self.is_new || seen.before > 0 {
-            self.learn(seen);
+        if !self.is_new || interval.before > 0 {
+            self.learn(interval);
         }
         self.is_new = false;
-        self.now = seen.after();
+        self.now = interval.after();
         self.highest = self.highest.max(self.now);
     }
 
@@ -101,22 +101,25 @@ impl Forecaster for Hazard {
     /// count, and arrivals by the free capacity at the start of the interval.
     fn outlook(&mut self, now: u32, horizon: usize) -> Vec<Outlook> {
         let ceiling = self.ceiling().map(|ceiling| ceiling.max(now) as usize);
-        let (losses, gains) = (self.losses.outlook(horizon), self.gains.outlook(horizon));
-        let mut numbers = vec![0.0; now as usize];
-        numbers.push(1.0);
-        let outlooks = losses.zip(gains).map(|(lost, gained)| {
+        let (preemptions, arrivals) = (self.preemptions.outlook(horizon), self.arrivals.outlook(horizon));
+        let mut count_probabilities = vec![0.0; now as usize];
+        count_probabilities.push(1.0);
+        let outlooks = preemptions.zip(arrivals).map(|(lost, gained)| {
             // A preempted machine cannot be replaced within the same interval.
             let gained = match ceiling {
                 Some(ceiling) => bounded(
                     &gained,
-                    numbers.iter().enumerate().map(|(n, probability)| (ceiling - n, *probability)),
+                    count_probabilities
+                        .iter()
+                        .enumerate()
+                        .map(|(n, probability)| (ceiling - n, *probability)),
                 ),
                 None => gained,
             };
-            let left = apply_preemptions(&numbers, &lost);
-            let lost = bounded(&lost, numbers.iter().copied().enumerate());
-            numbers = apply_arrivals(&left, &gained, ceiling);
-            numbers
+            let after_preemptions = apply_preemptions(&count_probabilities, &lost);
+            let lost = bounded(&lost, count_probabilities.iter().copied().enumerate());
+            count_probabilities = apply_arrivals(&after_preemptions, &gained, ceiling);
+            count_probabilities
                 .iter_mut()
                 .filter(|probability| **probability < NEGLIGIBLE)
                 .for_each(|probability| *probability = 0.0);
@@ -128,17 +131,18 @@ impl Forecaster for Hazard {
 
 /// Returns the distribution of min(X, B), where X follows `probabilities` and B follows `bounds`.
 fn bounded(probabilities: &[f64], bounds: impl Iterator<Item = (usize, f64)>) -> Vec<f64> {
-    // at[k] is the probability that the bound is k. Larger bounds count toward the last entry.
+    // `bound_mass[k]` is the probability that the bound is k. Larger bounds count toward the last entry.
     let last = probabilities.len() - 1;
-    let mut at = vec![0.0; probabilities.len()];
-    bounds.for_each(|(bound, probability)| at[bound.min(last)] += probability);
-    let (mut reaches, mut tail) = (at.iter().sum::<f64>(), probabilities.iter().sum::<f64>());
-    let total = reaches.max(NEGLIGIBLE);
-    let bounded = probabilities.iter().zip(at).map(|(probability, bound)| {
-        reaches -= bound;
-        let kept = probability * reaches.max(0.0) + tail * bound;
+    let mut bound_mass = vec![0.0; probabilities.len()];
+    bounds.for_each(|(bound, probability)| bound_mass[bound.min(last)] += probability);
+    let (mut larger_bound_mass, mut tail) =
+        (bound_mass.iter().sum::<f64>(), probabilities.iter().sum::<f64>());
+    let total = larger_bound_mass.max(NEGLIGIBLE);
+    let bounded = probabilities.iter().zip(bound_mass).map(|(probability, bound)| {
+        larger_bound_mass -= bound;
+        let mass = probability * larger_bound_mass.max(0.0) + tail * bound;
         tail -= probability;
-        kept / total
+        mass / total
     });
     bounded.map(|probability| probability.max(0.0)).collect()
 }
@@ -153,8 +157,8 @@ mod tests {
         assert_eq!(bounded(&probabilities, [(0, 1.0)].into_iter()), [1.0, 0.0, 0.0]);
         assert_eq!(bounded(&probabilities, [(7, 1.0)].into_iter()), probabilities);
         let mixed = bounded(&probabilities, [(1, 0.5), (2, 0.5)].into_iter());
-        for (found, wanted) in mixed.iter().zip([0.5, 0.4, 0.1]) {
-            assert!((found - wanted).abs() < 1e-12, "{mixed:?}");
+        for (actual, expected) in mixed.iter().zip([0.5, 0.4, 0.1]) {
+            assert!((actual - expected).abs() < 1e-12, "{mixed:?}");
         }
     }
 }

@@ -17,11 +17,11 @@ impl History {
         History { window, counts: VecDeque::new(), capacity: settings.capacity.unwrap_or(u32::MAX) }
     }
 
-    pub(super) fn observe(&mut self, seen: Interval) {
+    pub(super) fn observe(&mut self, interval: Interval) {
         if self.counts.len() == self.window {
             self.counts.pop_front();
         }
-        self.counts.push_back(seen.after());
+        self.counts.push_back(interval.after());
     }
 
     /// Returns the latest count, or 0 before the first observation.

@@ -51,16 +51,16 @@ impl Parcae {
     }
 
     /// Updates the factors of correction 3.
-    fn update_factors(&mut self, seen: &[f64]) {
-        let (first, last) = (seen[0], seen[seen.len() - 1]);
+    fn update_factors(&mut self, counts: &[f64]) {
+        let (first, last) = (counts[0], counts[counts.len() - 1]);
         let factor = match (last - first).abs() {
             change if change >= 10.0 => 0.5,
             change if change >= 5.0 => 0.75,
             _ => return,
         };
-        if seen.windows(2).all(|pair| pair[0] <= pair[1]) {
+        if counts.windows(2).all(|pair| pair[0] <= pair[1]) {
             self.factors.0 = factor;
-        } else if seen.windows(2).all(|pair| pair[0] >= pair[1]) {
+        } else if counts.windows(2).all(|pair| pair[0] >= pair[1]) {
             self.factors.1 = factor;
         }
     }
@@ -85,9 +85,9 @@ impl Parcae {
     /// Applies correction 6.
     fn sample_removals(&self, path: &mut [u32], seen: &[f64]) {
         let removals: Vec<f64> = seen.windows(2).map(|pair| (pair[0] - pair[1]).max(0.0)).collect();
-        let number = removals.len().max(1) as f64;
-        let mean = removals.iter().sum::<f64>() / number;
-        let variance = removals.iter().map(|removed| (removed - mean).powi(2)).sum::<f64>() / number;
+        let sample_count = removals.len().max(1) as f64;
+        let mean = removals.iter().sum::<f64>() / sample_count;
+        let variance = removals.iter().map(|removed| (removed - mean).powi(2)).sum::<f64>() / sample_count;
         let rate = mean.min(variance).min(variance.sqrt());
         let mut rng = stream(self.settings.seed, "parcae-removals", &[self.seen]);
         let mut lost = 0;
@@ -99,28 +99,28 @@ impl Parcae {
 }
 
 /// Applies correction 1.
-fn remove_excursions(seen: &mut [f64]) {
+fn remove_excursions(counts: &mut [f64]) {
     for length in [3, 2, 1] {
-        for from in 0..seen.len().saturating_sub(length + 1) {
+        for from in 0..counts.len().saturating_sub(length + 1) {
             let end = from + length + 1;
-            if seen[from] == seen[end] {
-                let level = seen[from];
-                seen[from + 1..end].fill(level);
+            if counts[from] == counts[end] {
+                let level = counts[from];
+                counts[from + 1..end].fill(level);
             }
         }
     }
 }
 
 /// Applies correction 2.
-fn flatten_before_extremum(seen: &mut [f64]) {
-    let turns: [fn(f64, f64) -> bool; 2] = [|a, b| a > b, |a, b| a < b];
-    for beyond in turns {
-        let Some(extreme) = seen.iter().copied().reduce(|a, b| if beyond(b, a) { b } else { a }) else {
+fn flatten_before_extremum(counts: &mut [f64]) {
+    let comparisons: [fn(f64, f64) -> bool; 2] = [|a, b| a > b, |a, b| a < b];
+    for beyond in comparisons {
+        let Some(extreme) = counts.iter().copied().reduce(|a, b| if beyond(b, a) { b } else { a }) else {
             return;
         };
-        if beyond(extreme, seen[0]) && beyond(extreme, seen[seen.len() - 1]) {
-            let last = seen.iter().rposition(|count| *count == extreme).unwrap_or(0);
-            seen[..last].fill(extreme);
+        if beyond(extreme, counts[0]) && beyond(extreme, counts[counts.len() - 1]) {
+            let last = counts.iter().rposition(|count| *count == extreme).unwrap_or(0);
+            counts[..last].fill(extreme);
         }
     }
 }
@@ -134,24 +134,24 @@ impl Forecaster for Parcae {
         self.settings.capacity
     }
 
-    fn observe(&mut self, seen: Interval) {
-        self.history.observe(seen);
+    fn observe(&mut self, interval: Interval) {
+        self.history.observe(interval);
         self.seen += 1;
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
         let length = self.settings.history.unwrap_or_else(|| history_for(horizon)).clamp(1, MOST_HISTORY);
         let raw = self.history.newest(length);
-        let is_flat = |seen: &[f64]| seen.iter().all(|count| *count == seen[0]);
+        let is_flat = |window: &[f64]| window.iter().all(|count| *count == window[0]);
         if raw.len() < length || is_flat(&raw) {
             let lowest = self.settings.lowest;
             return self.history.repeat(horizon).into_iter().map(|count| count.max(lowest)).collect();
         }
-        let mut seen = raw.clone();
-        remove_excursions(&mut seen);
-        flatten_before_extremum(&mut seen);
-        self.update_factors(&seen);
-        let path = arima::forecast(&seen, true, horizon);
+        let mut window = raw.clone();
+        remove_excursions(&mut window);
+        flatten_before_extremum(&mut window);
+        self.update_factors(&window);
+        let path = arima::forecast(&window, true, horizon);
         let path = path.unwrap_or_else(|| vec![f64::from(self.history.last()); horizon]);
         let path: Vec<u32> = path.into_iter().map(|value| self.history.to_count(value)).collect();
         let mut path = self.damped(&path);

@@ -73,17 +73,17 @@ pub fn score(forecaster: &mut dyn Forecaster, intervals: &[Interval], scoring: &
         coverage_90: vec![0.0; horizon],
         width_90: vec![0.0; horizon],
     };
-    for (at, interval) in intervals.iter().enumerate() {
+    for (index, interval) in intervals.iter().enumerate() {
         forecaster.observe(*interval);
-        let is_due = at >= scoring.first && (at - scoring.first).is_multiple_of(scoring.stride.max(1));
-        if let (true, Some(future)) = (is_due, intervals.get(at + 1..at + 1 + horizon)) {
+        let is_due = index >= scoring.first && (index - scoring.first).is_multiple_of(scoring.stride.max(1));
+        if let (true, Some(future)) = (is_due, intervals.get(index + 1..index + 1 + horizon)) {
             score.add(forecaster, interval.after(), future);
         }
     }
-    let number = score.forecasts.max(1) as f64;
-    score.error /= number;
-    for part in [&mut score.crps, &mut score.coverage_50, &mut score.coverage_90, &mut score.width_90] {
-        part.iter_mut().for_each(|sum| *sum /= number);
+    let forecast_count = score.forecasts.max(1) as f64;
+    score.error /= forecast_count;
+    for metric in [&mut score.crps, &mut score.coverage_50, &mut score.coverage_90, &mut score.width_90] {
+        metric.iter_mut().for_each(|sum| *sum /= forecast_count);
     }
     let machines: Vec<f64> = intervals.iter().map(|interval| f64::from(interval.after())).collect();
     score.relative_error = if mean(&machines) > 0.0 { score.error / mean(&machines) } else { 0.0 };
@@ -95,41 +95,41 @@ impl Score {
         let path = forecaster.counts(future.len());
         let outlook = forecaster.outlook(now, future.len());
         let probabilities = distributions(now, forecaster.ceiling(), &outlook);
-        let misses =
+        let errors =
             path.iter().zip(future).map(|(count, observed)| f64::from(count.abs_diff(observed.after())));
-        self.error += misses.sum::<f64>() / future.len() as f64;
+        self.error += errors.sum::<f64>() / future.len() as f64;
         self.forecasts += 1;
-        for (at, (probabilities, observed)) in probabilities.iter().zip(future).enumerate() {
+        for (lead, (probabilities, observed)) in probabilities.iter().zip(future).enumerate() {
             let observed = observed.after() as usize;
-            self.crps[at] += crps(probabilities, observed);
-            let holds = |low: f64, high: f64| {
+            self.crps[lead] += crps(probabilities, observed);
+            let coverage_and_width = |low: f64, high: f64| {
                 let (low, high) = (quantile(probabilities, low), quantile(probabilities, high));
                 (f64::from(u8::from((low..=high).contains(&observed))), (high - low) as f64)
             };
-            self.coverage_50[at] += holds(0.25, 0.75).0;
-            let (covered, width) = holds(0.05, 0.95);
-            self.coverage_90[at] += covered;
-            self.width_90[at] += width;
+            self.coverage_50[lead] += coverage_and_width(0.25, 0.75).0;
+            let (covered, width) = coverage_and_width(0.05, 0.95);
+            self.coverage_90[lead] += covered;
+            self.width_90[lead] += width;
         }
     }
 }
 
 fn crps(probabilities: &[f64], observed: usize) -> f64 {
-    let (mut below, mut sum) = (0.0, 0.0);
-    for number in 0..probabilities.len().max(observed) {
-        below += probabilities.get(number).unwrap_or(&0.0);
-        let truth = if number >= observed { 1.0 } else { 0.0 };
-        sum += (below - truth) * (below - truth);
+    let (mut cdf, mut sum) = (0.0, 0.0);
+    for count in 0..probabilities.len().max(observed) {
+        cdf += probabilities.get(count).unwrap_or(&0.0);
+        let observed_cdf = if count >= observed { 1.0 } else { 0.0 };
+        sum += (cdf - observed_cdf) * (cdf - observed_cdf);
     }
     sum
 }
 
-/// Returns the smallest count whose cumulative probability is at least `share`.
-pub(super) fn quantile(probabilities: &[f64], share: f64) -> usize {
-    let mut below = 0.0;
+/// Returns the smallest count whose cumulative probability is at least `level`.
+pub(super) fn quantile(probabilities: &[f64], level: f64) -> usize {
+    let mut cdf = 0.0;
     let reached = probabilities.iter().position(|probability| {
-        below += probability;
-        below >= share - 1e-9 // Allow for rounding in the sum.
+        cdf += probability;
+        cdf >= level - 1e-9 // Allow for rounding in the sum.
     });
     reached.unwrap_or(probabilities.len().saturating_sub(1))
 }
@@ -148,9 +148,8 @@ pub fn distributions(now: u32, ceiling: Option<u32>, outlook: &[Outlook]) -> Vec
     let mut probabilities = vec![0.0; now as usize];
     probabilities.push(1.0);
     let ceiling = ceiling.map(|ceiling| ceiling.max(now) as usize);
-    let steps = outlook.iter().map(|coming| {
-        probabilities =
-            apply_arrivals(&apply_preemptions(&probabilities, &coming.lost), &coming.gained, ceiling);
+    let steps = outlook.iter().map(|next| {
+        probabilities = apply_arrivals(&apply_preemptions(&probabilities, &next.lost), &next.gained, ceiling);
         probabilities.clone()
     });
     steps.collect()
@@ -164,9 +163,9 @@ fn support(probabilities: &[f64]) -> Vec<(usize, f64)> {
 /// Returns the distribution of the count after preemptions.
 pub(super) fn apply_preemptions(probabilities: &[f64], lost: &[f64]) -> Vec<f64> {
     let (mut after, lost) = (vec![0.0; probabilities.len()], support(lost));
-    for (number, probability) in support(probabilities) {
-        for (fewer, share) in &lost {
-            after[number.saturating_sub(*fewer)] += probability * share;
+    for (count, probability) in support(probabilities) {
+        for (preempted, event_probability) in &lost {
+            after[count.saturating_sub(*preempted)] += probability * event_probability;
         }
     }
     after
@@ -174,12 +173,12 @@ pub(super) fn apply_preemptions(probabilities: &[f64], lost: &[f64]) -> Vec<f64>
 
 /// Returns the distribution of the count after arrivals.
 pub(super) fn apply_arrivals(probabilities: &[f64], gained: &[f64], ceiling: Option<usize>) -> Vec<f64> {
-    let top = probabilities.len() - 1 + gained.len().saturating_sub(1);
-    let top = ceiling.map_or(top, |ceiling| top.min(ceiling.max(probabilities.len() - 1)));
-    let (mut after, gained) = (vec![0.0; top + 1], support(gained));
-    for (number, probability) in support(probabilities) {
-        for (more, share) in &gained {
-            after[(number + more).min(top)] += probability * share;
+    let max_count = probabilities.len() - 1 + gained.len().saturating_sub(1);
+    let max_count = ceiling.map_or(max_count, |ceiling| max_count.min(ceiling.max(probabilities.len() - 1)));
+    let (mut after, gained) = (vec![0.0; max_count + 1], support(gained));
+    for (count, probability) in support(probabilities) {
+        for (arrived, event_probability) in &gained {
+            after[(count + arrived).min(max_count)] += probability * event_probability;
         }
     }
     after

@@ -1,4 +1,4 @@
-//! Levels and trends: persistence, mean, exponential smoothing, damped Holt.
+//! Smoothing forecasters: persistence, moving average, exponential smoothing and Holt's damped trend.
 
 use super::history::History;
 use super::{Forecaster, Settings};
@@ -23,8 +23,8 @@ impl Forecaster for Persistence {
         "persistence"
     }
 
-    fn observe(&mut self, seen: Interval) {
-        self.0.observe(seen);
+    fn observe(&mut self, interval: Interval) {
+        self.0.observe(interval);
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
@@ -48,13 +48,13 @@ impl Forecaster for Mean {
         "mean"
     }
 
-    fn observe(&mut self, seen: Interval) {
-        self.0.observe(seen);
+    fn observe(&mut self, interval: Interval) {
+        self.0.observe(interval);
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
-        let seen = self.0.newest(usize::MAX);
-        let mean = seen.iter().sum::<f64>() / seen.len().max(1) as f64;
+        let window = self.0.newest(usize::MAX);
+        let mean = window.iter().sum::<f64>() / window.len().max(1) as f64;
         vec![self.0.to_count(mean); horizon]
     }
 }
@@ -72,9 +72,9 @@ impl Smoothing {
 }
 
 /// Returns the final level and the sum of squared errors for smoothing constant `rate`.
-fn smoothed(seen: &[f64], rate: f64) -> (f64, f64) {
-    let (mut level, mut squares) = (seen.first().copied().unwrap_or(0.0), 0.0);
-    for value in seen.iter().skip(1) {
+fn smoothed(window: &[f64], rate: f64) -> (f64, f64) {
+    let (mut level, mut squares) = (window.first().copied().unwrap_or(0.0), 0.0);
+    for value in window.iter().skip(1) {
         squares += (value - level).powi(2);
         level += rate * (value - level);
     }
@@ -86,28 +86,35 @@ impl Forecaster for Smoothing {
         "smoothing"
     }
 
-    fn observe(&mut self, seen: Interval) {
-        self.0.observe(seen);
+    fn observe(&mut self, interval: Interval) {
+        self.0.observe(interval);
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
-        let seen = self.0.newest(usize::MAX);
-        let fits = (1..=100).map(|percent| smoothed(&seen, f64::from(percent) / 100.0));
+        let window = self.0.newest(usize::MAX);
+        let fits = (1..=100).map(|percent| smoothed(&window, f64::from(percent) / 100.0));
         // Ties go to the highest rate.
         let best = fits.reduce(|best, fit| if fit.1 <= best.1 { fit } else { best });
         vec![self.0.to_count(best.map_or(0.0, |fit| fit.0)); horizon]
     }
 }
 
-/// Holt's method with a damped trend (Gardner and McKenzie 1985): forecast = level + (f + ... + f^h) trend, with level
-/// <- forecast + a error, trend <- f trend + a b error. a, b and f come from a grid (f from 0.8 to 0.995); for each of
-/// its points the best first level and trend are a linear least-squares problem, solved exactly.
+/// Holt's method with a damped trend (Gardner and McKenzie 1985).
+///
+/// ```text
+/// forecast = level + (f + ... + f^h) trend
+/// level   <- forecast + a error
+/// trend   <- f trend + a b error
+/// ```
+///
+/// A grid search selects a, b and f (f from 0.8 to 0.995). At each grid point, the best initial level and
+/// trend solve a linear least-squares problem exactly.
 #[derive(Clone, Debug)]
 pub struct DampedHolt(History);
 
-/// Smoothing constants that are tried.
+/// The grid of smoothing constants.
 const RATES: [f64; 11] = [0.01, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 0.99];
-/// Damping factors that are tried.
+/// The grid of damping factors.
 const DAMPINGS: [f64; 5] = [0.8, 0.85, 0.9, 0.95, 0.995];
 
 impl DampedHolt {
@@ -127,42 +134,42 @@ struct Constants {
 
 /// Advances three filters by one step and returns their errors. The first tracks the data. The others get
 /// zero input and start at unit level and unit trend, which gives the sensitivity to the initial state.
-fn step(c: Constants, value: f64, levels: &mut [f64; 3], trends: &mut [f64; 3]) -> [f64; 3] {
+fn step(constants: Constants, value: f64, levels: &mut [f64; 3], trends: &mut [f64; 3]) -> [f64; 3] {
     let values = [value, 0.0, 0.0];
-    std::array::from_fn(|at| {
-        let forecast = levels[at] + c.damping * trends[at];
-        let error = values[at] - forecast;
-        levels[at] = forecast + c.level * error;
-        trends[at] = c.damping * trends[at] + c.level * c.trend * error;
+    std::array::from_fn(|filter| {
+        let forecast = levels[filter] + constants.damping * trends[filter];
+        let error = values[filter] - forecast;
+        levels[filter] = forecast + constants.level * error;
+        trends[filter] = constants.damping * trends[filter] + constants.level * constants.trend * error;
         error
     })
 }
 
 /// Returns the squared error, final level and final trend for the optimal initial state.
-fn holt(seen: &[f64], c: Constants) -> (f64, f64, f64) {
+fn holt(window: &[f64], constants: Constants) -> (f64, f64, f64) {
     let (mut levels, mut trends) = ([0.0, 1.0, 0.0], [0.0, 0.0, 1.0]);
     let mut products = [[0.0; 3]; 3];
-    for value in seen {
-        let errors = step(c, *value, &mut levels, &mut trends);
+    for value in window {
+        let errors = step(constants, *value, &mut levels, &mut trends);
         for (row, left) in products.iter_mut().zip(errors) {
             row.iter_mut().zip(errors).for_each(|(sum, right)| *sum += left * right);
         }
     }
-    // Error = e0 + l e1 + t e2; the normal equations of l and t.
-    let [[all, first, second], [_, a, b], [_, _, d]] = products;
+    // The error is e0 + l e1 + t e2 for initial level l and trend t. Solve the normal equations for l and t.
+    let [[data_squares, level_cross, trend_cross], [_, a, b], [_, _, d]] = products;
     let determinant = a * d - b * b;
     let (level, trend) = if determinant.abs() > 1e-9 * (a * d).max(1e-300) {
-        ((b * second - d * first) / determinant, (b * first - a * second) / determinant)
+        ((b * trend_cross - d * level_cross) / determinant, (b * level_cross - a * trend_cross) / determinant)
     } else {
-        (-first / a.max(1e-300), 0.0)
+        (-level_cross / a.max(1e-300), 0.0)
     };
-    let squares = all
-        + 2.0 * (level * first + trend * second)
+    let squares = data_squares
+        + 2.0 * (level * level_cross + trend * trend_cross)
         + level * level * a
         + 2.0 * level * trend * b
         + trend * trend * d;
-    let end = |parts: [f64; 3]| parts[0] + level * parts[1] + trend * parts[2];
-    (squares, end(levels), end(trends))
+    let final_state = |parts: [f64; 3]| parts[0] + level * parts[1] + trend * parts[2];
+    (squares, final_state(levels), final_state(trends))
 }
 
 impl Forecaster for DampedHolt {
@@ -170,20 +177,20 @@ impl Forecaster for DampedHolt {
         "holt"
     }
 
-    fn observe(&mut self, seen: Interval) {
-        self.0.observe(seen);
+    fn observe(&mut self, interval: Interval) {
+        self.0.observe(interval);
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
-        let seen = self.0.newest(usize::MAX);
-        if seen.len() < 4 || seen.iter().all(|count| *count == seen[0]) {
+        let window = self.0.newest(usize::MAX);
+        if window.len() < 4 || window.iter().all(|count| *count == window[0]) {
             return self.0.repeat(horizon);
         }
         let mut best = (f64::INFINITY, 0.0, 0.0, 0.0);
         for level in RATES {
             for trend in RATES {
                 for damping in DAMPINGS {
-                    let (squares, last, slope) = holt(&seen, Constants { level, trend, damping });
+                    let (squares, last, slope) = holt(&window, Constants { level, trend, damping });
                     if squares < best.0 - 1e-9 {
                         best = (squares, last, slope, damping);
                     }

@@ -12,18 +12,18 @@ fn error(name: &str, history: usize, horizon: usize) -> f64 {
     error_after(name, history, history, horizon)
 }
 
-fn error_after(name: &str, looks_back: usize, history: usize, horizon: usize) -> f64 {
-    let settings = Settings { history: Some(looks_back), ..Settings::default() };
+fn error_after(name: &str, window: usize, warm_up: usize, horizon: usize) -> f64 {
+    let settings = Settings { warm_up: Some(window), ..Settings::default() };
     let mut forecaster = Kind::named(name).unwrap().make(&settings).unwrap();
-    score(forecaster.as_mut(), &p3().intervals, &Scoring::published(history, horizon)).error
+    score(forecaster.as_mut(), &p3().intervals, &Scoring::published(warm_up, horizon)).error
 }
 
 #[test]
-fn errors_on_the_p3_trace_are_the_measured_ones() {
+fn errors_on_the_p3_trace_match_the_reference() {
     let exact = [(8, 1.742), (12, 2.288)];
     for (length, expected) in exact {
-        let found = error("persistence", length, length);
-        assert!((found - expected).abs() <= 0.0006, "persistence {length}: {found}, not {expected}");
+        let actual = error("persistence", length, length);
+        assert!((actual - expected).abs() <= 0.0006, "persistence {length}: {actual}, not {expected}");
     }
     let table = [
         ("smoothing", 1.74, 2.29),
@@ -33,14 +33,17 @@ fn errors_on_the_p3_trace_are_the_measured_ones() {
         ("arima-nodrift", 1.92, 2.41),
         ("parcae", 2.08, 2.74),
     ];
-    for (name, eight, twelve) in table {
-        for (length, expected) in [(8, eight), (12, twelve)] {
-            let found = error(name, length, length);
-            assert!((found / expected - 1.0).abs() < 0.05, "{name} {length}: {found}, not {expected}");
+    for (name, at_horizon_8, at_horizon_12) in table {
+        for (length, expected) in [(8, at_horizon_8), (12, at_horizon_12)] {
+            let actual = error(name, length, length);
+            assert!((actual / expected - 1.0).abs() < 0.05, "{name} {length}: {actual}, not {expected}");
         }
     }
-    let three = (error_after("mean", 3, 8, 8), error_after("mean", 3, 12, 12));
-    assert!((three.0 / 2.08 - 1.0).abs() < 0.05 && (three.1 / 2.55 - 1.0).abs() < 0.05, "{three:?}");
+    let window_of_3 = (error_after("mean", 3, 8, 8), error_after("mean", 3, 12, 12));
+    assert!(
+        (window_of_3.0 / 2.08 - 1.0).abs() < 0.05 && (window_of_3.1 / 2.55 - 1.0).abs() < 0.05,
+        "{window_of_3:?}"
+    );
 }
 
 /// Returns the scores of `name` on minutes 330 to 682, after observing the earlier ones.
@@ -51,19 +54,30 @@ fn second_half(name: &str) -> Score {
 
 #[test]
 fn probabilistic_forecast_beats_point_forecasts() {
-    let (ours, last) = (second_half("hazard"), second_half("persistence"));
-    assert!((last.mean_crps() - last.error).abs() < 1e-9, "a certain forecast's CRPS is its error");
-    assert!(ours.mean_crps() < 0.85 * last.mean_crps(), "{} {}", ours.mean_crps(), last.mean_crps());
-    assert!(ours.error < 1.06 * last.error, "{} {}", ours.error, last.error);
-    let (half, most) = ours.mean_coverage();
-    assert!((0.5..0.75).contains(&half) && (0.85..0.97).contains(&most), "{half} {most}");
+    let (hazard, persistence) = (second_half("hazard"), second_half("persistence"));
+    assert!(
+        (persistence.mean_crps() - persistence.error).abs() < 1e-9,
+        "the CRPS of a point forecast equals its error"
+    );
+    assert!(
+        hazard.mean_crps() < 0.85 * persistence.mean_crps(),
+        "{} {}",
+        hazard.mean_crps(),
+        persistence.mean_crps()
+    );
+    assert!(hazard.error < 1.06 * persistence.error, "{} {}", hazard.error, persistence.error);
+    let (coverage_50, coverage_90) = hazard.mean_coverage();
+    assert!(
+        (0.5..0.75).contains(&coverage_50) && (0.85..0.97).contains(&coverage_90),
+        "{coverage_50} {coverage_90}"
+    );
     for name in ["arima", "parcae", "holt", "mean"] {
-        assert!(ours.mean_crps() < second_half(name).mean_crps(), "{name}");
+        assert!(hazard.mean_crps() < second_half(name).mean_crps(), "{name}");
     }
 }
 
 #[test]
-fn every_forecaster_is_sane_on_every_trace() {
+fn every_forecaster_returns_valid_distributions() {
     let quiet = Availability::from_counts(60_000, &[5; 40]);
     let zero = Availability::from_counts(60_000, &[0; 40]);
     let jumps: Vec<u32> = (0..60).map(|at| if at % 7 < 3 { 1000 } else { 0 }).collect();
@@ -75,7 +89,7 @@ fn every_forecaster_is_sane_on_every_trace() {
                 let settings = Settings { history, ..Settings::default() };
                 let mut forecaster = kind.make(&settings).unwrap();
                 assert_eq!(forecaster.name(), kind.name);
-                assert_eq!(forecaster.counts(3), [0, 0, 0], "{}: before anything was seen", kind.name);
+                assert_eq!(forecaster.counts(3), [0, 0, 0], "{}: before the first observation", kind.name);
                 for (at, interval) in trace.intervals.iter().enumerate() {
                     forecaster.observe(*interval);
                     let horizon = if at < 60 { at % 9 } else { 0 };
@@ -85,17 +99,17 @@ fn every_forecaster_is_sane_on_every_trace() {
                 let outlook = forecaster.outlook(now, 12);
                 assert_eq!(outlook.len(), 12);
                 for next in &outlook {
-                    for chances in [&next.lost, &next.gained] {
+                    for probabilities in [&next.lost, &next.gained] {
                         assert!(
-                            (chances.iter().sum::<f64>() - 1.0).abs() < 1e-9,
-                            "{}: {chances:?}",
+                            (probabilities.iter().sum::<f64>() - 1.0).abs() < 1e-9,
+                            "{}: {probabilities:?}",
                             kind.name
                         );
-                        assert!(chances.iter().all(|chance| *chance >= 0.0));
+                        assert!(probabilities.iter().all(|chance| *chance >= 0.0));
                     }
                 }
-                for chances in distributions(now, forecaster.ceiling(), &outlook) {
-                    assert!((chances.iter().sum::<f64>() - 1.0).abs() < 1e-9, "{}", kind.name);
+                for probabilities in distributions(now, forecaster.ceiling(), &outlook) {
+                    assert!((probabilities.iter().sum::<f64>() - 1.0).abs() < 1e-9, "{}", kind.name);
                 }
             }
         }
@@ -106,7 +120,7 @@ fn every_forecaster_is_sane_on_every_trace() {
 }
 
 #[test]
-fn nothing_above_the_capacity_is_predicted() {
+fn forecasts_respect_the_capacity() {
     for kind in FORECASTERS {
         let mut forecaster = kind.make(&Settings { capacity: Some(32), ..Settings::default() }).unwrap();
         for interval in &p3().intervals {
@@ -142,16 +156,16 @@ fn autoregression_recovers_its_parameters() {
         value = 0.6 * value + rng.normal();
         differences.push(value + 0.25);
     }
-    let found = Autoregression::fit(&differences, true);
-    assert!((found.slope - 0.6).abs() < 0.02 && (found.mean - 0.25).abs() < 0.1, "{found:?}");
+    let actual = Autoregression::fit(&differences, true);
+    assert!((actual.slope - 0.6).abs() < 0.02 && (actual.mean - 0.25).abs() < 0.1, "{actual:?}");
     let mean = differences.iter().sum::<f64>() / differences.len() as f64;
-    assert!((found.mean - mean).abs() < 0.001, "{found:?}, mean {mean}");
+    assert!((actual.mean - mean).abs() < 0.001, "{actual:?}, mean {mean}");
     let path = Autoregression { slope: 0.5, mean: 1.0 }.path(10.0, 3.0, 3);
     assert_eq!(path, [12.0, 13.5, 14.75]);
 }
 
 #[test]
-fn a_hazard_learns_the_rates_of_a_trace_and_its_ceiling() {
+fn hazard_learns_event_rates_and_the_ceiling() {
     let generator = Batched { removal_chance: 0.3, addition_chance: 0.5, ..Batched::fit(&p3(), 32) };
     let trace = generator.generate(4000, 9);
     let mut hazard = Hazard::new(&Settings::default());
@@ -166,28 +180,28 @@ fn a_hazard_learns_the_rates_of_a_trace_and_its_ceiling() {
     assert_eq!(saturated.ceiling(), Some(32));
     let full = &saturated.outlook(32, 1)[0].gained;
     assert!(full[1..].iter().all(|chance| *chance < 1e-12), "no arrivals at capacity: {full:?}");
-    assert!(saturated.outlook(32, 4)[3].gained[0] > 0.9, "later there may be a little room");
-    let seen = saturated.outlook(1, 3);
+    assert!(saturated.outlook(32, 4)[3].gained[0] > 0.9, "preemptions may free some capacity later");
+    let outlooks = saturated.outlook(1, 3);
     assert!(
-        seen[0].lost[2..].iter().all(|chance| *chance == 0.0),
-        "preemptions cannot exceed the machine count: {seen:?}"
+        outlooks[0].lost[2..].iter().all(|chance| *chance == 0.0),
+        "preemptions cannot exceed the machine count: {outlooks:?}"
     );
 }
 
 #[test]
 fn regime_change_is_detected() {
     let calm = Batched { removal_chance: 0.02, addition_chance: 0.02, ..Batched::fit(&p3(), 64) };
-    let wild = Batched { removal_chance: 0.5, addition_chance: 0.5, ..calm.clone() };
+    let volatile = Batched { removal_chance: 0.5, addition_chance: 0.5, ..calm.clone() };
     let mut alarms = 0;
     for seed in 0..20 {
         let mut hazard = Hazard::new(&Settings::default());
         calm.generate(600, seed).intervals.iter().for_each(|interval| hazard.observe(*interval));
         alarms += hazard.changes().0;
         let before = hazard.changes().0;
-        wild.generate(60, seed).intervals[1..].iter().for_each(|interval| hazard.observe(*interval));
+        volatile.generate(60, seed).intervals[1..].iter().for_each(|interval| hazard.observe(*interval));
         assert!(hazard.changes().0 > before, "seed {seed}");
-        let chance = 1.0 - hazard.outlook(20, 1)[0].lost[0];
-        assert!(chance > 0.15, "seed {seed}: {chance} an hour after the change");
+        let probability = 1.0 - hazard.outlook(20, 1)[0].lost[0];
+        assert!(probability > 0.15, "seed {seed}: {probability} an hour after the change");
     }
     assert!(alarms <= 10, "{alarms} false alarms in 12,000 calm intervals");
 }

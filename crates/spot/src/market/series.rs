@@ -27,7 +27,7 @@ pub struct PriceSeries {
     /// (seconds, dollars per hour) for each zone, sorted by time and never empty.
     zones: BTreeMap<String, Vec<(f64, f64)>>,
     /// The Unix time of second 0, if the rows have dates.
-    dated: Option<f64>,
+    start_unix: Option<f64>,
     notes: Vec<String>,
 }
 
@@ -62,15 +62,15 @@ impl PriceSeries {
     pub fn read(reader: impl BufRead, name: &str) -> Result<PriceSeries> {
         let (text, notes) = read_text(reader, name)?;
         let table = Table::new(&text, name)?;
-        let invalid = |at: usize, invalid: String| Error::data(format!("{name}:{at}: {invalid}"));
-        let (at, head) = table.first_line();
-        if head.is_empty() {
+        let invalid = |line: usize, invalid: String| Error::data(format!("{name}:{line}: {invalid}"));
+        let (line, header) = table.first_line();
+        if header.is_empty() {
             return Err(Error::data(format!("{name}: no rows; {FORMAT_HINT}")));
         }
         if table.names().is_empty() {
-            return Err(invalid(at, format!("`{}` is not a header; {FORMAT_HINT}", excerpt(head))));
+            return Err(invalid(line, format!("`{}` is not a header; {FORMAT_HINT}", excerpt(header))));
         }
-        let columns = columns(table.names()).map_err(|text| invalid(at, text))?;
+        let columns = columns(table.names()).map_err(|text| invalid(line, text))?;
         let mut rows = Vec::new();
         for fields in table.rows() {
             let fields = fields?;
@@ -91,17 +91,17 @@ impl PriceSeries {
         Ok(series)
     }
 
-    fn sorted(mut rows: Vec<Row>, from_first: bool) -> PriceSeries {
+    fn sorted(mut rows: Vec<Row>, is_dated: bool) -> PriceSeries {
         let mut notes = Vec::new();
-        let times = |count: usize| format!("{count} row{}", if count == 1 { "" } else { "s" });
-        let back = rows.windows(2).filter(|pair| pair[1].seconds < pair[0].seconds).count();
-        if back > 0 {
-            notes.push(format!("the prices go back in time at {}; sorted", times(back)));
+        let row_count = |count: usize| format!("{count} row{}", if count == 1 { "" } else { "s" });
+        let out_of_order = rows.windows(2).filter(|pair| pair[1].seconds < pair[0].seconds).count();
+        if out_of_order > 0 {
+            notes.push(format!("the prices go back in time at {}; sorted", row_count(out_of_order)));
             // The sort is stable, so the last duplicate stays last.
             rows.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
         }
-        let start = if from_first { rows.first().map_or(0.0, |row| row.seconds) } else { 0.0 };
-        let read = rows.len();
+        let start = if is_dated { rows.first().map_or(0.0, |row| row.seconds) } else { 0.0 };
+        let total = rows.len();
         let mut zones: BTreeMap<String, Vec<(f64, f64)>> = BTreeMap::new();
         for Row { seconds, zone, dollars } in rows {
             let prices = zones.entry(zone).or_default();
@@ -110,14 +110,14 @@ impl PriceSeries {
                 None => prices.push((seconds - start, dollars)),
             }
         }
-        let kept: usize = zones.values().map(Vec::len).sum();
-        if kept < read {
+        let unique: usize = zones.values().map(Vec::len).sum();
+        if unique < total {
             notes.push(format!(
                 "found {} with a duplicate zone and time; using the last price",
-                times(read - kept)
+                row_count(total - unique)
             ));
         }
-        PriceSeries { zones, dated: from_first.then_some(start), notes }
+        PriceSeries { zones, start_unix: is_dated.then_some(start), notes }
     }
 
     /// Aligns dated prices with a run that started at Unix time `unix`.
@@ -130,9 +130,9 @@ impl PriceSeries {
     /// assert_eq!(series.mean("", 0.0, 60.0), Some(1.5));
     /// ```
     pub fn begun_at(mut self, unix: f64) -> PriceSeries {
-        if let Some(start) = &mut self.dated {
-            let later = std::mem::replace(start, unix) - unix;
-            self.zones.values_mut().flatten().for_each(|(seconds, _)| *seconds += later);
+        if let Some(start) = &mut self.start_unix {
+            let shift = std::mem::replace(start, unix) - unix;
+            self.zones.values_mut().flatten().for_each(|(seconds, _)| *seconds += shift);
         }
         self
     }
@@ -145,8 +145,10 @@ impl PriceSeries {
     /// Returns the price zone for a machine in `zone`, or `None` if it is missing or ambiguous. Prices
     /// without zones apply to all machines, and a single zone's prices also apply to machines without a zone.
     pub fn zone_of(&self, zone: Option<&str>) -> Option<&str> {
-        let is_only = self.zones.len() == 1;
-        self.zones().find(|own| zone == Some(own) || (is_only && (own.is_empty() || zone.is_none())))
+        let has_one_zone = self.zones.len() == 1;
+        self.zones().find(|priced_zone| {
+            zone == Some(priced_zone) || (has_one_zone && (priced_zone.is_empty() || zone.is_none()))
+        })
     }
 
     /// Returns user-facing notes on corrections made while reading.
@@ -159,17 +161,17 @@ impl PriceSeries {
     pub fn mean(&self, zone: &str, from_s: f64, to_s: f64) -> Option<f64> {
         let prices = self.zones.get(zone)?;
         let first = prices.partition_point(|price| price.0 <= from_s).saturating_sub(1);
-        let mut now = (from_s, prices[first].1);
+        let mut current = (from_s, prices[first].1);
         let mut sum = 0.0;
         for &(seconds, dollars) in prices[first + 1..].iter().take_while(|price| price.0 < to_s) {
             let seconds = seconds.max(from_s);
-            sum += (seconds - now.0) * now.1;
-            now = (seconds, dollars);
+            sum += (seconds - current.0) * current.1;
+            current = (seconds, dollars);
         }
-        if now.0 == from_s {
-            return Some(now.1); // Return a constant price exactly, without rounding.
+        if current.0 == from_s {
+            return Some(current.1); // Return a constant price exactly, without rounding.
         }
-        Some((sum + (to_s - now.0) * now.1) / (to_s - from_s))
+        Some((sum + (to_s - current.0) * current.1) / (to_s - from_s))
     }
 }
 
@@ -179,7 +181,7 @@ const FORMAT_HINT: &str =
 
 fn columns(names: &[String]) -> std::result::Result<Columns, String> {
     let names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase().replace(' ', "_")).collect();
-    let at = |expected: &str| names.iter().position(|name| name == expected);
+    let position = |expected: &str| names.iter().position(|name| name == expected);
     // Reject other columns: they might distinguish instance types, whose prices must not be mixed.
     let known = [
         "seconds",
@@ -196,11 +198,11 @@ fn columns(names: &[String]) -> std::result::Result<Columns, String> {
     let unexpected = names.iter().enumerate().find(|(index, name)| {
         !known.contains(&name.as_str()) || names[..*index].contains(name) // Duplicate column.
     });
-    let time = at("seconds").xor(at("date"));
-    match (unexpected, time, at("dollars_per_hour")) {
+    let time = position("seconds").xor(position("date"));
+    match (unexpected, time, position("dollars_per_hour")) {
         (None, Some(time), Some(price)) => {
-            let is_date = at("date").is_some();
-            Ok(Columns { count: names.len(), time, is_date, zone: at("zone"), price })
+            let is_date = position("date").is_some();
+            Ok(Columns { count: names.len(), time, is_date, zone: position("zone"), price })
         }
         (Some((_, name)), ..) => {
             Err(format!("column `{}` is unknown or duplicated; {FORMAT_HINT}", excerpt(name)))
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_price_holds_until_the_next_of_its_zone() {
+    fn price_applies_until_the_next_in_its_zone() {
         let rows = "zone,dollars_per_hour,seconds\n# of two zones\na,1,100\nb,5,0\na,2,160\n\na,4,200\n";
         let series = read(rows).unwrap();
         assert_eq!(series.zones().collect::<Vec<_>>(), ["a", "b"]);

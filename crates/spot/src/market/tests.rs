@@ -20,10 +20,10 @@ fn machines_are_priced_by_zone_and_rented_cheapest_first() {
     let (trace, zones) = events("0,add,x,a\n0,add,y,b\n10,add,z,b\n60000,remove,y\n120000,add,y,a\n");
     let market =
         Market::new(Some(&prices(PRICES)), &trace, Some(&zones), DOLLARS, Supply::default()).unwrap();
-    let all: Vec<f64> = market.bills().iter().map(Bill::of_all).collect();
-    assert_eq!(all, [1.0 + 2.0 * 2.0, 1.0 + 0.5, 2.0 * 1.0 + 0.5]); // y returns in a different zone.
-    let one: Vec<f64> = market.bills().iter().map(|bill| bill.dollars_per_hour(1)).collect();
-    assert_eq!(one, [1.0, 0.5, 0.5]);
+    let total_cost: Vec<f64> = market.bills().iter().map(Bill::of_all).collect();
+    assert_eq!(total_cost, [1.0 + 2.0 * 2.0, 1.0 + 0.5, 2.0 * 1.0 + 0.5]); // y returns in a different zone.
+    let cheapest_machine: Vec<f64> = market.bills().iter().map(|bill| bill.dollars_per_hour(1)).collect();
+    assert_eq!(cheapest_machine, [1.0, 0.5, 0.5]);
 }
 
 #[test]
@@ -40,15 +40,15 @@ fn on_demand_and_booting_machines_are_charged() {
 #[test]
 fn ambiguous_prices_are_rejected() {
     let (trace, zones) = events("0,add,x,a\n0,add,y,c\n");
-    let (bare, none) = events("0,add,x\n");
-    let (mixed, some) = events("0,add,x,a\n0,add,y\n");
+    let (unzoned, no_zones) = events("0,add,x\n");
+    let (mixed, partial_zones) = events("0,add,x,a\n0,add,y\n");
     let build = |text: &str, trace, zones| {
         Market::new(Some(&prices(text)), trace, Some(zones), DOLLARS, Supply::default())
     };
     for (result, expected) in [
         (build(PRICES, &trace, &zones), "zone c of the trace has no price; prices are available for a, b"),
-        (build(PRICES, &bare, &none), "the prices cover zones a, b, but the trace has no zones"),
-        (build(PRICES, &mixed, &some), "some machines of the trace have a zone and others do not"),
+        (build(PRICES, &unzoned, &no_zones), "the prices cover zones a, b, but the trace has no zones"),
+        (build(PRICES, &mixed, &partial_zones), "some machines of the trace have a zone and others do not"),
     ] {
         let error = result.unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
@@ -56,7 +56,7 @@ fn ambiguous_prices_are_rejected() {
     // Prices without zones apply to any trace, and a single zone's prices apply to a trace without zones.
     for (text, trace, zones) in [
         ("seconds,dollars_per_hour\n0,4\n", &trace, &zones),
-        ("seconds,zone,dollars_per_hour\n0,q,4\n", &bare, &none),
+        ("seconds,zone,dollars_per_hour\n0,q,4\n", &unzoned, &no_zones),
     ] {
         let market = build(text, trace, zones).unwrap();
         assert_eq!(market.bills()[0].of_all(), 4.0 * f64::from(trace.intervals[0].after()));

@@ -4,6 +4,7 @@ use crate::{Error, Result};
 
 /// A method of partitioning layers into stages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "Partition")]
 pub enum Cut {
     /// Minimizes the time of the slowest stage.
     #[default]
@@ -17,28 +18,28 @@ impl Cut {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] for any other value.
-    pub fn from_word(word: &str) -> Result<Cut> {
-        match word {
+    pub fn from_word(name: &str) -> Result<Cut> {
+        match name {
             "balanced" => Ok(Cut::Balanced),
             "even" => Ok(Cut::Even),
-            _ => Err(Error::usage(format!("cut {word} is invalid: expected balanced or even"))),
+            _ => Err(Error::usage(format!("cut {name} is invalid: expected balanced or even"))),
         }
     }
 
-    /// Returns stage boundaries for each depth from 1 to `deepest`. Entry p - 1 has p + 1 ascending
-    /// boundaries, from 0 to the number of layers. Weights must be nonnegative, and `deepest` must not exceed
+    /// Returns stage boundaries for each depth from 1 to `max_depth`. Entry p - 1 has p + 1 ascending
+    /// boundaries, from 0 to the number of layers. Weights must be nonnegative, and `max_depth` must not exceed
     /// their number.
-    pub(crate) fn all(self, weights: &[f64], deepest: usize) -> Vec<Vec<usize>> {
+    pub(crate) fn boundaries_by_depth(self, weights: &[f64], max_depth: usize) -> Vec<Vec<usize>> {
         match self {
-            Cut::Balanced => balanced(weights, deepest),
-            Cut::Even => (1..=deepest).map(|stages| even(weights.len(), stages)).collect(),
+            Cut::Balanced => balanced(weights, max_depth),
+            Cut::Even => (1..=max_depth).map(|stages| even(weights.len(), stages)).collect(),
         }
     }
 }
 
 fn even(layers: usize, stages: usize) -> Vec<usize> {
-    let (each, left) = (layers / stages, layers % stages);
-    (0..=stages).map(|stage| stage * each + stage.min(left)).collect()
+    let (per_stage, remainder) = (layers / stages, layers % stages);
+    (0..=stages).map(|stage| stage * per_stage + stage.min(remainder)).collect()
 }
 
 /// Partitions by dynamic programming in O(stages x layers x log layers).
@@ -47,19 +48,21 @@ fn even(layers: usize, stages: usize) -> Vec<usize> {
 /// over i of `max(best[p - 1][i], weight of layers i..j)`. The first term increases with i and the second
 /// decreases, so the minimum lies where they cross. Ties go to the smallest i, which gives extra layers to
 /// later stages because they hold fewer micro-batches.
-fn balanced(weights: &[f64], deepest: usize) -> Vec<Vec<usize>> {
+fn balanced(weights: &[f64], max_depth: usize) -> Vec<Vec<usize>> {
     let mut prefix = vec![0.0];
     for weight in weights {
         prefix.push(prefix[prefix.len() - 1] + weight);
     }
     let layers = weights.len();
     let mut best = prefix.clone();
-    let mut starts: Vec<Vec<usize>> = vec![vec![0; layers + 1]]; // where the last of p + 1 stages starts
-    for stage in 1..deepest {
+    // `starts[p][j]` is the first layer of the last of p + 1 stages over the first j layers.
+    let mut starts: Vec<Vec<usize>> = vec![vec![0; layers + 1]];
+    for stage in 1..max_depth {
         let (mut next, mut from) = (vec![f64::INFINITY; layers + 1], vec![0; layers + 1]);
         for end in stage + 1..=layers {
-            // starts from `stage` to `end - 1` leave no stage empty
-            let crossing = stage + partition(stage, end, |start| best[start] < prefix[end] - prefix[start]);
+            // Starts from `stage` to `end - 1` leave no stage empty.
+            let crossing =
+                stage + partition_point(stage, end, |start| best[start] < prefix[end] - prefix[start]);
             let candidates = [crossing.saturating_sub(1).max(stage), crossing.min(end - 1)];
             for start in candidates {
                 let heaviest = best[start].max(prefix[end] - prefix[start]);
@@ -71,11 +74,11 @@ fn balanced(weights: &[f64], deepest: usize) -> Vec<Vec<usize>> {
         best = next;
         starts.push(from);
     }
-    (1..=deepest).map(|stages| bounds(&starts[..stages], layers)).collect()
+    (1..=max_depth).map(|stages| bounds(&starts[..stages], layers)).collect()
 }
 
 /// Returns the length of the prefix of `low..high` for which `before` holds.
-fn partition(low: usize, high: usize, before: impl Fn(usize) -> bool) -> usize {
+fn partition_point(low: usize, high: usize, before: impl Fn(usize) -> bool) -> usize {
     let (mut from, mut to) = (low, high);
     while from < to {
         let middle = from + (to - from) / 2;

@@ -13,7 +13,7 @@ const MAX_ROWS: usize = 1_000_000;
 pub struct Measured {
     /// Pipelines and stages.
     pub layout: Layout,
-    /// Milliseconds.
+    /// Duration of the iteration, in milliseconds.
     pub iteration_ms: f64,
 }
 
@@ -25,11 +25,11 @@ impl Measured {
     /// Returns [`Error::Data`] if a row is invalid or the file has no rows for `model`.
     pub fn read(input: impl BufRead, name: &str, model: &str) -> Result<Vec<Measured>> {
         let mut rows = Vec::new();
-        for (number, line) in input.lines().enumerate() {
-            let location = format!("{name}:{}", number + 1);
+        for (line_index, line) in input.lines().enumerate() {
+            let location = format!("{name}:{}", line_index + 1);
             let line = line.map_err(|error| Error::data(format!("{location}: {error}")))?;
             let fields: Vec<&str> = line.split(',').map(str::trim).collect();
-            if number == 0 && fields.first() == Some(&"model")
+            if line_index == 0 && fields.first() == Some(&"model")
                 || line.trim().is_empty()
                 || line.starts_with('#')
             {
@@ -43,7 +43,7 @@ impl Measured {
                     ))
                 })?);
             }
-            if number >= MAX_ROWS {
+            if line_index >= MAX_ROWS {
                 return Err(Error::data(format!("{location}: more than {MAX_ROWS} rows")));
             }
         }
@@ -93,9 +93,9 @@ pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Re
         let settings = Settings { compute_scale, ..*settings };
         rows.iter().map(|row| Ok(layout(table, &settings, row.layout)?.iteration_ms)).collect()
     };
-    let deepest = table.layers.len() as u32;
+    let max_depth = table.layers.len() as u32;
     let (usable, mut refused): (Vec<Measured>, Vec<Measured>) =
-        measured.iter().partition(|row| row.layout.stages <= deepest && !row.layout.is_idle());
+        measured.iter().partition(|row| row.layout.stages <= max_depth && !row.layout.is_idle());
     let times = simulate(settings.compute_scale, &usable)?;
     let (fitting, too_large): (Vec<_>, Vec<_>) =
         usable.into_iter().zip(times).partition(|(_, ms)| ms.is_some());
@@ -111,13 +111,13 @@ pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Re
         errors.sort_by(f64::total_cmp);
         Ok((times, errors))
     };
-    let mut found = (f64::INFINITY, 1.0);
+    let mut best = (f64::INFINITY, 1.0);
     let mut try_scale = |scale: f64| -> Result<f64> {
         let error = median(&errors(scale)?.1);
-        if error < found.0 {
-            found = (error, scale);
+        if error < best.0 {
+            best = (error, scale);
         }
-        Ok(found.1)
+        Ok(best.1)
     };
     let mut coarse = 1.0;
     for step in 0..=160 {
@@ -126,10 +126,10 @@ pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Re
     for step in -20..=20 {
         try_scale(coarse * 1.0025f64.powi(step))?;
     }
-    let (times, errors) = errors(found.1)?;
+    let (times, errors) = errors(best.1)?;
     Ok(Fit {
-        compute_scale: found.1,
-        median_error: found.0,
+        compute_scale: best.1,
+        median_error: best.0,
         worst_error: errors[errors.len() - 1],
         rank_correlation: spearman(&times, &rows),
         by_pipelines: by_pipelines(&times, &rows),
@@ -148,8 +148,8 @@ fn spearman(times: &[f64], rows: &[Measured]) -> f64 {
     let (a, b) = (ranks(times), ranks(&measured));
     let mean = (a.len() as f64 + 1.0) / 2.0;
     let products = |x: &[f64], y: &[f64]| x.iter().zip(y).map(|(x, y)| (x - mean) * (y - mean)).sum::<f64>();
-    let spread = (products(&a, &a) * products(&b, &b)).sqrt();
-    if spread == 0.0 { 0.0 } else { products(&a, &b) / spread }
+    let norm = (products(&a, &a) * products(&b, &b)).sqrt();
+    if norm == 0.0 { 0.0 } else { products(&a, &b) / norm }
 }
 
 /// Returns 1-based ranks, averaging ties.
@@ -175,11 +175,11 @@ fn by_pipelines(times: &[f64], rows: &[Measured]) -> Vec<(u32, f64)> {
 
 fn regret(times: &[f64], rows: &[Measured]) -> Vec<(u32, f64)> {
     let max_machines = rows.iter().map(|row| row.layout.machines()).max().unwrap_or(0);
-    let at = |machines: u32| {
+    let regret_at = |machines: u32| {
         let fitting = || times.iter().zip(rows).filter(move |(_, row)| row.layout.machines() <= machines);
-        let picked = fitting().min_by(|a, b| a.0.total_cmp(b.0))?.1.iteration_ms;
+        let selected = fitting().min_by(|a, b| a.0.total_cmp(b.0))?.1.iteration_ms;
         let best = fitting().map(|(_, row)| row.iteration_ms).fold(f64::INFINITY, f64::min);
-        Some((machines, picked / best - 1.0))
+        Some((machines, selected / best - 1.0))
     };
-    (1..=max_machines).filter_map(at).collect()
+    (1..=max_machines).filter_map(regret_at).collect()
 }

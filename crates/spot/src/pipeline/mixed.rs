@@ -12,7 +12,7 @@
 //! A first stage with a tied embedding reduces over 2 D ranks. For a single depth, the result equals that of
 //! [`super::layout()`].
 
-use super::{LayerTable, Part, Settings, Stage, one_forward_one_backward};
+use super::{LayerTable, Settings, Stage, StageTotals, one_forward_one_backward};
 use crate::{Layout, Run};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// An iteration of pipelines of one or two depths.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mixed {
-    /// Milliseconds.
+    /// Duration of the iteration, in milliseconds.
     pub iteration_ms: f64,
     /// Micro-batches per pipeline, for each depth of the layout.
     pub micro_batches: Vec<u32>,
@@ -28,11 +28,12 @@ pub struct Mixed {
 
 /// The stage boundaries and per-stage totals for one depth.
 struct Depth {
-    cuts: Vec<usize>,
-    parts: Vec<Part>,
+    boundaries: Vec<usize>,
+    stage_totals: Vec<StageTotals>,
 }
 
 /// A simulator of mixed layouts for one model, which caches each pipeline's schedule.
+#[doc(alias = "MixedLayoutSimulator")]
 pub struct Fleet<'t> {
     table: &'t LayerTable,
     settings: Settings,
@@ -44,14 +45,16 @@ pub struct Fleet<'t> {
 }
 
 impl<'t> Fleet<'t> {
-    /// Creates a simulator for depths up to `deepest`, capped at the number of layers.
-    pub fn new(table: &'t LayerTable, settings: &Settings, deepest: u32) -> Fleet<'t> {
-        let deepest = (deepest as usize).min(table.layers.len());
-        let depth = |cuts: Vec<usize>| {
-            let parts = cuts.windows(2).map(|ends| Part::of(&table.layers[ends[0]..ends[1]])).collect();
-            Depth { cuts, parts }
+    /// Creates a simulator for depths up to `max_depth`, capped at the number of layers.
+    pub fn new(table: &'t LayerTable, settings: &Settings, max_depth: u32) -> Fleet<'t> {
+        let max_depth = (max_depth as usize).min(table.layers.len());
+        let depth = |boundaries: Vec<usize>| {
+            let stage_totals =
+                boundaries.windows(2).map(|ends| StageTotals::new(&table.layers[ends[0]..ends[1]])).collect();
+            Depth { boundaries, stage_totals }
         };
-        let depths = settings.cut.all(&table.weights(), deepest).into_iter().map(depth).collect();
+        let depths =
+            settings.cut.boundaries_by_depth(&table.weights(), max_depth).into_iter().map(depth).collect();
         Fleet { table, settings: *settings, depths, ends: HashMap::new() }
     }
 
@@ -61,22 +64,24 @@ impl<'t> Fleet<'t> {
     }
 
     /// Returns the shortest iteration of `layout`, scaling the times of a pipeline of P stages by
-    /// `slower(P)`. Returns `None` if the layout does not fit in memory, is idle, or has more stages than
+    /// `slowdown(P)`. Returns `None` if the layout does not fit in memory, is idle, or has more stages than
     /// layers or more pipelines than micro-batches.
-    pub fn iteration(&mut self, layout: Layout, slower: impl Fn(u32) -> f64) -> Option<Mixed> {
+    pub fn iteration(&mut self, layout: Layout, slowdown: impl Fn(u32) -> f64) -> Option<Mixed> {
         let runs: Vec<Run> = layout.runs().collect();
         if runs.iter().any(|run| run.stages as usize > self.depths.len()) {
             return None;
         }
-        let all = self.micro_batches();
+        let total_micro_batches = self.micro_batches();
         let splits = match runs.as_slice() {
-            [run] => vec![vec![all.div_ceil(run.pipelines)]],
-            [low, high] if layout.all_pipelines() <= all => self.splits(*low, *high, &slower)?,
+            [run] => vec![vec![total_micro_batches.div_ceil(run.pipelines)]],
+            [shallow, deep] if layout.all_pipelines() <= total_micro_batches => {
+                self.splits(*shallow, *deep, &slowdown)?
+            }
             _ => return None,
         };
         let mut best: Option<Mixed> = None;
         for micro_batches in splits {
-            let iteration_ms = self.time(&runs, &micro_batches, &slower)?;
+            let iteration_ms = self.time(&runs, &micro_batches, &slowdown)?;
             if best.as_ref().is_none_or(|best| iteration_ms < best.iteration_ms) {
                 best = Some(Mixed { iteration_ms, micro_batches });
             }
@@ -85,17 +90,18 @@ impl<'t> Fleet<'t> {
     }
 
     /// Returns the micro-batch splits on either side of the point where both depths take equally long.
-    fn splits(&mut self, low: Run, high: Run, slower: &impl Fn(u32) -> f64) -> Option<Vec<Vec<u32>>> {
-        let all = self.micro_batches();
-        let other = |each: u32| (all - low.pipelines * each).div_ceil(high.pipelines);
-        let mut longest = |run: Run, each: u32| {
-            let ends = self.ends(run.stages, each)?;
-            Some(ends.iter().copied().fold(0.0, f64::max) * slower(run.stages))
+    fn splits(&mut self, shallow: Run, deep: Run, slowdown: &impl Fn(u32) -> f64) -> Option<Vec<Vec<u32>>> {
+        let total_micro_batches = self.micro_batches();
+        let deep_share =
+            |share: u32| (total_micro_batches - shallow.pipelines * share).div_ceil(deep.pipelines);
+        let mut finish_ms = |run: Run, share: u32| {
+            let ends = self.ends(run.stages, share)?;
+            Some(ends.iter().copied().fold(0.0, f64::max) * slowdown(run.stages))
         };
-        let (mut from, mut to) = (1, (all - 1) / low.pipelines); // The other depth gets at least one micro-batch.
+        let (mut from, mut to) = (1, (total_micro_batches - 1) / shallow.pipelines); // The other depth gets at least one micro-batch.
         while from < to {
             let middle = (from + to) / 2;
-            if longest(low, middle)? < longest(high, other(middle))? {
+            if finish_ms(shallow, middle)? < finish_ms(deep, deep_share(middle))? {
                 from = middle + 1
             } else {
                 to = middle
@@ -104,27 +110,27 @@ impl<'t> Fleet<'t> {
         Some(
             [from - 1, from]
                 .into_iter()
-                .filter(|&each| each > 0)
-                .map(|each| vec![each, other(each)])
+                .filter(|&share| share > 0)
+                .map(|share| vec![share, deep_share(share)])
                 .collect(),
         )
     }
 
     fn ends(&mut self, stages: u32, micro_batches: u32) -> Option<Arc<[f64]>> {
         let (table, settings) = (self.table, &self.settings);
-        let parts = &self.depths[stages as usize - 1].parts;
+        let stage_totals = &self.depths[stages as usize - 1].stage_totals;
         let simulate = || {
-            let mut work = Vec::with_capacity(parts.len());
-            for (index, part) in parts.iter().enumerate() {
+            let mut work = Vec::with_capacity(stage_totals.len());
+            for (index, totals) in stage_totals.iter().enumerate() {
                 let usage =
-                    part.memory(table, settings.recompute, (stages - index as u32).min(micro_batches));
+                    totals.memory(table, settings.recompute, (stages - index as u32).min(micro_batches));
                 if usage.gib > table.memory_gib {
                     return None;
                 }
-                let recompute_ms = if usage.recompute { part.forward_ms } else { 0.0 };
+                let recompute_ms = if usage.recompute { totals.forward_ms } else { 0.0 };
                 work.push(Stage {
-                    forward_ms: part.forward_ms * settings.compute_scale,
-                    backward_ms: (part.backward_ms + recompute_ms) * settings.compute_scale,
+                    forward_ms: totals.forward_ms * settings.compute_scale,
+                    backward_ms: (totals.backward_ms + recompute_ms) * settings.compute_scale,
                 });
             }
             Some(one_forward_one_backward(&work, micro_batches as usize, table.hop_ms()).into())
@@ -132,13 +138,13 @@ impl<'t> Fleet<'t> {
         self.ends.entry((stages, micro_batches)).or_insert_with(simulate).clone()
     }
 
-    fn time(&mut self, runs: &[Run], micro_batches: &[u32], slower: &impl Fn(u32) -> f64) -> Option<f64> {
+    fn time(&mut self, runs: &[Run], micro_batches: &[u32], slowdown: &impl Fn(u32) -> f64) -> Option<f64> {
         let mut ready = vec![0.0f64; self.table.layers.len()];
-        for (run, &each) in runs.iter().zip(micro_batches) {
-            let ends = self.ends(run.stages, each)?;
-            let cuts = &self.depths[run.stages as usize - 1].cuts;
-            for (bounds, end) in cuts.windows(2).zip(ends.iter()) {
-                let end = end * slower(run.stages);
+        for (run, &share) in runs.iter().zip(micro_batches) {
+            let ends = self.ends(run.stages, share)?;
+            let boundaries = &self.depths[run.stages as usize - 1].boundaries;
+            for (bounds, end) in boundaries.windows(2).zip(ends.iter()) {
+                let end = end * slowdown(run.stages);
                 ready[bounds[0]..bounds[1]].iter_mut().for_each(|ready| *ready = ready.max(end));
             }
         }
@@ -146,13 +152,14 @@ impl<'t> Fleet<'t> {
         let mut longest = 0.0f64;
         for run in runs {
             let depth = &self.depths[run.stages as usize - 1];
-            for (index, (bounds, part)) in depth.cuts.windows(2).zip(&depth.parts).enumerate() {
+            for (index, (bounds, totals)) in depth.boundaries.windows(2).zip(&depth.stage_totals).enumerate()
+            {
                 let tied = index == 0 && self.table.tied_embedding && run.stages > 1;
                 let ranks = pipelines * if tied { 2 } else { 1 };
-                let after = self.table.all_reduce_ms(part.parameters * 2.0, ranks)
-                    + part.optimizer_ms * self.settings.compute_scale;
+                let update_ms = self.table.all_reduce_ms(totals.parameters * 2.0, ranks)
+                    + totals.optimizer_ms * self.settings.compute_scale;
                 let ready = ready[bounds[0]..bounds[1]].iter().copied().fold(0.0, f64::max);
-                longest = longest.max(ready + after * slower(run.stages));
+                longest = longest.max(ready + update_ms * slowdown(run.stages));
             }
         }
         Some(longest)

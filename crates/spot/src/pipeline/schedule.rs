@@ -23,21 +23,22 @@ pub(crate) fn one_forward_one_backward(stages: &[Stage], micro_batches: usize, h
     // For each stage, the times at which its completed passes' outputs reach the adjacent stage.
     let mut forwards = vec![Vec::with_capacity(micro_batches); count];
     let mut backwards = vec![Vec::with_capacity(micro_batches); count];
-    let mut left = 2 * count * micro_batches;
-    while left > 0 {
+    let mut remaining_passes = 2 * count * micro_batches;
+    while remaining_passes > 0 {
         for stage in 0..count {
             let warm_up = (count - stage).min(micro_batches);
             loop {
-                let (f, b): (usize, usize) = (forwards[stage].len(), backwards[stage].len());
-                let forward = f < micro_batches && f < warm_up + b;
-                if !forward && b == micro_batches {
+                let (forward_count, backward_count): (usize, usize) =
+                    (forwards[stage].len(), backwards[stage].len());
+                let forward = forward_count < micro_batches && forward_count < warm_up + backward_count;
+                if !forward && backward_count == micro_batches {
                     break;
                 }
                 let input = match (forward, stage) {
                     (true, 0) => Some(0.0),
-                    (true, _) => forwards[stage - 1].get(f).copied(),
-                    (false, _) if stage + 1 == count => Some(0.0), // its own forward pass is done
-                    (false, _) => backwards[stage + 1].get(b).copied(),
+                    (true, _) => forwards[stage - 1].get(forward_count).copied(),
+                    (false, _) if stage + 1 == count => Some(0.0), // The last stage needs only its own forward pass.
+                    (false, _) => backwards[stage + 1].get(backward_count).copied(),
                 };
                 let Some(input) = input else { break };
                 let Stage { forward_ms, backward_ms } = stages[stage];
@@ -48,7 +49,7 @@ pub(crate) fn one_forward_one_backward(stages: &[Stage], micro_batches: usize, h
                 } else {
                     backwards[stage].push(arrival)
                 }
-                left -= 1;
+                remaining_passes -= 1;
             }
         }
     }

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 
 /// A layout that was not measured.
 #[derive(Clone, Debug, PartialEq)]
+#[doc(alias = "SimulatedLayout")]
 pub struct Shape {
     /// Pipelines of one or two depths.
     pub layout: Layout,
@@ -41,60 +42,63 @@ pub fn shapes(
             "machines {machines} is out of range: expected 1 to {MOST_MACHINES}"
         )));
     }
-    let mut fleet = Fleet::new(table, settings, machines);
-    let factors = Factors::new(&mut fleet, measured)?;
-    let deepest = machines.min(table.layers.len() as u32);
+    let mut simulator = Fleet::new(table, settings, machines);
+    let factors = SlowdownFactors::new(&mut simulator, measured)?;
+    let max_depth = machines.min(table.layers.len() as u32);
     let known: Vec<Layout> = measured.iter().map(|row| row.layout).collect();
-    let mut found = Vec::new();
-    for layout in layouts(factors.shallowest, deepest, machines) {
+    let mut simulated = Vec::new();
+    for layout in layouts(factors.min_depth, max_depth, machines) {
         if known.contains(&layout) {
             continue;
         }
         let pipelines = layout.all_pipelines();
-        if let Some(mixed) = fleet.iteration(layout, |stages| factors.ratio(pipelines, stages)) {
+        if let Some(mixed) = simulator.iteration(layout, |stages| factors.ratio(pipelines, stages)) {
             let samples_per_second = f64::from(table.global_batch) * 1e3 / mixed.iteration_ms;
-            found.push(Shape { layout, samples_per_second });
+            simulated.push(Shape { layout, samples_per_second });
         }
     }
-    found.sort_by_key(|shape| (shape.layout.machines(), shape.layout));
-    Ok(found)
+    simulated.sort_by_key(|shape| (shape.layout.machines(), shape.layout));
+    Ok(simulated)
 }
 
 /// Enumerates the layouts of one or two depths in `shallowest..=deepest` that fit on `machines`.
-fn layouts(shallowest: u32, deepest: u32, machines: u32) -> Vec<Layout> {
-    let mut all = Vec::new();
-    for low in shallowest..=deepest {
-        for pipelines in 1..=machines / low {
-            all.push(Layout::new(pipelines, low));
-            let left = machines - pipelines * low;
-            for high in low + 1..=deepest.min(left) {
-                all.extend((1..=left / high).map(|others| Layout::mixed((pipelines, low), (others, high))));
+fn layouts(min_depth: u32, max_depth: u32, machines: u32) -> Vec<Layout> {
+    let mut candidates = Vec::new();
+    for shallow in min_depth..=max_depth {
+        for pipelines in 1..=machines / shallow {
+            candidates.push(Layout::new(pipelines, shallow));
+            let spare = machines - pipelines * shallow;
+            for deep in shallow + 1..=max_depth.min(spare) {
+                candidates.extend(
+                    (1..=spare / deep)
+                        .map(|deep_pipelines| Layout::mixed((pipelines, shallow), (deep_pipelines, deep))),
+                );
             }
         }
     }
-    all
+    candidates
 }
 
 /// Ratios of measured to simulated time, by (pipelines, stages).
-struct Factors {
+struct SlowdownFactors {
     ratio: BTreeMap<(u32, u32), f64>,
     /// The median ratio for each number of pipelines.
     medians: BTreeMap<u32, f64>,
-    shallowest: u32,
+    min_depth: u32,
 }
 
-impl Factors {
-    fn new(fleet: &mut Fleet<'_>, measured: &[Measured]) -> Result<Factors> {
+impl SlowdownFactors {
+    fn new(simulator: &mut Fleet<'_>, measured: &[Measured]) -> Result<SlowdownFactors> {
         let mut ratio = BTreeMap::new();
         let mut by_pipelines: BTreeMap<u32, Vec<f64>> = BTreeMap::new();
         for row in measured.iter().filter(|row| !row.layout.is_mixed()) {
-            let Some(simulated) = fleet.iteration(row.layout, |_| 1.0) else { continue };
+            let Some(simulated) = simulator.iteration(row.layout, |_| 1.0) else { continue };
             let factor = row.iteration_ms / simulated.iteration_ms;
             ratio.insert((row.layout.pipelines, row.layout.stages), factor);
             by_pipelines.entry(row.layout.pipelines).or_default().push(factor);
         }
-        let shallowest = ratio.keys().map(|key| key.1).min();
-        let shallowest = shallowest.ok_or_else(|| {
+        let min_depth = ratio.keys().map(|key| key.1).min();
+        let min_depth = min_depth.ok_or_else(|| {
             Error::data(format!("none of {} measured layouts fits in memory", measured.len()))
         })?;
         let median = |mut factors: Vec<f64>| {
@@ -102,11 +106,15 @@ impl Factors {
             (factors[(factors.len() - 1) / 2] + factors[factors.len() / 2]) / 2.0
         };
         let medians = by_pipelines.into_iter().map(|(pipelines, factors)| (pipelines, median(factors)));
-        Ok(Factors { ratio, medians: medians.collect(), shallowest })
+        Ok(SlowdownFactors { ratio, medians: medians.collect(), min_depth })
     }
 
     fn ratio(&self, pipelines: u32, stages: u32) -> f64 {
-        let nearest = || self.medians.iter().min_by_key(|(at, _)| (at.abs_diff(pipelines), **at));
+        let nearest = || {
+            self.medians.iter().min_by_key(|(measured_pipelines, _)| {
+                (measured_pipelines.abs_diff(pipelines), **measured_pipelines)
+            })
+        };
         let exact = self.ratio.get(&(pipelines, stages)).copied();
         exact.or_else(|| nearest().map(|(_, factor)| *factor)).unwrap_or(1.0)
     }

@@ -31,7 +31,7 @@ const MAX_LINE_BYTES: usize = 4096;
 /// The header of the second part.
 const HEADER: &str = "layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters";
 /// The built-in layer tables.
-const SHIPPED: [(&str, &str); 4] = [
+const BUILT_IN: [(&str, &str); 4] = [
     ("gpt-1.5b", include_str!("../../data/layers/gpt-1.5b.csv")),
     ("gpt-2", include_str!("../../data/layers/gpt-2.csv")),
     ("gpt-2.7b", include_str!("../../data/layers/gpt-2.7b.csv")),
@@ -51,7 +51,7 @@ pub struct Layer {
     pub optimizer_ms: f64,
     /// Activations kept from the forward to the backward pass, MiB.
     pub activation_mib: f64,
-    /// Parameters.
+    /// Number of parameters.
     pub parameters: f64,
 }
 
@@ -60,9 +60,9 @@ pub struct Layer {
 pub struct LayerTable {
     /// The model's name.
     pub model: String,
-    /// Samples of an iteration, over all pipelines.
+    /// Samples per iteration, over all pipelines.
     pub global_batch: u32,
-    /// Samples of a micro-batch.
+    /// Samples per micro-batch.
     pub micro_batch: u32,
     /// Sequence length; 1 for models without a sequence dimension.
     pub sequence: u32,
@@ -85,15 +85,16 @@ pub struct LayerTable {
 impl LayerTable {
     /// Returns the names of the built-in tables.
     pub fn shipped_names() -> impl Iterator<Item = &'static str> {
-        SHIPPED.iter().map(|(name, _)| *name)
+        BUILT_IN.iter().map(|(name, _)| *name)
     }
 
     /// Returns the built-in table called `name`, or `None` if there is none.
     ///
     /// # Errors
     /// Fails only if a built-in table is malformed, which a test rules out.
+    #[doc(alias = "built_in")]
     pub fn shipped(name: &str) -> Option<Result<LayerTable>> {
-        let (_, text) = SHIPPED.iter().find(|(known, _)| *known == name)?;
+        let (_, text) = BUILT_IN.iter().find(|(known, _)| *known == name)?;
         Some(LayerTable::read(text.as_bytes(), name))
     }
 
@@ -102,7 +103,7 @@ impl LayerTable {
     /// # Errors
     /// Returns [`Error::Data`], with the line number where applicable, if the table is invalid.
     pub fn read(input: impl BufRead, name: &str) -> Result<LayerTable> {
-        let mut reader = Reader { raw: Raw::default(), in_layers: false };
+        let mut reader = Reader { partial: PartialTable::default(), in_layers: false };
         for (number, line) in input.lines().enumerate() {
             let line = line.map_err(|error| Error::data(format!("{name}:{}: {error}", number + 1)))?;
             reader.line(&line).map_err(|problem| Error::data(format!("{name}:{}: {problem}", number + 1)))?;
@@ -138,7 +139,7 @@ impl LayerTable {
 }
 
 #[derive(Default)]
-struct Raw {
+struct PartialTable {
     model: Option<String>,
     integers: [Option<u32>; 4], // In the order of `INTEGER_SETTINGS`.
     memory_gib: Option<f64>,
@@ -153,7 +154,7 @@ struct Raw {
 const INTEGER_SETTINGS: [&str; 4] = ["global_batch", "micro_batch", "sequence", "hidden"];
 
 struct Reader {
-    raw: Raw,
+    partial: PartialTable,
     in_layers: bool,
 }
 
@@ -185,21 +186,21 @@ impl Reader {
     }
 
     fn setting(&mut self, name: &str, value: &str) -> std::result::Result<(), String> {
-        let raw = &mut self.raw;
+        let partial = &mut self.partial;
         if let Some(slot) = INTEGER_SETTINGS.iter().position(|integers| *integers == name) {
             let number = value.parse::<u32>().ok().filter(|number| *number > 0);
             let number = number.ok_or(format!("{name} {value:?} is invalid: expected a positive integer"))?;
-            return set_once(&mut raw.integers[slot], number, name);
+            return set_once(&mut partial.integers[slot], number, name);
         }
         match name {
             "model" if value.is_empty() => Err("the model name is empty".into()),
-            "model" => set_once(&mut raw.model, value.to_string(), name),
-            "memory_gib" => set_once(&mut raw.memory_gib, positive(name, value)?, name),
-            "bytes_per_parameter" => set_once(&mut raw.bytes_per_parameter, positive(name, value)?, name),
-            "all_reduce_gbit" => set_once(&mut raw.all_reduce_gbit, positive(name, value)?, name),
+            "model" => set_once(&mut partial.model, value.to_string(), name),
+            "memory_gib" => set_once(&mut partial.memory_gib, positive(name, value)?, name),
+            "bytes_per_parameter" => set_once(&mut partial.bytes_per_parameter, positive(name, value)?, name),
+            "all_reduce_gbit" => set_once(&mut partial.all_reduce_gbit, positive(name, value)?, name),
             "tied_embedding" => match value {
-                "yes" => set_once(&mut raw.tied_embedding, true, name),
-                "no" => set_once(&mut raw.tied_embedding, false, name),
+                "yes" => set_once(&mut partial.tied_embedding, true, name),
+                "no" => set_once(&mut partial.tied_embedding, false, name),
                 _ => Err(format!("tied_embedding {value:?} is invalid: expected yes or no")),
             },
             _ => Err(format!(
@@ -214,7 +215,7 @@ impl Reader {
         match fields {
             [_, bytes, time] => {
                 let point = (number("bytes", bytes)?, number("microseconds", time)? / 1e3);
-                self.raw.network.push(point);
+                self.partial.network.push(point);
                 Ok(())
             }
             _ => Err(format!("{:?} is invalid: expected network,BYTES,MICROSECONDS", fields.join(","))),
@@ -228,7 +229,7 @@ impl Reader {
         let count = count.parse::<usize>().ok().filter(|count| (1..=MAX_LAYERS).contains(count));
         let count = count
             .ok_or(format!("count {:?} is invalid: expected an integer from 1 to {MAX_LAYERS}", fields[1]))?;
-        if self.raw.layers.len() + count > MAX_LAYERS {
+        if self.partial.layers.len() + count > MAX_LAYERS {
             return Err(format!("more than {MAX_LAYERS} layers"));
         }
         let layer = Layer {
@@ -239,37 +240,38 @@ impl Reader {
             activation_mib: number("activation_mib", activation)?,
             parameters: number("parameters", parameters)?,
         };
-        self.raw.layers.extend(std::iter::repeat_n(layer, count));
+        self.partial.layers.extend(std::iter::repeat_n(layer, count));
         Ok(())
     }
 
     fn finish(self) -> std::result::Result<LayerTable, String> {
-        let raw = self.raw;
+        let partial = self.partial;
         let required = |slot: usize| {
-            raw.integers[slot].ok_or(format!("the required setting {} is missing", INTEGER_SETTINGS[slot]))
+            partial.integers[slot]
+                .ok_or(format!("the required setting {} is missing", INTEGER_SETTINGS[slot]))
         };
-        if raw.layers.is_empty() {
+        if partial.layers.is_empty() {
             return Err(format!("no layers found; list them after the line {HEADER}"));
         }
-        if raw.layers.iter().all(|layer| layer.forward_ms + layer.backward_ms == 0.0) {
+        if partial.layers.iter().all(|layer| layer.forward_ms + layer.backward_ms == 0.0) {
             return Err("every layer takes 0 ms".into());
         }
-        let network = match raw.network.is_empty() {
+        let network = match partial.network.is_empty() {
             true => Network::ten_gigabit(),
-            false => Network::new(raw.network).map_err(|error| error.to_string())?,
+            false => Network::new(partial.network).map_err(|error| error.to_string())?,
         };
         Ok(LayerTable {
-            model: raw.model.ok_or("the required setting model is missing")?,
+            model: partial.model.ok_or("the required setting model is missing")?,
             global_batch: required(0)?,
             micro_batch: required(1)?,
             sequence: required(2)?,
             hidden: required(3)?,
-            memory_gib: raw.memory_gib.unwrap_or(15.5),
-            bytes_per_parameter: raw.bytes_per_parameter.unwrap_or(12.0),
-            tied_embedding: raw.tied_embedding.unwrap_or(true),
-            all_reduce_gbit: raw.all_reduce_gbit.unwrap_or(10.0),
+            memory_gib: partial.memory_gib.unwrap_or(15.5),
+            bytes_per_parameter: partial.bytes_per_parameter.unwrap_or(12.0),
+            tied_embedding: partial.tied_embedding.unwrap_or(true),
+            all_reduce_gbit: partial.all_reduce_gbit.unwrap_or(10.0),
             network,
-            layers: raw.layers,
+            layers: partial.layers,
         })
     }
 }

@@ -13,10 +13,10 @@ fn tiny() -> LayerTable {
 }
 
 #[test]
-fn equal_stages_without_a_network_take_the_textbook_time() {
+fn equal_stages_without_transfers_match_closed_form() {
     for (stages, micro_batches) in [(1, 1), (1, 7), (4, 1), (4, 3), (4, 8), (7, 20)] {
-        let all = vec![Stage { forward_ms: 1.0, backward_ms: 2.0 }; stages];
-        let ends = one_forward_one_backward(&all, micro_batches, 0.0);
+        let stage_times = vec![Stage { forward_ms: 1.0, backward_ms: 2.0 }; stages];
+        let ends = one_forward_one_backward(&stage_times, micro_batches, 0.0);
         let expected = (micro_batches + stages - 1) as f64 * 3.0;
         assert_eq!(ends[0], expected, "{stages} stages, {micro_batches} micro-batches");
     }
@@ -24,16 +24,17 @@ fn equal_stages_without_a_network_take_the_textbook_time() {
 
 #[test]
 fn one_micro_batch_crosses_every_hop_twice() {
-    let all = vec![Stage { forward_ms: 1.0, backward_ms: 2.0 }; 5];
-    assert_eq!(one_forward_one_backward(&all, 1, 0.5)[0], 15.0 + 2.0 * 4.0 * 0.5);
+    let stage_times = vec![Stage { forward_ms: 1.0, backward_ms: 2.0 }; 5];
+    assert_eq!(one_forward_one_backward(&stage_times, 1, 0.5)[0], 15.0 + 2.0 * 4.0 * 0.5);
 }
 
 #[test]
-fn the_slowest_stage_sets_the_pace() {
-    let mut all = vec![Stage { forward_ms: 1.0, backward_ms: 1.0 }; 3];
-    all[1] = Stage { forward_ms: 4.0, backward_ms: 6.0 };
-    let long = one_forward_one_backward(&all, 201, 0.0)[0] - one_forward_one_backward(&all, 101, 0.0)[0];
-    assert_eq!(long, 1000.0);
+fn slowest_stage_limits_throughput() {
+    let mut stage_times = vec![Stage { forward_ms: 1.0, backward_ms: 1.0 }; 3];
+    stage_times[1] = Stage { forward_ms: 4.0, backward_ms: 6.0 };
+    let extra_ms = one_forward_one_backward(&stage_times, 201, 0.0)[0]
+        - one_forward_one_backward(&stage_times, 101, 0.0)[0];
+    assert_eq!(extra_ms, 1000.0);
 }
 
 #[test]
@@ -42,7 +43,7 @@ fn balanced_partition_is_optimal() {
     for case in 0..60 {
         let layers = 1 + rng.below(9);
         let weights: Vec<f64> = (0..layers).map(|_| rng.below(5) as f64).collect();
-        let cuts = Cut::Balanced.all(&weights, layers);
+        let cuts = Cut::Balanced.boundaries_by_depth(&weights, layers);
         for (stages, bounds) in (1..=layers).zip(&cuts) {
             assert_eq!((bounds.len(), bounds[0], bounds[stages]), (stages + 1, 0, layers));
             assert!(
@@ -59,8 +60,8 @@ fn balanced_partition_is_optimal() {
             for chosen in 0u32..1 << (layers - 1) {
                 if chosen.count_ones() as usize + 1 == stages {
                     let inner = (1..layers).filter(|bound| chosen >> (bound - 1) & 1 == 1);
-                    let tried: Vec<usize> = std::iter::once(0).chain(inner).chain([layers]).collect();
-                    minimum = minimum.min(heaviest(&tried));
+                    let candidate: Vec<usize> = std::iter::once(0).chain(inner).chain([layers]).collect();
+                    minimum = minimum.min(heaviest(&candidate));
                 }
             }
             assert_eq!(heaviest(bounds), minimum, "seed 7, case {case}: {weights:?} {bounds:?}");
@@ -70,7 +71,7 @@ fn balanced_partition_is_optimal() {
 
 #[test]
 fn even_partition_gives_the_remainder_to_early_stages() {
-    assert_eq!(Cut::Even.all(&[1.0; 7], 3)[2], [0, 3, 5, 7]);
+    assert_eq!(Cut::Even.boundaries_by_depth(&[1.0; 7], 3)[2], [0, 3, 5, 7]);
 }
 
 #[test]
@@ -86,7 +87,7 @@ fn profile_contains_every_feasible_layout() {
     assert_eq!(entries[3].samples_per_second(8), 8.0 * 1e3 / 33.0);
     let best = best(&entries, 6);
     assert_eq!(best[0].unwrap().layout, Layout::new(1, 1));
-    assert_eq!(best[3].unwrap().layout, Layout::new(4, 1), "no bubble");
+    assert_eq!(best[3].unwrap().layout, Layout::new(4, 1), "data parallelism has no pipeline bubble");
     assert_eq!(best[4].unwrap().layout, Layout::new(4, 1), "a fifth machine would not shorten ceil(8 / D)");
 }
 
@@ -94,15 +95,15 @@ fn profile_contains_every_feasible_layout() {
 fn memory_limit_triggers_recomputation_or_rejection() {
     let mut table = tiny();
     table.memory_gib = 5.0;
-    let four = Layout::new(1, 4);
+    let four_stages = Layout::new(1, 4);
     let simulate = |table: &LayerTable, rule| {
-        layout(table, &Settings { recompute: rule, ..Settings::default() }, four).unwrap()
+        layout(table, &Settings { recompute: rule, ..Settings::default() }, four_stages).unwrap()
     };
     let entry = simulate(&table, Recompute::Rule);
     assert_eq!((entry.memory_gib, entry.recomputing), (4.0, 0), "4 micro-batches in flight, 1 GiB each");
     table.memory_gib = 3.5;
     let entry = simulate(&table, Recompute::Rule);
-    assert_eq!(entry.recomputing, 1, "the first stage alone: {entry:?}");
+    assert_eq!(entry.recomputing, 1, "only the first stage recomputes: {entry:?}");
     assert!(entry.iteration_ms.unwrap() > 33.0 && entry.memory_gib < 3.5);
     let entry = simulate(&table, Recompute::Never);
     assert_eq!(entry.iteration_ms, None);
@@ -132,7 +133,7 @@ fn fit_recovers_the_compute_scale() {
 }
 
 #[test]
-fn the_shipped_tables_and_the_network_are_read() {
+fn built_in_tables_and_network_parse() {
     for (name, layers, parameters) in [
         ("gpt-1.5b", 50, 1.6398e9),
         ("gpt-2", 26, 4.064e8),

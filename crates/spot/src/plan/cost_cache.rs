@@ -1,7 +1,7 @@
 //! Memoized migration costs, indexed by layout.
 
 use crate::Layout;
-use crate::cost::{CostModel, Fetches, Price, Row, Rules, Target};
+use crate::cost::{CostModel, FetchCache, MigrationCost, Rules, SourceCosts, TargetCosts};
 use std::collections::HashMap;
 
 /// A cache of a profile's layouts, their throughputs and the migration costs between them. Costs are in
@@ -16,19 +16,19 @@ pub struct Prices<'a> {
     layouts: Vec<Layout>,
     rates: Vec<f64>,
     indices: HashMap<Layout, usize>,
-    targets: Vec<Target>,
-    fetches: Fetches,
+    targets: Vec<TargetCosts>,
+    fetches: FetchCache,
     /// Keyed by (machines, lost, from). Under published rules without preemptions, the machine count is
     /// irrelevant and stored as 0.
-    lines: HashMap<(u32, u32, usize), CostRow>,
+    rows: HashMap<(u32, u32, usize), CostRow>,
     /// Costs computed so far under corrected rules, keyed by (active victims, from).
-    after: HashMap<(u32, usize), Vec<Option<Price>>>,
+    corrected_costs: HashMap<(u32, usize), Vec<Option<MigrationCost>>>,
 }
 
 /// The costs of changes from one layout.
 #[derive(Clone, Debug)]
 pub(super) enum CostRow {
-    Published(Row),
+    Published(SourceCosts),
     Corrected(Vec<f64>),
 }
 
@@ -38,7 +38,7 @@ impl<'a> Prices<'a> {
         let layouts: Vec<Layout> =
             std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
         let rates = layouts.iter().map(|&layout| costs.profile().samples_per_second(layout)).collect();
-        let indices = layouts.iter().enumerate().map(|(number, &layout)| (layout, number)).collect();
+        let indices = layouts.iter().enumerate().map(|(index, &layout)| (layout, index)).collect();
         let targets = layouts.iter().map(|&layout| costs.target(layout)).collect();
         Prices {
             costs,
@@ -46,9 +46,9 @@ impl<'a> Prices<'a> {
             rates,
             indices,
             targets,
-            fetches: Fetches::default(),
-            lines: HashMap::new(),
-            after: HashMap::new(),
+            fetches: FetchCache::default(),
+            rows: HashMap::new(),
+            corrected_costs: HashMap::new(),
         }
     }
 
@@ -62,9 +62,9 @@ impl<'a> Prices<'a> {
         &self.layouts
     }
 
-    /// Returns the throughput of the layout with index `number`, in samples per second.
-    pub fn rate(&self, number: usize) -> f64 {
-        self.rates[number]
+    /// Returns the throughput of the layout with index `index`, in samples per second.
+    pub fn rate(&self, index: usize) -> f64 {
+        self.rates[index]
     }
 
     /// Returns the index of `layout`, or 0 (idle) if it is unknown.
@@ -78,31 +78,31 @@ impl<'a> Prices<'a> {
         if end <= 1 { 0..1 } else { 1..end }
     }
 
-    /// Returns the cost in milliseconds of changing from layout `from` to each of `wanted`, when `lost` of
+    /// Returns the cost in milliseconds of changing from layout `from` to each of `destinations`, when `lost` of
     /// `machines` are preempted.
-    pub fn of(&mut self, machines: u32, lost: u32, from: usize, wanted: &[usize]) -> Vec<f64> {
+    pub fn of(&mut self, machines: u32, lost: u32, from: usize, destinations: &[usize]) -> Vec<f64> {
         if self.costs.rules() == Rules::Corrected {
-            return self.corrected(machines, lost, from, wanted);
+            return self.corrected(machines, lost, from, destinations);
         }
-        let mut line = self.take(machines, lost, from);
-        let prices = wanted.iter().map(|&to| self.price(&mut line, to)).collect();
-        self.put(machines, lost, from, line);
+        let mut row = self.take(machines, lost, from);
+        let prices = destinations.iter().map(|&to| self.price(&mut row, to)).collect();
+        self.put(machines, lost, from, row);
         prices
     }
 
-    /// Returns the cost of changing from the layout of `line` to `to`.
-    pub(super) fn price(&mut self, line: &mut CostRow, to: usize) -> f64 {
-        match line {
-            CostRow::Published(row) => row.price_ms(self.costs, &mut self.fetches, &self.targets[to]),
+    /// Returns the cost of changing from the layout of `cached` to `to`.
+    pub(super) fn price(&mut self, cached: &mut CostRow, to: usize) -> f64 {
+        match cached {
+            CostRow::Published(row) => row.cost_ms(self.costs, &mut self.fetches, &self.targets[to]),
             CostRow::Corrected(prices) => prices[to],
         }
     }
 
     /// Removes the cached costs of changes from `from`. Return them with [`Prices::put`].
     pub(super) fn take(&mut self, machines: u32, lost: u32, from: usize) -> CostRow {
-        let known = self.lines.remove(&self.key(machines, lost, from));
-        known.unwrap_or_else(|| match self.costs.rules() {
-            Rules::Published => CostRow::Published(Row::new(machines, lost, self.layouts[from])),
+        let cached = self.rows.remove(&self.key(machines, lost, from));
+        cached.unwrap_or_else(|| match self.costs.rules() {
+            Rules::Published => CostRow::Published(SourceCosts::new(machines, lost, self.layouts[from])),
             Rules::Corrected => {
                 let all: Vec<usize> = (0..self.layouts.len()).collect();
                 CostRow::Corrected(self.corrected(machines, lost, from, &all))
@@ -110,11 +110,11 @@ impl<'a> Prices<'a> {
         })
     }
 
-    pub(super) fn put(&mut self, machines: u32, lost: u32, from: usize, mut line: CostRow) {
-        if let CostRow::Published(row) = &mut line {
+    pub(super) fn put(&mut self, machines: u32, lost: u32, from: usize, mut cached: CostRow) {
+        if let CostRow::Published(row) = &mut cached {
             row.trim();
         }
-        self.lines.insert(self.key(machines, lost, from), line);
+        self.rows.insert(self.key(machines, lost, from), cached);
     }
 
     fn key(&self, machines: u32, lost: u32, from: usize) -> (u32, u32, usize) {
@@ -126,7 +126,9 @@ impl<'a> Prices<'a> {
     /// preemptions.
     pub(super) fn lower_bound(&self, lost: u32, from: usize, to: usize) -> f64 {
         match self.costs.rules() {
-            Rules::Published => Row::new(0, lost, self.layouts[from]).lower_bound_ms(&self.targets[to]),
+            Rules::Published => {
+                SourceCosts::new(0, lost, self.layouts[from]).lower_bound_ms(&self.targets[to])
+            }
             Rules::Corrected => self.targets[to].lower_bound_ms(),
         }
     }
@@ -138,19 +140,20 @@ impl<'a> Prices<'a> {
 
     /// Returns costs under corrected rules. They depend only on the number of active victims and on whether
     /// the run waits for arrivals, so cached entries serve all machine counts.
-    fn corrected(&mut self, machines: u32, lost: u32, from: usize, wanted: &[usize]) -> Vec<f64> {
+    fn corrected(&mut self, machines: u32, lost: u32, from: usize, destinations: &[usize]) -> Vec<f64> {
         let (costs, layouts) = (self.costs, &self.layouts);
-        let mut means = vec![0.0; wanted.len()];
+        let mut means = vec![0.0; destinations.len()];
         for (hit, probability) in costs.hits(machines, lost, layouts[from]) {
-            let row = self.after.entry((hit, from)).or_insert_with(|| vec![None; layouts.len()]);
-            let missing: Vec<usize> = wanted.iter().copied().filter(|&to| row[to].is_none()).collect();
+            let row = self.corrected_costs.entry((hit, from)).or_insert_with(|| vec![None; layouts.len()]);
+            let missing: Vec<usize> = destinations.iter().copied().filter(|&to| row[to].is_none()).collect();
             if !missing.is_empty() {
-                let prices = costs.prices_after(hit, layouts[from], missing.iter().map(|&to| layouts[to]));
+                let prices =
+                    costs.costs_after_preemption(hit, layouts[from], missing.iter().map(|&to| layouts[to]));
                 missing.iter().zip(prices).for_each(|(&to, price)| row[to] = Some(price));
             }
-            let left = costs.ready(machines, lost, hit, layouts[from]);
-            for (mean, &to) in means.iter_mut().zip(wanted) {
-                *mean += probability * row[to].map_or(0.0, |price| price.with(left, layouts[to]));
+            let ready = costs.ready(machines, lost, hit, layouts[from]);
+            for (mean, &to) in means.iter_mut().zip(destinations) {
+                *mean += probability * row[to].map_or(0.0, |price| price.for_layout(ready, layouts[to]));
             }
         }
         means

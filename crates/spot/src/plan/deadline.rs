@@ -23,6 +23,7 @@ const MAX_ROWS: u32 = 48;
 
 /// An AR(1) model of the machine count per interval: m' − mean = keeps (m − mean) + noise.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[doc(alias = "AvailabilityModel")]
 pub struct Drift {
     /// The long-run mean count.
     pub mean: f64,
@@ -39,31 +40,34 @@ pub struct Drift {
 impl Drift {
     /// Returns the distribution over the counts in `rows`, `intervals` after the count was `machines`. The
     /// end rows absorb the tails.
-    fn chances(&self, rows: &[u32], machines: u32, intervals: f64) -> Vec<f64> {
-        let left = self.keeps.powf(intervals);
-        let mean = self.mean + (f64::from(machines) - self.mean) * left;
-        let steps =
-            if self.keeps < 1.0 { (1.0 - left * left) / (1.0 - self.keeps * self.keeps) } else { intervals };
+    fn transition_probabilities(&self, rows: &[u32], machines: u32, intervals: f64) -> Vec<f64> {
+        let decay = self.keeps.powf(intervals);
+        let mean = self.mean + (f64::from(machines) - self.mean) * decay;
+        let steps = if self.keeps < 1.0 {
+            (1.0 - decay * decay) / (1.0 - self.keeps * self.keeps)
+        } else {
+            intervals
+        };
         let deviation = (self.variance * steps).sqrt();
-        let mut below = 0.0;
-        let each = rows.iter().enumerate().map(|(row, &here)| {
-            let upto = match rows.get(row + 1) {
+        let mut previous_cdf = 0.0;
+        let probabilities = rows.iter().enumerate().map(|(row, &count)| {
+            let cdf = match rows.get(row + 1) {
                 None => 1.0,
                 Some(&next) if deviation < 1e-3 => {
                     // Without noise, split the mass between the two adjacent counts.
-                    ((f64::from(next) - mean) / f64::from(next - here)).clamp(0.0, 1.0)
+                    ((f64::from(next) - mean) / f64::from(next - count)).clamp(0.0, 1.0)
                 }
-                Some(&next) => normal_cdf((f64::from(here + next) / 2.0 - mean) / deviation),
+                Some(&next) => normal_cdf((f64::from(count + next) / 2.0 - mean) / deviation),
             };
-            let chance = (upto - below).max(0.0);
-            below = upto.max(below);
-            chance
+            let probability = (cdf - previous_cdf).max(0.0);
+            previous_cdf = cdf.max(previous_cdf);
+            probability
         });
-        each.collect()
+        probabilities.collect()
     }
 }
 
-/// Returns the probability that a standard normal variable is below `z`: Abramowitz and Stegun 7.1.26, to 1.5e-7.
+/// Returns the standard normal CDF at `z`, to within 1.5e-7 (Abramowitz and Stegun 7.1.26).
 fn normal_cdf(z: f64) -> f64 {
     let x = z.abs() / std::f64::consts::SQRT_2;
     let t = 1.0 / (1.0 + 0.327_591_1 * x);
@@ -76,10 +80,11 @@ fn normal_cdf(z: f64) -> f64 {
 
 /// One option for using machines, with its output and cost per interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[doc(alias = "Allocation")]
 pub struct Use {
-    /// Machines.
+    /// Number of machines used.
     pub machines: u32,
-    /// Samples of an interval.
+    /// Samples trained per interval.
     pub samples: f64,
     /// Cost per interval, in units of probability.
     pub money: f64,
@@ -87,6 +92,7 @@ pub struct Use {
 
 /// The value of a state and its probability of meeting the deadline.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[doc(alias = "DeadlineValue")]
 pub struct Odd {
     /// The probability minus the cost term.
     pub value: f64,
@@ -100,9 +106,9 @@ pub struct Odd {
 pub struct Odds {
     rows: Vec<u32>,
     points: usize,
-    /// Samples between two points.
+    /// Samples between adjacent grid points.
     grid: f64,
-    /// Intervals of a step.
+    /// Intervals per time step.
     step: f64,
     /// `levels[h][row * points + j]` is the entry with h time steps and j grid steps of samples remaining.
     levels: Vec<Vec<Odd>>,
@@ -121,31 +127,32 @@ impl Odds {
         }
         let max_samples = uses.last().map_or(0.0, |max_samples| max_samples.samples) * step / 2.0;
         // Align the grid with the throughput at the long-run mean count.
-        let typical = uses.iter().rev().find(|found| f64::from(found.machines) <= drift.mean.ceil());
+        let typical = uses.iter().rev().find(|option| f64::from(option.machines) <= drift.mean.ceil());
         let typical = typical.map_or(max_samples, |typical| typical.samples * step / 2.0);
-        let due = samples.min(2.0 * steps as f64 * max_samples).max(0.0);
-        let grid = (typical / POINTS_PER_HALF_STEP).max(due / MAX_POINTS as f64).max(f64::MIN_POSITIVE);
-        let points = (due / grid).ceil().min(MAX_POINTS as f64) as usize + 2;
+        let max_remaining = samples.min(2.0 * steps as f64 * max_samples).max(0.0);
+        let grid =
+            (typical / POINTS_PER_HALF_STEP).max(max_remaining / MAX_POINTS as f64).max(f64::MIN_POSITIVE);
+        let points = (max_remaining / grid).ceil().min(MAX_POINTS as f64) as usize + 2;
         let mut odds = Odds { rows, points, grid, step, levels: Vec::with_capacity(steps + 1) };
-        odds.levels.push(odds.last());
+        odds.levels.push(odds.terminal_values());
         let kernel: Vec<Vec<f64>> =
-            odds.rows.iter().map(|&row| drift.chances(&odds.rows, row, step)).collect();
+            odds.rows.iter().map(|&row| drift.transition_probabilities(&odds.rows, row, step)).collect();
         for h in 0..steps {
-            let second = odds.best(&odds.levels[h], uses);
-            let first = odds.best(&odds.mean(&kernel, &second), uses);
-            odds.levels.push(first);
+            let second_half = odds.maximize(&odds.levels[h], uses);
+            let first_half = odds.maximize(&odds.expectation(&kernel, &second_half), uses);
+            odds.levels.push(first_half);
         }
         odds
     }
 
     /// Returns the values at the deadline: 1 if no samples remain, otherwise 0.
-    fn last(&self) -> Vec<Odd> {
-        let odd = |at: usize| if at.is_multiple_of(self.points) { DONE } else { Odd::default() };
-        (0..self.rows.len() * self.points).map(odd).collect()
+    fn terminal_values(&self) -> Vec<Odd> {
+        let entry = |index: usize| if index.is_multiple_of(self.points) { DONE } else { Odd::default() };
+        (0..self.rows.len() * self.points).map(entry).collect()
     }
 
     /// Returns the expectation over the next machine count.
-    fn mean(&self, kernel: &[Vec<f64>], values: &[Odd]) -> Vec<Odd> {
+    fn expectation(&self, kernel: &[Vec<f64>], values: &[Odd]) -> Vec<Odd> {
         let mut means = vec![Odd::default(); values.len()];
         for (chances, mean) in kernel.iter().zip(means.chunks_mut(self.points)) {
             for (&chance, row) in
@@ -167,17 +174,17 @@ impl Odds {
     }
 
     /// Maximizes over `uses` for half a step, for every machine count and grid point.
-    fn best(&self, values: &[Odd], uses: &[Use]) -> Vec<Odd> {
+    fn maximize(&self, values: &[Odd], uses: &[Use]) -> Vec<Odd> {
         let mut best = values.to_vec(); // Start from the value of idling.
         let rows = self.rows.iter().zip(values.chunks(self.points)).zip(best.chunks_mut(self.points));
         for ((&machines, row), best) in rows {
-            for used in uses.iter().take_while(|used| used.machines <= machines) {
-                let shift = used.samples * self.step / 2.0 / self.grid;
-                let money = used.money * self.step / 2.0;
-                for (due, best) in best.iter_mut().enumerate().skip(1) {
-                    let then = interpolate(row, due as f64 - shift);
-                    if then.value - money > best.value {
-                        *best = Odd { value: then.value - money, chance: then.chance };
+            for option in uses.iter().take_while(|option| option.machines <= machines) {
+                let shift = option.samples * self.step / 2.0 / self.grid;
+                let money = option.money * self.step / 2.0;
+                for (remaining, best) in best.iter_mut().enumerate().skip(1) {
+                    let next = interpolate(row, remaining as f64 - shift);
+                    if next.value - money > best.value {
+                        *best = Odd { value: next.value - money, chance: next.chance };
                     }
                 }
             }
@@ -194,34 +201,34 @@ impl Odds {
             return Odd::default();
         }
         let row = self.rows.partition_point(|&row| row < machines).min(self.rows.len() - 1);
-        let due = samples / self.grid;
+        let remaining = samples / self.grid;
         let at_level =
-            |level: usize| interpolate(&self.levels[level][row * self.points..][..self.points], due);
+            |level: usize| interpolate(&self.levels[level][row * self.points..][..self.points], remaining);
         let level = (intervals / self.step).min((self.levels.len() - 1) as f64);
-        let (low, share) = (level.floor() as usize, level.fract());
-        if share == 0.0 { at_level(low) } else { lerp(at_level(low), at_level(low + 1), share) }
+        let (low, fraction) = (level.floor() as usize, level.fract());
+        if fraction == 0.0 { at_level(low) } else { lerp(at_level(low), at_level(low + 1), fraction) }
     }
 }
 
 /// The entry for a finished run.
 const DONE: Odd = Odd { value: 1.0, chance: 1.0 };
 
-fn lerp(a: Odd, b: Odd, share: f64) -> Odd {
-    let mix = |a: f64, b: f64| a + share * (b - a);
+fn lerp(a: Odd, b: Odd, fraction: f64) -> Odd {
+    let mix = |a: f64, b: f64| a + fraction * (b - a);
     Odd { value: mix(a.value, b.value), chance: mix(a.chance, b.chance) }
 }
 
-/// Interpolates linearly at `due` grid steps. A positive remainder below one step rounds up so that it never
+/// Interpolates linearly at `remaining` grid steps. A positive remainder below one step rounds up so that it never
 /// counts as finished. Beyond the last point, the probability is 0.
-fn interpolate(row: &[Odd], due: f64) -> Odd {
-    if due <= 0.0 {
+fn interpolate(row: &[Odd], remaining: f64) -> Odd {
+    if remaining <= 0.0 {
         return DONE;
     }
-    let due = due.max(1.0);
-    let low = due.floor() as usize;
+    let remaining = remaining.max(1.0);
+    let low = remaining.floor() as usize;
     match (row.get(low), row.get(low + 1)) {
-        (Some(&a), Some(&b)) => lerp(a, b, due - low as f64),
-        (Some(&last), None) if due == low as f64 => last,
+        (Some(&a), Some(&b)) => lerp(a, b, remaining - low as f64),
+        (Some(&last), None) if remaining == low as f64 => last,
         _ => Odd::default(),
     }
 }
@@ -241,7 +248,7 @@ mod tests {
     #[test]
     fn constant_supply_gives_probability_zero_or_one() {
         let odds = Odds::new(CONSTANT, &uses(0.0), 4000.0, 100.0);
-        assert_eq!(odds.at(100.0, 4, 4000.0), DONE, "four machines, 40 samples an interval");
+        assert_eq!(odds.at(100.0, 4, 4000.0), DONE, "four machines train 40 samples per interval");
         assert_eq!(odds.at(100.0, 4, 4100.0).chance, 0.0);
         assert_eq!((odds.at(100.0, 3, 4000.0).chance, odds.at(100.0, 5, 4000.0).chance), (0.0, 1.0));
         assert_eq!((odds.at(0.0, 4, 1.0).chance, odds.at(0.0, 4, 0.0).chance), (0.0, 1.0));
@@ -265,10 +272,10 @@ mod tests {
             }
             totals.push(total);
         }
-        for due in [1800.0, 2200.0, 2400.0, 2600.0, 3000.0] {
-            let drawn = totals.iter().filter(|total| **total >= due).count() as f64 / PATHS as f64;
-            let chance = odds.at(60.0, 4, due).chance;
-            assert!((chance - drawn).abs() < 0.05, "{due}: {chance}, drawn {drawn}");
+        for target in [1800.0, 2200.0, 2400.0, 2600.0, 3000.0] {
+            let simulated = totals.iter().filter(|total| **total >= target).count() as f64 / PATHS as f64;
+            let chance = odds.at(60.0, 4, target).chance;
+            assert!((chance - simulated).abs() < 0.05, "{target}: {chance}, simulated {simulated}");
         }
     }
 
@@ -276,9 +283,12 @@ mod tests {
     fn cost_breaks_probability_ties() {
         // Two machines are enough for 1500 samples in 100 intervals; eight cost four times as much.
         let odds = Odds::new(Drift { mean: 8.0, ..CONSTANT }, &uses(1e-5), 1500.0, 100.0);
-        let found = odds.at(100.0, 8, 1500.0);
-        assert!(found.chance > 0.999, "{found:?}");
-        assert!((1.0 - found.value - 150.0 * 1e-5).abs() < 1e-4, "150 machine-intervals are paid: {found:?}");
+        let entry = odds.at(100.0, 8, 1500.0);
+        assert!(entry.chance > 0.999, "{entry:?}");
+        assert!(
+            (1.0 - entry.value - 150.0 * 1e-5).abs() < 1e-4,
+            "the cost is 150 machine-intervals: {entry:?}"
+        );
         // Nothing is spent on an unreachable deadline.
         assert_eq!(odds.at(10.0, 1, 1500.0), Odd::default());
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 /// The remaining work and the time left for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[doc(alias = "RemainingWork")]
 pub struct Due {
     /// Samples still to train.
     pub samples: f64,
@@ -55,19 +56,19 @@ impl Aim {
         if let Aim::Finish { due, .. } = self { *due } else { Due::default() }
     }
 
-    /// Returns the reward of an interval in which layout `number` trains `samples`, and the work remaining
+    /// Returns the reward of an interval in which layout `index` trains `samples`, and the work remaining
     /// afterward.
-    pub(super) fn now(&self, number: usize, samples: f64, due: Due) -> (f64, Due) {
+    pub(super) fn immediate(&self, index: usize, samples: f64, due: Due) -> (f64, Due) {
         match self {
             Aim::Samples => (samples, due),
-            Aim::Tolls(tolls) => (samples - tolls[number], due),
-            Aim::Finish { money, .. } => (-money[number], due.after_interval(samples)),
+            Aim::Tolls(tolls) => (samples - tolls[index], due),
+            Aim::Finish { money, .. } => (-money[index], due.after_interval(samples)),
         }
     }
 
     /// Returns the future value on `machines`. `samples` is this layout's expected output over the horizon,
     /// and `best_samples` returns that of the best layout.
-    pub(super) fn later(
+    pub(super) fn future_value(
         &self,
         machines: u32,
         samples: f64,
@@ -77,8 +78,8 @@ impl Aim {
         match self {
             Aim::Samples | Aim::Tolls(_) => samples,
             Aim::Finish { odds, .. } => {
-                let behind = (best_samples() - samples).max(0.0);
-                odds.at(due.intervals, machines, due.samples + behind).value
+                let shortfall = (best_samples() - samples).max(0.0);
+                odds.at(due.intervals, machines, due.samples + shortfall).value
             }
         }
     }

@@ -28,13 +28,13 @@ pub(super) struct Sources {
     /// For each layout, the indices of its training and migrating plans.
     by_layout: Vec<[Option<usize>; 2]>,
     /// For each layout, the cached costs of changes from it.
-    lines: Vec<Option<CostRow>>,
+    cost_rows: Vec<Option<CostRow>>,
 }
 
 /// The best plans found for one layout: one that is training at the end of the interval and one that is still
 /// migrating.
 #[derive(Clone, Copy, Debug, Default)]
-struct Found {
+struct BestPlans {
     training: Option<Source>,
     migrating: Option<Source>,
 }
@@ -58,8 +58,8 @@ impl Sources {
         partials
             .iter()
             .enumerate()
-            .for_each(|(at, source)| by_layout[source.from][source.order % 2] = Some(at));
-        Sources { interval, interval_s, partials, by_layout, lines: vec![None; training.len()] }
+            .for_each(|(index, source)| by_layout[source.from][source.order % 2] = Some(index));
+        Sources { interval, interval_s, partials, by_layout, cost_rows: vec![None; training.len()] }
     }
 
     /// Returns the best plans that end in `to`, training and still migrating. The migrating plan is dropped
@@ -69,70 +69,70 @@ impl Sources {
         prices: &mut Prices<'_>,
         to: usize,
     ) -> (Option<PartialPlan>, Option<PartialPlan>) {
-        let mut found = Found::default();
-        for at in self.by_layout[to].into_iter().flatten() {
-            found.add(self.extend(prices, at, to));
+        let mut best_plans = BestPlans::default();
+        for index in self.by_layout[to].into_iter().flatten() {
+            best_plans.add(self.extend(prices, index, to));
         }
         let lower_bound_ms = prices.global_lower_bound(to);
-        for at in 0..self.partials.len() {
-            let Source { partial, from, .. } = self.partials[at];
-            if found.beats(partial.samples, self.upper_bound(prices, partial, to, lower_bound_ms)) {
+        for index in 0..self.partials.len() {
+            let Source { partial, from, .. } = self.partials[index];
+            if best_plans.beats(partial.samples, self.upper_bound(prices, partial, to, lower_bound_ms)) {
                 break;
             }
             let lower_bound_ms = prices.lower_bound(self.interval.removed, from, to);
             if from != to
-                && !found.beats(partial.samples, self.upper_bound(prices, partial, to, lower_bound_ms))
+                && !best_plans.beats(partial.samples, self.upper_bound(prices, partial, to, lower_bound_ms))
             {
-                found.add(self.extend(prices, at, to));
+                best_plans.add(self.extend(prices, index, to));
             }
         }
-        let ahead = |migrating: &Source| {
-            found.training.is_none_or(|training| training.partial.samples <= migrating.partial.samples)
+        let can_catch_up = |migrating: &Source| {
+            best_plans.training.is_none_or(|training| training.partial.samples <= migrating.partial.samples)
         };
         (
-            found.training.map(|source| source.partial),
-            found.migrating.filter(ahead).map(|source| source.partial),
+            best_plans.training.map(|source| source.partial),
+            best_plans.migrating.filter(can_catch_up).map(|source| source.partial),
         )
     }
 
     /// Returns the plan's samples after the interval if changing to `to` costs `cost_ms`, or `None` if it
     /// would still be migrating.
     fn upper_bound(&self, prices: &Prices<'_>, partial: PartialPlan, to: usize, cost_ms: f64) -> Option<f64> {
-        let left = self.interval_s - cost_ms / 1000.0;
-        (left >= 0.0).then(|| partial.samples + prices.rate(to) * left)
+        let training_s = self.interval_s - cost_ms / 1000.0;
+        (training_s >= 0.0).then(|| partial.samples + prices.rate(to) * training_s)
     }
 
-    /// Extends plan `at` by this interval, changing to layout `to`.
-    fn extend(&mut self, prices: &mut Prices<'_>, at: usize, to: usize) -> Source {
-        let Source { partial, from, order } = self.partials[at];
+    /// Extends plan `index` by this interval, changing to layout `to`.
+    fn extend(&mut self, prices: &mut Prices<'_>, index: usize, to: usize) -> Source {
+        let Source { partial, from, order } = self.partials[index];
         let Interval { before: machines, removed: lost, .. } = self.interval;
-        let line = self.lines[from].get_or_insert_with(|| prices.take(machines, lost, from));
-        let cost_ms = prices.price(line, to);
+        let row = self.cost_rows[from].get_or_insert_with(|| prices.take(machines, lost, from));
+        let cost_ms = prices.price(row, to);
         let layouts = prices.layouts();
         let step = Step { machines, lost, from: layouts[from], to: layouts[to] };
         let total_s = total_ms(prices.costs(), partial.owed_ms, step.to, cost_ms, step.change()) / 1000.0;
-        let left = self.interval_s - total_s;
+        let training_s = self.interval_s - total_s;
         let partial = PartialPlan {
-            samples: partial.samples + prices.rate(to) * left.max(0.0),
-            owed_ms: if left < 0.0 { -left * 1000.0 } else { 0.0 },
-            first: if partial.first == usize::MAX { to } else { partial.first },
-            stages_before: step.from.stages,
+            samples: partial.samples + prices.rate(to) * training_s.max(0.0),
+            owed_ms: if training_s < 0.0 { -training_s * 1000.0 } else { 0.0 },
+            first_layout: if partial.first_layout == usize::MAX { to } else { partial.first_layout },
+            previous_depth: step.from.stages,
         };
         Source { partial, from, order }
     }
 
     /// Returns the borrowed costs to the cache.
-    pub(super) fn close(self, prices: &mut Prices<'_>) {
+    pub(super) fn release_costs(self, prices: &mut Prices<'_>) {
         let Interval { before: machines, removed: lost, .. } = self.interval;
-        for (from, line) in self.lines.into_iter().enumerate() {
-            if let Some(line) = line {
-                prices.put(machines, lost, from, line);
+        for (from, row) in self.cost_rows.into_iter().enumerate() {
+            if let Some(row) = row {
+                prices.put(machines, lost, from, row);
             }
         }
     }
 }
 
-impl Found {
+impl BestPlans {
     fn add(&mut self, new: Source) {
         let slot = if new.partial.owed_ms > 0.0 { &mut self.migrating } else { &mut self.training };
         if slot.is_none_or(|old| new.is_better(&old)) {

@@ -22,7 +22,7 @@ use crate::account::{Standing, adapt, total_ms};
 use crate::cost::Step;
 use crate::forecast::Outlook;
 use crate::{Interval, Layout};
-use space::{Hits, Space};
+use space::{StateSpace, VictimTables};
 use std::ops::RangeInclusive;
 
 /// Number of intervals after the known ones that have their own outlook. Later intervals share one.
@@ -44,10 +44,10 @@ pub enum Timing {
 
 /// The state space and the long-range value function.
 #[derive(Clone, Debug)]
-struct Solved {
+struct Solution {
     /// The outlook for which V was computed.
     outlook: Outlook,
-    space: Space,
+    space: StateSpace,
     /// The per-layout costs for which V was computed.
     tolls: Vec<f64>,
     /// `far[h]` holds each state's expected samples over h intervals under `outlook`.
@@ -64,8 +64,8 @@ pub struct Stochastic<'a> {
     /// Number of layouts above which candidates are pruned.
     pruning_threshold: usize,
     aim: Aim,
-    hits: Hits,
-    solved: Option<Solved>,
+    hits: VictimTables,
+    solution: Option<Solution>,
     /// V for the first interval after the known ones.
     near: Vec<f64>,
 }
@@ -90,8 +90,8 @@ impl<'a> Stochastic<'a> {
             timing,
             pruning_threshold: PRUNING_THRESHOLD,
             aim: Aim::Samples,
-            hits: Hits::default(),
-            solved: None,
+            hits: VictimTables::default(),
+            solution: None,
             near: Vec::new(),
         }
     }
@@ -99,12 +99,12 @@ impl<'a> Stochastic<'a> {
     /// Sets the number of layouts up to which all are considered (default: 80). Larger tables are pruned to
     /// near-optimal layouts that fill the possible machine counts, plus the layouts that those shrink to.
     pub fn considering(self, layouts: usize) -> Stochastic<'a> {
-        Stochastic { pruning_threshold: layouts, solved: None, ..self }
+        Stochastic { pruning_threshold: layouts, solution: None, ..self }
     }
 
     /// Returns the number of layouts that the last decision considered.
     pub fn considered(&self) -> usize {
-        self.solved.as_ref().map_or(0, |solved| solved.space.layouts.len())
+        self.solution.as_ref().map_or(0, |solution| solution.space.layouts.len())
     }
 
     /// Sets the reward function. [`Candidate::samples`] is then in the units of that [`Aim`].
@@ -128,40 +128,47 @@ impl<'a> Stochastic<'a> {
         certain: &[Interval],
         outlooks: &[Outlook],
     ) -> Vec<Candidate> {
-        let known = certain.last().map_or(machines, Interval::after);
+        let known_machines = certain.last().map_or(machines, Interval::after);
         let far = &outlooks[outlooks.len() - 1];
-        self.solve_far(known, standing.layout, far);
-        let mut all = match certain {
+        self.solve_far(known_machines, standing.layout, far);
+        let mut ranked = match certain {
             [] => {
-                let highest = self.solved.as_ref().map_or(machines, |solved| solved.space.highest);
+                let highest = self.solution.as_ref().map_or(machines, |solution| solution.space.highest);
                 let draws = draws(&outlooks[0], machines, highest);
-                let after = |end: fn(u32, u32) -> u32| draws.iter().map(|draw| draw.2).reduce(end);
-                let among = after(u32::min).unwrap_or(machines)..=after(u32::max).unwrap_or(machines);
+                let extreme_count =
+                    |select: fn(u32, u32) -> u32| draws.iter().map(|draw| draw.2).reduce(select);
+                let reachable =
+                    extreme_count(u32::min).unwrap_or(machines)..=extreme_count(u32::max).unwrap_or(machines);
                 let next = &outlooks[1.min(outlooks.len() - 1)];
-                self.solve_near(next, self.horizon - 1, among, Some(standing.layout));
+                self.solve_near(next, self.horizon - 1, reachable, Some(standing.layout));
                 self.before_draw(standing, machines, &draws)
             }
-            [first, more @ ..] => {
-                self.solve_near(&outlooks[0], self.horizon - certain.len(), known..=known, None);
-                self.after_draw(standing, *first, more, self.aim.due())
+            [first, later_intervals @ ..] => {
+                self.solve_near(
+                    &outlooks[0],
+                    self.horizon - certain.len(),
+                    known_machines..=known_machines,
+                    None,
+                );
+                self.after_draw(standing, *first, later_intervals, self.aim.due())
             }
         };
-        all.sort_by(|a, b| b.samples.total_cmp(&a.samples));
-        all
+        ranked.sort_by(|a, b| b.samples.total_cmp(&a.samples));
+        ranked
     }
 
-    /// Returns the samples of the first interval when `step`, to the layout with index `number`, costs
+    /// Returns the samples of the first interval when `step`, to the layout with index `index`, costs
     /// `cost_ms`.
-    fn reward(&self, standing: Standing, step: Step, number: usize, cost_ms: f64) -> f64 {
+    fn reward(&self, standing: Standing, step: Step, index: usize, cost_ms: f64) -> f64 {
         let total = total_ms(self.prices.costs(), standing.owed_ms, step.to, cost_ms, step.change());
-        self.prices.rate(number) * (self.interval_s - total / 1000.0)
+        self.prices.rate(index) * (self.interval_s - total / 1000.0)
     }
 
     /// Adapts a layout to `machines` and returns the resulting index and its V.
-    fn adapted_value(&self, number: usize, layout: Layout, machines: u32) -> (usize, f64) {
-        let space = self.solved.as_ref().map(|solved| &solved.space);
+    fn adapted_value(&self, index: usize, layout: Layout, machines: u32) -> (usize, f64) {
+        let space = self.solution.as_ref().map(|solution| &solution.space);
         let known = space.and_then(|space| {
-            let position = space.layouts.binary_search(&number).ok()?;
+            let position = space.layouts.binary_search(&index).ok()?;
             let (adapted, first) = space.adapted(machines)?;
             Some((space.layouts[adapted[position]], self.near[first + adapted[position]]))
         });
@@ -180,24 +187,25 @@ impl<'a> Stochastic<'a> {
     ) -> Vec<Candidate> {
         let from = self.prices.index(standing.layout);
         let max_lost = draws.iter().map(|draw| draw.1).max().unwrap_or(0);
-        let mut lines: Vec<_> = (0..=max_lost).map(|lost| self.prices.take(machines, lost, from)).collect();
-        let highest = self.solved.as_ref().map_or(machines, |solved| solved.space.highest);
+        let mut cost_rows: Vec<_> =
+            (0..=max_lost).map(|lost| self.prices.take(machines, lost, from)).collect();
+        let highest = self.solution.as_ref().map_or(machines, |solution| solution.space.highest);
         let mut candidates = Vec::new();
-        for wanted in self.actions(highest, standing.layout) {
-            let number = self.prices.index(wanted);
+        for action in self.actions(highest, standing.layout) {
+            let index = self.prices.index(action);
             let mut samples = 0.0;
             for &(probability, lost, after) in draws {
-                let (number, value) = self.adapted_value(number, wanted, after);
-                let to = self.prices.layouts()[number];
+                let (index, value) = self.adapted_value(index, action, after);
+                let to = self.prices.layouts()[index];
                 let step = Step { machines, lost, from: standing.layout, to };
-                let cost_ms = self.prices.price(&mut lines[lost as usize], number);
-                let reward = self.reward(standing, step, number, cost_ms);
-                let (reward, due) = self.aim.now(number, reward, self.aim.due());
-                samples += probability * (reward + self.later(after, value, due));
+                let cost_ms = self.prices.price(&mut cost_rows[lost as usize], index);
+                let reward = self.reward(standing, step, index, cost_ms);
+                let (reward, due) = self.aim.immediate(index, reward, self.aim.due());
+                samples += probability * (reward + self.future_value(after, value, due));
             }
-            candidates.push(Candidate { layout: wanted, samples });
+            candidates.push(Candidate { layout: action, samples });
         }
-        (0..).zip(lines).for_each(|(lost, line)| self.prices.put(machines, lost, from, line));
+        (0..).zip(cost_rows).for_each(|(lost, row)| self.prices.put(machines, lost, from, row));
         candidates
     }
 
@@ -205,41 +213,43 @@ impl<'a> Stochastic<'a> {
         &mut self,
         standing: Standing,
         first: Interval,
-        more: &[Interval],
+        later_intervals: &[Interval],
         due: Due,
     ) -> Vec<Candidate> {
-        let kept = adapt(self.prices.costs(), standing.layout, first.after());
+        let current = adapt(self.prices.costs(), standing.layout, first.after());
         let from = self.prices.index(standing.layout);
-        let actions = self.actions(first.after(), kept);
-        let numbers: Vec<usize> = actions.iter().map(|&to| self.prices.index(to)).collect();
-        let row = self.prices.of(first.before, first.removed, from, &numbers);
-        let each = actions.into_iter().zip(row).map(|(to, cost_ms)| {
+        let actions = self.actions(first.after(), current);
+        let indices: Vec<usize> = actions.iter().map(|&to| self.prices.index(to)).collect();
+        let row = self.prices.of(first.before, first.removed, from, &indices);
+        let evaluated = actions.into_iter().zip(row).map(|(to, cost_ms)| {
             let step = Step { machines: first.before, lost: first.removed, from: standing.layout, to };
-            let number = self.prices.index(to);
-            let reward = self.reward(standing, step, number, cost_ms);
-            let (mut samples, due) = self.aim.now(number, reward, due);
+            let index = self.prices.index(to);
+            let reward = self.reward(standing, step, index, cost_ms);
+            let (mut samples, due) = self.aim.immediate(index, reward, due);
             let standing = Standing { layout: to, owed_ms: 0.0 };
-            samples += match more.split_first() {
-                None => self.later(first.after(), self.value(first.after(), to), due),
-                Some((second, more)) => {
-                    let best =
-                        self.after_draw(standing, *second, more, due).into_iter().map(|then| then.samples);
+            samples += match later_intervals.split_first() {
+                None => self.future_value(first.after(), self.value(first.after(), to), due),
+                Some((second, later_intervals)) => {
+                    let best = self
+                        .after_draw(standing, *second, later_intervals, due)
+                        .into_iter()
+                        .map(|next| next.samples);
                     best.fold(f64::NEG_INFINITY, f64::max)
                 }
             };
             Candidate { layout: to, samples }
         });
-        each.collect()
+        evaluated.collect()
     }
 
-    /// Returns the candidate layouts on `machines`, including `kept`, or idle if none fits.
-    fn actions(&self, machines: u32, kept: Layout) -> Vec<Layout> {
-        let Some(solved) = &self.solved else { return vec![Layout::IDLE] };
-        let fitting = solved.space.fitting(machines);
+    /// Returns the candidate layouts on `machines`, including `current`, or idle if none fits.
+    fn actions(&self, machines: u32, current: Layout) -> Vec<Layout> {
+        let Some(solution) = &self.solution else { return vec![Layout::IDLE] };
+        let fitting = solution.space.fitting(machines);
         let mut actions: Vec<Layout> =
-            fitting.iter().map(|&position| self.prices.layouts()[solved.space.layouts[position]]).collect();
-        if !kept.is_idle() && !actions.contains(&kept) {
-            actions.push(kept);
+            fitting.iter().map(|&position| self.prices.layouts()[solution.space.layouts[position]]).collect();
+        if !current.is_idle() && !actions.contains(&current) {
+            actions.push(current);
         }
         if self.aim.may_wait() && !actions.contains(&Layout::IDLE) {
             actions.push(Layout::IDLE);
@@ -249,85 +259,98 @@ impl<'a> Stochastic<'a> {
 
     /// Returns V for the first interval after the known ones, using the nearest computed state.
     fn value(&self, machines: u32, layout: Layout) -> f64 {
-        let Some(solved) = &self.solved else { return 0.0 };
-        let state = solved.space.state(machines, self.prices.index(layout));
+        let Some(solution) = &self.solution else { return 0.0 };
+        let state = solution.space.state(machines, self.prices.index(layout));
         state.map_or(0.0, |state| self.near[state])
     }
 
     /// Returns the future value on `machines` of a layout whose V is `value`.
-    fn later(&self, machines: u32, value: f64, due: Due) -> f64 {
+    fn future_value(&self, machines: u32, value: f64, due: Due) -> f64 {
         let best_samples = || {
             let layouts = self.prices.layouts();
-            let fitting = self.solved.iter().flat_map(|solved| {
-                let positions = solved.space.fitting(machines).iter();
-                positions.map(|&position| layouts[solved.space.layouts[position]])
+            let fitting = self.solution.iter().flat_map(|solution| {
+                let positions = solution.space.fitting(machines).iter();
+                positions.map(|&position| layouts[solution.space.layouts[position]])
             });
             fitting.map(|layout| self.value(machines, layout)).fold(0.0, f64::max)
         };
-        self.aim.later(machines, value, best_samples, due)
+        self.aim.future_value(machines, value, best_samples, due)
     }
 
     /// Returns whether `tolls` matches the current costs to within 1% of the largest.
-    fn tolls_match(&self, tolls: &[f64]) -> bool {
-        let now = self.aim.tolls();
-        let near = 0.01 * now.iter().copied().fold(0.0, f64::max);
-        now.len() == tolls.len() && now.iter().zip(tolls).all(|(now, toll)| (now - toll).abs() <= near)
+    fn layout_costs_match(&self, tolls: &[f64]) -> bool {
+        let current = self.aim.tolls();
+        let tolerance = 0.01 * current.iter().copied().fold(0.0, f64::max);
+        current.len() == tolls.len()
+            && current.iter().zip(tolls).all(|(current, toll)| (current - toll).abs() <= tolerance)
     }
 
     /// Recomputes the long-range V unless the cached one is still valid.
-    fn solve_far(&mut self, machines: u32, present: Layout, outlook: &Outlook) {
-        let number = self.prices.index(present);
-        let is_valid = |solved: &Solved| {
-            let space = &solved.space;
+    fn solve_far(&mut self, machines: u32, current_layout: Layout, outlook: &Outlook) {
+        let index = self.prices.index(current_layout);
+        let is_valid = |solution: &Solution| {
+            let space = &solution.space;
             (space.lowest == 0 || space.lowest + 6 <= machines)
                 && machines + 4 <= space.highest
-                && space.layouts.contains(&number)
-                && self.tolls_match(&solved.tolls)
-                && distance(&solved.outlook, outlook) < 0.05
+                && space.layouts.contains(&index)
+                && self.layout_costs_match(&solution.tolls)
+                && distance(&solution.outlook, outlook) < 0.05
         };
-        if self.solved.as_ref().is_some_and(is_valid) {
+        if self.solution.as_ref().is_some_and(is_valid) {
             return;
         }
-        let space = Space::new(
+        let space = StateSpace::new(
             &mut self.prices,
             self.interval_s,
             machines,
-            present,
+            current_layout,
             self.pruning_threshold,
             &self.aim,
         );
         let mut far = vec![vec![0.0; space.states()]];
-        let transitions =
-            space.transitions(&self.prices, &mut self.hits, outlook, self.timing, space.all(), None);
+        let transitions = space.transitions(
+            &self.prices,
+            &mut self.hits,
+            outlook,
+            self.timing,
+            space.machine_counts(),
+            None,
+        );
         for h in 0..self.horizon {
-            far.push(space.before(self.timing, &transitions, &far[h]));
+            far.push(space.backup(self.timing, &transitions, &far[h]));
         }
         let tolls = self.aim.tolls().to_vec();
-        self.solved = Some(Solved { outlook: outlook.clone(), space, tolls, far });
+        self.solution = Some(Solution { outlook: outlook.clone(), space, tolls, far });
     }
 
-    /// Computes V over `horizon` intervals for the machine counts `among`, using `outlook` for the first. If
-    /// `present` is given, only states reachable from it are computed.
+    /// Computes V over `horizon` intervals for the machine counts `machine_counts`, using `outlook` for the first. If
+    /// `current_layout` is given, only states reachable from it are computed.
     fn solve_near(
         &mut self,
         outlook: &Outlook,
         horizon: usize,
-        among: RangeInclusive<u32>,
-        present: Option<Layout>,
+        machine_counts: RangeInclusive<u32>,
+        current_layout: Option<Layout>,
     ) {
-        let Some(Solved { space, far, .. }) = &self.solved else { return };
+        let Some(Solution { space, far, .. }) = &self.solution else { return };
         let values = &far[horizon - NEAR_INTERVALS];
-        let transitions =
-            space.transitions(&self.prices, &mut self.hits, outlook, self.timing, among, present);
-        self.near = space.before(self.timing, &transitions, values);
+        let transitions = space.transitions(
+            &self.prices,
+            &mut self.hits,
+            outlook,
+            self.timing,
+            machine_counts,
+            current_layout,
+        );
+        self.near = space.backup(self.timing, &transitions, values);
     }
 }
 
 /// Returns the total variation distance between two outlooks, summed over preemptions and arrivals.
 fn distance(a: &Outlook, b: &Outlook) -> f64 {
     let total_variation = |a: &[f64], b: &[f64]| -> f64 {
-        let at = |chances: &[f64], k: usize| chances.get(k).copied().unwrap_or(0.0);
-        (0..a.len().max(b.len())).map(|k| (at(a, k) - at(b, k)).abs()).sum::<f64>() / 2.0
+        let mass = |probabilities: &[f64], k: usize| probabilities.get(k).copied().unwrap_or(0.0);
+        (0..a.len().max(b.len())).map(|k| (mass(a, k) - mass(b, k)).abs()).sum::<f64>() / 2.0
     };
     total_variation(&a.lost, &b.lost) + total_variation(&a.gained, &b.gained)
 }
@@ -335,17 +358,21 @@ fn distance(a: &Outlook, b: &Outlook) -> f64 {
 /// Returns an interval's outcomes as (probability, preemptions, resulting machine count), with the count
 /// capped at `highest`.
 fn draws(outlook: &Outlook, machines: u32, highest: u32) -> Vec<(f64, u32, u32)> {
-    let mut all = Vec::new();
-    for (lost, &lose) in outlook.lost.iter().enumerate() {
-        for (gained, &gain) in outlook.gained.iter().enumerate() {
-            let probability = lose * gain;
+    let mut outcomes = Vec::new();
+    for (lost, &loss_probability) in outlook.lost.iter().enumerate() {
+        for (gained, &gain_probability) in outlook.gained.iter().enumerate() {
+            let probability = loss_probability * gain_probability;
             if probability >= NEGLIGIBLE {
                 let lost = (lost as u32).min(machines);
-                all.push((probability, lost, (machines - lost + gained as u32).min(highest.max(machines))));
+                outcomes.push((
+                    probability,
+                    lost,
+                    (machines - lost + gained as u32).min(highest.max(machines)),
+                ));
             }
         }
     }
-    let total: f64 = all.iter().map(|draw| draw.0).sum();
-    all.iter_mut().for_each(|draw| draw.0 /= total);
-    all
+    let total: f64 = outcomes.iter().map(|draw| draw.0).sum();
+    outcomes.iter_mut().for_each(|draw| draw.0 /= total);
+    outcomes
 }

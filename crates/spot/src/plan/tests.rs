@@ -12,33 +12,33 @@ use std::collections::HashMap;
 fn path(seed: u64, machines: u32, capacity: u32) -> Vec<Interval> {
     let mut rng = stream(seed, "path", &[]);
     let mut before = machines;
-    let each = (0..12).map(|_| {
+    let intervals = (0..12).map(|_| {
         let removed = if rng.below(3) == 0 { (rng.below(6) as u32).min(before) } else { 0 };
         let added = if rng.below(3) == 0 { (rng.below(4) as u32).min(capacity - before) } else { 0 };
         let interval = Interval { before, added, removed };
         before = interval.after();
         interval
     });
-    each.collect()
+    intervals.collect()
 }
 
 /// Returns the maximum samples along `path`, without pruning.
 fn exhaustive_search(costs: &CostModel, standing: Standing, path: &[Interval]) -> f64 {
-    let all: Vec<Layout> =
+    let layouts: Vec<Layout> =
         std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
-    let mut known: HashMap<Step, f64> = HashMap::new();
+    let mut cached: HashMap<Step, f64> = HashMap::new();
     let mut plans = vec![(standing.layout, 0.0, standing.owed_ms)];
     for interval in path {
         let mut next: HashMap<(Layout, bool), (f64, f64)> = HashMap::new();
         let fits = |layout: &&Layout| !layout.is_idle() && layout.machines() <= interval.after();
-        let wanted: Vec<Layout> = all.iter().filter(fits).copied().collect();
+        let fitting: Vec<Layout> = layouts.iter().filter(fits).copied().collect();
         for &(from, samples, owed_ms) in &plans {
-            for &to in if wanted.is_empty() { &[Layout::IDLE] } else { &wanted[..] } {
+            for &to in if fitting.is_empty() { &[Layout::IDLE] } else { &fitting[..] } {
                 let step = Step { machines: interval.before, lost: interval.removed, from, to };
-                let cost_ms = *known.entry(step).or_insert_with(|| costs.expected_ms(step));
-                let left = 60.0 - total_ms(costs, owed_ms, to, cost_ms, step.change()) / 1000.0;
+                let cost_ms = *cached.entry(step).or_insert_with(|| costs.expected_ms(step));
+                let training_s = 60.0 - total_ms(costs, owed_ms, to, cost_ms, step.change()) / 1000.0;
                 let rate = costs.profile().samples_per_second(to);
-                let partial = (samples + rate * left.max(0.0), (-left * 1000.0).max(0.0));
+                let partial = (samples + rate * training_s.max(0.0), (-training_s * 1000.0).max(0.0));
                 let slot = next.entry((to, partial.1 > 0.0)).or_insert(partial);
                 if (partial.0, -partial.1) > (slot.0, -slot.1) {
                     *slot = partial;
@@ -65,11 +65,11 @@ fn pruned_search_matches_exhaustive_search() {
             let path = path(seed, machines, 72);
             for owed_ms in [0.0, 5000.0] {
                 let standing = Standing { layout: profile.best(machines), owed_ms };
-                let found = Planner::new(&costs, 60.0).plan(standing, &path).samples;
-                let wanted = exhaustive_search(&costs, standing, &path);
+                let actual = Planner::new(&costs, 60.0).plan(standing, &path).samples;
+                let expected = exhaustive_search(&costs, standing, &path);
                 assert!(
-                    wanted > 0.0 && (found / wanted - 1.0).abs() < 1e-12,
-                    "{} seed {seed}: {found} samples, {wanted} by exhaustive search",
+                    expected > 0.0 && (actual / expected - 1.0).abs() < 1e-12,
+                    "{} seed {seed}: {actual} samples, {expected} by exhaustive search",
                     profile.name
                 );
             }
@@ -81,15 +81,15 @@ fn pruned_search_matches_exhaustive_search() {
 fn pruning_bounds_never_exceed_the_cost() {
     for name in ["bert", "resnet152", "gpt-6.7b"] {
         let profile = Profile::built_in(name).unwrap();
-        let lists = [(Rules::Published, false), (Rules::Corrected, false), (Rules::Corrected, true)];
-        for (rules, hands_over) in lists {
-            let costs = CostModel::with_rules(&profile, rules).handing_over(hands_over);
+        let variants = [(Rules::Published, false), (Rules::Corrected, false), (Rules::Corrected, true)];
+        for (rules, drains) in variants {
+            let costs = CostModel::with_rules(&profile, rules).handing_over(drains);
             let mut prices = Prices::new(&costs);
-            let all: Vec<usize> = (0..prices.layouts().len()).collect();
-            for (from, lost) in all.iter().flat_map(|&from| [(from, 0), (from, 1), (from, 4)]) {
+            let indices: Vec<usize> = (0..prices.layouts().len()).collect();
+            for (from, lost) in indices.iter().flat_map(|&from| [(from, 0), (from, 1), (from, 4)]) {
                 let machines = prices.layouts()[from].machines() + 2;
-                let row = prices.of(machines, lost.min(machines), from, &all);
-                for (&to, cost_ms) in all.iter().zip(row).filter(|(to, _)| **to != from) {
+                let row = prices.of(machines, lost.min(machines), from, &indices);
+                for (&to, cost_ms) in indices.iter().zip(row).filter(|(to, _)| **to != from) {
                     let lower_bound = prices.lower_bound(lost.min(machines), from, to);
                     let layouts = prices.layouts();
                     let context =
@@ -107,13 +107,13 @@ fn cached_costs_match_direct_costs() {
     let profile = synthetic(40).unwrap();
     let costs = CostModel::new(&profile);
     let mut prices = Prices::new(&costs);
-    let all: Vec<usize> = (0..prices.layouts().len()).collect();
-    for (from, lost) in all.iter().step_by(3).flat_map(|&from| [(from, 0), (from, 2), (from, 5)]) {
+    let indices: Vec<usize> = (0..prices.layouts().len()).collect();
+    for (from, lost) in indices.iter().step_by(3).flat_map(|&from| [(from, 0), (from, 2), (from, 5)]) {
         let layouts = prices.layouts().to_vec();
         let machines = layouts[from].machines() + 6;
-        for (&to, row) in all.iter().zip(prices.of(machines, lost, from, &all)) {
-            let alone = costs.expected_ms(Step { machines, lost, from: layouts[from], to: layouts[to] });
-            assert!((row - alone).abs() <= 1e-12 * alone, "{} to {}", layouts[from], layouts[to]);
+        for (&to, cached) in indices.iter().zip(prices.of(machines, lost, from, &indices)) {
+            let direct = costs.expected_ms(Step { machines, lost, from: layouts[from], to: layouts[to] });
+            assert!((cached - direct).abs() <= 1e-12 * direct, "{} to {}", layouts[from], layouts[to]);
         }
     }
 }
@@ -121,22 +121,29 @@ fn cached_costs_match_direct_costs() {
 #[test]
 fn pruning_layouts_loses_little_value() {
     let sizes: [f64; 4] = [0.5, 0.25, 0.15, 0.1];
-    let side: Vec<f64> = std::iter::once(0.8).chain(sizes.map(|size| 0.2 * size)).collect();
-    let outlooks = vec![Outlook { lost: side.clone(), gained: side }; 12];
+    let distribution: Vec<f64> = std::iter::once(0.8).chain(sizes.map(|size| 0.2 * size)).collect();
+    let outlooks = vec![Outlook { lost: distribution.clone(), gained: distribution }; 12];
     let profile = synthetic(112).unwrap();
     let costs = CostModel::new(&profile);
     for (timing, machines) in [(Timing::BeforeDraw, 104), (Timing::BeforeDraw, 71), (Timing::AfterDraw, 96)] {
         let planner = Stochastic::new(Prices::new(&costs), 60.0, 12, timing);
-        let mut all = planner.clone().considering(usize::MAX);
+        let mut exhaustive = planner.clone().considering(usize::MAX);
         let mut pruned = planner;
         let certain = [Interval { before: machines, added: 0, removed: 2 }];
         let certain = if timing == Timing::BeforeDraw { &[][..] } else { &certain };
         let standing = Standing { layout: profile.best(machines - 3), owed_ms: 0.0 };
         let best = pruned.candidates(standing, machines, certain, &outlooks)[0].samples;
-        let wanted = all.candidates(standing, machines, certain, &outlooks)[0].samples;
+        let expected = exhaustive.candidates(standing, machines, certain, &outlooks)[0].samples;
         assert!(pruned.considered() <= 80, "{} layouts considered", pruned.considered());
-        assert!(all.considered() > 2 * pruned.considered(), "{} layouts in all", all.considered());
-        assert!(best >= 0.98 * wanted, "{timing:?} {machines}: {best} samples, {wanted} with all layouts");
+        assert!(
+            exhaustive.considered() > 2 * pruned.considered(),
+            "{} layouts without pruning",
+            exhaustive.considered()
+        );
+        assert!(
+            best >= 0.98 * expected,
+            "{timing:?} {machines}: {best} samples, {expected} with all layouts"
+        );
     }
 }
 
@@ -148,5 +155,5 @@ fn layouts_considered_stay_few_on_a_thousand_machines() {
     let standing = Standing { layout: profile.best(1000), owed_ms: 0.0 };
     let candidates = planner.candidates(standing, 1000, &[], &vec![Outlook::certain(0, 0); 12]);
     assert!(planner.considered() <= 80, "{} of {}", planner.considered(), profile.layouts().len());
-    assert_eq!(candidates[0].layout, standing.layout, "nothing happens: {candidates:?}");
+    assert_eq!(candidates[0].layout, standing.layout, "a constant cluster keeps its layout: {candidates:?}");
 }

@@ -87,7 +87,7 @@ mod tests {
         let drift = walk.drift(20);
         assert!((drift.mean - 20.0).abs() < 1.5, "{drift:?}");
         assert!((drift.keeps - 0.95).abs() < 0.02, "{drift:?}");
-        assert!((drift.variance - 1.08).abs() < 0.15, "rounding adds a twelfth: {drift:?}");
+        assert!((drift.variance - 1.08).abs() < 0.15, "rounding adds a variance of 1/12: {drift:?}");
         assert_eq!((drift.lowest, drift.highest), (2, walk.highest + 8));
     }
 

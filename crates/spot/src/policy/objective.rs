@@ -24,6 +24,7 @@ const MAX_USES: usize = 40;
 
 /// A run's totals so far and the current prices.
 #[derive(Clone, Copy, Debug)]
+#[doc(alias = "RunTotals")]
 pub struct Books<'m> {
     /// Samples trained.
     pub samples: f64,
@@ -51,13 +52,14 @@ struct DeadlineTable {
 }
 
 /// A stochastic policy for an [`Objective`]. It releases the machines that its layout does not use.
+#[doc(alias = "ObjectivePolicy")]
 pub struct Aimed<'a> {
     costs: &'a CostModel,
     forecaster: Box<dyn Forecaster>,
     planner: Stochastic<'a>,
     objective: Objective,
     interval_s: f64,
-    walk: Walk,
+    estimator: Walk,
     /// Samples and dollars for one hour of the initially cheapest layout.
     first_hour: Option<(f64, f64)>,
     /// Units of probability per dollar.
@@ -67,14 +69,14 @@ pub struct Aimed<'a> {
 }
 
 impl<'a> Aimed<'a> {
-    /// Creates a policy that uses `forecaster`, with `stay` on-demand machines.
+    /// Creates a policy that uses `forecaster`, with `on_demand` on-demand machines.
     pub fn new(
         forecaster: Box<dyn Forecaster>,
         costs: &'a CostModel,
         interval_s: f64,
         notice: Notice,
         objective: Objective,
-        stay: u32,
+        on_demand: u32,
     ) -> Aimed<'a> {
         let timing = if notice == Notice::None { Timing::BeforeDraw } else { Timing::AfterDraw };
         let horizon =
@@ -85,7 +87,7 @@ impl<'a> Aimed<'a> {
             planner: Stochastic::new(Prices::new(costs), interval_s, horizon, timing),
             objective,
             interval_s,
-            walk: Walk::new(stay, interval_s),
+            estimator: Walk::new(on_demand, interval_s),
             first_hour: None,
             money: None,
             table: None,
@@ -96,28 +98,28 @@ impl<'a> Aimed<'a> {
     /// Records an interval. Call it once per interval, in order, as soon as the interval is known.
     pub fn observe(&mut self, interval: Interval) {
         self.forecaster.observe(interval);
-        self.walk.observe(interval.after());
+        self.estimator.observe(interval.after());
     }
 
     /// Selects the layout for the interval that is starting.
-    pub fn decide(&mut self, standing: Standing, sight: Sight<'_>, books: &Books<'_>) -> Decision {
+    pub fn decide(&mut self, standing: Standing, observation: Sight<'_>, totals: &Books<'_>) -> Decision {
         let idle_decision = |why: String| Decision { layout: Layout::IDLE, why, forecast: Vec::new() };
         let status = match self.objective {
             Objective::Samples => String::new(),
             Objective::Dollars { per_million } => {
-                let Some(worth) = self.worth(per_million, sight.known_machines(), books) else {
+                let Some(sample_value) = self.worth(per_million, observation.known_machines(), totals) else {
                     return idle_decision(format!(
                         "nothing fits on {} machines: waits",
-                        sight.known_machines()
+                        observation.known_machines()
                     ));
                 };
-                self.planner.aim(Aim::Tolls(self.tolls(worth, books.bill)));
-                format!("a million samples are worth ${:.4}", 1e6 * worth)
+                self.planner.aim(Aim::Tolls(self.tolls(sample_value, totals.bill)));
+                format!("a million samples are worth ${:.4}", 1e6 * sample_value)
             }
             Objective::Deadline { samples, seconds } => {
                 let due = Due {
-                    samples: samples - books.samples,
-                    intervals: (seconds - books.seconds) / self.interval_s,
+                    samples: samples - totals.samples,
+                    intervals: (seconds - totals.seconds) / self.interval_s,
                 };
                 if due.samples <= 0.0 {
                     return idle_decision("done".into());
@@ -125,21 +127,22 @@ impl<'a> Aimed<'a> {
                 if due.intervals <= 0.0 {
                     return idle_decision("too late".into());
                 }
-                let chance = self.set_deadline(due, sight.known_machines(), books);
+                let chance = self.set_deadline(due, observation.known_machines(), totals);
                 self.chance = Some(chance);
                 format!("done in time with chance {:.1} %", 100.0 * chance)
             }
         };
-        let outlooks = self.forecaster.outlook(sight.known_machines(), FORECAST_HORIZON);
-        let candidates = self.planner.candidates(standing, sight.machines, sight.certain, &outlooks);
-        let first = sight.certain.first().map_or(sight.machines, Interval::after);
-        let kept = adapt(self.costs, standing.layout, first);
+        let outlooks = self.forecaster.outlook(observation.known_machines(), FORECAST_HORIZON);
+        let candidates =
+            self.planner.candidates(standing, observation.machines, observation.certain, &outlooks);
+        let machines = observation.certain.first().map_or(observation.machines, Interval::after);
+        let current = adapt(self.costs, standing.layout, machines);
         let best = candidates[0];
-        let why = match (best.layout.is_idle(), best.layout == kept) {
-            (true, _) if kept.is_idle() => format!("{status}: waits"),
+        let why = match (best.layout.is_idle(), best.layout == current) {
+            (true, _) if current.is_idle() => format!("{status}: waits"),
             (true, _) => format!("{status}: releases all machines"),
             (_, true) => format!("{status}: stays"),
-            _ => format!("{status}: better than {kept}"),
+            _ => format!("{status}: better than {current}"),
         };
         Decision { layout: best.layout, why, forecast: Vec::new() }
     }
@@ -150,7 +153,7 @@ impl<'a> Aimed<'a> {
     }
 
     /// Returns λ in dollars per sample, or `None` until a layout fits.
-    fn worth(&mut self, per_million: Option<f64>, machines: u32, books: &Books<'_>) -> Option<f64> {
+    fn worth(&mut self, per_million: Option<f64>, machines: u32, totals: &Books<'_>) -> Option<f64> {
         if let Some(worth) = per_million {
             return Some(worth / 1e6);
         }
@@ -158,12 +161,12 @@ impl<'a> Aimed<'a> {
             let profile = self.costs.profile();
             let fitting = profile.layouts().iter().filter(|layout| layout.machines() <= machines);
             let hours = fitting.map(|&layout| {
-                (3600.0 * profile.samples_per_second(layout), books.bill.dollars_per_hour(layout.machines()))
+                (3600.0 * profile.samples_per_second(layout), totals.bill.dollars_per_hour(layout.machines()))
             });
             self.first_hour = hours.min_by(|a, b| (a.1 / a.0).total_cmp(&(b.1 / b.0)));
         }
         let (samples, dollars) = self.first_hour?;
-        Some(HEADROOM * (books.dollars + dollars) / (books.samples + samples))
+        Some(HEADROOM * (totals.dollars + dollars) / (totals.samples + samples))
     }
 
     /// Returns each layout's cost per interval, in dollars.
@@ -174,36 +177,37 @@ impl<'a> Aimed<'a> {
         layouts.map(|layout| (bill.dollars_per_hour(layout.machines()) - idle) * hours).collect()
     }
 
-    /// Returns each layout's cost per interval, in samples. `worth` can be 0 if machines have been free so
+    /// Returns each layout's cost per interval, in samples. `sample_value` can be 0 if machines have been free so
     /// far.
-    fn tolls(&self, worth: f64, bill: &Bill) -> Vec<f64> {
-        let worth = worth.max(1e-30);
-        self.dollars(bill).into_iter().map(|dollars| (dollars / worth).min(1e30)).collect()
+    fn tolls(&self, sample_value: f64, bill: &Bill) -> Vec<f64> {
+        let sample_value = sample_value.max(1e-30);
+        self.dollars(bill).into_iter().map(|dollars| (dollars / sample_value).min(1e30)).collect()
     }
 
     /// Sets the planner's deadline reward and returns the probability of meeting the deadline.
-    fn set_deadline(&mut self, due: Due, machines: u32, books: &Books<'_>) -> f64 {
-        let drift = self.walk.drift(machines);
+    fn set_deadline(&mut self, due: Due, machines: u32, totals: &Books<'_>) -> f64 {
+        let drift = self.estimator.drift(machines);
         let spot = self.costs.profile().dollars_per_hour.spot;
         let money = *self.money.get_or_insert_with(|| {
-            let hourly = books.bill.dollars_per_hour(drift.highest).max(spot * f64::from(drift.highest));
+            let hourly = totals.bill.dollars_per_hour(drift.highest).max(spot * f64::from(drift.highest));
             let maximum = hourly * due.intervals * self.interval_s / 3600.0;
             if maximum > 0.0 { MONEY / maximum } else { 0.0 }
         });
-        let costs: Vec<f64> = self.dollars(books.bill).into_iter().map(|dollars| money * dollars).collect();
-        let all = money * books.bill.dollars_per_hour(drift.highest);
+        let costs: Vec<f64> = self.dollars(totals.bill).into_iter().map(|dollars| money * dollars).collect();
+        let full_cost = money * totals.bill.dollars_per_hour(drift.highest);
         let is_valid = |table: &DeadlineTable| {
             table.intervals - due.intervals < REFRESH_INTERVALS
                 && due.intervals > 0.5 * table.intervals
                 && (table.drift.mean - drift.mean).abs() < 1.0
                 && (table.drift.lowest, table.drift.highest) == (drift.lowest, drift.highest)
-                && (table.money - all).abs() <= 0.1 * table.money
+                && (table.money - full_cost).abs() <= 0.1 * table.money
         };
         if !self.table.as_ref().is_some_and(is_valid) {
-            let uses = self.uses(&costs, drift.highest, books);
-            let near = uses.last().map_or(0.0, |maximum| FORECAST_HORIZON as f64 * maximum.samples);
-            let odds = Arc::new(Odds::new(drift, &uses, due.samples + near, due.intervals));
-            self.table = Some(DeadlineTable { odds, drift, intervals: due.intervals, money: all });
+            let uses = self.uses(&costs, drift.highest, totals);
+            let horizon_samples =
+                uses.last().map_or(0.0, |maximum| FORECAST_HORIZON as f64 * maximum.samples);
+            let odds = Arc::new(Odds::new(drift, &uses, due.samples + horizon_samples, due.intervals));
+            self.table = Some(DeadlineTable { odds, drift, intervals: due.intervals, money: full_cost });
         }
         let Some(table) = &self.table else { return 0.0 };
         self.planner.aim(Aim::Finish { odds: table.odds.clone(), due, money: costs });
@@ -212,21 +216,22 @@ impl<'a> Aimed<'a> {
 
     /// Returns the options for using up to `highest` machines that outperform all smaller ones, discounted
     /// for migration time.
-    fn uses(&self, costs: &[f64], highest: u32, books: &Books<'_>) -> Vec<Use> {
-        let efficiency = (books.useful_s + EFFICIENCY_PRIOR.0 * EFFICIENCY_PRIOR.1)
-            / (books.working_s + EFFICIENCY_PRIOR.1);
+    fn uses(&self, costs: &[f64], highest: u32, totals: &Books<'_>) -> Vec<Use> {
+        let efficiency = (totals.useful_s + EFFICIENCY_PRIOR.0 * EFFICIENCY_PRIOR.1)
+            / (totals.working_s + EFFICIENCY_PRIOR.1);
         let prices = self.planner.prices();
         let mut uses: Vec<Use> = Vec::new();
-        for (number, layout) in prices.layouts().iter().enumerate().skip(1) {
-            let samples = efficiency * prices.rate(number) * self.interval_s;
+        for (index, layout) in prices.layouts().iter().enumerate().skip(1) {
+            let samples = efficiency * prices.rate(index) * self.interval_s;
             if layout.machines() <= highest && uses.last().is_none_or(|last| samples > last.samples) {
-                uses.retain(|used| used.machines < layout.machines());
-                uses.push(Use { machines: layout.machines(), samples, money: costs[number] });
+                uses.retain(|option| option.machines < layout.machines());
+                uses.push(Use { machines: layout.machines(), samples, money: costs[index] });
             }
         }
-        let every = uses.len().div_ceil(MAX_USES).max(1);
+        let stride = uses.len().div_ceil(MAX_USES).max(1);
         let last = uses.len().wrapping_sub(1);
-        let few = uses.into_iter().enumerate().filter(|(at, _)| at % every == 0 || *at == last);
-        few.map(|(_, used)| used).collect()
+        let thinned =
+            uses.into_iter().enumerate().filter(|(position, _)| position % stride == 0 || *position == last);
+        thinned.map(|(_, option)| option).collect()
     }
 }

@@ -11,6 +11,7 @@ use crate::plan::Planner;
 const HORIZON: usize = 12;
 
 /// A policy that runs the published planner on a point forecast.
+#[doc(alias = "PointForecastPolicy")]
 pub struct Planned<'a> {
     forecaster: Box<dyn Forecaster>,
     planner: Planner<'a>,
@@ -37,10 +38,10 @@ impl Decider for Planned<'_> {
         self.forecaster.observe(interval);
     }
 
-    fn decide(&mut self, standing: Standing, sight: Sight<'_>) -> Decision {
-        let forecast = self.forecaster.counts(HORIZON - sight.certain.len());
-        let mut path = sight.certain.to_vec();
-        let mut before = sight.known_machines();
+    fn decide(&mut self, standing: Standing, observation: Sight<'_>) -> Decision {
+        let forecast = self.forecaster.counts(HORIZON - observation.certain.len());
+        let mut path = observation.certain.to_vec();
+        let mut before = observation.known_machines();
         for &after in &forecast {
             path.push(Interval {
                 before,
@@ -50,27 +51,28 @@ impl Decider for Planned<'_> {
             before = after;
         }
         let planned = self.planner.plan(standing, &path);
-        let first = path.first().map_or(sight.machines, Interval::after);
-        let kept = adapt(self.costs, standing.layout, first);
+        let first = path.first().map_or(observation.machines, Interval::after);
+        let current = adapt(self.costs, standing.layout, first);
         let rate = self.costs.profile().samples_per_second(planned.layout).max(f64::MIN_POSITIVE);
         let gain_s = (planned.samples - planned.samples_if_kept) / rate;
-        if planned.layout != kept && !kept.is_idle() && gain_s < self.hysteresis_s {
+        if planned.layout != current && !current.is_idle() && gain_s < self.hysteresis_s {
             let why = format!(
-                "{} would gain {gain_s:.1} s of training, {} s are wanted: stays",
+                "{} would gain {gain_s:.1} s of training, below the threshold of {} s: stays",
                 planned.layout, self.hysteresis_s
             );
-            return Decision { layout: kept, why, forecast };
+            return Decision { layout: current, why, forecast };
         }
         let why = if planned.layout == standing.layout {
-            format!("nothing trains more in the next {} intervals", path.len())
+            format!("no other layout trains more in the next {} intervals", path.len())
         } else {
-            format!("trains {gain_s:.1} s more than {kept} in the next {} intervals", path.len())
+            format!("trains {gain_s:.1} s more than {current} in the next {} intervals", path.len())
         };
         Decision { layout: planned.layout, why, forecast }
     }
 }
 
 /// A greedy policy that selects the fastest layout for the known machines.
+#[doc(alias = "GreedyPolicy")]
 pub struct BestNow<'a> {
     costs: &'a CostModel,
 }
@@ -85,8 +87,8 @@ impl<'a> BestNow<'a> {
 impl Decider for BestNow<'_> {
     fn observe(&mut self, _: Interval) {}
 
-    fn decide(&mut self, _: Standing, sight: Sight<'_>) -> Decision {
-        let machines = sight.certain.first().map_or(sight.machines, Interval::after);
+    fn decide(&mut self, _: Standing, observation: Sight<'_>) -> Decision {
+        let machines = observation.certain.first().map_or(observation.machines, Interval::after);
         let layout = self.costs.profile().best(machines);
         Decision { layout, why: format!("fastest on {machines} machines"), forecast: Vec::new() }
     }

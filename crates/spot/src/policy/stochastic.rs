@@ -16,6 +16,7 @@ const HORIZON: usize = 12;
 const MARGIN_S: f64 = 6.0;
 
 /// A policy that plans with preemption and arrival probabilities learned online.
+#[doc(alias = "StochasticPolicy")]
 pub struct Chances<'a> {
     costs: &'a CostModel,
     forecaster: Box<dyn Forecaster>,
@@ -45,16 +46,17 @@ impl<'a> Chances<'a> {
 impl Chances<'_> {
     /// Returns the constant-count plan if it is within the margin of the best candidate, and otherwise the
     /// best candidate.
-    fn chosen(&mut self, candidates: &[Candidate], standing: Standing, sight: Sight<'_>) -> Candidate {
+    fn choose(&mut self, candidates: &[Candidate], standing: Standing, observation: Sight<'_>) -> Candidate {
         let best = candidates[0];
         let Some(baseline) = &mut self.baseline else { return best };
-        let before = sight.known_machines();
-        let mut path = sight.certain.to_vec();
+        let before = observation.known_machines();
+        let mut path = observation.certain.to_vec();
         path.resize(HORIZON.max(path.len()), Interval { before, added: 0, removed: 0 });
         let baseline = baseline.plan(standing, &path).layout;
         let margin = MARGIN_S * self.costs.profile().samples_per_second(best.layout);
-        let near = |other: &&Candidate| other.layout == baseline && best.samples - other.samples < margin;
-        candidates.iter().find(near).copied().unwrap_or(best)
+        let within_margin =
+            |other: &&Candidate| other.layout == baseline && best.samples - other.samples < margin;
+        candidates.iter().find(within_margin).copied().unwrap_or(best)
     }
 }
 
@@ -63,25 +65,26 @@ impl Decider for Chances<'_> {
         self.forecaster.observe(interval);
     }
 
-    fn decide(&mut self, standing: Standing, sight: Sight<'_>) -> Decision {
-        let outlooks = self.forecaster.outlook(sight.known_machines(), HORIZON);
-        let candidates = self.planner.candidates(standing, sight.machines, sight.certain, &outlooks);
-        let first = sight.certain.first().map_or(sight.machines, Interval::after);
-        let kept = adapt(self.costs, standing.layout, first);
-        let best = self.chosen(&candidates, standing, sight);
-        if best.samples <= 0.0 && kept.is_idle() {
-            let why = format!("nothing fits on {} machines: waits", sight.known_machines());
+    fn decide(&mut self, standing: Standing, observation: Sight<'_>) -> Decision {
+        let outlooks = self.forecaster.outlook(observation.known_machines(), HORIZON);
+        let candidates =
+            self.planner.candidates(standing, observation.machines, observation.certain, &outlooks);
+        let first = observation.certain.first().map_or(observation.machines, Interval::after);
+        let current = adapt(self.costs, standing.layout, first);
+        let best = self.choose(&candidates, standing, observation);
+        if best.samples <= 0.0 && current.is_idle() {
+            let why = format!("nothing fits on {} machines: waits", observation.known_machines());
             return Decision { layout: Layout::IDLE, why, forecast: Vec::new() };
         }
         let rate = self.costs.profile().samples_per_second(best.layout).max(f64::MIN_POSITIVE);
         let candidate_for = |other: Layout| candidates.iter().find(|candidate| candidate.layout == other);
-        let why = match candidate_for(kept) {
+        let why = match candidate_for(current) {
             _ if best.layout != candidates[0].layout => format!(
                 "{} would train {:.1} s more in {HORIZON} intervals, {MARGIN_S} s are wanted: as if the machines stay",
                 candidates[0].layout,
                 (candidates[0].samples - best.samples) / rate
             ),
-            _ if best.layout == kept => match candidates.get(1) {
+            _ if best.layout == current => match candidates.get(1) {
                 Some(next) => format!(
                     "{} would train {:.1} s less in {HORIZON} intervals",
                     next.layout,
@@ -89,12 +92,12 @@ impl Decider for Chances<'_> {
                 ),
                 None => "nothing else fits".to_string(),
             },
-            Some(kept) => format!(
+            Some(current) => format!(
                 "trains {:.1} s more than {} in {HORIZON} intervals",
-                (best.samples - kept.samples) / rate,
-                kept.layout
+                (best.samples - current.samples) / rate,
+                current.layout
             ),
-            None => format!("{kept} no longer trains"),
+            None => format!("{current} no longer trains"),
         };
         Decision { layout: best.layout, why, forecast: Vec::new() }
     }

@@ -44,10 +44,10 @@ impl Profile {
                 "{gpus} GPUs per machine is out of range: expected 1 to {MAX_GPUS}"
             )));
         }
-        let plain = self.without_shapes();
+        let per_gpu = self.without_shapes();
         let (allowed, measured) = (
-            plain.rows(gpus, &plain.layouts),
-            plain.rows(gpus, &plain.rates.keys().copied().collect::<Vec<_>>()),
+            per_gpu.rows(gpus, &per_gpu.layouts),
+            per_gpu.rows(gpus, &per_gpu.rates.keys().copied().collect::<Vec<_>>()),
         );
         if allowed.is_empty() {
             let text =
@@ -58,8 +58,9 @@ impl Profile {
         layouts.sort_by_key(|layout| (layout.machines(), layout.pipelines));
         let mut on_gpus = measured;
         on_gpus.extend(allowed);
-        let rates = on_gpus.iter().map(|(&row, real)| (row, plain.samples_per_second(*real))).collect();
-        let mut profile = Profile { layouts, rates, on_gpus, gpus, shapes: BTreeMap::new(), ..plain };
+        let rates =
+            on_gpus.iter().map(|(&row, gpu_layout)| (row, per_gpu.samples_per_second(*gpu_layout))).collect();
+        let mut profile = Profile { layouts, rates, on_gpus, gpus, shapes: BTreeMap::new(), ..per_gpu };
         profile.dollars_per_hour.spot *= f64::from(gpus);
         profile.dollars_per_hour.on_demand *= f64::from(gpus);
         Ok(profile)
@@ -75,27 +76,31 @@ impl Profile {
         if self.gpus == 1 {
             return layout;
         }
-        let whole = Layout::new(layout.pipelines, layout.stages * self.gpus);
-        self.on_gpus.get(&layout).copied().unwrap_or(whole)
+        let full_layout = Layout::new(layout.pipelines, layout.stages * self.gpus);
+        self.on_gpus.get(&layout).copied().unwrap_or(full_layout)
     }
 
-    /// Maps each machine layout to its GPU layout in `all`.
-    fn rows(&self, gpus: u32, all: &[Layout]) -> BTreeMap<Layout, Layout> {
+    /// Maps each machine layout to its GPU layout in `gpu_layouts`.
+    fn rows(&self, gpus: u32, gpu_layouts: &[Layout]) -> BTreeMap<Layout, Layout> {
         let machines = |layout: &Layout| layout.stages.div_ceil(gpus);
-        let deepest = |wanted: u32| {
-            all.iter().filter(|layout| machines(layout) == wanted).map(|layout| layout.stages).max()
+        let max_depth = |machine_count: u32| {
+            gpu_layouts
+                .iter()
+                .filter(|layout| machines(layout) == machine_count)
+                .map(|layout| layout.stages)
+                .max()
         };
         let mut rows: BTreeMap<Layout, Layout> = BTreeMap::new();
-        for &layout in all {
-            let (row, counts) = match machines(&layout) {
+        for &layout in gpu_layouts {
+            let (row, is_eligible) = match machines(&layout) {
                 1 => {
-                    let together = gpus / layout.stages;
-                    (Layout::new(layout.pipelines.div_ceil(together), 1), true)
+                    let pipelines_per_machine = gpus / layout.stages;
+                    (Layout::new(layout.pipelines.div_ceil(pipelines_per_machine), 1), true)
                 }
-                row => (Layout::new(layout.pipelines, row), deepest(row) == Some(layout.stages)),
+                row => (Layout::new(layout.pipelines, row), max_depth(row) == Some(layout.stages)),
             };
             let faster = |other: &Layout| self.samples_per_second(layout) > self.samples_per_second(*other);
-            if counts && rows.get(&row).is_none_or(faster) {
+            if is_eligible && rows.get(&row).is_none_or(faster) {
                 rows.insert(row, layout);
             }
         }
@@ -105,7 +110,7 @@ impl Profile {
     /// Returns the depth of a pipeline that spans `machines` machines. It is unique unless `machines` is 1.
     pub(super) fn stages_on(&self, machines: u32) -> u32 {
         let row = self.on_gpus.iter().find(|(row, _)| row.stages == machines);
-        row.map_or(machines * self.gpus, |(_, real)| real.stages)
+        row.map_or(machines * self.gpus, |(_, gpu_layout)| gpu_layout.stages)
     }
 }
 
@@ -131,24 +136,28 @@ mod tests {
     }
 
     #[test]
-    fn a_pipeline_fills_its_machines_and_a_machine_may_hold_short_ones() {
+    fn pipelines_are_packed_onto_multi_gpu_machines() {
         let gpt = Profile::built_in("gpt-1.5b").unwrap();
-        let four = gpt.with_gpus(4).unwrap();
-        // 13 stages take four machines, 16 too: the larger is taken. The layers of a machine are those of its stages.
-        assert_eq!(four.on_gpus(Layout::new(1, 4)), Layout::new(1, 16));
-        let (whole, parts) = (four.cut(4), gpt.cut(16));
-        for (machine, layers) in whole.iter().enumerate() {
-            assert_eq!(*layers, parts[4 * machine].start..parts[4 * machine + 3].end);
+        let gpt_on_4_gpus = gpt.with_gpus(4).unwrap();
+        // Depths 13 and 16 both need four machines, so the larger is used. A machine holds the layers of its
+        // stages.
+        assert_eq!(gpt_on_4_gpus.on_gpus(Layout::new(1, 4)), Layout::new(1, 16));
+        let (by_machine, by_gpu) = (gpt_on_4_gpus.cut(4), gpt.cut(16));
+        for (machine, layers) in by_machine.iter().enumerate() {
+            assert_eq!(*layers, by_gpu[4 * machine].start..by_gpu[4 * machine + 3].end);
         }
-        // 2 x 2 GPUs: a machine of four holds both pipelines.
+        // A machine with four GPUs holds two pipelines of two stages.
         let resnet = Profile::built_in("resnet152").unwrap();
-        let fours = resnet.with_gpus(4).unwrap();
-        assert_eq!(fours.on_gpus(Layout::new(3, 1)), Layout::new(6, 2));
-        assert_eq!(fours.samples_per_second(Layout::new(3, 1)), resnet.samples_per_second(Layout::new(6, 2)));
-        assert_eq!(fours.dollars_per_hour.spot, 4.0 * resnet.dollars_per_hour.spot);
-        // 6 stages on machines of four: the second has two GPUs to spare.
-        let two = gpt.with_gpus(64).unwrap();
-        assert!(two.layouts().iter().all(|layout| layout.stages == 1));
+        let resnet_on_4_gpus = resnet.with_gpus(4).unwrap();
+        assert_eq!(resnet_on_4_gpus.on_gpus(Layout::new(3, 1)), Layout::new(6, 2));
+        assert_eq!(
+            resnet_on_4_gpus.samples_per_second(Layout::new(3, 1)),
+            resnet.samples_per_second(Layout::new(6, 2))
+        );
+        assert_eq!(resnet_on_4_gpus.dollars_per_hour.spot, 4.0 * resnet.dollars_per_hour.spot);
+        // With 64 GPUs, every pipeline fits on one machine.
+        let gpt_on_64_gpus = gpt.with_gpus(64).unwrap();
+        assert!(gpt_on_64_gpus.layouts().iter().all(|layout| layout.stages == 1));
         assert!(gpt.with_gpus(0).is_err() && gpt.with_gpus(65).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! The tables of constants in a profile.
+//! The constants of a profile: prices, allowed layouts, layer sizes, migration costs and network speed.
 
 use crate::Layout;
 use serde::Deserialize;
@@ -7,10 +7,10 @@ use serde::Deserialize;
 type Checked = std::result::Result<(), String>;
 
 /// Upper bound on all constants, which keeps their sums and products finite.
-pub(super) const MAX_AMOUNT: f64 = 1e15;
+pub(super) const MAX_CONSTANT: f64 = 1e15;
 
-pub(super) fn is_amount(value: f64) -> bool {
-    (0.0..=MAX_AMOUNT).contains(&value)
+pub(super) fn is_in_range(value: f64) -> bool {
+    (0.0..=MAX_CONSTANT).contains(&value)
 }
 
 /// Prices in dollars per machine-hour.
@@ -32,21 +32,21 @@ impl Default for Dollars {
 
 impl Dollars {
     pub(super) fn check(&self) -> Checked {
-        if is_amount(self.spot) && is_amount(self.on_demand) {
+        if is_in_range(self.spot) && is_in_range(self.on_demand) {
             return Ok(());
         }
         Err(format!(
-            "dollars_per_hour are {} and {}; expected 0 to {MAX_AMOUNT:e}",
+            "dollars_per_hour are {} and {}; expected 0 to {MAX_CONSTANT:e}",
             self.spot, self.on_demand
         ))
     }
 }
 
-/// Which layouts of the table may be chosen.
+/// The constraints on selectable layouts.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Allowed {
-    /// Numbers of stages; empty means all.
+    /// The allowed depths; empty means all.
     #[serde(default)]
     stages: Vec<u32>,
     /// Minimum number of pipelines.
@@ -84,8 +84,8 @@ pub(super) fn expand(runs: &[Layers], max_layers: usize) -> std::result::Result<
     if total == 0 || total > max_layers {
         return Err(format!("the model has {total} layers; expected 1 to {max_layers}"));
     }
-    if let Some(run) = runs.iter().find(|run| !is_amount(run.parameters)) {
-        return Err(format!("a layer has {} parameters; expected 0 to {MAX_AMOUNT:e}", run.parameters));
+    if let Some(run) = runs.iter().find(|run| !is_in_range(run.parameters)) {
+        return Err(format!("a layer has {} parameters; expected 0 to {MAX_CONSTANT:e}", run.parameters));
     }
     Ok(runs.iter().flat_map(|run| std::iter::repeat_n(run.parameters, run.count)).collect())
 }
@@ -154,14 +154,14 @@ impl Default for Costs {
 
 impl Costs {
     pub(super) fn check(&self) -> Checked {
-        let growing = match &self.groups {
+        let groups_valid = match &self.groups {
             Groups::ByGroup { add_ms, remove_ms } | Groups::ByMachine { add_ms, remove_ms } => {
-                is_amount(*add_ms) && is_amount(*remove_ms)
+                is_in_range(*add_ms) && is_in_range(*remove_ms)
             }
             Groups::ByPipelines { steps, add_factor } => {
-                is_amount(*add_factor)
+                is_in_range(*add_factor)
                     && !steps.is_empty()
-                    && steps.iter().all(|step| is_amount(step.1))
+                    && steps.iter().all(|step| is_in_range(step.1))
                     && steps.windows(2).all(|pair| pair[0].0 < pair[1].0)
             }
         };
@@ -172,12 +172,12 @@ impl Costs {
             self.base_group_ms,
             self.save_and_load_ms,
         ];
-        let build = !self.build_ms.is_empty() && self.build_ms.values().all(|&ms| is_amount(ms));
-        if growing && build && fixed.into_iter().all(is_amount) {
+        let build_valid = !self.build_ms.is_empty() && self.build_ms.values().all(|&ms| is_in_range(ms));
+        if groups_valid && build_valid && fixed.into_iter().all(is_in_range) {
             return Ok(());
         }
         Err(format!(
-            "costs: every time must be 0 to {MAX_AMOUNT:e} milliseconds, and build_ms and steps must be \
+            "costs: every time must be 0 to {MAX_CONSTANT:e} milliseconds, and build_ms and steps must be \
              nonempty and ascending"
         ))
     }
@@ -229,19 +229,19 @@ impl Default for Network {
 
 impl Network {
     pub(super) fn check(&self) -> Checked {
-        let rising = self.rows.windows(2).all(|pair| pair[0].0 < pair[1].0);
+        let ascending = self.rows.windows(2).all(|pair| pair[0].0 < pair[1].0);
         // Extrapolation divides by the last row's size.
-        let long = self.rows.last().is_some_and(|row| row.0 >= 1.0);
-        if rising
-            && long
+        let can_extrapolate = self.rows.last().is_some_and(|row| row.0 >= 1.0);
+        if ascending
+            && can_extrapolate
             && self.rows.len() >= 2
-            && self.rows.iter().all(|row| is_amount(row.0) && is_amount(row.1))
+            && self.rows.iter().all(|row| is_in_range(row.0) && is_in_range(row.1))
         {
             return Ok(());
         }
         Err(format!(
             "network: expected at least two rows [bytes, microseconds], with sizes ascending to 1 or \
-             more and all values from 0 to {MAX_AMOUNT:e}"
+             more and all values from 0 to {MAX_CONSTANT:e}"
         ))
     }
 

@@ -22,11 +22,11 @@ pub(super) fn built_in(name: &str) -> Result<BTreeMap<Layout, f64>, String> {
         return Ok(BTreeMap::new());
     };
     let rows = text.lines().filter(|line| !line.starts_with(['#', 'l']));
-    let each = rows.map(|row| {
+    let parsed = rows.map(|row| {
         let (layout, rate) = row.split_once(',').ok_or(format!("shapes: {row:?}"))?;
         Ok((layout.to_string(), rate.parse().map_err(|_| format!("shapes: {row:?}"))?))
     });
-    check(&each.collect::<Result<BTreeMap<String, f64>, String>>()?, usize::MAX)
+    check(&parsed.collect::<Result<BTreeMap<String, f64>, String>>()?, usize::MAX)
 }
 
 /// Parses and validates throughputs keyed by layout name, for a model with `layers` layers.
@@ -71,10 +71,11 @@ pub(super) fn selectable(
     let mut all: Vec<Layout> = layouts.iter().chain(shapes.keys()).copied().collect();
     super::sort(&mut all);
     let (mut best, mut selectable) = (0.0f64, Vec::new());
-    for same in all.chunk_by(|a, b| a.machines() == b.machines()) {
-        best = same.iter().map(|&layout| rate(layout)).fold(best, f64::max);
-        selectable
-            .extend(same.iter().filter(|layout| !layout.is_mixed() || rate(**layout) >= NEAR_BEST * best));
+    for same_size in all.chunk_by(|a, b| a.machines() == b.machines()) {
+        best = same_size.iter().map(|&layout| rate(layout)).fold(best, f64::max);
+        selectable.extend(
+            same_size.iter().filter(|layout| !layout.is_mixed() || rate(**layout) >= NEAR_BEST * best),
+        );
     }
     selectable
 }

@@ -1,6 +1,6 @@
 //! Synthetic profiles of any size.
 
-use super::{File, Profile, for_transformers};
+use super::{Profile, ProfileFile, default_redundancy_overhead};
 use crate::profile::{Allowed, Costs, Dollars, Layers, MAX_MACHINES, Network};
 use crate::{Error, Result};
 
@@ -48,18 +48,18 @@ pub fn synthetic(machines: u32) -> Result<Profile> {
     let layouts = (STAGES.0..=STAGES.1).flat_map(pipelines);
     let throughput =
         layouts.map(|(pipelines, stages)| (pipelines, stages, rate(pipelines, stages))).collect();
-    let file = File {
+    let file = ProfileFile {
         name: format!("synthetic-{machines}"),
-        description: "1.5 billion parameters, 48 layers, a smooth law".into(),
+        description: "1.5 billion parameters, 48 layers, analytic throughput".into(),
         source: "a formula".into(),
         global_batch: BATCH.0,
         micro_batch: BATCH.1,
         dollars_per_hour: Dollars::default(),
         allowed: Allowed::default(),
         costs: Costs::default(),
-        bytes_per_parameter: super::adam(),
+        bytes_per_parameter: super::default_bytes_per_parameter(),
         cut_points: 0,
-        redundancy_overhead: for_transformers(),
+        redundancy_overhead: default_redundancy_overhead(),
         layers: vec![Layers::new(LAYERS.0 as usize, LAYERS.1)],
         network: Network::default(),
         throughput,
@@ -73,6 +73,6 @@ pub fn synthetic(machines: u32) -> Result<Profile> {
 fn rate(pipelines: u32, stages: u32) -> f64 {
     let passes = f64::from(BATCH.0.div_ceil(pipelines) + stages - 1);
     let depth = f64::from(stages);
-    let sum = ALL_REDUCE_S / depth * f64::from(pipelines - 1) / f64::from(pipelines);
-    f64::from(BATCH.0) / (passes * (SAMPLE_S / depth + SEND_S) + sum)
+    let all_reduce_s = ALL_REDUCE_S / depth * f64::from(pipelines - 1) / f64::from(pipelines);
+    f64::from(BATCH.0) / (passes * (SAMPLE_S / depth + SEND_S) + all_reduce_s)
 }

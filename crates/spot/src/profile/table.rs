@@ -1,33 +1,33 @@
-//! A profile from a table of measured or simulated iterations.
+//! Parses a profile from a CSV table of measured or simulated iteration times.
 
-use super::{BUILT_IN, File};
+use super::{BUILT_IN, ProfileFile};
 use crate::profile::{Allowed, Costs, Dollars, Layers, Network};
 
 /// The columns of the table; others may follow.
 const COLUMNS: [&str; 7] = ["model", "global_batch", "micro_batch", "dp", "pp", "iter_ms", "samples_per_s"];
 
 /// Reads the rows for `model`. If it is `None`, the table must contain a single model.
-pub(super) fn parse(text: &str, model: Option<&str>) -> Result<File, String> {
+pub(super) fn parse(text: &str, model: Option<&str>) -> Result<ProfileFile, String> {
     let mut lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-    let (_, head) = lines.next().ok_or("the file is empty; expected JSON or CSV")?;
-    let head: Vec<&str> = head.split(',').map(str::trim).collect();
-    if !head.starts_with(&COLUMNS) {
-        return Err(format!("line 1: the columns are {}; expected {}", head.join(","), COLUMNS.join(",")));
+    let (_, header) = lines.next().ok_or("the file is empty; expected JSON or CSV")?;
+    let header: Vec<&str> = header.split(',').map(str::trim).collect();
+    if !header.starts_with(&COLUMNS) {
+        return Err(format!("line 1: the columns are {}; expected {}", header.join(","), COLUMNS.join(",")));
     }
-    let mut file: Option<File> = None;
-    for (number, line) in lines {
+    let mut file: Option<ProfileFile> = None;
+    for (line_index, line) in lines {
         let fields: Vec<&str> = line.split(',').map(str::trim).collect();
-        let at_line = |problem: String| format!("line {}: {problem}", number + 1);
+        let at_line = |problem: String| format!("line {}: {problem}", line_index + 1);
         if fields.len() < COLUMNS.len() {
             return Err(at_line(format!("{} fields; expected {}", fields.len(), COLUMNS.len())));
         }
         if model.is_some_and(|model| model != fields[0]) {
             continue;
         }
-        let integer = |at: usize| {
-            fields[at]
-                .parse::<u32>()
-                .map_err(|_| at_line(format!("{} is {}; expected an integer", COLUMNS[at], fields[at])))
+        let integer = |column: usize| {
+            fields[column].parse::<u32>().map_err(|_| {
+                at_line(format!("{} is {}; expected an integer", COLUMNS[column], fields[column]))
+            })
         };
         let rate: f64 = fields[6]
             .parse()
@@ -49,21 +49,25 @@ pub(super) fn parse(text: &str, model: Option<&str>) -> Result<File, String> {
         None => "no rows after the header".to_string(),
     })?;
     if file.layers.is_empty() {
-        let deepest = file.throughput.iter().map(|row| row.1).max().unwrap_or(1);
-        file.layers = vec![Layers::new(deepest as usize, 0.0)];
+        let max_depth = file.throughput.iter().map(|row| row.1).max().unwrap_or(1);
+        file.layers = vec![Layers::new(max_depth as usize, 0.0)];
     }
     Ok(file)
 }
 
 /// Returns a profile without throughputs, based on the built-in profile of that name or on defaults.
-fn empty(name: &str, global_batch: u32, micro_batch: u32) -> File {
+fn empty(name: &str, global_batch: u32, micro_batch: u32) -> ProfileFile {
     let built_in = BUILT_IN.iter().find(|(known, _)| *known == name);
-    let built_in = built_in.and_then(|(_, text)| serde_json::from_str::<File>(text).ok());
+    let built_in = built_in.and_then(|(_, text)| serde_json::from_str::<ProfileFile>(text).ok());
     match built_in {
-        Some(file) => {
-            File { global_batch, micro_batch, throughput: Vec::new(), allowed: Allowed::default(), ..file }
-        }
-        None => File {
+        Some(file) => ProfileFile {
+            global_batch,
+            micro_batch,
+            throughput: Vec::new(),
+            allowed: Allowed::default(),
+            ..file
+        },
+        None => ProfileFile {
             name: name.to_string(),
             description: String::new(),
             source: "a table of iterations".to_string(),
@@ -72,9 +76,9 @@ fn empty(name: &str, global_batch: u32, micro_batch: u32) -> File {
             dollars_per_hour: Dollars::default(),
             allowed: Allowed::default(),
             costs: Costs::default(),
-            bytes_per_parameter: super::adam(),
+            bytes_per_parameter: super::default_bytes_per_parameter(),
             cut_points: 0,
-            redundancy_overhead: super::for_transformers(),
+            redundancy_overhead: super::default_redundancy_overhead(),
             layers: Vec::new(),
             network: Network::default(),
             throughput: Vec::new(),

@@ -5,6 +5,7 @@ use serde::Serialize;
 
 /// A replay's outcome relative to a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[doc(alias = "DeadlineOutcome")]
 pub struct Finish {
     /// Seconds until the target was reached, or `None` if the deadline was missed.
     pub seconds: Option<f64>,
@@ -19,38 +20,39 @@ pub struct Finish {
 impl Finish {
     /// Finds when `replay` first reaches `samples` within `seconds`. Each interval migrates before it trains,
     /// and its cost accrues uniformly.
-    pub(super) fn of(replay: &Replay, samples: f64, seconds: f64, interval_s: f64) -> Finish {
+    pub(super) fn from_replay(replay: &Replay, samples: f64, seconds: f64, interval_s: f64) -> Finish {
         let mut finish = Finish { seconds: None, dollars: 0.0, samples: 0.0, chance: None };
-        let all = replay.turns.len().max(1) as f64;
-        for (at, turn) in replay.turns.iter().enumerate() {
-            let start_s = at as f64 * interval_s;
-            let left_s = (seconds - start_s).min(interval_s);
-            if left_s <= 0.0 {
+        let interval_count = replay.turns.len().max(1) as f64;
+        for (index, turn) in replay.turns.iter().enumerate() {
+            let start_s = index as f64 * interval_s;
+            let available_s = (seconds - start_s).min(interval_s);
+            if available_s <= 0.0 {
                 break;
             }
-            let dollars = replay.dollars_each.get(at).copied().unwrap_or(replay.dollars / all);
-            let due = samples - finish.samples;
-            let done_s = done_after(turn, due).filter(|done_s| *done_s <= left_s * (1.0 + 1e-9));
-            if let Some(done_s) = done_s {
-                let seconds = Some(start_s + done_s);
+            let dollars = replay.dollars_each.get(index).copied().unwrap_or(replay.dollars / interval_count);
+            let remaining = samples - finish.samples;
+            let finish_s =
+                time_to_train(turn, remaining).filter(|finish_s| *finish_s <= available_s * (1.0 + 1e-9));
+            if let Some(finish_s) = finish_s {
+                let seconds = Some(start_s + finish_s);
                 // A policy that stops at the target has already been charged only up to that point.
-                let stops = turn.spent.samples <= due * (1.0 + 1e-12);
-                let share = if stops { 1.0 } else { done_s / interval_s };
-                return Finish { seconds, dollars: finish.dollars + dollars * share, samples, ..finish };
+                let stops = turn.spent.samples <= remaining * (1.0 + 1e-12);
+                let fraction = if stops { 1.0 } else { finish_s / interval_s };
+                return Finish { seconds, dollars: finish.dollars + dollars * fraction, samples, ..finish };
             }
-            let share = left_s / interval_s;
-            finish.dollars += dollars * share;
-            finish.samples += turn.spent.samples * share;
+            let fraction = available_s / interval_s;
+            finish.dollars += dollars * fraction;
+            finish.samples += turn.spent.samples * fraction;
         }
         finish
     }
 }
 
-/// Returns the seconds into the interval at which it has trained `due` samples.
-fn done_after(turn: &Turn, due: f64) -> Option<f64> {
+/// Returns the seconds into the interval at which it has trained `remaining` samples.
+fn time_to_train(turn: &Turn, remaining: f64) -> Option<f64> {
     let spent = &turn.spent;
-    if spent.samples < due * (1.0 - 1e-12) || spent.samples <= 0.0 {
+    if spent.samples < remaining * (1.0 - 1e-12) || spent.samples <= 0.0 {
         return None;
     }
-    Some(spent.migrating_s + spent.redone_s + spent.useful_s * (due / spent.samples).min(1.0))
+    Some(spent.migrating_s + spent.redone_s + spent.useful_s * (remaining / spent.samples).min(1.0))
 }

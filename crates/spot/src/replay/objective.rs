@@ -43,12 +43,13 @@ pub(super) fn replay(
             decider.observe(trace.intervals[observed]);
             observed += 1;
         }
-        let sight = Sight { machines: interval.before, certain: &trace.intervals[now.min(known)..known] };
+        let observation =
+            Sight { machines: interval.before, certain: &trace.intervals[now.min(known)..known] };
         let Totals { samples, dollars, useful_s, working_s } = totals;
         let bill = &market.bills()[observed.max(1) - 1];
         let seconds = now as f64 * interval_s;
-        let books = Books { samples, dollars, seconds, useful_s, working_s, bill };
-        let Decision { layout, why, forecast } = decider.decide(account.standing(), sight, &books);
+        let progress = Books { samples, dollars, seconds, useful_s, working_s, bill };
+        let Decision { layout, why, forecast } = decider.decide(account.standing(), observation, &progress);
         chance = chance.or(decider.chance());
         let mut spent = account.migrate(interval, layout);
         let unbilled_s = truncate_at_target(&mut spent, terms.objective, samples);
@@ -59,11 +60,12 @@ pub(super) fn replay(
         turns.push(Turn { interval, spent, why, forecast });
     }
     let mut replay = summary("dunlin", turns, costs, interval_s);
-    replay.billed(dollars_each);
-    replay.hours.released = replay.turns.iter().map(|turn| spare(turn) * interval_s / 3600.0).sum();
+    replay.set_costs(dollars_each);
+    replay.hours.released =
+        replay.turns.iter().map(|turn| released_machines(turn) * interval_s / 3600.0).sum();
     replay.hours.idle = (replay.hours.idle - replay.hours.released).max(0.0);
     if let Objective::Deadline { samples, seconds } = terms.objective {
-        replay.finish = Some(Finish { chance, ..Finish::of(&replay, samples, seconds, interval_s) });
+        replay.finish = Some(Finish { chance, ..Finish::from_replay(&replay, samples, seconds, interval_s) });
     }
     Ok(replay)
 }
@@ -78,20 +80,20 @@ impl Totals {
 }
 
 /// Returns the number of available machines that are not rented.
-fn spare(turn: &Turn) -> f64 {
+fn released_machines(turn: &Turn) -> f64 {
     f64::from(Interval::after(&turn.interval).saturating_sub(turn.spent.machines))
 }
 
 /// Truncates the interval at the last required sample and returns the remaining, uncharged seconds.
-fn truncate_at_target(spent: &mut Spent, objective: Objective, before: f64) -> f64 {
+fn truncate_at_target(spent: &mut Spent, objective: Objective, trained: f64) -> f64 {
     let Objective::Deadline { samples, .. } = objective else { return 0.0 };
-    let due = samples - before;
-    if due <= 0.0 || spent.samples <= due {
+    let remaining = samples - trained;
+    if remaining <= 0.0 || spent.samples <= remaining {
         return 0.0;
     }
-    let over_s = spent.useful_s * (1.0 - due / spent.samples);
-    spent.samples = due;
-    spent.useful_s -= over_s;
-    spent.idle_s += over_s;
-    over_s
+    let excess_s = spent.useful_s * (1.0 - remaining / spent.samples);
+    spent.samples = remaining;
+    spent.useful_s -= excess_s;
+    spent.idle_s += excess_s;
+    excess_s
 }

@@ -51,12 +51,13 @@ pub fn replay_on(
     }
     if policy == "dunlin" && terms.objective != Objective::Samples && length_s > 0.0 {
         let usable = terms.supply.usable(trace)?;
-        let flat;
+        let constant_prices;
         let market = match terms.market {
             Some(market) => market,
             None => {
-                flat = Market::new(None, trace, None, costs.profile().dollars_per_hour, terms.supply)?;
-                &flat
+                constant_prices =
+                    Market::new(None, trace, None, costs.profile().dollars_per_hour, terms.supply)?;
+                &constant_prices
             }
         };
         return objective::replay(&usable, costs, notice, &terms, market);
@@ -64,20 +65,20 @@ pub fn replay_on(
     let mut replay = replay_with(policy, trace, costs, notice, terms.supply)?;
     if let (Some(market), true) = (terms.market, policy != "on-demand") {
         let hours = trace.interval_ms as f64 / 3.6e6;
-        replay.billed(market.bills().iter().map(|bill| bill.of_all() * hours).collect());
+        replay.set_costs(market.bills().iter().map(|bill| bill.of_all() * hours).collect());
     }
     if let Objective::Deadline { samples, seconds } = terms.objective {
-        replay.finish = Some(Finish::of(&replay, samples, seconds, interval_s));
+        replay.finish = Some(Finish::from_replay(&replay, samples, seconds, interval_s));
     }
     Ok(replay)
 }
 
 impl Replay {
     /// Sets the cost of each interval and updates the totals.
-    pub(super) fn billed(&mut self, each: Vec<f64>) {
+    pub(super) fn set_costs(&mut self, dollars_per_interval: Vec<f64>) {
         let samples: f64 = self.turns.iter().map(|turn| turn.spent.samples).sum();
-        self.dollars = each.iter().sum();
-        self.dollars_each = each;
+        self.dollars = dollars_per_interval.iter().sum();
+        self.dollars_each = dollars_per_interval;
         self.dollars_per_million_samples = (samples > 0.0).then(|| 1e6 * self.dollars / samples);
     }
 }

@@ -14,20 +14,21 @@ const LOOKAHEAD: usize = 12;
 pub(super) fn planned(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut planner = Planner::new(costs, interval_s);
     let mut account = Account::new(costs, interval_s);
-    let each = (0..trace.intervals.len()).map(|now| {
+    let turns = (0..trace.intervals.len()).map(|now| {
         let path = &trace.intervals[now..trace.intervals.len().min(now + LOOKAHEAD)];
         let planned = planner.plan(account.standing(), path);
         let forecast = path.iter().map(Interval::after).collect();
         let spent = account.migrate(path[0], planned.layout);
-        Turn { interval: path[0], spent, why: "the future is known".into(), forecast }
+        Turn { interval: path[0], spent, why: "planned with perfect foresight".into(), forecast }
     });
-    each.collect()
+    turns.collect()
 }
 
 /// Returns the throughput of `parcae-truth` with all layouts of the cost model, in samples per second.
 ///
 /// # Errors
 /// Returns [`Error::Data`] if the trace is empty.
+#[doc(alias = "oracle_throughput")]
 pub fn told_the_future(trace: &Availability, costs: &CostModel) -> Result<f64> {
     check(trace)?;
     let interval_s = trace.interval_ms as f64 / 1000.0;
@@ -60,6 +61,7 @@ pub fn told_the_future(trace: &Availability, costs: &CostModel) -> Result<f64> {
 /// let bound = replay::ceiling(&trace, &costs).unwrap();
 /// assert!(rate("parcae-truth") <= bound && bound < rate("ideal"));
 /// ```
+#[doc(alias = "throughput_upper_bound")]
 pub fn ceiling(trace: &Availability, costs: &CostModel) -> Result<f64> {
     check(trace)?;
     let interval_s = trace.interval_ms as f64 / 1000.0;
@@ -70,14 +72,14 @@ pub fn ceiling(trace: &Availability, costs: &CostModel) -> Result<f64> {
     let mut values = vec![f64::NEG_INFINITY; count];
     for &interval in &trace.intervals {
         let fitting = prices.fitting(interval.after());
-        let wanted: Vec<usize> = (0..fitting.end).collect(); // Includes idle.
+        let destinations: Vec<usize> = (0..fitting.end).collect(); // Includes idle.
         let mut next = vec![f64::NEG_INFINITY; count];
         fitting.for_each(|to| next[to] = prices.rate(to) * interval_s);
         for from in (0..count).filter(|&from| values[from] > f64::NEG_INFINITY) {
-            let row = prices.of(interval.before, interval.removed, from, &wanted);
-            for (&to, cost_ms) in wanted.iter().zip(row) {
-                let trains_s = (interval_s - cost_ms / 1000.0).max(0.0);
-                next[to] = next[to].max(values[from] + prices.rate(to) * trains_s);
+            let row = prices.of(interval.before, interval.removed, from, &destinations);
+            for (&to, cost_ms) in destinations.iter().zip(row) {
+                let training_s = (interval_s - cost_ms / 1000.0).max(0.0);
+                next[to] = next[to].max(values[from] + prices.rate(to) * training_s);
             }
         }
         values = next;

@@ -41,34 +41,34 @@ pub const GENERATORS: &[Generator] = &[
     Generator {
         name: "poisson",
         summary: "independent arrivals and preemptions at the trace's rates",
-        make: |like, capacity, length, seed| {
-            named(&Poisson::fit(like, capacity).generate(length, seed), seed)
+        make: |reference, capacity, length, seed| {
+            named(&Poisson::fit(reference, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "batched",
         summary: "batched arrivals and preemptions with the trace's batch sizes",
-        make: |like, capacity, length, seed| {
-            named(&Batched::fit(like, capacity).generate(length, seed), seed)
+        make: |reference, capacity, length, seed| {
+            named(&Batched::fit(reference, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "diurnal",
         summary: "fluctuation around a daily cycle",
-        make: |like, capacity, length, seed| {
-            named(&Diurnal::fit(like, capacity).generate(length, seed), seed)
+        make: |reference, capacity, length, seed| {
+            named(&Diurnal::fit(reference, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "zones",
         summary: "three zones, with correlated preemptions within a zone",
-        make: |like, capacity, length, seed| Zones::fit(like, capacity, 3).generate(length, seed),
+        make: |reference, capacity, length, seed| Zones::fit(reference, capacity, 3).generate(length, seed),
     },
     Generator {
         name: "bootstrap",
         summary: "resampled blocks of the trace",
-        make: |like, capacity, length, seed| {
-            named(&Bootstrap::fit(like, capacity).generate(length, seed), seed)
+        make: |reference, capacity, length, seed| {
+            named(&Bootstrap::fit(reference, capacity).generate(length, seed), seed)
         },
     },
 ];
@@ -84,26 +84,32 @@ impl Generator {
         found.ok_or_else(|| Error::usage(format!("unknown generator `{name}`: expected one of {}", names())))
     }
 
-    /// Generates a trace of `intervals` intervals that resembles `like` and has at most `capacity` machines.
+    /// Generates a trace of `intervals` intervals that resembles `reference` and has at most `capacity` machines.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if `like` is empty or exceeds `capacity`, or if `intervals` is out of range.
-    pub fn generate(&self, like: &Availability, capacity: u32, intervals: usize, seed: u64) -> Result<Trace> {
-        if like.intervals.is_empty() || intervals == 0 {
+    /// Returns [`Error::Usage`] if `reference` is empty or exceeds `capacity`, or if `intervals` is out of range.
+    pub fn generate(
+        &self,
+        reference: &Availability,
+        capacity: u32,
+        intervals: usize,
+        seed: u64,
+    ) -> Result<Trace> {
+        if reference.intervals.is_empty() || intervals == 0 {
             return Err(Error::usage(
                 "the reference trace and the generated trace each need at least one interval",
             ));
         }
-        if capacity < like.highest() {
+        if capacity < reference.highest() {
             return Err(Error::usage(format!(
                 "capacity {capacity} is below the trace's peak of {} machines",
-                like.highest()
+                reference.highest()
             )));
         }
         if intervals as u64 > MOST_INTERVALS {
             return Err(Error::usage(format!("{intervals} intervals exceed the limit of {MOST_INTERVALS}")));
         }
-        (self.make)(like, capacity, intervals, seed)
+        (self.make)(reference, capacity, intervals, seed)
     }
 }
 
@@ -112,8 +118,8 @@ impl Generator {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if there are more than [`MOST_INTERVALS`] events.
-pub fn named(numbers: &Availability, seed: u64) -> Result<Trace> {
-    let events: u64 = numbers.intervals.iter().map(|i| u64::from(i.added) + u64::from(i.removed)).sum();
+pub fn named(availability: &Availability, seed: u64) -> Result<Trace> {
+    let events: u64 = availability.intervals.iter().map(|i| u64::from(i.added) + u64::from(i.removed)).sum();
     if events > MOST_INTERVALS {
         return Err(Error::usage(format!(
             "{events} events exceed the limit of {MOST_INTERVALS} for a trace with machine names"
@@ -121,11 +127,11 @@ pub fn named(numbers: &Availability, seed: u64) -> Result<Trace> {
     }
     let mut rng = stream(seed, "trace-names", &[]);
     let mut builder = TraceBuilder::default();
-    for _ in 0..numbers.intervals.first().map_or(0, |first| first.before) {
+    for _ in 0..availability.intervals.first().map_or(0, |first| first.before) {
         builder.add(0, None);
     }
-    for (at, interval) in (0u64..).zip(&numbers.intervals) {
-        let ms = numbers.interval_ms.saturating_mul(at);
+    for (at, interval) in (0u64..).zip(&availability.intervals) {
+        let ms = availability.interval_ms.saturating_mul(at);
         let first = interval.removed.min(interval.before);
         for _ in 0..first {
             builder.remove(ms, rng.below(builder.present.len()));
@@ -137,7 +143,7 @@ pub fn named(numbers: &Availability, seed: u64) -> Result<Trace> {
             builder.remove(ms, rng.below(builder.present.len()));
         }
     }
-    Trace::new(builder.events, numbers.interval_ms.saturating_mul(numbers.intervals.len() as u64))
+    Trace::new(builder.events, availability.interval_ms.saturating_mul(availability.intervals.len() as u64))
 }
 
 /// A builder of events that assigns machine names.
@@ -175,14 +181,14 @@ pub struct Frame {
 }
 
 impl Frame {
-    fn of(like: &Availability, capacity: u32) -> Frame {
-        let start = like.intervals.first().map_or(0, Interval::after);
-        Frame { interval_ms: like.interval_ms, start, capacity: capacity.max(like.highest()) }
+    fn from_reference(reference: &Availability, capacity: u32) -> Frame {
+        let start = reference.intervals.first().map_or(0, Interval::after);
+        Frame { interval_ms: reference.interval_ms, start, capacity: capacity.max(reference.highest()) }
     }
 
     /// Builds intervals from `change(interval, machines)`, which returns (added, removed). Counts are clamped
     /// between zero and the capacity. The first interval adds the initial machines.
-    fn walk(&self, length: usize, mut change: impl FnMut(usize, u32) -> (u32, u32)) -> Availability {
+    fn simulate(&self, length: usize, mut change: impl FnMut(usize, u32) -> (u32, u32)) -> Availability {
         let mut before = 0;
         let intervals = (0..length).map(|at| {
             let (added, removed) = if at == 0 { (self.start, 0) } else { change(at, before) };
@@ -197,11 +203,11 @@ impl Frame {
 }
 
 /// Returns all intervals except the first, which only adds the initial machines.
-fn after_first(like: &Availability) -> &[Interval] {
-    like.intervals.get(1..).unwrap_or_default()
+fn after_first(reference: &Availability) -> &[Interval] {
+    reference.intervals.get(1..).unwrap_or_default()
 }
 
-/// Returns `part / whole`, or 0 if `whole` is 0.
-fn ratio(part: f64, whole: f64) -> f64 {
-    if whole > 0.0 { part / whole } else { 0.0 }
+/// Returns `part / whole`, or 0 if `denominator` is 0.
+fn ratio(numerator: f64, denominator: f64) -> f64 {
+    if denominator > 0.0 { numerator / denominator } else { 0.0 }
 }

@@ -93,7 +93,7 @@ impl Source {
 }
 
 /// A parser for a row-based format. The caller prefixes its errors with the file and line.
-trait Rows {
+trait RowParser {
     fn row(&mut self, fields: &[&str]) -> std::result::Result<(), String>;
     fn finish(self: Box<Self>) -> std::result::Result<Source, String>;
 }
@@ -123,18 +123,20 @@ pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<S
 
 fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<Source> {
     let invalid = |at: usize, invalid: String| Error::data(format!("{name}:{at}: {invalid}"));
-    let order = order(table.names());
-    let mut rows: Option<Box<dyn Rows>> = None;
+    let column_order = column_order(table.names());
+    let mut rows: Option<Box<dyn RowParser>> = None;
     for row in table.rows() {
         let row = row?;
         let field = |at: &usize| row.fields.get(*at).map_or("", String::as_str);
-        let fields: Vec<&str> = match &order {
-            Some(order) if row.fields.len() == table.names().len() => order.iter().map(field).collect(),
+        let fields: Vec<&str> = match &column_order {
+            Some(column_order) if row.fields.len() == table.names().len() => {
+                column_order.iter().map(field).collect()
+            }
             _ => row.fields.iter().map(String::as_str).collect(),
         };
         if rows.is_none() {
             let known = detect_format(&fields, options);
-            rows = Some(known.ok_or_else(|| invalid(row.line, unknown(table.line(row.line))))?);
+            rows = Some(known.ok_or_else(|| invalid(row.line, unknown_format_error(table.line(row.line))))?);
         }
         if let Some(rows) = &mut rows {
             rows.row(&fields).map_err(|text| invalid(row.line, text))?;
@@ -156,16 +158,16 @@ const COLUMNS: [(&[&str], &[&str]); 3] = [
 ];
 
 /// Returns the column indices of the first format that matches `names`.
-fn order(names: &[String]) -> Option<Vec<usize>> {
-    let position = |wanted: &&str| names.iter().position(|name| name.eq_ignore_ascii_case(wanted));
-    COLUMNS.iter().find_map(|(needed, others)| {
-        let mut order: Vec<usize> = needed.iter().map(position).collect::<Option<_>>()?;
-        order.extend(others.iter().map(position).collect::<Option<Vec<_>>>().unwrap_or_default());
-        Some(order)
+fn column_order(names: &[String]) -> Option<Vec<usize>> {
+    let position = |column: &&str| names.iter().position(|name| name.eq_ignore_ascii_case(column));
+    COLUMNS.iter().find_map(|(required, optional)| {
+        let mut column_order: Vec<usize> = required.iter().map(position).collect::<Option<_>>()?;
+        column_order.extend(optional.iter().map(position).collect::<Option<Vec<_>>>().unwrap_or_default());
+        Some(column_order)
     })
 }
 
-fn detect_format(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn Rows>> {
+fn detect_format(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn RowParser>> {
     let is_number = |field: &&str| number(field, Decimals::Point).is_some();
     let is_word = |field: &str| field.starts_with(|c: char| c.is_ascii_alphabetic());
     match fields {
@@ -180,7 +182,7 @@ fn detect_format(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn Rows>
     }
 }
 
-fn unknown(row: &str) -> String {
+fn unknown_format_error(row: &str) -> String {
     format!(
         "`{}` is not a trace row: expected `ms,add|remove,machine[,zone]`, \
          `minute,count[,added,removed]`, `date,time,count` with a date such as 2024-05-31, or a JSON \
@@ -197,14 +199,14 @@ pub(crate) fn excerpt(text: &str) -> String {
 
 /// Parses a nonnegative integer, also accepting `60000.0`, `6E+04` and `60,000`. Rejects `60.000`, which
 /// could mean sixty or sixty thousand.
-fn integer(field: &str, what: &str) -> std::result::Result<u64, String> {
+fn integer(field: &str, column: &str) -> std::result::Result<u64, String> {
     let is_ambiguous = field.rsplit_once('.').is_some_and(|(_, decimals)| decimals.len() == 3);
     let is_integer =
         |value: &f64| value.fract() == 0.0 && (0.0..=MAX_EXACT_INTEGER).contains(value) && !is_ambiguous;
-    let spelled = || number(field, Decimals::Point).filter(is_integer).map(|value| value as u64);
+    let formatted = || number(field, Decimals::Point).filter(is_integer).map(|value| value as u64);
     field
         .parse()
         .ok()
-        .or_else(spelled)
-        .ok_or_else(|| format!("{what} `{}` is invalid: expected a nonnegative integer", excerpt(field)))
+        .or_else(formatted)
+        .ok_or_else(|| format!("{column} `{}` is invalid: expected a nonnegative integer", excerpt(field)))
 }

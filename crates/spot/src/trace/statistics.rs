@@ -60,10 +60,11 @@ impl Statistics {
         let intervals = &availability.intervals;
         let rest = intervals.get(1..).unwrap_or_default();
         let sum =
-            |part: fn(&Interval) -> u32| intervals.iter().map(|interval| u64::from(part(interval))).sum();
+            |field: fn(&Interval) -> u32| intervals.iter().map(|interval| u64::from(field(interval))).sum();
         let (additions, removals): (u64, u64) =
             (sum(|interval| interval.added), sum(|interval| interval.removed));
-        let lost_in: Vec<usize> = (0..intervals.len()).filter(|at| intervals[*at].removed > 0).collect();
+        let removal_indices: Vec<usize> =
+            (0..intervals.len()).filter(|at| intervals[*at].removed > 0).collect();
         let addition_sizes = histogram(rest.iter().map(|interval| interval.added));
         let changes: Vec<f64> =
             rest.iter().map(|interval| f64::from(interval.added) - f64::from(interval.removed)).collect();
@@ -78,10 +79,10 @@ impl Statistics {
             at_start: intervals.first().map_or(0, |first| first.before + first.added),
             removals,
             addition_intervals: addition_sizes.values().sum::<u64>() as usize,
-            removal_intervals: lost_in.len(),
+            removal_intervals: removal_indices.len(),
             addition_sizes,
             removal_sizes: histogram(intervals.iter().map(|interval| interval.removed)),
-            removal_gaps: histogram(lost_in.windows(2).map(|pair| (pair[1] - pair[0]) as u32)),
+            removal_gaps: histogram(removal_indices.windows(2).map(|pair| (pair[1] - pair[0]) as u32)),
             autocorrelation: autocorrelation(&changes, LAGS),
         }
     }

@@ -13,7 +13,7 @@ fn p3() -> Availability {
 }
 
 /// Returns the text of an external data file, or logs that the test is skipped.
-fn shared(path: &str) -> Option<String> {
+fn external_data(path: &str) -> Option<String> {
     let path = format!("{}/../../../shared/data/spot/{path}", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path);
     if text.is_err() {
@@ -41,7 +41,7 @@ fn p3_trace_has_known_statistics() {
 
 #[test]
 fn event_rows_match_minute_rows() {
-    let Some(text) = shared("parcae/p3trace.csv") else { return };
+    let Some(text) = external_data("parcae/p3trace.csv") else { return };
     let source = parse(&text).unwrap();
     assert_eq!((source.form, source.notes.len()), ("event rows", 0));
     assert_eq!(source.availability(60_000).unwrap(), p3());
@@ -55,7 +55,7 @@ fn event_rows_match_minute_rows() {
 #[test]
 fn oobleck_traces_shrink_from_thirty_to_fifteen() {
     for (name, length) in [("10m", 601_200u64), ("30m", 0), ("1h", 0)] {
-        let Some(text) = shared(&format!("oobleck/{name}.csv")) else { return };
+        let Some(text) = external_data(&format!("oobleck/{name}.csv")) else { return };
         let statistics = Statistics::of(&parse(&text).unwrap().availability(60_000).unwrap());
         assert_eq!((statistics.at_start, statistics.removals, statistics.lowest), (30, 15, 15), "{name}");
         if length > 0 {
@@ -122,17 +122,17 @@ fn spreadsheet_exports_are_parsed() {
     ] {
         assert_eq!(parse(text).unwrap_or_else(|error| panic!("{text}: {error}")).content, expected, "{text}");
     }
-    let spelled = "0.0,add,a,z\n0E+00,add,b,z\n\"180,000\",remove,a,z\n";
-    assert_eq!(parse(spelled).unwrap().content, expected);
-    for odd in ["0,add,a\n180.000,remove,a\n", "0,add,a\n#REF!,remove,a\n"] {
-        assert!(parse(odd).unwrap_err().to_string().contains("t.csv:2: time `"), "{odd}");
+    let formatted = "0.0,add,a,z\n0E+00,add,b,z\n\"180,000\",remove,a,z\n";
+    assert_eq!(parse(formatted).unwrap().content, expected);
+    for invalid in ["0,add,a\n180.000,remove,a\n", "0,add,a\n#REF!,remove,a\n"] {
+        assert!(parse(invalid).unwrap_err().to_string().contains("t.csv:2: time `"), "{invalid}");
     }
     let minutes = parse("0,18\n1,17\n2,17\n").unwrap();
-    let wide: Vec<u8> = "\u{feff}minute;count\r\n0;18\r\n1;17\r\n2;17\r\n"
+    let utf16: Vec<u8> = "\u{feff}minute;count\r\n0;18\r\n1;17\r\n2;17\r\n"
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    let source = read(&wide[..], "t", &ReadOptions::default()).unwrap();
+    let source = read(&utf16[..], "t", &ReadOptions::default()).unwrap();
     assert_eq!((source.content, &source.notes[..]), (minutes.content, &["read as utf-16le".to_string()][..]));
 }
 
@@ -245,49 +245,54 @@ fn resampling_preserves_event_totals() {
 }
 
 #[test]
-fn generated_traces_are_like_the_given_one() {
-    let like = p3();
-    let seen = Statistics::of(&like);
+fn generated_traces_resemble_the_reference() {
+    let reference = p3();
+    let reference_statistics = Statistics::of(&reference);
     for generator in GENERATORS {
         let mut means = 0.0;
         for seed in 0..8 {
-            let trace = generator.generate(&like, 32, 683, seed).unwrap();
-            assert_eq!(trace, generator.generate(&like, 32, 683, seed).unwrap(), "{} {seed}", generator.name);
-            let new = trace.availability(60_000).unwrap();
-            assert_eq!(new.intervals.len(), 683);
-            assert!(new.highest() <= 32, "{} {seed}", generator.name);
-            let statistics = Statistics::of(&new);
+            let trace = generator.generate(&reference, 32, 683, seed).unwrap();
+            assert_eq!(
+                trace,
+                generator.generate(&reference, 32, 683, seed).unwrap(),
+                "{} {seed}",
+                generator.name
+            );
+            let generated = trace.availability(60_000).unwrap();
+            assert_eq!(generated.intervals.len(), 683);
+            assert!(generated.highest() <= 32, "{} {seed}", generator.name);
+            let statistics = Statistics::of(&generated);
             assert_eq!(statistics.at_start, 18);
-            let ratio = statistics.events as f64 / seen.events as f64;
+            let ratio = statistics.events as f64 / reference_statistics.events as f64;
             assert!((0.4..2.5).contains(&ratio), "{} {seed}: {ratio} of the events", generator.name);
             means += statistics.time_average / 8.0;
             let mut text = Vec::new();
             trace.write(&mut text).unwrap();
-            let again = read(&text[..], "again", &ReadOptions::default()).unwrap();
-            let Content::Events(again) = again.content else { panic!() };
-            assert_eq!(again.events(), trace.events(), "{} {seed}", generator.name);
+            let reparsed = read(&text[..], "again", &ReadOptions::default()).unwrap();
+            let Content::Events(reparsed) = reparsed.content else { panic!() };
+            assert_eq!(reparsed.events(), trace.events(), "{} {seed}", generator.name);
         }
         assert!((10.0..31.0).contains(&means), "{}: mean {means}", generator.name);
         assert_ne!(
-            generator.generate(&like, 32, 683, 1).unwrap(),
-            generator.generate(&like, 32, 683, 2).unwrap()
+            generator.generate(&reference, 32, 683, 1).unwrap(),
+            generator.generate(&reference, 32, 683, 2).unwrap()
         );
     }
     assert!(Generator::named("magic").err().unwrap().to_string().contains("bootstrap"));
-    assert!(GENERATORS[0].generate(&like, 31, 683, 0).is_err());
+    assert!(GENERATORS[0].generate(&reference, 31, 683, 0).is_err());
 }
 
 #[test]
 fn generators_recover_their_parameters() {
     let original = Poisson { hazard: 0.01, additions: 0.2, ..Poisson::fit(&p3(), 60) };
-    let found = Poisson::fit(&original.generate(200_000, 3), 60);
+    let fitted = Poisson::fit(&original.generate(200_000, 3), 60);
     assert!(
-        (found.hazard / 0.01 - 1.0).abs() < 0.05 && (found.additions / 0.2 - 1.0).abs() < 0.05,
-        "{found:?}"
+        (fitted.hazard / 0.01 - 1.0).abs() < 0.05 && (fitted.additions / 0.2 - 1.0).abs() < 0.05,
+        "{fitted:?}"
     );
     let original = Batched::fit(&p3(), 32);
-    let found = Batched::fit(&original.generate(200_000, 3), 32);
-    assert!((found.removal_chance / original.removal_chance - 1.0).abs() < 0.1, "{found:?} {original:?}");
+    let fitted = Batched::fit(&original.generate(200_000, 3), 32);
+    assert!((fitted.removal_chance / original.removal_chance - 1.0).abs() < 0.1, "{fitted:?} {original:?}");
     let original = Diurnal {
         mean: 20.0,
         amplitude: 8.0,
@@ -297,19 +302,19 @@ fn generators_recover_their_parameters() {
         churn: 0.05,
         ..Diurnal::fit(&p3(), 40)
     };
-    let found = Diurnal::fit(&original.generate(1440 * 20, 3), 40);
-    assert!((found.mean - 20.0).abs() < 1.0 && (found.amplitude - 8.0).abs() < 1.0, "{found:?}");
-    assert!((found.peak - 400.0).abs() < 40.0 && (0.03..0.3).contains(&found.pull), "{found:?}");
+    let fitted = Diurnal::fit(&original.generate(1440 * 20, 3), 40);
+    assert!((fitted.mean - 20.0).abs() < 1.0 && (fitted.amplitude - 8.0).abs() < 1.0, "{fitted:?}");
+    assert!((fitted.peak - 400.0).abs() < 40.0 && (0.03..0.3).contains(&fitted.pull), "{fitted:?}");
 }
 
 #[test]
 fn a_bootstrap_of_one_block_is_the_trace_itself() {
-    let like = p3();
-    let whole = Bootstrap { block: 682, ..Bootstrap::fit(&like, 32) };
-    assert_eq!(whole.generate(683, 5), like);
-    let tight = Bootstrap { lowest: 10, ..Bootstrap::fit(&like, 32) };
+    let reference = p3();
+    let one_block = Bootstrap { block: 682, ..Bootstrap::fit(&reference, 32) };
+    assert_eq!(one_block.generate(683, 5), reference);
+    let bounded = Bootstrap { lowest: 10, ..Bootstrap::fit(&reference, 32) };
     for seed in 0..20 {
-        let counts = tight.generate(2000, seed).counts();
+        let counts = bounded.generate(2000, seed).counts();
         assert!(counts.iter().all(|count| *count <= 32), "seed {seed}");
     }
 }
@@ -318,7 +323,7 @@ fn a_bootstrap_of_one_block_is_the_trace_itself() {
 fn short_lived_machines_get_names() {
     let intervals =
         vec![Interval { before: 2, added: 3, removed: 4 }, Interval { before: 1, added: 0, removed: 0 }];
-    let numbers = Availability { interval_ms: 1000, intervals };
-    let trace = named(&numbers, 1).unwrap();
+    let availability = Availability { interval_ms: 1000, intervals };
+    let trace = named(&availability, 1).unwrap();
     assert_eq!(trace.availability(1000).unwrap().counts(), [1, 1]);
 }

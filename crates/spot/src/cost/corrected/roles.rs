@@ -10,13 +10,13 @@ pub(in crate::cost) mod mixed;
 
 /// Transfer volumes of a migration, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(in crate::cost) struct Moved {
+pub(in crate::cost) struct TransferBytes {
     /// The total over all machines.
     pub(in crate::cost) total: f64,
     /// The maximum that one machine receives.
-    pub(in crate::cost) largest: f64,
+    pub(in crate::cost) max_received: f64,
     /// The maximum that one machine sends.
-    pub(in crate::cost) sent: f64,
+    pub(in crate::cost) max_sent: f64,
     /// State that has no surviving copy.
     pub(in crate::cost) orphaned: f64,
 }
@@ -45,32 +45,34 @@ pub(in crate::cost) fn moved(
     min_senders: u32,
     new: &[f64],
     pipelines: u32,
-) -> Moved {
+) -> TransferBytes {
     let pairs = staircase(old, new);
     let assigned = assign(&pairs, survivors, pipelines);
     let size = |stage: usize| new[stage] - if stage == 0 { 0.0 } else { new[stage - 1] };
-    let mut moved =
-        Moved { total: f64::from(pipelines) * new.last().copied().unwrap_or(0.0), ..Moved::default() };
-    let mut wanted = vec![0.0; old.len()];
+    let mut moved = TransferBytes {
+        total: f64::from(pipelines) * new.last().copied().unwrap_or(0.0),
+        ..TransferBytes::default()
+    };
+    let mut bytes_to_send = vec![0.0; old.len()];
     let mut filled = vec![0; new.len()];
     for (pair, &machines) in pairs.iter().zip(&assigned) {
         moved.total -= f64::from(machines) * pair.bytes;
         filled[pair.new] += machines;
         if machines > 0 {
-            moved.largest = moved.largest.max(size(pair.new) - pair.bytes);
+            moved.max_received = moved.max_received.max(size(pair.new) - pair.bytes);
         }
         if machines < pipelines {
-            wanted[pair.old] += pair.bytes;
+            bytes_to_send[pair.old] += pair.bytes;
         }
     }
-    let lacking = (0..new.len()).filter(|&stage| filled[stage] < pipelines);
-    moved.largest = lacking.map(size).fold(moved.largest, f64::max);
-    for (bytes, &senders) in wanted.iter().zip(survivors) {
+    let unfilled = (0..new.len()).filter(|&stage| filled[stage] < pipelines);
+    moved.max_received = unfilled.map(size).fold(moved.max_received, f64::max);
+    for (bytes, &senders) in bytes_to_send.iter().zip(survivors) {
         let senders = senders.max(min_senders);
         if senders == 0 {
             moved.orphaned += bytes;
         } else {
-            moved.sent = moved.sent.max(bytes / f64::from(senders));
+            moved.max_sent = moved.max_sent.max(bytes / f64::from(senders));
         }
     }
     if old.is_empty() {
@@ -87,9 +89,9 @@ fn staircase(old: &[f64], new: &[f64]) -> Vec<Pair> {
         let end = old[s].min(new[t]);
         pairs.push(Pair { old: s, new: t, bytes: end - start });
         start = end;
-        let (of_old, of_new) = (old[s] <= end, new[t] <= end);
-        s += usize::from(of_old);
-        t += usize::from(of_new);
+        let (old_ends, new_ends) = (old[s] <= end, new[t] <= end);
+        s += usize::from(old_ends);
+        t += usize::from(new_ends);
     }
     pairs
 }
@@ -107,43 +109,43 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
     let mut choices: Vec<u32> = Vec::with_capacity(pairs.len() * (pipelines as usize + 1));
     // For each pair, its offset in `choices` and whether it shares the same stage with both neighbors.
     let mut links = Vec::with_capacity(pairs.len());
-    let mut after = Vec::new();
-    let mut before = Shared::Neither;
+    let mut next_best = Vec::new();
+    let mut previous = Shared::Neither;
     for (k, pair) in pairs.iter().enumerate() {
-        if before == Shared::Neither {
+        if previous == Shared::Neither {
             let saved = best.first().copied().unwrap_or(0.0);
             best.clear();
             best.resize(survivors[pair.old] as usize + 1, saved);
-            before = Shared::Old;
+            previous = Shared::Old;
         }
-        let other = if before == Shared::Old { Shared::New } else { Shared::Old };
-        let (have, want) = (capacity(pair, before), capacity(pair, other));
-        let next = link(pair, pairs.get(k + 1));
-        let keeps = next == before;
+        let other = if previous == Shared::Old { Shared::New } else { Shared::Old };
+        let (supply, demand) = (capacity(pair, previous), capacity(pair, other));
+        let next = shared_stage(pair, pairs.get(k + 1));
+        let same_shared = next == previous;
         let max_left = if next == Shared::Neither {
             0
-        } else if keeps {
-            have
+        } else if same_shared {
+            supply
         } else {
-            want
+            demand
         };
-        links.push((choices.len(), keeps));
-        after.clear();
+        links.push((choices.len(), same_shared));
+        next_best.clear();
         for left in 0..=max_left {
             let (limit, offset) =
-                if keeps { (want.min(have - left), left) } else { (have.min(want - left), 0) };
-            let (mut top, mut taken) = (f64::NEG_INFINITY, 0);
+                if same_shared { (demand.min(supply - left), left) } else { (supply.min(demand - left), 0) };
+            let (mut max_saved, mut best_machines) = (f64::NEG_INFINITY, 0);
             for machines in 0..=limit {
                 let saved = best[(offset + machines) as usize] + f64::from(machines) * pair.bytes;
-                if saved >= top {
-                    (top, taken) = (saved, machines);
+                if saved >= max_saved {
+                    (max_saved, best_machines) = (saved, machines);
                 }
             }
-            after.push(top);
-            choices.push(taken);
+            next_best.push(max_saved);
+            choices.push(best_machines);
         }
-        std::mem::swap(&mut best, &mut after);
-        before = next;
+        std::mem::swap(&mut best, &mut next_best);
+        previous = next;
     }
     backtrack(pairs, &choices, &links)
 }
@@ -153,10 +155,10 @@ fn backtrack(pairs: &[Pair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u3
     let mut left = 0;
     let mut assigned = vec![0; pairs.len()];
     for k in (0..pairs.len()).rev() {
-        let (begin, keeps) = links[k];
+        let (begin, same_shared) = links[k];
         assigned[k] = choices[begin + left];
-        left = assigned[k] as usize + if keeps { left } else { 0 };
-        if k > 0 && link(&pairs[k - 1], pairs.get(k)) == Shared::Neither {
+        left = assigned[k] as usize + if same_shared { left } else { 0 };
+        if k > 0 && shared_stage(&pairs[k - 1], pairs.get(k)) == Shared::Neither {
             left = 0;
         }
     }
@@ -164,7 +166,7 @@ fn backtrack(pairs: &[Pair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u3
 }
 
 /// Returns the stage that `pair` shares with `next`.
-fn link(pair: &Pair, next: Option<&Pair>) -> Shared {
+fn shared_stage(pair: &Pair, next: Option<&Pair>) -> Shared {
     match next {
         Some(next) if next.old == pair.old => Shared::Old,
         Some(next) if next.new == pair.new => Shared::New,
@@ -176,7 +178,7 @@ fn link(pair: &Pair, next: Option<&Pair>) -> Shared {
 mod tests {
     use super::*;
 
-    fn cut(stream: &mut dunlin_rng::Stream, layers: &[f64], stages: usize) -> Vec<f64> {
+    fn random_partition(stream: &mut dunlin_rng::Stream, layers: &[f64], stages: usize) -> Vec<f64> {
         let mut ends: Vec<usize> = (1..layers.len()).collect();
         stream.shuffle(&mut ends);
         let mut ends: Vec<usize> = ends[..stages - 1].to_vec();
@@ -186,13 +188,13 @@ mod tests {
     }
 
     /// Returns the maximum bytes saved, by exhaustive search.
-    fn brute_force(overlap: &dyn Fn(usize, usize) -> f64, survivors: &mut [u32], roles: &[usize]) -> f64 {
-        let Some((&role, rest)) = roles.split_first() else { return 0.0 };
+    fn brute_force(overlap: &dyn Fn(usize, usize) -> f64, survivors: &mut [u32], slots: &[usize]) -> f64 {
+        let Some((&slot, rest)) = slots.split_first() else { return 0.0 };
         let mut best = brute_force(overlap, survivors, rest);
         for stage in 0..survivors.len() {
             if survivors[stage] > 0 {
                 survivors[stage] -= 1;
-                best = best.max(overlap(stage, role) + brute_force(overlap, survivors, rest));
+                best = best.max(overlap(stage, slot) + brute_force(overlap, survivors, rest));
                 survivors[stage] += 1;
             }
         }
@@ -204,23 +206,26 @@ mod tests {
         for seed in 0..300 {
             let mut stream = dunlin_rng::stream(seed, "roles", &[]);
             let layers: Vec<f64> = (0..8).map(|_| 1.0 + stream.below(9) as f64).collect();
-            let (p, q) = (1 + stream.below(5), 1 + stream.below(4));
-            let (old, new) = (cut(&mut stream, &layers, p), cut(&mut stream, &layers, q));
-            let pipelines = 1 + stream.below(if q > 2 { 1 } else { 3 });
-            let mut survivors: Vec<u32> = (0..p).map(|_| stream.below(3) as u32).collect();
+            let (old_depth, new_depth) = (1 + stream.below(5), 1 + stream.below(4));
+            let (old, new) = (
+                random_partition(&mut stream, &layers, old_depth),
+                random_partition(&mut stream, &layers, new_depth),
+            );
+            let pipelines = 1 + stream.below(if new_depth > 2 { 1 } else { 3 });
+            let mut survivors: Vec<u32> = (0..old_depth).map(|_| stream.below(3) as u32).collect();
             let start = |ends: &[f64], stage: usize| if stage == 0 { 0.0 } else { ends[stage - 1] };
             let overlap =
                 |s: usize, t: usize| (old[s].min(new[t]) - start(&old, s).max(start(&new, t))).max(0.0);
-            let roles: Vec<usize> = (0..q).flat_map(|t| std::iter::repeat_n(t, pipelines)).collect();
-            let all = pipelines as f64 * new[q - 1];
-            let minimum = all - brute_force(&overlap, &mut survivors, &roles);
+            let slots: Vec<usize> = (0..new_depth).flat_map(|t| std::iter::repeat_n(t, pipelines)).collect();
+            let total_bytes = pipelines as f64 * new[new_depth - 1];
+            let minimum = total_bytes - brute_force(&overlap, &mut survivors, &slots);
             let actual = moved(&old, &survivors, 0, &new, pipelines as u32);
             let assigned = assign(&staircase(&old, &new), &survivors, pipelines as u32);
             assert!(
                 (actual.total - minimum).abs() < 1e-9,
-                "seed {seed}: {actual:?}, least {minimum}, {assigned:?}"
+                "seed {seed}: {actual:?}, minimum {minimum}, {assigned:?}"
             );
-            for stage in 0..p {
+            for stage in 0..old_depth {
                 let used: u32 = staircase(&old, &new)
                     .iter()
                     .zip(&assigned)
@@ -236,15 +241,15 @@ mod tests {
     fn transfers_cover_missing_state() {
         // Two stages of 10 bytes, two machines each; the second stage loses both of its machines.
         let moved = moved(&[10.0, 20.0], &[2, 0], 0, &[10.0, 20.0], 2);
-        assert_eq!(moved, Moved { total: 20.0, largest: 10.0, sent: 0.0, orphaned: 10.0 });
+        assert_eq!(moved, TransferBytes { total: 20.0, max_received: 10.0, max_sent: 0.0, orphaned: 10.0 });
         // Draining machines send the lost stage.
         let moved = super::moved(&[10.0, 20.0], &[2, 0], 2, &[10.0, 20.0], 2);
-        assert_eq!((moved.sent, moved.orphaned), (5.0, 0.0));
+        assert_eq!((moved.max_sent, moved.orphaned), (5.0, 0.0));
         // One machine is left of the first stage and one of the second: both stages copy once.
         let moved = super::moved(&[10.0, 20.0], &[1, 1], 0, &[10.0, 20.0], 2);
-        assert_eq!(moved, Moved { total: 20.0, largest: 10.0, sent: 10.0, orphaned: 0.0 });
+        assert_eq!(moved, TransferBytes { total: 20.0, max_received: 10.0, max_sent: 10.0, orphaned: 0.0 });
         // No machine holds any state.
         let moved = super::moved(&[], &[], 0, &[10.0, 20.0], 2);
-        assert_eq!((moved.total, moved.largest, moved.orphaned), (40.0, 10.0, 20.0));
+        assert_eq!((moved.total, moved.max_received, moved.orphaned), (40.0, 10.0, 20.0));
     }
 }

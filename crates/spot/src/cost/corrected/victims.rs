@@ -6,13 +6,13 @@ use crate::{Layout, Run};
 /// Maximum number of active victims for which patterns are enumerated. Above it, they are sampled.
 const MAX_ENUMERATED: u32 = 8;
 /// Number of scenarios kept, whether enumerated or sampled.
-const MAX_CASES: usize = 4;
+const MAX_SCENARIOS: usize = 4;
 /// Victim counts with a lower probability are ignored.
 const NEGLIGIBLE: f64 = 1e-6;
 
 /// A set of survivors and its probability.
 #[derive(Clone, Debug)]
-pub(super) struct Case {
+pub(super) struct Scenario {
     pub(super) probability: f64,
     /// Number of active machines preempted.
     pub(super) hit: u32,
@@ -23,84 +23,86 @@ pub(super) struct Case {
 /// Returns the normalized distribution of the number of victims active in `from`, when `lost` are drawn
 /// uniformly from `machines`.
 pub(super) fn hits(chances: &Chances, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
-    let working = from.machines().min(machines);
+    let active = from.machines().min(machines);
     let lost = lost.min(machines);
-    let each = (0..=lost.min(working)).map(|hit| (hit, chances.hit(machines, working, lost, hit)));
-    let mut hits: Vec<(u32, f64)> = each.filter(|hit| hit.1 >= NEGLIGIBLE).collect();
+    let probabilities = (0..=lost.min(active)).map(|hit| (hit, chances.hit(machines, active, lost, hit)));
+    let mut hits: Vec<(u32, f64)> = probabilities.filter(|hit| hit.1 >= NEGLIGIBLE).collect();
     let total: f64 = hits.iter().map(|hit| hit.1).sum();
     hits.iter_mut().for_each(|hit| hit.1 /= total);
     hits
 }
 
 /// Returns the scenarios in which `from` loses `hit` machines.
-pub(super) fn cases(chances: &Chances, hit: u32, from: Layout) -> Vec<Case> {
+pub(super) fn scenarios(chances: &Chances, hit: u32, from: Layout) -> Vec<Scenario> {
     let hit = hit.min(from.machines());
-    let falls =
-        if hit <= MAX_ENUMERATED { enumerate_cases(chances, from, hit) } else { sample_cases(from, hit) };
-    falls.into_iter().map(|(probability, survivors)| Case { probability, hit, survivors }).collect()
+    let patterns = if hit <= MAX_ENUMERATED {
+        enumerate_scenarios(chances, from, hit)
+    } else {
+        sample_scenarios(from, hit)
+    };
+    patterns.into_iter().map(|(probability, survivors)| Scenario { probability, hit, survivors }).collect()
 }
 
 /// Returns the most likely patterns of `hit` victims over the stages of `from`, with normalized
 /// probabilities. The number of stages that lose 1, 2, ... machines is exact; the affected stages are sampled
 /// with a fixed seed.
-fn enumerate_cases(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
+fn enumerate_scenarios(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let runs: Vec<Run> = from.runs().collect();
     let mut patterns = match runs.as_slice() {
         [] => vec![(1.0, Vec::new())],
-        [run] => falls(chances, *run, hit),
+        [run] => victim_patterns(chances, *run, hit),
         [first, rest @ ..] => {
             let other = rest[0];
-            let fewest = hit.saturating_sub(other.machines());
-            let split = |of_first: u32| {
-                let probability = chances.hit(from.machines(), first.machines(), hit, of_first);
-                let others = falls(chances, other, hit - of_first);
-                let both = move |(a, left): (f64, Vec<u32>)| {
-                    others
-                        .clone()
-                        .into_iter()
-                        .map(move |(b, more)| (probability * a * b, [&left[..], &more].concat()))
+            let min_in_first = hit.saturating_sub(other.machines());
+            let split = |in_first: u32| {
+                let probability = chances.hit(from.machines(), first.machines(), hit, in_first);
+                let others = victim_patterns(chances, other, hit - in_first);
+                let combine = move |(a, first_survivors): (f64, Vec<u32>)| {
+                    others.clone().into_iter().map(move |(b, other_survivors)| {
+                        (probability * a * b, [&first_survivors[..], &other_survivors].concat())
+                    })
                 };
-                falls(chances, *first, of_first).into_iter().flat_map(both)
+                victim_patterns(chances, *first, in_first).into_iter().flat_map(combine)
             };
-            (fewest..=hit.min(first.machines())).flat_map(split).collect()
+            (min_in_first..=hit.min(first.machines())).flat_map(split).collect()
         }
     };
     patterns.sort_by(|a, b| b.0.total_cmp(&a.0));
-    patterns.truncate(MAX_CASES);
+    patterns.truncate(MAX_SCENARIOS);
     let total: f64 = patterns.iter().map(|pattern| pattern.0).sum();
     patterns.iter_mut().for_each(|pattern| pattern.0 /= total);
     patterns
 }
 
 /// Returns patterns of `hit` victims over the stages of `run`, most likely first.
-fn falls(chances: &Chances, run: Run, hit: u32) -> Vec<(f64, Vec<u32>)> {
+fn victim_patterns(chances: &Chances, run: Run, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let mut patterns = Vec::new();
     partitions(hit, run.pipelines.min(hit), run.stages, &mut Vec::new(), &mut |parts| {
         patterns.push((chances.falls(run.pipelines, run.stages, parts), parts.to_vec()));
     });
     patterns.sort_by(|a, b| b.0.total_cmp(&a.0));
-    patterns.truncate(MAX_CASES);
+    patterns.truncate(MAX_SCENARIOS);
     let order = order(run.stages, 0);
     let survivors = |parts: &[u32]| {
-        let mut left = vec![run.pipelines; run.stages as usize];
-        parts.iter().zip(&order).for_each(|(part, &stage)| left[stage] -= part);
-        left
+        let mut remaining = vec![run.pipelines; run.stages as usize];
+        parts.iter().zip(&order).for_each(|(part, &stage)| remaining[stage] -= part);
+        remaining
     };
     patterns.iter().map(|(probability, parts)| (*probability, survivors(parts))).collect()
 }
 
-/// Calls `each` for every partition of `sum` into at most `max_parts` nonincreasing parts no greater than
-/// `largest`.
-fn partitions(sum: u32, largest: u32, max_parts: u32, parts: &mut Vec<u32>, each: &mut impl FnMut(&[u32])) {
+/// Calls `visit` for every partition of `sum` into at most `max_parts` nonincreasing parts no greater than
+/// `max_part`.
+fn partitions(sum: u32, max_part: u32, max_parts: u32, parts: &mut Vec<u32>, visit: &mut impl FnMut(&[u32])) {
     if sum == 0 {
-        return each(parts);
+        return visit(parts);
     }
     if max_parts == 0 {
         return;
     }
-    for part in (1..=largest.min(sum)).rev() {
+    for part in (1..=max_part.min(sum)).rev() {
         parts.push(part);
-        partitions(sum - part, part, max_parts - 1, parts, each);
+        partitions(sum - part, part, max_parts - 1, parts, visit);
         parts.pop();
     }
 }
@@ -113,7 +115,7 @@ fn order(stages: u32, draw: u64) -> Vec<usize> {
 }
 
 /// Returns equally weighted samples of `hit` victims among the active machines.
-fn sample_cases(from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
+fn sample_scenarios(from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let runs: Vec<Run> = from.runs().collect();
     let stages: Vec<u32> = runs.iter().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect();
     // The stage of every machine.
@@ -124,13 +126,13 @@ fn sample_cases(from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
     }
     let draw = |seed: usize| {
         let mut machines: Vec<u32> = (0..from.machines()).collect();
-        let names = [u64::from(from.pipelines), u64::from(from.stages), u64::from(hit)];
-        dunlin_rng::stream(seed as u64, "victims drawn", &names).shuffle(&mut machines);
-        let mut left = stages.clone();
-        machines.iter().take(hit as usize).for_each(|machine| left[stage_of[*machine as usize]] -= 1);
-        (1.0 / MAX_CASES as f64, left)
+        let stream_indices = [u64::from(from.pipelines), u64::from(from.stages), u64::from(hit)];
+        dunlin_rng::stream(seed as u64, "victims drawn", &stream_indices).shuffle(&mut machines);
+        let mut survivors = stages.clone();
+        machines.iter().take(hit as usize).for_each(|machine| survivors[stage_of[*machine as usize]] -= 1);
+        (1.0 / MAX_SCENARIOS as f64, survivors)
     };
-    (0..MAX_CASES).map(draw).collect()
+    (0..MAX_SCENARIOS).map(draw).collect()
 }
 
 #[cfg(test)]
@@ -164,11 +166,11 @@ mod tests {
             let hits = hits(&chances, machines, lost, from);
             assert!((hits.iter().map(|hit| hit.1).sum::<f64>() - 1.0).abs() < 1e-12, "{from}: {hits:?}");
             for (hit, _) in hits {
-                let cases = cases(&chances, hit, from);
-                let total: f64 = cases.iter().map(|case| case.probability).sum();
+                let scenarios = scenarios(&chances, hit, from);
+                let total: f64 = scenarios.iter().map(|scenario| scenario.probability).sum();
                 assert!((total - 1.0).abs() < 1e-12, "{from}: {total}");
-                for case in cases {
-                    assert_eq!(case.survivors.iter().sum::<u32>(), from.machines() - hit);
+                for scenario in scenarios {
+                    assert_eq!(scenario.survivors.iter().sum::<u32>(), from.machines() - hit);
                 }
             }
         }

@@ -18,9 +18,9 @@ impl ChangeDetector {
     /// Records whether an event with probability `probability` happened. Returns true and resets if the rate has
     /// changed.
     pub(super) fn has_changed(&mut self, happened: bool, probability: f64) -> bool {
-        let seen = if happened { RATE_RATIO.ln() } else { 0.0 };
-        self.increase = (self.increase + seen - probability * (RATE_RATIO - 1.0)).max(0.0);
-        self.decrease = (self.decrease - seen + probability * (1.0 - 1.0 / RATE_RATIO)).max(0.0);
+        let log_ratio = if happened { RATE_RATIO.ln() } else { 0.0 };
+        self.increase = (self.increase + log_ratio - probability * (RATE_RATIO - 1.0)).max(0.0);
+        self.decrease = (self.decrease - log_ratio + probability * (1.0 - 1.0 / RATE_RATIO)).max(0.0);
         let is_changed = self.increase > THRESHOLD || self.decrease > THRESHOLD;
         if is_changed {
             *self = ChangeDetector::default();

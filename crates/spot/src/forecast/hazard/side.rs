@@ -14,7 +14,7 @@ const SIZE_DECAY: f64 = 0.99;
 /// The prior event probability per interval, and its weight in intervals.
 const PRIOR: (f64, f64) = (0.1, 10.0);
 /// Weight, in intervals, with which each bucket shrinks toward the overall rate.
-const SHRINK: f64 = 10.0;
+const SHRINKAGE_WEIGHT: f64 = 10.0;
 /// Weight, in events, of the size prior P(k) = 2^-k.
 const SIZE_PRIOR: f64 = 3.0;
 /// Largest size in the prior.
@@ -59,7 +59,7 @@ impl EventProcess {
     /// could have occurred.
     pub(super) fn observe(&mut self, size: u32, possible: bool) {
         let happened = size > 0;
-        if possible && self.change_detection.has_changed(happened, self.overall()) {
+        if possible && self.change_detection.has_changed(happened, self.overall_rate()) {
             self.changes += 1;
             self.forget(RETAINED_ON_CHANGE);
         }
@@ -75,8 +75,8 @@ impl EventProcess {
 
     fn record_event(&mut self, size: usize) {
         // The age was already incremented; the event belongs to the previous age.
-        let before = bucket(self.age.saturating_sub(1));
-        self.events[before] += 1.0;
+        let previous_bucket = bucket(self.age.saturating_sub(1));
+        self.events[previous_bucket] += 1.0;
         self.sizes.iter_mut().for_each(|count| *count *= SIZE_DECAY);
         if self.sizes.len() <= size {
             self.sizes.resize(size + 1, 0.0);
@@ -89,24 +89,27 @@ impl EventProcess {
         self.events.iter_mut().chain(&mut self.exposures).for_each(|count| *count *= DECAY);
     }
 
-    fn forget(&mut self, kept: f64) {
+    fn forget(&mut self, retained: f64) {
         self.events
             .iter_mut()
             .chain(&mut self.exposures)
             .chain(&mut self.sizes)
-            .for_each(|count| *count *= kept);
+            .for_each(|count| *count *= retained);
     }
 
     /// Returns the event probability per interval over all ages.
-    fn overall(&self) -> f64 {
+    fn overall_rate(&self) -> f64 {
         let (events, exposures) = (self.events.iter().sum::<f64>(), self.exposures.iter().sum::<f64>());
         (events + PRIOR.0 * PRIOR.1) / (exposures + PRIOR.1)
     }
 
     /// Returns the event probability of each bucket.
     fn probabilities(&self) -> [f64; BUCKETS.len() + 1] {
-        let overall = self.overall();
-        std::array::from_fn(|at| (self.events[at] + SHRINK * overall) / (self.exposures[at] + SHRINK))
+        let overall_rate = self.overall_rate();
+        std::array::from_fn(|index| {
+            (self.events[index] + SHRINKAGE_WEIGHT * overall_rate)
+                / (self.exposures[index] + SHRINKAGE_WEIGHT)
+        })
     }
 
     /// Returns the event probability for the next interval.
@@ -117,7 +120,7 @@ impl EventProcess {
     /// Returns the size distribution, conditional on an event.
     fn size_probabilities(&self) -> Vec<f64> {
         let total = self.sizes.iter().sum::<f64>() + SIZE_PRIOR;
-        let assumed = |size: usize| match size {
+        let prior = |size: usize| match size {
             0 => 0.0,
             // The last size absorbs the tail.
             MAX_PRIOR_SIZE => 2f64.powi(1 - MAX_PRIOR_SIZE as i32),
@@ -125,7 +128,7 @@ impl EventProcess {
             _ => 0.0,
         };
         let sizes = self.sizes.iter().enumerate();
-        sizes.map(|(size, count)| (count + SIZE_PRIOR * assumed(size)) / total).collect()
+        sizes.map(|(size, count)| (count + SIZE_PRIOR * prior(size)) / total).collect()
     }
 
     /// Returns the distribution of affected machines in each of the next `horizon` intervals. The age is a
@@ -135,16 +138,16 @@ impl EventProcess {
         let mut ages = [0.0; AGES];
         ages[self.age] = 1.0;
         (0..horizon).map(move |_| {
-            let mut later = [0.0; AGES];
-            for (age, share) in ages.iter().enumerate() {
-                let event = share * probabilities[bucket(age)];
-                later[0] += event;
-                later[(age + 1).min(AGES - 1)] += share - event;
+            let mut next_ages = [0.0; AGES];
+            for (age, mass) in ages.iter().enumerate() {
+                let event = mass * probabilities[bucket(age)];
+                next_ages[0] += event;
+                next_ages[(age + 1).min(AGES - 1)] += mass - event;
             }
-            ages = later;
-            let mut numbers: Vec<f64> = sizes.iter().map(|size| ages[0] * size).collect();
-            numbers[0] = 1.0 - ages[0];
-            numbers
+            ages = next_ages;
+            let mut distribution: Vec<f64> = sizes.iter().map(|size| ages[0] * size).collect();
+            distribution[0] = 1.0 - ages[0];
+            distribution
         })
     }
 }

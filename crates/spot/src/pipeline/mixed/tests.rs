@@ -5,7 +5,7 @@ use super::Fleet;
 use crate::{Layout, Run};
 
 /// Returns six layers of 1 ms forward and 2 ms backward, with ten micro-batches and no communication cost.
-fn six() -> LayerTable {
+fn six_layers() -> LayerTable {
     let text = "model,six\nglobal_batch,10\nmicro_batch,1\nsequence,1\nhidden,1\nnetwork,0,0\nnetwork,1000000,0\n\
         tied_embedding,no\n\
         layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters\nblock,6,1,2,0,1,0\n";
@@ -14,29 +14,30 @@ fn six() -> LayerTable {
 
 #[test]
 fn mixed_iteration_matches_closed_form() {
-    let table = six();
-    let mut fleet = Fleet::new(&table, &Settings::default(), 6);
-    // m micro-batches take (m + 1) 9 ms in two stages, (m + 2) 6 ms in three: 4 and 6 of them 45 and 48 ms, 3 and 7 of
-    // them 36 and 54 ms, 5 and 5 of them 54 and 42 ms.
-    let mixed = fleet.iteration(Layout::mixed((1, 2), (1, 3)), |_| 1.0).unwrap();
+    let table = six_layers();
+    let mut simulator = Fleet::new(&table, &Settings::default(), 6);
+    // m micro-batches take (m + 1) 9 ms in two stages and (m + 2) 6 ms in three. The split 4 + 6 takes 45 and
+    // 48 ms, 3 + 7 takes 36 and 54 ms, and 5 + 5 takes 54 and 42 ms.
+    let mixed = simulator.iteration(Layout::mixed((1, 2), (1, 3)), |_| 1.0).unwrap();
     assert_eq!((mixed.iteration_ms, mixed.micro_batches), (48.0, vec![4, 6]));
-    // If the deep one is half as fast: 5 and 5 take 54 and 84 ms, 6 and 4 63 and 72 ms, 7 and 3 72 and 60 ms.
-    let slower = |stages: u32| if stages == 3 { 2.0 } else { 1.0 };
-    let mixed = fleet.iteration(Layout::mixed((1, 2), (1, 3)), slower).unwrap();
+    // If the deeper pipeline is half as fast, 5 + 5 takes 54 and 84 ms, 6 + 4 takes 63 and 72 ms, and 7 + 3
+    // takes 72 and 60 ms.
+    let slowdown = |stages: u32| if stages == 3 { 2.0 } else { 1.0 };
+    let mixed = simulator.iteration(Layout::mixed((1, 2), (1, 3)), slowdown).unwrap();
     assert_eq!(mixed.iteration_ms, 72.0);
-    // Two of two stages and one of three: 3, 3 and 4 take 36 and 36 ms.
-    let mixed = fleet.iteration(Layout::mixed((2, 2), (1, 3)), |_| 1.0).unwrap();
+    // With two pipelines of two stages and one of three, the split 3 + 3 + 4 takes 36 ms in each.
+    let mixed = simulator.iteration(Layout::mixed((2, 2), (1, 3)), |_| 1.0).unwrap();
     assert_eq!((mixed.iteration_ms, mixed.micro_batches), (36.0, vec![3, 4]));
 }
 
 #[test]
 fn a_layer_is_reduced_when_every_pipeline_has_its_gradients() {
     // 1.25 MB per layer at 10 Gb/s: 1 ms x 2 (2 - 1) / 2 = 1 ms per layer over two pipelines.
-    let mut table = six();
+    let mut table = six_layers();
     table.layers.iter_mut().for_each(|layer| layer.parameters = 0.625e6);
-    let mut fleet = Fleet::new(&table, &Settings::default(), 6);
-    // The first stages end last: at 45 and 48 ms, and reduce three and two layers.
-    let mixed = fleet.iteration(Layout::mixed((1, 2), (1, 3)), |_| 1.0).unwrap();
+    let mut simulator = Fleet::new(&table, &Settings::default(), 6);
+    // The first stages finish last, at 45 and 48 ms, and reduce three and two layers.
+    let mixed = simulator.iteration(Layout::mixed((1, 2), (1, 3)), |_| 1.0).unwrap();
     assert!((mixed.iteration_ms - (48.0 + 3.0)).abs() < 1e-9, "{mixed:?}");
 }
 
@@ -45,70 +46,74 @@ fn single_depth_matches_uniform_simulation() {
     for name in ["gpt-1.5b", "gpt-2"] {
         let table = LayerTable::shipped(name).unwrap().unwrap();
         let settings = Settings { compute_scale: 0.3, ..Settings::default() };
-        let mut fleet = Fleet::new(&table, &settings, 16);
+        let mut simulator = Fleet::new(&table, &settings, 16);
         for shape in [(1, 16), (2, 7), (4, 3), (5, 1), (3, 2)] {
             let shape = Layout::new(shape.0, shape.1);
-            let plain = layout(&table, &settings, shape).unwrap().iteration_ms;
-            let actual = fleet.iteration(shape, |_| 1.0).map(|mixed| mixed.iteration_ms);
-            assert_eq!(plain, actual, "{name} {shape}");
+            let uniform = layout(&table, &settings, shape).unwrap().iteration_ms;
+            let actual = simulator.iteration(shape, |_| 1.0).map(|mixed| mixed.iteration_ms);
+            assert_eq!(uniform, actual, "{name} {shape}");
         }
     }
 }
 
 #[test]
 fn split_matches_exhaustive_search() {
-    let table = LayerTable { global_batch: 24, ..six() };
-    let mut fleet = Fleet::new(&table, &Settings::default(), 6);
-    for (low, high) in
+    let table = LayerTable { global_batch: 24, ..six_layers() };
+    let mut simulator = Fleet::new(&table, &Settings::default(), 6);
+    for (shallow, deep) in
         [((1, 1), (1, 5)), ((2, 2), (1, 3)), ((1, 2), (2, 6)), ((3, 1), (2, 4)), ((4, 1), (1, 2))]
     {
-        let actual = fleet.iteration(Layout::mixed(low, high), |_| 1.0).unwrap();
-        let runs = [low, high].map(|(pipelines, stages)| Run { pipelines, stages });
+        let actual = simulator.iteration(Layout::mixed(shallow, deep), |_| 1.0).unwrap();
+        let runs = [shallow, deep].map(|(pipelines, stages)| Run { pipelines, stages });
         let mut minimum = f64::INFINITY;
-        for each in 1..24 / low.0 + 1 {
-            let left = 24u32.saturating_sub(each * low.0);
-            if left > 0 {
-                let split = [each, left.div_ceil(high.0)];
-                minimum = minimum.min(fleet.time(&runs, &split, &|_| 1.0).unwrap());
+        for share in 1..24 / shallow.0 + 1 {
+            let remaining = 24u32.saturating_sub(share * shallow.0);
+            if remaining > 0 {
+                let split = [share, remaining.div_ceil(deep.0)];
+                minimum = minimum.min(simulator.time(&runs, &split, &|_| 1.0).unwrap());
             }
         }
-        assert_eq!(actual.iteration_ms, minimum, "{low:?} {high:?}");
-        let worked = actual.micro_batches[0] * low.0 + actual.micro_batches[1] * high.0;
-        assert!(worked >= 24, "{actual:?} leaves samples out");
+        assert_eq!(actual.iteration_ms, minimum, "{shallow:?} {deep:?}");
+        let processed = actual.micro_batches[0] * shallow.0 + actual.micro_batches[1] * deep.0;
+        assert!(processed >= 24, "{actual:?} omits samples");
     }
 }
 
 #[test]
 fn infeasible_layouts_have_no_iteration() {
-    let table = six();
-    let mut fleet = Fleet::new(&table, &Settings::default(), 6);
+    let table = six_layers();
+    let mut simulator = Fleet::new(&table, &Settings::default(), 6);
     for layout in
         [Layout::IDLE, Layout::new(1, 7), Layout::mixed((1, 2), (1, 7)), Layout::mixed((8, 1), (3, 2))]
     {
-        assert_eq!(fleet.iteration(layout, |_| 1.0), None, "{layout}");
+        assert_eq!(simulator.iteration(layout, |_| 1.0), None, "{layout}");
     }
-    let mut tight = six();
+    let mut tight = six_layers();
     tight.layers.iter_mut().for_each(|layer| layer.parameters = 1e9);
-    let mut fleet = Fleet::new(&tight, &Settings::default(), 6);
-    assert_eq!(fleet.iteration(Layout::mixed((1, 2), (1, 6)), |_| 1.0), None, "three layers need 36 GB");
+    let mut simulator = Fleet::new(&tight, &Settings::default(), 6);
+    assert_eq!(simulator.iteration(Layout::mixed((1, 2), (1, 6)), |_| 1.0), None, "three layers need 36 GB");
 }
 
 #[test]
 fn shapes_cover_unmeasured_layouts_and_interpolate() {
-    let table = six();
-    let mut fleet = Fleet::new(&table, &Settings::default(), 6);
-    // Measured: half as fast as simulated, whatever the layout.
+    let table = six_layers();
+    let mut simulator = Fleet::new(&table, &Settings::default(), 6);
+    // Every measurement is half as fast as the simulation.
     let measured: Vec<Measured> = [(1, 2), (2, 2), (1, 3), (2, 3), (3, 2)]
         .map(|(pipelines, stages)| {
             let layout = Layout::new(pipelines, stages);
-            Measured { layout, iteration_ms: 2.0 * fleet.iteration(layout, |_| 1.0).unwrap().iteration_ms }
+            Measured {
+                layout,
+                iteration_ms: 2.0 * simulator.iteration(layout, |_| 1.0).unwrap().iteration_ms,
+            }
         })
         .to_vec();
-    let all = shapes(&table, &Settings::default(), &measured, 7).unwrap();
-    let names: Vec<String> = all.iter().map(|shape| shape.layout.to_string()).collect();
+    let simulated = shapes(&table, &Settings::default(), &measured, 7).unwrap();
+    let names: Vec<String> = simulated.iter().map(|shape| shape.layout.to_string()).collect();
     assert_eq!(names, ["1x4", "1x2+1x3", "1x5", "1x2+1x4", "1x6", "1x2+1x5", "1x3+1x4", "2x2+1x3"]);
-    let rate =
-        |label: &str| all.iter().find(|shape| shape.layout.to_string() == label).unwrap().samples_per_second;
+    let rate = |label: &str| {
+        simulated.iter().find(|shape| shape.layout.to_string() == label).unwrap().samples_per_second
+    };
     assert_eq!(rate("1x2+1x3"), 10.0 * 1e3 / 96.0);
     let measured_rate = |at: usize| 10.0 * 1e3 / measured[at].iteration_ms;
     assert!(measured_rate(1) < rate("1x2+1x3") && rate("1x2+1x3") < measured_rate(3));

@@ -8,28 +8,30 @@ use std::ops::RangeInclusive;
 /// A candidate must reach this fraction of the best throughput available on no more machines.
 const NEAR_BEST: f64 = 0.9;
 
-/// Returns idle, `present` and the candidate layouts. If at most `pruning_threshold` layouts fit, all are candidates.
+/// Returns idle, `current_layout` and the candidate layouts. If at most `pruning_threshold` layouts fit, all are candidates.
 ///
 /// Otherwise the candidates are the near-optimal layouts and those that they shrink to. Unless `include_small` is
 /// set, layouts that leave room for another pipeline at the lowest machine count are dropped.
 pub(super) fn considered_layouts(
     prices: &Prices<'_>,
     machines: RangeInclusive<u32>,
-    present: Layout,
+    current_layout: Layout,
     pruning_threshold: usize,
     include_small: bool,
 ) -> Vec<usize> {
-    let all: Vec<usize> = prices.fitting(*machines.end()).filter(|&number| number > 0).collect();
-    let mut selected = all.clone();
-    if all.len() > pruning_threshold {
-        let fills = |layout: &Layout| include_small || layout.machines() + layout.stages > *machines.start();
-        let near = near_best(prices, all.into_iter()).map(|number| prices.layouts()[number]).filter(fills);
-        let layouts: Vec<Layout> = near.chain([present]).collect();
+    let fitting: Vec<usize> = prices.fitting(*machines.end()).filter(|&index| index > 0).collect();
+    let mut selected = fitting.clone();
+    if fitting.len() > pruning_threshold {
+        let fills_cluster =
+            |layout: &Layout| include_small || layout.machines() + layout.stages > *machines.start();
+        let near_optimal =
+            near_best(prices, fitting.into_iter()).map(|index| prices.layouts()[index]).filter(fills_cluster);
+        let layouts: Vec<Layout> = near_optimal.chain([current_layout]).collect();
         let shrunk =
             |layout: Layout| machines.clone().map(move |machines| adapt(prices.costs(), layout, machines));
         selected = layouts.into_iter().flat_map(shrunk).map(|layout| prices.index(layout)).collect();
     }
-    selected.extend([0, prices.index(present)]);
+    selected.extend([0, prices.index(current_layout)]);
     selected.sort_unstable();
     selected.dedup();
     selected
@@ -37,17 +39,17 @@ pub(super) fn considered_layouts(
 
 /// Returns the positions of the selectable layouts, including idle if there are none or `include_idle` is set.
 pub(super) fn selectable_layouts(prices: &Prices<'_>, layouts: &[usize], include_idle: bool) -> Vec<usize> {
-    let near = near_best(prices, layouts.iter().copied().filter(|&number| number > 0));
-    let positions: Vec<usize> = near.filter_map(|number| layouts.binary_search(&number).ok()).collect();
+    let near_optimal = near_best(prices, layouts.iter().copied().filter(|&index| index > 0));
+    let positions: Vec<usize> = near_optimal.filter_map(|index| layouts.binary_search(&index).ok()).collect();
     let idle = (include_idle || positions.is_empty()).then_some(0);
     idle.into_iter().chain(positions).collect()
 }
 
 /// Filters layouts, sorted by machine count, to those near the best throughput available on no more machines.
-fn near_best(prices: &Prices<'_>, numbers: impl Iterator<Item = usize>) -> impl Iterator<Item = usize> {
+fn near_best(prices: &Prices<'_>, indices: impl Iterator<Item = usize>) -> impl Iterator<Item = usize> {
     let mut best: f64 = 0.0;
-    numbers.filter(move |&number| {
-        best = best.max(prices.rate(number));
-        prices.rate(number) >= NEAR_BEST * best
+    indices.filter(move |&index| {
+        best = best.max(prices.rate(index));
+        prices.rate(index) >= NEAR_BEST * best
     })
 }

@@ -13,21 +13,21 @@ use std::ops::RangeInclusive;
 /// Larger numbers of active victims are costed as this number.
 const MAX_VICTIMS: u32 = 8;
 /// The range of machine counts considered, below and above the current count.
-const BELOW: u32 = 16;
-const ABOVE: u32 = 8;
+const RANGE_BELOW: u32 = 16;
+const RANGE_ABOVE: u32 = 8;
 /// Cached probabilities that r of k victims among m machines are among the w active ones.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Hits(HashMap<(u32, u32), Vec<f64>>);
+pub(super) struct VictimTables(HashMap<(u32, u32), Vec<f64>>);
 
-/// Length of a row of [`Hits`], covering 0 to `MAX_VICTIMS` victims.
+/// Length of a row of [`VictimTables`], covering 0 to `MAX_VICTIMS` victims.
 const SIDE: usize = MAX_VICTIMS as usize + 1;
 
-impl Hits {
+impl VictimTables {
     /// Returns the table for one (m, w), with a row for each k up to `MAX_VICTIMS`.
-    fn of(&mut self, chances: &Chances, machines: u32, working: u32) -> &[f64] {
-        self.0.entry((machines, working)).or_insert_with(|| {
+    fn table(&mut self, chances: &Chances, machines: u32, active: u32) -> &[f64] {
+        self.0.entry((machines, active)).or_insert_with(|| {
             let cells = (0..SIDE * SIDE)
-                .map(|cell| chances.hit(machines, working, (cell / SIDE) as u32, (cell % SIDE) as u32));
+                .map(|cell| chances.hit(machines, active, (cell / SIDE) as u32, (cell % SIDE) as u32));
             cells.collect()
         })
     }
@@ -46,20 +46,20 @@ pub(super) struct Outcome {
 /// The transitions of every state over one interval.
 #[derive(Clone, Debug)]
 pub(super) struct Transitions {
-    /// Indexed by `row * kinds + kind`. Layouts with equal machine counts are of the same kind.
+    /// Indexed by `row * size_classes + size_class`. Layouts with equal machine counts share a size class.
     outcomes: Vec<Vec<Outcome>>,
     /// For each row, the probabilities and rows of the next machine count.
     rows: Vec<Vec<(f64, usize)>>,
     /// Before the draw, `rewards[state * actions + i]`: the mean of R_r(c, a') for action i.
     rewards: Vec<f64>,
     /// For each state, whether its V is needed.
-    wanted: Vec<bool>,
+    needed: Vec<bool>,
 }
 
 /// The state space. A state is a machine-count row and a layout position, with index `row * layouts +
 /// position`.
 #[derive(Clone, Debug)]
-pub(super) struct Space {
+pub(super) struct StateSpace {
     pub(super) lowest: u32,
     pub(super) highest: u32,
     /// Indices in `Prices` of the layouts considered, sorted by machine count. Idle is at position 0.
@@ -67,76 +67,90 @@ pub(super) struct Space {
     /// Positions of the selectable layouts, sorted by machine count. The others are reached only by
     /// shrinking. Idle is included only if waiting is allowed or nothing else fits.
     actions: Vec<usize>,
-    /// For each position, the rank of its machine count among the distinct counts.
-    kinds: Vec<usize>,
+    /// For each position, its size class: the rank of its machine count among the distinct counts.
+    size_classes: Vec<usize>,
     /// For each row, the number of leading actions that fit.
-    fit: Vec<usize>,
+    fitting_actions: Vec<usize>,
     /// For each row, the index from which actions are redundant when no more machines than that are
     /// available.
-    useful: Vec<usize>,
+    distinct_actions: Vec<usize>,
     /// `rewards[r][c * layouts + a]`: R_r(c, a).
     rewards: Vec<Vec<f64>>,
     /// `chosen[r][c * actions + i]` is R_r restricted to the actions.
-    chosen: Vec<Vec<f64>>,
+    action_rewards: Vec<Vec<f64>>,
     /// `adapted[row * layouts + a]` is the layout to which a shrinks in that row.
     adapted: Vec<usize>,
 }
 
-impl Space {
+impl StateSpace {
     /// Builds the space around `machines` with the rewards of `aim`, pruning if there are more than
     /// `pruning_threshold` layouts.
     pub(super) fn new(
         prices: &mut Prices<'_>,
         interval_s: f64,
         machines: u32,
-        present: Layout,
+        current_layout: Layout,
         pruning_threshold: usize,
         aim: &Aim,
-    ) -> Space {
-        let (lowest, highest) = (machines.saturating_sub(BELOW), machines + ABOVE);
+    ) -> StateSpace {
+        let (lowest, highest) = (machines.saturating_sub(RANGE_BELOW), machines + RANGE_ABOVE);
         let layouts =
-            considered_layouts(prices, lowest..=highest, present, pruning_threshold, aim.may_wait());
+            considered_layouts(prices, lowest..=highest, current_layout, pruning_threshold, aim.may_wait());
         let mut rewards = rewards(prices, interval_s, &layouts);
         if !aim.tolls().is_empty() {
-            let tolls: Vec<f64> = layouts.iter().map(|&number| aim.tolls()[number]).collect();
+            let tolls: Vec<f64> = layouts.iter().map(|&index| aim.tolls()[index]).collect();
             let rows = rewards.iter_mut().flat_map(|rewards| rewards.chunks_mut(layouts.len()));
-            rows.flat_map(|row| row.iter_mut().zip(&tolls)).for_each(|(reward, toll)| *reward -= toll);
+            rows.flat_map(|row| row.iter_mut().zip(&tolls))
+                .for_each(|(reward, layout_cost)| *reward -= layout_cost);
         }
         let prices: &Prices<'_> = prices;
         let position = |layout: Layout| layouts.binary_search(&prices.index(layout)).unwrap_or(0);
         let row = |machines: u32| {
             let adapt_layout =
-                move |&number: &usize| position(adapt(prices.costs(), prices.layouts()[number], machines));
+                move |&index: &usize| position(adapt(prices.costs(), prices.layouts()[index], machines));
             layouts.iter().map(adapt_layout).collect::<Vec<usize>>()
         };
         let adapted = (lowest..=highest).flat_map(row).collect();
         let actions = selectable_layouts(prices, &layouts, aim.may_wait());
-        let of_actions = |all: &Vec<f64>| {
+        let for_actions = |all: &Vec<f64>| {
             all.chunks(layouts.len()).flat_map(|row| actions.iter().map(|&a| row[a])).collect::<Vec<f64>>()
         };
-        let chosen = rewards.iter().map(of_actions).collect();
-        let mut kinds = vec![0; layouts.len()];
+        let action_rewards = rewards.iter().map(for_actions).collect();
+        let mut size_classes = vec![0; layouts.len()];
         for position in 1..layouts.len() {
             let machines = |position: usize| prices.layouts()[layouts[position]].machines();
-            kinds[position] = kinds[position - 1] + usize::from(machines(position) != machines(position - 1));
+            size_classes[position] =
+                size_classes[position - 1] + usize::from(machines(position) != machines(position - 1));
         }
         let machines_of = |&position: &usize| prices.layouts()[layouts[position]].machines();
-        let fit = (lowest..=highest)
+        let fitting_actions = (lowest..=highest)
             .map(|machines| actions.partition_point(|position| machines_of(position) <= machines))
             .collect();
-        let useful =
-            (lowest..=highest).map(|max_count| useful(prices, &layouts, &actions, max_count)).collect();
-        Space { lowest, highest, layouts, actions, kinds, fit, useful, rewards, chosen, adapted }
+        let distinct_actions = (lowest..=highest)
+            .map(|max_count| distinct_actions(prices, &layouts, &actions, max_count))
+            .collect();
+        StateSpace {
+            lowest,
+            highest,
+            layouts,
+            actions,
+            size_classes,
+            fitting_actions,
+            distinct_actions,
+            rewards,
+            action_rewards,
+            adapted,
+        }
     }
 
     pub(super) fn states(&self) -> usize {
         (self.highest - self.lowest + 1) as usize * self.layouts.len()
     }
 
-    /// Returns the state for layout index `number` at the nearest machine count, or `None` if the layout is
+    /// Returns the state for layout index `index` at the nearest machine count, or `None` if the layout is
     /// not considered.
-    pub(super) fn state(&self, machines: u32, number: usize) -> Option<usize> {
-        let position = self.layouts.binary_search(&number).ok()?;
+    pub(super) fn state(&self, machines: u32, index: usize) -> Option<usize> {
+        let position = self.layouts.binary_search(&index).ok()?;
         Some(self.row(machines) * self.layouts.len() + position)
     }
 
@@ -146,7 +160,7 @@ impl Space {
 
     /// Returns the positions of the actions that fit at the nearest machine count, or idle if none fits.
     pub(super) fn fitting(&self, machines: u32) -> &[usize] {
-        let end = self.fit[self.row(machines)];
+        let end = self.fitting_actions[self.row(machines)];
         if end == 0 { &[0] } else { &self.actions[..end] }
     }
 
@@ -154,69 +168,73 @@ impl Space {
     /// count is out of range.
     pub(super) fn adapted(&self, machines: u32) -> Option<(&[usize], usize)> {
         let (row, count) = (self.row(machines), self.layouts.len());
-        self.all().contains(&machines).then(|| (&self.adapted[row * count..][..count], row * count))
+        self.machine_counts()
+            .contains(&machines)
+            .then(|| (&self.adapted[row * count..][..count], row * count))
     }
 
     /// Returns the range of machine counts considered.
-    pub(super) fn all(&self) -> RangeInclusive<u32> {
+    pub(super) fn machine_counts(&self) -> RangeInclusive<u32> {
         self.lowest..=self.highest
     }
 
-    /// Computes the transitions for the machine counts `among`, clamped to the range considered. Other states
-    /// get none, so their V is 0. If `present` is given, only states reachable from it are included.
+    /// Computes the transitions for the machine counts `counts`, clamped to the range considered. Other states
+    /// get none, so their V is 0. If `current_layout` is given, only states reachable from it are included.
     pub(super) fn transitions(
         &self,
         prices: &Prices<'_>,
-        hits: &mut Hits,
+        hits: &mut VictimTables,
         outlook: &Outlook,
         timing: Timing,
-        among: RangeInclusive<u32>,
-        present: Option<Layout>,
+        counts: RangeInclusive<u32>,
+        current_layout: Option<Layout>,
     ) -> Transitions {
-        let (count, kinds) = (self.layouts.len(), self.kinds[self.kinds.len() - 1] + 1);
+        let (count, size_classes) = (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
         let considered = |machines: &u32| (*machines).clamp(self.lowest, self.highest);
-        let among = considered(among.start())..=considered(among.end());
-        let wanted = self.wanted(among.clone(), present.map(|layout| prices.index(layout)));
-        let mut rows = vec![Vec::new(); self.fit.len()];
-        let mut outcomes = vec![Vec::new(); rows.len() * kinds];
-        for machines in among {
+        let counts = considered(counts.start())..=considered(counts.end());
+        let needed = self.needed(counts.clone(), current_layout.map(|layout| prices.index(layout)));
+        let mut rows = vec![Vec::new(); self.fitting_actions.len()];
+        let mut outcomes = vec![Vec::new(); rows.len() * size_classes];
+        for machines in counts {
             let (row, draws) = (self.row(machines), draws(outlook, machines, self.highest));
-            let mut after = vec![0.0; rows.len()];
-            draws.iter().for_each(|&(probability, _, machines)| after[self.row(machines)] += probability);
-            let likely = after.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
-            rows[row] = likely.map(|(row, probability)| (probability, row)).collect();
-            for position in (0..count).filter(|position| wanted[row * count + position]) {
-                let outcomes = &mut outcomes[row * kinds + self.kinds[position]];
+            let mut next_counts = vec![0.0; rows.len()];
+            draws
+                .iter()
+                .for_each(|&(probability, _, machines)| next_counts[self.row(machines)] += probability);
+            let possible = next_counts.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
+            rows[row] = possible.map(|(row, probability)| (probability, row)).collect();
+            for position in (0..count).filter(|position| needed[row * count + position]) {
+                let outcomes = &mut outcomes[row * size_classes + self.size_classes[position]];
                 if outcomes.is_empty() {
-                    let working = prices.layouts()[self.layouts[position]].machines().min(machines);
-                    let table = hits.of(prices.costs().chances(), machines, working);
+                    let active = prices.layouts()[self.layouts[position]].machines().min(machines);
+                    let table = hits.table(prices.costs().chances(), machines, active);
                     *outcomes = self.outcomes_of(table, &draws);
                 }
             }
         }
-        let mut transitions = Transitions { outcomes, rows, rewards: Vec::new(), wanted };
+        let mut transitions = Transitions { outcomes, rows, rewards: Vec::new(), needed };
         if timing == Timing::BeforeDraw {
             transitions.rewards = self.mean_rewards(&transitions);
         }
         transitions
     }
 
-    /// Marks the needed states for the counts `among`: all of them, or those to which the actions and
-    /// `present` adapt.
-    fn wanted(&self, among: RangeInclusive<u32>, present: Option<usize>) -> Vec<bool> {
+    /// Marks the needed states for the counts `counts`: all of them, or those to which the actions and
+    /// `current_layout` adapt.
+    fn needed(&self, counts: RangeInclusive<u32>, current_layout: Option<usize>) -> Vec<bool> {
         let count = self.layouts.len();
-        let mut wanted = vec![false; self.states()];
-        for row in among.map(|machines| self.row(machines)) {
-            let wanted = &mut wanted[row * count..][..count];
-            let Some(number) = present else {
-                wanted.fill(true);
+        let mut needed = vec![false; self.states()];
+        for row in counts.map(|machines| self.row(machines)) {
+            let needed = &mut needed[row * count..][..count];
+            let Some(index) = current_layout else {
+                needed.fill(true);
                 continue;
             };
-            let position = self.layouts.binary_search(&number).unwrap_or(0);
+            let position = self.layouts.binary_search(&index).unwrap_or(0);
             let adapted = &self.adapted[row * count..][..count];
-            self.actions.iter().chain([&position]).for_each(|&position| wanted[adapted[position]] = true);
+            self.actions.iter().chain([&position]).for_each(|&position| needed[adapted[position]] = true);
         }
-        wanted
+        needed
     }
 
     /// Returns one outcome per (active victims, resulting machine count), given a layout's victim
@@ -225,23 +243,27 @@ impl Space {
         let row_of = |draw: &(f64, u32, u32)| self.row(draw.2);
         let first = draws.iter().map(row_of).min().unwrap_or(0);
         let rows = draws.iter().map(row_of).max().unwrap_or(0) + 1 - first;
-        let mut chances = vec![0.0; SIDE * rows];
+        let mut probabilities = vec![0.0; SIDE * rows];
         for draw in draws {
             let hits = &table[draw.1.min(MAX_VICTIMS) as usize * SIDE..][..SIDE];
-            for (hit, share) in hits.iter().enumerate().filter(|(_, share)| draw.0 * **share >= NEGLIGIBLE) {
-                chances[hit * rows + row_of(draw) - first] += draw.0 * share;
+            for (hit, hit_probability) in hits
+                .iter()
+                .enumerate()
+                .filter(|(_, hit_probability)| draw.0 * **hit_probability >= NEGLIGIBLE)
+            {
+                probabilities[hit * rows + row_of(draw) - first] += draw.0 * hit_probability;
             }
         }
-        let likely = chances.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
+        let likely = probabilities.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
         likely
-            .map(|(at, probability)| Outcome { probability, hit: at / rows, row: first + at % rows })
+            .map(|(cell, probability)| Outcome { probability, hit: cell / rows, row: first + cell % rows })
             .collect()
     }
 
     /// Returns the outcomes of a state.
     fn outcomes<'c>(&self, transitions: &'c [Vec<Outcome>], state: usize) -> &'c [Outcome] {
-        let (count, kinds) = (self.layouts.len(), self.kinds[self.kinds.len() - 1] + 1);
-        &transitions[state / count * kinds + self.kinds[state % count]]
+        let (count, size_classes) = (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
+        &transitions[state / count * size_classes + self.size_classes[state % count]]
     }
 
     /// Returns the mean of R_r(c, a') for every needed state and every action.
@@ -249,7 +271,7 @@ impl Space {
         let (count, actions) = (self.layouts.len(), self.actions.len());
         let mut means = vec![0.0; self.states() * actions];
         for (state, means) in
-            means.chunks_mut(actions).enumerate().filter(|(state, _)| transitions.wanted[*state])
+            means.chunks_mut(actions).enumerate().filter(|(state, _)| transitions.needed[*state])
         {
             let outcomes = self.outcomes(&transitions.outcomes, state);
             let (min_count, max_count) = outcomes
@@ -258,58 +280,64 @@ impl Space {
             if outcomes.is_empty() {
                 continue;
             }
-            let (means, redundant) = means.split_at_mut(self.useful[max_count]);
+            let (means, redundant) = means.split_at_mut(self.distinct_actions[max_count]);
             redundant.fill(f64::NEG_INFINITY);
-            let (c, fit) = (state % count, self.fit[min_count]);
-            let mut chances = [0.0; SIDE]; // Distribution of the number of active victims.
-            outcomes.iter().for_each(|outcome| chances[outcome.hit] += outcome.probability);
-            for (probability, of) in
-                chances.iter().zip(&self.chosen).filter(|(probability, _)| **probability > 0.0)
+            let (c, fitting_actions) = (state % count, self.fitting_actions[min_count]);
+            let mut victim_probabilities = [0.0; SIDE]; // Distribution of the number of active victims.
+            outcomes.iter().for_each(|outcome| victim_probabilities[outcome.hit] += outcome.probability);
+            for (probability, rewards_for_hit) in victim_probabilities
+                .iter()
+                .zip(&self.action_rewards)
+                .filter(|(probability, _)| **probability > 0.0)
             {
-                add(&mut means[..fit], *probability, &of[c * actions..]);
+                add(&mut means[..fitting_actions], *probability, &rewards_for_hit[c * actions..]);
             }
             // The remaining actions shrink in outcomes where they do not fit.
             for &Outcome { probability, hit, row } in outcomes {
-                let fits = self.fit[row].max(fit);
-                add(&mut means[fit..fits], probability, &self.chosen[hit][c * actions + fit..]);
+                let fitting_here = self.fitting_actions[row].max(fitting_actions);
+                add(
+                    &mut means[fitting_actions..fitting_here],
+                    probability,
+                    &self.action_rewards[hit][c * actions + fitting_actions..],
+                );
                 let (adapted, rewards) =
                     (&self.adapted[row * count..][..count], &self.rewards[hit][c * count..][..count]);
-                let each = means[fits..].iter_mut().zip(&self.actions[fits..]);
-                each.for_each(|(mean, &a)| *mean += probability * rewards[adapted[a]]);
+                let shrinking = means[fitting_here..].iter_mut().zip(&self.actions[fitting_here..]);
+                shrinking.for_each(|(mean, &a)| *mean += probability * rewards[adapted[a]]);
             }
         }
         means
     }
 
     /// Returns V one interval earlier than `values`.
-    pub(super) fn before(&self, timing: Timing, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
+    pub(super) fn backup(&self, timing: Timing, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
         match timing {
-            Timing::AfterDraw => self.choose_after(transitions, values),
-            Timing::BeforeDraw => self.choose_before(transitions, values),
+            Timing::AfterDraw => self.backup_after_draw(transitions, values),
+            Timing::BeforeDraw => self.backup_before_draw(transitions, values),
         }
     }
 
-    fn choose_after(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
+    fn backup_after_draw(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
         let (count, actions) = (self.layouts.len(), self.actions.len());
-        let of_actions: Vec<f64> =
+        let for_actions: Vec<f64> =
             values.chunks(count).flat_map(|row| self.actions.iter().map(|&a| row[a])).collect();
-        let fit = &self.fit;
+        let fitting_actions = &self.fitting_actions;
         // Caches the maximum over a of R_r(c, a) + V(row, a).
-        let mut known = vec![f64::NAN; self.rewards.len() * values.len()];
+        let mut cached = vec![f64::NAN; self.rewards.len() * values.len()];
         let mut best = |hit: usize, row: usize, c: usize| {
-            let slot = &mut known[hit * values.len() + row * count + c];
+            let slot = &mut cached[hit * values.len() + row * count + c];
             if slot.is_nan() {
-                let rewards = &self.chosen[hit][c * actions..][..fit[row]];
-                let choice = max_sum(rewards, &of_actions[row * actions..][..fit[row]]);
-                let stays = self.adapted[row * count + c] == c;
-                let kept = if stays {
+                let rewards = &self.action_rewards[hit][c * actions..][..fitting_actions[row]];
+                let choice = max_sum(rewards, &for_actions[row * actions..][..fitting_actions[row]]);
+                let still_fits = self.adapted[row * count + c] == c;
+                let fallback = if still_fits {
                     c
-                } else if fit[row] == 0 {
+                } else if fitting_actions[row] == 0 {
                     0
                 } else {
                     self.actions[0]
                 };
-                *slot = choice.max(self.rewards[hit][c * count + kept] + values[row * count + kept]);
+                *slot = choice.max(self.rewards[hit][c * count + fallback] + values[row * count + fallback]);
             }
             *slot
         };
@@ -325,30 +353,30 @@ impl Space {
 
     /// Backs up V for decisions before the draw. The future value is independent of the previous layout, and
     /// the reward is independent of the future, so they are summed separately.
-    fn choose_before(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
+    fn backup_before_draw(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
         let (count, actions) = (self.layouts.len(), self.actions.len());
         // The value of each action at each resulting machine count.
-        let left: Vec<f64> = values
+        let action_values: Vec<f64> = values
             .chunks(count)
             .zip(self.adapted.chunks(count))
             .flat_map(|(row, adapted)| self.actions.iter().map(|&a| row[adapted[a]]))
             .collect();
-        let mut after = vec![0.0; transitions.rows.len() * actions];
-        for (rows, sums) in transitions.rows.iter().zip(after.chunks_mut(actions)) {
+        let mut expected_values = vec![0.0; transitions.rows.len() * actions];
+        for (rows, sums) in transitions.rows.iter().zip(expected_values.chunks_mut(actions)) {
             for &(probability, row) in rows {
-                let left = &left[row * actions..][..actions];
-                sums.iter_mut().zip(left).for_each(|(sum, value)| *sum += probability * value);
+                let action_values = &action_values[row * actions..][..actions];
+                sums.iter_mut().zip(action_values).for_each(|(sum, value)| *sum += probability * value);
             }
         }
         let value = |state: usize| {
-            if !transitions.wanted[state] {
+            if !transitions.needed[state] {
                 return 0.0;
             }
-            let (now, then) = (
+            let (immediate, future) = (
                 &transitions.rewards[state * actions..][..actions],
-                &after[state / count * actions..][..actions],
+                &expected_values[state / count * actions..][..actions],
             );
-            max_sum(now, then)
+            max_sum(immediate, future)
         };
         (0..values.len()).map(value).collect()
     }
@@ -356,18 +384,18 @@ impl Space {
 
 /// Returns the number of distinct actions on at most `max_count` machines. Trailing actions shrink to the same
 /// layouts as smaller actions of the same depth.
-fn useful(prices: &Prices<'_>, layouts: &[usize], actions: &[usize], max_count: u32) -> usize {
+fn distinct_actions(prices: &Prices<'_>, layouts: &[usize], actions: &[usize], max_count: u32) -> usize {
     let layout = |position: &usize| prices.layouts()[layouts[*position]];
-    let redundant = |at: usize| {
-        let large = layout(&actions[at]);
+    let redundant = |action: usize| {
+        let large = layout(&actions[action]);
         let subsumes = |other: Layout| {
             other.stages == large.stages && !other.is_mixed() && other.machines() + other.stages > max_count
         };
         large.machines() > max_count
             && !large.is_mixed()
-            && actions[..at].iter().any(|position| subsumes(layout(position)))
+            && actions[..action].iter().any(|position| subsumes(layout(position)))
     };
-    (0..actions.len()).rev().find(|&at| !redundant(at)).map_or(0, |at| at + 1)
+    (0..actions.len()).rev().find(|&action| !redundant(action)).map_or(0, |action| action + 1)
 }
 
 /// Adds `factor` times the leading `values` to `sums`.
@@ -392,15 +420,15 @@ fn max_sum(a: &[f64], b: &[f64]) -> f64 {
 
 /// Returns R_r(c, a) for r up to [`MAX_VICTIMS`]: the samples of an interval that starts with r active victims.
 fn rewards(prices: &mut Prices<'_>, interval_s: f64, layouts: &[usize]) -> Vec<Vec<f64>> {
-    let of = |lost: u32| {
+    let rewards_after = |lost: u32| {
         let mut rewards = Vec::with_capacity(layouts.len() * layouts.len());
         for &from in layouts {
-            let working = prices.layouts()[from].machines();
-            let row = prices.of(working, lost.min(working), from, layouts);
-            let each = layouts.iter().zip(row);
-            rewards.extend(each.map(|(&to, ms)| prices.rate(to) * (interval_s - ms / 1000.0)));
+            let active = prices.layouts()[from].machines();
+            let row = prices.of(active, lost.min(active), from, layouts);
+            let destinations = layouts.iter().zip(row);
+            rewards.extend(destinations.map(|(&to, ms)| prices.rate(to) * (interval_s - ms / 1000.0)));
         }
         rewards
     };
-    (0..=MAX_VICTIMS).map(of).collect()
+    (0..=MAX_VICTIMS).map(rewards_after).collect()
 }

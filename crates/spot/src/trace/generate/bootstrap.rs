@@ -19,17 +19,17 @@ pub struct Bootstrap {
     pub lowest: u32,
     /// Block length in intervals. Default: 30, or the trace's length if shorter.
     pub block: usize,
-    /// Added and removed in every interval of the given trace but the first.
+    /// The (added, removed) counts of every interval of the reference trace except the first.
     pub changes: Vec<(u32, u32)>,
 }
 
 impl Bootstrap {
-    /// Fits the generator to `like`.
-    pub fn fit(like: &Availability, capacity: u32) -> Bootstrap {
+    /// Fits the generator to `reference`.
+    pub fn fit(reference: &Availability, capacity: u32) -> Bootstrap {
         let changes: Vec<(u32, u32)> =
-            after_first(like).iter().map(|Interval { added, removed, .. }| (*added, *removed)).collect();
+            after_first(reference).iter().map(|Interval { added, removed, .. }| (*added, *removed)).collect();
         let block = BLOCK.min(changes.len().max(1));
-        Bootstrap { frame: Frame::of(like, capacity), lowest: 0, block, changes }
+        Bootstrap { frame: Frame::from_reference(reference, capacity), lowest: 0, block, changes }
     }
 
     /// Generates `intervals` intervals.
@@ -37,13 +37,13 @@ impl Bootstrap {
         let mut rng = stream(seed, "trace-bootstrap", &[]);
         let block = self.block.clamp(1, self.changes.len().max(1));
         let starts = self.changes.len().saturating_sub(block) + 1;
-        let mut from = 0;
-        self.frame.walk(intervals, |at, now| {
-            let within = (at - 1) % block;
-            if within == 0 {
-                from = rng.below(starts);
+        let mut block_start = 0;
+        self.frame.simulate(intervals, |at, now| {
+            let offset = (at - 1) % block;
+            if offset == 0 {
+                block_start = rng.below(starts);
             }
-            let Some(&(added, removed)) = self.changes.get(from + within) else { return (0, 0) };
+            let Some(&(added, removed)) = self.changes.get(block_start + offset) else { return (0, 0) };
             let after = i64::from(now) + i64::from(added) - i64::from(removed);
             if (i64::from(self.lowest)..=i64::from(self.frame.capacity)).contains(&after) {
                 (added, removed)

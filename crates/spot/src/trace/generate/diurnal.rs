@@ -20,11 +20,11 @@ pub struct Diurnal {
     pub frame: Frame,
     /// Mean level, machines.
     pub mean: f64,
-    /// How far the level goes above and below the mean, machines.
+    /// Amplitude of the cycle, in machines.
     pub amplitude: f64,
     /// Time of the peak, in intervals.
     pub peak: f64,
-    /// From one peak to the next, intervals.
+    /// Period of the cycle, in intervals.
     pub period: f64,
     /// Fraction of the gap to the level that closes per interval.
     pub pull: f64,
@@ -33,22 +33,23 @@ pub struct Diurnal {
 }
 
 impl Diurnal {
-    /// Fits a daily cycle to `like` by least squares. A trace shorter than a day is treated as one period.
-    pub fn fit(like: &Availability, capacity: u32) -> Diurnal {
-        let counts: Vec<f64> = like.intervals.iter().map(|interval| f64::from(interval.after())).collect();
+    /// Fits a daily cycle to `reference` by least squares. A trace shorter than a day is treated as one period.
+    pub fn fit(reference: &Availability, capacity: u32) -> Diurnal {
+        let counts: Vec<f64> =
+            reference.intervals.iter().map(|interval| f64::from(interval.after())).collect();
         let length = counts.len().max(1) as f64;
-        let period = (DAY_MS / like.interval_ms as f64).clamp(2.0, length.max(2.0));
+        let period = (DAY_MS / reference.interval_ms as f64).clamp(2.0, length.max(2.0));
         let mean = counts.iter().sum::<f64>() / length;
         // Over whole periods cosine and sine are orthogonal to each other and to a constant.
         let window = ((length / period).floor() * period).max(1.0) as usize;
-        let wave = |basis: fn(f64) -> f64| -> f64 {
-            let parts = counts.iter().take(window).enumerate();
-            parts.map(|(at, count)| (count - mean) * basis(TAU * at as f64 / period)).sum::<f64>() * 2.0
+        let fourier_coefficient = |basis: fn(f64) -> f64| -> f64 {
+            let samples = counts.iter().take(window).enumerate();
+            samples.map(|(at, count)| (count - mean) * basis(TAU * at as f64 / period)).sum::<f64>() * 2.0
                 / window as f64
         };
-        let (cosine, sine) = (wave(f64::cos), wave(f64::sin));
+        let (cosine, sine) = (fourier_coefficient(f64::cos), fourier_coefficient(f64::sin));
         let mut fitted = Diurnal {
-            frame: Frame::of(like, capacity),
+            frame: Frame::from_reference(reference, capacity),
             mean,
             amplitude: cosine.hypot(sine),
             peak: sine.atan2(cosine).rem_euclid(TAU) / TAU * period,
@@ -56,20 +57,21 @@ impl Diurnal {
             pull: 0.0,
             churn: 0.0,
         };
-        fitted.fit_changes(like, &counts);
+        fitted.fit_changes(reference, &counts);
         fitted
     }
 
-    fn fit_changes(&mut self, like: &Availability, counts: &[f64]) {
+    fn fit_changes(&mut self, reference: &Availability, counts: &[f64]) {
         let residuals: Vec<f64> =
             counts.iter().enumerate().map(|(at, count)| count - self.level(at)).collect();
         self.pull = (1.0 - autocorrelation(&residuals, 1).first().copied().unwrap_or(0.0)).clamp(0.0, 1.0);
         let changes = |interval: &Interval| f64::from(interval.added + interval.removed) / 2.0;
-        let changes = ratio(after_first(like).iter().map(changes).sum(), after_first(like).len() as f64);
-        let pulled =
+        let changes =
+            ratio(after_first(reference).iter().map(changes).sum(), after_first(reference).len() as f64);
+        let reversion_changes =
             ratio(residuals.iter().map(|residuals| residuals.abs() / 2.0).sum(), residuals.len() as f64)
                 * self.pull;
-        self.churn = (changes - pulled).max(0.0);
+        self.churn = (changes - reversion_changes).max(0.0);
     }
 
     /// Returns the target machine count at interval `at`.
@@ -80,10 +82,10 @@ impl Diurnal {
     /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-diurnal", &[]);
-        self.frame.walk(intervals, |at, now| {
-            let above = f64::from(now) - self.level(at);
-            let removed = poisson(&mut rng, self.churn + self.pull * above.max(0.0));
-            (poisson(&mut rng, self.churn + self.pull * (-above).max(0.0)), removed)
+        self.frame.simulate(intervals, |at, now| {
+            let deviation = f64::from(now) - self.level(at);
+            let removed = poisson(&mut rng, self.churn + self.pull * deviation.max(0.0));
+            (poisson(&mut rng, self.churn + self.pull * (-deviation).max(0.0)), removed)
         })
     }
 }

@@ -23,28 +23,28 @@ pub(crate) fn poisson(rng: &mut Stream, rate: f64) -> u32 {
     count
 }
 
-/// Samples the successes in `number` trials with probability `probability`.
-pub(super) fn binomial(rng: &mut Stream, number: u32, probability: f64) -> u32 {
-    let mean = f64::from(number) * probability;
-    if mean > NORMAL_THRESHOLD && mean < f64::from(number) - NORMAL_THRESHOLD {
+/// Samples the number of successes in `trials` trials that each succeed with `probability`.
+pub(super) fn binomial(rng: &mut Stream, trials: u32, probability: f64) -> u32 {
+    let mean = f64::from(trials) * probability;
+    if mean > NORMAL_THRESHOLD && mean < f64::from(trials) - NORMAL_THRESHOLD {
         let drawn = mean + (mean * (1.0 - probability)).sqrt() * rng.normal();
-        return (drawn.round().max(0.0) as u32).min(number);
+        return (drawn.round().max(0.0) as u32).min(trials);
     }
-    (0..number).filter(|_| rng.unit() < probability).count() as u32
+    (0..trials).filter(|_| rng.unit() < probability).count() as u32
 }
 
 /// Samples a key of `sizes` in proportion to its count. Returns 0 if there are none.
 pub(super) fn sample_size(rng: &mut Stream, sizes: &BTreeMap<u32, u64>) -> u32 {
-    let all: u64 = sizes.values().sum();
-    if all == 0 {
+    let total: u64 = sizes.values().sum();
+    if total == 0 {
         return 0;
     }
-    let mut left = rng.below(all as usize) as u64;
-    for (size, times) in sizes {
-        if left < *times {
+    let mut remaining = rng.below(total as usize) as u64;
+    for (size, count) in sizes {
+        if remaining < *count {
             return *size;
         }
-        left -= times;
+        remaining -= count;
     }
     0
 }

@@ -18,19 +18,20 @@ pub struct Poisson {
 }
 
 impl Poisson {
-    /// Fits the rates to `like`.
-    pub fn fit(like: &Availability, capacity: u32) -> Poisson {
-        let frame = Frame::of(like, capacity);
-        let with_room = after_first(like).iter().filter(|interval| interval.before < frame.capacity).count();
+    /// Fits the rates to `reference`.
+    pub fn fit(reference: &Availability, capacity: u32) -> Poisson {
+        let frame = Frame::from_reference(reference, capacity);
+        let below_capacity =
+            after_first(reference).iter().filter(|interval| interval.before < frame.capacity).count();
         let (mut added, mut removed, mut machines) = (0.0, 0.0, 0.0);
-        for interval in after_first(like) {
+        for interval in after_first(reference) {
             added += f64::from(interval.added);
             removed += f64::from(interval.removed);
             machines += f64::from(interval.before);
         }
         Poisson {
             frame,
-            additions: ratio(added, with_room as f64),
+            additions: ratio(added, below_capacity as f64),
             hazard: ratio(removed, machines).min(1.0),
         }
     }
@@ -38,7 +39,7 @@ impl Poisson {
     /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-poisson", &[]);
-        self.frame.walk(intervals, |_, now| {
+        self.frame.simulate(intervals, |_, now| {
             let removed = binomial(&mut rng, now, self.hazard);
             (poisson(&mut rng, self.additions), removed)
         })
@@ -61,16 +62,17 @@ pub struct Batched {
 }
 
 impl Batched {
-    /// Fits the probabilities and sizes to `like`.
-    pub fn fit(like: &Availability, capacity: u32) -> Batched {
-        let frame = Frame::of(like, capacity);
-        let statistics = Statistics::of(like);
-        let with_room = after_first(like).iter().filter(|interval| interval.before < frame.capacity).count();
-        let removals = after_first(like).iter().filter(|interval| interval.removed > 0).count();
+    /// Fits the probabilities and sizes to `reference`.
+    pub fn fit(reference: &Availability, capacity: u32) -> Batched {
+        let frame = Frame::from_reference(reference, capacity);
+        let statistics = Statistics::of(reference);
+        let below_capacity =
+            after_first(reference).iter().filter(|interval| interval.before < frame.capacity).count();
+        let removals = after_first(reference).iter().filter(|interval| interval.removed > 0).count();
         Batched {
             frame,
-            addition_chance: ratio(statistics.addition_intervals as f64, with_room as f64),
-            removal_chance: ratio(removals as f64, after_first(like).len() as f64),
+            addition_chance: ratio(statistics.addition_intervals as f64, below_capacity as f64),
+            removal_chance: ratio(removals as f64, after_first(reference).len() as f64),
             addition_sizes: statistics.addition_sizes,
             removal_sizes: statistics.removal_sizes,
         }
@@ -79,7 +81,7 @@ impl Batched {
     /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-batched", &[]);
-        self.frame.walk(intervals, |_, _| {
+        self.frame.simulate(intervals, |_, _| {
             let has_arrivals = rng.unit() < self.addition_chance;
             let added = if has_arrivals { sample_size(&mut rng, &self.addition_sizes) } else { 0 };
             let has_preemptions = rng.unit() < self.removal_chance;

@@ -23,20 +23,20 @@ pub struct Zones {
 }
 
 impl Zones {
-    /// Fits the generator to `like`, treating two or more preemptions in an interval as a zone-wide event.
-    pub fn fit(like: &Availability, capacity: u32, zones: u32) -> Zones {
+    /// Fits the generator to `reference`, treating two or more preemptions in an interval as a zone-wide event.
+    pub fn fit(reference: &Availability, capacity: u32, zones: u32) -> Zones {
         let zones = zones.max(1);
-        let machines: f64 = after_first(like).iter().map(|interval| f64::from(interval.before)).sum();
-        let struck: Vec<&Interval> =
-            after_first(like).iter().filter(|interval| interval.removed >= 2).collect();
-        let isolated = after_first(like).iter().filter(|interval| interval.removed == 1).count();
-        let lost: f64 = struck.iter().map(|interval| f64::from(interval.removed)).sum();
-        let exposed: f64 = struck.iter().map(|interval| f64::from(interval.before)).sum();
+        let machines: f64 = after_first(reference).iter().map(|interval| f64::from(interval.before)).sum();
+        let zone_events: Vec<&Interval> =
+            after_first(reference).iter().filter(|interval| interval.removed >= 2).collect();
+        let isolated = after_first(reference).iter().filter(|interval| interval.removed == 1).count();
+        let lost: f64 = zone_events.iter().map(|interval| f64::from(interval.removed)).sum();
+        let exposed: f64 = zone_events.iter().map(|interval| f64::from(interval.before)).sum();
         Zones {
-            arrivals: Batched::fit(like, capacity),
+            arrivals: Batched::fit(reference, capacity),
             zones,
             hazard: ratio(isolated as f64, machines),
-            strike: ratio(struck.len() as f64, after_first(like).len() as f64),
+            strike: ratio(zone_events.len() as f64, after_first(reference).len() as f64),
             loss: ratio(lost * f64::from(zones), exposed).min(1.0),
         }
     }
@@ -55,7 +55,7 @@ impl Zones {
         for at in 1..intervals {
             let ms = interval_ms.saturating_mul(at as u64);
             self.preempt(&mut rng, &mut builder, ms);
-            self.gain(&mut rng, &mut builder, ms);
+            self.add_arrivals(&mut rng, &mut builder, ms);
         }
         Trace::new(builder.events, interval_ms.saturating_mul(intervals as u64))
     }
@@ -67,22 +67,22 @@ impl Zones {
         if rng.unit() >= self.strike {
             return;
         }
-        let struck = zone(rng.below(self.zones as usize) as u32);
+        let affected_zone = zone(rng.below(self.zones as usize) as u32);
         for at in (0..builder.present.len()).rev() {
-            if builder.present[at].1.as_ref() == Some(&struck) && rng.unit() < self.loss {
+            if builder.present[at].1.as_ref() == Some(&affected_zone) && rng.unit() < self.loss {
                 builder.remove(ms, at);
             }
         }
     }
 
-    fn gain(&self, rng: &mut Stream, builder: &mut TraceBuilder, ms: u64) {
+    fn add_arrivals(&self, rng: &mut Stream, builder: &mut TraceBuilder, ms: u64) {
         if rng.unit() >= self.arrivals.addition_chance {
             return;
         }
         let room = self.arrivals.frame.capacity.saturating_sub(builder.present.len() as u32);
-        let into = zone(rng.below(self.zones as usize) as u32);
+        let target_zone = zone(rng.below(self.zones as usize) as u32);
         for _ in 0..sample_size(rng, &self.arrivals.addition_sizes).min(room) {
-            builder.add(ms, Some(into.clone()));
+            builder.add(ms, Some(target_zone.clone()));
         }
     }
 }

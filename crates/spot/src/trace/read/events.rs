@@ -1,6 +1,6 @@
 //! Parser for `ms,add|remove,machine[,zone]` rows.
 
-use super::{Content, ReadOptions, Rows, Source, excerpt, integer};
+use super::{Content, ReadOptions, RowParser, Source, excerpt, integer};
 use crate::trace::{Change, Event, PresentMachines, Trace};
 
 /// Maximum timestamp in milliseconds (about 300 years), which prevents overflow in sums.
@@ -39,16 +39,16 @@ fn event(fields: &[&str]) -> Result<Event, String> {
     Ok(Event { ms, change, machine: (*machine).into(), zone: zone.map(String::from) })
 }
 
-impl Rows for Events {
+impl RowParser for Events {
     fn row(&mut self, fields: &[&str]) -> Result<(), String> {
         let event = event(fields)?;
-        self.present.take(&event, self.options.capacity())?;
+        self.present.apply(&event, self.options.capacity())?;
         self.events.push(event);
         Ok(())
     }
 
     fn finish(self: Box<Self>) -> Result<Source, String> {
-        let trace = Trace::checked(self.events, 0);
+        let trace = Trace::from_validated(self.events, 0);
         Ok(Source { form: "event rows", content: Content::Events(trace), notes: Vec::new() })
     }
 }

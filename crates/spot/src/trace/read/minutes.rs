@@ -1,6 +1,6 @@
 //! Parser for `minute,count[,added,removed]` rows.
 
-use super::{Content, MINUTE_MS, ReadOptions, Rows, Source, integer};
+use super::{Content, MINUTE_MS, ReadOptions, RowParser, Source, integer};
 use crate::Interval;
 use crate::trace::{Availability, MOST_INTERVALS};
 
@@ -41,7 +41,7 @@ impl Minutes {
     }
 }
 
-impl Rows for Minutes {
+impl RowParser for Minutes {
     fn row(&mut self, fields: &[&str]) -> Result<(), String> {
         let (minute, count, changes) = match fields {
             [minute, count] => (minute, count, None),

@@ -1,7 +1,7 @@
 //! Parser for polled counts: `date,time,count` or `date time,count`. A count applies until the next poll.
 
-use super::{Content, MINUTE_MS, ReadOptions, Rows, Source, excerpt, integer};
-use crate::trace::{MOST_INTERVALS, merged};
+use super::{Content, MINUTE_MS, ReadOptions, RowParser, Source, excerpt, integer};
+use crate::trace::{MOST_INTERVALS, aggregate};
 
 pub(super) struct Polls {
     options: ReadOptions,
@@ -29,14 +29,14 @@ pub(crate) fn days(text: &str) -> Option<i64> {
     let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
     let february = if is_leap { 29 } else { 28 };
     let lengths = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    let inside = (1..=9999).contains(&year) && (1..=12).contains(&month) && parts.next().is_none();
-    if !inside || day < 1 || day > lengths[month as usize - 1] {
+    let in_range = (1..=9999).contains(&year) && (1..=12).contains(&month) && parts.next().is_none();
+    if !in_range || day < 1 || day > lengths[month as usize - 1] {
         return None;
     }
-    let past = year - 1;
-    let leaps = past / 4 - past / 100 + past / 400;
-    let before: i64 = lengths[..month as usize - 1].iter().sum();
-    Some(past * 365 + leaps + before + day - 1 - 719_162)
+    let previous_years = year - 1;
+    let leap_days = previous_years / 4 - previous_years / 100 + previous_years / 400;
+    let days_before_month: i64 = lengths[..month as usize - 1].iter().sum();
+    Some(previous_years * 365 + leap_days + days_before_month + day - 1 - 719_162)
 }
 
 /// Parses 13:45, 13:45:10 or 13:45:10.250 as milliseconds since midnight.
@@ -52,12 +52,12 @@ pub(crate) fn time_of_day(text: &str) -> Option<i64> {
     parts.next().is_none().then_some(minutes * 60_000 + (seconds * 1000.0) as i64)
 }
 
-impl Rows for Polls {
+impl RowParser for Polls {
     fn row(&mut self, fields: &[&str]) -> Result<(), String> {
         let (date, time, count) = match fields {
             [date, time, count] => (*date, *time, count),
-            [both, count] => {
-                let (date, time) = both.split_once([' ', 'T']).ok_or("no time of day after the date")?;
+            [timestamp, count] => {
+                let (date, time) = timestamp.split_once([' ', 'T']).ok_or("no time of day after the date")?;
                 (date, time.trim(), count)
             }
             _ => return Err(format!("{} columns; expected date,time,count", fields.len())),
@@ -77,27 +77,31 @@ impl Rows for Polls {
 
     fn finish(mut self: Box<Self>) -> Result<Source, String> {
         let mut notes = Vec::new();
-        let times = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
+        let pluralize =
+            |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         if self.out_of_order > 0 {
             self.polls.sort_by_key(|poll| poll.0); // The sort is stable, so the last duplicate stays last.
-            notes.push(format!("the polls go back in time at {}; sorted", times(self.out_of_order, "row")));
-        }
-        let read = self.polls.len();
-        let mut kept: Vec<(i64, u32)> = Vec::with_capacity(read);
-        for poll in self.polls {
-            match kept.last_mut() {
-                Some(last) if last.0 == poll.0 => *last = poll,
-                _ => kept.push(poll),
-            }
-        }
-        if kept.len() < read {
             notes.push(format!(
-                "{} with duplicate timestamps; using the last of each",
-                times(read - kept.len(), "poll")
+                "the polls go back in time at {}; sorted",
+                pluralize(self.out_of_order, "row")
             ));
         }
-        let start = kept.first().map_or(0, |poll| poll.0);
-        let end_ms = kept.last().map_or(0, |poll| (poll.0 - start) as u64 + 1);
+        let total = self.polls.len();
+        let mut unique: Vec<(i64, u32)> = Vec::with_capacity(total);
+        for poll in self.polls {
+            match unique.last_mut() {
+                Some(last) if last.0 == poll.0 => *last = poll,
+                _ => unique.push(poll),
+            }
+        }
+        if unique.len() < total {
+            notes.push(format!(
+                "{} with duplicate timestamps; using the last of each",
+                pluralize(total - unique.len(), "poll")
+            ));
+        }
+        let start = unique.first().map_or(0, |poll| poll.0);
+        let end_ms = unique.last().map_or(0, |poll| (poll.0 - start) as u64 + 1);
         let interval_ms = self.options.interval_ms.unwrap_or(MINUTE_MS);
         if end_ms.div_ceil(interval_ms) > MOST_INTERVALS {
             return Err(format!(
@@ -106,12 +110,12 @@ impl Rows for Polls {
             ));
         }
         let mut before = 0;
-        let changes = kept.iter().map(|(ms, count)| {
+        let changes = unique.iter().map(|(ms, count)| {
             let (gained, lost) = (count.saturating_sub(before), before.saturating_sub(*count));
             before = *count;
             ((ms - start) as u64, u64::from(gained), u64::from(lost))
         });
-        let counts = merged(interval_ms, end_ms, 0, changes).map_err(|error| error.to_string())?;
+        let counts = aggregate(interval_ms, end_ms, 0, changes).map_err(|error| error.to_string())?;
         Ok(Source { form: "polls", content: Content::Counts(counts), notes })
     }
 }

@@ -36,8 +36,8 @@ pub(crate) fn read_text(reader: impl Read, name: &str) -> Result<(String, Vec<St
     let found = decoded.found();
     let text = String::from_utf8(text).ok().filter(|_| found.encoding.is_some());
     let text = text.ok_or_else(|| Error::data(format!("{name}: not a text file")))?;
-    let other = found.encoding.filter(|encoding| *encoding != Encoding::UTF_8);
-    Ok((text, other.map(|encoding| format!("read as {}", encoding.name())).into_iter().collect()))
+    let non_utf8 = found.encoding.filter(|encoding| *encoding != Encoding::UTF_8);
+    Ok((text, non_utf8.map(|encoding| format!("read as {}", encoding.name())).into_iter().collect()))
 }
 
 /// Text split into rows.
@@ -57,7 +57,7 @@ impl<'a> Table<'a> {
         // Treat ambiguous commas as decimal separators, because counts and prices rarely reach the thousands.
         let with_commas = Hints { decimals: Some(Decimals::Comma), ..hints };
         let form = sniff(text, &hints).or_else(|_| sniff(text, &with_commas));
-        let form = form.map_err(|unclear| Error::data(format!("{name}: {unclear}")))?;
+        let form = form.map_err(|ambiguity| Error::data(format!("{name}: {ambiguity}")))?;
         Ok(Table { name, text, form })
     }
 

@@ -5,7 +5,7 @@
 //! then w(j, r) >= |intersection of c, r and j| >= w(i, r) + w(j, c) - |c|, so swapping them loses nothing.
 //! The Hungarian method assigns the remaining machines in O(slots^2 machines).
 
-use super::Moved;
+use super::TransferBytes;
 
 /// A stage as the byte range `start..end` of the model, with its number of machines.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -20,7 +20,7 @@ impl Span {
         self.end - self.start
     }
 
-    fn is(&self, other: &Span) -> bool {
+    fn same_range(&self, other: &Span) -> bool {
         self.start == other.start && self.end == other.end
     }
 
@@ -30,50 +30,51 @@ impl Span {
 }
 
 /// Returns the transfer volumes for changing from `old` to `new`. Stage `old[i]` has `senders[i]` senders.
-pub(in crate::cost) fn moved(old: &[Span], senders: &[u32], new: &[Span]) -> Moved {
+pub(in crate::cost) fn moved(old: &[Span], senders: &[u32], new: &[Span]) -> TransferBytes {
     let assigned = assign(old, new);
-    let mut moved = Moved {
-        total: new.iter().map(|role| f64::from(role.machines) * role.bytes()).sum(),
-        ..Moved::default()
+    let mut moved = TransferBytes {
+        total: new.iter().map(|stage| f64::from(stage.machines) * stage.bytes()).sum(),
+        ..TransferBytes::default()
     };
-    let mut open: Vec<u32> = new.iter().map(|role| role.machines).collect();
+    let mut unfilled: Vec<u32> = new.iter().map(|stage| stage.machines).collect();
     for &(from, to, machines) in &assigned {
         let common = old[from].overlap(&new[to]);
         moved.total -= f64::from(machines) * common;
-        moved.largest = moved.largest.max(new[to].bytes() - common);
-        open[to] -= machines;
+        moved.max_received = moved.max_received.max(new[to].bytes() - common);
+        unfilled[to] -= machines;
     }
-    let empty = new.iter().zip(&open).filter(|(_, open)| **open > 0);
-    moved.largest = empty.map(|(role, _)| role.bytes()).fold(moved.largest, f64::max);
+    let unfilled_stages = new.iter().zip(&unfilled).filter(|(_, unfilled)| **unfilled > 0);
+    moved.max_received = unfilled_stages.map(|(stage, _)| stage.bytes()).fold(moved.max_received, f64::max);
     let segments = Segments::new(old, new);
-    let mut wanted = vec![false; segments.ends.len()];
-    let mut want = |from: usize, to: usize| wanted[from..to].iter_mut().for_each(|wanted| *wanted = true);
-    for &(from, to, _) in assigned.iter().filter(|(from, to, _)| !old[*from].is(&new[*to])) {
-        let ((held, until), (first, end)) = (segments.range(&old[from]), segments.range(&new[to]));
-        want(first, held.clamp(first, end));
-        want(until.clamp(first, end), end);
+    let mut needed = vec![false; segments.ends.len()];
+    let mut mark_needed =
+        |from: usize, to: usize| needed[from..to].iter_mut().for_each(|needed| *needed = true);
+    for &(from, to, _) in assigned.iter().filter(|(from, to, _)| !old[*from].same_range(&new[*to])) {
+        let ((held_start, held_end), (first, end)) = (segments.range(&old[from]), segments.range(&new[to]));
+        mark_needed(first, held_start.clamp(first, end));
+        mark_needed(held_end.clamp(first, end), end);
     }
-    for (role, _) in new.iter().zip(&open).filter(|(_, open)| **open > 0) {
-        let (first, end) = segments.range(role);
-        want(first, end);
+    for (stage, _) in new.iter().zip(&unfilled).filter(|(_, unfilled)| **unfilled > 0) {
+        let (first, end) = segments.range(stage);
+        mark_needed(first, end);
     }
-    let mut sending = vec![0; segments.ends.len()];
+    let mut sender_count = vec![0; segments.ends.len()];
     for (holder, senders) in old.iter().zip(senders) {
         let (first, end) = segments.range(holder);
-        sending[first..end].iter_mut().for_each(|sending| *sending += senders);
+        sender_count[first..end].iter_mut().for_each(|sender_count| *sender_count += senders);
     }
     // Bytes per sender for each segment.
-    let each: Vec<f64> = (0..segments.ends.len())
-        .map(|segment| match (wanted[segment], sending[segment]) {
-            (true, 1..) => segments.bytes(segment) / f64::from(sending[segment]),
+    let bytes_per_sender: Vec<f64> = (0..segments.ends.len())
+        .map(|segment| match (needed[segment], sender_count[segment]) {
+            (true, 1..) => segments.bytes(segment) / f64::from(sender_count[segment]),
             _ => 0.0,
         })
         .collect();
-    let orphans = (0..segments.ends.len()).filter(|&segment| wanted[segment] && sending[segment] == 0);
+    let orphans = (0..segments.ends.len()).filter(|&segment| needed[segment] && sender_count[segment] == 0);
     moved.orphaned = orphans.map(|segment| segments.bytes(segment)).sum();
     for (holder, _) in old.iter().zip(senders).filter(|(_, senders)| **senders > 0) {
         let (first, end) = segments.range(holder);
-        moved.sent = moved.sent.max(each[first..end].iter().sum());
+        moved.max_sent = moved.max_sent.max(bytes_per_sender[first..end].iter().sum());
     }
     moved
 }
@@ -93,8 +94,8 @@ impl Segments {
 
     /// Returns the half-open range of segments in a stage.
     fn range(&self, span: &Span) -> (usize, usize) {
-        let before = |at: f64| self.ends.partition_point(|&end| end <= at);
-        (before(span.start), before(span.end))
+        let segments_before = |offset: f64| self.ends.partition_point(|&end| end <= offset);
+        (segments_before(span.start), segments_before(span.end))
     }
 
     fn bytes(&self, segment: usize) -> f64 {
@@ -104,35 +105,39 @@ impl Segments {
 
 /// Returns the assignment that maximizes shared bytes, as (index in `old`, index in `new`, machines).
 fn assign(old: &[Span], new: &[Span]) -> Vec<(usize, usize, u32)> {
-    let (mut free, mut open): (Vec<u32>, Vec<u32>) =
+    let (mut free, mut unfilled): (Vec<u32>, Vec<u32>) =
         (old.iter().map(|span| span.machines).collect(), new.iter().map(|span| span.machines).collect());
     let mut assigned = Vec::new();
-    for (to, role) in new.iter().enumerate() {
+    for (to, stage) in new.iter().enumerate() {
         for (from, holder) in old.iter().enumerate() {
-            let machines = free[from].min(open[to]);
-            if machines > 0 && holder.is(role) {
+            let machines = free[from].min(unfilled[to]);
+            if machines > 0 && holder.same_range(stage) {
                 assigned.push((from, to, machines));
                 free[from] -= machines;
-                open[to] -= machines;
+                unfilled[to] -= machines;
             }
         }
     }
     // Limit machines and slots to the number of overlapping counterparts; the rest save nothing.
     for (free, holder) in free.iter_mut().zip(old).filter(|(free, _)| **free > 0) {
-        let near = new.iter().zip(&open).filter(|(role, open)| **open > 0 && role.overlap(holder) > 0.0);
-        *free = (*free).min(near.map(|(_, open)| open).sum());
+        let overlapping = new
+            .iter()
+            .zip(&unfilled)
+            .filter(|(stage, unfilled)| **unfilled > 0 && stage.overlap(holder) > 0.0);
+        *free = (*free).min(overlapping.map(|(_, unfilled)| unfilled).sum());
     }
-    for (open, role) in open.iter_mut().zip(new).filter(|(open, _)| **open > 0) {
-        let near = old.iter().zip(&free).filter(|(holder, free)| **free > 0 && holder.overlap(role) > 0.0);
-        *open = (*open).min(near.map(|(_, free)| free).sum());
+    for (unfilled, stage) in unfilled.iter_mut().zip(new).filter(|(unfilled, _)| **unfilled > 0) {
+        let overlapping =
+            old.iter().zip(&free).filter(|(holder, free)| **free > 0 && holder.overlap(stage) > 0.0);
+        *unfilled = (*unfilled).min(overlapping.map(|(_, free)| free).sum());
     }
-    let each = |counts: &[u32]| -> Vec<usize> {
+    let expand = |counts: &[u32]| -> Vec<usize> {
         counts.iter().enumerate().flat_map(|(index, &count)| vec![index; count as usize]).collect()
     };
-    let (machines, roles) = (each(&free), each(&open));
-    let few_roles = roles.len() <= machines.len();
-    let (rows, columns) = if few_roles { (&roles, &machines) } else { (&machines, &roles) };
-    let pair = |row: usize, column: usize| if few_roles { (column, row) } else { (row, column) };
+    let (machines, slots) = (expand(&free), expand(&unfilled));
+    let slots_are_rows = slots.len() <= machines.len();
+    let (rows, columns) = if slots_are_rows { (&slots, &machines) } else { (&machines, &slots) };
+    let pair = |row: usize, column: usize| if slots_are_rows { (column, row) } else { (row, column) };
     let mut costs = Vec::with_capacity(rows.len() * columns.len());
     for &row in rows {
         costs.extend(columns.iter().map(|&column| {
@@ -148,55 +153,55 @@ fn assign(old: &[Span], new: &[Span]) -> Vec<(usize, usize, u32)> {
 }
 
 /// Assigns each row a distinct column, minimizing the sum of `costs[row * columns + column]`. Requires `rows
-/// <= columns`. Each row follows a shortest augmenting path; dual prices keep edge lengths nonnegative.
+/// <= columns`. Each row follows a shortest augmenting path; dual potentials keep edge lengths nonnegative.
 fn hungarian(rows: usize, columns: usize, costs: &[f64]) -> Vec<usize> {
-    let (mut row_price, mut column_price) = (vec![0.0; rows], vec![0.0; columns]);
-    let mut owner: Vec<Option<usize>> = vec![None; columns];
-    let mut taken = vec![0; rows];
-    let (mut length, mut from, mut done) =
+    let (mut row_potential, mut column_potential) = (vec![0.0; rows], vec![0.0; columns]);
+    let mut row_of: Vec<Option<usize>> = vec![None; columns];
+    let mut column_of = vec![0; rows];
+    let (mut distance, mut predecessor, mut visited) =
         (vec![f64::INFINITY; columns], vec![0; columns], vec![false; columns]);
-    let mut passed = Vec::with_capacity(columns);
+    let mut visited_columns = Vec::with_capacity(columns);
     for row in 0..rows {
-        length.fill(f64::INFINITY);
-        done.fill(false);
-        passed.clear();
-        let (mut at, mut so_far) = (row, 0.0);
-        let free = loop {
+        distance.fill(f64::INFINITY);
+        visited.fill(false);
+        visited_columns.clear();
+        let (mut current_row, mut path_length) = (row, 0.0);
+        let free_column = loop {
             let (mut next, mut minimum) = (0, f64::INFINITY);
-            let prices = column_price.iter().zip(&costs[at * columns..][..columns]).enumerate();
-            for (column, (price, cost)) in prices.filter(|(column, _)| !done[*column]) {
-                let candidate = so_far + cost - row_price[at] - price;
-                if candidate < length[column] {
-                    (length[column], from[column]) = (candidate, at);
+            let edges = column_potential.iter().zip(&costs[current_row * columns..][..columns]).enumerate();
+            for (column, (potential, cost)) in edges.filter(|(column, _)| !visited[*column]) {
+                let candidate = path_length + cost - row_potential[current_row] - potential;
+                if candidate < distance[column] {
+                    (distance[column], predecessor[column]) = (candidate, current_row);
                 }
                 // On a tie, prefer a free column, which ends the path.
-                if length[column] < minimum || length[column] == minimum && owner[column].is_none() {
-                    (minimum, next) = (length[column], column);
+                if distance[column] < minimum || distance[column] == minimum && row_of[column].is_none() {
+                    (minimum, next) = (distance[column], column);
                 }
             }
-            let Some(other) = owner[next] else { break next };
-            done[next] = true;
-            passed.push(next);
-            (at, so_far) = (other, minimum);
+            let Some(other) = row_of[next] else { break next };
+            visited[next] = true;
+            visited_columns.push(next);
+            (current_row, path_length) = (other, minimum);
         };
-        row_price[row] += length[free];
-        for &column in &passed {
-            let more = length[free] - length[column];
-            column_price[column] -= more;
-            owner[column].into_iter().for_each(|other| row_price[other] += more);
+        row_potential[row] += distance[free_column];
+        for &column in &visited_columns {
+            let delta = distance[free_column] - distance[column];
+            column_potential[column] -= delta;
+            row_of[column].into_iter().for_each(|other| row_potential[other] += delta);
         }
-        let mut column = free;
+        let mut column = free_column;
         loop {
-            let other = from[column];
-            owner[column] = Some(other);
+            let other = predecessor[column];
+            row_of[column] = Some(other);
             if other == row {
-                taken[row] = column;
+                column_of[row] = column;
                 break;
             }
-            column = std::mem::replace(&mut taken[other], column);
+            column = std::mem::replace(&mut column_of[other], column);
         }
     }
-    taken
+    column_of
 }
 
 #[cfg(test)]
@@ -205,7 +210,7 @@ mod tests {
     use dunlin_rng::Stream;
 
     /// Returns a random partition of `layers`, with a random number of machines per stage.
-    fn cut(stream: &mut Stream, layers: &[f64], max_machines: usize) -> Vec<Span> {
+    fn random_partition(stream: &mut Stream, layers: &[f64], max_machines: usize) -> Vec<Span> {
         let stages = 1 + stream.below(3);
         let mut ends: Vec<usize> = (1..layers.len()).collect();
         stream.shuffle(&mut ends);
@@ -222,13 +227,13 @@ mod tests {
         ends.into_iter().map(span).collect()
     }
 
-    fn brute_force(old: &[Span], free: &mut [u32], new: &[Span], roles: &[usize]) -> f64 {
-        let Some((&role, rest)) = roles.split_first() else { return 0.0 };
+    fn brute_force(old: &[Span], free: &mut [u32], new: &[Span], slots: &[usize]) -> f64 {
+        let Some((&slot, rest)) = slots.split_first() else { return 0.0 };
         let mut best = brute_force(old, free, new, rest);
         for from in 0..old.len() {
             if free[from] > 0 {
                 free[from] -= 1;
-                best = best.max(old[from].overlap(&new[role]) + brute_force(old, free, new, rest));
+                best = best.max(old[from].overlap(&new[slot]) + brute_force(old, free, new, rest));
                 free[from] += 1;
             }
         }
@@ -240,24 +245,28 @@ mod tests {
         for seed in 0..300 {
             let mut stream = dunlin_rng::stream(seed, "mixed roles", &[]);
             let layers: Vec<f64> = (0..8).map(|_| 1.0 + stream.below(9) as f64).collect();
-            let old = [cut(&mut stream, &layers, 2), cut(&mut stream, &layers, 1)].concat();
-            let mut new = [cut(&mut stream, &layers, 1), cut(&mut stream, &layers, 1)].concat();
+            let old = [random_partition(&mut stream, &layers, 2), random_partition(&mut stream, &layers, 1)]
+                .concat();
+            let mut new =
+                [random_partition(&mut stream, &layers, 1), random_partition(&mut stream, &layers, 1)]
+                    .concat();
             if seed % 3 == 0 {
                 new[0] = Span { machines: 1, ..old[0] }; // A stage that a machine already holds exactly.
             }
-            let each = |role: usize| vec![role; new[role].machines as usize];
-            let roles: Vec<usize> = (0..new.len()).flat_map(each).collect();
+            let slots_of = |stage: usize| vec![stage; new[stage].machines as usize];
+            let slots: Vec<usize> = (0..new.len()).flat_map(slots_of).collect();
             let mut free: Vec<u32> = old.iter().map(|span| span.machines).collect();
-            let all: f64 = roles.iter().map(|&role| new[role].bytes()).sum();
-            let minimum = all - brute_force(&old, &mut free, &new, &roles);
+            let total_bytes: f64 = slots.iter().map(|&stage| new[stage].bytes()).sum();
+            let minimum = total_bytes - brute_force(&old, &mut free, &new, &slots);
             let actual = moved(&old, &free, &new);
-            assert!((actual.total - minimum).abs() < 1e-9, "seed {seed}: {actual:?}, least {minimum}");
+            assert!((actual.total - minimum).abs() < 1e-9, "seed {seed}: {actual:?}, minimum {minimum}");
             // No machine or slot is assigned twice.
             let assigned = assign(&old, &new);
-            for (stages, count) in [(&old, 0), (&new, 1)] {
+            for (stages, tuple_field) in [(&old, 0), (&new, 1)] {
                 for (index, span) in stages.iter().enumerate() {
-                    let at = |assigned: &&(usize, usize, u32)| [assigned.0, assigned.1][count] == index;
-                    let used: u32 = assigned.iter().filter(at).map(|assigned| assigned.2).sum();
+                    let uses_stage =
+                        |assigned: &&(usize, usize, u32)| [assigned.0, assigned.1][tuple_field] == index;
+                    let used: u32 = assigned.iter().filter(uses_stage).map(|assigned| assigned.2).sum();
                     assert!(used <= span.machines, "seed {seed}: {assigned:?} of {stages:?}");
                 }
             }
@@ -268,16 +277,16 @@ mod tests {
     fn single_depth_matches_staircase_solver() {
         let spans = |ends: &[f64], machines: &[u32]| -> Vec<Span> {
             let start = |stage: usize| if stage == 0 { 0.0 } else { ends[stage - 1] };
-            let each = ends.iter().zip(machines).enumerate();
-            each.map(|(stage, (&end, &machines))| Span { start: start(stage), end, machines }).collect()
+            let stages = ends.iter().zip(machines).enumerate();
+            stages.map(|(stage, (&end, &machines))| Span { start: start(stage), end, machines }).collect()
         };
         for (old, survivors, new, pipelines) in [
             (vec![10.0, 20.0], [2, 0], vec![10.0, 20.0], 2),
             (vec![10.0, 20.0], [1, 1], vec![10.0, 20.0], 2),
             (vec![8.0, 20.0], [3, 2], vec![5.0, 12.0, 20.0], 1),
         ] {
-            let all = vec![pipelines; new.len()];
-            let actual = moved(&spans(&old, &survivors), &survivors, &spans(&new, &all));
+            let required = vec![pipelines; new.len()];
+            let actual = moved(&spans(&old, &survivors), &survivors, &spans(&new, &required));
             assert_eq!(actual, super::super::moved(&old, &survivors, 0, &new, pipelines));
         }
     }
@@ -292,6 +301,6 @@ mod tests {
         let new = [&halves[..], &thirds.map(|third| span(third, 1))].concat();
         let moved = moved(&old, &[1, 1, 1, 1, 0], &new);
         // Only the machine with the second half can send it.
-        assert_eq!(moved, Moved { total: 4.0, largest: 4.0, sent: 4.0, orphaned: 0.0 });
+        assert_eq!(moved, TransferBytes { total: 4.0, max_received: 4.0, max_sent: 4.0, orphaned: 0.0 });
     }
 }
