@@ -11,9 +11,9 @@
 
 pub mod bamboo;
 pub mod oobleck;
-mod speeds;
 #[cfg(test)]
 mod tests;
+mod throughput;
 pub mod varuna;
 
 use crate::Interval;

@@ -9,19 +9,19 @@
 //! - *start*: the run was idle and must fetch all state.
 //!
 //! The planner does not know which machines will be preempted, so [`CostModel::expected_ms`] averages over
-//! all equally likely sets of victims.
+//! all equally likely sets of *victims* (preempted machines). Throughout this module, `lost` counts all victims
+//! and `hit` counts those among the machines in question, such as the active ones.
 
-pub mod corrected;
-mod pipeline;
-mod row;
-mod stage;
+pub mod corrected_rules;
+mod published_rules;
 
+#[doc(hidden)]
+pub use crate::compat::corrected;
 use crate::hypergeometric::Chances;
 use crate::profile::{Groups, MAX_MACHINES, Profile};
 use crate::{Error, Layout, Result};
-pub(crate) use corrected::MigrationCost;
-pub(crate) use pipeline::FetchCache;
-pub(crate) use row::{SourceCosts, TargetCosts};
+pub(crate) use corrected_rules::MigrationCost;
+pub(crate) use published_rules::{FetchCache, SourceCosts, TargetCosts};
 use std::collections::BTreeMap;
 
 /// The variant of the cost model. Results of the two variants are never combined.
@@ -31,7 +31,7 @@ pub enum Rules {
     /// Parcae's published model, including its quirks.
     #[default]
     Published,
-    /// A model of an efficient implementation; see [`corrected`].
+    /// A model of an efficient implementation; see [`corrected_rules`].
     Corrected,
 }
 

@@ -10,13 +10,13 @@ mod hazard;
 mod history;
 mod parcae;
 mod score;
-mod smooth;
+mod smoothing;
 
 pub use arima::{Arima, Autoregression};
 pub use hazard::Hazard;
 pub use parcae::{Parcae, history_for};
 pub use score::{Score, Scoring, distributions, score};
-pub use smooth::{DampedHolt, Mean, Persistence, Smoothing};
+pub use smoothing::{DampedHolt, Mean, Persistence, Smoothing};
 
 use crate::{Error, Interval, Result};
 

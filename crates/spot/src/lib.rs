@@ -27,7 +27,8 @@ pub mod replay;
 pub mod supply;
 pub mod trace;
 
-pub use compat::*;
+#[doc(hidden)]
+pub use compat::chance;
 pub use error::{Error, Result};
 pub use interval::{Interval, Layout, Run};
 

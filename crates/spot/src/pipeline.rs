@@ -15,21 +15,23 @@
 //! model follows the simulator released with Parcae (NSDI 2024). Two details that it leaves open were chosen
 //! to match its published profile: sends do not block the sender ([`schedule`]), and stages are balanced.
 
-pub mod cut;
-pub mod fit;
+pub(crate) mod calibration;
 pub mod mixed;
 pub mod network;
+mod partition;
 pub mod schedule;
 pub mod shapes;
 pub mod table;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use crate::compat::{cut, fit};
 use crate::{Error, Layout, Result};
-pub use cut::Cut;
-pub use fit::{Fit, Measured, fit};
+pub use calibration::{Fit, Measured, fit};
 pub use mixed::{Fleet, Mixed};
 pub use network::Network;
+pub use partition::Cut;
 use schedule::{Stage, one_forward_one_backward};
 pub use shapes::{Shape, shapes};
 pub use table::{Layer, LayerTable};

@@ -10,8 +10,8 @@
 
 mod cost_cache;
 mod deadline;
+mod path_search;
 mod reward;
-mod step;
 mod stochastic;
 #[cfg(test)]
 mod tests;
@@ -21,8 +21,8 @@ use crate::cost::CostModel;
 use crate::{Interval, Layout};
 pub use cost_cache::Prices;
 pub use deadline::{Drift, Odd, Odds, Use};
+use path_search::Sources;
 pub use reward::{Aim, Due};
-use step::Sources;
 pub use stochastic::{Candidate, Stochastic, Timing};
 
 /// A partial plan that ends in one state of the dynamic program.

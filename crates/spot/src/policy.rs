@@ -6,7 +6,7 @@
 
 mod drift;
 mod objective;
-mod planned;
+mod point_forecast;
 mod stochastic;
 
 use crate::account::Standing;
@@ -15,7 +15,7 @@ use crate::forecast::{Kind, Settings};
 use crate::{Error, Interval, Layout, Result};
 pub use drift::Walk;
 pub use objective::{Aimed, Books};
-pub use planned::{BestNow, Planned};
+pub use point_forecast::{BestNow, Planned};
 pub use stochastic::Chances;
 
 /// The advance notice that a policy gets of preemptions and arrivals.

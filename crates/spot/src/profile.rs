@@ -4,14 +4,14 @@
 //! (NSDI 2024) and published with their code. Custom profiles are JSON files in the same format; see
 //! [`Profile::parse`]. Measurements are not smoothed, so a larger layout can be slower.
 
-mod gpus;
-mod parts;
+mod constants;
+mod csv;
+mod multi_gpu;
 mod shapes;
 mod synthetic;
-mod table;
 
 use crate::{Error, Layout, Result};
-pub use parts::{Allowed, Costs, Dollars, Groups, Layers, Network};
+pub use constants::{Allowed, Costs, Dollars, Groups, Layers, Network};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 pub use synthetic::synthetic;
@@ -172,14 +172,14 @@ impl Profile {
         if text.trim_start().starts_with('{') {
             return Profile::parse(text, source_name);
         }
-        table::parse(text, model)
+        csv::parse(text, model)
             .and_then(|file| Profile::check(file, text))
             .map_err(|problem| Error::data(format!("profile {source_name}: {problem}")))
     }
 
     fn check(file: ProfileFile, text: &str) -> std::result::Result<Profile, String> {
         check_numbers(&file)?;
-        let layers = parts::expand(&file.layers, MAX_LAYERS)?;
+        let layers = constants::expand(&file.layers, MAX_LAYERS)?;
         let rates = rates(&file.throughput)?;
         let mut layouts: Vec<Layout> =
             rates.keys().copied().filter(|&layout| file.allowed.allows(layout)).collect();
@@ -342,11 +342,11 @@ fn check_numbers(file: &ProfileFile) -> std::result::Result<(), String> {
     file.costs.check()?;
     file.network.check()?;
     file.dollars_per_hour.check()?;
-    if !parts::is_in_range(file.bytes_per_parameter) {
+    if !constants::is_in_range(file.bytes_per_parameter) {
         return Err(format!(
             "bytes_per_parameter is {}; expected 0 to {:e}",
             file.bytes_per_parameter,
-            parts::MAX_CONSTANT
+            constants::MAX_CONSTANT
         ));
     }
     if !(0.0..1.0).contains(&file.redundancy_overhead) {

@@ -1,10 +1,10 @@
 //! Integration tests of the planner, in one binary so that they link once.
 
+mod baselines;
 mod corpus;
-mod corrected;
-mod modelled_baselines;
+mod corrected_rules;
 mod objectives;
-mod published;
 mod published_profile;
-mod robust;
+mod published_results;
+mod robustness;
 mod shapes;

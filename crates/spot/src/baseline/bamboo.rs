@@ -19,7 +19,7 @@
 //! P(two adjacent machines are preempted) = 1 - exp(-w k (k - 1) / (N (N - 1)))
 //! ```
 
-use super::speeds::ThroughputTable;
+use super::throughput::ThroughputTable;
 use super::{PendingOverhead, describe_events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};

@@ -23,7 +23,7 @@
 //! ```
 
 use super::bamboo::miss_probability;
-use super::speeds::ThroughputTable;
+use super::throughput::ThroughputTable;
 use super::{PendingOverhead, describe_events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};

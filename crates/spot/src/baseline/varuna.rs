@@ -9,7 +9,7 @@
 //!             it is durable checkpoint_copy_s later, and the next one cannot start before then
 //! ```
 
-use super::speeds::ThroughputTable;
+use super::throughput::ThroughputTable;
 use super::{PendingOverhead, describe_events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};

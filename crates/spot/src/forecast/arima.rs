@@ -1,7 +1,7 @@
 //! ARIMA(1,1,0): the differences are an autoregression of order 1.
 
 use super::history::History;
-use super::smooth::HISTORY;
+use super::smoothing::HISTORY;
 use super::{Forecaster, Settings};
 use crate::Interval;
 

@@ -1,16 +1,16 @@
 //! An online hazard model of preemptions and arrivals.
 //!
-//! Preemptions and arrivals are separate processes of the same form ([`side`]). The probability of an event
+//! Preemptions and arrivals are separate processes of the same form ([`event_process`]). The probability of an event
 //! depends on the time since the previous one, and its size follows the observed sizes. Old observations
 //! decay, and most are discarded when the event rate changes sharply ([`change_detection`]).
 
 mod change_detection;
-mod side;
+mod event_process;
 
 use super::score::{apply_arrivals, apply_preemptions, distributions, quantile};
 use super::{Forecaster, Outlook, Settings};
 use crate::Interval;
-use side::EventProcess;
+use event_process::EventProcess;
 
 /// The highest observed count is treated as the ceiling once the probability of never exceeding it by chance
 /// falls below this level.

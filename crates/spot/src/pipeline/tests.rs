@@ -1,6 +1,6 @@
 //! Tests against closed forms and brute force, and of input validation.
 
-use super::cut::Cut;
+use super::partition::Cut;
 use super::schedule::{Stage, one_forward_one_backward};
 use super::*;
 use dunlin_rng::stream;

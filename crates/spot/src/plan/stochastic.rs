@@ -14,15 +14,15 @@
 //! computed once per r rather than per machine count. A migration that outlasts its interval is counted
 //! exactly in the first step of a decision and as negative training in V.
 
-mod candidates;
-mod space;
+mod pruning;
+mod state_space;
 
 use super::{Aim, Due, Prices};
 use crate::account::{Standing, adapt, total_ms};
 use crate::cost::Step;
 use crate::forecast::Outlook;
 use crate::{Interval, Layout};
-use space::{StateSpace, VictimTables};
+use state_space::{StateSpace, VictimTables};
 use std::ops::RangeInclusive;
 
 /// Number of intervals after the known ones that have their own outlook. Later intervals share one.

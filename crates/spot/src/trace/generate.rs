@@ -10,14 +10,14 @@
 
 mod bootstrap;
 mod diurnal;
-mod draw;
-mod simple;
+mod independent;
+mod sampling;
 mod zones;
 
 pub use bootstrap::Bootstrap;
 pub use diurnal::Diurnal;
-pub(crate) use draw::poisson;
-pub use simple::{Batched, Poisson};
+pub use independent::{Batched, Poisson};
+pub(crate) use sampling::poisson;
 pub use zones::Zones;
 
 use super::{Availability, Change, Event, MOST_INTERVALS, Trace};

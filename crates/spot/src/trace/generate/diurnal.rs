@@ -1,6 +1,6 @@
 //! Traces with a daily cycle.
 
-use super::draw::poisson;
+use super::sampling::poisson;
 use super::{Frame, after_first, ratio};
 use crate::Interval;
 use crate::trace::Availability;

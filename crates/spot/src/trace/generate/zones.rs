@@ -1,6 +1,6 @@
 //! Traces with preemptions correlated by zone.
 
-use super::draw::{binomial, sample_size};
+use super::sampling::{binomial, sample_size};
 use super::{Batched, Frame, TraceBuilder, after_first, ratio};
 use crate::trace::{Availability, Trace};
 use crate::{Interval, Result};

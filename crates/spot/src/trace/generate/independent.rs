@@ -1,6 +1,6 @@
 //! Generators with independent intervals.
 
-use super::draw::{binomial, poisson, sample_size};
+use super::sampling::{binomial, poisson, sample_size};
 use super::{Frame, after_first, ratio};
 use crate::trace::{Availability, Statistics};
 use dunlin_rng::stream;

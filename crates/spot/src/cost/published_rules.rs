@@ -3,20 +3,24 @@
 //! [`SourceCosts`] caches the terms that all changes from one layout share, and [`TargetCosts`] holds the
 //! terms that depend only on the new layout.
 
-use super::pipeline::{FetchCache, VictimPattern};
-use super::stage::SameDepthCache;
+mod depth_change;
+mod same_depth;
+
 use super::{Change, CostModel};
 use crate::Layout;
+pub(crate) use depth_change::FetchCache;
+use depth_change::VictimPattern;
+use same_depth::SameDepthCache;
 
 /// A target layout with the cost terms that do not depend on the source layout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TargetCosts {
-    pub(super) layout: Layout,
+    layout: Layout,
     /// The restart time R when machines join; `remove_ms` applies when they only leave.
-    pub(super) add_ms: f64,
-    pub(super) remove_ms: f64,
+    add_ms: f64,
+    remove_ms: f64,
     /// Cost of regrouping without moving state.
-    pub(super) intra_ms: f64,
+    intra_ms: f64,
     /// Cost of starting from idle.
     start_ms: f64,
     /// Cost of replicating each stage across pipelines.
@@ -28,14 +32,14 @@ pub(crate) struct TargetCosts {
 /// The costs of changes from one layout when `lost` of `machines` are preempted.
 #[derive(Clone, Debug)]
 pub(crate) struct SourceCosts {
-    pub(super) machines: u32,
-    pub(super) lost: u32,
-    pub(super) from: Layout,
-    pub(super) same_depth: SameDepthCache,
+    machines: u32,
+    lost: u32,
+    from: Layout,
+    same_depth: SameDepthCache,
     /// Victim patterns of the last stages, computed on demand.
-    pub(super) patterns: Vec<VictimPattern>,
+    patterns: Vec<VictimPattern>,
     /// Fetch times by index of the new depth.
-    pub(super) fetch_ms: Vec<f64>,
+    fetch_ms: Vec<f64>,
 }
 
 impl CostModel {
@@ -101,7 +105,7 @@ impl SourceCosts {
     }
 
     /// Returns the restart time R for changing to `to`.
-    pub(super) fn restart_ms(&self, to: &TargetCosts) -> f64 {
+    fn restart_ms(&self, to: &TargetCosts) -> f64 {
         let survivors = self.from.machines().saturating_sub(self.lost);
         if to.layout.machines() > survivors { to.add_ms } else { to.remove_ms }
     }

@@ -52,13 +52,13 @@
 //! - A migration that outlasts its interval continues in the next. Interrupting it with another adds R
 //!   (`CostModel::restart_ms`), which here excludes creating groups.
 
-pub(super) mod roles;
-mod victims;
+mod scenarios;
+pub(super) mod stage_assignment;
 
 use super::{CostModel, Step};
 use crate::{Layout, Run};
-use roles::{TransferBytes, mixed::Span};
-use victims::Scenario;
+use scenarios::Scenario;
+use stage_assignment::{TransferBytes, mixed::Span};
 
 /// Fraction of a link available to state transfer during training. Gradients and activations have priority on
 /// the other half; for the built-in profiles they occupy the link for 14 to 39% of an iteration.
@@ -107,7 +107,7 @@ impl CostModel {
     /// Returns the distribution of the number of victims active in `from` when `lost` of `machines` are
     /// preempted.
     pub(crate) fn hits(&self, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
-        victims::hits(self.chances(), machines, lost, from)
+        scenarios::hits(self.chances(), machines, lost, from)
     }
 
     /// Returns the cost of changing to each of `targets` after `from` has lost `hit` machines.
@@ -117,7 +117,7 @@ impl CostModel {
         from: Layout,
         targets: impl Iterator<Item = Layout>,
     ) -> Vec<MigrationCost> {
-        let scenarios = victims::scenarios(self.chances(), hit, from);
+        let scenarios = scenarios::scenarios(self.chances(), hit, from);
         let mean = |to: Layout| {
             let mut mean = MigrationCost { ready_ms: 0.0, waiting_ms: 0.0 };
             for scenario in &scenarios {
@@ -235,12 +235,12 @@ impl CostModel {
             };
             let required: Vec<u32> =
                 to.runs().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect();
-            return roles::mixed::moved(&old_spans, &senders, &spans(to, &required, ends));
+            return stage_assignment::mixed::moved(&old_spans, &senders, &spans(to, &required, ends));
         }
         let old = ends(from.stages);
         let survivors = if old.is_empty() { &[] } else { scenario.survivors.as_slice() };
         let draining_senders = if drains { from.pipelines } else { 0 };
-        roles::moved(old, survivors, draining_senders, ends(to.stages), to.pipelines)
+        stage_assignment::moved(old, survivors, draining_senders, ends(to.stages), to.pipelines)
     }
 
     /// Returns T, the transfer time on the busiest link.

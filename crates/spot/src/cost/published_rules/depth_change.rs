@@ -4,8 +4,8 @@
 //! Each new stage, in order, goes to the free survivor that already holds most of its layers. The fetch time
 //! depends only on the two depths and the survivors of the last old stages, so it is cached.
 
-use super::row::SourceCosts;
-use super::{CostModel, Stages};
+use super::SourceCosts;
+use crate::cost::{CostModel, Stages};
 use crate::hypergeometric::Chances;
 use std::collections::HashMap;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Migration at the same depth: none, intra-stage or inter-stage.
 
-use super::row::{SourceCosts, TargetCosts};
-use super::{CostModel, Stages};
+use super::{SourceCosts, TargetCosts};
+use crate::cost::{CostModel, Stages};
 use crate::hypergeometric::Chances;
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The state space around the current machine count, and the Bellman backup over it.
 
-use super::candidates::{considered_layouts, selectable_layouts};
+use super::pruning::{considered_layouts, selectable_layouts};
 use super::{NEGLIGIBLE, Timing, draws};
 use crate::Layout;
 use crate::account::adapt;
