@@ -2,14 +2,17 @@
 //!
 //! Reports on a run are built only from its event log and ledger, so they work the same way for active and
 //! finished runs. Start with [`RunReport`]. The other reports cover strategy comparisons
-//! ([`comparison`]), spot costs ([`audit`]), availability traces ([`trace`]) and policy replays
-//! ([`replay`]). HTML reports are single files with no external resources.
+//! ([`comparison`]), spot costs ([`audit`]), availability traces ([`trace`]), policy replays
+//! ([`replay`]), layout decisions ([`plan`]) and simulated throughput ([`profile`]).
+//! HTML reports are single files with no external resources.
 
 pub mod audit;
 pub mod comparison;
 pub mod format;
 mod html;
 mod ledger;
+pub mod plan;
+pub mod profile;
 pub mod replay;
 mod run;
 mod run_state;

@@ -1,220 +1,310 @@
-//! The report on a policy replay: what each policy did over time, and why.
+//! The report on a comparison of policies: a summary table as text or JSON, and charts as HTML.
 
-use crate::html::{Curve, Page};
-use crate::svg;
-use dunlin_spot::forecast::{Kind, Settings, distributions};
+mod html;
+
+use dunlin_spot::baseline::LABEL;
+use dunlin_spot::comparison::{Ablation, Comparison, Experiment};
+use dunlin_spot::objective::Objective;
 use dunlin_spot::policy::POLICIES;
-use dunlin_spot::replay::{Replay, Turn};
-use dunlin_spot::trace::Availability;
+use dunlin_spot::replay::Replay;
+use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-/// The horizon of the plotted forecasts, in intervals.
-const HORIZON: usize = 5;
-/// The maximum number of points in a forecast band. Each takes tens of microseconds, and the chart cannot
-/// show more.
-const MAX_BAND_POINTS: usize = 700;
-/// The maximum number of rows in a table of decisions.
-const MAX_ROWS: usize = 2000;
-const ACTIVITIES: [&str; 4] = ["useful", "redone", "migrating", "idle"];
+/// The column headers that all objectives share.
+const COLUMNS: [&str; 10] = [
+    "policy",
+    "samples/s",
+    "ideal",
+    "gap",
+    "$/million",
+    "useful h",
+    "redone",
+    "migrating",
+    "idle",
+    "re-layouts",
+];
 
-/// The contents of a replay report.
-#[non_exhaustive]
+/// The name of the default objective, which the header omits.
+const DEFAULT_OBJECTIVE: &str = "samples";
+
+/// A comparison of policies, with its inputs as the user specified them.
 pub struct ReplayReport<'a> {
-    /// The lines above the summary table, which describe the inputs.
-    pub head: [String; 3],
-    /// The column headers of the summary table.
-    pub columns: Vec<&'static str>,
-    /// The summary table, with one row per policy.
-    pub rows: Vec<Vec<String>>,
-    /// The footnotes of the summary table.
-    pub notes: Vec<String>,
-    trace: &'a Availability,
-    replays: &'a [Replay],
-    /// The minimum number of machines that any layout needs.
-    min_machines: u32,
+    experiment: &'a Experiment<'a>,
+    comparison: &'a Comparison,
+    trace_name: &'a str,
+    interval_s: f64,
+    objective_name: &'a str,
+    price_file: Option<&'a str>,
 }
 
 impl<'a> ReplayReport<'a> {
-    /// Creates a report on `replays` of `trace` for a model that needs at least `min_machines` machines.
-    pub fn new(trace: &'a Availability, replays: &'a [Replay], min_machines: u32) -> ReplayReport<'a> {
-        let (head, columns, rows, notes) = Default::default();
-        ReplayReport { head, columns, rows, notes, trace, replays, min_machines }
+    /// Creates a report on `comparison`, the result of running `experiment` on the trace called `trace_name` in
+    /// intervals of `interval_s` seconds.
+    pub fn new(
+        experiment: &'a Experiment<'a>,
+        comparison: &'a Comparison,
+        trace_name: &'a str,
+        interval_s: f64,
+    ) -> ReplayReport<'a> {
+        ReplayReport {
+            experiment,
+            comparison,
+            trace_name,
+            interval_s,
+            objective_name: DEFAULT_OBJECTIVE,
+            price_file: None,
+        }
+    }
+
+    /// Sets the objective as the user wrote it. The default is `samples`.
+    pub fn with_objective(self, objective_name: &'a str) -> ReplayReport<'a> {
+        ReplayReport { objective_name, ..self }
+    }
+
+    /// Sets the name of the price file, if prices do not come from the profile.
+    pub fn with_price_file(self, price_file: Option<&'a str>) -> ReplayReport<'a> {
+        ReplayReport { price_file, ..self }
     }
 
     /// Formats the summary table with its header lines and footnotes.
     pub fn to_text(&self) -> String {
-        let ReplayReport { head, columns, rows, notes, .. } = self;
-        let mut text = head.join("\n");
+        let mut text = self.header().join("\n");
         text.push_str("\n\n");
         let mut line = |cells: &[String]| {
-            let _ = write!(text, "{:<23}", cells[0]); // writing to a String cannot fail
+            let _ = write!(text, "{:<23}", cells[0]); // Writing to a `String` cannot fail.
             let widths = [10, 7, 8, 11, 10, 8, 11, 7, 11].into_iter().chain(std::iter::repeat(10));
             for (cell, width) in cells[1..].iter().zip(widths) {
                 let _ = write!(text, "{cell:>width$}");
             }
             text.push('\n');
         };
-        line(&columns.iter().map(ToString::to_string).collect::<Vec<_>>());
-        rows.iter().for_each(|row| line(row));
-        text + "\n" + &notes.join("\n")
+        line(&self.columns().iter().map(ToString::to_string).collect::<Vec<_>>());
+        self.rows().iter().for_each(|row| line(row));
+        text + "\n" + &self.footnotes().join("\n")
     }
 
-    /// Returns the report as an HTML document, with the names of the trace and the model in its title.
-    pub fn to_html(&self, trace: &str, model: &str) -> String {
-        page(trace, model, self)
+    /// Returns the report as an HTML document.
+    pub fn to_html(&self) -> String {
+        html::page(self)
     }
 
-    fn hours(&self, index: usize) -> f64 {
-        index as f64 * self.trace.interval_ms as f64 / 3_600_000.0
+    /// Returns the report as one JSON object.
+    pub fn to_json(&self) -> Value {
+        let (experiment, comparison) = (self.experiment, self.comparison);
+        let (profile, trace) = (experiment.costs.profile(), &comparison.trace);
+        let policies = comparison.replays.iter().enumerate().map(|(index, replay)| {
+            json!({
+                "policy": replay.policy,
+                "samples_per_second": replay.samples_per_second,
+                "share_of_ideal": comparison.fraction_of_ideal(replay),
+                "gap_share": comparison.gap_closed(replay),
+                "dollars": replay.dollars,
+                "dollars_per_million_samples": replay.dollars_per_million_samples,
+                "relayouts": replay.relayouts,
+                "hours": replay.hours,
+                "finish": replay.finish,
+                "chance_drawn": self.deadline_probability(index),
+                "unchecked": is_modeled(replay.policy),
+            })
+        });
+        let ablation = comparison.ablation.map(|ablation| {
+            json!({
+                "live_migration": ablation.live_migration,
+                "notice": ablation.notice,
+                "planning_with_notice": ablation.planning_with_notice,
+                "planning_without_notice": ablation.planning_without_notice,
+            })
+        });
+        json!({
+            "trace": self.trace_name,
+            "model": profile.name,
+            "notice": experiment.notice.word(),
+            "rules": experiment.costs.rules().word(),
+            "on_demand": experiment.supply.on_demand,
+            "boot_seconds": experiment.supply.boot_s,
+            "gpus": profile.gpus(),
+            "prices": self.price_file,
+            "objective": self.objective_name,
+            "intervals": trace.intervals.len(),
+            "interval_seconds": self.interval_s,
+            "mean_machines": trace.mean(),
+            "trace_fingerprint": format!("{:016x}", trace.fingerprint()),
+            "profile_fingerprint": format!("{:016x}", profile.fingerprint()),
+            "earned": ablation,
+            "policies": policies.collect::<Vec<Value>>(),
+        })
     }
 
-    fn curve(&self, name: &str, values: impl Iterator<Item = f64>) -> Curve {
-        let points = values.enumerate().map(|(index, value)| (self.hours(index), index as f64, value));
-        Curve { name: name.into(), points: points.collect() }
+    /// Returns the fraction of resampled traces on which policy number `index` meets the deadline.
+    fn deadline_probability(&self, index: usize) -> Option<f64> {
+        self.comparison.deadline_probabilities.as_ref().map(|probabilities| probabilities[index])
     }
 
-    fn machines(&self) -> Curve {
-        self.curve("machines", self.trace.intervals.iter().map(|interval| f64::from(interval.after())))
+    /// Returns the lines above the summary table, which describe the inputs.
+    fn header(&self) -> [String; 3] {
+        let (costs, trace) = (self.experiment.costs, &self.comparison.trace);
+        let profile = costs.profile();
+        let hours = trace.intervals.len() as f64 * self.interval_s / 3600.0;
+        [
+            format!("{} · {}", profile.name, profile.description),
+            format!(
+                "{} · {hours:.1} h in intervals of {} s · {:.2} machines on average, at most {}{} · notice {} · rules {}",
+                self.trace_name,
+                self.interval_s,
+                trace.mean(),
+                trace.highest(),
+                self.non_default_options(),
+                self.experiment.notice.word(),
+                costs.rules().word()
+            ),
+            format!("trace {:016x} · profile {:016x}", trace.fingerprint(), profile.fingerprint()),
+        ]
     }
-}
 
-fn page(trace: &str, model: &str, report: &ReplayReport<'_>) -> String {
-    let mut page = Page::with_axes(&format!("Replay: {model} on {trace}"), "hours", ("h", "interval"));
-    report.head.iter().for_each(|line| page.text("soft", line));
-    page.heading("Summary");
-    page.table(&report.columns, &report.rows);
-    report.notes.iter().for_each(|line| page.text("soft", line));
-    hours(&mut page, report.replays);
-    page.heading("Machines and forecasts");
-    page.grid(true);
-    page.chart("machines at the end of each interval", &[report.machines()]);
-    page.chart(
-        &format!("machines, with the 50 % and 90 % bands forecast {HORIZON} intervals earlier"),
-        &bands(report),
-    );
-    for replay in
-        report.replays.iter().filter(|replay| replay.turns.iter().any(|turn| !turn.forecast.is_empty()))
-    {
-        let title =
-            format!("{}: machines, with the forecast made {HORIZON} intervals earlier", replay.policy);
-        page.chart(&title, &[report.machines(), expected(report, &replay.turns)]);
+    /// Describes the GPUs, on-demand machines, boot time, prices and objective, omitting defaults.
+    fn non_default_options(&self) -> String {
+        let (gpus, supply) = (self.experiment.costs.profile().gpus(), self.experiment.supply);
+        let options = [
+            (gpus > 1).then(|| format!(" · {gpus} GPUs each")),
+            (supply.on_demand > 0).then(|| format!(" · {} on demand", supply.on_demand)),
+            (supply.boot_s > 0.0).then(|| format!(" · {} s to boot", supply.boot_s)),
+            self.price_file.map(|file| format!(" · prices {file}")),
+            (self.objective_name != DEFAULT_OBJECTIVE).then(|| format!(" · {}", self.objective_name)),
+        ];
+        options.into_iter().flatten().collect()
     }
-    page.grid(false);
-    for replay in report.replays {
-        policy(&mut page, report, replay);
-    }
-    page.finish()
-}
 
-fn hours(page: &mut Page, replays: &[Replay]) {
-    let row = |replay: &Replay| {
-        let hours = replay.hours;
-        (replay.policy.to_string(), vec![hours.useful, hours.redone, hours.migrating, hours.idle])
-    };
-    let rows: Vec<(String, Vec<f64>)> = replays.iter().map(row).collect();
-    page.figure("Machine-hours by activity", &ACTIVITIES, &svg::stacked(&rows, &ACTIVITIES, "machine-hours"));
-}
-
-/// Returns the machine count and the bounds of the central 50% and 90% intervals of the hazard forecast.
-fn bands(report: &ReplayReport<'_>) -> Vec<Curve> {
-    const QUANTILES: [(&str, f64); 4] = [("5 %", 0.05), ("25 %", 0.25), ("75 %", 0.75), ("95 %", 0.95)];
-    let mut curves = vec![report.machines()];
-    let settings = Settings { lowest: report.min_machines, ..Settings::default() };
-    let Ok(mut forecaster) = Kind::named("hazard").and_then(|kind| kind.make(&settings)) else {
-        return curves;
-    };
-    let mut ends: [Vec<(f64, f64, f64)>; 4] = Default::default();
-    let every = report.trace.intervals.len().div_ceil(MAX_BAND_POINTS).max(1);
-    for (index, interval) in report.trace.intervals.iter().enumerate() {
-        forecaster.observe(*interval);
-        let target = index + HORIZON;
-        if index % every != 0 || target >= report.trace.intervals.len() {
-            continue;
-        }
-        let outlook = forecaster.outlook(interval.after(), HORIZON);
-        let probabilities = distributions(interval.after(), forecaster.ceiling(), &outlook);
-        let Some(probabilities) = probabilities.last() else { continue };
-        for (end, (_, share)) in ends.iter_mut().zip(QUANTILES) {
-            end.push((report.hours(target), target as f64, quantile(probabilities, share)));
-        }
-    }
-    curves.extend(
-        ends.into_iter().zip(QUANTILES).map(|(points, (name, _))| Curve { name: name.into(), points }),
-    );
-    curves
-}
-
-/// Returns the smallest value whose cumulative probability reaches `share`.
-fn quantile(probabilities: &[f64], share: f64) -> f64 {
-    let mut below = 0.0;
-    let found = probabilities.iter().position(|probability| {
-        below += probability;
-        below >= share - 1e-12
-    });
-    found.unwrap_or(probabilities.len().saturating_sub(1)) as f64
-}
-
-/// Returns the forecast for each interval that was made `HORIZON` intervals before its end. The first entry of
-/// a forecast is for the current interval.
-fn expected(report: &ReplayReport<'_>, turns: &[Turn]) -> Curve {
-    let points = turns.iter().enumerate().filter_map(|(index, turn)| {
-        let target = index + HORIZON - 1;
-        let value = turn.forecast.get(HORIZON - 1).filter(|_| target < turns.len())?;
-        Some((report.hours(target), target as f64, f64::from(*value)))
-    });
-    Curve { name: "expected".into(), points: points.collect() }
-}
-
-fn policy(page: &mut Page, report: &ReplayReport<'_>, replay: &Replay) {
-    page.heading(replay.policy);
-    let about = POLICIES.iter().find(|policy| policy.word == replay.policy).map_or("", |policy| policy.about);
-    page.text("soft", about);
-    page.grid(true);
-    let working = report.curve("working", replay.turns.iter().map(|turn| f64::from(turn.spent.machines)));
-    page.chart("Available and active machines", &[report.machines(), working]);
-    let seconds = report.trace.interval_ms as f64 / 1000.0;
-    let speed = replay.turns.iter().map(|turn| turn.spent.samples / seconds);
-    page.chart("samples/s", &[report.curve(replay.policy, speed)]);
-    let mut sum = 0.0;
-    let cumulative = replay.turns.iter().map(|turn| {
-        sum += turn.spent.samples;
-        sum
-    });
-    page.chart("cumulative samples", &[report.curve(replay.policy, cumulative)]);
-    page.grid(false);
-    decisions(page, &replay.turns);
-}
-
-/// Adds a table of the intervals in which the machines or the layout changed, a migration ran, or a change
-/// was considered.
-fn decisions(page: &mut Page, turns: &[Turn]) {
-    let is_notable = |(index, turn): &(usize, &Turn)| {
-        let before = index.checked_sub(1).map(|before| turns[before].spent.layout);
-        !turn.interval.is_quiet()
-            || before != Some(turn.spent.layout)
-            || turn.spent.migrating_s > 0.0
-            || turn.why.contains(": stays")
-    };
-    let notable: Vec<(usize, &Turn)> = turns.iter().enumerate().filter(is_notable).collect();
-    let truncation =
-        if notable.len() > MAX_ROWS { format!(" (the first {MAX_ROWS})") } else { String::new() };
-    page.fold(Some(&format!("{} of {} decisions, with reasons{truncation}", notable.len(), turns.len())));
-    page.text("soft", "Intervals in which the machines or the layout changed, or a change was considered.");
-    let rows = notable.into_iter().take(MAX_ROWS).map(|(index, turn)| {
-        let interval = turn.interval;
-        let machines = match (interval.added, interval.removed) {
-            (0, 0) => interval.after().to_string(),
-            (added, 0) => format!("{} (+{added})", interval.after()),
-            (0, removed) => format!("{} (-{removed})", interval.after()),
-            (added, removed) => format!("{} (+{added} -{removed})", interval.after()),
+    /// Returns the column headers of the summary table.
+    fn columns(&self) -> Vec<&'static str> {
+        let objective_columns: &[&str] = match self.experiment.objective {
+            Objective::Samples => &[],
+            Objective::Dollars { .. } => &["released", "$"],
+            Objective::Deadline { .. } => &["released", "done h", "$ so far", "chance"],
         };
-        let lost = turn.spent.migrating_s + turn.spent.redone_s;
-        let lost = if lost > 0.0 { format!("{lost:.1}") } else { String::new() };
-        vec![index.to_string(), machines, turn.spent.layout.to_string(), lost, turn.why.clone()]
-    });
-    let rows: Vec<Vec<String>> = rows.collect();
-    page.table(&["interval", "machines", "layout", "seconds lost", "why"], &rows);
-    page.fold(None);
+        [&COLUMNS[..], objective_columns].concat()
+    }
+
+    /// Returns the summary table, with one row per policy.
+    fn rows(&self) -> Vec<Vec<String>> {
+        let row = |(index, replay)| {
+            [self.cells(replay), self.objective_cells(replay, self.deadline_probability(index))].concat()
+        };
+        self.comparison.replays.iter().enumerate().map(row).collect()
+    }
+
+    /// Returns a policy's cells for [`COLUMNS`].
+    fn cells(&self, replay: &Replay) -> Vec<String> {
+        let hours = replay.hours;
+        let footnote_mark = if is_modeled(replay.policy) { " *" } else { "" };
+        vec![
+            format!("{}{footnote_mark}", replay.policy),
+            significant(replay.samples_per_second),
+            format!("{:.1}%", 100.0 * self.comparison.fraction_of_ideal(replay)),
+            self.comparison.gap_closed(replay).map_or("-".into(), |fraction| format!("{fraction:.2}")),
+            replay.dollars_per_million_samples.map_or("-".into(), significant),
+            format!("{:.1}", hours.useful),
+            format!("{:.1}", hours.redone),
+            format!("{:.1}", hours.migrating),
+            format!("{:.1}", hours.idle),
+            replay.relayouts.to_string(),
+        ]
+    }
+
+    /// Returns a policy's cells for the columns that the objective adds.
+    fn objective_cells(&self, replay: &Replay, deadline_probability: Option<f64>) -> Vec<String> {
+        let released = format!("{:.1}", replay.hours.released);
+        match self.experiment.objective {
+            Objective::Samples => Vec::new(),
+            Objective::Dollars { .. } => vec![released, format!("{:.2}", replay.dollars)],
+            Objective::Deadline { .. } => {
+                let finish = replay.finish.as_ref();
+                let finish_s = finish.and_then(|finish| finish.seconds);
+                let probability = deadline_probability.or(finish.and_then(|finish| finish.chance));
+                vec![
+                    released,
+                    finish_s.map_or("-".into(), |seconds| format!("{:.2}", seconds / 3600.0)),
+                    finish.map_or("-".into(), |finish| format!("{:.2}", finish.dollars)),
+                    probability.map_or("-".into(), |probability| format!("{probability:.3}")),
+                ]
+            }
+        }
+    }
+
+    /// Returns the footnotes of the summary table.
+    fn footnotes(&self) -> Vec<String> {
+        let price = self.experiment.costs.profile().dollars_per_hour;
+        let spot = match self.price_file {
+            Some(file) => format!("from {file}"),
+            None => format!("at {} per machine-hour", significant(price.spot)),
+        };
+        let mut notes = vec![
+            "ideal: fraction of the throughput of the best layout in each interval with free migration. \
+             gap: 0 is parcae, 1 is parcae with a perfect forecast."
+                .into(),
+            format!("Hours are machine-hours; $ {spot}, {} on demand.", significant(price.on_demand)),
+        ];
+        if self.comparison.replays.iter().any(|replay| is_modeled(replay.policy)) {
+            notes.push(format!(
+                "*: {LABEL}; this system has not been measured on such a profile and uses its own accounting."
+            ));
+        }
+        notes.extend(self.objective_footnotes());
+        notes.extend(self.comparison.ablation.as_ref().map(describe_ablation));
+        notes
+    }
+
+    /// Returns the footnotes for the columns that the objective adds.
+    fn objective_footnotes(&self) -> Vec<String> {
+        match self.experiment.objective {
+            Objective::Samples => Vec::new(),
+            Objective::Dollars { .. } => {
+                vec!["Only dunlin optimizes cost and releases unused machines.".into()]
+            }
+            Objective::Deadline { samples, seconds } => vec![
+                format!(
+                    "done h: time to train {samples} samples, if within {} h. $ so far: cost until then, or \
+                     until the deadline.",
+                    seconds / 3600.0
+                ),
+                match self.experiment.draws {
+                    0 => "chance: dunlin's estimate at its first decision; use --draws N to estimate it for \
+                          all policies."
+                        .into(),
+                    draws => {
+                        format!("chance: fraction of {draws} resampled traces on which the deadline is met.")
+                    }
+                },
+            ],
+        }
+    }
+}
+
+/// Summarizes an ablation in one sentence.
+fn describe_ablation(ablation: &Ablation) -> String {
+    let percent = |fraction: f64| format!("{:.0} %", 100.0 * fraction);
+    format!(
+        "Of the gap between reactive and ideal, live migration closes {}, a notice at the event {}, and \
+         probabilistic planning a further {} ({} without the notice).",
+        percent(ablation.live_migration),
+        percent(ablation.notice),
+        percent(ablation.planning_with_notice),
+        percent(ablation.planning_without_notice)
+    )
+}
+
+/// Returns whether `policy` models another system without measurements on a comparable profile.
+fn is_modeled(policy: &str) -> bool {
+    POLICIES.iter().any(|known| known.word == policy && known.about.contains(LABEL))
+}
+
+/// Formats a number with four significant digits, in scientific notation if it is very large or small.
+fn significant(value: f64) -> String {
+    let power = if value == 0.0 { 0 } else { value.abs().log10().floor() as i32 };
+    match power {
+        _ if value == 0.0 => "0".into(),
+        -4..=8 => format!("{value:.*}", (3 - power).max(0) as usize),
+        _ => format!("{value:.3e}"),
+    }
 }
 
 #[cfg(test)]
@@ -222,12 +312,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_of_a_discrete_distribution() {
-        let probabilities = [0.1, 0.2, 0.3, 0.4];
-        assert_eq!(
-            [0.05, 0.25, 0.6, 0.95].map(|share| quantile(&probabilities, share)),
-            [0.0, 1.0, 2.0, 3.0]
-        );
-        assert_eq!(quantile(&[], 0.5), 0.0);
+    fn formats_four_significant_digits() {
+        let texts = [0.0, 1e-320, 0.01234, 11.5, 555.71, 2324.4, 1e9].map(significant);
+        assert_eq!(texts[..1], ["0"]);
+        assert_eq!(texts[2..6], ["0.01234", "11.50", "555.7", "2324"]);
+        assert!(texts.iter().all(|text| text.len() <= 10), "{texts:?}");
     }
 }

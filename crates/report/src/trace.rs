@@ -4,7 +4,7 @@ mod html;
 
 use crate::format::duration;
 use dunlin_spot::Interval;
-use dunlin_spot::forecast::{FORECASTERS, Score};
+use dunlin_spot::forecast::{Benchmark, FORECASTERS, Score};
 use dunlin_spot::trace::{Availability, Source, Statistics};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -17,9 +17,6 @@ const MAX_ROWS: usize = 24;
 /// The plot characters, from zero machines to the maximum.
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// The forecast horizons to score, in intervals. Each forecast uses a history of the same length.
-pub const HORIZONS: [usize; 2] = [8, 12];
-
 /// An availability trace with its statistics and forecast scores.
 #[non_exhaustive]
 pub struct TraceReport {
@@ -28,36 +25,22 @@ pub struct TraceReport {
     notes: Vec<String>,
     availability: Availability,
     statistics: Statistics,
-    /// The scores of each forecaster at each horizon. Empty unless requested.
-    scores: Vec<(&'static str, Vec<Score>)>,
-    /// The number of intervals between scored forecasts.
-    stride: usize,
+    /// The forecast scores, if they were requested.
+    benchmark: Option<Benchmark>,
 }
 
 impl TraceReport {
-    /// Creates a report on the trace called `name`, given the selected intervals of `source` and their
-    /// statistics.
+    /// Creates a report on the trace called `name`, given the selected intervals of `source` with their
+    /// statistics and any forecast scores.
     pub fn new(
         name: &str,
         source: Source,
         availability: Availability,
         statistics: Statistics,
+        benchmark: Option<Benchmark>,
     ) -> TraceReport {
         let Source { form, notes, .. } = source;
-        TraceReport {
-            name: name.into(),
-            form,
-            notes,
-            availability,
-            statistics,
-            scores: Vec::new(),
-            stride: 1,
-        }
-    }
-
-    /// Adds each forecaster's name and its scores at [`HORIZONS`], from one forecast every `stride` intervals.
-    pub fn with_scores(self, scores: Vec<(&'static str, Vec<Score>)>, stride: usize) -> TraceReport {
-        TraceReport { scores, stride, ..self }
+        TraceReport { name: name.into(), form, notes, availability, statistics, benchmark }
     }
 
     /// Returns the report as text.
@@ -72,21 +55,22 @@ impl TraceReport {
 
     /// Returns the report as one JSON object.
     pub fn to_json(&self) -> serde_json::Value {
-        let forecasts = self.scores.iter().flat_map(|(name, scores)| {
-            scores.iter().zip(HORIZONS).map(move |(score, horizon)| {
-                let (coverage_50, coverage_90) = score.mean_coverage();
-                json!({
-                    "forecaster": name,
-                    "horizon": horizon,
-                    "error": score.error,
-                    "relative_error": score.relative_error,
-                    "mean_crps": score.mean_crps(),
-                    "mean_coverage_50": coverage_50,
-                    "mean_coverage_90": coverage_90,
-                    "by_interval": score,
+        let forecasts =
+            self.benchmark.iter().flat_map(|benchmark| &benchmark.scores).flat_map(|(name, scores)| {
+                scores.iter().zip(Benchmark::HORIZONS).map(move |(score, horizon)| {
+                    let (coverage_50, coverage_90) = score.mean_coverage();
+                    json!({
+                        "forecaster": name,
+                        "horizon": horizon,
+                        "error": score.error,
+                        "relative_error": score.relative_error,
+                        "mean_crps": score.mean_crps(),
+                        "mean_coverage_50": coverage_50,
+                        "mean_coverage_90": coverage_90,
+                        "by_interval": score,
+                    })
                 })
-            })
-        });
+            });
         json!({
             "trace": self.name,
             "form": self.form,
@@ -103,11 +87,11 @@ fn table(report: &TraceReport) -> String {
         let _ = writeln!(text, "{name:<28} {value}"); // Writing to a `String` cannot fail, here and below.
     }
     plot(&mut text, &report.availability.intervals, report.availability.interval_ms);
-    if !report.scores.is_empty() {
-        let _ = writeln!(text, "\n{}", scores_caption(report));
-        let rows = scores(report);
-        let head = SCORE_COLUMNS.map(String::from).to_vec();
-        for row in std::iter::once(&head).chain(&rows) {
+    if let Some(benchmark) = &report.benchmark {
+        let _ = writeln!(text, "\n{}", scores_caption(benchmark));
+        let rows = score_rows(benchmark);
+        let header = SCORE_COLUMNS.map(String::from).to_vec();
+        for row in std::iter::once(&header).chain(&rows) {
             let cells: String = row[1..].iter().map(|cell| format!("{cell:>11}")).collect();
             let _ = writeln!(text, "{:<14}{cells}", row[0]);
         }
@@ -117,29 +101,35 @@ fn table(report: &TraceReport) -> String {
 
 /// Returns the statistics as name-value pairs, for both the text and the HTML report.
 fn statistics_rows(report: &TraceReport) -> Vec<(String, String)> {
-    let s = &report.statistics;
+    let stats = &report.statistics;
     let mut rows = vec![
         ("trace", format!("{} ({})", report.name, report.form)),
         ("intervals", {
-            let seconds = s.interval_ms as f64 / 1000.0;
-            format!("{} of {seconds} s: {}", s.intervals, duration(seconds * s.intervals as f64))
+            let seconds = stats.interval_ms as f64 / 1000.0;
+            format!("{} of {seconds} s: {}", stats.intervals, duration(seconds * stats.intervals as f64))
         }),
-        ("machines, mean over time", format!("{:.2}", s.time_average)),
-        ("machines, min and max", format!("{} and {}", s.lowest, s.highest)),
+        ("machines, mean over time", format!("{:.2}", stats.time_average)),
+        ("machines, min and max", format!("{} and {}", stats.lowest, stats.highest)),
         (
             "events",
             format!(
                 "{}: {} additions ({} at the start), {} removals",
-                s.events, s.additions, s.at_start, s.removals
+                stats.events, stats.additions, stats.at_start, stats.removals
             ),
         ),
-        ("intervals with additions", format!("{}, excluding the first", s.addition_intervals)),
-        ("intervals with removals", s.removal_intervals.to_string()),
-        ("sizes of additions", sizes(&s.addition_sizes)),
-        ("sizes of removals", sizes(&s.removal_sizes)),
-        ("intervals between removals", gaps(&s.removal_gaps)),
+        ("intervals with additions", format!("{}, excluding the first", stats.addition_intervals)),
+        ("intervals with removals", stats.removal_intervals.to_string()),
+        ("sizes of additions", sizes(&stats.addition_sizes)),
+        ("sizes of removals", sizes(&stats.removal_sizes)),
+        ("intervals between removals", gaps(&stats.removal_gaps)),
         ("autocorrelation of changes", {
-            s.autocorrelation.iter().take(6).map(|value| format!("{value:.2}")).collect::<Vec<_>>().join(" ")
+            stats
+                .autocorrelation
+                .iter()
+                .take(6)
+                .map(|value| format!("{value:.2}"))
+                .collect::<Vec<_>>()
+                .join(" ")
         }),
     ];
     rows.extend(report.notes.iter().map(|note| ("note", note.clone())));
@@ -210,19 +200,21 @@ const SCORE_COLUMNS: [&str; 7] =
     ["forecaster", "error 8", "error 12", "CRPS 12", "in 50 %", "in 90 %", "width 90 %"];
 
 /// Returns the caption that explains the score table.
-fn scores_caption(report: &TraceReport) -> String {
+fn scores_caption(benchmark: &Benchmark) -> String {
     format!(
         "one forecast every {} intervals, {} and {} intervals ahead, from a history of the same length: \
          mean absolute error and CRPS in machines; at horizon {}, the coverage of the central 50 % and \
          90 % intervals and the width of the latter",
-        report.stride, HORIZONS[0], HORIZONS[1], HORIZONS[1]
+        benchmark.stride,
+        Benchmark::HORIZONS[0],
+        Benchmark::HORIZONS[1],
+        Benchmark::HORIZONS[1]
     )
 }
 
 /// Returns the score table, with one row per forecaster.
-fn scores(report: &TraceReport) -> Vec<Vec<String>> {
-    let row = |(name, scores): &(&'static str, Vec<Score>)| {
-        let [short, long] = &scores[..] else { return vec![name.to_string(); SCORE_COLUMNS.len()] };
+fn score_rows(benchmark: &Benchmark) -> Vec<Vec<String>> {
+    let row = |(name, [short, long]): &(&'static str, [Score; 2])| {
         let (coverage_50, coverage_90) = long.mean_coverage();
         let width = long.width_90.iter().sum::<f64>() / long.width_90.len() as f64;
         let percent = |share: f64| format!("{:.1} %", 100.0 * share);
@@ -231,7 +223,7 @@ fn scores(report: &TraceReport) -> Vec<Vec<String>> {
         cells.extend([percent(coverage_50), percent(coverage_90), format!("{width:.2}")]);
         cells
     };
-    report.scores.iter().map(row).collect()
+    benchmark.scores.iter().map(row).collect()
 }
 
 /// Returns the name and description of each forecaster.

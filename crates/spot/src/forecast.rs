@@ -6,6 +6,7 @@
 //! evaluates them.
 
 mod arima;
+mod benchmark;
 mod hazard;
 mod history;
 mod parcae;
@@ -13,6 +14,7 @@ mod score;
 mod smoothing;
 
 pub use arima::{Arima, Autoregression};
+pub use benchmark::Benchmark;
 pub use hazard::Hazard;
 pub use parcae::{Parcae, history_for};
 pub use score::{Score, Scoring, distributions, score};

@@ -11,6 +11,7 @@
 
 pub mod account;
 pub mod baseline;
+pub mod comparison;
 mod compat;
 pub mod cost;
 pub mod error;

@@ -5,6 +5,7 @@
 //! redundant computation) do their own accounting and are not deciders.
 
 mod drift;
+mod next_layout;
 mod objective;
 mod point_forecast;
 mod stochastic;
@@ -14,6 +15,7 @@ use crate::cost::CostModel;
 use crate::forecast::{Kind, Settings};
 use crate::{Error, Interval, Layout, Result};
 pub use drift::Walk;
+pub use next_layout::NextLayout;
 pub use objective::{Aimed, Books};
 pub use point_forecast::{BestNow, Planned};
 pub use stochastic::Chances;

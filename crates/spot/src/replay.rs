@@ -45,7 +45,7 @@ pub struct Hours {
     /// Machines that were not training or migrating.
     pub idle: f64,
     /// Available machines that were released and not charged.
-    #[serde(skip_serializing_if = "is_none")]
+    #[serde(skip_serializing_if = "is_zero")]
     pub released: f64,
 }
 

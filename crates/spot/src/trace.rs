@@ -79,6 +79,15 @@ impl Availability {
         sum / self.intervals.len().max(1) as f64
     }
 
+    /// Returns a hash of all intervals and their length.
+    pub fn fingerprint(&self) -> u64 {
+        let values =
+            self.intervals.iter().flat_map(|interval| [interval.before, interval.added, interval.removed]);
+        let bytes: Vec<u8> =
+            values.flat_map(u32::to_le_bytes).chain(self.interval_ms.to_le_bytes()).collect();
+        crate::fingerprint(&bytes)
+    }
+
     /// Returns the highest end-of-interval count.
     pub fn highest(&self) -> u32 {
         self.intervals.iter().map(Interval::after).max().unwrap_or(0)

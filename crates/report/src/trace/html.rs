@@ -1,6 +1,6 @@
 //! Renders an availability trace as an HTML report.
 
-use super::{SCORE_COLUMNS, TraceReport, forecasters, scores, scores_caption, statistics_rows};
+use super::{SCORE_COLUMNS, TraceReport, forecasters, score_rows, scores_caption, statistics_rows};
 use crate::html::{Curve, Page};
 use crate::svg::{self, bins};
 use std::collections::BTreeMap;
@@ -32,10 +32,10 @@ pub(super) fn page(report: &TraceReport) -> String {
     );
     histogram(&mut page, "Time between removals", &statistics.removal_gaps, "intervals");
     page.grid(false);
-    if !report.scores.is_empty() {
+    if let Some(benchmark) = &report.benchmark {
         page.heading("Forecasts");
-        page.text("soft", &scores_caption(report));
-        page.table(&SCORE_COLUMNS, &scores(report));
+        page.text("soft", &scores_caption(benchmark));
+        page.table(&SCORE_COLUMNS, &score_rows(benchmark));
         page.fold(Some("Forecaster descriptions"));
         page.table(&[], &forecasters());
         page.fold(None);

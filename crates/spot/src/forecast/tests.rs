@@ -13,7 +13,7 @@ fn error(name: &str, history: usize, horizon: usize) -> f64 {
 }
 
 fn error_after(name: &str, window: usize, warm_up: usize, horizon: usize) -> f64 {
-    let settings = Settings { warm_up: Some(window), ..Settings::default() };
+    let settings = Settings { history: Some(window), ..Settings::default() };
     let mut forecaster = Kind::named(name).unwrap().make(&settings).unwrap();
     score(forecaster.as_mut(), &p3().intervals, &Scoring::published(warm_up, horizon)).error
 }

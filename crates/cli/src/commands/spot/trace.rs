@@ -4,18 +4,15 @@
 use super::milliseconds;
 use crate::commands::show::save;
 use dunlin::{Error, Result};
-use dunlin_report::trace::{HORIZONS, TraceReport};
+use dunlin_report::trace::TraceReport;
 use dunlin_runtime::console::print_line;
 use dunlin_runtime::output_paths;
 use dunlin_runtime::spot_inputs::{read_trace, spot_error};
-use dunlin_spot::forecast::{FORECASTERS, Score, Scoring, Settings, score};
+use dunlin_spot::forecast::Benchmark;
 use dunlin_spot::trace::generate::Generator;
 use dunlin_spot::trace::{Availability, Content, ReadOptions, Statistics};
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
-
-/// The approximate limit on the number of scored forecasts.
-const MAX_FORECASTS: usize = 3000;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -69,7 +66,7 @@ pub(crate) struct TraceCommand {
 impl TraceCommand {
     pub(crate) fn run(self) -> Result<()> {
         match (&self.generate, &self.fit, &self.file) {
-            (Some(generator), Some(fit), _) => self.make(generator, fit),
+            (Some(generator), Some(fit), _) => self.write_generated(generator, fit),
             (None, _, Some(file)) => self.show(file),
             _ => Err(Error::Usage(
                 "no trace specified; pass a file, or --generate GENERATOR --fit FILE; see --help for \
@@ -100,13 +97,16 @@ impl TraceCommand {
         let source = read_trace(file, &self.options()?)?;
         let full = source.availability(interval_ms).map_err(spot_error)?;
         let availability = self.select_segment(&full)?;
-        let mut statistics = Statistics::of(&availability);
-        if let (Content::Events(trace), None) = (&source.content, &self.segment) {
-            statistics.time_average = trace.time_average();
-        }
-        let stride = (availability.intervals.len() / MAX_FORECASTS).max(3);
-        let scores = if self.forecasts { self.scores(&availability, stride)? } else { Vec::new() };
-        Ok(TraceReport::new(file, source, availability, statistics).with_scores(scores, stride))
+        let statistics = match (&source.content, &self.segment) {
+            (Content::Events(trace), None) => Statistics::of_trace(trace, interval_ms).map_err(spot_error)?,
+            _ => Statistics::of(&availability),
+        };
+        let benchmark = self
+            .forecasts
+            .then(|| Benchmark::run(&availability, self.capacity))
+            .transpose()
+            .map_err(spot_error)?;
+        Ok(TraceReport::new(file, source, availability, statistics, benchmark))
     }
 
     fn options(&self) -> Result<ReadOptions> {
@@ -127,28 +127,8 @@ impl TraceCommand {
         full.segment(from, to).map_err(spot_error)
     }
 
-    fn scores(&self, availability: &Availability, stride: usize) -> Result<Vec<(&'static str, Vec<Score>)>> {
-        let (length, needed) = (availability.intervals.len(), 2 * HORIZONS[HORIZONS.len() - 1]);
-        if length < needed {
-            return Err(Error::Usage(format!(
-                "--forecasts requires at least {needed} intervals, but the trace has {length}"
-            )));
-        }
-        let scored = |kind: &dunlin_spot::forecast::Kind| {
-            let by_horizon = HORIZONS.iter().map(|&horizon| {
-                let settings =
-                    Settings { history: Some(horizon), capacity: self.capacity, ..Settings::default() };
-                let mut forecaster = kind.make(&settings).map_err(spot_error)?;
-                let scoring = Scoring { stride, ..Scoring::published(horizon, horizon) };
-                Ok(score(forecaster.as_mut(), &availability.intervals, &scoring))
-            });
-            Ok((kind.name, by_horizon.collect::<Result<Vec<_>>>()?))
-        };
-        FORECASTERS.iter().map(scored).collect()
-    }
-
     /// Writes a generated trace to standard output.
-    fn make(&self, generator: &str, fit: &str) -> Result<()> {
+    fn write_generated(&self, generator: &str, fit: &str) -> Result<()> {
         let generator = Generator::named(generator).map_err(spot_error)?;
         let interval_ms = milliseconds("--interval", self.interval)?;
         let full = read_trace(fit, &self.options()?)?.availability(interval_ms).map_err(spot_error)?;
