@@ -1,4 +1,5 @@
-//! The report on a pipeline simulation: the throughput of every layout, and the best layout for each machine count.
+//! The report on a pipeline simulation: the throughput of every layout, and the best layout for each machine
+//! count.
 
 use dunlin_spot::pipeline::{self, Entry, Fit, LayerTable, Settings};
 use serde_json::json;
@@ -13,8 +14,8 @@ pub struct ProfileReport<'a> {
 }
 
 impl<'a> ProfileReport<'a> {
-    /// Creates a report on `entries`, the layouts of `table` on up to `machines` machines. `fit` describes the
-    /// calibration of `settings`, if they were fitted to measurements.
+    /// Creates a report on `entries`, the layouts of `table` on up to `machines` machines. `fit` describes
+    /// the calibration of `settings`, if they were fitted to measurements.
     pub fn new(
         table: &'a LayerTable,
         settings: &'a Settings,

@@ -38,8 +38,8 @@ pub struct ReplayReport<'a> {
 }
 
 impl<'a> ReplayReport<'a> {
-    /// Creates a report on `comparison`, the result of running `experiment` on the trace called `trace_name` in
-    /// intervals of `interval_s` seconds.
+    /// Creates a report on `comparison`, the result of running `experiment` on the trace called `trace_name`
+    /// in intervals of `interval_s` seconds.
     pub fn new(
         experiment: &'a Experiment<'a>,
         comparison: &'a Comparison,

@@ -45,7 +45,7 @@ impl TraceReport {
 
     /// Returns the report as text.
     pub fn to_text(&self) -> String {
-        table(self)
+        text(self)
     }
 
     /// Returns the report as an HTML document.
@@ -81,7 +81,7 @@ impl TraceReport {
     }
 }
 
-fn table(report: &TraceReport) -> String {
+fn text(report: &TraceReport) -> String {
     let mut text = String::new();
     for (name, value) in statistics_rows(report) {
         let _ = writeln!(text, "{name:<28} {value}"); // Writing to a `String` cannot fail, here and below.
@@ -139,7 +139,7 @@ fn statistics_rows(report: &TraceReport) -> Vec<(String, String)> {
 /// Formats a histogram of sizes, such as "39 of 1, 13 of 2".
 fn sizes(sizes: &BTreeMap<u32, u64>) -> String {
     let parts: Vec<String> =
-        sizes.iter().take(12).map(|(size, times)| format!("{times} of {size}")).collect();
+        sizes.iter().take(12).map(|(size, count)| format!("{count} of {size}")).collect();
     match (parts.is_empty(), sizes.len() > 12) {
         (true, _) => "none".into(),
         (false, false) => parts.join(", "),

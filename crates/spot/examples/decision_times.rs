@@ -162,10 +162,10 @@ fn main() -> Result<()> {
         );
         println!("|---|---|---|---|---|---|---|");
         for (name, _) in &BUILT_IN[..if smoke { 1 } else { BUILT_IN.len() }] {
-            multiplier(&Profile::built_in(name)?, 32);
+            print_latencies(&Profile::built_in(name)?, 32);
         }
         for machines in if smoke { &[32][..] } else { &[32, 128, 1024] } {
-            multiplier(&synthetic(*machines)?, *machines);
+            print_latencies(&synthetic(*machines)?, *machines);
         }
     }
     if mode.is_empty() {

@@ -30,7 +30,8 @@ pub struct Experiment<'a> {
     pub prices: Option<&'a PriceSeries>,
     /// The zones of the trace's machines, which are matched with the zones of `prices`. Default: unknown.
     pub zones: Option<&'a ByZone>,
-    /// Number of bootstrapped traces from which to estimate the probability of meeting a deadline. Default: 0.
+    /// Number of bootstrapped traces from which to estimate the probability of meeting a deadline. Default:
+    /// 0.
     pub draws: u64,
 }
 
@@ -45,8 +46,8 @@ pub struct Comparison {
     /// For each replay, the fraction of bootstrapped traces on which its policy meets the deadline. `None`
     /// without a deadline or without draws.
     pub deadline_probabilities: Option<Vec<f64>>,
-    /// The contribution of each technique. `None` unless the objective is samples, `reactive`, `reactive-live`,
-    /// `dunlin` and `ideal` were all replayed, and `ideal` beats `reactive`.
+    /// The contribution of each technique. `None` unless the objective is samples, `reactive`,
+    /// `reactive-live`, `dunlin` and `ideal` were all replayed, and `ideal` beats `reactive`.
     pub ablation: Option<Ablation>,
     references: References,
 }
@@ -136,8 +137,8 @@ impl Comparison {
         if ideal > 0.0 { replay.samples_per_second / ideal } else { 0.0 }
     }
 
-    /// Returns the position of `replay` between `parcae` (0) and `parcae` with a perfect forecast (1), or `None`
-    /// if the two are too close.
+    /// Returns the position of `replay` between `parcae` (0) and `parcae` with a perfect forecast (1), or
+    /// `None` if the two are too close.
     pub fn gap_closed(&self, replay: &Replay) -> Option<f64> {
         let References { parcae, parcae_truth, .. } = self.references;
         let gap = parcae_truth - parcae;
@@ -161,8 +162,8 @@ impl Ablation {
     /// The policies that the ablation compares. Two of them are replayed again with a different notice.
     const POLICIES: [&str; 4] = ["reactive", "reactive-live", "dunlin", "ideal"];
 
-    /// Computes the ablation, reusing `replays`, which were run with `notice`. Returns `None` if `ideal` is no
-    /// better than `reactive`.
+    /// Computes the ablation, reusing `replays`, which were run with `notice`. Returns `None` if `ideal` is
+    /// no better than `reactive`.
     fn new(
         trace: &Availability,
         costs: &CostModel,

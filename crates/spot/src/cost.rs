@@ -9,8 +9,8 @@
 //! - *start*: the run was idle and must fetch all state.
 //!
 //! The planner does not know which machines will be preempted, so [`CostModel::expected_ms`] averages over
-//! all equally likely sets of *victims* (preempted machines). Throughout this module, `lost` counts all victims
-//! and `hit` counts those among the machines in question, such as the active ones.
+//! all equally likely sets of *victims* (preempted machines). Throughout this module, `lost` counts all
+//! victims and `hit` counts those among the machines in question, such as the active ones.
 
 pub mod corrected_rules;
 mod published_rules;
@@ -95,8 +95,8 @@ struct Stages {
     cut: Vec<std::ops::Range<usize>>,
     /// Time to copy each stage's state, in milliseconds.
     copy_ms: Vec<f64>,
-    /// The distinct copy times in ascending order, starting with 0. `copy_time_index` holds each stage's index into
-    /// them.
+    /// The distinct copy times in ascending order, starting with 0. `copy_time_index` holds each stage's
+    /// index into them.
     copy_times: Vec<f64>,
     copy_time_index: Vec<usize>,
     /// The longest copy time.

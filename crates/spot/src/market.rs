@@ -87,12 +87,12 @@ impl Market {
         let usable = supply.usable(trace)?;
         let zone_prices = series.map(|series| match_zones(series, zones)).transpose()?;
         let seconds = trace.interval_ms as f64 / 1000.0;
-        let bill = |(at, (interval, usable)): (usize, (&Interval, &Interval))| {
-            let (from_s, to_s) = (at as f64 * seconds, (at + 1) as f64 * seconds);
+        let bill = |(index, (interval, usable)): (usize, (&Interval, &Interval))| {
+            let (from_s, to_s) = (index as f64 * seconds, (index + 1) as f64 * seconds);
             let available = interval.after();
             let mut groups = match &zone_prices {
                 None => vec![(available, dollars.spot)],
-                Some(zone_prices) => zone_prices.groups(at, available, from_s, to_s),
+                Some(zone_prices) => zone_prices.groups(index, available, from_s, to_s),
             };
             let sum: f64 = groups.iter().map(|&(count, dollars)| f64::from(count) * dollars).sum();
             let booting = available.saturating_sub(usable.after().saturating_sub(supply.on_demand));
@@ -155,13 +155,14 @@ fn match_zones<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result
 }
 
 impl ZonePrices<'_> {
-    /// Returns (machines, dollars per machine-hour) groups for interval `at`, which has `available` machines.
-    fn groups(&self, at: usize, available: u32, from_s: f64, to_s: f64) -> Vec<(u32, f64)> {
+    /// Returns (machines, dollars per machine-hour) groups for interval `index`, which has `available`
+    /// machines.
+    fn groups(&self, index: usize, available: u32, from_s: f64, to_s: f64) -> Vec<(u32, f64)> {
         let price = |zone: &str| self.series.mean(zone, from_s, to_s).unwrap_or(0.0);
         let Some(zones) = self.zones else {
             return vec![(available, price(self.single_zone.unwrap_or("")))];
         };
-        let mut groups: Vec<(u32, f64)> = zones.at(at).map(|(zone, count)| (count, price(zone))).collect();
+        let mut groups: Vec<(u32, f64)> = zones.at(index).map(|(zone, count)| (count, price(zone))).collect();
         // If the trace was modified after reading, the counts differ. The largest zone absorbs the
         // difference.
         let sum: u32 = groups.iter().map(|group| group.0).sum();

@@ -5,23 +5,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+use crate::common::external_data;
 use dunlin_spot::account::Spent;
 use dunlin_spot::baseline::{Bamboo, BambooRules, Oobleck, OobleckRules, Varuna, VarunaRules};
 use dunlin_spot::{Interval, Layout};
-use std::path::Path;
-
-/// Returns the text of an external data file, or logs that the test is skipped.
-fn shared(path: &str) -> Option<String> {
-    let mut found =
-        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|up| up.join("shared/data").join(path));
-    match found.find(|path| path.exists()) {
-        Some(path) => Some(std::fs::read_to_string(path).unwrap()),
-        None => {
-            eprintln!("NOT TESTED: no file ../shared/data/{path}");
-            None
-        }
-    }
-}
 
 fn minutes(text: &str) -> Vec<Interval> {
     let mut before = 0;
@@ -49,8 +36,8 @@ fn replay(trace: &[Interval], mut step: impl FnMut(Interval) -> Spent) -> (f64, 
 
 #[test]
 fn modeled_systems_stay_below_the_ideal() {
-    let Some(trace) = shared("spot/derived/p3_minutes.csv") else { return };
-    let Some(profile) = shared("spot/derived/parcae_strategy_throughput.csv") else { return };
+    let Some(trace) = external_data("derived/p3_minutes.csv") else { return };
+    let Some(profile) = external_data("derived/parcae_strategy_throughput.csv") else { return };
     let trace = minutes(&trace);
     for (model, batch, parameters, cut_points, overhead) in [
         ("resnet152", 2048.0, 5.95e7, 0, 0.095),

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
+use crate::common::PUBLISHED_RUNS;
 use dunlin_spot::account::Standing;
 use dunlin_spot::cost::{CostModel, Rules, Step};
 use dunlin_spot::policy::{Notice, Sight, decider};
@@ -9,16 +10,6 @@ use dunlin_spot::profile::Profile;
 use dunlin_spot::replay::{ceiling, replay, told_the_future};
 use dunlin_spot::trace::Availability;
 use dunlin_spot::{Interval, Layout};
-
-/// Each model, whether its published results use the trace variant that stays at or above 12 machines, and
-/// the trace length in minutes.
-const RUNS: [(&str, bool, usize); 5] = [
-    ("resnet152", true, 683),
-    ("vgg19", false, 666),
-    ("bert", false, 683),
-    ("gpt-1.5b", false, 683),
-    ("gpt-6.7b", true, 666),
-];
 
 fn p3(variant: bool, minutes: usize) -> Availability {
     let mut before = 0;
@@ -40,7 +31,7 @@ fn rate(policy: &str, trace: &Availability, costs: &CostModel, notice: Notice) -
 }
 
 fn models(scale: f64) -> impl Iterator<Item = (Profile, Availability)> {
-    RUNS.into_iter().map(move |(model, variant, minutes)| {
+    PUBLISHED_RUNS.into_iter().map(move |(model, variant, minutes)| {
         let mut profile = Profile::built_in(model).unwrap();
         profile.costs = profile.costs.scaled(scale);
         (profile, p3(variant, minutes))

@@ -1,6 +1,7 @@
 //! Integration tests of the planner, in one binary so that they link once.
 
 mod baselines;
+mod common;
 mod corpus;
 mod corrected_rules;
 mod objectives;

@@ -2,20 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+use crate::common::sample_trace;
 use dunlin_spot::cost::{CostModel, Rules};
 use dunlin_spot::market::{Market, PriceSeries};
 use dunlin_spot::objective::Objective;
 use dunlin_spot::policy::Notice;
 use dunlin_spot::profile::Profile;
 use dunlin_spot::replay::{Replay, Supply, Terms, replay, replay_on};
-use dunlin_spot::trace::{Availability, ReadOptions, read};
-
-fn p3(minutes: usize) -> Availability {
-    let text: &[u8] = include_bytes!("../data/p3_minutes.csv");
-    let full_trace =
-        read(text, "p3_minutes.csv", &ReadOptions::default()).unwrap().availability(60_000).unwrap();
-    full_trace.segment(0, minutes).unwrap()
-}
+use dunlin_spot::trace::Availability;
 
 fn bert() -> CostModel {
     CostModel::new(&Profile::built_in("bert").unwrap())
@@ -33,7 +27,7 @@ fn replay_objective(trace: &Availability, costs: &CostModel, spec: &str, market:
 
 #[test]
 fn default_terms_match_plain_replay() {
-    let (trace, costs) = (p3(120), bert());
+    let (trace, costs) = (sample_trace(120), bert());
     let (plain, same) = (
         replay("dunlin", &trace, &costs, Notice::AtEvent).unwrap(),
         replay_objective(&trace, &costs, "samples", None),
@@ -99,7 +93,7 @@ fn cost_objective_lowers_cost_per_sample() {
     .into_iter()
     .take(dunlin_rng::cases(2, 5))
     {
-        let trace = p3(120);
+        let trace = sample_trace(120);
         let costs = CostModel::with_rules(&Profile::built_in(model).unwrap(), rules);
         let cost_per_million =
             |spec: &str| replay_objective(&trace, &costs, spec, None).dollars_per_million_samples.unwrap();
@@ -156,7 +150,7 @@ fn on_demand_machines_cover_a_spot_shortage() {
 
 #[test]
 fn invalid_replays_are_rejected_and_zero_machines_cost_nothing() {
-    let (trace, costs) = (p3(60), bert());
+    let (trace, costs) = (sample_trace(60), bert());
     let terms = Terms { objective: Objective::parse("deadline:1e6@2").unwrap(), ..Terms::default() };
     let error = replay_on("dunlin", &trace, &costs, Notice::None, terms).unwrap_err().to_string();
     assert_eq!(

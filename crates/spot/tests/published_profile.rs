@@ -2,25 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+use crate::common::external_data;
 use dunlin_spot::pipeline::{LayerTable, Measured, Settings, fit, layout};
-use std::path::Path;
-
-/// Returns the text of an external data file, or logs that the test is skipped.
-fn shared(path: &str) -> Option<String> {
-    let mut found =
-        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|up| up.join("shared/data").join(path));
-    match found.find(|path| path.exists()) {
-        Some(path) => Some(std::fs::read_to_string(path).unwrap()),
-        None => {
-            eprintln!("NOT TESTED: no file ../shared/data/{path}");
-            None
-        }
-    }
-}
 
 #[test]
 fn fitted_simulation_matches_published_profiles() {
-    let Some(text) = shared("spot/derived/parcae_strategy_throughput.csv") else { return };
+    let Some(text) = external_data("derived/parcae_strategy_throughput.csv") else { return };
     // Columns: model, maximum median error, minimum rank correlation and maximum regret. For all but one D,
     // GPT-6.7B's measured times differ by less than 2%, so their ranks are uninformative.
     for (model, error, rank, regret) in [("gpt-1.5b", 0.065, 0.95, 0.16), ("gpt-6.7b", 0.03, 0.4, 0.02)] {
@@ -38,7 +25,7 @@ fn fitted_simulation_matches_published_profiles() {
 /// Fits the factor to the whole iteration time instead of only to compute.
 #[test]
 fn scaling_the_whole_iteration_also_matches() {
-    let Some(text) = shared("spot/derived/parcae_strategy_throughput.csv") else { return };
+    let Some(text) = external_data("derived/parcae_strategy_throughput.csv") else { return };
     for (model, limit) in [("gpt-1.5b", 0.08), ("gpt-6.7b", 0.12)] {
         let table = LayerTable::shipped(model).unwrap().unwrap();
         let measured = Measured::read(text.as_bytes(), "profile", model).unwrap();

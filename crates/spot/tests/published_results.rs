@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
+use crate::common::{PUBLISHED_RUNS, external_data};
 use dunlin_spot::account::Account;
 use dunlin_spot::cost::{Change, CostModel};
 use dunlin_spot::policy::Notice;
@@ -10,15 +11,6 @@ use dunlin_spot::replay::replay;
 use dunlin_spot::trace::Availability;
 use dunlin_spot::{Interval, Layout};
 use serde_json::Value;
-
-fn shared(path: &str) -> Option<String> {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data/spot");
-    let found = std::fs::read_to_string(root.join(path)).ok();
-    if found.is_none() {
-        println!("../shared/data/spot/{path} is absent: skipping the test");
-    }
-    found
-}
 
 fn layout(value: &Value) -> Layout {
     Layout::new(value[0].as_u64().unwrap() as u32, value[1].as_u64().unwrap() as u32)
@@ -36,7 +28,7 @@ fn published_plans() -> Vec<(&'static str, Vec<Value>)> {
         ("gpt-1.5b", "gpt-1.5b_p3_gbs128_mbs1"),
     ];
     let read = files.iter().filter_map(|(name, file)| {
-        let text = shared(&format!("parcae/liveput_res/{file}.json"))?;
+        let text = external_data(&format!("parcae/liveput_res/{file}.json"))?;
         Some((*name, serde_json::from_str::<Vec<Value>>(&text).unwrap()))
     });
     read.collect()
@@ -47,14 +39,14 @@ fn reference(model: &str, policy: &str) -> f64 {
 }
 
 fn reference_of(model: &str, policy: &str, segment: &str) -> f64 {
-    let text = shared("derived/parcae_replay_reference.csv").unwrap();
+    let text = external_data("derived/parcae_replay_reference.csv").unwrap();
     let row = text.lines().find(|line| line.starts_with(&format!("{model},{policy},{segment},"))).unwrap();
     row.split(',').nth(3).unwrap().parse().unwrap()
 }
 
 #[test]
 fn cost_model_matches_published_examples() {
-    let Some(text) = shared("derived/parcae_cost_constants.json") else { return };
+    let Some(text) = external_data("derived/parcae_cost_constants.json") else { return };
     let constants: Value = serde_json::from_str(&text).unwrap();
     let mut checked = 0;
     for (model, entry) in
@@ -115,7 +107,7 @@ fn published_plans_match_the_reference() {
 
 fn p3(variant: bool) -> Option<Vec<Interval>> {
     let name = if variant { "p3_minutes_min12_variant" } else { "p3_minutes" };
-    let text = shared(&format!("derived/{name}.csv"))?;
+    let text = external_data(&format!("derived/{name}.csv"))?;
     let mut before = 0;
     let minutes = text.lines().skip(1).map(|line| {
         let fields: Vec<u32> = line.split(',').map(|field| field.parse().unwrap()).collect();
@@ -126,15 +118,6 @@ fn p3(variant: bool) -> Option<Vec<Interval>> {
     });
     Some(minutes.collect())
 }
-
-/// The trace and the number of minutes behind the reference of each model.
-const RUNS: [(&str, bool, usize); 5] = [
-    ("resnet152", true, 683),
-    ("vgg19", false, 666),
-    ("bert", false, 683),
-    ("gpt-1.5b", false, 683),
-    ("gpt-6.7b", true, 666),
-];
 
 /// The trace's segments: name, first minute and exclusive end.
 const SEGMENTS: [(&str, usize, usize); 5] =
@@ -147,7 +130,7 @@ fn trace_of(variant: bool, minutes: usize) -> Option<Availability> {
 
 #[test]
 fn perfect_foresight_matches_the_published_plans() {
-    for (model, variant, minutes) in RUNS {
+    for (model, variant, minutes) in PUBLISHED_RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         let actual = replay("parcae-truth", &trace, &costs, Notice::None).unwrap();
@@ -175,7 +158,7 @@ fn perfect_foresight_matches_the_published_plans() {
 
 #[test]
 fn ideal_and_reactive_match_the_reference_on_every_segment() {
-    for (model, variant, minutes) in RUNS {
+    for (model, variant, minutes) in PUBLISHED_RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         for (policy, published, tolerance) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
@@ -197,7 +180,7 @@ fn ideal_and_reactive_match_the_reference_on_every_segment() {
 /// Each model's first segment is the full trace.
 fn wins(policy: &str, notice: Notice, factor: f64) -> Vec<bool> {
     let mut wins = Vec::new();
-    for (model, variant, minutes) in RUNS {
+    for (model, variant, minutes) in PUBLISHED_RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return Vec::new() };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         let actual = replay(policy, &trace, &costs, notice).unwrap();
@@ -229,7 +212,7 @@ fn stochastic_policy_beats_published_forecast_on_segments() {
 fn stochastic_policy_closes_over_half_the_gap_to_the_oracle() {
     for (notice, minimum) in [(Notice::None, 0.52), (Notice::AtEvent, 0.97)] {
         let mut shares = Vec::new();
-        for (model, variant, minutes) in RUNS {
+        for (model, variant, minutes) in PUBLISHED_RUNS {
             let Some(trace) = trace_of(variant, minutes) else { return };
             let costs = CostModel::new(&Profile::built_in(model).unwrap());
             let actual = replay("dunlin", &trace, &costs, notice).unwrap().samples_per_second;

@@ -2,25 +2,19 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+use crate::common::sample_trace;
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::policy::Notice;
 use dunlin_spot::profile::Profile;
 use dunlin_spot::replay::{Supply, replay, replay_with};
+use dunlin_spot::trace::Availability;
 use dunlin_spot::trace::generate::GENERATORS;
-use dunlin_spot::trace::{Availability, ReadOptions, read};
 
 const MINUTES: usize = 180;
 
-fn trace() -> Availability {
-    let text: &[u8] = include_bytes!("../data/p3_minutes.csv");
-    let full_trace =
-        read(text, "p3_minutes.csv", &ReadOptions::default()).unwrap().availability(60_000).unwrap();
-    full_trace.segment(0, MINUTES).unwrap()
-}
-
 #[test]
 fn dunlin_keeps_up_with_baselines_on_synthetic_traces() {
-    let reference = trace();
+    let reference = sample_trace(MINUTES);
     for (model, generator, seed, factor) in [
         ("resnet152", "bootstrap", 101, 1.0),
         ("gpt-1.5b", "bootstrap", 102, 1.0),
@@ -49,7 +43,7 @@ fn dunlin_keeps_up_with_baselines_on_synthetic_traces() {
 
 #[test]
 fn on_demand_machines_add_throughput_and_cost() {
-    let reference = trace().segment(0, 120).unwrap();
+    let reference = sample_trace(120);
     let costs = CostModel::new(&Profile::built_in("gpt-1.5b").unwrap());
     let replay_supply = |on_demand: u32, boot_s: f64| {
         replay_with("dunlin", &reference, &costs, Notice::None, Supply { on_demand, boot_s }).unwrap()

@@ -111,8 +111,8 @@ fn quantile(probabilities: &[f64], level: f64) -> f64 {
     found.unwrap_or(probabilities.len().saturating_sub(1)) as f64
 }
 
-/// Returns the forecast for each interval that was made `HORIZON` intervals before its end. The first entry of
-/// a forecast is for the current interval.
+/// Returns the forecast for each interval that was made `HORIZON` intervals before its end. The first entry
+/// of a forecast is for the current interval.
 fn point_forecast(trace: &Availability, turns: &[Turn]) -> Curve {
     let points = turns.iter().enumerate().filter_map(|(index, turn)| {
         let target = index + HORIZON - 1;

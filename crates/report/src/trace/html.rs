@@ -58,6 +58,6 @@ fn histogram(page: &mut Page, title: &str, sizes: &BTreeMap<u32, u64>, x_name: &
     if sizes.is_empty() {
         return;
     }
-    let sizes = sizes.iter().map(|(size, times)| (i64::from(*size), *times)).collect();
+    let sizes = sizes.iter().map(|(size, count)| (i64::from(*size), *count)).collect();
     page.figure(title, &[], &svg::histogram(&bins(&sizes, MAX_BINS), x_name));
 }

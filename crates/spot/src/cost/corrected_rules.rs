@@ -87,9 +87,9 @@ pub(crate) struct MigrationCost {
 }
 
 impl MigrationCost {
-    /// Returns the cost of changing to `to` when `ready_machines` machines are ready.
-    pub(crate) fn for_layout(self, ready_machines: u32, to: Layout) -> f64 {
-        if to.machines() > ready_machines { self.waiting_ms } else { self.ready_ms }
+    /// Returns the cost of changing to `to` when `ready_count` machines are ready.
+    pub(crate) fn for_layout(self, ready_count: u32, to: Layout) -> f64 {
+        if to.machines() > ready_count { self.waiting_ms } else { self.ready_ms }
     }
 }
 
@@ -250,8 +250,8 @@ impl CostModel {
     }
 
     /// Returns the training time lost to a transfer that takes `transfer_ms` on a dedicated link, choosing
-    /// the cheaper of overlapping and pausing. Overlapped training runs at `rate` samples/s, which is `relative_rate`
-    /// of the new layout's throughput.
+    /// the cheaper of overlapping and pausing. Overlapped training runs at `rate` samples/s, which is
+    /// `relative_rate` of the new layout's throughput.
     fn overlapped_transfer_ms(&self, transfer_ms: f64, relative_rate: f64, rate: f64) -> f64 {
         let iteration_ms = f64::from(self.profile.global_batch) / rate * 1000.0;
         let bytes = self.profile.bytes_per_parameter.max(GRADIENT_BYTES);

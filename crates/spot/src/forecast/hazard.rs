@@ -1,8 +1,8 @@
 //! An online hazard model of preemptions and arrivals.
 //!
-//! Preemptions and arrivals are separate processes of the same form ([`event_process`]). The probability of an event
-//! depends on the time since the previous one, and its size follows the observed sizes. Old observations
-//! decay, and most are discarded when the event rate changes sharply ([`change_detection`]).
+//! Preemptions and arrivals are separate processes of the same form ([`event_process`]). The probability of
+//! an event depends on the time since the previous one, and its size follows the observed sizes. Old
+//! observations decay, and most are discarded when the event rate changes sharply ([`change_detection`]).
 
 mod change_detection;
 mod event_process;

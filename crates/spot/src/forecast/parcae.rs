@@ -30,7 +30,7 @@ pub struct Parcae {
     settings: Settings,
     /// Scale factors for predicted arrivals and preemptions.
     factors: (f64, f64),
-    seen: u64,
+    observations: u64,
 }
 
 /// Returns the published history length for `horizon`, or `horizon` itself if none was published.
@@ -47,7 +47,7 @@ impl Parcae {
     /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Parcae {
         let history = History::new(MOST_HISTORY, settings);
-        Parcae { history, settings: *settings, factors: (1.0, 1.0), seen: 0 }
+        Parcae { history, settings: *settings, factors: (1.0, 1.0), observations: 0 }
     }
 
     /// Updates the factors of correction 3.
@@ -83,13 +83,13 @@ impl Parcae {
     }
 
     /// Applies correction 6.
-    fn sample_removals(&self, path: &mut [u32], seen: &[f64]) {
-        let removals: Vec<f64> = seen.windows(2).map(|pair| (pair[0] - pair[1]).max(0.0)).collect();
+    fn sample_removals(&self, path: &mut [u32], history: &[f64]) {
+        let removals: Vec<f64> = history.windows(2).map(|pair| (pair[0] - pair[1]).max(0.0)).collect();
         let sample_count = removals.len().max(1) as f64;
         let mean = removals.iter().sum::<f64>() / sample_count;
         let variance = removals.iter().map(|removed| (removed - mean).powi(2)).sum::<f64>() / sample_count;
         let rate = mean.min(variance).min(variance.sqrt());
-        let mut rng = stream(self.settings.seed, "parcae-removals", &[self.seen]);
+        let mut rng = stream(self.settings.seed, "parcae-removals", &[self.observations]);
         let mut lost = 0;
         for count in path {
             lost += poisson(&mut rng, rate);
@@ -136,7 +136,7 @@ impl Forecaster for Parcae {
 
     fn observe(&mut self, interval: Interval) {
         self.history.observe(interval);
-        self.seen += 1;
+        self.observations += 1;
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {

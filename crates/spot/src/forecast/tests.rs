@@ -105,7 +105,7 @@ fn every_forecaster_returns_valid_distributions() {
                             "{}: {probabilities:?}",
                             kind.name
                         );
-                        assert!(probabilities.iter().all(|chance| *chance >= 0.0));
+                        assert!(probabilities.iter().all(|probability| *probability >= 0.0));
                     }
                 }
                 for probabilities in distributions(now, forecaster.ceiling(), &outlook) {
@@ -179,11 +179,11 @@ fn hazard_learns_event_rates_and_the_ceiling() {
     }
     assert_eq!(saturated.ceiling(), Some(32));
     let full = &saturated.outlook(32, 1)[0].gained;
-    assert!(full[1..].iter().all(|chance| *chance < 1e-12), "no arrivals at capacity: {full:?}");
+    assert!(full[1..].iter().all(|probability| *probability < 1e-12), "no arrivals at capacity: {full:?}");
     assert!(saturated.outlook(32, 4)[3].gained[0] > 0.9, "preemptions may free some capacity later");
     let outlooks = saturated.outlook(1, 3);
     assert!(
-        outlooks[0].lost[2..].iter().all(|chance| *chance == 0.0),
+        outlooks[0].lost[2..].iter().all(|probability| *probability == 0.0),
         "preemptions cannot exceed the machine count: {outlooks:?}"
     );
 }

@@ -27,8 +27,8 @@ impl Cut {
     }
 
     /// Returns stage boundaries for each depth from 1 to `max_depth`. Entry p - 1 has p + 1 ascending
-    /// boundaries, from 0 to the number of layers. Weights must be nonnegative, and `max_depth` must not exceed
-    /// their number.
+    /// boundaries, from 0 to the number of layers. Weights must be nonnegative, and `max_depth` must not
+    /// exceed their number.
     pub(crate) fn boundaries_by_depth(self, weights: &[f64], max_depth: usize) -> Vec<Vec<usize>> {
         match self {
             Cut::Balanced => balanced(weights, max_depth),

@@ -4,8 +4,8 @@
 //! scaled by
 //!
 //! ```text
-//! slower(D, P) = measured / simulated iteration time of DxP     if DxP was measured, otherwise
-//!                median of slower(D', .) over the measured P    for the measured D' nearest to D
+//! slowdown(D, P) = measured / simulated iteration time of DxP     if DxP was measured, otherwise
+//!                  median of slowdown(D', .) over the measured P    for the measured D' nearest to D
 //! ```
 //!
 //! A measured layout therefore keeps its measured throughput, and a mixed layout lies between those of its

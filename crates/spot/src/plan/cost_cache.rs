@@ -78,8 +78,8 @@ impl<'a> Prices<'a> {
         if end <= 1 { 0..1 } else { 1..end }
     }
 
-    /// Returns the cost in milliseconds of changing from layout `from` to each of `destinations`, when `lost` of
-    /// `machines` are preempted.
+    /// Returns the cost in milliseconds of changing from layout `from` to each of `destinations`, when `lost`
+    /// of `machines` are preempted.
     pub fn of(&mut self, machines: u32, lost: u32, from: usize, destinations: &[usize]) -> Vec<f64> {
         if self.costs.rules() == Rules::Corrected {
             return self.corrected(machines, lost, from, destinations);
@@ -90,7 +90,7 @@ impl<'a> Prices<'a> {
         prices
     }
 
-    /// Returns the cost of changing from the layout of `cached` to `to`.
+    /// Returns the cost of changing from the source layout of `cached` to `to`.
     pub(super) fn price(&mut self, cached: &mut CostRow, to: usize) -> f64 {
         match cached {
             CostRow::Published(row) => row.cost_ms(self.costs, &mut self.fetches, &self.targets[to]),

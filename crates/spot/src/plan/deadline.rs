@@ -166,8 +166,9 @@ impl Odds {
             // Renormalize for the dropped terms so that certain outcomes keep probability 1.
             let total = mean[0].chance;
             if total > 0.0 {
-                mean.iter_mut()
-                    .for_each(|odd| *odd = Odd { value: odd.value / total, chance: odd.chance / total });
+                mean.iter_mut().for_each(|entry| {
+                    *entry = Odd { value: entry.value / total, chance: entry.chance / total }
+                });
             }
         }
         means
@@ -218,8 +219,8 @@ fn lerp(a: Odd, b: Odd, fraction: f64) -> Odd {
     Odd { value: mix(a.value, b.value), chance: mix(a.chance, b.chance) }
 }
 
-/// Interpolates linearly at `remaining` grid steps. A positive remainder below one step rounds up so that it never
-/// counts as finished. Beyond the last point, the probability is 0.
+/// Interpolates linearly at `remaining` grid steps. A positive remainder below one step rounds up so that it
+/// never counts as finished. Beyond the last point, the probability is 0.
 fn interpolate(row: &[Odd], remaining: f64) -> Odd {
     if remaining <= 0.0 {
         return DONE;

@@ -1,8 +1,8 @@
 //! One step of the dynamic program: the best partial plan for each layout.
 //!
 //! Plans are tried in descending order of samples trained. A cheap lower bound on the migration cost
-//! ([`Prices::lower_bound`]) rules out most of them before the full cost is computed. The result equals that of an
-//! exhaustive search.
+//! ([`Prices::lower_bound`]) rules out most of them before the full cost is computed. The result equals that
+//! of an exhaustive search.
 
 use super::PartialPlan;
 use super::cost_cache::{CostRow, Prices};
@@ -140,8 +140,8 @@ impl BestPlans {
         }
     }
 
-    /// Returns whether the best plans found beat a plan with `samples` so far and at most `upper_bound` after the
-    /// interval. `upper_bound` is `None` if that plan must still be migrating.
+    /// Returns whether the best plans found beat a plan with `samples` so far and at most `upper_bound` after
+    /// the interval. `upper_bound` is `None` if that plan must still be migrating.
     fn beats(&self, samples: f64, upper_bound: Option<f64>) -> bool {
         match (self.training, upper_bound) {
             (Some(training), upper_bound) => upper_bound.unwrap_or(samples) < training.partial.samples,

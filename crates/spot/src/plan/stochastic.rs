@@ -323,8 +323,8 @@ impl<'a> Stochastic<'a> {
         self.solution = Some(Solution { outlook: outlook.clone(), space, tolls, far });
     }
 
-    /// Computes V over `horizon` intervals for the machine counts `machine_counts`, using `outlook` for the first. If
-    /// `current_layout` is given, only states reachable from it are computed.
+    /// Computes V over `horizon` intervals for the machine counts `machine_counts`, using `outlook` for the
+    /// first. If `current_layout` is given, only states reachable from it are computed.
     fn solve_near(
         &mut self,
         outlook: &Outlook,

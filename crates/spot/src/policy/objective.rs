@@ -69,7 +69,7 @@ pub struct Aimed<'a> {
 }
 
 impl<'a> Aimed<'a> {
-    /// Creates a policy that uses `forecaster`, with `on_demand` on-demand machines.
+    /// Creates a policy that uses `forecaster`, for a cluster with `on_demand` on-demand machines.
     pub fn new(
         forecaster: Box<dyn Forecaster>,
         costs: &'a CostModel,
@@ -177,8 +177,8 @@ impl<'a> Aimed<'a> {
         layouts.map(|layout| (bill.dollars_per_hour(layout.machines()) - idle) * hours).collect()
     }
 
-    /// Returns each layout's cost per interval, in samples. `sample_value` can be 0 if machines have been free so
-    /// far.
+    /// Returns each layout's cost per interval, in samples. `sample_value` can be 0 if machines have been
+    /// free so far.
     fn tolls(&self, sample_value: f64, bill: &Bill) -> Vec<f64> {
         let sample_value = sample_value.max(1e-30);
         self.dollars(bill).into_iter().map(|dollars| (dollars / sample_value).min(1e30)).collect()

@@ -68,10 +68,10 @@ pub(super) fn selectable(
     shapes: &BTreeMap<Layout, f64>,
     rate: impl Fn(Layout) -> f64,
 ) -> Vec<Layout> {
-    let mut all: Vec<Layout> = layouts.iter().chain(shapes.keys()).copied().collect();
-    super::sort(&mut all);
+    let mut candidates: Vec<Layout> = layouts.iter().chain(shapes.keys()).copied().collect();
+    super::sort(&mut candidates);
     let (mut best, mut selectable) = (0.0f64, Vec::new());
-    for same_size in all.chunk_by(|a, b| a.machines() == b.machines()) {
+    for same_size in candidates.chunk_by(|a, b| a.machines() == b.machines()) {
         best = same_size.iter().map(|&layout| rate(layout)).fold(best, f64::max);
         selectable.extend(
             same_size.iter().filter(|layout| !layout.is_mixed() || rate(**layout) >= NEAR_BEST * best),

@@ -84,10 +84,12 @@ impl Generator {
         found.ok_or_else(|| Error::usage(format!("unknown generator `{name}`: expected one of {}", names())))
     }
 
-    /// Generates a trace of `intervals` intervals that resembles `reference` and has at most `capacity` machines.
+    /// Generates a trace of `intervals` intervals that resembles `reference` and has at most `capacity`
+    /// machines.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if `reference` is empty or exceeds `capacity`, or if `intervals` is out of range.
+    /// Returns [`Error::Usage`] if `reference` is empty or exceeds `capacity`, or if `intervals` is out of
+    /// range.
     pub fn generate(
         &self,
         reference: &Availability,

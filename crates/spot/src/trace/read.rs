@@ -122,12 +122,12 @@ pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<S
 }
 
 fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<Source> {
-    let invalid = |at: usize, invalid: String| Error::data(format!("{name}:{at}: {invalid}"));
+    let invalid = |line: usize, invalid: String| Error::data(format!("{name}:{line}: {invalid}"));
     let column_order = column_order(table.names());
     let mut rows: Option<Box<dyn RowParser>> = None;
     for row in table.rows() {
         let row = row?;
-        let field = |at: &usize| row.fields.get(*at).map_or("", String::as_str);
+        let field = |column: &usize| row.fields.get(*column).map_or("", String::as_str);
         let fields: Vec<&str> = match &column_order {
             Some(column_order) if row.fields.len() == table.names().len() => {
                 column_order.iter().map(field).collect()
@@ -142,11 +142,11 @@ fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<Source
             rows.row(&fields).map_err(|text| invalid(row.line, text))?;
         }
     }
-    let (at, first) = table.first_line();
+    let (line, first) = table.first_line();
     match rows {
         Some(rows) => rows.finish().map_err(|text| Error::data(format!("{name}: {text}"))),
         None if first.is_empty() => Err(Error::data(format!("{name}: no rows; a trace needs at least one"))),
-        None => Err(invalid(at, format!("no rows after `{}`", excerpt(first)))),
+        None => Err(invalid(line, format!("no rows after `{}`", excerpt(first)))),
     }
 }
 

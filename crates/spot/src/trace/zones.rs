@@ -59,8 +59,8 @@ impl Trace {
         let (mut now, mut zone_of) = (vec![0u32; zones.len()], BTreeMap::new());
         let mut counts = Vec::with_capacity(length as usize);
         for event in &self.events {
-            let at = (event.ms / interval_ms) as usize;
-            counts.resize(at.max(counts.len()), now.clone());
+            let index = (event.ms / interval_ms) as usize;
+            counts.resize(index.max(counts.len()), now.clone());
             if event.change == Change::Add {
                 let zone = zones.binary_search(&event.zone).unwrap_or(0);
                 now[zone] += 1;

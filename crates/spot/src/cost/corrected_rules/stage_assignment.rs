@@ -38,7 +38,8 @@ enum Shared {
 }
 
 /// Returns the transfer volumes for filling each new stage with `pipelines` machines. `old` and `new` are the
-/// stages' end offsets in bytes. Each old stage has at least `min_senders` senders, including draining machines.
+/// stages' end offsets in bytes. Each old stage has at least `min_senders` senders, including draining
+/// machines.
 pub(in crate::cost) fn moved(
     old: &[f64],
     survivors: &[u32],
@@ -122,7 +123,7 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
         let (supply, demand) = (capacity(pair, previous), capacity(pair, other));
         let next = shared_stage(pair, pairs.get(k + 1));
         let same_shared = next == previous;
-        let max_left = if next == Shared::Neither {
+        let max_spare = if next == Shared::Neither {
             0
         } else if same_shared {
             supply
@@ -131,9 +132,12 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
         };
         links.push((choices.len(), same_shared));
         next_best.clear();
-        for left in 0..=max_left {
-            let (limit, offset) =
-                if same_shared { (demand.min(supply - left), left) } else { (supply.min(demand - left), 0) };
+        for spare in 0..=max_spare {
+            let (limit, offset) = if same_shared {
+                (demand.min(supply - spare), spare)
+            } else {
+                (supply.min(demand - spare), 0)
+            };
             let (mut max_saved, mut best_machines) = (f64::NEG_INFINITY, 0);
             for machines in 0..=limit {
                 let saved = best[(offset + machines) as usize] + f64::from(machines) * pair.bytes;
@@ -152,14 +156,14 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
 
 /// Recovers the assignment by backtracking from the last pair.
 fn backtrack(pairs: &[Pair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u32> {
-    let mut left = 0;
+    let mut spare = 0;
     let mut assigned = vec![0; pairs.len()];
     for k in (0..pairs.len()).rev() {
         let (begin, same_shared) = links[k];
-        assigned[k] = choices[begin + left];
-        left = assigned[k] as usize + if same_shared { left } else { 0 };
+        assigned[k] = choices[begin + spare];
+        spare = assigned[k] as usize + if same_shared { spare } else { 0 };
         if k > 0 && shared_stage(&pairs[k - 1], pairs.get(k)) == Shared::Neither {
-            left = 0;
+            spare = 0;
         }
     }
     assigned

@@ -65,8 +65,8 @@ impl SourceCosts {
         *self.same_depth.no_active_victims.get_or_insert_with(hit)
     }
 
-    /// Returns the probability that every stage keeps `new_pipelines` machines, and the mean copy time over all sets
-    /// of victims (zero for sets that leave no stage short).
+    /// Returns the probability that every stage keeps `new_pipelines` machines, and the mean copy time over
+    /// all sets of victims (zero for sets that leave no stage short).
     fn shortage(&mut self, costs: &CostModel, new_pipelines: u32) -> (f64, f64) {
         let longest = |stages: &Stages| stages.max_copy_ms;
         let stages = costs.stages.get(&self.from.stages);
@@ -102,8 +102,8 @@ impl SourceCosts {
         self.same_depth.probabilities = table;
     }
 
-    /// Returns the probability that `stage` loses `hit` machines when `remaining` victims remain after the earlier
-    /// stages.
+    /// Returns the probability that `stage` loses `hit` machines when `remaining` victims remain after the
+    /// earlier stages.
     fn hit_probability(&self, chances: &Chances, stage: usize, remaining: u32, hit: u32) -> f64 {
         if self.same_depth.probabilities.is_empty() {
             let unvisited = self.machines.saturating_sub(stage as u32 * self.from.pipelines);
@@ -141,7 +141,7 @@ impl SourceCosts {
         for (stage, &copy_ms) in stages.copy_ms.iter().enumerate() {
             let mut next = BTreeMap::new();
             for ((victims, longest, orphaned), probability) in states {
-                self.for_each_victim_count(costs.chances(), stage, victims, |hit, chance| {
+                self.for_each_victim_count(costs.chances(), stage, victims, |hit, conditional| {
                     let (mut longest, mut orphaned) = (f64::from_bits(longest), f64::from_bits(orphaned));
                     if self.from.pipelines - hit < new_pipelines {
                         longest = longest.max(copy_ms);
@@ -150,7 +150,7 @@ impl SourceCosts {
                         orphaned += copy_ms;
                     }
                     let key = (victims + hit, longest.to_bits(), orphaned.to_bits());
-                    *next.entry(key).or_insert(0.0) += probability * chance;
+                    *next.entry(key).or_insert(0.0) += probability * conditional;
                 });
             }
             states = next;
@@ -170,10 +170,10 @@ impl SourceCosts {
             next.fill(0.0);
             for (state, &probability) in states.iter().enumerate().filter(|(_, p)| **p > 0.0) {
                 let (victims, longest) = (state / times.len(), state % times.len());
-                self.for_each_victim_count(chances, stage, victims as u32, |hit, chance| {
+                self.for_each_victim_count(chances, stage, victims as u32, |hit, conditional| {
                     let is_short = self.from.pipelines - hit < new_pipelines;
                     let longest = if is_short { longest.max(time) } else { longest };
-                    next[(victims + hit as usize) * times.len() + longest] += probability * chance;
+                    next[(victims + hit as usize) * times.len() + longest] += probability * conditional;
                 });
             }
             std::mem::swap(&mut states, &mut next);
@@ -181,8 +181,8 @@ impl SourceCosts {
         states.iter().enumerate().map(|(state, probability)| probability * times[state % times.len()]).sum()
     }
 
-    /// Calls `visit` with every victim count of `stage` and its probability, given `victims` victims in earlier
-    /// stages.
+    /// Calls `visit` with every victim count of `stage` and its probability, given `victims` victims in
+    /// earlier stages.
     fn for_each_victim_count(
         &self,
         chances: &Chances,
@@ -192,9 +192,9 @@ impl SourceCosts {
     ) {
         let remaining = self.lost - victims;
         for hit in 0..=self.from.pipelines.min(remaining) {
-            let chance = self.hit_probability(chances, stage, remaining, hit);
-            if chance != 0.0 {
-                visit(hit, chance);
+            let conditional = self.hit_probability(chances, stage, remaining, hit);
+            if conditional != 0.0 {
+                visit(hit, conditional);
             }
         }
     }

@@ -15,8 +15,8 @@ pub(super) struct ChangeDetector {
 }
 
 impl ChangeDetector {
-    /// Records whether an event with probability `probability` happened. Returns true and resets if the rate has
-    /// changed.
+    /// Records whether an event with probability `probability` happened. Returns true and resets if the rate
+    /// has changed.
     pub(super) fn has_changed(&mut self, happened: bool, probability: f64) -> bool {
         let log_ratio = if happened { RATE_RATIO.ln() } else { 0.0 };
         self.increase = (self.increase + log_ratio - probability * (RATE_RATIO - 1.0)).max(0.0);

@@ -8,10 +8,12 @@ use std::ops::RangeInclusive;
 /// A candidate must reach this fraction of the best throughput available on no more machines.
 const NEAR_BEST: f64 = 0.9;
 
-/// Returns idle, `current_layout` and the candidate layouts. If at most `pruning_threshold` layouts fit, all are candidates.
+/// Returns idle, `current_layout` and the candidate layouts. If at most `pruning_threshold` layouts fit, all
+/// are candidates.
 ///
-/// Otherwise the candidates are the near-optimal layouts and those that they shrink to. Unless `include_small` is
-/// set, layouts that leave room for another pipeline at the lowest machine count are dropped.
+/// Otherwise the candidates are the near-optimal layouts and those that they shrink to. Unless
+/// `include_small` is set, layouts that leave room for another pipeline at the lowest machine count are
+/// dropped.
 pub(super) fn considered_layouts(
     prices: &Prices<'_>,
     machines: RangeInclusive<u32>,
@@ -37,7 +39,8 @@ pub(super) fn considered_layouts(
     selected
 }
 
-/// Returns the positions of the selectable layouts, including idle if there are none or `include_idle` is set.
+/// Returns the positions of the selectable layouts, including idle if there are none or `include_idle` is
+/// set.
 pub(super) fn selectable_layouts(prices: &Prices<'_>, layouts: &[usize], include_idle: bool) -> Vec<usize> {
     let near_optimal = near_best(prices, layouts.iter().copied().filter(|&index| index > 0));
     let positions: Vec<usize> = near_optimal.filter_map(|index| layouts.binary_search(&index).ok()).collect();

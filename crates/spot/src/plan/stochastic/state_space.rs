@@ -178,8 +178,9 @@ impl StateSpace {
         self.lowest..=self.highest
     }
 
-    /// Computes the transitions for the machine counts `counts`, clamped to the range considered. Other states
-    /// get none, so their V is 0. If `current_layout` is given, only states reachable from it are included.
+    /// Computes the transitions for the machine counts `counts`, clamped to the range considered. Other
+    /// states get none, so their V is 0. If `current_layout` is given, only states reachable from it are
+    /// included.
     pub(super) fn transitions(
         &self,
         prices: &Prices<'_>,
@@ -382,8 +383,8 @@ impl StateSpace {
     }
 }
 
-/// Returns the number of distinct actions on at most `max_count` machines. Trailing actions shrink to the same
-/// layouts as smaller actions of the same depth.
+/// Returns the number of distinct actions on at most `max_count` machines. Trailing actions shrink to the
+/// same layouts as smaller actions of the same depth.
 fn distinct_actions(prices: &Prices<'_>, layouts: &[usize], actions: &[usize], max_count: u32) -> usize {
     let layout = |position: &usize| prices.layouts()[layouts[*position]];
     let redundant = |action: usize| {
@@ -418,7 +419,8 @@ fn max_sum(a: &[f64], b: &[f64]) -> f64 {
     best.into_iter().fold(rest, higher)
 }
 
-/// Returns R_r(c, a) for r up to [`MAX_VICTIMS`]: the samples of an interval that starts with r active victims.
+/// Returns R_r(c, a) for r up to [`MAX_VICTIMS`]: the samples of an interval that starts with r active
+/// victims.
 fn rewards(prices: &mut Prices<'_>, interval_s: f64, layouts: &[usize]) -> Vec<Vec<f64>> {
     let rewards_after = |lost: u32| {
         let mut rewards = Vec::with_capacity(layouts.len() * layouts.len());

@@ -33,7 +33,8 @@ pub struct Diurnal {
 }
 
 impl Diurnal {
-    /// Fits a daily cycle to `reference` by least squares. A trace shorter than a day is treated as one period.
+    /// Fits a daily cycle to `reference` by least squares. A trace shorter than a day is treated as one
+    /// period.
     pub fn fit(reference: &Availability, capacity: u32) -> Diurnal {
         let counts: Vec<f64> =
             reference.intervals.iter().map(|interval| f64::from(interval.after())).collect();

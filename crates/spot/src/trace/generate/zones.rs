@@ -23,7 +23,8 @@ pub struct Zones {
 }
 
 impl Zones {
-    /// Fits the generator to `reference`, treating two or more preemptions in an interval as a zone-wide event.
+    /// Fits the generator to `reference`, treating two or more preemptions in an interval as a zone-wide
+    /// event.
     pub fn fit(reference: &Availability, capacity: u32, zones: u32) -> Zones {
         let zones = zones.max(1);
         let machines: f64 = after_first(reference).iter().map(|interval| f64::from(interval.before)).sum();
