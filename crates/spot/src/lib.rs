@@ -11,6 +11,7 @@
 
 pub mod account;
 pub mod baseline;
+pub mod comparison;
 mod compat;
 pub mod cost;
 pub mod error;
@@ -27,7 +28,8 @@ pub mod replay;
 pub mod supply;
 pub mod trace;
 
-pub use compat::*;
+#[doc(hidden)]
+pub use compat::chance;
 pub use error::{Error, Result};
 pub use interval::{Interval, Layout, Run};
 

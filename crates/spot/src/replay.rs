@@ -1,29 +1,30 @@
 //! Replays a policy on an availability trace.
 
-mod finish;
+mod deadline;
 mod objective;
-mod options;
 mod oracle;
 
 use crate::account::{Account, Spent};
 use crate::baseline::{Bamboo, BambooRules, Oobleck, OobleckRules, Varuna, VarunaRules};
 use crate::cost::{Change, CostModel};
+use crate::market::Market;
+use crate::objective::Objective;
 use crate::policy::{self, Decision, Notice, POLICIES, Sight};
 use crate::profile::MAX_MACHINES;
 pub use crate::supply::Supply;
 use crate::trace::Availability;
 use crate::{Error, Interval, Layout, Result};
-pub use finish::Finish;
-pub use options::{Terms, replay_on};
+pub use deadline::Finish;
 pub use oracle::{ceiling, told_the_future};
 use serde::Serialize;
 
 /// One interval of a replay.
 #[derive(Clone, Debug, Serialize)]
+#[doc(alias = "IntervalRecord")]
 pub struct Turn {
     /// The interval's arrivals and preemptions.
     pub interval: Interval,
-    /// What the interval was spent on.
+    /// The interval's time breakdown.
     pub spent: Spent,
     /// The reason for the chosen layout.
     pub why: String,
@@ -44,12 +45,12 @@ pub struct Hours {
     /// Machines that were not training or migrating.
     pub idle: f64,
     /// Available machines that were released and not charged.
-    #[serde(skip_serializing_if = "is_none")]
+    #[serde(skip_serializing_if = "is_zero")]
     pub released: f64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
-fn is_none(hours: &f64) -> bool {
+fn is_zero(hours: &f64) -> bool {
     *hours == 0.0
 }
 
@@ -60,12 +61,12 @@ pub struct Replay {
     pub policy: &'static str,
     /// Samples trained and kept, per second of the trace.
     pub samples_per_second: f64,
-    /// Dollars for the machines.
+    /// Total cost of the machines, in dollars.
     pub dollars: f64,
     /// Dollars per interval; empty if the price per machine-hour is constant.
     #[serde(skip)]
     pub dollars_each: Vec<f64>,
-    /// Dollars for the machines, per million samples; none if nothing was trained.
+    /// Dollars per million samples, or `None` if nothing was trained.
     pub dollars_per_million_samples: Option<f64>,
     /// The outcome relative to the deadline, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -87,6 +88,14 @@ impl Replay {
         let total: f64 = turns.iter().map(|turn| seconds(&turn.spent)).sum();
         let samples: f64 = turns.iter().map(|turn| turn.spent.samples).sum();
         if total > 0.0 { samples / total } else { 0.0 }
+    }
+
+    /// Sets the cost of each interval and updates the totals.
+    fn set_costs(&mut self, dollars_per_interval: Vec<f64>) {
+        let samples: f64 = self.turns.iter().map(|turn| turn.spent.samples).sum();
+        self.dollars = dollars_per_interval.iter().sum();
+        self.dollars_each = dollars_per_interval;
+        self.dollars_per_million_samples = (samples > 0.0).then(|| 1e6 * self.dollars / samples);
     }
 }
 
@@ -131,6 +140,71 @@ pub fn replay_with(
     Ok(replay)
 }
 
+/// Options for a replay.
+#[derive(Clone, Copy, Debug, Default)]
+#[doc(alias = "ReplayOptions")]
+pub struct Terms<'m> {
+    /// The objective of `dunlin`. Other policies always maximize samples.
+    pub objective: Objective,
+    /// On-demand machines and boot time. With a cost or deadline objective, `dunlin` pays for on-demand
+    /// machines only while using them.
+    pub supply: Supply,
+    /// Prices for each interval of the trace. Default: the profile's constant prices.
+    pub market: Option<&'m Market>,
+}
+
+/// Replays `policy` like [`replay_with`], with the options in `terms`.
+///
+/// All available machines are charged, except that `dunlin` with a cost or deadline objective pays only for
+/// its layout and can reacquire released machines while they remain available. `on-demand` uses the profile's
+/// price.
+///
+/// # Errors
+/// Returns the errors of [`replay_with`], and [`Error::Usage`] if the deadline is after
+/// the end of the trace.
+pub fn replay_on(
+    policy: &str,
+    trace: &Availability,
+    costs: &CostModel,
+    notice: Notice,
+    terms: Terms<'_>,
+) -> Result<Replay> {
+    let interval_s = trace.interval_ms as f64 / 1000.0;
+    let length_s = interval_s * trace.intervals.len() as f64;
+    if let Objective::Deadline { seconds, .. } = terms.objective
+        && seconds > length_s * (1.0 + 1e-9)
+    {
+        return Err(Error::usage(format!(
+            "the deadline is at {} h, but the trace has {:.2} h; use an earlier deadline or a longer \
+             trace",
+            seconds / 3600.0,
+            length_s / 3600.0
+        )));
+    }
+    if policy == "dunlin" && terms.objective != Objective::Samples && length_s > 0.0 {
+        let usable = terms.supply.usable(trace)?;
+        let constant_prices;
+        let market = match terms.market {
+            Some(market) => market,
+            None => {
+                constant_prices =
+                    Market::new(None, trace, None, costs.profile().dollars_per_hour, terms.supply)?;
+                &constant_prices
+            }
+        };
+        return objective::replay(&usable, costs, notice, &terms, market);
+    }
+    let mut replay = replay_with(policy, trace, costs, notice, terms.supply)?;
+    if let (Some(market), true) = (terms.market, policy != "on-demand") {
+        let hours = trace.interval_ms as f64 / 3.6e6;
+        replay.set_costs(market.bills().iter().map(|bill| bill.of_all() * hours).collect());
+    }
+    if let Objective::Deadline { samples, seconds } = terms.objective {
+        replay.finish = Some(Finish::from_replay(&replay, samples, seconds, interval_s));
+    }
+    Ok(replay)
+}
+
 /// Policies that use only measured layouts under any rules, like the published planner.
 const AS_PUBLISHED: [&str; 2] = ["parcae", "parcae-truth"];
 
@@ -156,10 +230,10 @@ pub fn replay(policy: &str, trace: &Availability, costs: &CostModel, notice: Not
         )));
     }
     let interval_s = trace.interval_ms as f64 / 1000.0;
-    let table;
+    let measured_only;
     let costs = if AS_PUBLISHED.contains(&known.word) {
-        table = costs.without_shapes();
-        &table
+        measured_only = costs.without_shapes();
+        &measured_only
     } else {
         costs
     };
@@ -187,23 +261,23 @@ pub fn replay(policy: &str, trace: &Availability, costs: &CostModel, notice: Not
             replay_baseline(trace, |interval| system.step(interval, interval_s))
         }
         "parcae-truth" => oracle::planned(trace, costs, interval_s),
-        word => replay_decider(word, trace, costs, interval_s, notice)?,
+        name => replay_decider(name, trace, costs, interval_s, notice)?,
     };
     Ok(summary(known.word, turns, costs, interval_s))
 }
 
 /// Replays a policy that is a [`policy::Decider`].
 fn replay_decider(
-    word: &str,
+    name: &str,
     trace: &Availability,
     costs: &CostModel,
     interval_s: f64,
     notice: Notice,
 ) -> Result<Vec<Turn>> {
-    let Some(mut decider) = policy::decider(word, costs, interval_s, notice)? else { return Ok(Vec::new()) };
+    let Some(mut decider) = policy::decider(name, costs, interval_s, notice)? else { return Ok(Vec::new()) };
     let mut account = Account::new(costs, interval_s);
     let mut observed = 0;
-    let each = trace.intervals.iter().enumerate().map(|(now, &interval)| {
+    let turns = trace.intervals.iter().enumerate().map(|(now, &interval)| {
         // The initial machines are always known.
         let known = (now + notice.certain_intervals()).max(1).min(trace.intervals.len());
         let certain = &trace.intervals[now.min(known)..known];
@@ -211,30 +285,30 @@ fn replay_decider(
             decider.observe(trace.intervals[observed]);
             observed += 1;
         }
-        let sight = Sight { machines: interval.before, certain };
-        let Decision { layout, why, forecast } = decider.decide(account.standing(), sight);
+        let observation = Sight { machines: interval.before, certain };
+        let Decision { layout, why, forecast } = decider.decide(account.standing(), observation);
         Turn { interval, spent: account.migrate(interval, layout), why, forecast }
     });
-    Ok(each.collect())
+    Ok(turns.collect())
 }
 
 /// Replays a baseline system that does its own accounting.
 fn replay_baseline(trace: &Availability, mut step: impl FnMut(Interval) -> (Spent, String)) -> Vec<Turn> {
-    let each = trace.intervals.iter().map(|&interval| {
+    let turns = trace.intervals.iter().map(|&interval| {
         let (spent, why) = step(interval);
         Turn { interval, spent, why, forecast: Vec::new() }
     });
-    each.collect()
+    turns.collect()
 }
 
 /// Replays the best layout of each interval with free migration.
 fn ideal(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut account = Account::new(costs, interval_s);
-    let each = trace.intervals.iter().map(|&interval| {
+    let turns = trace.intervals.iter().map(|&interval| {
         let spent = account.spend(costs.profile().best(interval.after()), 0.0, Change::Remove);
-        Turn { interval, spent, why: "best layout, free of cost".into(), forecast: Vec::new() }
+        Turn { interval, spent, why: "best layout, with free migration".into(), forecast: Vec::new() }
     });
-    each.collect()
+    turns.collect()
 }
 
 /// Replays a fixed cluster of the trace's peak size.
@@ -246,7 +320,7 @@ fn on_demand(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Tu
     let turn = |spent| Turn {
         interval: steady,
         spent,
-        why: "nothing is ever taken away".into(),
+        why: "on-demand machines are never preempted".into(),
         forecast: Vec::new(),
     };
     trace.intervals.iter().map(|_| turn(spend(&mut account))).collect()
@@ -256,29 +330,29 @@ fn on_demand(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Tu
 /// plus saving, loading and fetching the whole model.
 fn reactive(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut account = Account::new(costs, interval_s);
-    let each = trace.intervals.iter().map(|&interval| {
+    let turns = trace.intervals.iter().map(|&interval| {
         let to = costs.profile().best(interval.after());
         let change = if interval.added > 0 { Change::Add } else { Change::Remove };
         let restart =
             costs.restart_ms(to, change) + costs.profile().costs.save_and_load_ms + costs.fetch_ms(to.stages);
         let free = interval.is_quiet() || to.is_idle();
-        let why = if free { "nothing happened" } else { "restarts from a checkpoint" };
+        let why = if free { "no change" } else { "restarts from a checkpoint" };
         let spent = account.spend(to, if free { 0.0 } else { restart }, change);
         Turn { interval, spent, why: why.into(), forecast: Vec::new() }
     });
-    each.collect()
+    turns.collect()
 }
 
 fn summary(policy: &'static str, turns: Vec<Turn>, costs: &CostModel, interval_s: f64) -> Replay {
     let mut hours = Hours::default();
     let (mut samples, mut machine_hours, mut relayouts, mut layout) = (0.0, 0.0, 0, Layout::IDLE);
     for Turn { interval, spent, .. } in &turns {
-        let working = f64::from(spent.machines.min(interval.after())) / 3600.0;
-        let spare = f64::from(interval.after()) / 3600.0 - working;
-        hours.useful += working * spent.useful_s;
-        hours.redone += working * spent.redone_s;
-        hours.migrating += working * spent.migrating_s;
-        hours.idle += working * spent.idle_s + spare * interval_s;
+        let active = f64::from(spent.machines.min(interval.after())) / 3600.0;
+        let spare = f64::from(interval.after()) / 3600.0 - active;
+        hours.useful += active * spent.useful_s;
+        hours.redone += active * spent.redone_s;
+        hours.migrating += active * spent.migrating_s;
+        hours.idle += active * spent.idle_s + spare * interval_s;
         machine_hours += f64::from(interval.after()) * interval_s / 3600.0;
         samples += spent.samples;
         relayouts += usize::from(spent.layout != layout);

@@ -1,6 +1,6 @@
 //! Renders an availability trace as an HTML report.
 
-use super::{SCORE_COLUMNS, TraceReport, facts, forecasters, scores, scores_caption};
+use super::{SCORE_COLUMNS, TraceReport, forecasters, score_rows, scores_caption, statistics_rows};
 use crate::html::{Curve, Page};
 use crate::svg::{self, bins};
 use std::collections::BTreeMap;
@@ -32,17 +32,17 @@ pub(super) fn page(report: &TraceReport) -> String {
     );
     histogram(&mut page, "Time between removals", &statistics.removal_gaps, "intervals");
     page.grid(false);
-    if !report.scores.is_empty() {
+    if let Some(benchmark) = &report.benchmark {
         page.heading("Forecasts");
-        page.text("soft", &scores_caption(report));
-        page.table(&SCORE_COLUMNS, &scores(report));
+        page.text("soft", &scores_caption(benchmark));
+        page.table(&SCORE_COLUMNS, &score_rows(benchmark));
         page.fold(Some("Forecaster descriptions"));
         page.table(&[], &forecasters());
         page.fold(None);
     }
     page.heading("Trace statistics");
-    let facts = facts(report).into_iter().map(|(name, value)| vec![name, value]);
-    page.table(&[], &facts.collect::<Vec<_>>());
+    let rows = statistics_rows(report).into_iter().map(|(name, value)| vec![name, value]);
+    page.table(&[], &rows.collect::<Vec<_>>());
     page.finish()
 }
 
@@ -58,6 +58,6 @@ fn histogram(page: &mut Page, title: &str, sizes: &BTreeMap<u32, u64>, x_name: &
     if sizes.is_empty() {
         return;
     }
-    let sizes = sizes.iter().map(|(size, times)| (i64::from(*size), *times)).collect();
+    let sizes = sizes.iter().map(|(size, count)| (i64::from(*size), *count)).collect();
     page.figure(title, &[], &svg::histogram(&bins(&sizes, MAX_BINS), x_name));
 }

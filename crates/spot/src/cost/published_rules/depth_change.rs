@@ -1,0 +1,256 @@
+//! Migration to a different depth. The published model charges only for fetching the layers that the *last*
+//! new stage lacks.
+//!
+//! Each new stage, in order, goes to the free survivor that already holds most of its layers. The fetch time
+//! depends only on the two depths and the survivors of the last old stages, so it is cached.
+
+use super::SourceCosts;
+use crate::cost::{CostModel, Stages};
+use crate::hypergeometric::Chances;
+use std::collections::HashMap;
+use std::ops::Range;
+
+/// Number of final stages whose victims are tracked exactly. Other replicated stages are assumed to keep a
+/// machine.
+const TRACKED_STAGES: usize = 3;
+
+/// Maximum size of the dense cache for one pair of depths.
+const MAX_DENSE_CACHE: usize = 4096;
+
+/// The number of victims in each tracked stage (padded with zeros) and its probability.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct VictimPattern {
+    lost: [u32; TRACKED_STAGES],
+    probability: f64,
+}
+
+/// Cached fetch times, keyed by (old depth, new depth, old pipelines capped at the new depth).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FetchCache(HashMap<(u32, u32, u32), FetchTimes>);
+
+#[derive(Clone, Debug)]
+struct FetchTimes {
+    /// Index of the first tracked stage.
+    first_tracked: usize,
+    /// Maximum number of new stages that overlap one old stage.
+    max_overlaps: u32,
+    /// Survivor count above which the result no longer changes.
+    max_useful: u32,
+    /// The assignment of the new stages that overlap no tracked stage.
+    assignment: Assignment,
+    /// Fetch times indexed by the tracked stages' survivor counts in base `max_useful + 1`. Indices from
+    /// [`MAX_DENSE_CACHE`] on are stored in `overflow`.
+    cached: Vec<f64>,
+    overflow: HashMap<usize, f64>,
+}
+
+/// A partial assignment of new stages to surviving machines.
+#[derive(Clone, Debug)]
+struct Assignment {
+    /// Free machines of each old stage.
+    free: Vec<u32>,
+    /// Number of new stages assigned.
+    count: usize,
+    /// The first old stage that overlaps the next new stage.
+    first_overlapping: usize,
+    /// The first old stage with a free machine.
+    first_free: usize,
+}
+
+impl SourceCosts {
+    /// Returns the mean fetch time for `new`, whose depth has index `depth_index` in the cost model.
+    pub(super) fn fetch_ms(
+        &mut self,
+        costs: &CostModel,
+        fetches: &mut FetchCache,
+        old: &Stages,
+        new: &Stages,
+        depth_index: usize,
+    ) -> f64 {
+        if self.fetch_ms.is_empty() {
+            self.fetch_ms = vec![f64::NAN; costs.stages.len()];
+        }
+        if self.fetch_ms[depth_index].is_nan() {
+            self.fetch_ms[depth_index] = self.mean_fetch_ms(costs, fetches, old, new);
+        }
+        self.fetch_ms[depth_index]
+    }
+
+    fn mean_fetch_ms(
+        &mut self,
+        costs: &CostModel,
+        fetches: &mut FetchCache,
+        old: &Stages,
+        new: &Stages,
+    ) -> f64 {
+        let replicas = self.from.pipelines;
+        let fetch = fetches.get_or_insert(old, new, replicas);
+        // No set of victims can leave a stage with fewer machines than the new stages need from it.
+        if self.lost == 0 || replicas.saturating_sub(self.lost) >= fetch.max_overlaps {
+            return fetch.ms(costs, old, new, replicas, [0; TRACKED_STAGES]);
+        }
+        if self.patterns.is_empty() {
+            self.patterns = self.patterns(costs.chances());
+        }
+        let mut sums = [0.0; TRACKED_STAGES]; // Nested partial sums, one per tracked stage.
+        let mut previous = self.patterns.first().map_or([0; TRACKED_STAGES], |pattern| pattern.lost);
+        for pattern in &self.patterns {
+            let common_prefix = pattern
+                .lost
+                .iter()
+                .zip(&previous)
+                .take_while(|(current, previous)| current == previous)
+                .count();
+            for level in ((common_prefix + 1)..TRACKED_STAGES).rev() {
+                sums[level - 1] += std::mem::take(&mut sums[level]);
+            }
+            sums[TRACKED_STAGES - 1] +=
+                pattern.probability * fetch.ms(costs, old, new, replicas, pattern.lost);
+            previous = pattern.lost;
+        }
+        sums.into_iter().rev().fold(0.0, |inner, sum| sum + inner)
+    }
+
+    /// Enumerates the victim patterns of the tracked stages.
+    fn patterns(&self, chances: &Chances) -> Vec<VictimPattern> {
+        let mut patterns =
+            vec![(VictimPattern { lost: [0; TRACKED_STAGES], probability: 1.0 }, self.machines, self.lost)];
+        let replicas = self.from.pipelines;
+        for level in 0..TRACKED_STAGES.min(self.from.stages as usize) {
+            let mut next = Vec::with_capacity(4 * patterns.len());
+            for (pattern, total, unplaced) in patterns {
+                for hit in 0..=replicas.min(unplaced) {
+                    let probability = chances.hit(total, replicas, unplaced, hit);
+                    if probability * pattern.probability < 1e-9 {
+                        continue;
+                    }
+                    let mut lost = pattern.lost;
+                    lost[level] = hit;
+                    let pattern = VictimPattern { lost, probability: pattern.probability * probability };
+                    next.push((pattern, total.saturating_sub(replicas), unplaced - hit));
+                }
+            }
+            patterns = next;
+        }
+        patterns.into_iter().map(|(pattern, ..)| pattern).collect()
+    }
+}
+
+/// Returns the number of new stages that overlap `layers`.
+fn overlapping(layers: &Range<usize>, new: &Stages) -> u32 {
+    new.cut.iter().filter(|other| other.start < layers.end && layers.start < other.end).count() as u32
+}
+
+impl FetchCache {
+    fn get_or_insert(&mut self, old: &Stages, new: &Stages, replicas: u32) -> &mut FetchTimes {
+        // At most one machine is needed per new stage.
+        let replicas = replicas.min(new.cut.len() as u32);
+        let key = (old.cut.len() as u32, new.cut.len() as u32, replicas);
+        self.0.entry(key).or_insert_with(|| FetchTimes::new(old, new, replicas))
+    }
+}
+
+impl FetchTimes {
+    fn new(old: &Stages, new: &Stages, replicas: u32) -> FetchTimes {
+        let first_tracked = old.cut.len().saturating_sub(TRACKED_STAGES);
+        let max_overlaps = old.cut.iter().map(|layers| overlapping(layers, new)).max().unwrap_or(0);
+        // If the untracked stages can supply their overlapping new stages, a tracked stage supplies only the
+        // new stages that overlap the tracked ones.
+        let end = old.cut.last().map_or(0, |last| last.end);
+        let max_useful =
+            replicas.min(max_overlaps.max(overlapping(&(old.cut[first_tracked].start..end), new)));
+        let mut assignment =
+            Assignment { free: vec![replicas; old.cut.len()], count: 0, first_overlapping: 0, first_free: 0 };
+        while new.cut.get(assignment.count).is_some_and(|layers| layers.end <= old.cut[first_tracked].start) {
+            match assignment.next(old, new) {
+                Some(stage) if stage < first_tracked => assignment.assign(Some(stage)),
+                _ => break,
+            }
+        }
+        let cases = (max_useful as usize + 1).pow(TRACKED_STAGES.min(old.cut.len()) as u32);
+        FetchTimes {
+            first_tracked,
+            max_overlaps,
+            max_useful,
+            assignment,
+            cached: vec![f64::NAN; cases.min(MAX_DENSE_CACHE)],
+            overflow: HashMap::new(),
+        }
+    }
+
+    /// Returns the fetch time when tracked stage i has lost `lost[i]` of its `replicas` machines.
+    fn ms(
+        &mut self,
+        costs: &CostModel,
+        old: &Stages,
+        new: &Stages,
+        replicas: u32,
+        lost: [u32; TRACKED_STAGES],
+    ) -> f64 {
+        let tracked = old.cut.len() - self.first_tracked;
+        let max_useful = self.max_useful;
+        let survivors = |lost: u32| (replicas - lost).min(max_useful);
+        let append_digit =
+            |key: usize, &lost: &u32| key * (max_useful as usize + 1) + survivors(lost) as usize;
+        let key = lost[..tracked].iter().fold(0, append_digit);
+        let cached = match self.cached.get_mut(key) {
+            Some(cached) => cached,
+            None => self.overflow.entry(key).or_insert(f64::NAN),
+        };
+        if cached.is_nan() {
+            let mut assignment = self.assignment.clone();
+            for (free, lost) in assignment.free[self.first_tracked..].iter_mut().zip(lost) {
+                *free = survivors(lost);
+            }
+            *cached = costs.last_fetch_ms(old, new, assignment);
+        }
+        *cached
+    }
+}
+
+impl Assignment {
+    /// Returns the old stage that supplies a machine for the next new stage, if any machine is free.
+    fn next(&mut self, old: &Stages, new: &Stages) -> Option<usize> {
+        let layers = &new.cut[self.count];
+        while self.first_overlapping < self.free.len() && old.cut[self.first_overlapping].end <= layers.start
+        {
+            self.first_overlapping += 1;
+        }
+        let overlap = |stage: usize| {
+            let (a, b) = (&old.cut[stage], layers);
+            a.end.min(b.end).saturating_sub(a.start.max(b.start))
+        };
+        let overlapping =
+            (self.first_overlapping..self.free.len()).take_while(|&stage| old.cut[stage].start < layers.end);
+        let overlapping = overlapping.filter(|&stage| self.free[stage] > 0 && overlap(stage) > 0);
+        let best = overlapping.max_by_key(|&stage| (overlap(stage), std::cmp::Reverse(stage)));
+        while self.first_free < self.free.len() && self.free[self.first_free] == 0 {
+            self.first_free += 1;
+        }
+        best.or((self.first_free < self.free.len()).then_some(self.first_free))
+    }
+
+    /// Assigns the next new stage to a machine of `stage`.
+    fn assign(&mut self, stage: Option<usize>) {
+        if let Some(stage) = stage {
+            self.free[stage] -= 1;
+        }
+        self.count += 1;
+    }
+}
+
+impl CostModel {
+    /// Completes the assignment and returns the time to fetch the layers that the last stage's machine lacks.
+    fn last_fetch_ms(&self, old: &Stages, new: &Stages, mut assignment: Assignment) -> f64 {
+        let mut source_stage = None;
+        while assignment.count < new.cut.len() {
+            source_stage = assignment.next(old, new);
+            assignment.assign(source_stage);
+        }
+        let Some(last) = new.cut.last() else { return 0.0 };
+        let missing =
+            last.clone().filter(|layer| !source_stage.is_some_and(|stage| old.cut[stage].contains(layer)));
+        let parameters: f64 = missing.map(|layer| self.profile().layers[layer]).sum();
+        self.profile().network.transfer_ms(parameters * self.profile().bytes_per_parameter)
+    }
+}

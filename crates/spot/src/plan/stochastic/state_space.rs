@@ -1,0 +1,436 @@
+//! The state space around the current machine count, and the Bellman backup over it.
+
+use super::pruning::{considered_layouts, selectable_layouts};
+use super::{NEGLIGIBLE, Timing, draws};
+use crate::Layout;
+use crate::account::adapt;
+use crate::forecast::Outlook;
+use crate::hypergeometric::Chances;
+use crate::plan::{Aim, Prices};
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+
+/// Larger numbers of active victims are costed as this number.
+const MAX_VICTIMS: u32 = 8;
+/// The range of machine counts considered, below and above the current count.
+const RANGE_BELOW: u32 = 16;
+const RANGE_ABOVE: u32 = 8;
+/// Cached probabilities that r of k victims among m machines are among the w active ones.
+#[derive(Clone, Debug, Default)]
+pub(super) struct VictimTables(HashMap<(u32, u32), Vec<f64>>);
+
+/// Length of a row of [`VictimTables`], covering 0 to `MAX_VICTIMS` victims.
+const SIDE: usize = MAX_VICTIMS as usize + 1;
+
+impl VictimTables {
+    /// Returns the table for one (m, w), with a row for each k up to `MAX_VICTIMS`.
+    fn table(&mut self, chances: &Chances, machines: u32, active: u32) -> &[f64] {
+        self.0.entry((machines, active)).or_insert_with(|| {
+            let cells = (0..SIDE * SIDE)
+                .map(|cell| chances.hit(machines, active, (cell / SIDE) as u32, (cell % SIDE) as u32));
+            cells.collect()
+        })
+    }
+}
+
+/// One possible outcome of a state.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Outcome {
+    probability: f64,
+    /// Number of active machines preempted.
+    hit: usize,
+    /// Row of the resulting machine count.
+    row: usize,
+}
+
+/// The transitions of every state over one interval.
+#[derive(Clone, Debug)]
+pub(super) struct Transitions {
+    /// Indexed by `row * size_classes + size_class`. Layouts with equal machine counts share a size class.
+    outcomes: Vec<Vec<Outcome>>,
+    /// For each row, the probabilities and rows of the next machine count.
+    rows: Vec<Vec<(f64, usize)>>,
+    /// Before the draw, `rewards[state * actions + i]`: the mean of R_r(c, a') for action i.
+    rewards: Vec<f64>,
+    /// For each state, whether its V is needed.
+    needed: Vec<bool>,
+}
+
+/// The state space. A state is a machine-count row and a layout position, with index `row * layouts +
+/// position`.
+#[derive(Clone, Debug)]
+pub(super) struct StateSpace {
+    pub(super) lowest: u32,
+    pub(super) highest: u32,
+    /// Indices in `Prices` of the layouts considered, sorted by machine count. Idle is at position 0.
+    pub(super) layouts: Vec<usize>,
+    /// Positions of the selectable layouts, sorted by machine count. The others are reached only by
+    /// shrinking. Idle is included only if waiting is allowed or nothing else fits.
+    actions: Vec<usize>,
+    /// For each position, its size class: the rank of its machine count among the distinct counts.
+    size_classes: Vec<usize>,
+    /// For each row, the number of leading actions that fit.
+    fitting_actions: Vec<usize>,
+    /// For each row, the index from which actions are redundant when no more machines than that are
+    /// available.
+    distinct_actions: Vec<usize>,
+    /// `rewards[r][c * layouts + a]`: R_r(c, a).
+    rewards: Vec<Vec<f64>>,
+    /// `chosen[r][c * actions + i]` is R_r restricted to the actions.
+    action_rewards: Vec<Vec<f64>>,
+    /// `adapted[row * layouts + a]` is the layout to which a shrinks in that row.
+    adapted: Vec<usize>,
+}
+
+impl StateSpace {
+    /// Builds the space around `machines` with the rewards of `aim`, pruning if there are more than
+    /// `pruning_threshold` layouts.
+    pub(super) fn new(
+        prices: &mut Prices<'_>,
+        interval_s: f64,
+        machines: u32,
+        current_layout: Layout,
+        pruning_threshold: usize,
+        aim: &Aim,
+    ) -> StateSpace {
+        let (lowest, highest) = (machines.saturating_sub(RANGE_BELOW), machines + RANGE_ABOVE);
+        let layouts =
+            considered_layouts(prices, lowest..=highest, current_layout, pruning_threshold, aim.may_wait());
+        let mut rewards = rewards(prices, interval_s, &layouts);
+        if !aim.tolls().is_empty() {
+            let tolls: Vec<f64> = layouts.iter().map(|&index| aim.tolls()[index]).collect();
+            let rows = rewards.iter_mut().flat_map(|rewards| rewards.chunks_mut(layouts.len()));
+            rows.flat_map(|row| row.iter_mut().zip(&tolls))
+                .for_each(|(reward, layout_cost)| *reward -= layout_cost);
+        }
+        let prices: &Prices<'_> = prices;
+        let position = |layout: Layout| layouts.binary_search(&prices.index(layout)).unwrap_or(0);
+        let row = |machines: u32| {
+            let adapt_layout =
+                move |&index: &usize| position(adapt(prices.costs(), prices.layouts()[index], machines));
+            layouts.iter().map(adapt_layout).collect::<Vec<usize>>()
+        };
+        let adapted = (lowest..=highest).flat_map(row).collect();
+        let actions = selectable_layouts(prices, &layouts, aim.may_wait());
+        let for_actions = |all: &Vec<f64>| {
+            all.chunks(layouts.len()).flat_map(|row| actions.iter().map(|&a| row[a])).collect::<Vec<f64>>()
+        };
+        let action_rewards = rewards.iter().map(for_actions).collect();
+        let mut size_classes = vec![0; layouts.len()];
+        for position in 1..layouts.len() {
+            let machines = |position: usize| prices.layouts()[layouts[position]].machines();
+            size_classes[position] =
+                size_classes[position - 1] + usize::from(machines(position) != machines(position - 1));
+        }
+        let machines_of = |&position: &usize| prices.layouts()[layouts[position]].machines();
+        let fitting_actions = (lowest..=highest)
+            .map(|machines| actions.partition_point(|position| machines_of(position) <= machines))
+            .collect();
+        let distinct_actions = (lowest..=highest)
+            .map(|max_count| distinct_actions(prices, &layouts, &actions, max_count))
+            .collect();
+        StateSpace {
+            lowest,
+            highest,
+            layouts,
+            actions,
+            size_classes,
+            fitting_actions,
+            distinct_actions,
+            rewards,
+            action_rewards,
+            adapted,
+        }
+    }
+
+    pub(super) fn states(&self) -> usize {
+        (self.highest - self.lowest + 1) as usize * self.layouts.len()
+    }
+
+    /// Returns the state for layout index `index` at the nearest machine count, or `None` if the layout is
+    /// not considered.
+    pub(super) fn state(&self, machines: u32, index: usize) -> Option<usize> {
+        let position = self.layouts.binary_search(&index).ok()?;
+        Some(self.row(machines) * self.layouts.len() + position)
+    }
+
+    fn row(&self, machines: u32) -> usize {
+        (machines.clamp(self.lowest, self.highest) - self.lowest) as usize
+    }
+
+    /// Returns the positions of the actions that fit at the nearest machine count, or idle if none fits.
+    pub(super) fn fitting(&self, machines: u32) -> &[usize] {
+        let end = self.fitting_actions[self.row(machines)];
+        if end == 0 { &[0] } else { &self.actions[..end] }
+    }
+
+    /// Returns the adapted position of each layout on `machines` and the row's first state, or `None` if the
+    /// count is out of range.
+    pub(super) fn adapted(&self, machines: u32) -> Option<(&[usize], usize)> {
+        let (row, count) = (self.row(machines), self.layouts.len());
+        self.machine_counts()
+            .contains(&machines)
+            .then(|| (&self.adapted[row * count..][..count], row * count))
+    }
+
+    /// Returns the range of machine counts considered.
+    pub(super) fn machine_counts(&self) -> RangeInclusive<u32> {
+        self.lowest..=self.highest
+    }
+
+    /// Computes the transitions for the machine counts `counts`, clamped to the range considered. Other
+    /// states get none, so their V is 0. If `current_layout` is given, only states reachable from it are
+    /// included.
+    pub(super) fn transitions(
+        &self,
+        prices: &Prices<'_>,
+        hits: &mut VictimTables,
+        outlook: &Outlook,
+        timing: Timing,
+        counts: RangeInclusive<u32>,
+        current_layout: Option<Layout>,
+    ) -> Transitions {
+        let (count, size_classes) = (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
+        let considered = |machines: &u32| (*machines).clamp(self.lowest, self.highest);
+        let counts = considered(counts.start())..=considered(counts.end());
+        let needed = self.needed(counts.clone(), current_layout.map(|layout| prices.index(layout)));
+        let mut rows = vec![Vec::new(); self.fitting_actions.len()];
+        let mut outcomes = vec![Vec::new(); rows.len() * size_classes];
+        for machines in counts {
+            let (row, draws) = (self.row(machines), draws(outlook, machines, self.highest));
+            let mut next_counts = vec![0.0; rows.len()];
+            draws
+                .iter()
+                .for_each(|&(probability, _, machines)| next_counts[self.row(machines)] += probability);
+            let possible = next_counts.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
+            rows[row] = possible.map(|(row, probability)| (probability, row)).collect();
+            for position in (0..count).filter(|position| needed[row * count + position]) {
+                let outcomes = &mut outcomes[row * size_classes + self.size_classes[position]];
+                if outcomes.is_empty() {
+                    let active = prices.layouts()[self.layouts[position]].machines().min(machines);
+                    let table = hits.table(prices.costs().chances(), machines, active);
+                    *outcomes = self.outcomes_of(table, &draws);
+                }
+            }
+        }
+        let mut transitions = Transitions { outcomes, rows, rewards: Vec::new(), needed };
+        if timing == Timing::BeforeDraw {
+            transitions.rewards = self.mean_rewards(&transitions);
+        }
+        transitions
+    }
+
+    /// Marks the needed states for the counts `counts`: all of them, or those to which the actions and
+    /// `current_layout` adapt.
+    fn needed(&self, counts: RangeInclusive<u32>, current_layout: Option<usize>) -> Vec<bool> {
+        let count = self.layouts.len();
+        let mut needed = vec![false; self.states()];
+        for row in counts.map(|machines| self.row(machines)) {
+            let needed = &mut needed[row * count..][..count];
+            let Some(index) = current_layout else {
+                needed.fill(true);
+                continue;
+            };
+            let position = self.layouts.binary_search(&index).unwrap_or(0);
+            let adapted = &self.adapted[row * count..][..count];
+            self.actions.iter().chain([&position]).for_each(|&position| needed[adapted[position]] = true);
+        }
+        needed
+    }
+
+    /// Returns one outcome per (active victims, resulting machine count), given a layout's victim
+    /// probabilities `table`.
+    fn outcomes_of(&self, table: &[f64], draws: &[(f64, u32, u32)]) -> Vec<Outcome> {
+        let row_of = |draw: &(f64, u32, u32)| self.row(draw.2);
+        let first = draws.iter().map(row_of).min().unwrap_or(0);
+        let rows = draws.iter().map(row_of).max().unwrap_or(0) + 1 - first;
+        let mut probabilities = vec![0.0; SIDE * rows];
+        for draw in draws {
+            let hits = &table[draw.1.min(MAX_VICTIMS) as usize * SIDE..][..SIDE];
+            for (hit, hit_probability) in hits
+                .iter()
+                .enumerate()
+                .filter(|(_, hit_probability)| draw.0 * **hit_probability >= NEGLIGIBLE)
+            {
+                probabilities[hit * rows + row_of(draw) - first] += draw.0 * hit_probability;
+            }
+        }
+        let likely = probabilities.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
+        likely
+            .map(|(cell, probability)| Outcome { probability, hit: cell / rows, row: first + cell % rows })
+            .collect()
+    }
+
+    /// Returns the outcomes of a state.
+    fn outcomes<'c>(&self, transitions: &'c [Vec<Outcome>], state: usize) -> &'c [Outcome] {
+        let (count, size_classes) = (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
+        &transitions[state / count * size_classes + self.size_classes[state % count]]
+    }
+
+    /// Returns the mean of R_r(c, a') for every needed state and every action.
+    fn mean_rewards(&self, transitions: &Transitions) -> Vec<f64> {
+        let (count, actions) = (self.layouts.len(), self.actions.len());
+        let mut means = vec![0.0; self.states() * actions];
+        for (state, means) in
+            means.chunks_mut(actions).enumerate().filter(|(state, _)| transitions.needed[*state])
+        {
+            let outcomes = self.outcomes(&transitions.outcomes, state);
+            let (min_count, max_count) = outcomes
+                .iter()
+                .fold((usize::MAX, 0), |(a, b), outcome| (a.min(outcome.row), b.max(outcome.row)));
+            if outcomes.is_empty() {
+                continue;
+            }
+            let (means, redundant) = means.split_at_mut(self.distinct_actions[max_count]);
+            redundant.fill(f64::NEG_INFINITY);
+            let (c, fitting_actions) = (state % count, self.fitting_actions[min_count]);
+            let mut victim_probabilities = [0.0; SIDE]; // Distribution of the number of active victims.
+            outcomes.iter().for_each(|outcome| victim_probabilities[outcome.hit] += outcome.probability);
+            for (probability, rewards_for_hit) in victim_probabilities
+                .iter()
+                .zip(&self.action_rewards)
+                .filter(|(probability, _)| **probability > 0.0)
+            {
+                add(&mut means[..fitting_actions], *probability, &rewards_for_hit[c * actions..]);
+            }
+            // The remaining actions shrink in outcomes where they do not fit.
+            for &Outcome { probability, hit, row } in outcomes {
+                let fitting_here = self.fitting_actions[row].max(fitting_actions);
+                add(
+                    &mut means[fitting_actions..fitting_here],
+                    probability,
+                    &self.action_rewards[hit][c * actions + fitting_actions..],
+                );
+                let (adapted, rewards) =
+                    (&self.adapted[row * count..][..count], &self.rewards[hit][c * count..][..count]);
+                let shrinking = means[fitting_here..].iter_mut().zip(&self.actions[fitting_here..]);
+                shrinking.for_each(|(mean, &a)| *mean += probability * rewards[adapted[a]]);
+            }
+        }
+        means
+    }
+
+    /// Returns V one interval earlier than `values`.
+    pub(super) fn backup(&self, timing: Timing, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
+        match timing {
+            Timing::AfterDraw => self.backup_after_draw(transitions, values),
+            Timing::BeforeDraw => self.backup_before_draw(transitions, values),
+        }
+    }
+
+    fn backup_after_draw(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
+        let (count, actions) = (self.layouts.len(), self.actions.len());
+        let for_actions: Vec<f64> =
+            values.chunks(count).flat_map(|row| self.actions.iter().map(|&a| row[a])).collect();
+        let fitting_actions = &self.fitting_actions;
+        // Caches the maximum over a of R_r(c, a) + V(row, a).
+        let mut cached = vec![f64::NAN; self.rewards.len() * values.len()];
+        let mut best = |hit: usize, row: usize, c: usize| {
+            let slot = &mut cached[hit * values.len() + row * count + c];
+            if slot.is_nan() {
+                let rewards = &self.action_rewards[hit][c * actions..][..fitting_actions[row]];
+                let choice = max_sum(rewards, &for_actions[row * actions..][..fitting_actions[row]]);
+                let still_fits = self.adapted[row * count + c] == c;
+                let fallback = if still_fits {
+                    c
+                } else if fitting_actions[row] == 0 {
+                    0
+                } else {
+                    self.actions[0]
+                };
+                *slot = choice.max(self.rewards[hit][c * count + fallback] + values[row * count + fallback]);
+            }
+            *slot
+        };
+        let mut earlier = Vec::with_capacity(values.len());
+        for state in 0..values.len() {
+            let outcomes = self.outcomes(&transitions.outcomes, state);
+            let value =
+                |outcome: &Outcome| outcome.probability * best(outcome.hit, outcome.row, state % count);
+            earlier.push(outcomes.iter().map(value).sum());
+        }
+        earlier
+    }
+
+    /// Backs up V for decisions before the draw. The future value is independent of the previous layout, and
+    /// the reward is independent of the future, so they are summed separately.
+    fn backup_before_draw(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
+        let (count, actions) = (self.layouts.len(), self.actions.len());
+        // The value of each action at each resulting machine count.
+        let action_values: Vec<f64> = values
+            .chunks(count)
+            .zip(self.adapted.chunks(count))
+            .flat_map(|(row, adapted)| self.actions.iter().map(|&a| row[adapted[a]]))
+            .collect();
+        let mut expected_values = vec![0.0; transitions.rows.len() * actions];
+        for (rows, sums) in transitions.rows.iter().zip(expected_values.chunks_mut(actions)) {
+            for &(probability, row) in rows {
+                let action_values = &action_values[row * actions..][..actions];
+                sums.iter_mut().zip(action_values).for_each(|(sum, value)| *sum += probability * value);
+            }
+        }
+        let value = |state: usize| {
+            if !transitions.needed[state] {
+                return 0.0;
+            }
+            let (immediate, future) = (
+                &transitions.rewards[state * actions..][..actions],
+                &expected_values[state / count * actions..][..actions],
+            );
+            max_sum(immediate, future)
+        };
+        (0..values.len()).map(value).collect()
+    }
+}
+
+/// Returns the number of distinct actions on at most `max_count` machines. Trailing actions shrink to the
+/// same layouts as smaller actions of the same depth.
+fn distinct_actions(prices: &Prices<'_>, layouts: &[usize], actions: &[usize], max_count: u32) -> usize {
+    let layout = |position: &usize| prices.layouts()[layouts[*position]];
+    let redundant = |action: usize| {
+        let large = layout(&actions[action]);
+        let subsumes = |other: Layout| {
+            other.stages == large.stages && !other.is_mixed() && other.machines() + other.stages > max_count
+        };
+        large.machines() > max_count
+            && !large.is_mixed()
+            && actions[..action].iter().any(|position| subsumes(layout(position)))
+    };
+    (0..actions.len()).rev().find(|&action| !redundant(action)).map_or(0, |action| action + 1)
+}
+
+/// Adds `factor` times the leading `values` to `sums`.
+fn add(sums: &mut [f64], factor: f64, values: &[f64]) {
+    sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += factor * value);
+}
+
+/// Returns the maximum of `a[i] + b[i]`, in chunks of eight so that it vectorizes.
+fn max_sum(a: &[f64], b: &[f64]) -> f64 {
+    let higher = |a: f64, b: f64| if a > b { a } else { b };
+    let (a, b) = (a.chunks_exact(8), b.chunks_exact(8));
+    let rest = a.remainder().iter().zip(b.remainder()).map(|(a, b)| a + b);
+    let rest = rest.fold(f64::NEG_INFINITY, higher);
+    let mut best = [f64::NEG_INFINITY; 8];
+    for (a, b) in a.zip(b) {
+        for lane in 0..8 {
+            best[lane] = higher(a[lane] + b[lane], best[lane]);
+        }
+    }
+    best.into_iter().fold(rest, higher)
+}
+
+/// Returns R_r(c, a) for r up to [`MAX_VICTIMS`]: the samples of an interval that starts with r active
+/// victims.
+fn rewards(prices: &mut Prices<'_>, interval_s: f64, layouts: &[usize]) -> Vec<Vec<f64>> {
+    let rewards_after = |lost: u32| {
+        let mut rewards = Vec::with_capacity(layouts.len() * layouts.len());
+        for &from in layouts {
+            let active = prices.layouts()[from].machines();
+            let row = prices.of(active, lost.min(active), from, layouts);
+            let destinations = layouts.iter().zip(row);
+            rewards.extend(destinations.map(|(&to, ms)| prices.rate(to) * (interval_s - ms / 1000.0)));
+        }
+        rewards
+    };
+    (0..=MAX_VICTIMS).map(rewards_after).collect()
+}

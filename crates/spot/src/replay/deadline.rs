@@ -1,0 +1,58 @@
+//! The outcome of a replay with a deadline.
+
+use super::{Replay, Turn};
+use serde::Serialize;
+
+/// A replay's outcome relative to a deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[doc(alias = "DeadlineOutcome")]
+pub struct Finish {
+    /// Seconds until the target was reached, or `None` if the deadline was missed.
+    pub seconds: Option<f64>,
+    /// Dollars paid until then, or until the deadline.
+    pub dollars: f64,
+    /// Samples trained until then.
+    pub samples: f64,
+    /// The policy's initial estimate of the probability of meeting the deadline, if it makes one.
+    pub chance: Option<f64>,
+}
+
+impl Finish {
+    /// Finds when `replay` first reaches `samples` within `seconds`. Each interval migrates before it trains,
+    /// and its cost accrues uniformly.
+    pub(super) fn from_replay(replay: &Replay, samples: f64, seconds: f64, interval_s: f64) -> Finish {
+        let mut finish = Finish { seconds: None, dollars: 0.0, samples: 0.0, chance: None };
+        let interval_count = replay.turns.len().max(1) as f64;
+        for (index, turn) in replay.turns.iter().enumerate() {
+            let start_s = index as f64 * interval_s;
+            let available_s = (seconds - start_s).min(interval_s);
+            if available_s <= 0.0 {
+                break;
+            }
+            let dollars = replay.dollars_each.get(index).copied().unwrap_or(replay.dollars / interval_count);
+            let remaining = samples - finish.samples;
+            let finish_s =
+                time_to_train(turn, remaining).filter(|finish_s| *finish_s <= available_s * (1.0 + 1e-9));
+            if let Some(finish_s) = finish_s {
+                let seconds = Some(start_s + finish_s);
+                // A policy that stops at the target has already been charged only up to that point.
+                let stops = turn.spent.samples <= remaining * (1.0 + 1e-12);
+                let fraction = if stops { 1.0 } else { finish_s / interval_s };
+                return Finish { seconds, dollars: finish.dollars + dollars * fraction, samples, ..finish };
+            }
+            let fraction = available_s / interval_s;
+            finish.dollars += dollars * fraction;
+            finish.samples += turn.spent.samples * fraction;
+        }
+        finish
+    }
+}
+
+/// Returns the seconds into the interval at which it has trained `remaining` samples.
+fn time_to_train(turn: &Turn, remaining: f64) -> Option<f64> {
+    let spent = &turn.spent;
+    if spent.samples < remaining * (1.0 - 1e-12) || spent.samples <= 0.0 {
+        return None;
+    }
+    Some(spent.migrating_s + spent.redone_s + spent.useful_s * (remaining / spent.samples).min(1.0))
+}
