@@ -150,7 +150,7 @@ fn decisions(page: &mut Page, turns: &[Turn]) {
         !turn.interval.is_quiet()
             || before != Some(turn.spent.layout)
             || turn.spent.migrating_s > 0.0
-            || turn.why.contains(": stays")
+            || turn.why.contains("below the threshold")
     };
     let notable: Vec<(usize, &Turn)> = turns.iter().enumerate().filter(is_notable).collect();
     let truncation =

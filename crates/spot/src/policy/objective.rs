@@ -109,7 +109,7 @@ impl<'a> Aimed<'a> {
             Objective::Dollars { per_million } => {
                 let Some(sample_value) = self.worth(per_million, observation.known_machines(), totals) else {
                     return idle_decision(format!(
-                        "nothing fits on {} machines: waits",
+                        "no layout fits on {} machines; waiting",
                         observation.known_machines()
                     ));
                 };
@@ -129,7 +129,7 @@ impl<'a> Aimed<'a> {
                 }
                 let chance = self.set_deadline(due, observation.known_machines(), totals);
                 self.chance = Some(chance);
-                format!("done in time with chance {:.1} %", 100.0 * chance)
+                format!("{:.1}% probability of meeting the deadline", 100.0 * chance)
             }
         };
         let outlooks = self.forecaster.outlook(observation.known_machines(), FORECAST_HORIZON);
@@ -139,10 +139,10 @@ impl<'a> Aimed<'a> {
         let current = adapt(self.costs, standing.layout, machines);
         let best = candidates[0];
         let why = match (best.layout.is_idle(), best.layout == current) {
-            (true, _) if current.is_idle() => format!("{status}: waits"),
-            (true, _) => format!("{status}: releases all machines"),
-            (_, true) => format!("{status}: stays"),
-            _ => format!("{status}: better than {current}"),
+            (true, _) if current.is_idle() => format!("{status}; waiting"),
+            (true, _) => format!("{status}; releasing all machines"),
+            (_, true) => format!("{status}; keeping the layout"),
+            _ => format!("{status}; better than {current}"),
         };
         Decision { layout: best.layout, why, forecast: Vec::new() }
     }

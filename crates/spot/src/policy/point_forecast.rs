@@ -57,7 +57,7 @@ impl Decider for Planned<'_> {
         let gain_s = (planned.samples - planned.samples_if_kept) / rate;
         if planned.layout != current && !current.is_idle() && gain_s < self.hysteresis_s {
             let why = format!(
-                "{} would gain {gain_s:.1} s of training, below the threshold of {} s: stays",
+                "{} would gain {gain_s:.1} s of training, below the threshold of {} s; keeping the layout",
                 planned.layout, self.hysteresis_s
             );
             return Decision { layout: current, why, forecast };

@@ -73,14 +73,14 @@ impl Decider for Chances<'_> {
         let current = adapt(self.costs, standing.layout, first);
         let best = self.choose(&candidates, standing, observation);
         if best.samples <= 0.0 && current.is_idle() {
-            let why = format!("nothing fits on {} machines: waits", observation.known_machines());
+            let why = format!("no layout fits on {} machines; waiting", observation.known_machines());
             return Decision { layout: Layout::IDLE, why, forecast: Vec::new() };
         }
         let rate = self.costs.profile().samples_per_second(best.layout).max(f64::MIN_POSITIVE);
         let candidate_for = |other: Layout| candidates.iter().find(|candidate| candidate.layout == other);
         let why = match candidate_for(current) {
             _ if best.layout != candidates[0].layout => format!(
-                "{} would train {:.1} s more in {HORIZON} intervals, {MARGIN_S} s are wanted: as if the machines stay",
+                "{} would train {:.1} s more in {HORIZON} intervals, below the threshold of {MARGIN_S} s; assuming no preemptions",
                 candidates[0].layout,
                 (candidates[0].samples - best.samples) / rate
             ),
@@ -90,14 +90,14 @@ impl Decider for Chances<'_> {
                     next.layout,
                     (best.samples - next.samples) / rate
                 ),
-                None => "nothing else fits".to_string(),
+                None => "no other layout fits".to_string(),
             },
             Some(current) => format!(
                 "trains {:.1} s more than {} in {HORIZON} intervals",
                 (best.samples - current.samples) / rate,
                 current.layout
             ),
-            None => format!("{current} no longer trains"),
+            None => format!("{current} is no longer feasible"),
         };
         Decision { layout: best.layout, why, forecast: Vec::new() }
     }
