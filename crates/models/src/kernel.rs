@@ -66,7 +66,7 @@ impl<'a> Rows<'a> {
 
     /// Scatters `row` into the dense buffer `out`, which must be zeroed.
     #[inline(always)]
-    pub(crate) fn spread(&self, row: usize, out: &mut [f64]) {
+    pub(crate) fn scatter(&self, row: usize, out: &mut [f64]) {
         match &self.block.contents {
             Contents::Sparse(rows) => {
                 let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
@@ -151,17 +151,17 @@ pub(crate) trait Width: Copy {
 
 /// A compile-time width, for which the sums stay in registers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Fixed<const W: usize>;
+pub(crate) struct FixedWidth<const W: usize>;
 
 /// The largest width with a specialized loop.
 const MAX_FIXED_WIDTH: usize = 32;
 
 /// A run-time width, for which the sums stay in memory. With `PAIRS`, even and odd entries are summed
-/// separately, as in [`Fixed`]; this requires a width of at most [`MAX_FIXED_WIDTH`].
+/// separately, as in [`FixedWidth`]; this requires a width of at most [`MAX_FIXED_WIDTH`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Any<const PAIRS: bool>(pub(crate) usize);
+pub(crate) struct DynamicWidth<const PAIRS: bool>(pub(crate) usize);
 
-impl<const W: usize> Width for Fixed<W> {
+impl<const W: usize> Width for FixedWidth<W> {
     type Row = [f32; W];
 
     #[inline(always)]
@@ -216,7 +216,7 @@ fn accumulate<const W: usize>(sums: &mut [f32; W], row: &[f32], value: f32) {
     }
 }
 
-impl<const PAIRS: bool> Width for Any<PAIRS> {
+impl<const PAIRS: bool> Width for DynamicWidth<PAIRS> {
     type Row = Vec<f32>;
 
     #[inline(always)]
@@ -256,7 +256,7 @@ impl<const PAIRS: bool> Width for Any<PAIRS> {
 }
 
 /// A callback that receives a row index and the row's output.
-pub(crate) type Each<'a> = &'a mut dyn FnMut(usize, &[f32]);
+pub(crate) type RowCallback<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
 /// A computation that can be specialized for a compile-time width.
 pub(crate) trait WidthKernel {
@@ -285,16 +285,16 @@ pub(crate) fn dispatch_width<W: WidthKernel>(isa: Isa, stride: usize, kernel: W)
         16 => run_up_to_avx512::<16, W>(isa, kernel),
         24 => run_up_to_avx512::<24, W>(isa, kernel),
         MAX_FIXED_WIDTH => run_up_to_avx512::<MAX_FIXED_WIDTH, W>(isa, kernel),
-        other => return run_at(isa, WithWidth(Any::<false>(other), kernel)),
+        other => return run_at(isa, WithWidth(DynamicWidth::<false>(other), kernel)),
     };
     // CPUs without SIMD are rare, so one generic loop serves all their widths.
-    specialized.unwrap_or_else(|kernel| kernel.run(Any::<true>(stride)))
+    specialized.unwrap_or_else(|kernel| kernel.run(DynamicWidth::<true>(stride)))
 }
 
 fn run_up_to_avx2<const N: usize, W: WidthKernel>(isa: Isa, kernel: W) -> Result<W::Out, W> {
-    run_narrow(isa, WithWidth(Fixed::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
+    run_narrow(isa, WithWidth(FixedWidth::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
 }
 
 fn run_up_to_avx512<const N: usize, W: WidthKernel>(isa: Isa, kernel: W) -> Result<W::Out, W> {
-    run_vectorised(isa, WithWidth(Fixed::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
+    run_vectorised(isa, WithWidth(FixedWidth::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
 }

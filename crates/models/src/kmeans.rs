@@ -36,7 +36,7 @@ mod tests;
 
 use crate::eval_cache::EvalCache;
 use crate::factors::{check_rows, sparsify};
-use crate::linear::per_row;
+use crate::linear::mean_per_row;
 use bounds::{Bounds, Drifts};
 use centers::Centers;
 use dunlin::algorithm::metadata::ModelInfo;
@@ -454,7 +454,7 @@ impl Algorithm for Kmeans {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let mean = |sums: &Sums| per_row(sums, "distance");
+        let mean = |sums: &Sums| mean_per_row(sums, "distance");
         let moved = params.table::<f64>(STATE).row(0)[MOVED];
         let mut metrics = vec![("train_objective", mean(train)), ("moved", moved)];
         metrics.extend(test.map(|test| ("test_objective", mean(test))));

@@ -45,7 +45,7 @@ mod settings;
 mod tests;
 mod working_set;
 
-use crate::linear::{is_within_tolerance, per_row};
+use crate::linear::{is_within_tolerance, mean_per_row};
 use crate::penalty::Penalty;
 use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, delay};
 use columns::Columns;
@@ -383,7 +383,7 @@ impl Algorithm for Lasso {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let mean = |sums: &Sums| per_row(sums, "squares");
+        let mean = |sums: &Sums| mean_per_row(sums, "squares");
         let nonzeros =
             params.table::<f64>(COEFFICIENTS).flat().iter().filter(|weight| **weight != 0.0).count();
         let objective = 0.5 * mean(train) + self.total_penalty(params);

@@ -127,7 +127,7 @@ pub struct Proportions {
     /// The documents' γ for warm starts, with shape (documents, topics). Empty before the first visit.
     gamma: Vec<f32>,
     /// The block's log-likelihood in recent passes, estimated from a sample of its documents.
-    #[serde(deserialize_with = "History::or_none")]
+    #[serde(deserialize_with = "History::deserialize_or_default")]
     history: History,
 }
 

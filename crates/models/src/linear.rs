@@ -172,7 +172,7 @@ pub(crate) fn add_accuracy_counts(block: &Block, is_correct: impl Fn(usize) -> b
 }
 
 /// Returns the sum `name` divided by the number of rows, or 0 if there are no rows.
-pub(crate) fn per_row(sums: &Sums, name: &str) -> f64 {
+pub(crate) fn mean_per_row(sums: &Sums, name: &str) -> f64 {
     let rows = sums.get("rows");
     if rows > 0.0 { sums.get(name) / rows } else { 0.0 }
 }

@@ -54,7 +54,7 @@ use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{
-    add_accuracy_counts, check, check_rows, is_within_tolerance, per_row, quasi_newton, test_metrics,
+    add_accuracy_counts, check, check_rows, is_within_tolerance, mean_per_row, quasi_newton, test_metrics,
     weights_text,
 };
 use crate::proximal::{ProximalState, delay};
@@ -427,7 +427,7 @@ impl Algorithm for Logistic {
             ("dual_objective", dual),
             ("relative_gap", (primal - dual) / primal.abs().max(f64::MIN_POSITIVE)),
             ("nonzeros", weights.iter().filter(|w| **w != 0.0).count() as f64),
-            ("train_accuracy", per_row(train, "correct")),
+            ("train_accuracy", mean_per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));
         Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }

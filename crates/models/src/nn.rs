@@ -27,7 +27,7 @@ pub(crate) mod task;
 #[cfg(test)]
 mod tests;
 
-use crate::linear::{per_row, test_metrics};
+use crate::linear::{mean_per_row, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Replicated, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Kind, Names};
@@ -355,13 +355,16 @@ impl<A: Architecture> Algorithm for Network<A> {
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, _: &Params) -> Measured {
         if self.is_regression {
-            let rmse = |sums: &Sums| per_row(sums, "squares").sqrt();
-            let mut metrics = vec![("train_objective", per_row(train, "loss")), ("train_rmse", rmse(train))];
+            let rmse = |sums: &Sums| mean_per_row(sums, "squares").sqrt();
+            let mut metrics =
+                vec![("train_objective", mean_per_row(train, "loss")), ("train_rmse", rmse(train))];
             metrics.extend(test.map(|test| ("test_rmse", rmse(test))));
             return metrics.into();
         }
-        let mut metrics =
-            vec![("train_objective", per_row(train, "loss")), ("train_accuracy", per_row(train, "correct"))];
+        let mut metrics = vec![
+            ("train_objective", mean_per_row(train, "loss")),
+            ("train_accuracy", mean_per_row(train, "correct")),
+        ];
         metrics.extend(test.into_iter().flat_map(test_metrics));
         metrics.into()
     }

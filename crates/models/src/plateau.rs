@@ -33,7 +33,9 @@ impl History {
     }
 
     /// Deserializes a trailing field that older checkpoints lack, defaulting to an empty history.
-    pub(crate) fn or_none<'de, D: Deserializer<'de>>(deserializer: D) -> Result<History, D::Error> {
+    pub(crate) fn deserialize_or_default<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<History, D::Error> {
         Ok(History::deserialize(deserializer).unwrap_or_default())
     }
 }

@@ -35,7 +35,7 @@ use crate::linear::losses::SquaredHinge;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{
-    check, check_rows, is_within_tolerance, per_row, quasi_newton, test_metrics, weights_text,
+    check, check_rows, is_within_tolerance, mean_per_row, quasi_newton, test_metrics, weights_text,
 };
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -339,7 +339,7 @@ impl Algorithm for Svm {
             ("train_objective", primal),
             ("dual_objective", dual),
             ("relative_gap", (primal - dual) / primal.abs().max(f64::MIN_POSITIVE)),
-            ("train_accuracy", per_row(train, "correct")),
+            ("train_accuracy", mean_per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));
         Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }

@@ -52,7 +52,7 @@ pub(crate) fn data(rows: &[Vec<f32>], blocks: usize, dense: bool, classes: &[i64
 }
 
 /// Returns the context of a single lane under `allreduce`.
-pub(crate) fn at(shape: &Shape) -> TrainingContext<'_> {
+pub(crate) fn context(shape: &Shape) -> TrainingContext<'_> {
     TrainingContext::alone(StrategyKind::AllReduce, shape)
 }
 

@@ -1,7 +1,7 @@
 //! Tests of metric learning against a scalar reference and finite differences, and of pair sampling.
 
 use super::*;
-use crate::testing::{at, metric};
+use crate::testing::{context, metric};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair};
@@ -221,10 +221,10 @@ fn settings_and_data_are_checked() {
         Config { pairs_file: Some("p".into()), source: Source::Adjacent, ..descent() },
     ];
     for config in invalid_configs {
-        assert!(matches!(Dml::new(&config, &at(&train.shape)), Err(Error::Usage(_))), "{config:?}");
+        assert!(matches!(Dml::new(&config, &context(&train.shape)), Err(Error::Usage(_))), "{config:?}");
     }
     let huge = Shape { columns: 1 << 20, ..train.shape.clone() };
-    assert!(matches!(Dml::new(&descent(), &at(&huge)), Err(Error::Usage(_))));
+    assert!(matches!(Dml::new(&descent(), &context(&huge)), Err(Error::Usage(_))));
     let mut bad = train.clone();
     if let Contents::Dense(rows) = &mut bad.blocks[0].contents {
         rows.values[7] = f32::NAN;
@@ -278,7 +278,8 @@ fn closed_form_is_independent_of_lanes_and_layout() {
 #[test]
 fn auto_selects_closed_form_for_few_rows_or_many_features() {
     let shape = |rows, columns| Shape { rows, columns, ..synthetic(9, 2, 1, 1).shape };
-    let is_closed_form = |config: &Config, shape| Dml::new(config, &at(&shape)).unwrap().0.is_closed_form;
+    let is_closed_form =
+        |config: &Config, shape| Dml::new(config, &context(&shape)).unwrap().0.is_closed_form;
     let reference = Config::default();
     for (rows, columns, expected) in
         [(90, 2, true), (1500, 200, true), (1500, 64, false), (900_000, 500, true)]
@@ -288,7 +289,10 @@ fn auto_selects_closed_form_for_few_rows_or_many_features() {
     assert!(!is_closed_form(&Config { rate: 0.2, ..reference.clone() }, shape(90, 2)));
     let explicit_pairs = Config { solver: Solver::Closed, source: Source::Adjacent, ..reference.clone() };
     assert!(
-        Dml::new(&explicit_pairs, &at(&shape(90, 2))).unwrap_err().to_string().contains("requires labels")
+        Dml::new(&explicit_pairs, &context(&shape(90, 2)))
+            .unwrap_err()
+            .to_string()
+            .contains("requires labels")
     );
     let with_strategy =
         |config: &Config, strategy| Dml::new(config, &TrainingContext::alone(strategy, &shape(90, 2)));

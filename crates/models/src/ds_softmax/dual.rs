@@ -24,7 +24,7 @@
 
 use super::reserve::Reserve;
 use super::tile::Tile;
-use crate::kernel::{Any, Rows};
+use crate::kernel::{DynamicWidth, Rows};
 use crate::softmax::double_precision;
 use crate::softmax::dual::{Scratch, solve, solve_with};
 use dunlin_math::isa::Kernel;
@@ -66,7 +66,7 @@ impl Kernel for Pass<'_> {
         let (width, classes) = (self.tile.width, self.classes);
         let (active_classes, gamma) =
             self.reserve.as_ref().map_or((classes, 1.0), |reserve| (classes + 1, reserve.hold));
-        let mut scratch = Scratch::new(Any::<false>(width));
+        let mut scratch = Scratch::new(DynamicWidth::<false>(width));
         let [mut margins, mut new, mut old, mut buffer] = std::array::from_fn(|_| vec![0.0f32; width]);
         let (order, passes) = (self.order, self.passes);
         for index in (0..passes).flat_map(|_| 0..order.len()) {

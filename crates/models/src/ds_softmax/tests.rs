@@ -3,7 +3,7 @@
 use super::*;
 use crate::linear::testing::{data, rows};
 use crate::softmax::Softmax;
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
@@ -170,7 +170,7 @@ fn single_class_and_invalid_settings_are_rejected() {
     let shape = small_data(1, false).shape;
     let one_class = Shape { classes: vec![7], ..shape.clone() };
     let error_message = |config: Config, shape: &Shape| {
-        DsSoftmax::new(&config, &at(shape)).expect_err("must be rejected").to_string()
+        DsSoftmax::new(&config, &context(shape)).expect_err("must be rejected").to_string()
     };
     assert!(error_message(Config::default(), &one_class).contains("at least two classes"));
     assert!(error_message(Config { c: 0.0, ..Config::default() }, &shape).contains("c = 0"));

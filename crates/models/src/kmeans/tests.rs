@@ -1,7 +1,7 @@
 //! Tests of k-means against independent reference implementations.
 
 use super::*;
-use crate::testing::{at, metric, train};
+use crate::testing::{context, metric, train};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::placement::{block_order, share};
@@ -66,7 +66,7 @@ fn instruction_levels_and_layouts_are_bitwise_identical() {
     for (clusters, width, count) in [(1, 3, 9), (5, 16, 50), (17, 90, 101), (100, 130, 220), (140, 20, 199)] {
         let rows = blobs(count, width, 6);
         let shape = data(&vec![vec![0.0; width]; 200], 1, true).shape;
-        let (_, plan) = Kmeans::new(&config(clusters), &at(&shape)).expect("valid");
+        let (_, plan) = Kmeans::new(&config(clusters), &context(&shape)).expect("valid");
         let mut params = Params {
             replicas: plan.tables.into_iter().map(|spec| dunlin::table::Replica::new(spec, false)).collect(),
             lanes: 1,

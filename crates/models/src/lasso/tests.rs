@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::linear::testing::metric;
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Layout, SparseRows, read};
@@ -291,7 +291,8 @@ fn invalid_settings_and_data_are_rejected() {
         (Config { l1_ratio: 0.0, ..default() }, "l1_ratio = 0; allowed: above 0, at most 1"),
         (Config { tolerance: 0.0, ..default() }, "tolerance = 0; allowed: 1e-12 to 1"),
     ] {
-        let error = Lasso::new(&config, &at(&data(&rows, &targets, 1, true).shape)).expect_err("rejected");
+        let error =
+            Lasso::new(&config, &context(&data(&rows, &targets, 1, true).shape)).expect_err("rejected");
         assert!(error.to_string().contains(expected), "{error}");
     }
     let assert_rejected = |data: Data, lanes: usize, expected: &str| {

@@ -16,7 +16,7 @@ pub struct Assignments {
     #[serde(skip)]
     pub(super) document_counts: DocumentCounts,
     /// The documents' log p(z), recorded every [`HISTORY_INTERVAL`](super::HISTORY_INTERVAL) sweeps.
-    #[serde(deserialize_with = "History::or_none")]
+    #[serde(deserialize_with = "History::deserialize_or_default")]
     pub(super) history: History,
 }
 

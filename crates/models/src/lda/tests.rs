@@ -1,7 +1,7 @@
 //! Tests of the samplers against a scalar reference and the exact posterior, and of training end to end.
 
 use super::*;
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
@@ -74,7 +74,7 @@ pub(crate) fn metric(metrics: &[(&'static str, f64)], name: &str) -> f64 {
 }
 
 fn usage_error(config: &Config, data: &Data) -> String {
-    match Lda::new(config, &at(&data.shape)) {
+    match Lda::new(config, &context(&data.shape)) {
         Err(Error::Usage(message)) => message,
         other => panic!("expected a usage error, got {other:?}"),
     }
@@ -167,7 +167,7 @@ fn the_sampler_is_chosen_by_topics_and_documents() {
     let sampler = |topics, length: usize, sampler| {
         let mut data = data(&synthetic_corpus(10, 20, 1), 20, 1);
         data.shape.samples = 10 * length;
-        Lda::new(&config(topics, sampler), &at(&data.shape)).unwrap().0.sampler()
+        Lda::new(&config(topics, sampler), &context(&data.shape)).unwrap().0.sampler()
     };
     assert_eq!(sampler(128, 5, Sampler::Auto), Sampler::Ahead);
     assert_eq!(sampler(200, 50, Sampler::Auto), Sampler::Sparse);

@@ -3,7 +3,7 @@
 use super::digamma::digamma;
 use super::*;
 use crate::lda::tests::{Rows, data, metric, synthetic_corpus};
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
@@ -25,7 +25,7 @@ fn batch(topics: usize) -> Config {
 }
 
 fn serial(config: &Config, data: Data, lanes: usize) -> Serial<LdaVb> {
-    let (model, _) = LdaVb::new(config, &at(&data.shape)).expect("valid");
+    let (model, _) = LdaVb::new(config, &context(&data.shape)).expect("valid");
     let clocks = model.survey(lanes, 0, &mut |_, _| Ok(())).expect("survey reads no blocks");
     Serial::new(config, data, lanes, clocks, SEED).expect("valid")
 }
@@ -321,7 +321,7 @@ fn topics_file_lists_top_words() {
 fn errors_name_invalid_settings_and_data() {
     let valid = data(&synthetic_corpus(10, 20, 1), 20, 1);
     let assert_rejected = |settings: Config, what: &str| {
-        let error = LdaVb::new(&settings, &at(&valid.shape)).expect_err("rejected").to_string();
+        let error = LdaVb::new(&settings, &context(&valid.shape)).expect_err("rejected").to_string();
         assert!(error.contains(what), "{error}");
     };
     assert_rejected(config(0), "topics = 0; expected 1 to 65535");
@@ -336,7 +336,7 @@ fn errors_name_invalid_settings_and_data() {
     assert_rejected(Config { e_step_rounds: 0, ..config(2) }, "e_step_rounds = 0;");
     let mut labeled = valid.shape.clone();
     labeled.kind = Kind::Labelled;
-    assert!(LdaVb::new(&config(2), &at(&labeled)).is_err());
+    assert!(LdaVb::new(&config(2), &context(&labeled)).is_err());
     let mut invalid = data(&synthetic_corpus(10, 20, 1), 20, 1);
     invalid.shape.columns = 19;
     let Contents::Documents(documents) = &mut invalid.blocks[0].contents else { panic!("documents") };

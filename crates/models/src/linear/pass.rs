@@ -115,7 +115,7 @@ impl<L: Loss> Pass<'_, L> {
             for (row, values) in rows.into_iter().enumerate() {
                 values.fill(0.0);
                 if row < batch_rows {
-                    self.rows.spread(first + row, values);
+                    self.rows.scatter(first + row, values);
                     values[size - 1] = if self.bias { 1.0 } else { values[size - 1] };
                 }
             }

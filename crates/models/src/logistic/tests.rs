@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::linear::testing::{data, metric, rows, train, weights};
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
@@ -309,7 +309,7 @@ fn huge_values_give_an_error_or_finite_weights() {
 fn invalid_settings_and_data_are_rejected() {
     let shape = golden(1, false).shape;
     let assert_rejected = |config: Config, shape: &Shape, fragment: &str| {
-        let error = Logistic::new(&config, &at(shape)).expect_err("must be rejected").to_string();
+        let error = Logistic::new(&config, &context(shape)).expect_err("must be rejected").to_string();
         assert!(error.contains(fragment), "{error}");
     };
     let default = Config::default;

@@ -1,7 +1,7 @@
 //! Tests of SGD and ALS against reference loops, and on ratings of any scale.
 
 use super::*;
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Names, UNKNOWN};
@@ -193,7 +193,7 @@ fn lanes_converge() {
     for lanes in [1, 2, 4] {
         let config = Config { rank: 8, ..Config::default() };
         let train = synthetic(200, 60, 20, 16, 11);
-        let (planner, _) = Mf::new(&config, &at(&train.shape)).unwrap();
+        let (planner, _) = Mf::new(&config, &context(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(16, lanes, lane)];
         let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
         let clocks = planner.suggested_clocks(lanes, hottest);
@@ -211,7 +211,7 @@ fn lanes_converge() {
 fn suggested_clocks_satisfy_contraction_bound() {
     let shape = synthetic(5, 5, 1, 1, 1).shape;
     let config = Config { rate: 0.03, schedule: Schedule::Constant, ..Config::default() };
-    let (model, _) = Mf::new(&config, &at(&shape)).unwrap();
+    let (model, _) = Mf::new(&config, &context(&shape)).unwrap();
     for (lanes, hottest) in [(2, 484), (6, 80), (16, 80)] {
         let clocks = model.suggested_clocks(lanes, hottest);
         let gain = |clocks: usize| {
@@ -292,7 +292,7 @@ fn settings_are_checked() {
         Config { exponent: 3.0, ..Config::default() },
     ];
     for config in invalid {
-        assert!(matches!(Mf::new(&config, &at(&shape)), Err(Error::Usage(_))), "{config:?}");
+        assert!(matches!(Mf::new(&config, &context(&shape)), Err(Error::Usage(_))), "{config:?}");
     }
     let power: Config = serde_json::from_str(r#"{"schedule":"power","rate":0.1,"offset":4}"#).unwrap();
     assert!((power.rate_at(5) - 0.1 / 3.0).abs() < 1e-12);
@@ -345,7 +345,7 @@ fn movielens_reaches_the_published_error() {
     let train = data(&train, [943, 1682], 128, None);
     let test = data(&test, [943, 1682], 1, Some(&train.shape));
     for (lanes, epochs) in [(1, 10), (2, 12), (4, 14)] {
-        let (planner, _) = Mf::new(&Config::default(), &at(&train.shape)).unwrap();
+        let (planner, _) = Mf::new(&Config::default(), &context(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(128, lanes, lane)];
         let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
         let clocks = planner.suggested_clocks(lanes, hottest);

@@ -191,7 +191,7 @@ fn recovers_an_exact_factorization() {
 }
 
 #[test]
-fn instruction_levels_and_layouts_agree() {
+fn dense_and_sparse_layouts_agree() {
     // The sizes straddle the boundaries of panels and tiles.
     for (components, width, count) in [(1, 3, 9), (7, 20, 33), (35, 60, 70)] {
         let rows = synthetic(count, width, 5, 0.1);

@@ -4,7 +4,7 @@ use super::optimizer::Step;
 use super::pass::Pass;
 use super::settings::{AutoNumber, Config, Optimizer, Training};
 use super::{Architecture, GRADIENT, Network, PARAMETERS, layers};
-use crate::testing::{at, data};
+use crate::testing::{context, data};
 use crate::{lenet, mlp};
 use dunlin::comm::Cluster;
 use dunlin::data::{Contents, DenseRows, ReadOptions, read};
@@ -84,7 +84,7 @@ fn ten_steps_of_every_optimizer_match_pytorch() {
             training,
         };
         let rows = data(&vec![vec![0.0; 6]; 4], 1, true, &[0, 1, 2]);
-        let (network, plan) = Network::<mlp::Layers>::new(&config, &at(&rows.shape)).unwrap();
+        let (network, plan) = Network::<mlp::Layers>::new(&config, &context(&rows.shape)).unwrap();
         let replicas = plan.tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
         let mut params = Params { replicas, lanes: 1 };
         let length = layers::length(&network.layers);

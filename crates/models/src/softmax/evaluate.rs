@@ -2,7 +2,7 @@
 
 use super::double_precision;
 use super::dual::{add, softmax};
-use crate::kernel::{Each, Rows, Width, WidthKernel};
+use crate::kernel::{RowCallback, Rows, Width, WidthKernel};
 use dunlin::{Table, data::UNKNOWN};
 use dunlin_math::loops::{ln, sum};
 
@@ -20,7 +20,7 @@ pub(super) struct Evaluation<'a> {
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
     /// An optional callback that receives each row's index and its class probabilities.
-    pub(super) on_row: Option<Each<'a>>,
+    pub(super) on_row: Option<RowCallback<'a>>,
 }
 
 /// Above this probability p, the single-precision rounding error is about a thousandth of 1 − p or more.

@@ -2,9 +2,9 @@
 
 use super::dual::{Scratch, solve};
 use super::*;
-use crate::kernel::{Any, Fixed};
+use crate::kernel::{DynamicWidth, FixedWidth};
 use crate::linear::testing::{data, metric, rows, train, weights};
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::Contents;
@@ -215,17 +215,20 @@ fn huge_values_give_a_divergence_error() {
 fn invalid_settings_and_data_are_rejected() {
     let shape = golden(1, false).shape;
     let assert_rejected = |config: Config, fragment: &str| {
-        let error = Softmax::new(&config, &at(&shape)).expect_err("must be rejected").to_string();
+        let error = Softmax::new(&config, &context(&shape)).expect_err("must be rejected").to_string();
         assert!(error.contains(fragment), "{error}");
     };
     assert_rejected(Config { c: 0.0, ..Config::default() }, "c = 0;");
     assert_rejected(Config { c: f64::NAN, ..Config::default() }, "c = NaN;");
     assert_rejected(Config { tolerance: 1.0, ..Config::default() }, "tolerance = 1;");
     assert_rejected(Config { history: 101, ..Config::default() }, "history = 101;");
-    assert!(Softmax::new(&Config { c: 1e9, history: 100, ..Config::default() }, &at(&shape)).is_ok());
+    assert!(Softmax::new(&Config { c: 1e9, history: 100, ..Config::default() }, &context(&shape)).is_ok());
     let one_class = Shape { classes: vec![4], ..shape };
     assert!(
-        Softmax::new(&Config::default(), &at(&one_class)).expect_err("one class").to_string().contains("[4]")
+        Softmax::new(&Config::default(), &context(&one_class))
+            .expect_err("one class")
+            .to_string()
+            .contains("[4]")
     );
     let mut invalid = golden(1, false);
     invalid.shape.columns = 19;
@@ -303,7 +306,11 @@ fn free_intercept_is_invariant_to_feature_offsets() {
 fn auto_solver_depends_on_row_norms_and_density() {
     let solver = |c: f64, columns: usize, entries: usize, mean_square: f64| {
         let shape = Shape { columns, entries: 200 * entries, mean_square, ..golden(1, false).shape };
-        Softmax::new(&Config { c, ..Config::default() }, &at(&shape)).expect("valid settings").0.config.solver
+        Softmax::new(&Config { c, ..Config::default() }, &context(&shape))
+            .expect("valid settings")
+            .0
+            .config
+            .solver
     };
     assert_eq!(solver(1.0, 784, 150, 100.0), Solver::Newton);
     assert_eq!(solver(0.01, 784, 150, 100.0), Solver::Dual);
@@ -362,7 +369,7 @@ fn dual_step_maximizes_its_subproblem() {
         old.iter_mut().for_each(|p| *p /= total);
         let stride = classes.next_multiple_of(8);
         let (mut z, mut new) = (padded(&scores, stride), vec![0.0; stride]);
-        let mut scratch = Scratch::new(Any::<false>(stride));
+        let mut scratch = Scratch::new(DynamicWidth::<false>(stride));
         assert!(solve(&mut z, &padded(&old, stride), a, classes, &mut new, &mut scratch));
         let exact = solve_by_bisection(&scores, &old, f64::from(a));
         let value = |p: &dyn Fn(usize) -> f64| -> f64 {
@@ -429,7 +436,7 @@ fn one_lane_matches_serial_reference() {
                 let mut scores: Vec<f32> =
                     (0..stride).map(|k| accumulators[0][k] + accumulators[1][k]).collect();
                 let old = duals[row as usize];
-                let (mut new, mut scratch) = ([0.0; 8], Scratch::new(Fixed::<8>));
+                let (mut new, mut scratch) = ([0.0; 8], Scratch::new(FixedWidth::<8>));
                 solve(&mut scores, &old, square as f32, classes, &mut new, &mut scratch);
                 if (0..stride).all(|k| old[k] == new[k]) {
                     continue;

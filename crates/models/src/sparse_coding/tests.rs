@@ -272,7 +272,10 @@ fn invalid_settings_and_data_are_rejected() {
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e37).collect()).collect();
     let mut run = serial(&config(4), data(&huge, 2, true), 1, 1);
     let failed = (0..3).find_map(|_| run.epoch().err());
-    assert!(failed.is_none_or(|error| error.to_string().contains("not finite")));
+    match failed {
+        Some(error) => assert!(error.to_string().contains("not finite"), "{error}"),
+        None => assert!(metric(&run, "train_objective").is_finite(), "overflow must not pass silently"),
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@
 //! [`SLEEP`] epochs. This replaces the usual shrinking heuristic and needs no information about the rows of
 //! other lanes.
 
-use crate::kernel::{Each, Rows, Width, WidthKernel};
+use crate::kernel::{RowCallback, Rows, Width, WidthKernel};
 use crate::linear::losses::positive_column;
 use crate::linear::squared_norms;
 use crate::softmax::dual::add;
@@ -180,7 +180,7 @@ pub(super) struct Evaluation<'a> {
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
     /// An optional callback that receives each row's index and its `columns` margins.
-    pub(super) on_row: Option<Each<'a>>,
+    pub(super) on_row: Option<RowCallback<'a>>,
 }
 
 /// The sums that [`Evaluation`] returns, weighted by the row weights.

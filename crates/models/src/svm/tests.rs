@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::linear::testing::{data, metric, rows, train, weights};
-use crate::testing::at;
+use crate::testing::context;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
@@ -69,8 +69,10 @@ fn default_solver_converges_on_unscaled_features() {
         let gap = metric(&run, "relative_gap");
         assert!(gap.abs() < 1e-4, "{classes} classes: {gap}");
     }
-    let error =
-        Svm::new(&Config { solver: Solver::Newton, ..config(Loss::Hinge) }, &at(&golden(2, 1, false).shape));
+    let error = Svm::new(
+        &Config { solver: Solver::Newton, ..config(Loss::Hinge) },
+        &context(&golden(2, 1, false).shape),
+    );
     assert!(error.expect_err("newton must reject the hinge").to_string().contains("squared_hinge"));
 }
 
@@ -207,13 +209,13 @@ fn degenerate_rows_give_finite_weights() {
 fn invalid_settings_and_data_are_rejected() {
     let shape = golden(2, 1, false).shape;
     let assert_rejected = |config: Config, fragment: &str| {
-        let error = Svm::new(&config, &at(&shape)).expect_err("must be rejected").to_string();
+        let error = Svm::new(&config, &context(&shape)).expect_err("must be rejected").to_string();
         assert!(error.contains(fragment), "{error}");
     };
     assert_rejected(Config { c: 0.0, ..Config::default() }, "c = 0;");
     assert_rejected(Config { tolerance: 0.0, ..Config::default() }, "tolerance = 0;");
     let one = Shape { classes: vec![4], ..shape };
-    assert!(Svm::new(&Config::default(), &at(&one)).expect_err("one class").to_string().contains("[4]"));
+    assert!(Svm::new(&Config::default(), &context(&one)).expect_err("one class").to_string().contains("[4]"));
 }
 
 #[test]
