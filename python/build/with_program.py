@@ -11,7 +11,9 @@ from pathlib import Path
 
 import maturin
 from maturin import (  # noqa: F401
+    build_sdist,
     get_requires_for_build_editable,
+    get_requires_for_build_sdist,
     prepare_metadata_for_build_editable,
     prepare_metadata_for_build_wheel,
 )
@@ -22,15 +24,6 @@ SCRIPTS = ROOT / "python" / "data" / "scripts"
 SCRIPTS.mkdir(parents=True, exist_ok=True)
 #: The glibc version of manylinux2014.
 GLIBC = "2.17"
-
-
-class UnsupportedOperation(Exception):
-    """The PEP 517 error for an unsupported source distribution, which would lack the sources of the CLI."""
-
-
-def build_sdist(sdist_directory, config_settings=None):
-    """Rejects `python -m build --sdist`."""
-    raise UnsupportedOperation("source distributions are not supported; in a checkout, run: pip wheel --no-deps .")
 
 
 def is_manylinux(config_settings):
@@ -50,7 +43,9 @@ def get_requires_for_build_wheel(config_settings=None):
 def add_cli(target=None) -> None:
     """Builds the CLI with cargo and copies it to the directory of scripts that maturin installs on the PATH."""
     build = ["build"] if target is None else ["zigbuild", "--target", f"{target}.{GLIBC}"]
-    subprocess.run(["cargo", *build, "--release", "--package", "dunlin-cli"], cwd=ROOT, check=True)
+    # Selecting both packages gives the shared libraries the features that the module needs, so maturin reuses them.
+    selection = ["--package", "dunlin-cli", "--package", "dunlin-python", "--bin", "dunlin"]
+    subprocess.run(["cargo", *build, "--release", *selection], cwd=ROOT, check=True)
     metadata = ["cargo", "metadata", "--no-deps", "--format-version", "1"]
     workspace = json.loads(subprocess.run(metadata, cwd=ROOT, check=True, capture_output=True).stdout)
     shutil.copy2(Path(workspace["target_directory"], target or "", "release", "dunlin"), SCRIPTS)

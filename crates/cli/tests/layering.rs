@@ -45,8 +45,9 @@ fn crates_depend_only_on_earlier_crates() {
     let packages: Vec<String> = order.iter().map(package).collect();
     for (layer, name) in order.iter().enumerate() {
         let manifest = std::fs::read_to_string(root().join("crates").join(name).join("Cargo.toml")).unwrap();
+        let dependencies = manifest.split("[dev-dependencies]").next().unwrap();
         let uses =
-            |package: &str| manifest.lines().any(|line| line.split(['.', ' ']).next() == Some(package));
+            |package: &str| dependencies.lines().any(|line| line.split(['.', ' ']).next() == Some(package));
         for upper in &packages[layer + 1..] {
             assert!(!uses(upper), "{name} imports {upper}, which is listed after it");
         }

@@ -125,7 +125,7 @@ impl<'a> Aimed<'a> {
                     return idle_decision("done".into());
                 }
                 if due.intervals <= 0.0 {
-                    return idle_decision("too late".into());
+                    return idle_decision("the deadline has passed".into());
                 }
                 let chance = self.set_deadline(due, observation.known_machines(), totals);
                 self.chance = Some(chance);
