@@ -1,17 +1,17 @@
 //! The extension module `dunlin._core`. The public API is in `python/dunlin`, which converts user data to
 //! arrays and calls this module.
 
+mod broadcast;
+mod data_parallel;
 mod errors;
 mod input;
 mod interrupt;
-mod member;
+mod model;
 mod options;
 mod recommend;
-mod run;
-mod share;
 mod spot;
 mod table;
-mod trained;
+mod train;
 
 use pyo3::prelude::pymodule;
 
@@ -19,19 +19,19 @@ use pyo3::prelude::pymodule;
 #[pymodule]
 mod _core {
     #[pymodule_export]
-    use crate::member::Member;
+    use crate::broadcast::{share, started};
+    #[pymodule_export]
+    use crate::data_parallel::Member;
+    #[pymodule_export]
+    use crate::model::Trained;
     #[pymodule_export]
     use crate::options::split_fix;
     #[pymodule_export]
     use crate::recommend::find_ids;
     #[pymodule_export]
-    use crate::run::{models, needs_labels, pack, train};
-    #[pymodule_export]
-    use crate::share::{share, started};
-    #[pymodule_export]
     use crate::spot::{spot_lead, spot_work};
     #[pymodule_export]
-    use crate::trained::Trained;
+    use crate::train::{models, needs_labels, pack, train};
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -3,8 +3,8 @@
 use crate::errors::raise;
 use crate::input::{Dataset, Labelled, Purpose, read};
 use crate::interrupt::run_interruptibly;
+use crate::model::Trained;
 use crate::options::{Flags, with_flags};
-use crate::trained::Trained;
 use dunlin::algorithm::StrategyKind;
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, Kind, ReadOptions, Schema, hold_out};

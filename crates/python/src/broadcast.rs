@@ -1,7 +1,7 @@
 //! Broadcast of the trained model from rank 0 to the other processes of a launcher.
 
 use crate::errors::raise;
-use crate::trained::{Parts, Trained};
+use crate::model::{Parts, Trained};
 use dunlin::Result;
 use dunlin::comm::rendezvous::environment;
 use dunlin::comm::time::{Clock, sleep};
