@@ -14,7 +14,7 @@ from ._paths import local_path
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from ._core import Labelled, TestData
+    from ._core import LabeledInput, TestData
 #: A function that receives each evaluation as JSON and returns true to stop training.
 Watch = Callable[[str], bool]
 
@@ -54,7 +54,7 @@ class Cluster:
         return self
 
     def fit(
-        self, options: _core.Options, train: Labelled, test: TestData | None, watch: Watch | None, verbose: bool
+        self, options: _core.Options, train: LabeledInput, test: TestData | None, watch: Watch | None, verbose: bool
     ) -> _core.Trained:
         """Trains on this cluster, like `_core.train`."""
         from . import _subprocess  # Imported lazily, because it is slow to import and rarely needed.
@@ -172,7 +172,7 @@ def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None,
     out, resume
         As for `processes`.
     """
-    if _core.started() is not None:
+    if _core.rank_and_world_size() is not None:
         return from_env(out=out, resume=resume)  # srun started one copy of this script per task.
     count = workers or os.environ.get("SLURM_NTASKS") or os.environ.get("SLURM_JOB_NUM_NODES")
     if "SLURM_JOB_ID" not in os.environ or count is None:
@@ -193,16 +193,16 @@ class _Env(Cluster):
         return _Processes(self.workers, None, False)  # The other ranks have already exited.
 
     def fit(
-        self, options: _core.Options, train: Labelled, test: TestData | None, watch: Watch | None, verbose: bool
+        self, options: _core.Options, train: LabeledInput, test: TestData | None, watch: Watch | None, verbose: bool
     ) -> _core.Trained:
         if self._rank == 0:
             try:
                 trained = super().fit(options, train, test, watch, verbose)
             except BaseException:
                 with suppress(Exception):  # The other ranks may already have exited.
-                    _core.share(None, 1.0)
+                    _core.broadcast_model(None, 1.0)
                 raise
-            _core.share(trained, _SEND_TIMEOUT)
+            _core.broadcast_model(trained, _SEND_TIMEOUT)
             return trained
         # The other ranks use the options and the data of rank 0.
         from . import _subprocess
@@ -216,7 +216,7 @@ class _Env(Cluster):
         run.wait(None)
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
-        shared = _core.share(None, _RECEIVE_TIMEOUT)
+        shared = _core.broadcast_model(None, _RECEIVE_TIMEOUT)
         if shared is None:
             raise KeyboardInterrupt("the run was interrupted; see the output of rank 0 for the reason")
         return shared
@@ -233,7 +233,7 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
     out, resume
         As for `processes`; the directory is on the machine of rank 0.
     """
-    started = _core.started()
+    started = _core.rank_and_world_size()
     if started is None:
         text = "set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT, or start it with torchrun, srun or mpirun"
         raise ValueError(f"from_env: this process was not started by a launcher; {text}")

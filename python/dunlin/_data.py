@@ -86,7 +86,7 @@ class Reader:
         self.ids = (Ids.parse(rows), Ids.parse(columns)) if self.kind == "ratings" else None
         self.columns, self.classes = columns, classes
 
-    def training_data(self, data: Any, flags: _core.Flags, needs_labels: bool) -> tuple[_core.Labelled, _core.Flags]:
+    def training_data(self, data: Any, flags: _core.Flags, needs_labels: bool) -> tuple[_core.LabeledInput, _core.Flags]:
         """Converts training data. Also returns `flags` with the defaults for in-memory tables added."""
         if (direct := self._direct(data, flags, needs_labels)) is not None:
             if self.kind != "ratings":
@@ -102,7 +102,7 @@ class Reader:
             flags = self._table_defaults(columns, flags)
         return (_table("train", columns, {}), None, None), flags
 
-    def test_data(self, data: Any, flags: _core.Flags, needs_labels: bool, name: str) -> _core.Labelled:
+    def test_data(self, data: Any, flags: _core.Flags, needs_labels: bool, name: str) -> _core.LabeledInput:
         """Converts data to evaluate on, which messages call `name`."""
         if (direct := self._direct(data, flags, needs_labels)) is not None:
             return direct
@@ -127,7 +127,7 @@ class Reader:
                 raise ValueError("expected (users, items), a table or a file as the input of a recommender")
         return self.test_data(data, flags, False, "data")[0]
 
-    def _direct(self, data: Any, flags: _core.Flags, needs_labels: bool) -> _core.Labelled | None:
+    def _direct(self, data: Any, flags: _core.Flags, needs_labels: bool) -> _core.LabeledInput | None:
         """Converts files and numeric data; returns `None` for a table that needs the table reader."""
         if (files := file_list(data)) is not None:
             return files, None, None

@@ -20,7 +20,7 @@ from . import _core
 
 if TYPE_CHECKING:
     from ._cluster import Cluster, Watch
-    from ._core import Labelled, TestData
+    from ._core import LabeledInput, TestData
 
 #: The exit code of an interrupted run.
 INTERRUPTED = 3
@@ -32,7 +32,7 @@ _CORRECTED_COMMAND = re.compile(r"; run: .*?((?: --\w+ (?:'[^']*'|[^\s'-]\S*))+)
 def fit(
     cluster: Cluster,
     options: _core.Options,
-    train: Labelled,
+    train: LabeledInput,
     test: TestData | None,
     watch: Watch | None,
     verbose: bool,

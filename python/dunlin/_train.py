@@ -250,7 +250,7 @@ def fit(
     )
     is_parsed = isinstance(rows[0], str | dict)
 
-    def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.Labelled:
+    def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.LabeledInput:
         if is_parsed:
             reader.use_names(row_names, columns, classes)
         return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")

@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ._core import spot_lead, spot_work
+from ._core import run_spot_leader, run_spot_worker
 from ._paths import local_path
 
 if TYPE_CHECKING:
@@ -190,7 +190,7 @@ def train(
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
             worker = replica(identity=take_fingerprint(model, micro_batch, settings))
-            sys.exit(spot_work(worker, hooks, rendezvous, machine, checkpoint_digest(model)))
+            sys.exit(run_spot_worker(worker, hooks, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         plan = prepare(
             model,
@@ -207,19 +207,19 @@ def train(
             hooks.log(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
-        completed, total = spot_lead(
+        completed, total = run_spot_leader(
             replica(policy=plan.policy, identity=identity),
             hooks,
-            place=rendezvous,
+            rendezvous=rendezvous,
             host=host,
-            wanted=workers,
+            workers=workers,
             samples=samples,
             batch=global_batch,
             lanes=micro_batches,
             epochs=epochs,
             steps=steps,
             seed=seed if shuffle else None,
-            data=checkpoint_digest(model),
+            dataset_digest=checkpoint_digest(model),
             layers=list(plan.profiles),
             hidden=plan.width,
             memory_gib=memory or _memory_per_worker(workers),

@@ -1,9 +1,9 @@
 //! A data-parallel rank with its own training loop, for `dunlin.join`.
 
-use crate::errors::raise;
+use crate::errors::to_py_err;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::Hosts;
-use dunlin::data_parallel::DataParallel as Replica;
+use dunlin::data_parallel::DataParallel;
 use dunlin::{Error, Result};
 use numpy::{PyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;
@@ -12,17 +12,19 @@ use std::borrow::Cow;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// A rendezvous may take at least this long. It must outlast the 120 seconds that a recovery waits for a missing rank.
+/// The lower bound on the rendezvous timeout. It must exceed the 120 seconds that a recovery waits for a missing
+/// rank.
 const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The cluster of this process's latest join. The next join reuses its listener and member list: other ranks may connect before rank 0 has
-/// finished leaving, and forked data loader workers keep the port open.
-static LATEST: Mutex<Option<Hosts>> = Mutex::new(None);
+/// The cluster of this process's latest join. The next join reuses its listener and member list: other ranks
+/// may connect before rank 0 has finished leaving, and forked data loader workers keep the port open.
+static LATEST_HOSTS: Mutex<Option<Hosts>> = Mutex::new(None);
 
 /// A membership view: the step at which it took effect, and the initial ranks of its members.
 type View = (u64, Vec<usize>);
 
-/// Returns the rendezvous address: the launcher's host, at `DUNLIN_PORT` if that is set. `MASTER_PORT` is left to `torch.distributed`.
+/// Returns the rendezvous address: the launcher's host, at `DUNLIN_PORT` if that is set. Otherwise the
+/// port after `MASTER_PORT` is used, which leaves `MASTER_PORT` itself to `torch.distributed`.
 fn rendezvous_address(launcher: &str) -> Result<String> {
     let Some((host, port)) = launcher.rsplit_once(':') else { return Ok(launcher.into()) };
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -40,7 +42,7 @@ fn rendezvous_address(launcher: &str) -> Result<String> {
 
 /// Gives `hosts` the listener and member list of the latest join if that was in the same job.
 fn reuse_listener(mut hosts: Hosts) -> Hosts {
-    let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut latest = LATEST_HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(latest) =
         latest.take().filter(|latest| latest.addresses == hosts.addresses && latest.meets == hosts.meets)
     {
@@ -52,11 +54,15 @@ fn reuse_listener(mut hosts: Hosts) -> Hosts {
 
 /// This process's membership in a data-parallel group. It holds `None` after the process has left.
 #[pyclass(frozen)]
-pub(crate) struct Member(Mutex<Option<Replica>>);
+pub(crate) struct Member(Mutex<Option<DataParallel>>);
 
 impl Member {
-    /// Runs `work` on the replica with the GIL released.
-    fn with<T: Send>(&self, py: Python, work: impl FnOnce(&mut Replica) -> Result<T> + Send) -> PyResult<T> {
+    /// Runs `work` on the group member with the GIL released.
+    fn with_member<T: Send>(
+        &self,
+        py: Python,
+        work: impl FnOnce(&mut DataParallel) -> Result<T> + Send,
+    ) -> PyResult<T> {
         let work = || {
             let mut member = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             work(
@@ -65,7 +71,7 @@ impl Member {
                     .ok_or_else(|| Error::Usage("this process has already left the group".into()))?,
             )
         };
-        py.detach(work).map_err(raise)
+        py.detach(work).map_err(to_py_err)
     }
 }
 
@@ -73,16 +79,16 @@ impl Member {
 impl Member {
     /// Joins the group of processes that a launcher started, or returns `None` if there is no launcher.
     ///
-    /// `least` is the minimum number of ranks, and `tell` serializes the state for a joining worker.
+    /// `min_ranks` is the minimum number of ranks, and `save_state` serializes the state for a joining worker.
     #[staticmethod]
     fn join(
         py: Python,
         strategy: &str,
         transfer: &str,
         seed: u64,
-        least: usize,
+        min_ranks: usize,
         timeout: Duration,
-        tell: Py<PyAny>,
+        save_state: Py<PyAny>,
     ) -> PyResult<Option<Member>> {
         let join = || {
             let (strategy, format) = (strategy.parse()?, transfer.parse::<Transfer>()?.format);
@@ -96,67 +102,70 @@ impl Member {
                 waits: |_| Python::attach(|py| py.check_signals().is_err()),
                 ..hosts
             };
-            let member = Replica::join_with_timeout(reuse_listener(hosts), &strategy, format, seed, timeout)?;
-            Ok(Some(member.with_min_ranks(least).with_manual_admission().with_state_provider(move || {
-                let state = Python::attach(|py| tell.call0(py)?.extract(py));
-                state.map_err(|error: PyErr| {
-                    Error::Usage(format!("saving the state for a joining worker: {error}"))
-                })
-            })))
+            let member =
+                DataParallel::join_with_timeout(reuse_listener(hosts), &strategy, format, seed, timeout)?;
+            Ok(Some(member.with_min_ranks(min_ranks).with_manual_admission().with_state_provider(
+                move || {
+                    let state = Python::attach(|py| save_state.call0(py)?.extract(py));
+                    state.map_err(|error: PyErr| {
+                        Error::Usage(format!("saving the state for a joining worker: {error}"))
+                    })
+                },
+            )))
         };
-        let member = py.detach(join).map_err(raise)?;
+        let member = py.detach(join).map_err(to_py_err)?;
         Ok(member.map(|member| Member(Mutex::new(Some(member)))))
     }
 
     /// Returns the initial rank of this process.
     fn id(&self, py: Python) -> PyResult<usize> {
-        self.with(py, |member| Ok(member.id()))
+        self.with_member(py, |member| Ok(member.id()))
     }
 
     /// Returns the number of completed steps and the history of membership views.
     fn views(&self, py: Python) -> PyResult<(u64, Vec<View>)> {
-        self.with(py, |member| {
+        self.with_member(py, |member| {
             let views = member.views().iter().map(|view| (view.from, view.members.clone()));
             Ok((member.steps(), views.collect()))
         })
     }
 
     /// Takes the state that rank 0 sent to this process, if it joined a running group.
-    fn told(&self, py: Python) -> PyResult<Option<Cow<'static, [u8]>>> {
-        self.with(py, |member| Ok(member.take_received_state().map(Cow::Owned)))
+    fn take_received_state(&self, py: Python) -> PyResult<Option<Cow<'static, [u8]>>> {
+        self.with_member(py, |member| Ok(member.take_received_state().map(Cow::Owned)))
     }
 
     /// Returns true on rank 0 if a worker is waiting to join.
     fn has_pending_join(&self, py: Python) -> PyResult<bool> {
-        self.with(py, |member| Ok(member.has_pending_join()))
+        self.with_member(py, |member| Ok(member.has_pending_join()))
     }
 
     /// Admits the workers that are waiting to join.
     fn admit(&self, py: Python) -> PyResult<()> {
-        self.with(py, Replica::admit)
+        self.with_member(py, DataParallel::admit)
     }
 
-    /// Returns whether reducing a gradient with `numbers` elements can overlap with the backward pass.
-    fn goes_ahead(&self, py: Python, numbers: usize) -> PyResult<bool> {
-        self.with(py, |member| Ok(member.can_overlap(numbers)))
+    /// Returns whether reducing a gradient with `elements` elements can overlap with the backward pass.
+    fn can_overlap(&self, py: Python, elements: usize) -> PyResult<bool> {
+        self.with_member(py, |member| Ok(member.can_overlap(elements)))
     }
 
     /// Returns every rank's `bytes`, or `None` if the transaction was interrupted.
     fn all_gather<'py>(&self, py: Python<'py>, bytes: &[u8]) -> PyResult<Option<Vec<Bound<'py, PyBytes>>>> {
-        let all = self.with(py, |member| member.try_all_gather(bytes))?;
-        Ok(all.map(|all| all.into_iter().map(|bytes| PyBytes::new(py, &bytes)).collect()))
+        let gathered = self.with_member(py, |member| member.try_all_gather(bytes))?;
+        Ok(gathered.map(|gathered| gathered.into_iter().map(|bytes| PyBytes::new(py, &bytes)).collect()))
     }
 
     /// Sums `values` over all ranks. Returns false if the transaction was interrupted.
     fn sum_f32(&self, py: Python, mut values: PyReadwriteArray1<f32>) -> PyResult<bool> {
         let values = values.as_slice_mut()?;
-        self.with(py, |member| member.try_sum(values))
+        self.with_member(py, |member| member.try_sum(values))
     }
 
     /// Sums like `sum_f32`, in double precision.
     fn sum_f64(&self, py: Python, mut values: PyReadwriteArray1<f64>) -> PyResult<bool> {
         let values = values.as_slice_mut()?;
-        self.with(py, |member| member.try_sum(values))
+        self.with_member(py, |member| member.try_sum(values))
     }
 
     /// Sums like `sum_f32`, in the transfer format and with error feedback.
@@ -167,12 +176,12 @@ impl Member {
         mut residuals: PyReadwriteArray1<f32>,
     ) -> PyResult<bool> {
         let (values, residuals) = (values.as_slice_mut()?, residuals.as_slice_mut()?);
-        self.with(py, |member| member.try_sum_quantized(values, residuals))
+        self.with_member(py, |member| member.try_sum_quantized(values, residuals))
     }
 
     /// Ends the transaction. Returns false if all ranks must repeat it.
     fn commit(&self, py: Python) -> PyResult<bool> {
-        self.with(py, Replica::commit)
+        self.with_member(py, DataParallel::commit)
     }
 
     /// Replaces `gradient` by its mean over the samples of all ranks, and returns the total number of
@@ -185,13 +194,13 @@ impl Member {
         samples: f32,
     ) -> PyResult<f32> {
         let (parameters, gradient) = (parameters.as_slice_mut()?, gradient.as_slice_mut()?);
-        self.with(py, |member| member.gradients(parameters, gradient, samples))
+        self.with_member(py, |member| member.gradients(parameters, gradient, samples))
     }
 
     /// Completes a step after the optimizer has updated `parameters`.
     fn stepped(&self, py: Python, mut parameters: PyReadwriteArray1<f32>) -> PyResult<()> {
         let parameters = parameters.as_slice_mut()?;
-        self.with(py, |member| member.stepped(parameters))
+        self.with_member(py, |member| member.stepped(parameters))
     }
 
     /// Returns the mean of `parameters` over all ranks.
@@ -201,7 +210,7 @@ impl Member {
         mut parameters: PyReadwriteArray1<f32>,
     ) -> PyResult<Bound<'py, PyArray1<f32>>> {
         let parameters = parameters.as_slice_mut()?;
-        Ok(PyArray1::from_vec(py, self.with(py, |member| member.mean(parameters))?))
+        Ok(PyArray1::from_vec(py, self.with_member(py, |member| member.mean(parameters))?))
     }
 
     /// Disconnects without waiting. The other ranks treat this as a failure.
@@ -212,6 +221,6 @@ impl Member {
     /// Leaves the group gracefully.
     fn leave(&self, py: Python) -> PyResult<()> {
         let member = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        py.detach(|| member.map_or(Ok(()), Replica::leave)).map_err(raise)
+        py.detach(|| member.map_or(Ok(()), DataParallel::leave)).map_err(to_py_err)
     }
 }

@@ -6,7 +6,7 @@ use pyo3::exceptions::{PyKeyboardInterrupt, PyOSError, PyRuntimeError, PyValueEr
 
 /// Converts an error to `ValueError` for invalid settings and data, `OSError` for I/O errors,
 /// `KeyboardInterrupt` for an interrupted run, and `RuntimeError` otherwise.
-pub(crate) fn raise(error: Error) -> PyErr {
+pub(crate) fn to_py_err(error: Error) -> PyErr {
     let text = error.to_string();
     match (&error, error.status()) {
         (Error::Io { .. }, _) => PyOSError::new_err(text),

@@ -1,6 +1,6 @@
 //! Input data from Python, and their conversion to blocks.
 
-use crate::errors::raise;
+use crate::errors::to_py_err;
 use crate::options::with_flags;
 use crate::table::Table;
 use dunlin::data::{
@@ -53,9 +53,9 @@ pub(crate) enum LabelArray<'py> {
 }
 
 /// Data with optional labels and sample weights.
-pub(crate) type Labelled<'py> = (Input<'py>, Option<LabelArray<'py>>, Option<PyReadonlyArray1<'py, f64>>);
+pub(crate) type LabeledInput<'py> = (Input<'py>, Option<LabelArray<'py>>, Option<PyReadonlyArray1<'py, f64>>);
 
-/// The purpose of reading data. New data are read like the training data, using their schema.
+/// The purpose of reading data. New data are read with the shape, names and schema of the training data.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose<'a> {
     Training,
@@ -67,8 +67,8 @@ impl<'a> Purpose<'a> {
     fn reader(self, options: &'a ReadOptions) -> Reader<'a> {
         match self {
             Purpose::Training => Reader::new(options),
-            Purpose::Evaluation(like, schema) => Reader::new(options).for_evaluation(like, schema),
-            Purpose::Prediction(like, schema) => Reader::new(options).for_prediction(like, schema),
+            Purpose::Evaluation(reference, schema) => Reader::new(options).for_evaluation(reference, schema),
+            Purpose::Prediction(reference, schema) => Reader::new(options).for_prediction(reference, schema),
         }
     }
 }
@@ -82,7 +82,7 @@ pub(crate) struct Dataset {
 
 impl Dataset {
     /// Passes each warning of the reader to the Python function `warn`.
-    pub(crate) fn report(self, warn: &Bound<PyAny>) -> PyResult<Dataset> {
+    pub(crate) fn emit_warnings(self, warn: &Bound<PyAny>) -> PyResult<Dataset> {
         for message in &self.warnings {
             warn.call1((message,))?;
         }
@@ -93,13 +93,13 @@ impl Dataset {
 /// Reads data of any kind. Other Python threads can run in the meantime.
 pub(crate) fn read(
     py: Python,
-    input: &Labelled,
+    input: &LabeledInput,
     options: &ReadOptions,
     purpose: Purpose,
 ) -> PyResult<Dataset> {
     match &input.0 {
         Input::Files(files) => {
-            let loaded = py.detach(|| purpose.reader(options).read(files)).map_err(raise)?;
+            let loaded = py.detach(|| purpose.reader(options).read(files)).map_err(to_py_err)?;
             let name = files.replace('\n', ", ");
             let warnings = loaded.notes.warnings().iter().map(|text| format!("{name}: {text}")).collect();
             Ok(Dataset { data: loaded.data, schema: loaded.schema, warnings })
@@ -107,29 +107,29 @@ pub(crate) fn read(
         Input::Table(table) => read_table(py, table, options, purpose),
         Input::Arrays(arrays) => {
             let needs_labels = options.kind == Some(Kind::Labelled) && !options.any_labels;
-            let like = match purpose {
+            let reference = match purpose {
                 Purpose::Training => None,
                 Purpose::Evaluation(..) if needs_labels && input.1.is_none() => {
-                    return Err(raise(Error::Data(
+                    return Err(to_py_err(Error::Data(
                         "there are no labels to compare with; pass (X, y)".into(),
                     )));
                 }
-                Purpose::Evaluation(like, _) | Purpose::Prediction(like, _) => Some(like),
+                Purpose::Evaluation(reference, _) | Purpose::Prediction(reference, _) => Some(reference),
             };
-            let rows = from_arrays(py, arrays, input, options, like)?;
-            let data = py.detach(|| pair(rows, "X", &options.pairing, options.blocks, like.is_some()));
-            Ok(Dataset { data: data.map_err(raise)?, schema: Schema::default(), warnings: Vec::new() })
+            let rows = from_arrays(py, arrays, input, options, reference)?;
+            let data = py.detach(|| pair(rows, "X", &options.pairing, options.blocks, reference.is_some()));
+            Ok(Dataset { data: data.map_err(to_py_err)?, schema: Schema::default(), warnings: Vec::new() })
         }
     }
 }
 
 /// Passes an in-memory table through the reader for files.
 fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
-    let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(raise)?);
+    let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(to_py_err)?);
     let (training_label, schema) = match purpose {
         Purpose::Training => (None, None),
-        Purpose::Evaluation(like, schema) | Purpose::Prediction(like, schema) => {
-            (like.names.label.as_ref(), Some(schema))
+        Purpose::Evaluation(reference, schema) | Purpose::Prediction(reference, schema) => {
+            (reference.names.label.as_ref(), Some(schema))
         }
     };
     // The reader may infer the decimal separator of text, but not that of the numbers written here.
@@ -143,8 +143,8 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
     let (csv, lines) = table.to_csv(py, decimal_comma)?;
     let loaded =
         py.detach(|| purpose.reader(&options).read_frame(name, csv)).map_err(|error| match error {
-            Error::Data(message) | Error::Usage(message) => raise(Error::Data(lines.rewrite(&message))),
-            other => raise(other),
+            Error::Data(message) | Error::Usage(message) => to_py_err(Error::Data(lines.rewrite(&message))),
+            other => to_py_err(other),
         })?;
     let mut warnings = loaded.notes.warnings();
     let is_guess =
@@ -159,7 +159,7 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
         (Purpose::Prediction(..), _) => {
             let rows: usize = loaded.data.blocks.iter().map(Block::samples).sum();
             if rows + loaded.notes.left_out.len() != lines.rows() {
-                return Err(raise(Error::Data(format!(
+                return Err(to_py_err(Error::Data(format!(
                     "{name}: only {rows} of {} rows can be predicted; remove the empty rows",
                     lines.rows()
                 ))));
@@ -175,9 +175,9 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
 fn from_arrays(
     py: Python,
     arrays: &Arrays,
-    (_, label_array, weights): &Labelled,
+    (_, label_array, weights): &LabeledInput,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> PyResult<Data> {
     let integers: Vec<i64>;
     let labels = match label_array {
@@ -202,37 +202,37 @@ fn from_arrays(
         Some(weights) if options.kind == Some(Kind::Labelled) => labels.weighted(weights.as_slice()?),
         Some(_) => {
             let text = "this model does not support sample weights; remove them";
-            return Err(raise(Error::Data(text.into())));
+            return Err(to_py_err(Error::Data(text.into())));
         }
     };
     let converted = match arrays {
         Arrays::DenseF32(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
-            py.detach(|| Data::from_dense(values, columns, labels, options, like))
+            py.detach(|| Data::from_dense(values, columns, labels, options, reference))
         }
         Arrays::DenseF64(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
-            py.detach(|| Data::from_dense(values, columns, labels, options, like))
+            py.detach(|| Data::from_dense(values, columns, labels, options, reference))
         }
         Arrays::SparseF32(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
-            py.detach(|| sparse(parts, *width, labels, options, like))
+            py.detach(|| sparse(parts, *width, labels, options, reference))
         }
         Arrays::SparseF64(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
-            py.detach(|| sparse(parts, *width, labels, options, like))
+            py.detach(|| sparse(parts, *width, labels, options, reference))
         }
         Arrays::Ratings(users, items, ratings, rows, columns) => {
             let (users, items) = (users.as_slice()?.to_vec(), items.as_slice()?.to_vec());
             let ratings = Ratings { users, items, ratings: ratings.as_slice()?.to_vec() };
             let names = Names { rows: rows.clone(), columns: columns.clone(), ..Names::default() };
-            py.detach(|| Data::from_ratings(ratings, names, options, like))
+            py.detach(|| Data::from_ratings(ratings, names, options, reference))
         }
     };
-    let data = converted.map_err(raise)?;
+    let data = converted.map_err(to_py_err)?;
     match options.kind.filter(|kind| *kind != data.shape.kind) {
         None => Ok(data),
-        Some(kind) => Err(raise(Error::Data(format!(
+        Some(kind) => Err(to_py_err(Error::Data(format!(
             "the data are {}, but this model requires {}",
             describe_kind(data.shape.kind),
             describe_kind(kind)
@@ -245,12 +245,12 @@ fn sparse<T: Copy + Into<f64>>(
     width: usize,
     labels: Weighted,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> Result<Data> {
     let table = Csr::new(offsets, columns, values, width)?;
     match options.kind {
-        Some(Kind::Documents) => Data::from_counts(table, options, like),
-        _ => Data::from_csr(table, labels, options, like),
+        Some(Kind::Documents) => Data::from_counts(table, options, reference),
+        _ => Data::from_csr(table, labels, options, reference),
     }
 }
 

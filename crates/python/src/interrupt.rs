@@ -42,9 +42,9 @@ pub(crate) fn run_interruptibly<T: Send>(
                 raised = raised.and(Err(error));
             }
         }
-        let done = py.detach(|| worker.join());
+        let outcome = py.detach(|| worker.join());
         raised?;
-        done.map_err(|panic| std::panic::resume_unwind(panic))
+        outcome.map_err(|panic| std::panic::resume_unwind(panic))
     })
 }
 

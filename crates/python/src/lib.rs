@@ -19,7 +19,7 @@ use pyo3::prelude::pymodule;
 #[pymodule]
 mod _core {
     #[pymodule_export]
-    use crate::broadcast::{share, started};
+    use crate::broadcast::{broadcast_model, rank_and_world_size};
     #[pymodule_export]
     use crate::data_parallel::Member;
     #[pymodule_export]
@@ -29,7 +29,7 @@ mod _core {
     #[pymodule_export]
     use crate::recommend::find_ids;
     #[pymodule_export]
-    use crate::spot::{spot_lead, spot_work};
+    use crate::spot::{run_spot_leader, run_spot_worker};
     #[pymodule_export]
     use crate::train::{models, needs_labels, pack, train};
 

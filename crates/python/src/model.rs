@@ -1,7 +1,7 @@
 //! A trained model.
 
-use crate::errors::raise;
-use crate::input::{Input, Labelled, Purpose, read};
+use crate::errors::to_py_err;
+use crate::input::{Input, LabeledInput, Purpose, read};
 use crate::options::{Flags, with_flags};
 use crate::recommend::{Indices, Ranking, best_items, check_indices, to_arrays};
 use dunlin::data::{Contents, Data, ReadOptions};
@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 /// The contents of a pickled model: its files by name, and the run record.
-pub(crate) type Parts = (HashMap<String, Vec<u8>>, String);
+pub(crate) type Serialized = (HashMap<String, Vec<u8>>, String);
 
 /// A trained model and the JSON record of its training run.
 #[pyclass(frozen, module = "dunlin._core")]
@@ -46,18 +46,18 @@ impl Trained {
     }
 
     /// Returns the arguments for [`Trained::restore`].
-    pub(crate) fn parts(&self) -> PyResult<Parts> {
-        let files = self.saved.files().map_err(raise)?;
+    pub(crate) fn serialize(&self) -> PyResult<Serialized> {
+        let files = self.saved.files().map_err(to_py_err)?;
         Ok((files.into_iter().map(|(name, bytes)| (name.into(), bytes)).collect(), self.record.clone()))
     }
 
     /// Reads the pairs that a loaded model was trained on, as `dunlin eval` does.
-    fn read_fitted(&self, py: Python) -> PyResult<Data> {
-        let fitted = match &self.directory {
+    fn read_training_pairs(&self, py: Python) -> PyResult<Data> {
+        let pairs = match &self.directory {
             Some(directory) => py.detach(|| fitted_ratings(directory, &self.saved)),
             None => Err(Error::Usage("a pickled model does not contain them".into())),
         };
-        fitted.map_err(|error| {
+        pairs.map_err(|error| {
             PyValueError::new_err(format!(
                 "evaluation needs the training pairs: {error}; use Recommender.evaluate instead"
             ))
@@ -68,7 +68,7 @@ impl Trained {
         if let Some(model) = self.recommender.get() {
             return Ok(model);
         }
-        let model = Recommender::new(&self.saved).map_err(raise)?;
+        let model = Recommender::new(&self.saved).map_err(to_py_err)?;
         Ok(self.recommender.get_or_init(|| model))
     }
 }
@@ -76,7 +76,7 @@ impl Trained {
 /// Returns a model's `stored` reading options, adapted to `input` and overridden by `flags`.
 fn read_options(stored: ReadOptions, input: &Input, flags: &Flags) -> PyResult<ReadOptions> {
     let blocks = if matches!(input, Input::Arrays(_)) { 1 } else { stored.blocks };
-    with_flags(ReadOptions { blocks, ..stored }, flags).map_err(raise)
+    with_flags(ReadOptions { blocks, ..stored }, flags).map_err(to_py_err)
 }
 
 #[pymethods]
@@ -85,24 +85,24 @@ impl Trained {
     #[staticmethod]
     #[pyo3(signature = (path, record="{}"))]
     fn load(py: Python, path: PathBuf, record: &str) -> PyResult<Trained> {
-        let saved = py.detach(|| SavedModel::load(&path, MODELS)).map_err(raise)?;
+        let saved = py.detach(|| SavedModel::load(&path, MODELS)).map_err(to_py_err)?;
         Ok(Trained { directory: Some(path), ..Trained::new(saved, record.into()) })
     }
 
     fn save(&self, py: Python, path: PathBuf) -> PyResult<()> {
-        py.detach(|| self.saved.save(&path)).map_err(raise)
+        py.detach(|| self.saved.save(&path)).map_err(to_py_err)
     }
 
     /// Returns the function and arguments with which `pickle` restores the model.
-    fn __reduce__(slf: &Bound<'_, Self>) -> PyResult<(Py<PyAny>, Parts)> {
-        Ok((slf.get_type().getattr("restore")?.unbind(), slf.get().parts()?))
+    fn __reduce__(slf: &Bound<'_, Self>) -> PyResult<(Py<PyAny>, Serialized)> {
+        Ok((slf.get_type().getattr("restore")?.unbind(), slf.get().serialize()?))
     }
 
     #[staticmethod]
     pub(crate) fn restore(files: HashMap<String, Vec<u8>>, record: String) -> PyResult<Trained> {
         let missing = |name: &str| Error::Damaged(format!("the pickled model is missing {name}"));
         let find = |name: &str| -> Result<Vec<u8>> { files.get(name).cloned().ok_or_else(|| missing(name)) };
-        Ok(Trained::new(SavedModel::from_files("a pickled model", &find, MODELS).map_err(raise)?, record))
+        Ok(Trained::new(SavedModel::from_files("a pickled model", &find, MODELS).map_err(to_py_err)?, record))
     }
 
     /// Returns the name of the model.
@@ -170,7 +170,7 @@ impl Trained {
         })
     }
 
-    /// Returns a row of predictions for each input row, in double precision if the targets are too large for single.
+    /// Returns a row of predictions for each input row, in double precision if the targets are too large for single precision.
     fn predict<'py>(
         &self,
         py: Python<'py>,
@@ -179,9 +179,9 @@ impl Trained {
         warn: &Bound<PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let saved = &self.saved;
-        let (options, like) = (read_options(saved.prediction_options(), &input, &flags)?, saved.like());
-        let purpose = Purpose::Prediction(&like, saved.schema());
-        let data = read(py, &(input, None, None), &options, purpose)?.report(warn)?.data;
+        let (options, reference) = (read_options(saved.prediction_options(), &input, &flags)?, saved.like());
+        let purpose = Purpose::Prediction(&reference, saved.schema());
+        let data = read(py, &(input, None, None), &options, purpose)?.emit_warnings(warn)?.data;
         match saved.target_origin() == 0.0 {
             true => collect_rows(py, |out| saved.predict(&data, out)),
             false => collect_rows(py, |out| saved.predict_f64(&data, out)),
@@ -192,21 +192,22 @@ impl Trained {
     fn evaluate(
         &self,
         py: Python,
-        input: Labelled,
+        input: LabeledInput,
         flags: Flags,
         warn: &Bound<PyAny>,
     ) -> PyResult<HashMap<&'static str, f64>> {
-        let model = dunlin_models::find(&self.saved.card.model).map_err(raise)?;
+        let model = dunlin_models::find(&self.saved.card.model).map_err(to_py_err)?;
         let reread = (self.training_data.is_none() && model.details.measures_beside)
-            .then(|| self.read_fitted(py))
+            .then(|| self.read_training_pairs(py))
             .transpose()?;
         let training_data = self.training_data.as_ref().or(reread.as_ref());
-        let (options, like) =
+        let (options, reference) =
             (read_options(self.saved.evaluation_options(), &input.0, &flags)?, self.saved.like());
-        let like = training_data.unwrap_or(&like);
-        let data =
-            read(py, &input, &options, Purpose::Evaluation(like, self.saved.schema()))?.report(warn)?.data;
-        let metrics = py.detach(|| self.saved.evaluate_beside(&data, training_data)).map_err(raise)?;
+        let reference = training_data.unwrap_or(&reference);
+        let data = read(py, &input, &options, Purpose::Evaluation(reference, self.saved.schema()))?
+            .emit_warnings(warn)?
+            .data;
+        let metrics = py.detach(|| self.saved.evaluate_beside(&data, training_data)).map_err(to_py_err)?;
         Ok(metrics.into_iter().collect())
     }
 
@@ -217,7 +218,7 @@ impl Trained {
         run: PathBuf,
         source: Option<&str>,
     ) -> PyResult<(Indices<'py>, Indices<'py>)> {
-        let mut data = py.detach(|| training_ratings(&run, &self.saved, source)).map_err(raise)?;
+        let mut data = py.detach(|| training_ratings(&run, &self.saved, source)).map_err(to_py_err)?;
         let Some(Contents::Ratings(ratings)) = data.blocks.pop().map(|block| block.contents) else {
             return Err(PyValueError::new_err("seen: the data are not pairs of users and items"));
         };
@@ -271,14 +272,14 @@ fn collect_rows<T: numpy::Element + Copy>(
     py: Python<'_>,
     predict: impl FnOnce(&mut dyn FnMut(usize, &[T])) -> Result<()> + Send,
 ) -> PyResult<Bound<'_, PyAny>> {
-    let (mut all, mut rows) = (Vec::new(), 0);
+    let (mut output, mut rows) = (Vec::new(), 0);
     let mut append = |_: usize, values: &[T]| {
-        all.extend_from_slice(values);
+        output.extend_from_slice(values);
         rows += 1;
     };
-    py.detach(|| predict(&mut append)).map_err(raise)?;
-    let width = all.len() / rows.max(1);
-    Ok(PyArray1::from_vec(py, all).reshape([rows, width])?.into_any())
+    py.detach(|| predict(&mut append)).map_err(to_py_err)?;
+    let width = output.len() / rows.max(1);
+    Ok(PyArray1::from_vec(py, output).reshape([rows, width])?.into_any())
 }
 
 /// Copies `values` into a `rows` by `width` array, dropping the padding that extends each row to `stride`.
@@ -288,7 +289,7 @@ fn unpadded<'py, T: numpy::Element + Copy>(
     stride: usize,
     [rows, width]: [usize; 2],
 ) -> PyResult<Bound<'py, PyArray2<T>>> {
-    let mut all = Vec::with_capacity(rows * width);
-    values.chunks(stride.max(1)).take(rows).for_each(|row| all.extend_from_slice(&row[..width]));
-    PyArray1::from_vec(py, all).reshape([rows, width])
+    let mut output = Vec::with_capacity(rows * width);
+    values.chunks(stride.max(1)).take(rows).for_each(|row| output.extend_from_slice(&row[..width]));
+    PyArray1::from_vec(py, output).reshape([rows, width])
 }

@@ -17,10 +17,10 @@ pub(crate) type Ranking<'py> = (Indices<'py>, Bound<'py, PyArray1<f32>>);
 /// The number of users to rank between checks for Ctrl-C.
 const USERS_PER_BATCH: usize = 4096;
 
-/// Returns the index of each `wanted` ID among the `known` IDs, matching them as the file readers do.
+/// Returns the index of each ID in `queries` among the `known` IDs, matching them as the file readers do.
 #[pyfunction]
-pub(crate) fn find_ids(known: Vec<String>, wanted: Vec<String>) -> Vec<Option<u32>> {
-    Names { rows: known, ..Names::default() }.find_rows(wanted.iter().map(String::as_str))
+pub(crate) fn find_ids(known: Vec<String>, queries: Vec<String>) -> Vec<Option<u32>> {
+    Names { rows: known, ..Names::default() }.find_rows(queries.iter().map(String::as_str))
 }
 
 /// Returns the `n` best items of each user, concatenated. Seen items with a score of -inf pad the shorter lists.
@@ -37,25 +37,26 @@ pub(crate) fn best_items(
         Some([start, end, ..]) => items.get(*start as usize..*end as usize),
         _ => starts.is_empty().then_some(&[][..]),
     };
-    let mut all = Vec::new();
-    all.try_reserve_exact(users.len().saturating_mul(n))
+    let mut output = Vec::new();
+    output
+        .try_reserve_exact(users.len().saturating_mul(n))
         .map_err(|_| PyMemoryError::new_err(format!("n={n} items for each of {} users", users.len())))?;
     for users in users.chunks(USERS_PER_BATCH) {
         let seen: Option<Vec<&[u32]>> = users.iter().map(seen_by).collect();
         let seen =
             seen.ok_or_else(|| PyValueError::new_err("the stored seen items do not match the model"))?;
-        let append = |at: usize, best: Vec<Scored>| {
+        let append = |position: usize, best: Vec<Scored>| {
             let missing = n - best.len();
-            all.extend(best);
+            output.extend(best);
             if missing > 0 {
-                let padding = BTreeSet::from_iter(seen[at]).into_iter().take(missing);
-                all.extend(padding.map(|item| Scored { item: *item, score: f32::NEG_INFINITY }));
+                let padding = BTreeSet::from_iter(seen[position]).into_iter().take(missing);
+                output.extend(padding.map(|item| Scored { item: *item, score: f32::NEG_INFINITY }));
             }
         };
-        py.detach(|| model.best(&model.rows(users), n, |at| seen[at], append));
+        py.detach(|| model.best(&model.rows(users), n, |position| seen[position], append));
         py.check_signals()?;
     }
-    Ok(all)
+    Ok(output)
 }
 
 /// Converts scored items to arrays.

@@ -54,7 +54,9 @@ impl Values<'_> {
                 };
                 let fields: Vec<String> = values.iter().map(field).collect();
                 let write = move |row: usize, out: &mut Vec<u8>| {
-                    if let Some(field) = usize::try_from(indices[row]).ok().and_then(|at| fields.get(at)) {
+                    if let Some(field) =
+                        usize::try_from(indices[row]).ok().and_then(|index| fields.get(index))
+                    {
                         out.extend_from_slice(field.as_bytes());
                     }
                 };

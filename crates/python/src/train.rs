@@ -1,7 +1,7 @@
 //! In-process training, and serialization of training data for the CLI.
 
-use crate::errors::raise;
-use crate::input::{Dataset, Labelled, Purpose, read};
+use crate::errors::to_py_err;
+use crate::input::{Dataset, LabeledInput, Purpose, read};
 use crate::interrupt::run_interruptibly;
 use crate::model::Trained;
 use crate::options::{Flags, with_flags};
@@ -34,8 +34,9 @@ pub(crate) struct Options {
     validation: Option<f64>,
     patience: Option<String>,
     keep: Option<String>,
-    /// The column names; `classes` holds the class names.
+    /// The column names.
     columns: Vec<String>,
+    /// The class names.
     classes: Vec<String>,
     /// The column means of an array, if missing values in later data are to be imputed.
     means: Vec<f64>,
@@ -47,7 +48,7 @@ pub(crate) struct Options {
 
 impl Options {
     /// Builds and validates a run with the given number of workers.
-    fn run(&self, model: &Model, workers: usize) -> Result<Run> {
+    fn to_run(&self, model: &Model, workers: usize) -> Result<Run> {
         if workers == 0 || self.lanes == Some(0) {
             return Err(Error::Usage("workers and lanes must each be at least 1".into()));
         }
@@ -112,23 +113,23 @@ struct Prepared {
 fn prepare(
     py: Python,
     (model, options, may_use_one_worker): (&Model, &Options, bool),
-    train: &Labelled,
+    train: &LabeledInput,
     test: Option<Bound<PyAny>>,
 ) -> PyResult<(Run, Prepared)> {
-    let mut run = options.run(model, options.workers).map_err(raise)?;
-    if may_use_one_worker && !model.gains_from_workers(&run.settings, None).map_err(raise)? {
-        run = options.run(model, 1).map_err(raise)?;
+    let mut run = options.to_run(model, options.workers).map_err(to_py_err)?;
+    if may_use_one_worker && !model.gains_from_workers(&run.settings, None).map_err(to_py_err)? {
+        run = options.to_run(model, 1).map_err(to_py_err)?;
     }
     let mut dataset = read(py, train, &run.read, Purpose::Training)?;
     if may_use_one_worker
         && run.workers > 1
-        && !model.gains_from_workers(&run.settings, Some(&dataset.data.shape)).map_err(raise)?
+        && !model.gains_from_workers(&run.settings, Some(&dataset.data.shape)).map_err(to_py_err)?
     {
-        run = options.run(model, 1).map_err(raise)?;
+        run = options.to_run(model, 1).map_err(to_py_err)?;
         dataset = read(py, train, &run.read, Purpose::Training)?; // The number of blocks has changed.
     }
     let warn = options.warn.bind(py);
-    let Dataset { data: mut train_data, schema, .. } = dataset.report(warn)?;
+    let Dataset { data: mut train_data, schema, .. } = dataset.emit_warnings(warn)?;
     if !options.columns.is_empty() {
         train_data.names.columns = options.columns.clone();
     }
@@ -140,7 +141,7 @@ fn prepare(
     names.means.extend(options.means.iter().zip(origins).map(|(mean, origin)| (mean - origin) as f32));
     let mut validation = None;
     if let Some(split) = run.held_out() {
-        let (rest, held_out) = py.detach(|| hold_out(train_data, split, &run.read)).map_err(raise)?;
+        let (rest, held_out) = py.detach(|| hold_out(train_data, split, &run.read)).map_err(to_py_err)?;
         (train_data, validation) = (rest, Some(held_out));
     }
     let read_test = |mut test: Bound<PyAny>| -> PyResult<Data> {
@@ -149,24 +150,24 @@ fn prepare(
             test = test.call1((&names.rows, &names.columns, &names.classes))?;
         }
         let purpose = Purpose::Evaluation(&train_data, &schema);
-        Ok(read(py, &test.extract()?, &run.read, purpose)?.report(warn)?.data)
+        Ok(read(py, &test.extract()?, &run.read, purpose)?.emit_warnings(warn)?.data)
     };
     let test = test.map(read_test).transpose()?;
     Ok((run, Prepared { train: train_data, schema, test, validation }))
 }
 
-/// Trains a model. `watch` receives each evaluation as JSON and can stop training by returning a truthy
+/// Trains a model. `callback` receives each evaluation as JSON and can stop training by returning a truthy
 /// value.
 #[pyfunction]
-#[pyo3(signature = (options, train, test=None, watch=None))]
+#[pyo3(signature = (options, train, test=None, callback=None))]
 pub(crate) fn train(
     py: Python,
     options: Options,
-    train: Labelled,
+    train: LabeledInput,
     test: Option<Bound<PyAny>>,
-    watch: Option<Py<PyAny>>,
+    callback: Option<Py<PyAny>>,
 ) -> PyResult<Trained> {
-    let model = dunlin_models::find(&options.model).map_err(raise)?;
+    let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
     let (run, data) = prepare(py, (model, &options, options.may_use_one_worker()), &train, test)?;
     let training_data = model.details.measures_beside.then(|| data.train.clone());
     let (stop, mut callback_error, mut history) = (StopToken::default(), None, Vec::new());
@@ -175,7 +176,7 @@ pub(crate) fn train(
         .with_schema(data.schema)
         .stopped_by(&stop);
     let source = match data.validation {
-        Some(held_out) => source.validated_on(held_out).map_err(raise)?,
+        Some(held_out) => source.validated_on(held_out).map_err(to_py_err)?,
         None => source,
     };
     let mut warnings = Vec::new();
@@ -185,8 +186,8 @@ pub(crate) fn train(
         }
         let Event::Evaluated { seconds, epochs, metrics, .. } = event else { return };
         let entry = json!({ "epochs": epochs, "seconds": seconds, "metrics": metrics });
-        if let Some(watch) = watch.as_ref().filter(|_| callback_error.is_none()) {
-            match Python::attach(|py| watch.call1(py, (entry.to_string(),))?.is_truthy(py)) {
+        if let Some(callback) = callback.as_ref().filter(|_| callback_error.is_none()) {
+            match Python::attach(|py| callback.call1(py, (entry.to_string(),))?.is_truthy(py)) {
                 Ok(false) => {}
                 Ok(true) => stop.stop(),
                 Err(error) => {
@@ -202,7 +203,7 @@ pub(crate) fn train(
     if let Some(error) = callback_error {
         return Err(error);
     }
-    let (outcome, saved) = fitted.map_err(raise)?;
+    let (outcome, saved) = fitted.map_err(to_py_err)?;
     let record = json!({
         "outcome": outcome, "history": history, "workers": run.workers, "lanes": run.lanes, "warnings": warnings,
     });
@@ -215,14 +216,14 @@ pub(crate) fn train(
 pub(crate) fn pack(
     py: Python,
     options: Options,
-    train: Labelled,
+    train: LabeledInput,
     test: Option<Bound<PyAny>>,
     path: PathBuf,
 ) -> PyResult<()> {
-    let model = dunlin_models::find(&options.model).map_err(raise)?;
+    let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
     let (_, data) = prepare(py, (model, &options, false), &train, test)?;
     py.detach(|| Source::pack_with_schema(data.train, [data.test, data.validation], &data.schema, &path))
-        .map_err(raise)
+        .map_err(to_py_err)
 }
 
 /// Returns the name, description and kind of data of every model.
@@ -239,7 +240,7 @@ pub(crate) fn models() -> Vec<(&'static str, &'static str, &'static str)> {
 /// Returns whether a model learns from the labels of rows.
 #[pyfunction]
 pub(crate) fn needs_labels(model: &str) -> PyResult<bool> {
-    let model = dunlin_models::find(model).map_err(raise)?;
-    let options = model.reading(&(model.defaults)(), ReadOptions::default()).map_err(raise)?;
+    let model = dunlin_models::find(model).map_err(to_py_err)?;
+    let options = model.reading(&(model.defaults)(), ReadOptions::default()).map_err(to_py_err)?;
     Ok(model.data == Kind::Labelled && !options.any_labels)
 }

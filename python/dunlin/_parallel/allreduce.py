@@ -114,7 +114,7 @@ class AllReduce(Strategy):
             return
         if not self._order and slot in self._earlier_orders and self.group.error is None:
             order = self._earlier_orders[slot]
-            if self.group.member.goes_ahead(sum(each.parameter.numel() for each in order)):
+            if self.group.member.can_overlap(sum(each.parameter.numel() for each in order)):
                 self._overlap = Overlap(self.group, order)
         self._order.append(slot)
         if self._overlap is not None:

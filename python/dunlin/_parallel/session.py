@@ -53,7 +53,7 @@ class Session:
         self.sampler = Sampler(group.rank, group.members_at_step if options.splits_batches else group.members)
         kind = AllReduce if options.strategy == "allreduce" else averaging.Averaging
         self._strategy = kind(group, self.replica, self.sampler, options)
-        if (data := group.member.told()) is not None:
+        if (data := group.member.take_received_state()) is not None:
             self._snapshot = loads(data)
             if self._snapshot["ordinal"] != group.ordinal:
                 group.fail("joining late is unsupported once the other processes have left and joined again")

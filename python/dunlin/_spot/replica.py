@@ -1,4 +1,4 @@
-"""One process's copy of the model. It implements the `Network` trait of `crates/pipeline`."""
+"""One process's copy of the model. It implements the `LayeredModel` trait of `crates/pipeline`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -52,12 +52,12 @@ class Replica:
         self._model, self._schedule, self._clip, self._identity = model, schedule, clip, identity
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
-        # Recorded now, because `keep` empties parameters.
+        # Recorded now, because `retain_layers` empties parameters.
         self._shapes = [{name: tuple(each.shape) for name, each in layer.named_parameters()} for layer in model.layers]
         self._optimizers: dict[int, Optimizer] = {}
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []
-        # The results of `review`, for `settle`.
+        # The results of `review`, for `prepare_update`.
         self._scale = 1.0
         self._new_buffers: dict[int, dict[str, Tensor]] = {}
 
@@ -133,24 +133,24 @@ class Replica:
             self._new_buffers[index] = buffers.average(self._model.layers[index], results)
         return outcome
 
-    def settle(self, _step: int, gradient: Floats) -> Bytes:
+    def prepare_update(self, _step: int, gradient: Floats) -> Bytes:
         """Returns what every stage needs for its update: the scale, tied or hooked gradients, and new buffers."""
         tied, scale = self._layout.finish(gradient, self._scale), self._scale
         if self._clip is not None:
             scale *= min(1.0, self._clip / (scale * self._layout.norm(gradient) + 1e-6))
         return pack([float(scale), tied, self._new_buffers])
 
-    def assign(self, first: int, last: int, gradient: Floats, settled: Bytes) -> None:
+    def assign(self, first: int, last: int, gradient: Floats, shared_update: Bytes) -> None:
         """Leaves gradients and buffers as a forward and backward pass over the global batch would."""
-        scale, tied, new_buffers = unpack(settled)
+        scale, tied, new_buffers = unpack(shared_update)
         self._layout.assign(first, last, gradient, tied, scale)
         for index in range(first, last):
             for name, value in new_buffers.get(index, {}).items():
                 buffers.overwrite(self._model.layers[index].get_buffer(name), value)
 
-    def apply(self, step: int, first: int, last: int, gradient: Floats, settled: Bytes) -> None:
+    def apply(self, step: int, first: int, last: int, gradient: Floats, shared_update: Bytes) -> None:
         """Updates a range of layers with their part of the gradient."""
-        self.assign(first, last, gradient, settled)
+        self.assign(first, last, gradient, shared_update)
         for index in range(first, last):
             if self._model.parameters[index]:
                 optimizer = self._optimizer(index)
@@ -200,7 +200,7 @@ class Replica:
             for group, current in zip(optimizer.param_groups, settings, strict=True):
                 group.update(current)
 
-    def keep(self, first: int, last: int) -> None:
+    def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""
         self._in_flight.clear()
         needed = {each for layer in self._model.layers[first:last] for each in layer.parameters()}

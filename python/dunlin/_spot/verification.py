@@ -271,7 +271,7 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
                 gradient += np.concatenate(replica.backward((0, lane, share), 0, len(model), None)[1])
                 reports.append(replica.lane_report())
             outcome = replica.review(reports)
-        replica.assign(0, len(model), gradient, replica.settle(0, gradient))
+        replica.assign(0, len(model), gradient, replica.prepare_update(0, gradient))
         return _Step(loss * outcome, _gradients(model), _buffers(model))
 
 
