@@ -1,6 +1,6 @@
-"""Runs functions as the ranks of a job. Processes are forked from a server that imports PyTorch once."""
+"""Runs functions as the ranks of a job. Also holds the models and data that the tests of `dunlin.join` share."""
 
-import multiprocessing
+import errno
 import os
 import signal
 import socket
@@ -11,6 +11,8 @@ from contextlib import nullcontext
 from multiprocessing.connection import wait
 from pathlib import Path
 
+import fork_server
+import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -20,8 +22,6 @@ TIMEOUT = 600
 #: A rank 0 that listens here appears to be on another host, because the others connect from 127.0.0.1.
 REMOTE = "127.0.0.2"
 
-CONTEXT = multiprocessing.get_context("forkserver")
-CONTEXT.set_forkserver_preload(["torch", "torch._dynamo", "dunlin._parallel.loader", "pytest"])
 
 
 class Failure(str):
@@ -29,25 +29,22 @@ class Failure(str):
 
 
 def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fail=False):
-    """Return the result of `function(*args)` on each rank. `replace` restarts killed ranks; others give ``None``."""
-    with socket.create_server((address, 0)) as first, socket.create_server((address, 0)) as second:
-        ports = sorted(each.getsockname()[1] for each in (first, second))
+    """Return the result of `function(*args)` on each rank. A killed rank gives ``None``, unless `replace` is set."""
+    ports = _free_ports(address)
     environment = {
         "MASTER_ADDR": address,
         "MASTER_PORT": str(ports[0]),
         "DUNLIN_PORT": str(ports[1]),
         "WORLD_SIZE": str(ranks),
         "DUNLIN_TOKEN": "a token of 16 characters",
-        "GLOO_SOCKET_IFNAME": "lo",
+        "GLOO_SOCKET_IFNAME": fork_server.LOOPBACK,
     }
     with tempfile.TemporaryDirectory() as directory:
         paths = [Path(directory, str(rank)) for rank in range(ranks)]
         running = {}
 
         def start(rank):
-            own = {**environment, "RANK": str(rank)}
-            process = CONTEXT.Process(target=_run_rank, args=(function, args, own, paths[rank]))
-            process.start()
+            process = fork_server.start(_run_rank, function, args, {**environment, "RANK": str(rank)}, paths[rank])
             running[process.sentinel] = (rank, process)
 
         try:
@@ -57,16 +54,25 @@ def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fai
                 ended = wait(list(running), TIMEOUT)
                 assert ended, f"timed out; finished ranks: {[_result(path) for path in paths]}"
                 rank, process = running.pop(ended[0])
-                process.join()
-                result = _result(paths[rank])
+                exit_code, result = fork_server.exit_code(process), _result(paths[rank])
                 assert may_fail or not isinstance(result, Failure), f"rank {rank}: {result}"
-                assert process.exitcode in (0, -signal.SIGKILL)
-                if replace and process.exitcode:
+                assert exit_code in (0, -signal.SIGKILL)
+                if replace and exit_code:
                     start(rank)
         finally:
             for _, process in running.values():
                 process.kill()
         return [_result(path) for path in paths]
+
+
+def _free_ports(address):
+    try:
+        with socket.create_server((address, 0)) as first, socket.create_server((address, 0)) as second:
+            return sorted(server.getsockname()[1] for server in (first, second))
+    except OSError as error:
+        if address == REMOTE and error.errno == errno.EADDRNOTAVAIL:
+            pytest.skip(f"{address} is not a loopback address (macOS: sudo ifconfig lo0 alias {address})")
+        raise
 
 
 def _result(path):
@@ -75,8 +81,6 @@ def _result(path):
 
 def _run_rank(function, args, environment, path):
     os.environ.update(environment)
-    multiprocessing.set_start_method("fork", force=True)  # For DataLoader workers, as in a script.
-    torch.set_num_threads(1)
     try:
         result = function(*args)
     except Exception:

@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 import torch
 from dunlin import spot
+from fork_server import forking_python
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -69,10 +69,10 @@ def assert_matches_plain(make):
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=1e-5, atol=1e-5)
 
 
-def launch(script, *arguments, workers=0, status=0):
-    """Runs a script alone, or under `dunlin spot run`."""
+def launch(script, *arguments, workers=0, status=0, python=None):
+    """Runs a script alone, or under `dunlin spot run`. The default interpreter is `forking_python`."""
     launcher = ["dunlin", "spot", "run", "--workers", workers, "--"] if workers else []
-    command = [str(word) for word in [*launcher, sys.executable, script, *arguments]]
+    command = [str(argument) for argument in [*launcher, python or forking_python(), script, *arguments]]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == status, done.stderr

@@ -2,11 +2,11 @@
 
 import os
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from fork_server import LOOPBACK, forking_python
 
 DIRECTORY = Path(__file__).parents[4] / "shared/inputs/torch"
 #: Scripts that sleep for more than two minutes. They start first and run beside the others.
@@ -19,10 +19,8 @@ if not DIRECTORY.is_dir():
 
 
 def run_script(script, directory):
-    # The scripts run in another directory, and nothing may be written beside them.
-    path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path)
-    environment = {**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    command = [sys.executable, DIRECTORY / script]
+    environment = {**os.environ, "GLOO_SOCKET_IFNAME": LOOPBACK}
+    command = [forking_python(), DIRECTORY / script]
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=600)
 
 
@@ -30,6 +28,7 @@ def run_script(script, directory):
 def runs(request, tmp_path_factory):
     """Start the scripts of the selected tests, and return a future for each."""
     scripts = [item.callspec.params["script"] for item in request.session.items if item.path == request.path]
+    forking_python()  # Start the server before the threads need it.
     sleeping, busy = ThreadPoolExecutor(len(SLEEPING)), ThreadPoolExecutor(CONCURRENCY)
     yield {
         script: (sleeping if script in SLEEPING else busy).submit(run_script, script, tmp_path_factory.mktemp("script"))

@@ -1,5 +1,6 @@
 """`spot.train` gives the losses and the model that plain PyTorch gives on the same global batches."""
 
+import sys
 from dataclasses import replace
 
 import pytest
@@ -28,7 +29,9 @@ def test_losses_are_normalized_over_the_global_batch(seed, loss):
 
 @pytest.mark.parametrize(("seed", "loss", "stages"), [(1, "two_heads", 1), (3, "contrastive", 2)])
 def test_workers_are_bitwise_identical_to_one_process(seed, loss, stages, tmp_path):
-    launch(spot_programs.__file__, seed, loss, stages, tmp_path, workers=2)
+    # Data-parallel replicas run in real interpreters, each with its own hash seed and memory layout.
+    python = sys.executable if stages == 1 else None
+    launch(spot_programs.__file__, seed, loss, stages, tmp_path, workers=2, python=python)
     program = random_program(seed, loss)
     expected = [program.train(), program.model.state_dict()]
     torch.testing.assert_close(torch.load(tmp_path / "result.pt"), expected, rtol=0, atol=0)
