@@ -133,8 +133,8 @@ def gan_with_gradient_penalty(flock, generator, optimizer, batches):
     for points, _, _ in batches:
         real, fake = points[:, :3].clone().requires_grad_(), generator(points)
         critic.zero_grad()
-        (slope,) = torch.autograd.grad(critic(real).sum(), real, create_graph=True)
-        (softplus(-critic(real)).mean() + slope.square().mean()).backward()
+        (input_gradient,) = torch.autograd.grad(critic(real).sum(), real, create_graph=True)
+        (softplus(-critic(real)).mean() + input_gradient.square().mean()).backward()
         softplus(critic(fake.detach())).mean().backward()
         critic_optimizer.step()
         generator.zero_grad()
@@ -286,9 +286,9 @@ def summed_losses(flock, model, optimizer, batches):
 def test_losses_of_differently_split_batches_count_equally():
     model, data = mlp(), classification(55)
     optimizer = sgd(model)
-    for cuts in ([0, 6, 12], [12, 18, 24, 30, 36], [36, 42, 48, 51, 55]):
+    for offsets in ([0, 6, 12], [12, 18, 24, 30, 36], [36, 42, 48, 51, 55]):
         optimizer.zero_grad()
-        for start, end in pairwise(cuts):
+        for start, end in pairwise(offsets):
             points, labels, _ = data[start:end]
             (cross_entropy(model(points), labels) / 2).backward()
         optimizer.step()
@@ -300,6 +300,7 @@ def wide_model(is_irregular):
 
     overlapped, original = [], Reduction.__init__
     Reduction.__init__ = lambda *args: overlapped.append(bool(args[-1])) or original(*args)
+    torch.manual_seed(0)  # These layers are created before `mlp` sets its seed.
     model = mlp(nn.Linear(600, 600), nn.Tanh(), nn.Linear(600, 600), width=600)
     optimizer = sgd(model)
     flock = dunlin.join(model, optimizer)
@@ -318,7 +319,7 @@ def wide_model(is_irregular):
 
 
 @pytest.mark.parametrize("is_irregular", [False, True])
-def test_overlap_between_hosts_changes_no_bit(is_irregular):
+def test_overlap_between_hosts_is_bitwise_identical(is_irregular):
     local, remote = launch(wide_model, is_irregular), launch(wide_model, is_irregular, address=REMOTE)
     assert_identical([state for state, _ in local + remote])
     assert not any(local[0][1])
@@ -483,7 +484,7 @@ def test_a_list_of_optimizers_is_rejected():
         dunlin.join(model, [sgd(model)])
 
 
-def run_manual():
+def run_guide_examples():
     page = (Path(__file__).parents[3] / "docs/guides/pytorch.md").read_text()
     section, _ = page.split("## Pipeline-parallel training")
     names = {}
@@ -492,6 +493,6 @@ def run_manual():
     return names["model"].state_dict()
 
 
-def test_the_examples_of_the_manual_run(tmp_path, monkeypatch):
+def test_the_examples_of_the_guide_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert_identical(launch(run_manual))
+    assert_identical(launch(run_guide_examples))
