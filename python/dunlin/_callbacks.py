@@ -63,7 +63,7 @@ class TensorBoard:
         self._write(evaluation["metrics"], evaluation["epochs"])
 
 
-def _writer(folder: str) -> Callable[[dict[str, float], int], None]:
+def _writer(directory: str) -> Callable[[dict[str, float], int], None]:
     """Returns a function that logs the metrics of an epoch, using `tensorboard` or else `tensorboardX`.
 
     PyTorch's writer is not an alternative, because it also requires `tensorboard`.
@@ -73,8 +73,8 @@ def _writer(folder: str) -> Callable[[dict[str, float], int], None]:
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
     except ImportError:
-        return _tensorboardx_writer(folder)
-    events = EventFileWriter(folder)
+        return _tensorboardx_writer(directory)
+    events = EventFileWriter(directory)
 
     def write(metrics: dict[str, float], epochs: int) -> None:
         values = [Summary.Value(tag=name, simple_value=value) for name, value in metrics.items()]
@@ -84,13 +84,13 @@ def _writer(folder: str) -> Callable[[dict[str, float], int], None]:
     return write
 
 
-def _tensorboardx_writer(folder: str) -> Callable[[dict[str, float], int], None]:
+def _tensorboardx_writer(directory: str) -> Callable[[dict[str, float], int], None]:
     try:
         from tensorboardX import SummaryWriter
     except ImportError:
         text = "dunlin.TensorBoard requires tensorboard or tensorboardX; run pip install tensorboard"
         raise ImportError(text) from None
-    writer = SummaryWriter(folder, flush_secs=1)
+    writer = SummaryWriter(directory, flush_secs=1)
 
     def write(metrics: dict[str, float], epochs: int) -> None:
         for name, value in metrics.items():

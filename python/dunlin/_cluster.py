@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from ._core import LabeledInput, TestData
 #: A function that receives each evaluation as JSON and returns true to stop training.
-Watch = Callable[[str], bool]
+JsonCallback = Callable[[str], bool]
 
 #: Makes a rank use the training data of rank 0.
 _USE_RANK_0_DATA = "--train=as-rank-0"
@@ -46,7 +46,10 @@ class Cluster:
 
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        """Yields the command and environment variables that run `dunlin` with the arguments `words` on all ranks."""
+        """Yields the command and environment variables that run `dunlin` on all ranks.
+
+        `words` are the command-line arguments, and `folder` is a temporary directory.
+        """
         raise NotImplementedError
 
     def again(self) -> Cluster:
@@ -54,7 +57,12 @@ class Cluster:
         return self
 
     def fit(
-        self, options: _core.Options, train: LabeledInput, test: TestData | None, watch: Watch | None, verbose: bool
+        self,
+        options: _core.Options,
+        train: LabeledInput,
+        test: TestData | None,
+        watch: JsonCallback | None,
+        verbose: bool,
     ) -> _core.Trained:
         """Trains on this cluster, like `_core.train`."""
         from . import _subprocess  # Imported lazily, because it is slow to import and rarely needed.
@@ -193,7 +201,12 @@ class _Env(Cluster):
         return _Processes(self.workers, None, False)  # The other ranks have already exited.
 
     def fit(
-        self, options: _core.Options, train: LabeledInput, test: TestData | None, watch: Watch | None, verbose: bool
+        self,
+        options: _core.Options,
+        train: LabeledInput,
+        test: TestData | None,
+        watch: JsonCallback | None,
+        verbose: bool,
     ) -> _core.Trained:
         if self._rank == 0:
             try:
@@ -216,10 +229,10 @@ class _Env(Cluster):
         run.wait(None)
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
-        shared = _core.broadcast_model(None, _RECEIVE_TIMEOUT)
-        if shared is None:
+        received = _core.broadcast_model(None, _RECEIVE_TIMEOUT)
+        if received is None:
             raise KeyboardInterrupt("the run was interrupted; see the output of rank 0 for the reason")
-        return shared
+        return received
 
 
 def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
@@ -233,11 +246,11 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
     out, resume
         As for `processes`; the directory is on the machine of rank 0.
     """
-    started = _core.rank_and_world_size()
-    if started is None:
+    launch = _core.rank_and_world_size()
+    if launch is None:
         text = "set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT, or start it with torchrun, srun or mpirun"
         raise ValueError(f"from_env: this process was not started by a launcher; {text}")
-    return _Env(*started, out, resume)
+    return _Env(*launch, out, resume)
 
 
 class _Ray(Cluster):
@@ -253,11 +266,11 @@ class _Ray(Cluster):
         with socket.create_server((address, 0)) as server:
             port = server.getsockname()[1]
         variables = {"WORLD_SIZE": str(self.workers), "MASTER_ADDR": address, "MASTER_PORT": str(port), **_token()}
-        spread = ray.remote(num_cpus=1, max_retries=3, scheduling_strategy="SPREAD")
-        ray.get(spread(_find_cli).remote())  # Fails early if the package is not installed there.
+        as_task = ray.remote(num_cpus=1, max_retries=3, scheduling_strategy="SPREAD")
+        ray.get(as_task(_find_cli).remote())  # Fails early if the package is not installed there.
         remote_arguments = ["train", words[1], _USE_RANK_0_DATA, "--cluster=env", "--quiet"]
         ranks = [
-            spread(_run_rank).remote(remote_arguments, {**variables, "RANK": str(rank)})
+            as_task(_run_rank).remote(remote_arguments, {**variables, "RANK": str(rank)})
             for rank in range(1, self.workers)
         ]
         try:

@@ -86,16 +86,18 @@ class Reader:
         self.ids = (Ids.parse(rows), Ids.parse(columns)) if self.kind == "ratings" else None
         self.columns, self.classes = columns, classes
 
-    def training_data(self, data: Any, flags: _core.Flags, needs_labels: bool) -> tuple[_core.LabeledInput, _core.Flags]:
+    def training_data(
+        self, data: Any, flags: _core.Flags, needs_labels: bool
+    ) -> tuple[_core.LabeledInput, _core.Flags]:
         """Converts training data. Also returns `flags` with the defaults for in-memory tables added."""
-        if (direct := self._direct(data, flags, needs_labels)) is not None:
+        if (converted := self._convert_without_parsing(data, flags, needs_labels)) is not None:
             if self.kind != "ratings":
                 rows, labels, _ = _split(data)
                 self.columns = column_names(rows)
                 self.label_name = name if isinstance(name := getattr(labels, "name", None), str) else None
             if self.kind == "features" and self.columns:
-                flags = {**flags, "missing": ["mean"]}  # For gaps in later tables.
-            return direct, flags
+                flags = {**flags, "missing": ["mean"]}  # For missing values in later tables.
+            return converted, flags
         columns, roles = self._columns(data, flags)
         flags = {**flags, **roles}
         if self.kind == "features":
@@ -104,8 +106,8 @@ class Reader:
 
     def test_data(self, data: Any, flags: _core.Flags, needs_labels: bool, name: str) -> _core.LabeledInput:
         """Converts data to evaluate on, which messages call `name`."""
-        if (direct := self._direct(data, flags, needs_labels)) is not None:
-            return direct
+        if (converted := self._convert_without_parsing(data, flags, needs_labels)) is not None:
+            return converted
         columns, roles = self._columns(data, flags)
         if "label" not in flags and self.label_name in column_names(data):
             roles["label"] = [str(self.label_name)]
@@ -127,7 +129,7 @@ class Reader:
                 raise ValueError("expected (users, items), a table or a file as the input of a recommender")
         return self.test_data(data, flags, False, "data")[0]
 
-    def _direct(self, data: Any, flags: _core.Flags, needs_labels: bool) -> _core.LabeledInput | None:
+    def _convert_without_parsing(self, data: Any, flags: _core.Flags, needs_labels: bool) -> _core.LabeledInput | None:
         """Converts files and numeric data; returns `None` for a table that needs the table reader."""
         if (files := file_list(data)) is not None:
             return files, None, None
@@ -212,11 +214,11 @@ class Reader:
             for column in without("label", "weight", "ignore", "numeric", "categorical")
             if column.is_categorical and ("label" in flags or column is not columns[-1])
         ]
-        gaps = [column.name for column in without("ignore") if len(column.missing_rows())]
-        if gaps and "missing" not in flags:
-            more = f" and {len(gaps) - 10} more" if len(gaps) > 10 else ""
+        incomplete = [column.name for column in without("ignore") if len(column.missing_rows())]
+        if incomplete and "missing" not in flags:
+            more = f" and {len(incomplete) - 10} more" if len(incomplete) > 10 else ""
             warn(
-                f"train: missing values in {', '.join(map(literal, gaps[:10]))}{more} are imputed; "
+                f"train: missing values in {', '.join(map(literal, incomplete[:10]))}{more} are imputed; "
                 'missing="mean" confirms this, and missing="drop" skips such rows'
             )
         categorical = list(dict.fromkeys(["auto", *flags.get("categorical", []), *declared]))
@@ -232,10 +234,10 @@ class Reader:
             self.classes = [] if values.dtype.kind in "biuf" else sorted(set(map(str, column.distinct or ())))
         if self.classes:
             texts = values if column.distinct is None else list(map(str, column.distinct))
-            numbers = Ids(np.array(self.classes)).numbers(texts).astype(np.int64)
+            indices = Ids(np.array(self.classes)).indices(texts).astype(np.int64)
             # Numbers that name no class are class indices.
-            if values.dtype.kind not in "biuf" or (numbers != UNKNOWN).any():
-                values = np.where(numbers == UNKNOWN, -1, numbers)
+            if values.dtype.kind not in "biuf" or (indices != UNKNOWN).any():
+                values = np.where(indices == UNKNOWN, -1, indices)
         try:
             values = values.astype(np.int64 if values.dtype.kind in "biu" else np.float64)
         except (TypeError, ValueError) as error:
@@ -247,8 +249,8 @@ class Reader:
         scores = np.ascontiguousarray(values, dtype=np.float32).ravel()
         if self.ids is not None:
             rows, columns = self.ids
-            return rows.numbers_or_warn(users, "user"), columns.numbers_or_warn(items, "item"), scores, [], []
-        (rows, user), (columns, item) = Ids.of(users, "user"), Ids.of(items, "item")
+            return rows.indices_or_warn(users, "user"), columns.indices_or_warn(items, "item"), scores, [], []
+        (rows, user), (columns, item) = Ids.factorize(users, "user"), Ids.factorize(items, "item")
         self.ids = rows, columns
         return user, item, scores, rows.names(), columns.names()
 
@@ -269,11 +271,11 @@ class Reader:
             int(k) if isinstance(k, integer_like) and k == int(k) else k: weight for k, weight in weights.items()
         }
         texts = {value: to_text(value) for value in self.label_values}
-        numbers = {label: number for number, label in enumerate(self.classes or [])}
+        indices = {label: index for index, label in enumerate(self.classes or [])}
         for name in weights:
-            if numbers and str(name) not in numbers:
-                raise ValueError(f"class_weight: unknown class {name} (available: {', '.join(numbers)})")
-        return ",".join(f"{numbers.get(str(name), texts.get(name, name))}={weight}" for name, weight in weights.items())
+            if indices and str(name) not in indices:
+                raise ValueError(f"class_weight: unknown class {name} (available: {', '.join(indices)})")
+        return ",".join(f"{indices.get(str(name), texts.get(name, name))}={weight}" for name, weight in weights.items())
 
 
 def column_means(rows: _core.Input, flags: _core.Flags) -> list[float]:

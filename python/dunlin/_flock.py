@@ -76,7 +76,7 @@ def join(
 
 
 class Flock:
-    """One process's handle on the group that trains a model; see `join`."""
+    """One process's handle on the data-parallel process group that trains a model; see `join`."""
 
     def __init__(
         self,

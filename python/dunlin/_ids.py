@@ -28,11 +28,12 @@ class Ids:
 
     def __init__(self, known: NDArray[Any]) -> None:
         self.known = known
+        #: The index of each ID, built on first use. Pickles record this name.
         self._numbers: dict[Any, int] | None = None
         self._is_sorted = known.dtype.kind in "iuM" and bool((known[:-1] < known[1:]).all())
 
     @staticmethod
-    def of(values: Any, noun: str) -> tuple[Ids, NDArray[np.uint32]]:
+    def factorize(values: Any, noun: str) -> tuple[Ids, NDArray[np.uint32]]:
         """Returns the distinct IDs among `values`, sorted, and the index of each value."""
         array = as_ids(values)
         pandas = sys.modules.get("pandas")  # It is faster than NumPy, with the same result.
@@ -41,10 +42,10 @@ class Ids:
             if len(missing):
                 raise ValueError(f"row {missing[0]}: the {noun} ID is missing; remove the rows without an ID")
         if pandas is not None:
-            numbers, known = pandas.factorize(array, sort=True)
+            indices, known = pandas.factorize(array, sort=True)
         else:
-            known, numbers = np.unique(array, return_inverse=True)
-        return Ids(np.asarray(known)), numbers.astype(np.uint32)
+            known, indices = np.unique(array, return_inverse=True)
+        return Ids(np.asarray(known)), indices.astype(np.uint32)
 
     @staticmethod
     def parse(names: list[str]) -> Ids:
@@ -57,32 +58,32 @@ class Ids:
         """Returns the IDs as text."""
         return [str(name) for name in self.known.tolist()]
 
-    def numbers(self, values: Any) -> NDArray[np.uint32]:
+    def indices(self, values: Any) -> NDArray[np.uint32]:
         """Returns the index of each value, or `UNKNOWN`. As in files, `7`, `7.0` and `"7"` are the same ID."""
         array = as_ids(values)
         if self._is_sorted and array.dtype.kind == self.known.dtype.kind:
             positions = np.searchsorted(self.known, array).clip(max=len(self.known) - 1)
             return np.where(self.known[positions] == array, positions, UNKNOWN).astype(np.uint32)
         if self._numbers is None:
-            self._numbers = {name: number for number, name in enumerate(self.known.tolist())}
+            self._numbers = {name: index for index, name in enumerate(self.known.tolist())}
         queries = array.tolist()
         found = {value: self._numbers.get(value) for value in set(queries)}
-        if others := [value for value, number in found.items() if number is None and not is_missing(value)]:
-            found.update(zip(others, self._find_texts(list(map(to_text, others))), strict=True))
-        numbers = {value: UNKNOWN if number is None else number for value, number in found.items()}
-        return np.fromiter(map(numbers.__getitem__, queries), np.uint32, len(queries))
+        if unmatched := [value for value, index in found.items() if index is None and not is_missing(value)]:
+            found.update(zip(unmatched, self._find_texts(list(map(to_text, unmatched))), strict=True))
+        indices = {value: UNKNOWN if index is None else index for value, index in found.items()}
+        return np.fromiter(map(indices.__getitem__, queries), np.uint32, len(queries))
 
-    def numbers_or_warn(self, values: Any, noun: str) -> NDArray[np.uint32]:
-        """Returns the same as `numbers`, and warns about unknown IDs."""
-        numbers = self.numbers(values)
-        if (is_unknown := numbers == UNKNOWN).any():
+    def indices_or_warn(self, values: Any, noun: str) -> NDArray[np.uint32]:
+        """Returns the same as `indices`, and warns about unknown IDs."""
+        indices = self.indices(values)
+        if (is_unknown := indices == UNKNOWN).any():
             examples = ", ".join(dict.fromkeys(map(repr, as_ids(values)[is_unknown][:5].tolist())))
-            warn(f"{is_unknown.sum():,} of {len(numbers):,} {noun} IDs were not seen in training, such as {examples}")
-        return numbers
+            warn(f"{is_unknown.sum():,} of {len(indices):,} {noun} IDs were not seen in training, such as {examples}")
+        return indices
 
     @cached_property
     def _by_text(self) -> dict[str, int]:
-        return {name: number for number, name in enumerate(self.names())}
+        return {name: index for index, name in enumerate(self.names())}
 
     def _find_texts(self, texts: list[str]) -> list[int | None]:
         exact = [self._by_text.get(text) for text in texts]

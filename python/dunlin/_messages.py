@@ -23,6 +23,7 @@ class ConvergenceWarning(UserWarning):
     """A warning that training ended before the solver converged."""
 
 
+# CLI flags, by the Python type of the equivalent argument.
 _LISTS = ("ignore", "categorical", "numeric")
 _MAPPINGS = ("set", "columns")
 _NUMBERS = ("workers", "lanes", "epochs", "seed", "seconds", "eval-every", "validation", "patience", "blocks")
@@ -46,7 +47,7 @@ _VALUE = "|".join(
 _NAMES = "|".join(_LISTS + _MAPPINGS + _NUMBERS + _SWITCHES + _STRINGS)
 #: Quoted text is matched too, so that a flag inside a data value or a column name stays unchanged.
 _FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_NAMES})(?![\w-])(?: ({_VALUE}))?")
-#: Remarks of the reader that only confirm the roles of columns.
+#: Notes of the reader that only confirm the roles of columns.
 _CONFIRMATION = re.compile(r': (user, item and rating: columns .*"|column ".*" has the weights of rows)$')
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 #: The files that `save` writes in addition to the model.
-_FILE = "recommender.npz"
+_ARRAYS_FILE = "recommender.npz"
 _SETTINGS_FILE = "recommender.json"
 _SETTINGS = ("factors", "implicit", "alpha", "regularization", "epochs", "n_jobs", "random_state", "verbose")
 
@@ -112,12 +112,12 @@ class Recommender:
         with items whose score is -inf. Unlike `predict`, this method does not clip ratings to the rating scale, so that
         the best items keep their order.
         """
-        known, items = self._ids()
-        rows = known.numbers(user)
+        user_ids, items = self._ids()
+        rows = user_ids.indices(user)
         if (rows == UNKNOWN).any():
             missing = as_ids(user)[rows == UNKNOWN][:1].tolist()[0]
             raise KeyError(f"user {missing!r} was not seen in training; use recommend_for for new users")
-        best, scores = self._best(rows, n, exclude_seen)
+        best, scores = self._top_items(rows, n, exclude_seen)
         if np.ndim(user) > 0:
             return items.known[best], scores
         is_valid = scores[0] > -np.inf
@@ -129,20 +129,22 @@ class Recommender:
         `ratings` is optional for an `implicit` model. The model is not retrained, and items that were not seen in
         training are ignored.
         """
-        _, ids = self._ids()
+        _, item_ids = self._ids()
         if ratings is None and not self.implicit:
             raise ValueError("ratings are required; pass one for each item")
-        numbers = ids.numbers_or_warn(items, "item")
-        values = np.ones(len(numbers)) if ratings is None else np.ravel(ratings)
-        if len(values) != len(numbers):
-            raise ValueError(f"got {len(numbers)} items but {len(values)} ratings; pass one rating for each item")
-        is_known = numbers != UNKNOWN
-        if len(numbers) > 0 and not is_known.any():
+        indices = item_ids.indices_or_warn(items, "item")
+        values = np.ones(len(indices)) if ratings is None else np.ravel(ratings)
+        if len(values) != len(indices):
+            raise ValueError(f"got {len(indices)} items but {len(values)} ratings; pass one rating for each item")
+        is_known = indices != UNKNOWN
+        if len(indices) > 0 and not is_known.any():
             raise KeyError(f"none of these items was seen in training: {as_ids(items)[:10].tolist()}")
-        pairs = list(zip(numbers[is_known].tolist(), values[is_known].astype(np.float32).tolist(), strict=True))
-        # As in `dunlin recommend --new`, counts add up and the last of several ratings counts.
-        best, scores = self._model._core.recommend_for(pairs if self.implicit else list(dict(pairs).items()), _count(n))
-        return ids.known[best], scores
+        pairs = list(zip(indices[is_known].tolist(), values[is_known].astype(np.float32).tolist(), strict=True))
+        # As in `dunlin recommend --new`, repeated counts are summed, and a repeated rating replaces the earlier one.
+        best, scores = self._model._core.recommend_for(
+            pairs if self.implicit else list(dict(pairs).items()), _check_count(n)
+        )
+        return item_ids.known[best], scores
 
     def evaluate(self, users: Any, items: Any, k: int = 10) -> dict[str, float]:
         """Returns ranking metrics for the top `k` items, given held-out pairs as equal-length sequences.
@@ -152,18 +154,18 @@ class Recommender:
         """
         if k < 1:
             raise ValueError(f"k={k}: expected at least 1")
-        known, ids = self._ids()
-        count = len(ids.known)
-        rows, columns = known.numbers_or_warn(users, "user"), ids.numbers_or_warn(items, "item")
+        user_ids, item_ids = self._ids()
+        count = len(item_ids.known)
+        rows, columns = user_ids.indices_or_warn(users, "user"), item_ids.indices_or_warn(items, "item")
         is_known = (rows != UNKNOWN) & (columns != UNKNOWN)
         pairs = np.unique(rows[is_known].astype(np.int64) * count + columns[is_known])
         starts, seen = self._seen_items()
-        training_pairs = np.repeat(np.arange(len(known.known)), np.diff(starts)) * count + seen
+        training_pairs = np.repeat(np.arange(len(user_ids.known)), np.diff(starts)) * count + seen
         pairs = pairs[~np.isin(pairs, training_pairs)]
         if len(pairs) == 0:
             raise ValueError("nothing to evaluate: every pair is a training pair or has an unknown user or item")
         test_users, relevant = np.unique(pairs // count, return_counts=True)
-        best, scores = self._best(test_users.astype(np.uint32), k, True)
+        best, scores = self._top_items(test_users.astype(np.uint32), k, True)
         hits = np.isin(test_users[:, None] * count + best, pairs) & (scores > -np.inf)
         ranks = np.arange(1, hits.shape[1] + 1)
         gains, max_hits = 1 / np.log2(np.arange(2, k + 2)), np.minimum(relevant, k)
@@ -178,10 +180,10 @@ class Recommender:
     def similar(self, item: Any, n: int = 10) -> tuple[NDArray[Any], NDArray[np.float32]]:
         """Returns the `n` items most similar to `item` and their similarities, which are at most 1."""
         _, items = self._ids()
-        number = int(items.numbers(item)[0])
-        if number == UNKNOWN:
+        index = int(items.indices(item)[0])
+        if index == UNKNOWN:
             raise KeyError(f"item {item!r} was not seen in training")
-        best, scores = self._model._core.similar(number, _count(n))
+        best, scores = self._model._core.similar(index, _check_count(n))
         return items.known[best], scores
 
     def predict(self, users: Any, items: Any) -> NDArray[np.float32]:
@@ -194,7 +196,7 @@ class Recommender:
         (users, items), (starts, seen) = self._ids(), self._seen_items()
         self._model.save(path)
         known = {"users": np.array(users.known.tolist()), "items": np.array(items.known.tolist())}
-        np.savez(os.path.join(path, _FILE), allow_pickle=False, starts=starts, seen=seen, **known)
+        np.savez(os.path.join(path, _ARRAYS_FILE), allow_pickle=False, starts=starts, seen=seen, **known)
         settings = {name: getattr(self, name) for name in _SETTINGS}
         with open(os.path.join(path, _SETTINGS_FILE), "w") as file:
             json.dump(settings, file)
@@ -215,7 +217,7 @@ class Recommender:
             if not isinstance(seen, tuple) or len(seen) not in (2, 3) or len(seen[0]) != len(seen[1]):
                 raise ValueError("seen must be a file, a list of files, or (users, items) of equal length")
             users, items = loaded._ids()
-            loaded._set_seen(users.numbers_or_warn(seen[0], "user"), items.numbers_or_warn(seen[1], "item"))
+            loaded._set_seen(users.indices_or_warn(seen[0], "user"), items.indices_or_warn(seen[1], "item"))
         elif not is_saved:
             try:
                 loaded._set_seen(*loaded._model._core.seen_pairs(path, None))
@@ -242,7 +244,7 @@ class Recommender:
     def _load_saved(cls, path: str | PathLike[str]) -> Self:
         with open(os.path.join(path, _SETTINGS_FILE)) as settings:
             loaded = cls(**json.load(settings))
-        with np.load(os.path.join(path, _FILE), allow_pickle=False) as file:
+        with np.load(os.path.join(path, _ARRAYS_FILE), allow_pickle=False) as file:
             loaded._starts, loaded._seen = file["starts"], file["seen"]
             ids = Ids(file["users"]), Ids(file["items"])
         loaded._model = Model(_core.Trained.load(path), _data.Reader("ratings", ids))
@@ -273,14 +275,16 @@ class Recommender:
             )
         return self._starts, self._seen
 
-    def _best(self, users: NDArray[np.uint32], n: int, exclude_seen: bool) -> tuple[NDArray[Any], NDArray[np.float32]]:
+    def _top_items(
+        self, users: NDArray[np.uint32], n: int, exclude_seen: bool
+    ) -> tuple[NDArray[Any], NDArray[np.float32]]:
         """Returns the indices and scores of the `n` best items for each user, best first."""
-        shape = len(users), min(_count(n), len(self._ids()[1].known))
+        shape = len(users), min(_check_count(n), len(self._ids()[1].known))
         best, scores = self._model._core.recommend(users, shape[1], self._seen_items() if exclude_seen else None)
         return best.reshape(shape), scores.reshape(shape)
 
 
-def _count(n: int) -> int:
+def _check_count(n: int) -> int:
     if n < 0:
         raise ValueError(f"n={n}; the number of items cannot be negative")
     return n

@@ -19,7 +19,7 @@ from typing import IO, TYPE_CHECKING, Any
 from . import _core
 
 if TYPE_CHECKING:
-    from ._cluster import Cluster, Watch
+    from ._cluster import Cluster, JsonCallback
     from ._core import LabeledInput, TestData
 
 #: The exit code of an interrupted run.
@@ -34,7 +34,7 @@ def fit(
     options: _core.Options,
     train: LabeledInput,
     test: TestData | None,
-    watch: Watch | None,
+    callback: JsonCallback | None,
     verbose: bool,
 ) -> _core.Trained:
     """Trains on `cluster`, like `_core.train`."""
@@ -55,15 +55,15 @@ def fit(
         arguments += [f"--out={out}", "--events", "--quiet"]
         history: list[dict[str, Any]] = []
 
-        def run(cluster: Cluster, arguments: list[str], watch: Watch | None) -> CliProcess:
+        def run(cluster: Cluster, arguments: list[str], callback: JsonCallback | None) -> CliProcess:
             with cluster.launched(arguments, Path(directory)) as (command, variables):
-                run = CliProcess(command, variables, history, verbose)
-                run.wait(watch)
-            return run
+                process = CliProcess(command, variables, history, verbose)
+                process.wait(callback)
+            return process
 
-        first = last = run(cluster, [*arguments, *(["--resume"] if cluster.resume else [])], watch)
+        first = last = run(cluster, [*arguments, *(["--resume"] if cluster.resume else [])], callback)
         if first.is_stopped and not first.record["outcome"] and (epochs := _checkpoint_epochs(out)):
-            # The run stopped during a long clock and discarded it, so finish from the last checkpoint.
+            # The run was stopped between two synchronizations and discarded that work. Finish from its checkpoint.
             arguments = [argument for argument in arguments if not argument.startswith("--epochs=")]
             last = run(cluster.again(), [*arguments, "--resume", f"--epochs={epochs}"], None)
             last.record["outcome"]["reason"] = "interrupted"
@@ -87,7 +87,7 @@ def _checkpoint_epochs(out: Path) -> int:
 def _flags(options: _core.Options) -> list[str]:
     """Returns the CLI arguments that are equivalent to `options`."""
     arguments = ["train", options["model"], *(f"--set={key}={value}" for key, value in options["settings"])]
-    given = {
+    values_by_flag = {
         "lanes": options["lanes"],
         "strategy": options["strategy"],
         "epochs": options["epochs"],
@@ -101,7 +101,7 @@ def _flags(options: _core.Options) -> list[str]:
     }
     for name, values in options["flags"].items():
         arguments += ["--zero-based"] if name == "zero_based" else [f"--{name}={value}" for value in values]
-    return arguments + [f"--{name}={value}" for name, value in given.items() if value is not None]
+    return arguments + [f"--{name}={value}" for name, value in values_by_flag.items() if value is not None]
 
 
 def find_cli() -> str:
@@ -148,16 +148,16 @@ class CliProcess:
                 print(text, file=sys.stderr)
         stderr.close()
 
-    def wait(self, watch: Watch | None) -> None:
-        """Waits for the process to exit, passing each evaluation to `watch`.
+    def wait(self, callback: JsonCallback | None) -> None:
+        """Waits for the process to exit, passing each evaluation to `callback`.
 
-        Re-raises an exception from `watch` or a `KeyboardInterrupt` once the process has exited.
+        Re-raises an exception from `callback` or a `KeyboardInterrupt` once the process has exited.
         """
         assert self._process.stdout is not None
         while True:
             try:
                 for line in self._process.stdout:
-                    self._handle_event(line, watch)
+                    self._handle_event(line, callback)
                 self.exit_code = self._process.wait()
                 self._stderr_thread.join()
                 break
@@ -170,7 +170,7 @@ class CliProcess:
         if self._exception is not None:
             raise self._exception
 
-    def _handle_event(self, line: bytes, watch: Watch | None) -> None:
+    def _handle_event(self, line: bytes, callback: JsonCallback | None) -> None:
         if not line.startswith(b"{") or self._exception is not None:
             return
         event, history = json.loads(line), self.record["history"]
@@ -180,7 +180,7 @@ class CliProcess:
             self.record.update({name: event["run"][name] for name in ("workers", "lanes")})
         elif event["event"] == "evaluated":
             history.append({name: event[name] for name in ("epochs", "seconds", "metrics")})
-            if watch is not None and not self.is_stopped and watch(json.dumps(history[-1])):
+            if callback is not None and not self.is_stopped and callback(json.dumps(history[-1])):
                 self.is_stopped = True
                 self._process.terminate()
         elif event["event"] == "warning":

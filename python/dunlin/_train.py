@@ -258,11 +258,11 @@ def fit(
     test_data: _core.TestData | None = None
     if test is not None:
         test_data = convert_test if (files := _data.file_list(test)) is None else (files, None, None)
-    watch = _combine_callbacks([*callbacks, _print_evaluation] if verbose else callbacks)
+    combined_callback = _combine_callbacks([*callbacks, _print_evaluation] if verbose else callbacks)
     if cluster is None:
-        core = _core.train(options, rows, test_data, watch)
+        core = _core.train(options, rows, test_data, combined_callback)
     else:
-        core = cluster.fit(options, rows, test_data, watch, verbose)
+        core = cluster.fit(options, rows, test_data, combined_callback, verbose)
     if is_parsed or (cluster is not None and not _matches_reader(reader, core)):
         reader.use_names(core.row_names(), core.column_names(), core.class_names())
     for message in json.loads(core.record).get("warnings", []):
@@ -272,7 +272,7 @@ def fit(
 
 def _matches_reader(reader: _data.Reader, core: _core.Trained) -> bool:
     """Returns whether the model was trained on the data of `reader`, rather than on those of another process."""
-    names = [] if reader.ids is None else [each.names() for each in reader.ids]
+    names = [] if reader.ids is None else [ids.names() for ids in reader.ids]
     return names in ([], [core.row_names(), core.column_names()]) and (reader.classes or []) == core.class_names()
 
 

@@ -32,15 +32,17 @@ if TYPE_CHECKING:
 __all__ = ["SGD", "Adam", "AdamW", "Result", "train"]
 
 #: A function that creates the optimizer for the parameters of one layer.
-Make = Callable[[list[Any]], "Optimizer"]
+OptimizerFactory = Callable[[list[Any]], "Optimizer"]
+#: The earlier name of `OptimizerFactory`.
+Make = OptimizerFactory
 
 #: Set once this process has been the leader of a distributed run.
-_HAS_LED = threading.Event()
+_HAS_BEEN_LEADER = threading.Event()
 
 #: The time between progress lines.
 _PROGRESS_SECONDS = 2.0
 
-#: Prefixes of the remarks that are reported even if the run is not verbose.
+#: Prefixes of the log messages that are reported even if the run is not verbose.
 _WARNINGS = ("skipped damaged checkpoint", "rejected a worker", "the leader rejected", "failed to save a checkpoint")
 
 
@@ -59,7 +61,7 @@ def train(
     loss: Callable[..., Tensor],
     dataset: Any,
     *,
-    optimizer: Make | None = None,
+    optimizer: OptimizerFactory | None = None,
     global_batch: int = 256,
     micro_batches: int = 8,
     stages: int | None = None,
@@ -169,9 +171,9 @@ def train(
     if "DUNLIN_SPOT_NOTICE" in env:
         Path(env["DUNLIN_SPOT_NOTICE"]).with_name("called").touch()  # the launcher checks that `train` was called
     if rendezvous is not None and not is_worker:
-        if _HAS_LED.is_set():
+        if _HAS_BEEN_LEADER.is_set():
             raise RuntimeError("train() can be called only once under `dunlin spot run`, because it ends the workers")
-        _HAS_LED.set()
+        _HAS_BEEN_LEADER.set()
     hooks = _RunHooks(is_worker, "DUNLIN_SPOT" in env if verbose is None else verbose)
     batch = min(global_batch, samples)
     micro_batch = -(-batch // micro_batches)
@@ -189,7 +191,7 @@ def train(
         replica = partial(Replica, model, schedule=schedule, clip=clip, exact=exact)
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
-            worker = replica(identity=take_fingerprint(model, micro_batch, settings))
+            worker = replica(fingerprint=take_fingerprint(model, micro_batch, settings))
             sys.exit(run_spot_worker(worker, hooks, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         plan = prepare(
@@ -202,13 +204,13 @@ def train(
             strict=strict,
             is_distributed=rendezvous is not None,
         )
-        identity = take_fingerprint(model, micro_batch, settings) if rendezvous else None
-        if identity and (scanned := max(identity.digests)) < samples:
+        fingerprint = take_fingerprint(model, micro_batch, settings) if rendezvous else None
+        if fingerprint and (scanned := max(fingerprint.digests)) < samples:
             hooks.log(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
         completed, total = run_spot_leader(
-            replica(policy=plan.policy, identity=identity),
+            replica(policy=plan.policy, fingerprint=fingerprint),
             hooks,
             rendezvous=rendezvous,
             host=host,
@@ -247,17 +249,17 @@ def train(
     return Result(completed, hooks.losses)
 
 
-def AdamW(**settings: Any) -> Make:
+def AdamW(**settings: Any) -> OptimizerFactory:
     """Returns a factory for `torch.optim.AdamW` with these settings, such as ``lr=3e-4``."""
     return partial(_optimizer, "AdamW", settings)
 
 
-def Adam(**settings: Any) -> Make:
+def Adam(**settings: Any) -> OptimizerFactory:
     """Returns a factory for `torch.optim.Adam` with these settings."""
     return partial(_optimizer, "Adam", settings)
 
 
-def SGD(**settings: Any) -> Make:
+def SGD(**settings: Any) -> OptimizerFactory:
     """Returns a factory for `torch.optim.SGD` with these settings."""
     return partial(_optimizer, "SGD", settings)
 
@@ -296,20 +298,20 @@ class _RunHooks:
 
     def __enter__(self) -> None:
         if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGTERM, signal.SIGINT):
-                self._previous_handlers[number] = signal.signal(number, self._handle_signal)
+            for signum in (signal.SIGTERM, signal.SIGINT):
+                self._previous_handlers[signum] = signal.signal(signum, self._handle_signal)
             # Slurm sends this signal to every process, but only the launcher acts on it.
             self._previous_handlers[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
     def __exit__(self, *_: object) -> None:
-        for number, handler in self._previous_handlers.items():
-            signal.signal(number, handler)
+        for signum, handler in self._previous_handlers.items():
+            signal.signal(signum, handler)
 
-    def _handle_signal(self, number: int, _: object) -> None:
+    def _handle_signal(self, signum: int, _: object) -> None:
         if not self._is_worker:
-            self.has_resigned = self._leader_file is not None and number == signal.SIGTERM
+            self.has_resigned = self._leader_file is not None and signum == signal.SIGTERM
             self._requests.append(("leave" if self.has_resigned else "stop", None))
-        elif number == signal.SIGTERM:  # only the leader acts on Ctrl-C
+        elif signum == signal.SIGTERM:  # only the leader acts on Ctrl-C
             self._requests.append(_read_preemption_notice())
 
     def next_request(self) -> tuple[str, float | None] | None:
@@ -376,8 +378,8 @@ def _format_event(event: dict[str, Any]) -> str | None:
             pipelines = "1 pipeline" if event["pipelines"] == 1 else f"{event['pipelines']} pipelines"
             stages = "1 stage" if event["stages"] == 1 else f"{event['stages']} stages"
             pause = f", after {event['paused_seconds']:.2f} s" if event["view"] > 1 else ""
-            kept = f"; kept {event['kept_lanes']} of the step's micro-batches" if event["kept_lanes"] else ""
-            return f"{pipelines} of {stages}{pause}: {event['why']}{kept}"
+            reused = f"; kept {event['kept_lanes']} of the step's micro-batches" if event["kept_lanes"] else ""
+            return f"{pipelines} of {stages}{pause}: {event['why']}{reused}"
         case "layout":
             return f"waiting for workers: {event['why']}"
         case "due" | "wired" | "priced" | "released" | "wanted" | "remark" | "ended":

@@ -69,7 +69,9 @@ class AllReduce(Strategy):
         self._earlier_orders.clear()
         for handle in self._assignment_hooks:
             handle.remove()
-        self._assignment_hooks = watch_assignments(self.replica, self._hooks.expect) if self.replica.models else []
+        self._assignment_hooks = (
+            watch_assignments(self.replica, self._hooks.hook_provisionally) if self.replica.models else []
+        )
 
     def broadcast_initial_state(self) -> None:
         self._round(_JOIN, setup=self._setup())
@@ -80,8 +82,8 @@ class AllReduce(Strategy):
         if epoch not in self.sampler.current:
             return
         # Finish an accumulation while the samples of a failed worker can still be reassigned.
-        is_over = not epoch.cursor.batches_left(len(self.sampler.members))
-        if is_over and epoch.in_flight and (pending := self._pending()):
+        is_exhausted = not epoch.cursor.batches_left(len(self.sampler.members))
+        if is_exhausted and epoch.in_flight and (pending := self._pending()):
             self._average(pending)
         if self._is_admission_due and self._is_between_steps:
             self._is_admission_due = False
@@ -96,7 +98,7 @@ class AllReduce(Strategy):
         self.sampler.begin_backward()
         self._closure_weights.add((self.sampler.weight, self.sampler.is_uneven))
 
-    def weigh(self, slot: Slot, gradient: Tensor) -> Tensor:
+    def scale_gradient(self, slot: Slot, gradient: Tensor) -> Tensor:
         if slot.parameter.grad is None or slot.parameter.grad._version != slot.local_version:
             slot.uneven_parts = []  # The script has discarded the earlier passes.
         if self.sampler.is_uneven:
@@ -114,7 +116,7 @@ class AllReduce(Strategy):
             return
         if not self._order and slot in self._earlier_orders and self.group.error is None:
             order = self._earlier_orders[slot]
-            if self.group.member.can_overlap(sum(each.parameter.numel() for each in order)):
+            if self.group.member.can_overlap(sum(queued.parameter.numel() for queued in order)):
                 self._overlap = Overlap(self.group, order)
         self._order.append(slot)
         if self._overlap is not None:
@@ -160,7 +162,7 @@ class AllReduce(Strategy):
         if self.steps >= self._next_check:
             self._compute_checksums()
 
-    def equalize(self, *, is_leaving: bool) -> None:
+    def synchronize(self, *, is_leaving: bool) -> None:
         operation = _LEAVE if is_leaving else _MEAN
         self.replica.refresh()
         self._compute_checksums()
@@ -187,7 +189,7 @@ class AllReduce(Strategy):
         """Treat gradients that no hook has seen as the result of the latest backward pass, and return their slots."""
         for slot in slots:
             if slot.parameter.grad is not None:
-                slot.parameter.grad = self.weigh(slot, slot.parameter.grad.detach().clone())
+                slot.parameter.grad = self.scale_gradient(slot, slot.parameter.grad.detach().clone())
                 slot.local_version, slot.local_id = slot.parameter.grad._version, id(slot.parameter.grad)
         return [slot for slot in slots if slot.parameter.grad is not None]
 
@@ -330,11 +332,11 @@ class AllReduce(Strategy):
 
     def _compute_checksums(self) -> None:
         if self.options.check_every:
-            self._checksums = {name: checksum(each) for name, each in self.replica.parameters().items()}
+            self._checksums = {name: checksum(parameter) for name, parameter in self.replica.parameters().items()}
             self._next_check = self.steps + self.options.check_every
 
     def _describe_replica(self) -> Header:
-        buffers = {name: [list(each.shape), checksum(each)] for name, each in self.replica.buffers().items()}
+        buffers = {name: [list(buffer.shape), checksum(buffer)] for name, buffer in self.replica.buffers().items()}
         return {"layout": digest(self.replica.layout()), "buffers": buffers}
 
     def _finish_overlap(self) -> dict[Slot, Tensor]:
@@ -355,30 +357,32 @@ class AllReduce(Strategy):
 
     def _communicate(self, fields: Header, summed: dict[Slot, Tensor]) -> tuple[list[Header], list[Update]]:
         """Run the collectives of a round without changing any local state."""
-        everyone = self.group.gather_headers(**fields)
-        while any(header["operation"] == PROPOSAL for header in everyone):
-            everyone = self.group.gather_headers(**fields)
-        active = self._select_active(sorted(everyone, key=lambda header: header["rank"]))
+        all_headers = self.group.gather_headers(**fields)
+        while any(header["operation"] == PROPOSAL for header in all_headers):
+            all_headers = self.group.gather_headers(**fields)
+        active = self._select_active(sorted(all_headers, key=lambda header: header["rank"]))
         consistency.check(self.group, active)
         operation = active[0]["operation"]
         if operation == _BACKWARD:
-            consistency.check(self.group, [{"rank": each["rank"], "layout": each["layout"]} for each in everyone])
-            is_summed = all(header.get("summed_in") == self.group.generation for header in everyone)
+            consistency.check(
+                self.group, [{"rank": header["rank"], "layout": header["layout"]} for header in all_headers]
+            )
+            is_summed = all(header.get("summed_in") == self.group.generation for header in all_headers)
             reduction = gradients.Reduction(self.group, self.replica.slots, active, summed if is_summed else {})
             return active, [reduction.apply, *self._broadcast_buffers(active)]
-        if operation in (_MEAN, _LEAVE) and len(active) == len(everyone) and self.options.check_every:
+        if operation in (_MEAN, _LEAVE) and len(active) == len(all_headers) and self.options.check_every:
             return active, self._broadcast_buffers(active)
         if operation in (_JOIN, _MEAN, _LEAVE):
             return active, self._broadcast_state(active[0])
         return active, []
 
-    def _select_active(self, everyone: list[Header]) -> list[Header]:
+    def _select_active(self, all_headers: list[Header]) -> list[Header]:
         """Return the workers that are still training or, if all are leaving, those that trained longest."""
-        active = [header for header in everyone if header["operation"] != _LEAVE]
+        active = [header for header in all_headers if header["operation"] != _LEAVE]
         if not active:
-            progress = [(-header["missed"], header["steps"]) for header in everyone]
+            progress = [(-header["missed"], header["steps"]) for header in all_headers]
             furthest = max(progress)
-            return [header for header, own in zip(everyone, progress, strict=True) if own == furthest]
+            return [header for header, position in zip(all_headers, progress, strict=True) if position == furthest]
         if all(header["rank"] in self.group.late_joiners for header in active):
             consistency.evict(self.group, {header["rank"]: "they have finished training" for header in active})
         return active

@@ -44,7 +44,9 @@ class Averaging(Strategy):
         self._rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
 
     def models_changed(self) -> None:
-        optimized = {slot for each in self.replica.optimizers.values() for slot in self.replica.slots_of(each)}
+        optimized = {
+            slot for optimizer in self.replica.optimizers.values() for slot in self.replica.slots_of(optimizer)
+        }
         slots = [slot for slot in self.replica.slots if slot.parameter.requires_grad or slot in optimized]
         self._flat = np.zeros(sum(slot.parameter.numel() for slot in slots), np.float32)
         self._views = _split(torch.from_numpy(self._flat), slots)
@@ -94,7 +96,7 @@ class Averaging(Strategy):
         if not self.sampler.current:
             self._can_admit()  # Warns, since no loader will admit the worker.
 
-    def equalize(self, *, is_leaving: bool) -> None:
+    def synchronize(self, *, is_leaving: bool) -> None:
         self._read_parameters()
         with self._communicating():
             self._flat[:] = self.group.member.mean(self._flat)
@@ -118,8 +120,10 @@ class Averaging(Strategy):
 
     def _average_buffers(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return the means of the floating-point buffers, and rank 0's values of the others."""
-        floats = [name for name, each in buffers.items() if each.is_floating_point() and each.layout == torch.strided]
-        others = {name: each.detach() for name, each in buffers.items() if name not in floats}
+        floats = [
+            name for name, buffer in buffers.items() if buffer.is_floating_point() and buffer.layout == torch.strided
+        ]
+        others = {name: buffer.detach() for name, buffer in buffers.items() if name not in floats}
         data = self.group.broadcast(0, lambda: dumps(others))
         result: dict[str, Tensor] = {} if data is None else loads(data)
         for name in floats:

@@ -29,18 +29,22 @@ def evict(group: Group, reasons: dict[int, str]) -> None:
 
 
 def _difference(first: Header, second: Header) -> str | None:
-    def contrast(verb: str, one: object, other: object) -> str:
-        return f"rank {first['rank']} {verb} {one}, but rank {second['rank']} {verb} {other}"
+    def contrast(verb: str, value: object, other_value: object) -> str:
+        return f"rank {first['rank']} {verb} {value}, but rank {second['rank']} {verb} {other_value}"
 
     if any(first.get(key) != second.get(key) for key in ("operation", "steps")):
-        places = [f"{header['operation']} after {header.get('steps', 0)} optimizer steps" for header in (first, second)]
+        calls = [f"{header['operation']} after {header.get('steps', 0)} optimizer steps" for header in (first, second)]
         return (
-            f"{contrast('is in', *places)}. All processes must make the same calls to backward(), step() and mean(); "
+            f"{contrast('is in', *calls)}. All processes must make the same calls to backward(), step() and mean(); "
             "put a backward pass that only some of them run inside flock.no_sync()"
         )
-    for one, other in zip_longest(first.get("setup", []), second.get("setup", []), fillvalue="no further parameter"):
-        if one != other:
-            return f"{contrast('has', one, other)}. All processes must join the same model with the same arguments"
+    for value, other_value in zip_longest(
+        first.get("setup", []), second.get("setup", []), fillvalue="no further parameter"
+    ):
+        if value != other_value:
+            return (
+                f"{contrast('has', value, other_value)}. All processes must join the same model with the same arguments"
+            )
     if first.get("layout") != second.get("layout"):
         return (
             f"ranks {first['rank']} and {second['rank']} have parameters of different names, shapes or types. "
@@ -49,9 +53,9 @@ def _difference(first: Header, second: Header) -> str | None:
     batches = [header.get("batches", []) for header in (first, second)]
     is_weighted_alike = first.get("is_weighted") == second.get("is_weighted")
     if not is_weighted_alike or (all(batches) and set(batches[0]).isdisjoint(batches[1])):
-        places = [" and ".join(each) or "no batch of flock.loader" for each in batches]
+        positions = [" and ".join(described) or "no batch of flock.loader" for described in batches]
         return (
-            f"{contrast('is at', *places)}. flock.loader needs the same dataset, arguments and iterations in all "
+            f"{contrast('is at', *positions)}. flock.loader needs the same dataset, arguments and iterations in all "
             "processes; iterate under torch.no_grad() where only some of them do, and use a DataLoader for "
             "data that is already sharded"
         )

@@ -24,8 +24,8 @@ class Bucket:
 
     def __init__(self, slots: list[Slot], *, contributes: bool = True) -> None:
         self.slots = slots
-        self._cuts = np.cumsum([_value_count(slot) for slot in slots])
-        self.values: NDArray[Any] = np.empty(self._cuts[-1], _wire_type(slots[0]))
+        self._offsets = np.cumsum([_value_count(slot) for slot in slots])
+        self.values: NDArray[Any] = np.empty(self._offsets[-1], _wire_type(slots[0]))
         for slot, view in self.views().items():
             gradient = slot.parameter.grad
             if gradient is None or not contributes:
@@ -35,7 +35,7 @@ class Bucket:
 
     def split(self, values: NDArray[Any]) -> dict[Slot, NDArray[Any]]:
         """Return each slot's part of an array that is laid out like this bucket."""
-        return dict(zip(self.slots, np.split(values, self._cuts[:-1]), strict=True))
+        return dict(zip(self.slots, np.split(values, self._offsets[:-1]), strict=True))
 
     def views(self) -> dict[Slot, Tensor]:
         """Return each slot's values in the shape of its parameter."""
@@ -62,11 +62,11 @@ def partition(slots: list[Slot]) -> Iterator[list[Slot]]:
 
 def describe(slots: list[Slot], pending: list[Slot], *, quantizes: bool) -> Header:
     """Return the header fields that `Reduction` needs from this worker."""
-    wanted = set(pending)
+    pending_slots = set(pending)
     gradients = {index: slot.parameter.grad for index, slot in enumerate(slots) if slot.parameter.grad is not None}
     dense = {index: gradient for index, gradient in gradients.items() if not gradient.is_sparse}
     return {
-        "pending": [index for index in gradients if slots[index] in wanted],
+        "pending": [index for index in gradients if slots[index] in pending_slots],
         "dense": list(dense),
         # Quantization would hide an overflow from GradScaler.
         "quantizes": quantizes and all(bool(gradient.isfinite().all()) for gradient in dense.values()),
@@ -118,12 +118,12 @@ class Reduction:
         self._sums |= bucket.views()
 
     def _sum_sparse(self, slots: list[Slot]) -> None:
-        own = {}
+        local = {}
         for slot in slots:
             if self._contributes and slot.parameter.grad is not None:
                 gradient = slot.parameter.grad.detach().coalesce()
-                own[slot.name] = [gradient.indices(), gradient.values()]
-        gathered = [loads(data) for data in self._group.gather(dumps(own))]
+                local[slot.name] = [gradient.indices(), gradient.values()]
+        gathered = [loads(data) for data in self._group.gather(dumps(local))]
         for slot in slots:
             parts = [worker[slot.name] for worker in gathered if slot.name in worker]
             parts = [part for part in parts if part[1].numel()] or parts[:1]

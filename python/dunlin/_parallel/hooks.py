@@ -26,7 +26,7 @@ class BackwardListener(Protocol):
     def begin_backward(self) -> None:
         """Start a pass."""
 
-    def weigh(self, slot: Slot, gradient: torch.Tensor) -> torch.Tensor:
+    def scale_gradient(self, slot: Slot, gradient: torch.Tensor) -> torch.Tensor:
         """Return the value to accumulate in place of `gradient`."""
 
     def gradient_ready(self, slot: Slot) -> None:
@@ -63,17 +63,17 @@ class BackwardHooks:
         for slot in slots:
             parameter = slot.parameter
             # PyTorch replaces the accumulator when the type or device changes.
-            kind = (parameter.dtype, parameter.device, parameter.shape)
+            signature = (parameter.dtype, parameter.device, parameter.shape)
             if slot in self._installed:
-                if self._installed[slot][0] != kind:
+                if self._installed[slot][0] != signature:
                     self._remove(slot)
-                    self._install(slot, kind)
+                    self._install(slot, signature)
             elif parameter.is_leaf and (parameter.is_floating_point() or parameter.is_complex()):
-                self._install(slot, kind)
+                self._install(slot, signature)
                 new.append(slot)
         return new
 
-    def expect(self, parameter: Any) -> None:
+    def hook_provisionally(self, parameter: Any) -> None:
         """Report a backward pass that reaches `parameter`, which has no slot yet."""
         if nn.parameter.is_lazy(parameter) or not (parameter.is_floating_point() or parameter.is_complex()):
             return
@@ -83,12 +83,12 @@ class BackwardHooks:
             self._provisional.append(parameter.requires_grad_().register_post_accumulate_grad_hook(begin))
             parameter.requires_grad_(requires_grad)
 
-    def _install(self, slot: Slot, kind: Any) -> None:
-        def ready(*_: Any) -> None:
+    def _install(self, slot: Slot, signature: Any) -> None:
+        def on_accumulated(*_: Any) -> None:
             self._begin()
             self._listener.gradient_ready(slot)
 
-        def computed(gradient: torch.Tensor | None) -> None:
+        def on_computed(gradient: torch.Tensor | None) -> None:
             slot.returned = None if gradient is None else (gradient.detach(), gradient._version)
             torch.autograd.Variable._execution_engine.queue_callback(after_pass)
 
@@ -105,19 +105,22 @@ class BackwardHooks:
             accumulator = parameter.requires_grad_().expand_as(parameter).grad_fn.next_functions[0][0]
         # The tensor's hook (PyTorch 2.1) also outlives a replaced accumulator.
         register = getattr(parameter, "register_post_accumulate_grad_hook", accumulator.register_hook)
-        handles = [accumulator.register_prehook(eager(partial(self._weigh, slot))), register(eager(ready))]
+        handles = [
+            accumulator.register_prehook(eager(partial(self._scale_gradient, slot))),
+            register(eager(on_accumulated)),
+        ]
         # Unlike the other hooks, this one also runs in torch.autograd.grad.
-        handles.append(parameter.register_hook(unserializable_hook(eager(computed))))
+        handles.append(parameter.register_hook(unserializable_hook(eager(on_computed))))
         parameter.requires_grad_(requires_grad)
-        self._installed[slot] = (kind, accumulator, handles)
+        self._installed[slot] = (signature, accumulator, handles)
 
     def _remove(self, slot: Slot) -> None:
         for handle in self._installed.pop(slot)[2]:
             handle.remove()
 
-    def _weigh(self, slot: Slot, gradients: tuple[Any, ...]) -> tuple[Any, ...] | None:
+    def _scale_gradient(self, slot: Slot, gradients: tuple[Any, ...]) -> tuple[Any, ...] | None:
         self._begin()
-        return None if gradients[0] is None else (self._listener.weigh(slot, gradients[0]),)
+        return None if gradients[0] is None else (self._listener.scale_gradient(slot, gradients[0]),)
 
     def _begin(self) -> None:
         if not self.in_backward:
@@ -162,7 +165,7 @@ class StepHooks:
                 module.register_optimizer_step_post_hook(eager(lambda optimizer, *_: after(optimizer))),
             ]
 
-    def cover(self, optimizer: Any) -> None:
+    def wrap_step(self, optimizer: Any) -> None:
         """Wrap ``step`` where the global hooks do not apply: in PyTorch 1.13, and for duck-typed optimizers."""
         if self._handles and isinstance(optimizer, Optimizer):
             return
@@ -195,13 +198,15 @@ class StepHooks:
 def watch_assignments(replica: Replica, assigned: Callable[[torch.Tensor], None]) -> list[Any]:
     """Call `assigned` for each parameter that is about to enter a joined model, and return the hooks' handles."""
 
-    def registered(owner: nn.Module, _: str, value: nn.Module | torch.Tensor | None) -> None:
+    def on_registered(owner: nn.Module, _: str, value: nn.Module | torch.Tensor | None) -> None:
         if value is not None and any(owner is module for module in replica.modules().values()):
             for parameter in value.parameters() if isinstance(value, nn.Module) else [value]:
                 assigned(parameter)
 
     names = [f"register_module_{kind}_registration_hook" for kind in ("module", "parameter")]
-    return [getattr(nn.modules.module, name)(eager(registered)) for name in names if hasattr(nn.modules.module, name)]
+    return [
+        getattr(nn.modules.module, name)(eager(on_registered)) for name in names if hasattr(nn.modules.module, name)
+    ]
 
 
 def scaled(gradient: torch.Tensor, factor: float) -> torch.Tensor:

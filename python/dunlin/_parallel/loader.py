@@ -39,7 +39,7 @@ class Loader:
         self._session, self._shuffle, self._seed, self._options = session, bool(shuffle), int(seed), options
         self._weighted = weighted
         # Batch normalization cannot train on a single sample.
-        self._merges_tail = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in model.modules())
+        self._merges_tail = any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules())
         self._idle_readers = [_Reader(dataset, options)]
         #: The latest epoch, and the one that `set_epoch` or `load_state_dict` has chosen to come next.
         self._latest: Epoch | None = None
@@ -96,7 +96,7 @@ class Loader:
                 "use the same dataset, shuffle and seed"
             )
         length = len(self.dataset)
-        if not 0 <= state["position"] <= length or not all(0 <= each < length for each in state["requeued"]):
+        if not 0 <= state["position"] <= length or not all(0 <= sample < length for sample in state["requeued"]):
             raise ValueError(f"load_state_dict: the state has a position outside the dataset of {length} samples")
         cursor = self._new_cursor()
         cursor.position, cursor.requeued = len(range(state["position"])[self._shard()]), list(state["requeued"])

@@ -80,7 +80,7 @@ class Replica:
         """Find the current parameters, since a script may add or replace some. Tied parameters share a slot."""
         found: dict[int, Slot] = {}
         for model_id, model in self.models.items():
-            extras = [(f"optimizer parameter {index}", each) for index, each in enumerate(self._extras[model_id])]
+            extras = [(f"optimizer parameter {index}", extra) for index, extra in enumerate(self._extras[model_id])]
             for name, parameter in [*model.named_parameters(), *extras]:
                 if id(parameter) not in found:
                     slot = found[id(parameter)] = self._by_id.get(id(parameter)) or Slot(parameter)
@@ -90,7 +90,7 @@ class Replica:
 
     def slots_of(self, optimizer: Optimizer) -> list[Slot]:
         """Return the tracked parameters that `optimizer` updates."""
-        return [self._by_id[id(each)] for each in _parameters(optimizer) if id(each) in self._by_id]
+        return [self._by_id[id(parameter)] for parameter in _parameters(optimizer) if id(parameter) in self._by_id]
 
     def optimizer_key(self, optimizer: Optimizer) -> str:
         """Return a name for `optimizer` that is the same in all processes."""
@@ -107,7 +107,7 @@ class Replica:
 
     def running_statistics(self) -> set[int]:
         """Return the IDs of the buffers that normalization layers update, but do not use, in training mode."""
-        layers = [each for each in self.modules().values() if isinstance(each, nn.modules.batchnorm._NormBase)]
+        layers = [module for module in self.modules().values() if isinstance(module, nn.modules.batchnorm._NormBase)]
         return {id(buffer) for layer in layers if layer.training for buffer in layer.buffers(recurse=False)}
 
     def modules(self) -> dict[str, nn.Module]:
@@ -164,7 +164,7 @@ def check_batch_norm(model: nn.Module) -> None:
 
 def has_module_parameters(optimizer: Optimizer) -> bool:
     """Return whether `optimizer` trains an ``nn.Parameter``, rather than only plain tensors."""
-    return any(isinstance(each, nn.Parameter) for each in _parameters(optimizer))
+    return any(isinstance(parameter, nn.Parameter) for parameter in _parameters(optimizer))
 
 
 def torch_world_size() -> int:

@@ -51,9 +51,9 @@ class Cursor:
         taken, self.requeued = self.requeued[:count], self.requeued[count:]
         start, self.position = self.position, self.position + count - len(taken)
         taken += range(start, self.position)
-        busy = min(len(members), max(count // min(self.batch, 2), 1) if self.merges_tail else count)
-        cuts = [index * count // busy for index in range(len(members) + 1)]
-        return {rank: taken[start:end] for rank, (start, end) in zip(members, pairwise(cuts), strict=True)}
+        active_workers = min(len(members), max(count // min(self.batch, 2), 1) if self.merges_tail else count)
+        offsets = [index * count // active_workers for index in range(len(members) + 1)]
+        return {rank: taken[start:end] for rank, (start, end) in zip(members, pairwise(offsets), strict=True)}
 
 
 @dataclass(eq=False)

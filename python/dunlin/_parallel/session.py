@@ -116,7 +116,7 @@ class Session:
     def mean(self, model_id: int) -> None:
         """Make the replicas identical."""
         if self._strategy is not None and model_id in self.replica.models and not self._strategy.is_catching_up:
-            self._strategy.equalize(is_leaving=False)
+            self._strategy.synchronize(is_leaving=False)
 
     def leave(self, model_id: int) -> None:
         """Remove a model, and disconnect if it was the last one."""
@@ -126,7 +126,7 @@ class Session:
         is_last = len(self.replica.models) == 1
         try:
             if not strategy.is_catching_up:
-                strategy.equalize(is_leaving=True)
+                strategy.synchronize(is_leaving=True)
             elif is_last:
                 strategy.group.fail(_POSITION_NOT_FOUND)
             if is_last:
@@ -157,7 +157,7 @@ class Session:
             replica.check_batch_norm(model)
         model_id = self.replica.add(model, optimizer)
         if self._strategy is not None:
-            self._step_hooks.cover(optimizer)
+            self._step_hooks.wrap_step(optimizer)
             self._strategy.models_changed()
             if self._strategy.is_catching_up:
                 state.load_model_state(self.replica, self._snapshot)

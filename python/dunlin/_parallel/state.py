@@ -66,16 +66,16 @@ def load_optimizer_states(replica: Replica, states: State, optimizers: Iterable[
 def hyperparameters(optimizer: Optimizer) -> list[State]:
     """Return the numeric settings of each parameter group, in a form that JSON can represent."""
 
-    def plain(value: Any) -> Any:
+    def to_json(value: Any) -> Any:
         if isinstance(value, tuple):
-            items = [plain(item) for item in value]
+            items = [to_json(item) for item in value]
             return None if None in items else items
         if isinstance(value, Tensor | np.generic) and value.ndim == 0:
             return value.item()
         return value if isinstance(value, int | float) else None
 
     return [
-        {key: number for key, value in group.items() if (number := plain(value)) is not None}
+        {key: number for key, value in group.items() if (number := to_json(value)) is not None}
         for group in optimizer.param_groups
     ]
 
@@ -95,7 +95,11 @@ def training_state(replica: Replica) -> State:
     return {
         **model_state(replica),
         "optimizers": optimizer_states(replica),
-        "gradients": {name: each.grad.detach() for name, each in replica.parameters().items() if each.grad is not None},
+        "gradients": {
+            name: parameter.grad.detach()
+            for name, parameter in replica.parameters().items()
+            if parameter.grad is not None
+        },
         "scalers": [scaler.state_dict() for scaler in _grad_scalers()],
     }
 
@@ -122,7 +126,7 @@ def _grad_scalers() -> list[Any]:
 def _instances(kind: type) -> list[Any]:
     """Find objects that the script never passes to `join`. This scan runs only when a worker joins late."""
     gc.collect()
-    return [each for each in gc.get_objects() if issubclass(type(each), kind)]
+    return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
 
 
 def _portable(state: State) -> State:

@@ -53,7 +53,7 @@ class Strategy(ABC):
         """Finish an optimizer step."""
 
     @abstractmethod
-    def equalize(self, *, is_leaving: bool) -> None:
+    def synchronize(self, *, is_leaving: bool) -> None:
         """Make the replicas identical."""
 
     def _setup(self) -> list[str]:

@@ -3,4 +3,6 @@
 `model` holds what the user passed, and `replica` trains it on behalf of `crates/pipeline`. `step_loss` combines the
 losses of the micro-batches. Before training, the leader runs `dependencies`, `profiling` and `verification`, and all
 processes of a distributed run compute a `fingerprint`.
+
+A *lane* is a logical worker: lane `i` computes micro-batch `i` of every step, on whichever process holds it.
 """

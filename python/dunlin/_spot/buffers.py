@@ -33,10 +33,10 @@ def buffers_of(layer: nn.Module) -> Iterator[Buffer]:
                 yield Buffer(f"{prefix}.{attribute}".removeprefix("."), tensor, module, attribute, is_persistent)
 
 
-def identical(one: Tensor, other: Tensor) -> bool:
+def identical(first: Tensor, second: Tensor) -> bool:
     """Returns whether two tensors are bitwise identical."""
     # Not with NumPy: that would make the storage non-resizable, and quantization observers resize their buffers.
-    return one.shape == other.shape and bool(flat_bytes(one).equal(flat_bytes(other).to(one.device)))
+    return first.shape == second.shape and bool(flat_bytes(first).equal(flat_bytes(second).to(first.device)))
 
 
 def overwrite(tensor: Tensor, value: Tensor) -> None:

@@ -33,11 +33,11 @@ class ComparisonMode(Interceptor):
         """Returns the result of a call or of its replacement."""
         is_attention = name == "scaled_dot_product_attention"
         if "dropout" in name or "reduction" in kwargs or name == "bernoulli" or is_attention:
-            words = [str(each) for each in args if isinstance(each, float)]
-            words += [f"{key}={each}" for key, each in kwargs.items() if isinstance(each, int | float | str)]
+            parts = [str(value) for value in args if isinstance(value, float)]
+            parts += [f"{key}={value}" for key, value in kwargs.items() if isinstance(value, int | float | str)]
             if name in ("cross_entropy", "nll_loss") and kwargs.get("weight") is not None:
-                words.append("weight=" + " ".join(f"{each:.3g}" for each in kwargs["weight"].tolist()))
-            self.settings.append(f"{name}({', '.join(words)})")
+                parts.append("weight=" + " ".join(f"{weight:.3g}" for weight in kwargs["weight"].tolist()))
+            self.settings.append(f"{name}({', '.join(parts)})")
         if is_attention and len(args) > 4:
             args = (*args[:4], 0.0, *args[5:])
         elif is_attention:
@@ -60,9 +60,9 @@ def comparison_mode(model: Model) -> Iterator[ComparisonMode]:
     """Makes the standard layers of `model` deterministic and independent of the other samples in the batch."""
     modules = [module for layer in model.layers for module in layer.modules()]
     training: list[Any] = [
-        each for each in modules if each.training and isinstance(each, (*_EVAL_MODULES, *_SCRIPT_MODULES))
+        module for module in modules if module.training and isinstance(module, (*_EVAL_MODULES, *_SCRIPT_MODULES))
     ]
-    recurrent = {each: each.dropout for each in modules if isinstance(each, nn.RNNBase)}
+    recurrent = {module: module.dropout for module in modules if isinstance(module, nn.RNNBase)}
     mode = ComparisonMode()
     try:
         for module in training:

@@ -43,10 +43,10 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
                     "would not be trained; register it in a layer, or freeze it with requires_grad_(False)"
                 )
         for index, layer in enumerate(model.layers):
-            embeddings = (each for each in layer.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
-            if any(each.max_norm is not None for each in embeddings):
+            embeddings = (module for module in layer.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
+            if any(table.max_norm is not None for table in embeddings):
                 found.mutation = f"{model.label(index)} modifies its weights in the forward pass (Embedding max_norm)"
-            elif names := [name for name, each in layer.named_parameters() if not identical(each, saved[each])]:
+            elif names := [name for name, weight in layer.named_parameters() if not identical(weight, saved[weight])]:
                 found.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
     return found
 
@@ -86,7 +86,7 @@ class _Tracker(Interceptor):
         if tensors(result) or name in ("item", "float", "tolist", "numpy"):
             for operand in operands:
                 self._use(operand)
-        self._claim([each for each in tensors(result) if each not in operands], self._index)
+        self._claim([output for output in tensors(result) if output not in operands], self._index)
         return result
 
     def _owners_of(self, tensor: Tensor) -> set[int]:

@@ -2,6 +2,8 @@
 
 import platform
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import torch
@@ -19,11 +21,18 @@ _MAX_DRIFT, _MAX_HALF_DRIFT = 1e-3, 3e-2
 
 def platform_of(device: torch.device) -> str:
     """Describes what determines rounding in this process."""
-    cpuinfo = Path("/proc/cpuinfo")
-    cpu = re.findall(r"^(?:model name|CPU part).*", cpuinfo.read_text(), re.MULTILINE)[:1] if cpuinfo.exists() else []
     hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     vector_unit = re.findall(r"CPU capability.*", torch.__config__.show())
-    return f"{torch.__version__} {platform.machine()} {cpu} {vector_unit} {hardware} {torch.get_num_threads()}"
+    return f"{torch.__version__} {platform.machine()} {_cpu_model()} {vector_unit} {hardware} {torch.get_num_threads()}"
+
+
+def _cpu_model() -> list[str]:
+    """Returns the line that names the CPU model, or an empty list if it is unknown."""
+    if sys.platform == "darwin":
+        command = ["/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string"]
+        return subprocess.run(command, capture_output=True, text=True, timeout=10, check=False).stdout.splitlines()[:1]
+    cpuinfo = Path("/proc/cpuinfo")
+    return re.findall(r"^(?:model name|CPU part).*", cpuinfo.read_text(), re.MULTILINE)[:1] if cpuinfo.exists() else []
 
 
 class Checksums:
@@ -39,33 +48,33 @@ class Checksums:
 
     def encode(self, first: int, last: int) -> Bytes:
         """Returns the checksums of a range of layers."""
-        return pack([self._platform, {index: self._of_layer(index) for index in range(first, last)}])
+        return pack([self._platform, {index: self._layer_checksum(index) for index in range(first, last)}])
 
     def compare(self, encoded: Bytes) -> str | None:
         """Describes the first layer in which another replica differs from this one."""
-        their_platform, layers = unpack(encoded)
-        for index, (their_sum, their_values) in layers.items():
-            own_sum, own_values = self._of_layer(index)
-            is_half = any(each.element_size() < 4 for each in self._model.parameters[index])
-            limit = (_MAX_HALF_DRIFT if is_half else _MAX_DRIFT) * own_values.norm()
-            has_drifted = own_values.shape != their_values.shape or (own_values - their_values).norm() > limit
-            if has_drifted or (self._exact and their_platform == self._platform and their_sum != own_sum):
+        remote_platform, layers = unpack(encoded)
+        for index, (remote_sum, remote_values) in layers.items():
+            local_sum, local_values = self._layer_checksum(index)
+            is_half = any(parameter.element_size() < 4 for parameter in self._model.parameters[index])
+            limit = (_MAX_HALF_DRIFT if is_half else _MAX_DRIFT) * local_values.norm()
+            has_drifted = local_values.shape != remote_values.shape or (local_values - remote_values).norm() > limit
+            if has_drifted or (self._exact and remote_platform == self._platform and remote_sum != local_sum):
                 return (
                     f"its copy of {self._model.label(index)} has diverged from the leader's. Use the same schedule and "
                     "optimizer on every host, and do not modify parameters outside the optimizer"
                 )
         return None
 
-    def _of_layer(self, index: int) -> tuple[int, Tensor]:
+    def _layer_checksum(self, index: int) -> tuple[int, Tensor]:
         if index not in self._cache:
             layer = self._model.layers[index]
             total, values = 0, [torch.zeros(0)]
-            dense_buffers = (each for each in buffers_of(layer) if each.tensor.layout == torch.strided)
-            for tensor in [*layer.parameters(), *(each.tensor for each in dense_buffers if each.is_persistent)]:
-                words = flat_bytes(tensor).view(
+            dense_buffers = (buffer for buffer in buffers_of(layer) if buffer.tensor.layout == torch.strided)
+            for tensor in [*layer.parameters(), *(buffer.tensor for buffer in dense_buffers if buffer.is_persistent)]:
+                integers = flat_bytes(tensor).view(
                     {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
                 )
-                total = (31 * total + int(words.sum(dtype=words.dtype))) % 2**64  # a wrapping sum needs no copy
+                total = (31 * total + int(integers.sum(dtype=integers.dtype))) % 2**64  # a wrapping sum needs no copy
             for parameter in self._model.parameters[index]:
                 values.append(parameter.detach().flatten()[:: parameter.numel() // _SAMPLED_VALUES + 1].float().cpu())
             self._cache[index] = total, torch.cat(values).nan_to_num().double()

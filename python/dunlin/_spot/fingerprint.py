@@ -63,11 +63,11 @@ class Fingerprint:
 
     def _difference(self, worker: "Fingerprint") -> str | None:
         for name in self.facts | worker.facts:
-            own, theirs = self.facts.get(name, "absent"), worker.facts.get(name, "absent")
-            if own != theirs:
-                start = max(0, [a == b for a, b in zip_longest(own, theirs)].index(False) - 60)
-                own, theirs = own[start : start + 120], theirs[start : start + 120]
-                return f"{name} is `{theirs}` on the worker but `{own}` on the leader"
+            on_leader, on_worker = self.facts.get(name, "absent"), worker.facts.get(name, "absent")
+            if on_leader != on_worker:
+                start = max(0, [a == b for a, b in zip_longest(on_leader, on_worker)].index(False) - 60)
+                on_leader, on_worker = on_leader[start : start + 120], on_worker[start : start + 120]
+                return f"{name} is `{on_worker}` on the worker but `{on_leader}` on the leader"
         common = self.digests.keys() & worker.digests.keys()
         if not common or any(self.digests[count] != worker.digests[count] for count in common):
             return "its dataset has different samples than the leader's (a random split needs a fixed seed)"
@@ -79,11 +79,11 @@ class Fingerprint:
             if not dist(expected, worker.probes.get(name, expected)) <= tolerance * hypot(*expected):
                 return f"{name} differs from the leader's for the same input and weights"
         for name, constants in self.constants.items() if is_reproducible else []:
-            own, theirs = (
+            on_leader, on_worker = (
                 min(set(a) - set(b), default="") for a, b in permutations([constants, worker.constants[name]])
             )
-            if own and theirs:  # additional calls on one side may be logging
-                return f"{name} calls `{theirs}` on the worker but `{own}` on the leader"
+            if on_leader and on_worker:  # additional calls on one side may be logging
+                return f"{name} calls `{on_worker}` on the worker but `{on_leader}` on the leader"
         return None
 
 
@@ -98,14 +98,14 @@ class _Constants(Interceptor):
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result = function(*args, **kwargs)
         self._temporaries.update(tensors(result))
-        words = []
+        parts = []
         for leaf in leaves([args, kwargs]) if tensors(result) else []:
             if isinstance(leaf, int | float):
-                words.append(repr(leaf))
+                parts.append(repr(leaf))
             elif isinstance(leaf, Tensor) and self._is_small_constant(leaf):
-                words.append(f"tensor #{crc32(bytes(flat_bytes(leaf).tolist())):08x}")
-        if 0 < len(words) <= _MAX_CONSTANT_ELEMENTS:
-            self.calls.append(f"{name}({', '.join(words)})")
+                parts.append(f"tensor #{crc32(bytes(flat_bytes(leaf).tolist())):08x}")
+        if 0 < len(parts) <= _MAX_CONSTANT_ELEMENTS:
+            self.calls.append(f"{name}({', '.join(parts)})")
         return result
 
     def _is_small_constant(self, tensor: Tensor) -> bool:
@@ -122,7 +122,7 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
         if model.parameters[index]:
             facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
     facts["the list of shared parameters"] = model.ties.groups
-    result = Fingerprint(platform_of(model.device), scan(model), {name: str(each) for name, each in facts.items()})
+    result = Fingerprint(platform_of(model.device), scan(model), {name: str(value) for name, value in facts.items()})
     result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
     with model.trial():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
@@ -132,38 +132,38 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
         model.run_loss(value, target)
         with _synthetic_state(model):
             _probe(model, samples, result)
-            again = Fingerprint(result.platform, {}, {})
-            _probe(model, samples, again)
+            repeated = Fingerprint(result.platform, {}, {})
+            _probe(model, samples, repeated)
     # Only results that this process can reproduce are comparable.
     for name, constants in result.constants.items():
-        result.constants[name] = sorted(set(constants) & set(again.constants.get(name, [])))
+        result.constants[name] = sorted(set(constants) & set(repeated.constants.get(name, [])))
     for name, expected in [] if settings["exact"] else list(result.probes.items()):
-        if not dist(expected, again.probes.get(name, [0, 0])) <= _SAME_PLATFORM * hypot(*expected):
+        if not dist(expected, repeated.probes.get(name, [0, 0])) <= _SAME_PLATFORM * hypot(*expected):
             del result.probes[name]
     return result
 
 
 def _describe_module(module: nn.Module) -> str:
-    words = [
-        f"{name}: {each.dtype}{list(each.shape)}{'' if each.requires_grad else ' frozen'}"
-        + " hooked" * bool(hooks(each))
-        for name, each in module.named_parameters(recurse=False)
+    parts = [
+        f"{name}: {parameter.dtype}{list(parameter.shape)}{'' if parameter.requires_grad else ' frozen'}"
+        + " hooked" * bool(hooks(parameter))
+        for name, parameter in module.named_parameters(recurse=False)
     ]
-    words += module._buffers.keys()
-    words += [f"{name}={value}" for name in _ATTRIBUTES if isinstance(value := vars(module).get(name), int | float)]
-    return f"{type(module).__name__}({', '.join(words)})"
+    parts += module._buffers.keys()
+    parts += [f"{name}={value}" for name in _ATTRIBUTES if isinstance(value := vars(module).get(name), int | float)]
+    return f"{type(module).__name__}({', '.join(parts)})"
 
 
 def _describe_optimizer(model: Model, index: int) -> str:
     with model.ties.originals(model.parameters[index]) as parameters:
-        optimizer, words = model.optimizer_factory(parameters), []
+        optimizer, parts = model.optimizer_factory(parameters), []
     for group in optimizer.param_groups:
         for name, value in group.items():
             value = map_tensors(lambda tensor: tensor.item() if tensor.numel() == 1 else tensor, value)
             if name not in _IGNORED_OPTIONS and all(isinstance(leaf, int | float | str) for leaf in leaves(value)):
-                words.append(f"{name}={value}")
-        words.append(f"{len(group['params'])} tensors")
-    return f"{type(optimizer).__name__}({', '.join(words)})"
+                parts.append(f"{name}={value}")
+        parts.append(f"{len(group['params'])} tensors")
+    return f"{type(optimizer).__name__}({', '.join(parts)})"
 
 
 def _pattern(like: Tensor, seed: int = 0) -> Tensor:
@@ -208,7 +208,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
                         value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
                         mode.settings += [term.site for term, _ in terms]
                 if roots := differentiable(value):
-                    torch.autograd.backward(roots, [_pattern(each) for each in roots], retain_graph=True)
+                    torch.autograd.backward(roots, [_pattern(root) for root in roots], retain_graph=True)
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
             result.facts[f"the result of {name}"] = type(error).__name__
             model.zero_grad()
@@ -216,7 +216,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
         sources = [*tensors(inputs), *(model.parameters[index] if index < len(model) else [])]
         result.facts[f"the configuration of {name}"] = ", ".join(dict.fromkeys(mode.settings))
         result.probes[f"the output of {name}"] = _summarize(value)
-        result.probes[f"the gradient of {name}"] = _summarize([each.grad for each in sources])
+        result.probes[f"the gradient of {name}"] = _summarize([source.grad for source in sources])
         result.constants[name] = constants.calls
         result.is_low_precision |= mode.is_low_precision
         model.zero_grad()

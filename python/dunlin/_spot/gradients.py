@@ -75,7 +75,9 @@ class GradientLayout:
 
     def __init__(self, model: Model) -> None:
         modules = (module for layer in model.layers for module in layer.modules())
-        sparse = {each.weight for each in modules if isinstance(each, nn.Embedding | nn.EmbeddingBag) and each.sparse}
+        sparse = {
+            module.weight for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse
+        }
         for group in model.ties.groups:
             copies = {model.parameters[layer][position] for layer, position in group}
             if copies & sparse:
@@ -83,8 +85,8 @@ class GradientLayout:
         self._layers: list[list[Slot]] = [[] for _ in model.layers]
         end = 0
         for slots, parameters in zip(self._layers, model.parameters, strict=True):
-            for each in parameters:
-                slots.append(Slot(each, end, each.numel(), 2 + len(each) if each in sparse else 1))
+            for parameter in parameters:
+                slots.append(Slot(parameter, end, parameter.numel(), 2 + len(parameter) if parameter in sparse else 1))
                 end = slots[-1].end
         #: The slots of each parameter whose gradient the leader completes. The first slot holds the original.
         self._shared = [[self._layers[layer][position] for layer, position in group] for group in model.ties.groups]

@@ -114,11 +114,11 @@ class _Tracer(Interceptor):
         return result
 
     def _merge(self, operands: list[Tensor]) -> _Origin:
-        origins = [self._origins[each] for each in operands if each in self._origins]
-        if terms := frozenset(index for each in origins for index in each.terms):
+        origins = [self._origins[operand] for operand in operands if operand in self._origins]
+        if terms := frozenset(index for origin in origins for index in origin.terms):
             return _Origin(terms)
-        count = max((each.count for each in origins if each.count is not None), default=None)
-        return _Origin(terms, count, next((each.divisor for each in origins if each.divisor is not None), None))
+        count = max((origin.count for origin in origins if origin.count is not None), default=None)
+        return _Origin(terms, count, next((origin.divisor for origin in origins if origin.divisor is not None), None))
 
     def _note_conversion(self, name: str, result: Any, origin: _Origin) -> None:
         if origin.count is not None and isinstance(result, int | float | torch.Size):

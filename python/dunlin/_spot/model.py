@@ -43,20 +43,24 @@ class Model:
                 raise TypeError(f"{self.label(index)} is not a torch.nn.Module; wrap it in one")
             if any(map(nn.parameter.is_lazy, layer.parameters())):
                 raise ValueError(f"{self.label(index)} has uninitialized parameters; run one forward pass first")
-            if wide := {str(each.dtype) for each in layer.parameters() if each.element_size() > 4}:
-                raise ValueError(f"{self.label(index)} has parameters of {wide.pop()}; 32 bits at most are supported")
+            if wide_dtypes := {
+                str(parameter.dtype) for parameter in layer.parameters() if parameter.element_size() > 4
+            }:
+                raise ValueError(
+                    f"{self.label(index)} has parameters of {wide_dtypes.pop()}; 32 bits at most are supported"
+                )
         self.loss, self.dataset, self.optimizer_factory, self.seed = loss, dataset, optimizer, seed
-        devices = [each.device for layer in self.layers for each in layer.parameters()]
+        devices = [parameter.device for layer in self.layers for parameter in layer.parameters()]
         self.device = devices[0] if devices else torch.device("cpu")
-        self._has_gpu = any(each.type != "cpu" for each in devices) or torch.cuda.device_count() > 0
+        self._has_gpu = any(device.type != "cpu" for device in devices) or torch.cuda.device_count() > 0
         self.ties = Ties(self.layers)
         #: The trainable parameters of each layer.
         self.parameters = [trainable(layer) for layer in self.layers]
         self._frozen = [
-            (index, name, each)
+            (index, name, parameter)
             for index, layer in enumerate(self.layers)
-            for name, each in layer.named_parameters()
-            if not each.requires_grad
+            for name, parameter in layer.named_parameters()
+            if not parameter.requires_grad
         ]
         #: The names of each layer's buffers that changed during profiling.
         self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
@@ -103,14 +107,14 @@ class Model:
         def run(*flat: Tensor) -> Any:
             self.reseed(step, lane, index)
             # The layer may modify its input in place.
-            copies = (each.clone() if recompute or each.is_leaf else each for each in flat)
+            copies = (tensor.clone() if recompute or tensor.is_leaf else tensor for tensor in flat)
             return call(self.layers[index], map_tensors(lambda _: next(copies), inputs))
 
         try:  # outside `run`, because PyTorch ends a recomputation early by raising an exception in it
             output = checkpoint(run, *tensors(inputs), use_reentrant=False) if recompute else run(*tensors(inputs))
         except Exception as error:
-            given = ", ".join("x".join(map(str, each.shape)) for each in tensors(inputs))
-            raise RuntimeError(f"{self.label(index)} given {given}: {error}") from error
+            shapes = ", ".join("x".join(map(str, tensor.shape)) for tensor in tensors(inputs))
+            raise RuntimeError(f"{self.label(index)} given {shapes}: {error}") from error
         try:
             describe(output, [])
         except TypeError as error:
@@ -134,9 +138,9 @@ class Model:
     def make_optimizer(self, index: int) -> Optimizer:
         """Creates the optimizer of a layer. Call its `step` within `ties.originals`."""
         with self.ties.originals(self.parameters[index]) as parameters:
-            own, optimizer = set(parameters), self.optimizer_factory(parameters)
+            allowed, optimizer = set(parameters), self.optimizer_factory(parameters)
         for group in optimizer.param_groups:
-            if any(each.requires_grad and each not in own for each in group["params"]):
+            if any(parameter.requires_grad and parameter not in allowed for parameter in group["params"]):
                 raise ValueError(
                     f"the optimizer created for {self.label(index)} also updates other parameters. `optimizer` is "
                     "called once per layer and must use its argument: lambda params: torch.optim.SGD(params, lr=0.1)"
@@ -162,7 +166,11 @@ class Model:
     @contextmanager
     def trial(self) -> Iterator[dict[nn.Parameter, Tensor]]:
         """Restores parameters, buffers and flags such as `initialized` on exit. Yields the saved parameters."""
-        saved = {each: each.detach().to("cpu", copy=True) for layer in self.layers for each in layer.parameters()}
+        saved = {
+            parameter: parameter.detach().to("cpu", copy=True)
+            for layer in self.layers
+            for parameter in layer.parameters()
+        }
         snapshots = [Snapshot(module) for module in [*self.layers, self.loss] if isinstance(module, nn.Module)]
         flags = {
             (module, name): value

@@ -64,11 +64,11 @@ def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tup
     terms = [term for term, _ in traced]
     explained = sum(term.coefficient * term.value for term in terms)
     has_remainder = not isclose(float(value.detach()), explained, rel_tol=_TOLERANCE)
-    lead = next((term for term in terms if not term.is_empty), None)
+    first_term = next((term for term in terms if not term.is_empty), None)
     weight = 1.0
-    if lead is not None and (lead.is_weighted or lead.is_scaled) and not has_remainder and share < 1:
+    if first_term is not None and (first_term.is_weighted or first_term.is_scaled) and not has_remainder and share < 1:
         # Exactly 1 for an ordinary mean.
-        weight = _denominator(lead, lead.is_scaled) / (lead.full_size or samples)
+        weight = _denominator(first_term, first_term.is_scaled) / (first_term.full_size or samples)
     return value, LaneLoss(share, weight, has_remainder, terms)
 
 
@@ -91,8 +91,8 @@ def global_factors(lanes: list[LaneLoss], normalize: bool) -> list[list[float]]:
 def common_scale(lanes: list[LaneLoss], factors: list[list[float]]) -> float | None:
     """Returns the scale that corrects the first attempt, or `None` if a second attempt is needed."""
     scales = [1 / lane.weight for lane in lanes if lane.has_remainder]
-    for lane, own in zip(lanes, factors, strict=True):
-        pairs = zip(lane.terms, own, strict=True)
+    for lane, lane_factors in zip(lanes, factors, strict=True):
+        pairs = zip(lane.terms, lane_factors, strict=True)
         scales += [factor / lane.weight for term, factor in pairs if term.value != 0 or not term.is_empty]
     for candidate in [1.0, *scales[:1]]:
         if all(isclose(scale, candidate, rel_tol=_TOLERANCE) for scale in scales):
@@ -112,7 +112,7 @@ def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
     factors = {}
     for site in sites:
         calls = [[(lane.share, term) for term in lane.terms if term.site == site] for lane in lanes]
-        calls = [each for each in calls if each]  # the loss may skip a term that has no samples
+        calls = [lane_calls for lane_calls in calls if lane_calls]  # the loss may skip a term that has no samples
         if len(set(map(len, calls))) > 1:
             raise UnalignedTerms(site)
         for instances in zip(*calls, strict=True):

@@ -33,9 +33,9 @@ def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tu
     With `exact`, raises `ValueError` if a layer does not give bitwise identical results twice.
     """
     with model.trial():
-        best, width = _round(model, samples, exact)
+        best, width = _profile_layers(model, samples, exact)
         deadline = time.monotonic() + _MAX_SECONDS
-        # Workers are starting on the same cores, and one slow measurement would unbalance the stages for good.
+        # Workers are starting on the same cores, and one slow measurement would unbalance the stages for the whole run.
         for _ in range(_MAX_ROUNDS - 1 if is_distributed else 0):
             if time.monotonic() < deadline:
                 best = [
@@ -43,18 +43,18 @@ def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tu
                         forward_ms=min(old.forward_ms, new.forward_ms),
                         backward_ms=min(old.backward_ms, new.backward_ms),
                     )
-                    for old, new in zip(best, _round(model, samples, False)[0], strict=True)
+                    for old, new in zip(best, _profile_layers(model, samples, False)[0], strict=True)
                 ]
     return best, width
 
 
-def _round(model: Model, samples: int, exact: bool) -> tuple[list[LayerProfile], int]:
+def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[LayerProfile], int]:
     value, target = model.load(0, 0, list(range(samples)))
     profiles, width = [], 1
     for index, layer in enumerate(model.layers):
         with _count_saved_bytes() as saved:
             outputs, results, forward_ms, backward_ms = zip(
-                *(_run(model, index, value, target) for _ in range(2)), strict=True
+                *(_profile_layer(model, index, value, target) for _ in range(2)), strict=True
             )
         if exact and not all(identical(*pair) for pair in zip(*results, strict=True)):
             raise ValueError(
@@ -64,15 +64,17 @@ def _round(model: Model, samples: int, exact: bool) -> tuple[list[LayerProfile],
             )
         value = outputs[-1]
         if index + 1 < len(model):
-            width = max(width, sum(each.numel() for each in tensors(value) if each.is_floating_point()) // samples)
-        parameters = sum(each.numel() for each in layer.parameters())
-        size = 4 * parameters + 8 * sum(each.numel() for each in model.parameters[index])
+            width = max(
+                width, sum(tensor.numel() for tensor in tensors(value) if tensor.is_floating_point()) // samples
+            )
+        parameters = sum(weight.numel() for weight in layer.parameters())
+        size = 4 * parameters + 8 * sum(weight.numel() for weight in model.parameters[index])
         name = f"{index} {type(layer).__name__}"
         profiles.append(LayerProfile(name, min(forward_ms), min(backward_ms), sum(saved) / 2 / 2**20, parameters, size))
     return profiles, width
 
 
-def _run(model: Model, index: int, inputs: Any, target: Any) -> tuple[Any, list[Tensor], float, float]:
+def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[Any, list[Tensor], float, float]:
     """Runs a layer once. Returns its output, all tensors that must be reproducible, and the time of both passes."""
     inputs, snapshot = detached(inputs), Snapshot(model.layers[index])
     start = _milliseconds()
@@ -82,9 +84,9 @@ def _run(model: Model, index: int, inputs: Any, target: Any) -> tuple[Any, list[
     middle = _milliseconds()
     if roots := differentiable(output):
         # A later layer or the loss may use a tensor that this layer has stored.
-        torch.autograd.backward(roots, [torch.ones_like(each) for each in roots], retain_graph=True)
+        torch.autograd.backward(roots, [torch.ones_like(root) for root in roots], retain_graph=True)
     end = _milliseconds()
-    gradients = [each.grad for each in [*tensors(inputs), *model.parameters[index]]]
+    gradients = [source.grad for source in [*tensors(inputs), *model.parameters[index]]]
     model.zero_grad()
     model.mutable_buffers[index] = list(snapshot.rewind())
     output = detached(output)

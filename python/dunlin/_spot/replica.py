@@ -47,13 +47,15 @@ class Replica:
         clip: float | None = None,
         exact: bool = True,
         policy: LossPolicy | None = None,
-        identity: Fingerprint | None = None,
+        fingerprint: Fingerprint | None = None,
     ) -> None:
-        self._model, self._schedule, self._clip, self._identity = model, schedule, clip, identity
+        self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
         # Recorded now, because `retain_layers` empties parameters.
-        self._shapes = [{name: tuple(each.shape) for name, each in layer.named_parameters()} for layer in model.layers]
+        self._shapes = [
+            {name: tuple(weight.shape) for name, weight in layer.named_parameters()} for layer in model.layers
+        ]
         self._optimizers: dict[int, Optimizer] = {}
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []
@@ -67,27 +69,31 @@ class Replica:
         self._loss.begin(unpack(correction) if len(correction) else {})
         self._checksums.invalidate()
 
-    def forward(self, batch: MicroBatch, first: int, last: int, received: Bytes | None, lean: bool) -> Bytes | float:
+    def forward(
+        self, batch: MicroBatch, first: int, last: int, received: Bytes | None, recompute: bool
+    ) -> Bytes | float:
         """Runs a micro-batch through a range of layers. Returns their output, or the loss in the last stage."""
         model, (step, lane, samples, share) = self._model, batch
         value, target = model.load(step, lane, samples.tolist()) if first == 0 or last == len(model) else (None, None)
         if received is not None:
             value = unpack(received, model.device)
-        flight = self._in_flight[lane] = _InFlight(value)
-        flight.snapshots = [buffers.Snapshot(model.layers[at], model.mutable_buffers[at]) for at in range(first, last)]
+        in_flight = self._in_flight[lane] = _InFlight(value)
+        in_flight.snapshots = [
+            buffers.Snapshot(model.layers[index], model.mutable_buffers[index]) for index in range(first, last)
+        ]
         runs_last_layer = last == len(model) and self._loss.runs_last_layer
         with torch.enable_grad():
             for index in range(first, last - runs_last_layer):
-                value = model.run_layer(index, value, step, lane, lean)
-                if lean:
-                    flight.recomputed.add(index)
+                value = model.run_layer(index, value, step, lane, recompute)
+                if recompute:
+                    in_flight.recomputed.add(index)
             if last == len(model):
-                flight.loss = self._loss.evaluate((step, lane, len(samples), share), value, target)
-        flight.output = value
-        result = pack(value) if flight.loss is None else flight.loss.value
-        for index, snapshot in enumerate(flight.snapshots, first):
+                in_flight.loss = self._loss.evaluate((step, lane, len(samples), share), value, target)
+        in_flight.output = value
+        result = pack(value) if in_flight.loss is None else in_flight.loss.value
+        for index, snapshot in enumerate(in_flight.snapshots, first):
             if changed := snapshot.rewind():
-                flight.changed_buffers[index] = changed
+                in_flight.changed_buffers[index] = changed
         return result
 
     def backward(
@@ -95,21 +101,22 @@ class Replica:
     ) -> tuple[Bytes | None, list[Floats]]:
         """Returns the gradients of the stage's input and of its parameters."""
         _, lane, share = batch
-        flight = self._in_flight.pop(lane)
-        if flight.loss is not None:
-            outputs, gradients = flight.loss.roots, flight.loss.gradients
+        in_flight = self._in_flight.pop(lane)
+        if in_flight.loss is not None:
+            outputs, gradients = in_flight.loss.roots, in_flight.loss.gradients
         else:
-            outputs, gradients = differentiable(flight.output), unpack(cast(Bytes, received))
-        pairs = [(out, each.to(out.device)) for out, each in zip(outputs, gradients, strict=True) if each is not None]
-        for index in flight.changed_buffers.keys() - flight.recomputed:  # recomputation repeats the changes itself
-            flight.snapshots[index - first].replay()
+            outputs, gradients = differentiable(in_flight.output), unpack(cast(Bytes, received))
+        pairs = [(out, grad.to(out.device)) for out, grad in zip(outputs, gradients, strict=True) if grad is not None]
+        # Recomputation repeats the changes itself.
+        for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
+            in_flight.snapshots[index - first].replay()
         if pairs:
             with self._layout.hooks_deferred():
                 torch.autograd.backward([out for out, _ in pairs], [gradient for _, gradient in pairs])
-        for index in flight.changed_buffers:
-            flight.snapshots[index - first].rewind()
-        self._report = [lane, share, flight.changed_buffers, flight.loss and flight.loss.report]
-        upstream = pack([each.grad for each in differentiable(flight.inputs)]) if first > 0 else None
+        for index in in_flight.changed_buffers:
+            in_flight.snapshots[index - first].rewind()
+        self._report = [lane, share, in_flight.changed_buffers, in_flight.loss and in_flight.loss.report]
+        upstream = pack([tensor.grad for tensor in differentiable(in_flight.inputs)]) if first > 0 else None
         return upstream, self._layout.take(first, last)
 
     def lane_report(self) -> Bytes:
@@ -166,8 +173,8 @@ class Replica:
         """Returns the parameters, buffers and optimizer state of a layer."""
         layer = self._model.layers[index]
         state = {
-            "parameters": {name: each.data for name, each in layer.named_parameters()},
-            "buffers": {name: each.data for name, each in layer.named_buffers()},
+            "parameters": {name: parameter.data for name, parameter in layer.named_parameters()},
+            "buffers": {name: buffer.data for name, buffer in layer.named_buffers()},
             "running": self._model.mutable_buffers[index],
             "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
         }
@@ -176,19 +183,19 @@ class Replica:
     def restore(self, index: int, encoded: Bytes) -> None:
         """Loads the result of `state`."""
         layer = self._model.layers[index]
-        own = dict([*layer.named_parameters(), *layer.named_buffers()])
-        device = next((each.device for each in own.values()), self._model.device)
+        local = dict([*layer.named_parameters(), *layer.named_buffers()])
+        device = next((tensor.device for tensor in local.values()), self._model.device)
         state = _torch_state.loads(encoded.tobytes(), str(device))
         # Loaded tensors are not resizable, but buffers must be.
-        saved = state["parameters"] | {name: each.clone() for name, each in state["buffers"].items()}
-        shapes = {name: tuple(each.shape) for name, each in state["parameters"].items()}
-        for expected, found in [(sorted(own), sorted(saved)), (self._shapes[index], shapes)]:
+        saved = state["parameters"] | {name: buffer.clone() for name, buffer in state["buffers"].items()}
+        shapes = {name: tuple(parameter.shape) for name, parameter in state["parameters"].items()}
+        for expected, found in [(sorted(local), sorted(saved)), (self._shapes[index], shapes)]:
             if expected != found:
                 raise ValueError(
                     f"{self._model.label(index)} has {expected}, but its saved state has {found}; "
                     "resume with the same model, or choose another `out`"
                 )
-        for name, tensor in own.items():
+        for name, tensor in local.items():
             tensor.data = saved[name]
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
@@ -203,7 +210,7 @@ class Replica:
     def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""
         self._in_flight.clear()
-        needed = {each for layer in self._model.layers[first:last] for each in layer.parameters()}
+        needed = {parameter for layer in self._model.layers[first:last] for parameter in layer.parameters()}
         for index, layer in enumerate(self._model.layers):
             if not first <= index < last:
                 self._optimizers.pop(index, None)
@@ -212,11 +219,11 @@ class Replica:
 
     def fingerprint(self) -> Bytes:
         """Returns the description of this process's script and dataset."""
-        return pack(vars(self._identity))
+        return pack(vars(self._fingerprint))
 
     def compare_fingerprint(self, encoded: Bytes) -> str | None:
         """Returns the reason to reject a worker, if any."""
-        return None if self._identity is None else self._identity.compare(encoded)
+        return None if self._fingerprint is None else self._fingerprint.compare(encoded)
 
     def checksum(self, first: int, last: int) -> Bytes:
         """Returns the checksums of a range of layers."""

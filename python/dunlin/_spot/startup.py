@@ -52,7 +52,7 @@ def prepare(
     if dependencies.external_state:
         _report(dependencies.external_state, strict)
     profiles, width = profile(model, micro_batch, exact, is_distributed)
-    findings = verify(model, container, micro_batch, lanes, exact, sum(each.activation_mib for each in profiles))
+    findings = verify(model, container, micro_batch, lanes, exact, sum(cost.activation_mib for cost in profiles))
     for difference in findings.differences:
         _report(difference, strict)
     if findings.obstacles:

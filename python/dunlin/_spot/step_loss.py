@@ -126,7 +126,7 @@ class StepLoss:
             weight, report = terms.weight, [info, loss.item(), _tolerance([loss, value]), terms.encode(), arguments]
         roots = differentiable(loss)
         return LaneResult(
-            loss.item() * weight, roots, [torch.full_like(each, share * weight) for each in roots], report
+            loss.item() * weight, roots, [torch.full_like(root, share * weight) for root in roots], report
         )
 
     def review(self, encoded: list[list[Any]]) -> float | dict[str, Any]:
@@ -164,8 +164,8 @@ class StepLoss:
         if any(report.arguments is None for report in reports):
             return False
         parts = [
-            loss.share * loss.normalized(report.value, own)
-            for report, loss, own in zip(reports, losses, factors, strict=True)
+            loss.share * loss.normalized(report.value, lane_factors)
+            for report, loss, lane_factors in zip(reports, losses, factors, strict=True)
         ]
         try:
             expected = self._global_loss(reports).item()
@@ -195,8 +195,10 @@ class StepLoss:
     def _global_loss(self, reports: list[_Report]) -> Tensor:
         self._model.reseed(reports[0].info[0], 0, len(self._model))
         with torch.enable_grad():
-            joined = _join([report.arguments for report in reports], [report.info[3] for report in reports])
-            return self._model.run_loss(*self._to_device(joined))
+            global_batch = _concatenate(
+                [report.arguments for report in reports], [report.info[3] for report in reports]
+            )
+            return self._model.run_loss(*self._to_device(global_batch))
 
     def _differentiate(self, reports: list[_Report]) -> dict[str, Any]:
         """Returns the loss of the global batch, and its gradient with respect to each micro-batch's output."""
@@ -208,7 +210,7 @@ class StepLoss:
             )
         if loss.requires_grad:
             loss.backward()
-        return {"loss": loss.item(), "gradients": [[each.grad for each in lane] for lane in outputs]}
+        return {"loss": loss.item(), "gradients": [[output.grad for output in lane] for lane in outputs]}
 
     def _to_device(self, value: Any) -> Any:
         return map_tensors(lambda tensor: tensor.to(self._model.device), value)
@@ -222,7 +224,9 @@ def can_check(model: Model) -> bool:
 
 def _is_small(value: Any) -> bool:
     is_sendable = all(isinstance(leaf, Tensor | int | float | str | None) for leaf in leaves(value))
-    return is_sendable and sum(each.numel() * each.element_size() for each in tensors(value)) <= _MAX_CHECKED_BYTES
+    return (
+        is_sendable and sum(tensor.numel() * tensor.element_size() for tensor in tensors(value)) <= _MAX_CHECKED_BYTES
+    )
 
 
 def _copy(value: Any) -> Any:
@@ -231,11 +235,11 @@ def _copy(value: Any) -> Any:
 
 
 def _tolerance(value: Any) -> float:
-    is_half = any(each.is_floating_point() and each.element_size() < 4 for each in tensors(value))
+    is_half = any(tensor.is_floating_point() and tensor.element_size() < 4 for tensor in tensors(value))
     return _LOW_PRECISION_TOLERANCE if is_half else _TOLERANCE
 
 
-def _join(parts: Sequence[Any], shares: list[float]) -> Any:
+def _concatenate(parts: Sequence[Any], shares: list[float]) -> Any:
     """Concatenates micro-batches along their first dimension, and averages scalars."""
     first = parts[0]
     if isinstance(first, Tensor) and first.ndim > 0:
@@ -243,9 +247,9 @@ def _join(parts: Sequence[Any], shares: list[float]) -> Any:
     if isinstance(first, Tensor) and first.is_floating_point():
         return sum(share * part for share, part in zip(shares, parts, strict=True))
     if isinstance(first, Mapping):
-        return rebuild(type(first), {key: _join([part[key] for part in parts], shares) for key in first})
+        return rebuild(type(first), {key: _concatenate([part[key] for part in parts], shares) for key in first})
     if isinstance(first, list | tuple):
-        return rebuild(type(first), [_join(items, shares) for items in zip(*parts, strict=True)])
+        return rebuild(type(first), [_concatenate(items, shares) for items in zip(*parts, strict=True)])
     if any(part != first for part in parts):
         raise ValueError(f"cannot combine the micro-batches for the loss: a {type(first).__name__} differs among them")
     return first

@@ -14,10 +14,10 @@ def trainable(module: nn.Module) -> list[nn.Parameter]:
     return [parameter for parameter in module.parameters() if parameter.requires_grad]
 
 
-def _swap(one: nn.Parameter, other: nn.Parameter) -> None:
-    gradients, one.grad, other.grad = (other.grad, one.grad), None, None
-    one.data, other.data = other.data, one.data
-    one.grad, other.grad = gradients
+def _swap(first: nn.Parameter, second: nn.Parameter) -> None:
+    gradients, first.grad, second.grad = (second.grad, first.grad), None, None
+    first.data, second.data = second.data, first.data
+    first.grad, second.grad = gradients
 
 
 class Ties:
@@ -62,18 +62,20 @@ class Ties:
 
         Optimizers get the originals, because scripts choose parameter groups by identity.
         """
-        pairs = [(each, self._originals[each]) for each in parameters if each in self._originals]
+        pairs = [(parameter, self._originals[parameter]) for parameter in parameters if parameter in self._originals]
         for pair in pairs:
             _swap(*pair)
         try:
-            yield [self._originals.get(each, each) for each in parameters]
+            yield [self._originals.get(parameter, parameter) for parameter in parameters]
         finally:
             for pair in pairs:
                 _swap(*pair)
 
     def _copy_shared_modules(self, module: nn.Module, assign: Callable[[Any], None], seen: set[nn.Module]) -> None:
         if module in seen:
-            self._replace(assign, module, deepcopy(module, {id(each): each for each in module.parameters()}))
+            self._replace(
+                assign, module, deepcopy(module, {id(parameter): parameter for parameter in module.parameters()})
+            )
             return
         for name, child in module._modules.items():
             if child is not None:

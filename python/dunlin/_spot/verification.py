@@ -76,22 +76,22 @@ class _Step:
 
 
 def _gradients(model: Model) -> list[list[Tensor | None]]:
-    return [[each.grad for each in trainable(layer)] for layer in model.layers]
+    return [[parameter.grad for parameter in trainable(layer)] for layer in model.layers]
 
 
 def _buffers(model: Model) -> list[dict[str, Tensor]]:
     return [
-        {each.name: each.tensor.detach().clone() for each in buffers_of(layer) if each.is_persistent}
+        {buffer.name: buffer.tensor.detach().clone() for buffer in buffers_of(layer) if buffer.is_persistent}
         for layer in model.layers
     ]
 
 
 def verify(
-    model: Model, container: Iterable[nn.Module], micro_batch: int, lanes: int, exact: bool, mib: float
+    model: Model, container: Iterable[nn.Module], micro_batch: int, lanes: int, exact: bool, activation_mib: float
 ) -> Findings:
-    """Runs all comparisons. A step has `lanes` micro-batches, each with `mib` MiB of activations."""
+    """Runs all comparisons. A step has `lanes` micro-batches, each with `activation_mib` MiB of activations."""
     findings = Findings()
-    count = max(_MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(mib, 1e-9))))
+    count = max(_MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9))))
     model.reseed(0, 0, DATA_STREAM)
     indices = random.Random(0).choices(range(len(model.dataset)), k=count)
     # Both sides see the same augmented samples, and make the same per-batch random choices.
@@ -177,7 +177,7 @@ class _Reference:
         if self.is_random:  # randomness must not pass for rounding
             return []
         with self._mode():
-            return [_plain_step(self._model, self._samples, jitter=each) for each in (_JITTER, -_JITTER)]
+            return [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
 
     def _mode(self) -> AbstractContextManager[object]:
         return comparison_mode(self._model) if self._is_split else nullcontext()
@@ -192,8 +192,8 @@ def _compare_container(model: Model, container: Iterable[nn.Module], samples: in
         return []
     chained = _Reference(model, samples, is_split=True)
     with comparison_mode(model):
-        whole = _plain_step(model, samples, [container])
-    if not chained.difference(whole) or chained.is_random:
+        container_step = _plain_step(model, samples, [container])
+    if not chained.difference(container_step) or chained.is_random:
         return []
     name = type(container).__name__
     return [f"`layers` is a {name} whose own forward method or hooks would be skipped; move that code into a layer"]
@@ -247,7 +247,7 @@ def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = Non
         for index, layer in enumerate(layers or model.layers):
             model.reseed(0, 0, index)
             value = call(layer, value)
-        size = sum(each.numel() * each.element_size() for each in tensors([value, target]))
+        size = sum(tensor.numel() * tensor.element_size() for tensor in tensors([value, target]))
         loss = model.run_loss(value, target)
         buffers = _buffers(model)  # activation checkpointing would update them a second time
         if loss.requires_grad:
@@ -281,7 +281,7 @@ def _mismatch(
     """Describes the first difference that exceeds both the tolerance and the deviation of the `jittered` steps."""
 
     def exceeds(select: Callable[[_Step], list[Any]], limit: float) -> bool:
-        error, *noise = (hypot(*map(_distance, select(expected), select(each))) for each in [found, *jittered])
+        error, *noise = (hypot(*map(_distance, select(expected), select(step))) for step in [found, *jittered])
         return error > limit + _NOISE_MARGIN * max(noise, default=0) + _ABSOLUTE_TOLERANCE
 
     def buffer(index: int, name: str, step: _Step) -> list[Any]:
@@ -295,14 +295,16 @@ def _mismatch(
         for name, value in buffers.items():
             if exceeds(partial(buffer, index, name), tolerance * _norm(value)):
                 return f"buffer {name} of {model.label(index)} gets a different value"
-    is_off = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * abs(expected.loss))
-    if is_off or isfinite(found.loss) != isfinite(expected.loss):
+    loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * abs(expected.loss))
+    if loss_differs or isfinite(found.loss) != isfinite(expected.loss):
         return f"the loss is {found.loss:.7g} instead of {expected.loss:.7g}"
     total = hypot(*map(_norm, tensors(expected.gradients)))
     for index in reversed(range(len(model))):
-        own = hypot(*map(_norm, tensors(expected.gradients[index])))
+        layer_gradient_norm = hypot(*map(_norm, tensors(expected.gradients[index])))
         limit = (
-            _LOW_PRECISION_GRADIENT_TOLERANCE * total if is_low_precision else _GRADIENT_TOLERANCE * (own + total / 100)
+            _LOW_PRECISION_GRADIENT_TOLERANCE * total
+            if is_low_precision
+            else _GRADIENT_TOLERANCE * (layer_gradient_norm + total / 100)
         )
         if exceeds(partial(gradient, index), limit):
             return f"the gradient of {model.label(index)} differs"
@@ -313,10 +315,10 @@ def _norm(tensor: Tensor) -> float:
     return float(tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0).norm())
 
 
-def _distance(one: Tensor | None, other: Tensor | None) -> float:
-    if one is None or other is None or one.shape != other.shape:
-        return sum(map(_norm, tensors([one, other])))
-    return _norm(one.to_dense().real.cpu().double() - other.to_dense().real.cpu().double())
+def _distance(first: Tensor | None, second: Tensor | None) -> float:
+    if first is None or second is None or first.shape != second.shape:
+        return sum(map(_norm, tensors([first, second])))
+    return _norm(first.to_dense().real.cpu().double() - second.to_dense().real.cpu().double())
 
 
 def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precision: bool) -> int | None:
@@ -327,17 +329,18 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precisio
         with model.trial(), comparison_mode(model):
             for index in range(len(model)):
                 value = model.run_layer(index, value)
-                by_layer.append([each.detach().real.flatten().float().clone() for each in tensors(value)])
+                by_layer.append([tensor.detach().real.flatten().float().clone() for tensor in tensors(value)])
         return by_layer
 
     tolerance = _LOW_PRECISION_VALUE_TOLERANCE if is_low_precision else _GRADIENT_TOLERANCE
     lanes = [outputs(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
     for index, expected in enumerate(outputs(0, sum(sizes))):
-        for whole, *parts in zip(expected, *(lane[index] for lane in lanes), strict=False):
+        for unsplit, *parts in zip(expected, *(lane[index] for lane in lanes), strict=False):
             joined = torch.cat(parts)
-            if len(whole) == 1 and len(joined) == len(sizes):  # a mean, such as an auxiliary loss
+            if len(unsplit) == 1 and len(joined) == len(sizes):  # a mean, such as an auxiliary loss
                 joined = (joined * joined.new_tensor(sizes)).sum(0, keepdim=True) / sum(sizes)
-            if len(joined) == len(whole) and _distance(joined.sort()[0], whole.sort()[0]) > tolerance * _norm(whole):
+            limit = tolerance * _norm(unsplit)
+            if len(joined) == len(unsplit) and _distance(joined.sort()[0], unsplit.sort()[0]) > limit:
                 return index
     return None
 
@@ -353,7 +356,9 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
         ):
             model.reseed(seed, OPTIMIZER_STREAM, 0)
             if is_per_layer:
-                optimizers = [(model.make_optimizer(at), own) for at, own in enumerate(model.parameters) if own]
+                optimizers = [
+                    (model.make_optimizer(position), group) for position, group in enumerate(model.parameters) if group
+                ]
             else:
                 optimizers = [(model.optimizer_factory(trainable(nn.ModuleList(model.layers))), [])]
             states = [deepcopy(optimizer.state_dict()) for optimizer, _ in optimizers]
@@ -366,11 +371,11 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
                         optimizer.step()
             for (optimizer, _), state in zip(optimizers, states, strict=True):
                 optimizer.load_state_dict(state)  # the factory may return the same object again
-            return [[each.detach().cpu() - saved[each] for each in trainable(layer)] for layer in model.layers]
+            return [[weight.detach().cpu() - saved[weight] for weight in trainable(layer)] for layer in model.layers]
 
     def first_difference(expected: list[list[Tensor]], found: list[list[Tensor]]) -> int | None:
-        for index, (wanted, actual) in enumerate(zip(expected, found, strict=True)):
-            if hypot(*map(_distance, wanted, actual)) > _GRADIENT_TOLERANCE * hypot(*map(_norm, wanted)):
+        for index, (reference, actual) in enumerate(zip(expected, found, strict=True)):
+            if hypot(*map(_distance, reference, actual)) > _GRADIENT_TOLERANCE * hypot(*map(_norm, reference)):
                 return index
         return None
 

@@ -41,7 +41,7 @@ class Estimator(BaseEstimator):
         types = [np.float64, np.float32]
         return validate_data(self, X, *y, accept_sparse="csr", dtype=types, **options)
 
-    def _weights(self, X: Any, sample_weight: Any) -> NDArray[np.float64] | None:
+    def _sample_weights(self, X: Any, sample_weight: Any) -> NDArray[np.float64] | None:
         """Returns the validated sample weights, or `None` if there are none."""
         if sample_weight is None:
             return None

@@ -66,7 +66,7 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         """Clusters the rows of X, weighted by `sample_weight`. y is ignored."""
         self._validate_params()
         X = self._validate_input(X)
-        weights = self._weights(X, sample_weight)
+        weights = self._sample_weights(X, sample_weight)
         if X.shape[0] < self.n_clusters:
             raise ValueError(f"n_samples={X.shape[0]} should be >= n_clusters={self.n_clusters}")
         settings: dict[str, Any] = {"clusters": self.n_clusters}
@@ -83,13 +83,13 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         rows = self._shifted(X)
         data = rows if weights is None else (rows, None, weights)
         # An evaluation costs as much as many late iterations, so only a tolerance is checked after each one.
-        every = 1 if self.tol > 0 else 20
+        interval = 1 if self.tol > 0 else 20
         runs = [
-            self._train("kmeans", data, settings | self._initialization(X, seed), seed, eval_every=every)
+            self._train("kmeans", data, settings | self._initialization(X, seed), seed, eval_every=interval)
             for seed in self._seeds(self._restarts())
         ]
         predictions = [run.predict(rows) for run in runs]
-        distances = [_weighted_sum(each[:, 1], weights) for each in predictions]
+        distances = [_weighted_sum(prediction[:, 1], weights) for prediction in predictions]
         best = int(np.argmin(distances))
         self._model = runs[best]
         self.n_iter_ = max(1, self._model.epochs)
@@ -140,7 +140,7 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         """Returns the negative sum of squared distances to the nearest cluster centers."""
         check_is_fitted(self)
         X = self._validate_input(X, reset=False)
-        return -_weighted_sum(self._model.predict(self._shifted(X))[:, 1], self._weights(X, sample_weight))
+        return -_weighted_sum(self._model.predict(self._shifted(X))[:, 1], self._sample_weights(X, sample_weight))
 
     @property
     def _n_features_out(self) -> int:

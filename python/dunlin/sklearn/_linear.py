@@ -61,7 +61,7 @@ class _Linear(Estimator):
         return np.asarray(safe_sparse_dot(X, self.coef_.T) + self.intercept_)
 
 
-def _weights(run: Model, table: str, features: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+def _coefficients(run: Model, table: str, features: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Returns the coefficients, one row per output, and the intercepts for the original, uncentered features."""
     rows = run.table(table).astype(np.float64)
     weights, intercepts = rows[:features].T, rows[features:].sum(axis=0)
@@ -89,14 +89,14 @@ class _Classifier(ClassifierMixin, _Linear):
             X = scipy.sparse.hstack([X, column], format="csr") if scipy.sparse.issparse(X) else np.hstack([X, column])
             bias = "false"
         run = self._train(model, (X, labels, weights), {**settings, "tolerance": self._tolerance(), "bias": bias})
-        self.coef_, self.intercept_ = _weights(run, "weights", X.shape[1])
+        self.coef_, self.intercept_ = _coefficients(run, "weights", X.shape[1])
         if scales_intercept:
             self.coef_, self.intercept_ = self.coef_[:, :-1], self.coef_[:, -1] * self.intercept_scaling
 
     def _rows(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, NDArray[np.int64], NDArray[np.float64] | None]:
         """Returns the rows, class indices and sample weights. Classes with zero total weight are dropped."""
         check_classification_targets(y)
-        weights = self._weights(X, sample_weight)
+        weights = self._sample_weights(X, sample_weight)
         self.classes_ = np.unique(y if weights is None else y[weights > 0])
         if len(self.classes_) < 2:
             raise ValueError(f"y contains only one class, {self.classes_[0]!r}; at least two are required")
@@ -191,9 +191,9 @@ class LogisticRegression(_Classifier):
         rows = self._rows(X, y, sample_weight)
         is_multiclass, is_liblinear = len(self.classes_) > 2, self.solver == "liblinear"
         if is_multiclass and (is_liblinear or "penalty" in settings):
-            what = "The 'liblinear' solver" if is_liblinear else "The 'l1' penalty (l1_ratio=1)"
+            subject = "The 'liblinear' solver" if is_liblinear else "The 'l1' penalty (l1_ratio=1)"
             raise ValueError(
-                f"{what} does not support multiclass classification (n_classes >= 3). "
+                f"{subject} does not support multiclass classification (n_classes >= 3). "
                 "Wrap the estimator in a OneVsRestClassifier."
             )
         self._fit("softmax" if is_multiclass else "logistic", rows, settings, penalize_intercept=is_liblinear)
@@ -275,10 +275,9 @@ class _Regressor(RegressorMixin, _Linear):
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Trains on the rows of X with targets y, weighted by `sample_weight`."""
         self._check_flags("fit_intercept", "positive", "copy_X")
-        # Training already checks that the rows with nonzero weight are finite; a second check would add 10% to its
-        # time.
+        # Training already checks that rows with nonzero weight are finite; a second check would add 10% to its time.
         X, y = self._validate_input(X, y, y_numeric=True, ensure_all_finite=sample_weight is not None)
-        y, weights = np.asarray(y, dtype=np.float64), self._weights(X, sample_weight)
+        y, weights = np.asarray(y, dtype=np.float64), self._sample_weights(X, sample_weight)
         settings = self._penalty(len(y) if weights is None else float(weights.sum()))
         settings.update(intercept=bool(self.fit_intercept), positive=bool(self.positive), tolerance=self._tolerance())
         try:
@@ -286,7 +285,7 @@ class _Regressor(RegressorMixin, _Linear):
         except ValueError:
             assert_all_finite(X, estimator_name=type(self).__name__, input_name="X")  # Raises scikit-learn's error.
             raise
-        coefficients, offsets = _weights(run, "coefficients", X.shape[1])
+        coefficients, offsets = _coefficients(run, "coefficients", X.shape[1])
         target_origin = sum(run._core.origins()[X.shape[1] :])
         self.coef_ = coefficients[0]
         self.intercept_ = float(target_origin + offsets[0] + run.table("intercept")[0, 0])

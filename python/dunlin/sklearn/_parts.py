@@ -1,4 +1,4 @@
-"""Non-negative matrix factorization."""
+"""Non-negative matrix factorization. Pickles record the name of this module, so it must not change."""
 
 from __future__ import annotations
 
