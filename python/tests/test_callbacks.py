@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 # The rank is too high for so few ratings, so the validation error falls and then rises.
-OVERFITS: dict[str, Any] = {"set": {"rank": 32, "regularisation": 0}, "validation": 0.2, "epochs": 200}
+OVERFITTING_OPTIONS: dict[str, Any] = {"set": {"rank": 32, "regularisation": 0}, "validation": 0.2, "epochs": 200}
 
 
 def test_early_stopping_returns_the_best_model() -> None:
-    run = dunlin.train("mf", "sample:ratings", test="sample:ratings-test", patience=3, **OVERFITS)
+    run = dunlin.train("mf", "sample:ratings", test="sample:ratings-test", patience=3, **OVERFITTING_OPTIONS)
     losses = [evaluation["metrics"]["validation_rmse"] for evaluation in run.history]
     best = int(np.argmin(losses))
     assert (run.reason, run.best_epoch, run.epochs) == ("patience", best + 1, best + 4)
@@ -22,13 +22,13 @@ def test_early_stopping_returns_the_best_model() -> None:
     assert measured == pytest.approx(run.metrics["test_rmse"], rel=1e-6)
 
     stop = dunlin.EarlyStopping("validation_rmse", patience=3)
-    same = dunlin.train("mf", "sample:ratings", test="sample:ratings-test", callbacks=[stop], **OVERFITS)
+    same = dunlin.train("mf", "sample:ratings", test="sample:ratings-test", callbacks=[stop], **OVERFITTING_OPTIONS)
     assert (same.metrics, same.best_epoch) == (run.metrics, run.best_epoch)
-    last = dunlin.train("mf", "sample:ratings", patience="3,validation_rmse", keep="last", **OVERFITS)
+    last = dunlin.train("mf", "sample:ratings", patience="3,validation_rmse", keep="last", **OVERFITTING_OPTIONS)
     assert last.best_epoch is None
     assert last.metrics["validation_rmse"] == losses[-1]
     with pytest.raises(ValueError, match="early stopping is set 2 times"):
-        dunlin.train("mf", "sample:ratings", callbacks=[stop], patience=2, **OVERFITS)
+        dunlin.train("mf", "sample:ratings", callbacks=[stop], patience=2, **OVERFITTING_OPTIONS)
 
 
 def test_validation_split_works_for_arrays() -> None:
@@ -44,9 +44,9 @@ def test_validation_split_works_for_arrays() -> None:
 class Scalars(list[tuple[str, float, int]]):
     """A stub for the `tensorboardX` writer."""
 
-    def __init__(self, folder: str, **_: Any) -> None:
+    def __init__(self, directory: str, **_: Any) -> None:
         super().__init__()
-        self.folder = folder
+        self.directory = directory
         written.append(self)
 
     def add_scalar(self, name: str, value: float, step: int) -> None:
@@ -66,7 +66,7 @@ def test_tensorboard_logs_every_metric_of_every_evaluation(tmp_path: Any, monkey
     board = dunlin.TensorBoard(tmp_path)
     run = dunlin.train("mf", "sample:ratings", epochs=3, callbacks=[board])
     expected = [(name, value, entry["epochs"]) for entry in run.history for name, value in entry["metrics"].items()]
-    assert (written[0].folder, list(written[0])) == (str(tmp_path), expected)
+    assert (written[0].directory, list(written[0])) == (str(tmp_path), expected)
     assert run.epochs == 3
 
 

@@ -15,7 +15,7 @@ import pytest
 import scipy.sparse
 
 #: A mock ssh command. The host NAME is the directory home-NAME next to the script.
-LOGIN = 'cd "$(dirname "$0")" && mkdir -p "home-$1" && cd "home-$1" && HOME=$PWD exec sh -c "$2"\n'
+MOCK_SSH = 'cd "$(dirname "$0")" && mkdir -p "home-$1" && cd "home-$1" && HOME=$PWD exec sh -c "$2"\n'
 
 
 def make_case(kind: str) -> Any:
@@ -23,18 +23,22 @@ def make_case(kind: str) -> Any:
     random = np.random.default_rng(3)
     labels = random.integers(0, 3, 400)
     rows = random.normal(size=(400, 6)) + labels[:, None]
-    if kind == "words":
+    if kind == "text labels":
         return "softmax", (rows, np.array(["knot", "dunlin", "ruff"])[labels]), {}
     if kind == "sparse":
         return "svm", (scipy.sparse.csr_matrix(np.where(rows > 2.0, rows, 0.0)), labels), {}
-    if kind == "columns":
+    if kind == "regression":
         return "lasso", (rows, rows @ np.arange(6.0)), {}
-    if kind == "pairs":
+    if kind == "metric learning":
         return "dml", (rows, labels), {}
-    if kind == "counts":
+    if kind == "word counts":
         return "lda", random.poisson(0.4, (90, 40)), {"topics": 3}
     users, items = random.integers(0, 60, 3000), random.integers(0, 30, 3000)
-    return "mf", (users, np.array([f"film {at}" for at in range(30)])[items], 1.0 + (users + items) % 5), {"rank": 4}
+    return (
+        "mf",
+        (users, np.array([f"film {index}" for index in range(30)])[items], 1.0 + (users + items) % 5),
+        {"rank": 4},
+    )
 
 
 def assert_same_run(run: dunlin.Model, expected: dunlin.Model) -> None:
@@ -43,19 +47,19 @@ def assert_same_run(run: dunlin.Model, expected: dunlin.Model) -> None:
     for table in run.tables:
         np.testing.assert_array_equal(run.table(table), expected.table(table))
     assert (run.metrics, run.reason, run.epochs) == (expected.metrics, expected.reason, expected.epochs)
-    histories = [[(entry["epochs"], entry["metrics"]) for entry in each.history] for each in (run, expected)]
+    histories = [[(entry["epochs"], entry["metrics"]) for entry in model.history] for model in (run, expected)]
     assert histories[0] == histories[1]
 
 
-@pytest.mark.parametrize("kind", ["words", "sparse", "columns", "pairs", "counts", "ratings"])
+@pytest.mark.parametrize("kind", ["text labels", "sparse", "regression", "metric learning", "word counts", "ratings"])
 def test_processes_match_threads_on_arrays(kind: str) -> None:
     model, data, settings = make_case(kind)
-    test = None if kind == "pairs" else data
+    test = None if kind == "metric learning" else data
     expected = dunlin.train(model, data, test=test, workers=2, lanes=2, epochs=3, set=settings)
     run = dunlin.train(model, data, test=test, epochs=3, set=settings, cluster=dunlin.processes(2))
     assert_same_run(run, expected)
     assert run.classes.tolist() == expected.classes.tolist()
-    rows = data[:2] if kind == "ratings" else data if kind == "counts" else data[0]
+    rows = data[:2] if kind == "ratings" else data if kind == "word counts" else data[0]
     np.testing.assert_array_equal(run.predict(rows), expected.predict(rows))
 
 
@@ -74,31 +78,31 @@ def test_interrupted_run_resumes(tmp_path: Path) -> None:
         cluster = dunlin.processes(2, out=tmp_path / "run", resume=resume)
         return dunlin.train(model, data, epochs=epochs, set=settings, cluster=cluster, **options)
 
-    done = train(10_000_000, False, callbacks=[lambda _: True]).epochs
-    expected = dunlin.train(model, data, workers=2, lanes=2, epochs=done + 2, set=settings)
-    run = train(done + 2, True)
+    completed = train(10_000_000, False, callbacks=[lambda _: True]).epochs
+    expected = dunlin.train(model, data, workers=2, lanes=2, epochs=completed + 2, set=settings)
+    run = train(completed + 2, True)
     assert run.metrics == expected.metrics
     np.testing.assert_array_equal(run.table(run.tables[0]), expected.table(expected.tables[0]))
 
 
 def test_callbacks_and_interrupts_stop_a_run_gracefully(capfd: Any) -> None:
-    rows, seen = make_case("words")[1][0], []
+    rows, seen = make_case("text labels")[1][0], []
 
-    def until_third(evaluation: dict[str, Any]) -> bool:
+    def stop_at_third_evaluation(evaluation: dict[str, Any]) -> bool:
         seen.append(evaluation["epochs"])
         return len(seen) == 3
 
     options: Any = {"epochs": 10_000_000, "set": {"batch": 50}, "cluster": dunlin.processes(2)}
-    run = dunlin.train("kmeans", rows, callbacks=[until_third], **options)
+    run = dunlin.train("kmeans", rows, callbacks=[stop_at_third_evaluation], **options)
     assert (run.reason, seen) == ("interrupted", [1, 2, 3])
     assert run.epochs >= 3
     assert run.predict(rows).shape == (400, 2)
     assert capfd.readouterr() == ("", "")
 
     def fail(_: Any) -> None:
-        raise LookupError("mine")
+        raise LookupError("callback failed")
 
-    with pytest.raises(LookupError, match="mine"):
+    with pytest.raises(LookupError, match="callback failed"):
         dunlin.train("kmeans", rows, callbacks=[fail], **options)
     with pytest.raises(KeyboardInterrupt):
         dunlin.train("kmeans", rows, callbacks=[lambda _: os.kill(os.getpid(), signal.SIGINT)], **options)
@@ -142,7 +146,7 @@ def free_port() -> int:
 
 def test_ssh_matches_threads(tmp_path: Path) -> None:
     model, data, settings = make_case("ratings")
-    (tmp_path / "login.sh").write_text(LOGIN)
+    (tmp_path / "login.sh").write_text(MOCK_SSH)
     hosts = [f"localhost:{free_port()}", f"me@localhost:{free_port()}"]
     cluster = dunlin.ssh(hosts, ssh=f"sh {tmp_path}/login.sh")
     run = dunlin.train(model, data, epochs=3, set=settings, cluster=cluster)
@@ -189,7 +193,7 @@ def test_every_launched_rank_receives_the_model(tmp_path: Path) -> None:
 
 
 #: A script that runs Ray on loopback only, in a separate process.
-WITH_RAY = """
+RAY_SCRIPT = """
 import dunlin, ray
 from test_cluster import assert_same_run, make_case
 
@@ -207,4 +211,4 @@ def test_ray_matches_threads(tmp_path: Path) -> None:
     (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     path = os.pathsep.join([str(Path(dunlin.__file__).parents[1]), str(Path(__file__).parent)])
     quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "HOME": str(tmp_path)}
-    subprocess.run([sys.executable, "-c", WITH_RAY], env={**os.environ, **quiet, "PYTHONPATH": path}, check=True)
+    subprocess.run([sys.executable, "-c", RAY_SCRIPT], env={**os.environ, **quiet, "PYTHONPATH": path}, check=True)

@@ -72,7 +72,7 @@ def test_least_squares_does_not_fit_the_rounding_of_a_redundant_column():
     X = random.normal(5, 1, (200, 6))
     X[:, 0] = X[:, 1] + X[:, 2]
     y = X.sum(axis=1) + random.normal(size=200)
-    ours, theirs = (each().fit(X, y) for each in classes("LinearRegression"))
+    ours, theirs = (estimator().fit(X, y) for estimator in classes("LinearRegression"))
     np.testing.assert_allclose(ours.predict(X), theirs.predict(X), atol=1e-4)
 
 

@@ -29,13 +29,13 @@ def log_objective(reference, X, y):
 def assert_optimal(run, optimum):
     assert run.reason == "converged"
     assert run.metrics["train_objective"] == pytest.approx(optimum, rel=1e-3)
-    assert max(each["metrics"]["dual_objective"] for each in run.history) <= optimum * (1 + 1e-6)
+    assert max(entry["metrics"]["dual_objective"] for entry in run.history) <= optimum * (1 + 1e-6)
 
 
 @pytest.mark.parametrize(
     ("model", "classes", "lane_counts"), [("logistic", 2, [1, 8, 32]), ("softmax", 3, [1, 8]), ("ds-softmax", 3, [1])]
 )
-def test_one_hot_columns_beside_unscaled_ones(model, classes, lane_counts):
+def test_one_hot_columns_with_unscaled_ones(model, classes, lane_counts):
     X, y = wide_table(classes=classes)
     reference = LogisticRegression(solver="newton-cg", tol=1e-7, max_iter=1000).fit(X, y)
     for lanes in lane_counts:
@@ -48,8 +48,8 @@ def test_one_hot_columns_beside_unscaled_ones(model, classes, lane_counts):
 def test_squared_hinge_with_a_penalized_intercept():
     X, y = wide_table(classes=3, scale=100)
     reference = LinearSVC(dual=False, tol=1e-12, max_iter=10000).fit(X, y)
-    deficits = np.maximum(0, 1 - (2 * np.eye(3)[y] - 1) * reference.decision_function(X))
-    optimum = (deficits**2).sum() + ((reference.coef_**2).sum() + (reference.intercept_**2).sum()) / 2
+    hinge_losses = np.maximum(0, 1 - (2 * np.eye(3)[y] - 1) * reference.decision_function(X))
+    optimum = (hinge_losses**2).sum() + ((reference.coef_**2).sum() + (reference.intercept_**2).sum()) / 2
     assert_optimal(dunlin.train("svm", (X, y), lanes=8, set={"bias": True}), optimum)
 
 
@@ -62,9 +62,9 @@ def test_hinge_on_unscaled_features(shape):
     centered = X - X.mean(axis=0)
     reference = SVC(kernel="precomputed", tol=1e-8).fit(centered @ centered.T, y)
     weights = reference.dual_coef_[0] @ centered[reference.support_]
-    deficits = np.maximum(0, 1 - (2 * y - 1) * (centered @ weights + reference.intercept_))
+    hinge_losses = np.maximum(0, 1 - (2 * y - 1) * (centered @ weights + reference.intercept_))
     run = dunlin.train("svm", (X, y), lanes=4, set={"c": 1, "loss": "hinge"})
-    assert_optimal(run, deficits.sum() + weights @ weights / 2)
+    assert_optimal(run, hinge_losses.sum() + weights @ weights / 2)
 
 
 def test_l1_has_an_unpenalized_intercept():
@@ -73,11 +73,11 @@ def test_l1_has_an_unpenalized_intercept():
     assert run.reason == "converged"
     # The optimality conditions: residuals sum to zero, and the penalty balances the gradient.
     residuals = 3 * (y - run.predict(X)[:, 1])
-    weights, pulls = run.table("weights")[2:-1, 0], X[:, 2:].T @ residuals
+    weights, correlations = run.table("weights")[2:-1, 0], X[:, 2:].T @ residuals
     assert abs(residuals.sum()) < 0.01
     assert 0 < np.count_nonzero(weights) < len(weights) / 2
-    assert np.abs(pulls).max() < 1.01
-    np.testing.assert_allclose(pulls[weights != 0], np.sign(weights[weights != 0]), atol=0.01)
+    assert np.abs(correlations).max() < 1.01
+    np.testing.assert_allclose(correlations[weights != 0], np.sign(weights[weights != 0]), atol=0.01)
 
 
 @pytest.mark.parametrize(

@@ -34,10 +34,10 @@ def test_recommends_preferred_unseen_items(ratings: Any, recommender: Any) -> No
     assert not set(titles) & set(items[users == 7])
     assert (np.diff(scores) <= 0).all()
     np.testing.assert_allclose(np.clip(scores, None, ratings[2].max()), recommender.predict([7] * 5, titles), rtol=1e-5)
-    many, theirs = recommender.recommend([7, 8], n=5)
-    np.testing.assert_array_equal(many[0], titles)
-    np.testing.assert_allclose(theirs[0], scores, rtol=1e-6)
-    assert set(group_of(many[1])) == {2}
+    batch_titles, batch_scores = recommender.recommend([7, 8], n=5)
+    np.testing.assert_array_equal(batch_titles[0], titles)
+    np.testing.assert_allclose(batch_scores[0], scores, rtol=1e-6)
+    assert set(group_of(batch_titles[1])) == {2}
 
 
 def test_large_n_returns_all_items(ratings: Any, recommender: Any) -> None:
@@ -71,8 +71,8 @@ def test_save_and_load_preserve_recommendations(recommender: Any, tmp_path: Any)
     loaded = dunlin.Recommender.load(tmp_path / "films")
     assert loaded.factors == 8
     for user in (7, 8):
-        for ours, theirs in zip(recommender.recommend(user), loaded.recommend(user), strict=True):
-            np.testing.assert_array_equal(ours, theirs)
+        for expected, actual in zip(recommender.recommend(user), loaded.recommend(user), strict=True):
+            np.testing.assert_array_equal(expected, actual)
 
 
 @pytest.fixture(scope="module")
@@ -105,10 +105,10 @@ def test_implicit_model_trains_without_ratings(clicks: Any, implicit_model: Any)
 def test_new_user_matches_a_known_user_with_the_same_clicks(clicks: Any, implicit_model: Any) -> None:
     users, items = clicks[0]
     best, scores = implicit_model.recommend_for([*items[users == 7], -5], n=5)
-    theirs, before = implicit_model.recommend(7, n=5)
+    known_best, known_scores = implicit_model.recommend(7, n=5)
     assert (best % 3 == 1).all()
-    assert (theirs % 3 == 1).all()
-    np.testing.assert_allclose(scores, before, atol=0.1)
+    assert (known_best % 3 == 1).all()
+    np.testing.assert_allclose(scores, known_scores, atol=0.1)
 
 
 def test_new_user_gets_recommendations_from_ratings(ratings: Any, recommender: Any) -> None:

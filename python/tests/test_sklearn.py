@@ -25,7 +25,7 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.preprocessing import StandardScaler
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
-ALL = [
+ESTIMATORS = [
     LogisticRegression(),
     LinearSVC(),
     Lasso(),
@@ -45,7 +45,7 @@ def expected_failures(estimator: Any) -> dict[str, str]:
     return dict.fromkeys(checks, reason) if isinstance(estimator, KMeans) else {}
 
 
-@parametrize_with_checks(ALL, expected_failed_checks=expected_failures)
+@parametrize_with_checks(ESTIMATORS, expected_failed_checks=expected_failures)
 def test_scikit_learn_estimator_checks(estimator: Any, check: Any) -> None:
     check(estimator)
 
@@ -76,11 +76,11 @@ def test_logistic_regression(name: Any, C: Any) -> None:
 @pytest.mark.parametrize("fit_intercept", [True, False])
 def test_large_feature_offsets_do_not_change_the_fit(fit_intercept: Any) -> None:
     X, y = data("breast_cancer")
-    far = X + np.linspace(-1e3, 1e3, X.shape[1]) * fit_intercept
-    ours = LogisticRegression(fit_intercept=fit_intercept).fit(far, y)
+    shifted = X + np.linspace(-1e3, 1e3, X.shape[1]) * fit_intercept
+    ours = LogisticRegression(fit_intercept=fit_intercept).fit(shifted, y)
     theirs = sklearn.linear_model.LogisticRegression(fit_intercept=fit_intercept, tol=1e-8, max_iter=10_000).fit(X, y)
     assert_close(ours.coef_, theirs.coef_)
-    assert_close(ours.decision_function(far), theirs.decision_function(X))
+    assert_close(ours.decision_function(shifted), theirs.decision_function(X))
 
 
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer"])

@@ -23,9 +23,9 @@ LIBRARIES = {"pandas": lambda df: df, "polars": pl.from_pandas, "arrow": pa.Tabl
 
 
 def cli(*arguments):
-    done = subprocess.run(["dunlin", *map(str, arguments)], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run(["dunlin", *map(str, arguments)], capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def cli_predictions(run, file):
@@ -271,7 +271,7 @@ def test_url_is_rejected_as_an_output_path(url):
     assert not list(Path().iterdir())
 
 
-def test_text_with_decimal_commas_beside_floats():
+def test_text_with_decimal_commas_and_float_columns():
     x, z = np.arange(40) + 0.5, np.arange(40) % 7 + 1.125
     table = pd.DataFrame({"x": [str(value).replace(".", ",") for value in x], "z": z, "y": 2 * x + 3 * z})
     model = dunlin.train("lasso", table, label="y", set={"lambda": 1e-6})
@@ -294,7 +294,7 @@ def test_text_that_counts_as_missing_is_reported():
     assert '"none"' in messages
 
 
-def test_numeric_id_is_left_out_unless_declared(df):
+def test_numeric_id_is_ignored_unless_declared(df):
     df = df.assign(customer_id=range(len(df)))
     expected = dunlin.train("logistic", df, label="churn", ignore="customer_id").predict(df)
     np.testing.assert_array_equal(dunlin.train("logistic", df, label="churn").predict(df), expected)

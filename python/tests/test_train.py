@@ -108,11 +108,11 @@ def test_trains_on_word_counts_and_files() -> None:
 def test_callbacks_can_stop_training(rows: Any, capfd: Any) -> None:
     X, seen = rows[0], []
 
-    def until_third(evaluation: dict[str, Any]) -> bool:
+    def stop_at_third_evaluation(evaluation: dict[str, Any]) -> bool:
         seen.append(evaluation["epochs"])
         return len(seen) == 3
 
-    run = dunlin.train("kmeans", X, epochs=50, set={"batch": 50}, callbacks=[until_third])
+    run = dunlin.train("kmeans", X, epochs=50, set={"batch": 50}, callbacks=[stop_at_third_evaluation])
     assert (run.reason, run.epochs, seen) == ("interrupted", 3, [1, 2, 3])
     assert run.predict(X).shape == (200, 2)
     assert capfd.readouterr() == ("", "")
@@ -120,9 +120,9 @@ def test_callbacks_can_stop_training(rows: Any, capfd: Any) -> None:
     assert capfd.readouterr().err.startswith("epoch 1  moved 1  train_objective ")
 
     def fail(_: Any) -> None:
-        raise LookupError("mine")
+        raise LookupError("callback failed")
 
-    with pytest.raises(LookupError, match="mine"):
+    with pytest.raises(LookupError, match="callback failed"):
         dunlin.train("kmeans", X, epochs=10_000_000, set={"batch": 50}, callbacks=[fail])
 
 
@@ -140,7 +140,7 @@ def test_concurrent_runs_are_independent(rows: Any) -> None:
 
     def fit(last: Any) -> None:
         runs[last] = dunlin.train(
-            "kmeans", X, epochs=30, set={"batch": 50}, callbacks=[lambda it: it["epochs"] == last]
+            "kmeans", X, epochs=30, set={"batch": 50}, callbacks=[lambda entry: entry["epochs"] == last]
         )
 
     threads = [threading.Thread(target=fit, args=(last,)) for last in (3, 31)]

@@ -23,7 +23,6 @@ TIMEOUT = 600
 REMOTE = "127.0.0.2"
 
 
-
 class Failure(str):
     """The traceback of a rank that raised."""
 

@@ -34,7 +34,7 @@ class Points:
         torch.manual_seed(5)
         self.points = torch.randn(SAMPLES, 6)
         self.classes = (self.points @ torch.randn(6, 4)).argmax(1)
-        self.out, self.faults, self.seen = out, faults, 0
+        self.out, self.faults, self.samples_read = out, faults, 0
         self.is_training = False
         if IS_WORKER and "relabel" in faults and self.claim("relabel"):
             self.classes[faults["relabel"]] ^= 1
@@ -43,8 +43,8 @@ class Points:
         return SAMPLES
 
     def __getitem__(self, index: int) -> Any:
-        self.seen += self.is_training
-        self.inject("work", self.seen)
+        self.samples_read += self.is_training
+        self.inject("work", self.samples_read)
         return self.points[index], self.classes[index]
 
     def claim(self, fault: str) -> bool:
@@ -79,7 +79,7 @@ class Head(nn.Module):
 
 def main() -> None:
     out = Path(sys.argv[1])
-    faults = {word.split("=")[0]: int(word.split("=")[1]) for word in sys.argv[2:]}
+    faults = {name: int(count) for name, count in (argument.split("=") for argument in sys.argv[2:])}
     memory = faults.pop("memory", 0) / 2**30
     if IS_WORKER:
         torch.manual_seed(os.getpid())  # initial weights may differ between workers
@@ -103,7 +103,7 @@ def main() -> None:
             time.sleep(1 / len(layers))
         return min(1.0, (step + 1) / 10)
 
-    done = spot.train(
+    result = spot.train(
         layers,
         nn.functional.cross_entropy,
         points,
@@ -118,12 +118,12 @@ def main() -> None:
         interval=1,
         memory=memory or None,
     )
-    state = [each for layer in layers for each in layer.state_dict().values()]
-    digest = hashlib.md5(b"".join(each.numpy().tobytes() for each in state)).hexdigest()
+    state = [tensor for layer in layers for tensor in layer.state_dict().values()]
+    digest = hashlib.md5(b"".join(tensor.numpy().tobytes() for tensor in state)).hexdigest()
     assert layers[3].other.weight is first.weight, "tied weights must be restored"
     # The last step of an epoch has few samples.
-    losses = done.losses or [1.0]
-    print(done.steps, losses[-1].hex(), digest, sum(losses[:4]) / sum(losses[-5:-1] or [1.0]))
+    losses = result.losses or [1.0]
+    print(result.steps, losses[-1].hex(), digest, sum(losses[:4]) / sum(losses[-5:-1] or [1.0]))
 
 
 if __name__ == "__main__":

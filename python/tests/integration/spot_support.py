@@ -31,7 +31,7 @@ class Program:
     clip: float | None = None
     schedule: Any = None
 
-    def plain(self):
+    def train_plain(self):
         """Trains for one epoch without Dunlin, and returns the losses."""
         optimizer, losses = self.optimizer(list(self.model.parameters())), []
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, self.schedule or (lambda _: 1))
@@ -65,7 +65,7 @@ def assert_matches_plain(make):
     expected = make()
     torch.manual_seed(0)
     found = make()
-    torch.testing.assert_close(found.train(), expected.plain(), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(found.train(), expected.train_plain(), rtol=1e-5, atol=1e-5)
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=1e-5, atol=1e-5)
 
 
@@ -74,9 +74,9 @@ def launch(script, *arguments, workers=0, status=0, python=None):
     launcher = ["dunlin", "spot", "run", "--workers", workers, "--"] if workers else []
     command = [str(argument) for argument in [*launcher, python or forking_python(), script, *arguments]]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == status, done.stderr
-    return done
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == status, result.stderr
+    return result
 
 
 def ledger(run, kind):

@@ -55,15 +55,15 @@ def run(loop, join=dunlin.join):
         warnings.simplefilter("always")
         loop(flock, model, optimizer)
     flock.leave()
-    messages = [str(each.message) for each in caught if "dunlin.join" in str(each.message)]
-    return {name: each.detach() for name, each in model.named_parameters()}, messages
+    messages = [str(warning.message) for warning in caught if "dunlin.join" in str(warning.message)]
+    return {name: parameter.detach() for name, parameter in model.named_parameters()}, messages
 
 
 def check(loop, reference=None, warning=None):
     states, messages = zip(*launch(run, loop), strict=True)
     assert_identical(states)
-    for own in messages:
-        assert [warning in each for each in own] == [True] if warning else not own
+    for rank_messages in messages:
+        assert [warning in message for message in rank_messages] == [True] if warning else not rank_messages
     if reference is not None:
         expected = launch(run, loop, Ddp)[0] if reference is Ddp else run(loop, reference)
         torch.testing.assert_close(states[0], expected[0])
@@ -100,19 +100,19 @@ def test_a_buffer_changed_from_local_data_warns_or_matches_ddp():
     check(partial(local_buffer, synchronizes=True), Ddp)
 
 
-def own_batches(flock):
+def local_batches(flock):
     return [DATA[start + flock.rank : start + 8 : flock.size] for start in (0, 8)]
 
 
 def replaced_parameters(flock, model, _, how):
     torch.manual_seed(7)
     if how == "state":
-        model.load_state_dict({name: each.clone() for name, each in model.state_dict().items()}, assign=True)
+        model.load_state_dict({name: tensor.clone() for name, tensor in model.state_dict().items()}, assign=True)
     else:
         model.requires_grad_(False)
         model.insert(4, nn.Linear(3, 3)) if how == "insert" else model.append(nn.Linear(3, 3))
     optimizer = sgd(model)
-    for points, labels, _ in own_batches(flock):
+    for points, labels, _ in local_batches(flock):
         optimizer.zero_grad()
         cross_entropy(model(points), labels).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -129,7 +129,7 @@ def test_parameters_that_bypass_registration_warn():
 
 
 def assigned(flock, model, optimizer, change):
-    for points, labels, _ in own_batches(flock):
+    for points, labels, _ in local_batches(flock):
         gradients = torch.autograd.grad(cross_entropy(model(points), labels), list(model.parameters()))
         for parameter, gradient in zip(model.parameters(), gradients, strict=True):
             parameter.grad = change(gradient)

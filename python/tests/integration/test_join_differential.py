@@ -28,16 +28,16 @@ DDP_FEATURES = ["batch_norm", "dropout", "autocast", "spectral_norm"]
 
 
 def draw_case(seed, against_ddp):
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     allowed = FEATURES + (DDP_FEATURES if against_ddp else SINGLE_PROCESS_FEATURES)
     names = FEATURES + DDP_FEATURES + SINGLE_PROCESS_FEATURES
-    case = SimpleNamespace(seed=seed, **{name: draw.random() < 0.4 and name in allowed for name in names})
-    case.samples = 48 if against_ddp else draw.choice([48, 49, 50, 53, 59])
-    case.accumulate = draw.choice([1, 1, 2, 3])
-    case.checkpoint = draw.random() < 0.4
-    case.dtype = torch.float32 if case.autocast else draw.choice([torch.float32, torch.float64])
+    case = SimpleNamespace(seed=seed, **{name: rng.random() < 0.4 and name in allowed for name in names})
+    case.samples = 48 if against_ddp else rng.choice([48, 49, 50, 53, 59])
+    case.accumulate = rng.choice([1, 1, 2, 3])
+    case.checkpoint = rng.random() < 0.4
+    case.dtype = torch.float32 if case.autocast else rng.choice([torch.float32, torch.float64])
     # Adam amplifies the rounding errors of gradients near zero.
-    case.adam = case.dtype == torch.float64 and not case.sparse and draw.random() < 0.6
+    case.adam = case.dtype == torch.float64 and not case.sparse and rng.random() < 0.6
     case.tied &= not case.sparse
     case.closure &= not case.scaler
     return case
@@ -81,8 +81,8 @@ class Ddp(SingleProcess):
 
     def loader(self, data, batch, **options):
         """Return this rank's contiguous part of each global batch."""
-        own = [index for index in range(len(data)) if index // batch % self.size == self.rank]
-        return DataLoader(Subset(data, own), batch, **options)
+        local = [index for index in range(len(data)) if index // batch % self.size == self.rank]
+        return DataLoader(Subset(data, local), batch, **options)
 
 
 def make_optimizers(case, parameters):
@@ -112,8 +112,8 @@ def run_case(case, join):
 
     def backward(tokens, labels, is_last):
         with ExitStack() as stack:
-            for each in flocks if case.no_sync and not is_last else []:
-                stack.enter_context(each.no_sync())
+            for joined in flocks if case.no_sync and not is_last else []:
+                stack.enter_context(joined.no_sync())
             with torch.autocast("cpu", torch.bfloat16, enabled=case.autocast):
                 loss = cross_entropy(forward(tokens) * temperature, labels)
             if case.penalty:
@@ -149,8 +149,8 @@ def run_case(case, join):
         model.block.requires_grad_(True)
         if case.new_optimizer and epoch == 0:
             optimizers = make_optimizers(case, parameters)
-    for each in flocks:
-        each.leave()
+    for joined in flocks:
+        joined.leave()
     return {**model.state_dict(), **ema.state_dict(), "temperature": temperature.detach()}
 
 

@@ -34,15 +34,15 @@ def test_batches_are_those_of_a_data_loader(length, options):
     torch.testing.assert_close(list(loader), list(reference))
 
 
-def test_kept_and_recreated_loaders_shuffle_alike():
-    kept, flock = join().loader(range(30), 4, num_workers=1, persistent_workers=True), join()
+def test_reused_and_recreated_loaders_shuffle_alike():
+    reused, flock = join().loader(range(30), 4, num_workers=1, persistent_workers=True), join()
     for epoch in range(3):
-        assert flatten(kept) == flatten(flock.loader(range(30), batch_size=4)) == order(epoch)
+        assert flatten(reused) == flatten(flock.loader(range(30), batch_size=4)) == order(epoch)
         list(flock.loader(range(7)))
         with torch.no_grad():
-            assert sorted(flatten(kept)) == list(range(30))
-    kept.set_epoch(9)
-    assert flatten(kept) == order(9)
+            assert sorted(flatten(reused)) == list(range(30))
+    reused.set_epoch(9)
+    assert flatten(reused) == order(9)
 
 
 def test_the_loader_can_be_used_as_an_iterator():

@@ -1,49 +1,48 @@
 """`spot.train` on workers that fail, leave and join."""
 
-import json
 import os
 import subprocess
 from pathlib import Path
 
 import pytest
-from spot_support import SCRIPT, fault_free_result, launch
+from spot_support import SCRIPT, fault_free_result, launch, ledger
 
 
 @pytest.fixture
-def alone() -> list[str]:
+def single_process() -> list[str]:
     return fault_free_result()
 
 
-def test_one_process_learns(alone: list[str]) -> None:
-    assert alone[0] == "40"
-    assert float(alone[3]) > 1.5
+def test_one_process_learns(single_process: list[str]) -> None:
+    assert single_process[0] == "40"
+    assert float(single_process[3]) > 1.5
 
 
 @pytest.mark.parametrize("faults", [("lead-1=15",), ("work-1=60", "work-2=150", "work-notice=200")])
-def test_failures_leave_the_result_bitwise_identical(tmp_path: Path, alone: list[str], faults: tuple[str, ...]) -> None:
+def test_failures_leave_the_result_bitwise_identical(
+    tmp_path: Path, single_process: list[str], faults: tuple[str, ...]
+) -> None:
     found = launch(SCRIPT, tmp_path, *faults, workers=3).stdout.split()
     # A restarted leader has not seen all losses.
-    assert found[:3] == alone[:3]
+    assert found[:3] == single_process[:3]
     assert all((tmp_path / f"{fault.split('=')[0]}.done").exists() for fault in faults)
     audit = subprocess.run(
         ["dunlin", "audit", tmp_path / "run", "--json", "--replay"], capture_output=True, text=True, check=False
     )
     assert audit.returncode == 0, audit.stderr
     assert "every sample" in audit.stdout or "holds" in audit.stdout
-    events = [json.loads(line) for line in (tmp_path / "run" / "ledger.jsonl").read_text().splitlines()]
-    kinds = [event["event"] for event in events]
-    assert kinds.count("gone") + kinds.count("begun") > len(faults)
+    departures, leader_starts = ledger(tmp_path / "run", "gone"), ledger(tmp_path / "run", "begun")
+    assert len(departures) + len(leader_starts) > len(faults)
     if "work-notice=200" in faults:
-        assert [event for event in events if event["event"] == "gone" and event["handed_over"]]
+        assert any(event["handed_over"] for event in departures)
 
 
-def test_a_model_too_large_for_one_worker_trains_in_stages(tmp_path: Path, alone: list[str]) -> None:
-    assert launch(SCRIPT, tmp_path, "memory=24000", "work-1=60", workers=3).stdout.split()[:3] == alone[:3]
-    events = [json.loads(line) for line in (tmp_path / "run" / "ledger.jsonl").read_text().splitlines()]
-    assert min(event["stages"] for event in events if event["event"] == "layout" and event["workers"]) > 1
+def test_a_model_too_large_for_one_worker_trains_in_stages(tmp_path: Path, single_process: list[str]) -> None:
+    assert launch(SCRIPT, tmp_path, "memory=24000", "work-1=60", workers=3).stdout.split()[:3] == single_process[:3]
+    assert min(event["stages"] for event in ledger(tmp_path / "run", "layout") if event["workers"]) > 1
 
 
-def test_the_example_of_the_manual_runs(tmp_path, monkeypatch):
+def test_the_example_of_the_guide_runs(tmp_path, monkeypatch):
     page = (Path(__file__).parents[3] / "docs/guides/pytorch.md").read_text()
     _, section = page.split("## Pipeline-parallel training")
     monkeypatch.chdir(tmp_path)

@@ -16,8 +16,8 @@ def train(out, steps):
 
 def edit_manifest(checkpoint, **changes):
     manifest = json.loads((checkpoint / "course.json").read_text()) | changes
-    kept = {key: value for key, value in manifest.items() if value is not None}
-    (checkpoint / "course.json").write_text(json.dumps(kept))
+    remaining = {key: value for key, value in manifest.items() if value is not None}
+    (checkpoint / "course.json").write_text(json.dumps(remaining))
 
 
 def zero_weights(checkpoint):

@@ -94,7 +94,7 @@ def test_the_leader_does_not_evaluate_a_loss_that_depends_on_the_last_forward_pa
         )
 
     # The schedules run at different times in the first two steps.
-    torch.testing.assert_close(make().train()[2:], make().plain()[2:], rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(make().train()[2:], make().train_plain()[2:], rtol=1e-5, atol=1e-5)
 
 
 def test_parameter_hooks_receive_the_gradient_of_the_global_batch():
@@ -113,7 +113,7 @@ def test_parameter_groups_chosen_by_identity_include_tied_weights():
         shared = program.model[2].weight = program.model[1].weight
 
         def optimizer(parameters):
-            groups = [{"params": [each], "weight_decay": 0.1 * (each is shared)} for each in parameters]
+            groups = [{"params": [parameter], "weight_decay": 0.1 * (parameter is shared)} for parameter in parameters]
             return torch.optim.AdamW(groups, lr=0.01, eps=1e-3)
 
         return replace(program, optimizer=optimizer)
@@ -214,5 +214,5 @@ def test_inputs_are_unpacked_for_a_layer_with_several_arguments(wrap):
         global_batch=12,
         shuffle=False,
     )
-    expected.plain()
+    expected.train_plain()
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())

@@ -117,7 +117,9 @@ def test_the_leader_fails_over_after_a_kill_and_after_a_notice(hosts: Hosts, exp
 
     def leader() -> str:
         """Returns the leader once all surviving workers have joined it and it has completed a step."""
-        (name,) = hosts.wait_for("leader", lambda: [host for host in survivors if "this machine leads" in hosts.log(host)])
+        (name,) = hosts.wait_for(
+            "leader", lambda: [host for host in survivors if "this machine leads" in hosts.log(host)]
+        )
         hosts.wait_for("workers", lambda: hosts.log(name).count(" joined (") >= len(survivors))
         steps = len(hosts.events("step"))
         hosts.wait_for("step", lambda: len(hosts.events("step")) > steps)
@@ -138,7 +140,10 @@ def test_the_leader_fails_over_after_a_kill_and_after_a_notice(hosts: Hosts, exp
 
 def test_an_expensive_worker_is_released_and_billed(hosts: Hosts, expected: list[str]) -> None:
     (hosts.directory / "prices.csv").write_text("seconds;dollars_per_hour\r\n0;0,36\r\n")
-    leader_address, prices = free_address(), ["--deadline", "4m", "--price-file", "prices.csv", "--on-demand-price", "36"]
+    leader_address, prices = (
+        free_address(),
+        ["--deadline", "4m", "--price-file", "prices.csv", "--on-demand-price", "36"],
+    )
     hosts.launch("cheap", "--listen", leader_address, *prices, "--on-event", "cat >> events")
     hosts.launch("expensive", "--join", leader_address, "--stays")
     (released,) = hosts.wait_for("release", lambda: hosts.events("released", "events"))

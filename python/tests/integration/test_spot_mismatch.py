@@ -16,7 +16,7 @@ from torch import nn
 
 def replica(program, exact=True):
     model = Model(program.model, program.loss, program.data, program.optimizer, 0)
-    return Replica(model, identity=take_fingerprint(model, 3, {"exact": exact}))
+    return Replica(model, fingerprint=take_fingerprint(model, 3, {"exact": exact}))
 
 
 def rejection(leader, worker, exact=True):
@@ -106,9 +106,9 @@ def test_rounding_is_tolerated_only_across_platforms(same_platform, error, diver
 
 
 def test_the_run_is_unaffected_by_rejected_workers(tmp_path):
-    done = launch(SCRIPT, tmp_path, "relabel=1", "diverge=20", workers=3)
-    assert done.stdout.split() == fault_free_result()
-    remarks = " ".join(event["text"] for event in ledger(tmp_path / "run", "remark"))
-    assert "different samples" in remarks
-    assert "has diverged" in remarks
-    assert done.stderr.count("the leader rejected this worker") == 2
+    result = launch(SCRIPT, tmp_path, "relabel=1", "diverge=20", workers=3)
+    assert result.stdout.split() == fault_free_result()
+    messages = " ".join(event["text"] for event in ledger(tmp_path / "run", "remark"))
+    assert "different samples" in messages
+    assert "has diverged" in messages
+    assert result.stderr.count("the leader rejected this worker") == 2
