@@ -28,12 +28,12 @@ def main() -> None:
     model = nn.parallel.DistributedDataParallel(
         nn.Sequential(*build_layers(dataset.vocab_size)), broadcast_buffers=False
     )
-    optimizer, first = torch.optim.AdamW(model.parameters(), lr=1e-3), 0
+    optimizer, first_step = torch.optim.AdamW(model.parameters(), lr=1e-3), 0
     if (out / "saved").exists():
-        weights, moments, first = torch.load(out / "saved")
+        weights, optimizer_state, first_step = torch.load(out / "saved")
         model.load_state_dict(weights)
-        optimizer.load_state_dict(moments)
-    for step in itertools.count(first):
+        optimizer.load_state_dict(optimizer_state)
+    for step in itertools.count(first_step):
         lanes = (torch.arange(step * BATCH, (step + 1) * BATCH) % len(dataset)).chunk(LANES)[rank::ranks]
         for lane in lanes:
             x, y = map(torch.stack, zip(*(dataset[index] for index in lane.tolist()), strict=True))

@@ -22,13 +22,11 @@ def free_address() -> str:
 
 def process_tree(process: int) -> list[int]:
     """Returns the IDs of a process and all its descendants, oldest first."""
-    parents = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            parents[int(stat.parent.name)] = int(stat.read_text().rsplit(")", 1)[1].split()[1])
+    listing = subprocess.check_output(["ps", "-A", "-o", "pid=", "-o", "ppid="], text=True, timeout=60)
+    parents = {int(pid): int(parent) for pid, parent in map(str.split, listing.splitlines())}
     found = [process]
-    for each in found:
-        found += sorted(child for child, parent in parents.items() if parent == each)
+    for ancestor in found:
+        found += sorted(child for child, parent in parents.items() if parent == ancestor)
     return found
 
 
@@ -52,7 +50,7 @@ class Fleet:
 
     def __init__(self, out: Path, first: list[str], other: list[str], environment: dict[str, str]) -> None:
         self.out, self._first, self._other, self._environment = out, first, other, environment
-        self._all: list[subprocess.Popen[str]] = []
+        self._machines: list[subprocess.Popen[str]] = []
         self.first = self._start(first, subprocess.PIPE)
         self.others: list[subprocess.Popen[str]] = []
 
@@ -60,38 +58,40 @@ class Fleet:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for machine in self._all:
+        for machine in self._machines:
             kill(machine)
 
     def _start(self, command: list[str], stdout: int) -> subprocess.Popen[str]:
         with self.out.with_suffix(".stderr").open("a") as log:
-            self._all.append(subprocess.Popen(command, env=self._environment, stdout=stdout, stderr=log, text=True))
-        return self._all[-1]
+            self._machines.append(
+                subprocess.Popen(command, env=self._environment, stdout=stdout, stderr=log, text=True)
+            )
+        return self._machines[-1]
 
-    def fill(self, machines: int) -> None:
+    def scale_to(self, machines: int) -> None:
         """Starts machines until `machines` are running."""
         while 1 + len(self.others) < machines:
             self.others.append(self._start(self._other, subprocess.DEVNULL))
 
     def restart_exited(self) -> int:
         """Restarts launchers that exited on their own, as a service manager would, and returns their number."""
-        started = len(self._all)
+        started = len(self._machines)
         if self.first.poll() is not None:
             self.first = self._start(self._first, subprocess.PIPE)
-        machines, self.others = 1 + len(self.others), [each for each in self.others if each.poll() is None]
-        self.fill(machines)
-        return len(self._all) - started
+        machines, self.others = 1 + len(self.others), [machine for machine in self.others if machine.poll() is None]
+        self.scale_to(machines)
+        return len(self._machines) - started
 
     def ledger_entries(self, event: str) -> list[dict[str, Any]]:
         """Returns the ledger entries for `event` so far."""
         return ledger_entries(self.out, event)
 
-    def wait_for(self, what: str, condition: Callable[[], object]) -> None:
+    def wait_for(self, description: str, condition: Callable[[], object]) -> None:
         """Waits until `condition` holds or the run ends."""
-        end = time.monotonic() + 300
+        deadline = time.monotonic() + 300
         while not condition() and self.first.poll() is None:
-            if time.monotonic() > end:
-                raise SystemExit(f"no {what} within 300 s:\n{self.out.with_suffix('.stderr').read_text()}")
+            if time.monotonic() > deadline:
+                raise SystemExit(f"no {description} within 300 s:\n{self.out.with_suffix('.stderr').read_text()}")
             time.sleep(0.05)
 
     def result(self) -> list[str]:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 TEXT = Path(__file__).parent / "../../shared/data/tiny-shakespeare/input.txt"
 CONTEXT = 64
-WIDE, BLOCKS, BATCH, LANES = (
+WIDTH, BLOCKS, BATCH, LANES = (
     int(os.environ.get(name, default)) for name, default in [("WIDE", 192), ("BLOCKS", 6), ("BATCH", 16), ("LANES", 8)]
 )
 PAD = float(os.environ.get("PAD", 0))
@@ -50,7 +50,7 @@ class Embeddings(nn.Module):
 
     def __init__(self, vocab_size: int) -> None:
         super().__init__()
-        self.token, self.position = nn.Embedding(vocab_size, WIDE), nn.Embedding(CONTEXT, WIDE)
+        self.token, self.position = nn.Embedding(vocab_size, WIDTH), nn.Embedding(CONTEXT, WIDTH)
 
     def forward(self, x: Tensor) -> Tensor:
         """Embeds a batch of token indices."""
@@ -62,18 +62,18 @@ class Block(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.norms = nn.ModuleList([nn.LayerNorm(WIDE), nn.LayerNorm(WIDE)])
-        self.qkv, self.out = nn.Linear(WIDE, 3 * WIDE), nn.Linear(WIDE, WIDE)
-        self.feed_forward = nn.Sequential(nn.Linear(WIDE, 4 * WIDE), nn.GELU(), nn.Linear(4 * WIDE, WIDE))
+        self.norms = nn.ModuleList([nn.LayerNorm(WIDTH), nn.LayerNorm(WIDTH)])
+        self.qkv, self.out = nn.Linear(WIDTH, 3 * WIDTH), nn.Linear(WIDTH, WIDTH)
+        self.feed_forward = nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
         self.register_buffer("causal_mask", torch.triu(torch.ones(CONTEXT, CONTEXT, dtype=torch.bool), 1))
 
     def forward(self, x: Tensor) -> Tensor:
         """Transforms a tensor of shape (batch, sequence, width)."""
         time.sleep(PAD)
         batch, length, _ = x.shape
-        q, k, v = self.qkv(self.norms[0](x)).view(batch, length, 3, WIDE // 32, 32).permute(2, 0, 3, 1, 4)
+        q, k, v = self.qkv(self.norms[0](x)).view(batch, length, 3, WIDTH // 32, 32).permute(2, 0, 3, 1, 4)
         weights = (q @ k.transpose(-2, -1) / 32**0.5).masked_fill(self.causal_mask, -torch.inf).softmax(-1)
-        x = x + self.out((weights @ v).transpose(1, 2).reshape(batch, length, WIDE))
+        x = x + self.out((weights @ v).transpose(1, 2).reshape(batch, length, WIDTH))
         return x + self.feed_forward(self.norms[1](x))
 
 
@@ -85,7 +85,7 @@ def loss(out: Tensor, target: Tensor) -> Tensor:
 def build_layers(vocab_size: int) -> list[Any]:
     """Returns the layers, initialized with a fixed seed."""
     torch.manual_seed(1)
-    head = nn.Sequential(nn.LayerNorm(WIDE), nn.Linear(WIDE, vocab_size, bias=False))
+    head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, vocab_size, bias=False))
     return [Embeddings(vocab_size), *[Block() for _ in range(BLOCKS)], head]
 
 
@@ -94,13 +94,13 @@ def main() -> None:
     dataset = TextDataset(0, 0.9)
     layers = build_layers(dataset.vocab_size)
     steps = int(sys.argv[1])
-    warmup, half = max(steps // 20, 1), np.pi / max(steps, 1)
+    warmup, radians_per_step = max(steps // 20, 1), np.pi / max(steps, 1)
     result = spot.train(
         layers,
         loss,
         dataset,
         optimizer=spot.AdamW(lr=float(os.environ.get("RATE", 1e-3)), betas=(0.9, 0.99), weight_decay=0.1),
-        schedule=lambda step: min((step + 1) / warmup, 0.55 + 0.45 * float(np.cos(half * step))),
+        schedule=lambda step: min((step + 1) / warmup, 0.55 + 0.45 * float(np.cos(radians_per_step * step))),
         clip=1.0,
         global_batch=BATCH,
         micro_batches=LANES,
@@ -110,7 +110,9 @@ def main() -> None:
         interval=float(os.environ.get("INTERVAL", 60)),
         save_every=float(os.environ.get("SAVE", 60)),
     )
-    digest = hashlib.md5(b"".join(each.detach().numpy().tobytes() for layer in layers for each in layer.parameters()))
+    digest = hashlib.md5(
+        b"".join(weight.detach().numpy().tobytes() for layer in layers for weight in layer.parameters())
+    )
     held_out = TextDataset(0.9, 1)
     with torch.no_grad():
         x, y = (torch.stack(part) for part in zip(*[held_out[index] for index in range(min(300, steps))], strict=True))

@@ -2,7 +2,7 @@
 
 usage: spot.py seeds N            check that N random sequences of kills, notices and joins match one process bitwise
        spot.py faults MINUTES N   kill and restart one of N machines every 30 s, and compare with a fault-free run
-       spot.py trace HOUR WHO     replay an hour of a spot trace at 10x speed; WHO: dunlin, torchrun, torchrun-tuned
+       spot.py trace HOUR TOOL    replay an hour of a spot trace at 10x speed; TOOL: dunlin, torchrun, torchrun-tuned
        spot.py text               report the held-out loss of a small GPT after 2,000 steps and ten worker failures
        spot.py stages LANES       compare a two-stage pipeline with one process, three times
 
@@ -68,7 +68,10 @@ def torchrun_fleet(out: Path, settings: dict[str, Any], tuned: bool) -> Fleet:
     rest = [str(HERE / "elastic.py"), str(out)]
     first, other = ([*launcher, f"--rdzv-conf=is_host={is_host}{waits}", *rest] for is_host in (1, 0))
     # A store that outlives a restart would give the new processes the addresses of the old ones.
-    overrides = {"GLOO_SOCKET_IFNAME": "lo", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1}
+    overrides = {
+        "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo",
+        "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1,
+    }
     return Fleet(out, first, other, environment({**settings, **overrides}))
 
 
@@ -86,14 +89,14 @@ def pauses(out: Path) -> list[float]:
 
 def print_pauses(paused: list[float]) -> None:
     """Prints a one-line summary of the pauses."""
-    long = sum(seconds > 1 for seconds in paused)
-    print(f"{len(paused)} layout changes: median {median(paused):.3f} s, worst {max(paused):.3f} s, {long} over 1 s")
+    slow = sum(seconds > 1 for seconds in paused)
+    print(f"{len(paused)} layout changes: median {median(paused):.3f} s, worst {max(paused):.3f} s, {slow} over 1 s")
 
 
 def inject_faults(fleet: Fleet, rng: random.Random) -> None:
     """Injects a kill, a 5 s preemption notice and joins in random order, and a leader kill in one of five runs."""
     machines = rng.randint(4, 6)
-    fleet.fill(machines)
+    fleet.scale_to(machines)
     fleet.wait_for("machines", lambda: len(fleet.ledger_entries("came")) >= machines and fleet.ledger_entries("step"))
     faults = ["kill", "notice"] + ["leader"] * (rng.random() < 0.2)
     for fault in rng.sample(faults, len(faults)):
@@ -107,30 +110,30 @@ def inject_faults(fleet: Fleet, rng: random.Random) -> None:
         else:
             victim.terminate()
             threading.Timer(5, kill, [victim]).start()
-        fleet.fill(machines)
+        fleet.scale_to(machines)
 
 
 def seeds(directory: Path, count: int) -> None:
     """Runs random fault sequences with 1, 2 or 3 stages, or with the planner's choice."""
     steps, settings = 24, {"BATCH": 8}
-    expected = train(steps, directory / "alone", settings)
-    losses = {line["step"]: line["loss"] for line in ledger_entries(directory / "alone", "step")}
-    seen, paused = Counter[str](), []
+    expected = train(steps, directory / "single", settings)
+    losses = {line["step"]: line["loss"] for line in ledger_entries(directory / "single", "step")}
+    totals, paused = Counter[str](), []
     for seed in range(count):
         with dunlin_fleet(steps, directory / str(seed), {**settings, "STAGES": seed % 4}) as fleet:
             inject_faults(fleet, random.Random(seed))
             is_same = fleet.result() == expected
         is_same &= all(line["loss"] == losses[line["step"]] for line in fleet.ledger_entries("step"))
-        gone = fleet.ledger_entries("gone")
-        seen["identical"] += is_same and passes_audit(fleet.out)
-        seen.update("drained" if line["handed_over"] else "killed" for line in gone)
-        seen["notices"] += len(fleet.ledger_entries("noticed"))
-        seen["leaders killed"] += len(fleet.ledger_entries("begun")) - 1
-        seen["joined after a failure"] += sum(
-            line["at"] > first["at"] for line in fleet.ledger_entries("came") for first in gone[:1]
+        departures = fleet.ledger_entries("gone")
+        totals["identical"] += is_same and passes_audit(fleet.out)
+        totals.update("drained" if line["handed_over"] else "killed" for line in departures)
+        totals["notices"] += len(fleet.ledger_entries("noticed"))
+        totals["leaders killed"] += len(fleet.ledger_entries("begun")) - 1
+        totals["joined after a failure"] += sum(
+            line["at"] > first["at"] for line in fleet.ledger_entries("came") for first in departures[:1]
         )
         paused += pauses(fleet.out)
-        print(f"{seed + 1}: {dict(seen)}", flush=True)
+        print(f"{seed + 1}: {dict(totals)}", flush=True)
     print_pauses(paused)
 
 
@@ -138,11 +141,11 @@ def faults(directory: Path, minutes: float, machines: int) -> None:
     """Runs a faulty and a fault-free job concurrently. Four machines take two lanes each, so a fifth is a spare."""
     steps, settings, rng = int(60 * minutes / 0.41), {**PADDED, "BATCH": 8}, random.Random(0)
     with (
-        dunlin_fleet(steps, directory / "calm", settings) as baseline,
-        dunlin_fleet(steps, directory / "hit", settings) as faulty,
+        dunlin_fleet(steps, directory / "baseline", settings) as baseline,
+        dunlin_fleet(steps, directory / "faulty", settings) as faulty,
     ):
-        baseline.fill(machines)
-        faulty.fill(machines)
+        baseline.scale_to(machines)
+        faulty.scale_to(machines)
         faulty.wait_for(
             "machines", lambda: min(len(fleet.ledger_entries("came")) for fleet in (baseline, faulty)) >= machines
         )
@@ -150,7 +153,7 @@ def faults(directory: Path, minutes: float, machines: int) -> None:
         for fault in range(int(2 * minutes)):
             time.sleep(max(0, start + 15 + 30 * fault - time.time()))
             kill(faulty.others.pop(rng.randrange(machines - 1)))
-            faulty.fill(machines)
+            faulty.scale_to(machines)
         is_same = baseline.result() == faulty.result() and passes_audit(faulty.out)
     end = min(start + 60 * minutes, baseline.ledger_entries("step")[-1]["at"])
     done, expected = (
@@ -170,7 +173,7 @@ def trace(directory: Path, hour: int, launcher: str) -> None:
     is_tuned = launcher == "torchrun-tuned"
     fleet = dunlin_fleet(10**6, out, settings) if launcher == "dunlin" else torchrun_fleet(out, settings, is_tuned)
     with fleet:
-        fleet.fill(counts[0])
+        fleet.scale_to(counts[0])
         fleet.wait_for("step", lambda: fleet.ledger_entries("step"))
         fleet.wait_for(
             "machines",
@@ -180,7 +183,7 @@ def trace(directory: Path, hour: int, launcher: str) -> None:
         for minute, count in enumerate(counts):
             while 1 + len(fleet.others) > count:
                 kill(fleet.others.pop(rng.randrange(len(fleet.others))))
-            fleet.fill(count)
+            fleet.scale_to(count)
             while time.time() < start + 6 * (minute + 1):
                 time.sleep(0.05)
                 restarted += fleet.restart_exited()
@@ -208,24 +211,28 @@ def time_interleaved(groups: list[list[Fleet]], seconds: float) -> list[float]:
 
     The speed of a cloud CPU varies by 20% from minute to minute, so the groups alternate every quarter second.
     """
-    processes = [[each for fleet in group for each in process_tree(fleet.first.pid)] for group in groups]
+    processes = [[pid for fleet in group for pid in process_tree(fleet.first.pid)] for group in groups]
     for pids in processes:
         send_signal(pids, signal.SIGSTOP)
-    turns: list[list[tuple[float, float]]] = [[] for _ in groups]
+    all_spans: list[list[tuple[float, float]]] = [[] for _ in groups]
     start = time.time()
     while time.time() < start + seconds:
-        for pids, spans in zip(processes, turns, strict=True):
-            since = time.time()
+        for pids, spans in zip(processes, all_spans, strict=True):
+            resumed = time.time()
             send_signal(pids, signal.SIGCONT)
             time.sleep(0.25)
             send_signal(pids, signal.SIGSTOP)
-            spans.append((since, time.time()))
+            spans.append((resumed, time.time()))
 
-    def step(fleet: Fleet, spans: list[tuple[float, float]]) -> float:
+    def seconds_per_step(fleet: Fleet, spans: list[tuple[float, float]]) -> float:
         ends = [line["at"] for line in fleet.ledger_entries("step") if line["at"] > start]
-        return float(sum(max(0, min(to, ends[-1]) - max(since, ends[0])) for since, to in spans) / (len(ends) - 1))
+        return float(
+            sum(max(0, min(stopped, ends[-1]) - max(resumed, ends[0])) for resumed, stopped in spans) / (len(ends) - 1)
+        )
 
-    return [mean(step(fleet, spans) for fleet in group) for group, spans in zip(groups, turns, strict=True)]
+    return [
+        mean(seconds_per_step(fleet, spans) for fleet in group) for group, spans in zip(groups, all_spans, strict=True)
+    ]
 
 
 def stages(directory: Path, lanes: int) -> None:
@@ -244,9 +251,12 @@ def stages(directory: Path, lanes: int) -> None:
         pipeline = start("stages", DUNLIN, "spot", "run", "--workers", "2", "--")
         groups = [[pipeline], [start("one")], [start("left"), start("right")]]
         for _ in range(3):
-            two, one, both = time_interleaved(groups, 10 + lanes)
-            print(f"one process {one:.2f} s, with a concurrent process {both:.2f} s, two stages {two:.2f} s; ", end="")
-            print(f"per-core efficiency: {one / two / 2:.3f} of one process, {both / two / 2:.3f} of a concurrent one")
+            two_stages, single, concurrent = time_interleaved(groups, 10 + lanes)
+            print(
+                f"one process {single:.2f} s, with a concurrent process {concurrent:.2f} s, "
+                f"two stages {two_stages:.2f} s; per-core efficiency: {single / two_stages / 2:.3f} of one process, "
+                f"{concurrent / two_stages / 2:.3f} of a concurrent one"
+            )
 
 
 def main() -> None:
