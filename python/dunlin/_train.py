@@ -206,6 +206,20 @@ def train(
     return trained
 
 
+#: The start of the engine's non-convergence warning, whose summary ends at the first semicolon.
+_NOT_CONVERGED = "not converged"
+
+
+def _engine_warnings(core: _core.Trained) -> list[str]:
+    return list(json.loads(core.record).get("warnings", []))
+
+
+def convergence_advice(trained: Model) -> str | None:
+    """Returns the engine's advice if training ended far from the optimum."""
+    messages = (message for message in _engine_warnings(trained._core) if message.startswith(_NOT_CONVERGED))
+    return next((message.partition("; ")[2] for message in messages), None)
+
+
 def _warn_about_result(trained: Model) -> None:
     """Warns if training did not converge, or if a numeric target may have been mistaken for classes."""
     model, labels = trained.name, [] if trained._core.class_names() else trained._core.labels()
@@ -216,7 +230,8 @@ def _warn_about_result(trained: Model) -> None:
         )
     if trained.reason == "epochs_used_up":
         gap = f" (relative_gap {trained.metrics['relative_gap']:.2g})" if "relative_gap" in trained.metrics else ""
-        warn(f"{model} did not converge with epochs={trained.epochs}{gap}; increase `epochs`", ConvergenceWarning)
+        summary = f"{model} did not converge with epochs={trained.epochs}{gap}"
+        warn(f"{summary}; {convergence_advice(trained) or 'increase `epochs`'}", ConvergenceWarning)
     elif "objective_of_zero_weights" in trained.metrics:
         advice = "lower the setting `rate`, scale the features, or use another solver"
         warn(f"{model} ended with a worse objective than all-zero weights; {advice}", ConvergenceWarning)
@@ -265,8 +280,9 @@ def fit(
         core = cluster.fit(options, rows, test_data, combined_callback, verbose)
     if is_parsed or (cluster is not None and not _matches_reader(reader, core)):
         reader.use_names(core.row_names(), core.column_names(), core.class_names())
-    for message in json.loads(core.record).get("warnings", []):
-        warn(message, RuntimeWarning)
+    for message in _engine_warnings(core):
+        if not message.startswith(_NOT_CONVERGED):
+            warn(message, RuntimeWarning)
     return Model(core, reader)
 
 

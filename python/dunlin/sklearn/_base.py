@@ -15,7 +15,8 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import _check_sample_weight, validate_data
 
-from .._train import Callback, Model, fit
+from .._messages import translate
+from .._train import Callback, Model, convergence_advice, fit
 
 
 class Estimator(BaseEstimator):
@@ -92,6 +93,8 @@ class Estimator(BaseEstimator):
         )
         if run.reason == "epochs_used_up":
             text = f"{type(self).__name__} has not converged after max_iter={run.epochs} passes over the data"
+            if advice := convergence_advice(run):
+                text += f"; {translate(advice)}"
             warnings.warn(text, ConvergenceWarning, stacklevel=3)
         self.n_iter_ = max(1, run.epochs)
         return run
