@@ -16,7 +16,7 @@ const REPETITIONS: usize = 7;
 struct Bench;
 
 /// Returns the CPU time of this process in hundredths of a second (see proc(5)).
-fn ticks() -> f64 {
+fn cpu_centiseconds() -> f64 {
     let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = text.rsplit(')').next().unwrap_or_default();
     fields.split_whitespace().skip(11).take(2).filter_map(|number| number.parse::<f64>().ok()).sum()
@@ -28,22 +28,22 @@ impl Job for Bench {
 
     fn body(&self, comm: &mut Comm) -> Result<Vec<String>> {
         let mut lines = Vec::new();
-        for (numbers, times) in SIZES {
-            let mut values = vec![1.0f32; numbers];
+        for (length, iterations) in SIZES {
+            let mut values = vec![1.0f32; length];
             comm.all_reduce(&mut values, Op::Sum)?;
-            let (start, mut timings) = (ticks(), Vec::new());
+            let (start, mut timings) = (cpu_centiseconds(), Vec::new());
             for _ in 0..REPETITIONS {
                 comm.barrier()?;
                 let clock = Clock::start();
-                for _ in 0..times {
+                for _ in 0..iterations {
                     values.fill(1.0);
                     comm.all_reduce(&mut values, Op::Sum)?;
                 }
-                timings.push(clock.now().seconds() * 1e6 / times as f64);
+                timings.push(clock.now().seconds() * 1e6 / iterations as f64);
             }
             timings.sort_by(f64::total_cmp);
-            let cpu_ms = (ticks() - start) * 10.0 / (REPETITIONS * times) as f64;
-            let (bytes, sum) = (4 * numbers, values[numbers - 1]);
+            let cpu_ms = (cpu_centiseconds() - start) * 10.0 / (REPETITIONS * iterations) as f64;
+            let (bytes, sum) = (4 * length, values[length - 1]);
             lines.push(format!(
                 "{bytes:>9} bytes {:>10.1} us {cpu_ms:>8.3} ms CPU, sum {sum}",
                 timings[REPETITIONS / 2]

@@ -31,10 +31,10 @@ fn main() -> Result<()> {
         line = [line[0] - 0.05 * error * x, line[1] - 0.05 * error];
         if step % 10 == 9 && size > 1 {
             slot.publish(step as u64, Buffer::from(&line[..]));
-            let other = (rank + 1 + step / 10 % (size - 1)) % size;
-            if let Some((_, snapshot)) = SnapshotSlot::read(&mut comm, other)? {
-                let theirs = snapshot.slice::<f32>(0, 2).unwrap_or(&line);
-                line = [(line[0] + theirs[0]) / 2.0, (line[1] + theirs[1]) / 2.0];
+            let peer = (rank + 1 + step / 10 % (size - 1)) % size;
+            if let Some((_, snapshot)) = SnapshotSlot::read(&mut comm, peer)? {
+                let peer_line = snapshot.slice::<f32>(0, 2).unwrap_or(&line);
+                line = [(line[0] + peer_line[0]) / 2.0, (line[1] + peer_line[1]) / 2.0];
             }
         }
     }

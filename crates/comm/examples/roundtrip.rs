@@ -2,8 +2,8 @@
 //!
 //!     cargo run --release -p dunlin-comm --example roundtrip [trips]
 //!
-//! With `trips`, it measures round trips only. It alternates between the two and prints medians over several
-//! repetitions. `spin` rows have one core per rank, and `sleep` rows have more ranks than cores.
+//! With `latencies`, it measures round trips only. It alternates between the two and prints medians over
+//! several repetitions. `spin` rows have one core per rank, and `sleep` rows have more ranks than cores.
 
 use dunlin_comm::Job;
 use dunlin_comm::time::Clock;
@@ -14,14 +14,14 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
 const REPETITIONS: usize = 7;
-const TRIPS: usize = 5000;
+const ROUND_TRIPS: usize = 5000;
 /// Size in bytes of a row of 32 floats.
-const ROW: usize = 128;
+const ROW_BYTES: usize = 128;
 const STREAM_BYTES: usize = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
 struct Bench {
-    streams: bool,
+    measures_throughput: bool,
 }
 
 impl Job for Bench {
@@ -30,30 +30,31 @@ impl Job for Bench {
 
     fn body(&self, comm: &mut Comm) -> Result<Vec<String>> {
         if comm.rank() > 1 {
-            return comm.recv(Channel::USER, Some(0), "the end").map(|_| Vec::new());
+            return comm.recv(Channel::USER, Some(0), "the stop message").map(|_| Vec::new());
         }
         let mut raw = connect(comm)?;
         let mut lines = Vec::new();
-        let mut trips = [Vec::new(), Vec::new()];
+        let mut latencies = [Vec::new(), Vec::new()];
         for _ in 0..REPETITIONS {
-            trips[0].push(raw_trips(comm, &mut raw)?);
-            trips[1].push(our_trips(comm)?);
+            latencies[0].push(raw_latency(comm, &mut raw)?);
+            latencies[1].push(comm_latency(comm)?);
         }
-        let [raw_time, our_time] = trips.map(median);
-        let ratio = our_time / raw_time;
+        let [raw_time, comm_time] = latencies.map(median);
+        let ratio = comm_time / raw_time;
         lines.push(format!(
-            "round trip of {ROW} bytes: raw {raw_time:.1} µs, ours {our_time:.1} µs, {ratio:.2} x"
+            "round trip of {ROW_BYTES} bytes: raw {raw_time:.1} µs, dunlin {comm_time:.1} µs, {ratio:.2} x"
         ));
-        for bytes in [64 << 10, 1 << 20, 16 << 20, 64 << 20].into_iter().filter(|_| self.streams) {
+        for bytes in [64 << 10, 1 << 20, 16 << 20, 64 << 20].into_iter().filter(|_| self.measures_throughput)
+        {
             let mut rates = [Vec::new(), Vec::new()];
             for _ in 0..REPETITIONS {
-                rates[0].push(raw_stream(comm, &mut raw, bytes)?);
-                rates[1].push(our_stream(comm, bytes)?);
+                rates[0].push(raw_throughput(comm, &mut raw, bytes)?);
+                rates[1].push(comm_throughput(comm, bytes)?);
             }
-            let [raw_rate, our_rate] = rates.map(median);
-            let (kib, ratio) = (bytes >> 10, our_rate / raw_rate);
+            let [raw_rate, comm_rate] = rates.map(median);
+            let (kib, ratio) = (bytes >> 10, comm_rate / raw_rate);
             lines.push(format!(
-                "stream of {kib} KiB: raw {raw_rate:.2} GB/s, ours {our_rate:.2} GB/s, {ratio:.2} x"
+                "stream of {kib} KiB: raw {raw_rate:.2} GB/s, dunlin {comm_rate:.2} GB/s, {ratio:.2} x"
             ));
         }
         if comm.rank() == 0 {
@@ -83,13 +84,13 @@ fn connect(comm: &mut Comm) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Returns the round-trip time in microseconds.
-fn raw_trips(comm: &mut Comm, stream: &mut TcpStream) -> Result<f64> {
-    let mut bytes = [0; ROW];
+/// Returns the round-trip time of the plain socket in microseconds.
+fn raw_latency(comm: &mut Comm, stream: &mut TcpStream) -> Result<f64> {
+    let mut bytes = [0; ROW_BYTES];
     comm.send(1 - comm.rank(), Channel::USER, Message::default())?;
-    comm.recv(Channel::USER, Some(1 - comm.rank()), "the turn")?;
+    comm.recv(Channel::USER, Some(1 - comm.rank()), "the start message")?;
     let clock = Clock::start();
-    for _ in 0..TRIPS {
+    for _ in 0..ROUND_TRIPS {
         if comm.rank() == 0 {
             stream.write_all(&bytes).map_err(Error::io("writing"))?;
         }
@@ -98,31 +99,31 @@ fn raw_trips(comm: &mut Comm, stream: &mut TcpStream) -> Result<f64> {
             stream.write_all(&bytes).map_err(Error::io("writing"))?;
         }
     }
-    Ok(clock.now().seconds() * 1e6 / TRIPS as f64)
+    Ok(clock.now().seconds() * 1e6 / ROUND_TRIPS as f64)
 }
 
-fn our_trips(comm: &mut Comm) -> Result<f64> {
+fn comm_latency(comm: &mut Comm) -> Result<f64> {
     let peer = 1 - comm.rank();
     comm.send(peer, Channel::USER, Message::default())?;
-    comm.recv(Channel::USER, Some(peer), "the turn")?;
+    comm.recv(Channel::USER, Some(peer), "the start message")?;
     let clock = Clock::start();
-    for trip in 0..TRIPS {
+    for trip in 0..ROUND_TRIPS {
         if comm.rank() == 0 {
-            comm.send(peer, Channel::USER, Message::new(&trip, Buffer::zeroed(ROW)))?;
+            comm.send(peer, Channel::USER, Message::new(&trip, Buffer::zeroed(ROW_BYTES)))?;
             comm.recv(Channel::USER, Some(peer), "the row")?;
         } else {
             let row = comm.recv(Channel::USER, Some(peer), "the row")?;
             comm.send(peer, Channel::USER, row)?;
         }
     }
-    Ok(clock.now().seconds() * 1e6 / TRIPS as f64)
+    Ok(clock.now().seconds() * 1e6 / ROUND_TRIPS as f64)
 }
 
 /// Returns the throughput from rank 0 to rank 1 in GB/s, with chunks of `bytes`.
-fn raw_stream(comm: &mut Comm, stream: &mut TcpStream, bytes: usize) -> Result<f64> {
+fn raw_throughput(comm: &mut Comm, stream: &mut TcpStream, bytes: usize) -> Result<f64> {
     let mut chunk = vec![1; bytes];
     comm.send(1 - comm.rank(), Channel::USER, Message::default())?;
-    comm.recv(Channel::USER, Some(1 - comm.rank()), "the turn")?;
+    comm.recv(Channel::USER, Some(1 - comm.rank()), "the start message")?;
     let clock = Clock::start();
     for _ in 0..STREAM_BYTES / bytes {
         if comm.rank() == 0 {
@@ -140,13 +141,13 @@ fn raw_stream(comm: &mut Comm, stream: &mut TcpStream, bytes: usize) -> Result<f
     Ok(STREAM_BYTES as f64 / clock.now().seconds() * 1e-9)
 }
 
-fn our_stream(comm: &mut Comm, bytes: usize) -> Result<f64> {
+fn comm_throughput(comm: &mut Comm, bytes: usize) -> Result<f64> {
     let peer = 1 - comm.rank();
     let mut chunk = Buffer::new();
     chunk.extend(&vec![1u8; bytes]);
     let chunk = Arc::new(chunk);
     comm.send(peer, Channel::USER, Message::default())?;
-    comm.recv(Channel::USER, Some(peer), "the turn")?;
+    comm.recv(Channel::USER, Some(peer), "the start message")?;
     let clock = Clock::start();
     let count = STREAM_BYTES / bytes;
     // Bound the number of unacknowledged chunks, as the layers above do.
@@ -155,7 +156,7 @@ fn our_stream(comm: &mut Comm, bytes: usize) -> Result<f64> {
         if comm.rank() == 0 {
             comm.send(peer, Channel::USER, Message::shared(&sent, chunk.clone()))?;
             if sent >= window {
-                comm.recv(Channel::USER, Some(peer), "an answer")?;
+                comm.recv(Channel::USER, Some(peer), "an acknowledgment")?;
             }
         } else {
             comm.recv(Channel::USER, Some(peer), "a chunk")?;
@@ -163,7 +164,8 @@ fn our_stream(comm: &mut Comm, bytes: usize) -> Result<f64> {
         }
     }
     if comm.rank() == 0 {
-        (0..window.min(count)).try_for_each(|_| comm.recv(Channel::USER, Some(peer), "the end").map(drop))?;
+        (0..window.min(count))
+            .try_for_each(|_| comm.recv(Channel::USER, Some(peer), "an acknowledgment").map(drop))?;
     }
     Ok(STREAM_BYTES as f64 / clock.now().seconds() * 1e-9)
 }
@@ -171,7 +173,7 @@ fn our_stream(comm: &mut Comm, bytes: usize) -> Result<f64> {
 #[expect(clippy::print_stdout, reason = "a program that prints its results")]
 fn main() -> Result<()> {
     child(&[job::<Bench>()]);
-    let job = Bench { streams: std::env::args().nth(1).as_deref() != Some("trips") };
+    let job = Bench { measures_throughput: std::env::args().nth(1).as_deref() != Some("trips") };
     let cores = std::thread::available_parallelism().map_or(1, |p| p.get());
     // With more ranks than cores, no rank spins.
     for (name, ranks) in [("spin", 2), ("sleep", cores + 1)] {

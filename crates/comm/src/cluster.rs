@@ -100,12 +100,12 @@ fn run_threads<T: Send>(ranks: usize, body: &(impl Fn(&mut Comm) -> Result<T> + 
             .map(|t| t.join().unwrap_or_else(|_| Err(Error::Body("it panicked".into()))))
             .collect()
     });
-    first_cause(outcomes)
+    results_or_root_cause(outcomes)
 }
 
 /// Returns all results, or the root cause of a failure: preferably an error that does not merely report
 /// another rank's failure.
-pub(crate) fn first_cause<T>(outcomes: Vec<Result<T>>) -> Result<Vec<T>> {
+pub(crate) fn results_or_root_cause<T>(outcomes: Vec<Result<T>>) -> Result<Vec<T>> {
     let mut results = Vec::with_capacity(outcomes.len());
     let mut errors = Vec::new();
     for outcome in outcomes {

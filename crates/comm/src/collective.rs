@@ -8,7 +8,7 @@
 
 use crate::{Buffer, Channel, Comm, Locality, Message, Result};
 use std::sync::Arc;
-use tree::{fold, fold_before};
+use tree::{fold, fold_reversed};
 
 mod chunked;
 mod tree;
@@ -93,11 +93,11 @@ impl Comm {
         self.members().iter().copied().enumerate().filter(|(_, rank)| *rank != self.rank()).collect()
     }
 
-    /// Collects one message per member in rank order, using `own` for this rank.
-    fn receive_from_all(&mut self, own: Message, what: &str) -> Result<Vec<Message>> {
+    /// Collects one message per member in rank order, using `local` for this rank.
+    fn receive_from_all(&mut self, local: Message, what: &str) -> Result<Vec<Message>> {
         let rank = self.rank();
-        let (mut own, members) = (Some(Message { from: rank, ..own }), self.members().to_vec());
-        let message = |from: usize| match own.take_if(|_| from == rank) {
+        let (mut local, members) = (Some(Message { from: rank, ..local }), self.members().to_vec());
+        let message = |from: usize| match local.take_if(|_| from == rank) {
             Some(message) => Ok(message),
             None => self.recv(Channel::COLLECTIVE, Some(from), what),
         };
@@ -164,8 +164,8 @@ impl Comm {
             return self.reduce_along_rank_tree::<T>(parts, leaves, length, op);
         }
         if is_small || self.members().len() == 1 {
-            let everything = self.exchange(&parts, 0)?;
-            return combine::<T>(everything, leaves, length, op).map(Arc::new);
+            let all_parts = self.exchange(&parts, 0)?;
+            return combine::<T>(all_parts, leaves, length, op).map(Arc::new);
         }
         if self.locality() != Locality::Threads {
             let mut result = Buffer::zeroed(length * size_of::<T>());
@@ -178,15 +178,15 @@ impl Comm {
         let size = members.len();
         let shard =
             move |member_index: usize| length * member_index / size..length * (member_index + 1) / size;
-        let mine = self.exchange(&parts, shard(member_index).start * size_of::<T>())?;
-        let mine = Arc::new(combine::<T>(mine, leaves, shard(member_index).len(), op)?);
+        let local_shard = self.exchange(&parts, shard(member_index).start * size_of::<T>())?;
+        let local_shard = Arc::new(combine::<T>(local_shard, leaves, shard(member_index).len(), op)?);
         for to in self.others() {
-            self.send(to, Channel::COLLECTIVE, Message::shared(&Vec::<Node>::new(), mine.clone()))?;
+            self.send(to, Channel::COLLECTIVE, Message::shared(&Vec::<Node>::new(), local_shard.clone()))?;
         }
         let mut result = Buffer::zeroed(length * size_of::<T>());
         for (index, from) in members.into_iter().enumerate() {
             let message = match index == member_index {
-                true => Message { from, head: Vec::new(), body: mine.clone() },
+                true => Message { from, head: Vec::new(), body: local_shard.clone() },
                 false => self.recv(Channel::COLLECTIVE, Some(from), "all_reduce")?,
             };
             let range = shard(index);
@@ -210,25 +210,25 @@ impl Comm {
                 self.send(to, Channel::COLLECTIVE, Message::shared(&(*node, count), part.clone()))?;
             }
         }
-        let own = |(node, part): &(Node, Arc<Buffer>)| {
+        let local_part = |(node, part): &(Node, Arc<Buffer>)| {
             (*node, Message { from: rank, head: Vec::new(), body: part.clone() }, start)
         };
-        let mut all: Vec<Part> = parts.iter().map(own).collect();
+        let mut all_parts: Vec<Part> = parts.iter().map(local_part).collect();
         for from in self.others() {
-            self.receive_parts(from, start, &mut all)?;
+            self.receive_parts(from, start, &mut all_parts)?;
         }
-        all.sort_by_key(|(node, _, _)| node.start);
-        Ok(all)
+        all_parts.sort_by_key(|(node, _, _)| node.start);
+        Ok(all_parts)
     }
 
     /// Receives all parts from rank `from`. Their values start at byte `start`.
-    fn receive_parts(&mut self, from: usize, start: usize, all: &mut Vec<Part>) -> Result<()> {
-        let mut missing = None;
-        while missing != Some(0) {
+    fn receive_parts(&mut self, from: usize, start: usize, parts: &mut Vec<Part>) -> Result<()> {
+        let mut remaining = None;
+        while remaining != Some(0) {
             let message = self.recv(Channel::COLLECTIVE, Some(from), "all_reduce")?;
             let (node, count): (Node, u32) = message.head()?;
-            missing = Some(missing.unwrap_or(count).saturating_sub(1));
-            all.push((node, message, start));
+            remaining = Some(remaining.unwrap_or(count).saturating_sub(1));
+            parts.push((node, message, start));
         }
         Ok(())
     }
@@ -252,17 +252,17 @@ impl Comm {
         let steps = (0..lowest_bit.ilog2()).map(|bit| 1usize << bit);
         let children: Vec<usize> =
             steps.filter_map(|step| members.get(member_index + step).copied()).collect();
-        let own = |(node, body)| (node, Message { from: rank, head: Vec::new(), body }, 0);
-        let mut all: Vec<Part> = parts.into_iter().map(own).collect();
+        let local_part = |(node, body)| (node, Message { from: rank, head: Vec::new(), body }, 0);
+        let mut all_parts: Vec<Part> = parts.into_iter().map(local_part).collect();
         for child in &children {
-            self.receive_parts(*child, 0, &mut all)?;
+            self.receive_parts(*child, 0, &mut all_parts)?;
         }
-        all.sort_by_key(|(node, _, _)| node.start);
+        all_parts.sort_by_key(|(node, _, _)| node.start);
         let result = if member_index == 0 {
-            Arc::new(combine::<T>(all, leaves, length, op)?)
+            Arc::new(combine::<T>(all_parts, leaves, length, op)?)
         } else {
             let parent = members[member_index - lowest_bit];
-            let parts = fold_siblings::<T>(all, leaves, length, op)?;
+            let parts = fold_siblings::<T>(all_parts, leaves, length, op)?;
             let count = parts.len() as u32;
             for (node, sum) in parts {
                 self.send(parent, Channel::COLLECTIVE, Message::new(&(node, count), sum))?;
@@ -305,7 +305,7 @@ impl Operand {
     fn into_buffer<T: Number>(self, length: usize) -> Buffer {
         match self {
             Operand::Owned(buffer) => buffer,
-            lent => Buffer::from(lent.numbers::<T>(length)),
+            shared => Buffer::from(shared.numbers::<T>(length)),
         }
     }
 }
@@ -325,7 +325,7 @@ fn fold_siblings<T: Number>(
             let sum = match (std::mem::replace(left, Operand::Owned(Buffer::new())), right) {
                 (left @ Operand::Shared(..), Operand::Owned(mut right)) => {
                     let values = right.slice_mut(0, length).unwrap_or_default();
-                    fold_before(op, values, left.numbers::<T>(length));
+                    fold_reversed(op, values, left.numbers::<T>(length));
                     right
                 }
                 (left, right) => {

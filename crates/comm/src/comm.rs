@@ -32,6 +32,8 @@ pub struct Comm {
     member_index: usize,
     /// Timeout and warning settings.
     pub waits: Waits,
+    /// How long a wait lasts before it triggers a warning.
+    warn_after: Duration,
     /// Keeps this rank's listener open for the lifetime of the communicator.
     _listener: Option<Box<dyn Send>>,
 }
@@ -62,6 +64,7 @@ impl Comm {
             members: (0..size).collect(),
             member_index: rank,
             waits: Waits::default(),
+            warn_after: WARN_AFTER,
             _listener: None,
         }
     }
@@ -114,6 +117,7 @@ impl Comm {
     /// });
     /// assert_eq!(sums.unwrap(), [1, 1, 5, 5]);
     /// ```
+    #[doc(alias = "subgroup")]
     pub fn among<T>(&mut self, ranks: &[usize], work: impl FnOnce(&mut Comm) -> Result<T>) -> Result<T> {
         let is_ascending = ranks.is_sorted_by(|left, right| left < right);
         let member_index = ranks.iter().position(|rank| *rank == self.rank);
@@ -156,8 +160,9 @@ impl Comm {
     }
 
     /// Sets this rank's status, which appears in failure and timeout messages. Counts as progress.
-    pub fn describe(&mut self, held: &str) {
-        self.link.describe(held);
+    #[doc(alias = "set_status")]
+    pub fn describe(&mut self, status: &str) {
+        self.link.describe(status);
     }
 
     /// Returns the communication statistics so far.
@@ -255,7 +260,7 @@ impl Comm {
         // Tracking the progress of peers has a cost, so only long waits request it.
         let limit = self.waits.stall_timeout;
         let short_wait =
-            if self.locality() == Locality::Simulator { limit } else { limit.min(WARN_AFTER) / 2 };
+            if self.locality() == Locality::Simulator { limit } else { limit.min(self.warn_after) / 2 };
         if let Some(message) = self.recv_deadline(channel, from, start + short_wait)? {
             return Ok(message);
         }
@@ -281,9 +286,9 @@ impl Comm {
         }
         let start = self.now();
         // A rank with a service must receive from all peers.
-        let only = from.filter(|from| self.service.is_none() && *from != self.rank);
+        let only_peer = from.filter(|from| self.service.is_none() && *from != self.rank);
         let found = loop {
-            let frame = match only {
+            let frame = match only_peer {
                 Some(from) => self.link.receive_from(from, deadline)?,
                 None => self.link.receive(deadline)?,
             };

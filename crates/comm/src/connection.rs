@@ -72,8 +72,8 @@ const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 #[cfg(target_os = "macos")]
 const SEND_FLAGS: SendFlags = SendFlags::empty();
 
-/// Whether sockets stay in blocking mode, which saves [`Connection::fill_blocking`] a system call. All other calls
-/// then pass `MSG_DONTWAIT`, which macOS ignores when a send buffer is full.
+/// Whether sockets stay in blocking mode, which saves [`Connection::fill_blocking`] a system call. All other
+/// calls then pass `MSG_DONTWAIT`, which macOS ignores when a send buffer is full.
 const BLOCKING_SOCKETS: bool = !cfg!(target_os = "macos");
 
 /// Returns the number of bytes that a write accepted, or 0 if it would block.
@@ -97,7 +97,8 @@ impl Connection {
         stream
             .set_nonblocking(!BLOCKING_SOCKETS)
             .map_err(Error::io("setting the blocking mode of a connection"))?;
-        // This fails only if the peer has already disconnected, and the standard library sets it on new sockets too.
+        // This fails only if the peer has already disconnected, and the standard library sets it on new
+        // sockets too.
         #[cfg(target_os = "macos")]
         let _ = rustix::net::sockopt::set_socket_nosigpipe(&stream, true);
         stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(Error::io("setting SO_RCVTIMEO"))?;
@@ -106,7 +107,7 @@ impl Connection {
     }
 
     /// Returns whether both ends have the same IP address.
-    pub(crate) fn is_one_host(&self) -> bool {
+    pub(crate) fn is_same_host(&self) -> bool {
         let (Ok(local), Ok(remote)) = (self.stream.local_addr(), self.stream.peer_addr()) else {
             return false;
         };
@@ -120,14 +121,17 @@ impl Connection {
     /// broken.
     pub(crate) fn push(&mut self, frame: Frame) -> Result<()> {
         let header = frame.encode_header()?;
-        let first = self.queue.is_empty();
-        let written =
-            if first && frame.wire_bytes() <= SMALL_BYTES { self.write_small(&header, &frame)? } else { 0 };
+        let was_empty = self.queue.is_empty();
+        let written = if was_empty && frame.wire_bytes() <= SMALL_BYTES {
+            self.write_small(&header, &frame)?
+        } else {
+            0
+        };
         if written == frame.wire_bytes() {
             return Ok(());
         }
         self.queue.push_back(Outgoing { header, frame, written });
-        if first { self.flush() } else { Ok(()) }
+        if was_empty { self.flush() } else { Ok(()) }
     }
 
     /// Writes a small frame from one contiguous buffer and returns the number of bytes written.
@@ -156,13 +160,14 @@ impl Connection {
             let mut ancillary = SendAncillaryBuffer::default();
             match written(sendmsg(&self.stream, &slices[..used], &mut ancillary, SEND_FLAGS))? {
                 0 => break,
-                count => self.written(count),
+                count => self.advance_queue(count),
             }
         }
         Ok(())
     }
 
-    fn written(&mut self, mut count: usize) {
+    /// Removes `count` written bytes from the front of the queue.
+    fn advance_queue(&mut self, mut count: usize) {
         while let Some(first) = self.queue.front_mut() {
             let remaining = first.frame.wire_bytes() - first.written;
             if count < remaining {

@@ -50,6 +50,7 @@ pub enum EndpointEvent {
         message: Message,
     },
     /// A peer failed or is unreachable. The same peer may be reported twice.
+    #[doc(alias = "PeerFailed")]
     Gone {
         /// The name by which the peer was addressed.
         who: String,
@@ -95,8 +96,9 @@ impl Hosts {
         let resolved = self.resolve(Deadline::start(self.patience), || Ok(()))?;
         self.check_addresses(&resolved)?;
         let is_remote = self.is_remote(&resolved);
-        let own = Some(if is_leader { 0 } else { UNASSIGNED_RANK });
-        let (_, listener, address) = dynamic::open((resolved[0], &self.addresses[0]), own, None, is_remote)?;
+        let requested_rank = Some(if is_leader { 0 } else { UNASSIGNED_RANK });
+        let (_, listener, address) =
+            dynamic::open((resolved[0], &self.addresses[0]), requested_rank, None, is_remote)?;
         // Make the name unique, because a new process may reuse the port of a failed one.
         let instance = format!("{address} {} {}", std::process::id(), unix_time());
         let number = XxHash3_64::oneshot(instance.as_bytes());
@@ -223,17 +225,22 @@ struct IoThread {
 
 impl IoThread {
     fn run(mut self) {
-        let mut end = None;
-        while end.is_none_or(|end| self.clock.now() < end && self.is_writing()) {
-            let (readable, writable) =
-                self.wait(if end.is_some() { Duration::from_millis(10) } else { self.heartbeat_interval() });
+        let mut shutdown_deadline = None;
+        while shutdown_deadline
+            .is_none_or(|shutdown_deadline| self.clock.now() < shutdown_deadline && self.is_writing())
+        {
+            let (readable, writable) = self.wait(if shutdown_deadline.is_some() {
+                Duration::from_millis(10)
+            } else {
+                self.heartbeat_interval()
+            });
             self.read(&readable); // Read first, while the indices still match those of the poll.
             while let Ok(command) = self.commands.try_recv() {
                 match command {
                     Command::Send { to, frames } => self.send(to, frames),
                     Command::Connected { peer, stream } => self.on_connected(peer, stream),
                     Command::Forget { peer } => drop(self.outgoing.remove(&peer)),
-                    Command::End => end = Some(self.clock.now() + SHUTDOWN_GRACE),
+                    Command::End => shutdown_deadline = Some(self.clock.now() + SHUTDOWN_GRACE),
                 }
             }
             self.write(&writable);
@@ -470,11 +477,11 @@ mod tests {
         let port = port();
         let leader = hosts(port, "t").endpoint(true).unwrap();
         assert!(hosts(port, "t").endpoint(true).is_err(), "only one process can be the leader");
-        let one = hosts(port, "t").endpoint(false).unwrap();
-        let two = hosts(port, "t").endpoint(false).unwrap();
+        let first = hosts(port, "t").endpoint(false).unwrap();
+        let second = hosts(port, "t").endpoint(false).unwrap();
         for number in 0..100u32 {
             let body = vec![number; if number % 10 == 0 { 100_000 } else { 1 }];
-            one.send(
+            first.send(
                 &format!("127.0.0.1:{port}"),
                 Channel::USER,
                 &Message::new(&number, Buffer::from(&body[..])),
@@ -489,19 +496,19 @@ mod tests {
             assert_eq!(message.numbers::<u32>(0, 1).unwrap(), [number]);
             peer = from;
         }
-        assert_eq!(peer, one.name());
+        assert_eq!(peer, first.name());
         leader.send(&peer, Channel::USER, &Message::new(&7u32, Buffer::new()));
-        two.send(&peer, Channel::USER, &Message::new(&8u32, Buffer::new()));
+        second.send(&peer, Channel::USER, &Message::new(&8u32, Buffer::new()));
         let mut received: Vec<u32> = (0..2)
-            .map(|_| match next(&one) {
+            .map(|_| match next(&first) {
                 EndpointEvent::Message { message, .. } => message.head().unwrap(),
                 event => panic!("{event:?}"),
             })
             .collect();
         received.sort_unstable();
         assert_eq!(received, [7, 8]);
-        drop(one);
-        for endpoint in [&leader, &two] {
+        drop(first);
+        for endpoint in [&leader, &second] {
             assert!(matches!(next(endpoint), EndpointEvent::Gone { who, .. } if who == peer));
         }
     }
@@ -522,9 +529,9 @@ mod tests {
         let port = port();
         let leader = hosts(port, "t").endpoint(true).unwrap();
         let stale = format!("127.0.0.1:{port}/00000000");
-        let one = hosts(port, "t").endpoint(false).unwrap();
-        one.send(&stale, Channel::USER, &Message::new(&1u32, Buffer::new()));
-        assert!(matches!(next(&one), EndpointEvent::Gone { who, .. } if who == stale));
+        let sender = hosts(port, "t").endpoint(false).unwrap();
+        sender.send(&stale, Channel::USER, &Message::new(&1u32, Buffer::new()));
+        assert!(matches!(next(&sender), EndpointEvent::Gone { who, .. } if who == stale));
         assert!(leader.next(Duration::from_millis(50)).is_none());
     }
 }

@@ -170,7 +170,14 @@ impl Shared {
     }
 
     /// Records a progress report from `rank`. The first report does not reveal when the rank last advanced.
-    fn update_progress(&self, rank: usize, progress: u64, doing: Activity, held: Option<&str>, now: Time) {
+    fn update_progress(
+        &self,
+        rank: usize,
+        progress: u64,
+        activity: Activity,
+        status: Option<&str>,
+        now: Time,
+    ) {
         let mut peer_progress = lock(&self.peer_progress);
         let Some(entry) = peer_progress.get_mut(rank) else { return };
         let was_known = entry.is_some();
@@ -178,9 +185,9 @@ impl Shared {
         if was_known && peer.progress != progress {
             peer.moved_at = now;
         }
-        (peer.progress, peer.doing) = (progress, doing);
-        if let Some(held) = held {
-            peer.held = held.into();
+        (peer.progress, peer.doing) = (progress, activity);
+        if let Some(status) = status {
+            peer.held = status.into();
         }
     }
 

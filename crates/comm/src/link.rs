@@ -72,19 +72,22 @@ pub trait Link: Send {
     fn compute(&mut self, _cost: Duration) {}
 
     /// Returns the locality of the ranks.
+    #[doc(alias = "locality")]
     fn place(&self) -> Locality;
 
     /// Sets this rank's status, which is reported if the rank fails. Counts as progress.
-    fn describe(&mut self, _held: &str) {}
+    #[doc(alias = "set_status")]
+    fn describe(&mut self, _status: &str) {}
 
     /// Notifies all ranks that this rank is ending the cluster, with the reason and exit status. Does nothing
     /// on backends that cannot be reopened.
-    fn end(&mut self, _why: &str, _status: u8) {}
+    fn end(&mut self, _reason: &str, _status: u8) {}
 
     /// Turns updates of [`Link::standings`] on or off. Needed when progress is relayed through rank 0.
     fn watch(&mut self, _on: bool) {}
 
     /// Returns the known progress of the other ranks.
+    #[doc(alias = "peer_progress")]
     fn standings(&self) -> Vec<RankProgress>;
 
     /// Returns the services of all ranks, if they share this process and can be called directly.

@@ -20,13 +20,16 @@ pub struct RankProgress {
     /// The rank.
     pub rank: usize,
     /// Its current activity.
+    #[doc(alias = "activity")]
     pub doing: Activity,
     /// A counter that increases with each message sent or received and with each status update.
     pub progress: u64,
     /// When the counter was last seen to increase, on the observer's clock. Zero if it never did.
     #[serde(skip)]
+    #[doc(alias = "last_progress")]
     pub moved_at: Time,
     /// The rank's last status, as set by [`crate::Comm::describe`]. May be empty.
+    #[doc(alias = "status")]
     pub held: String,
 }
 

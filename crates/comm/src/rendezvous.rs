@@ -86,7 +86,7 @@ impl Rendezvous {
         job: Buffer,
         (heartbeat_timeout, abort_policy): (HeartbeatTimeout, AbortPolicy),
         quorum: Quorum,
-        watch: WaitCheck<'_>,
+        check: WaitCheck<'_>,
     ) -> Result<(Rendezvous, Vec<usize>)> {
         let pending_joins = std::mem::take(&mut quorum.membership.lock().pending_joins);
         let mut joined: BTreeMap<usize, PendingJoin> =
@@ -108,7 +108,7 @@ impl Rendezvous {
             if count >= identity.size || (count >= min_ranks && (all_rejoined() || has_settled())) {
                 break;
             }
-            watch(&joined)?;
+            check(&joined)?;
             if deadline.has_passed() {
                 return Err(timeout_error(&identity, min_ranks, &joined, &listener, deadline));
             }
@@ -149,7 +149,7 @@ impl Rendezvous {
 
     /// Joins the leader at `leader`, and also returns its welcome and the job.
     ///
-    /// `watch` is called periodically and may abort the wait. It receives whether the cluster is full, or
+    /// `check` is called periodically and may abort the wait. It receives whether the cluster is full, or
     /// `None` while the leader is unreachable.
     pub(crate) fn join(
         identity: Identity,
@@ -157,10 +157,10 @@ impl Rendezvous {
         deadline: Deadline,
         leader: SocketAddr,
         abort_policy: AbortPolicy,
-        mut watch: impl FnMut(Option<bool>) -> Result<()>,
+        mut check: impl FnMut(Option<bool>) -> Result<()>,
     ) -> Result<(Rendezvous, Welcome, Buffer)> {
-        let stream = connect("rank 0", leader, Role::Control, &identity, deadline, || watch(None))?;
-        let (welcome, job) = receive_welcome(&stream, &identity, deadline, |is_full| watch(Some(is_full)))?;
+        let stream = connect("rank 0", leader, Role::Control, &identity, deadline, || check(None))?;
+        let (welcome, job) = receive_welcome(&stream, &identity, deadline, |is_full| check(Some(is_full)))?;
         if identity.token.is_empty() && peer_credentials::is_other_user(&stream) {
             return Err(Error::Launch(format!(
                 "the process listening at {leader} as rank 0 belongs to another user of this host; pass \
@@ -169,9 +169,9 @@ impl Rendezvous {
         }
         let rank_and_size = (welcome.rank, welcome.addresses.len());
         if !(1..rank_and_size.1).contains(&rank_and_size.0) || rank_and_size.1 > identity.size {
-            let (ours, theirs) = (identity.size, rank_and_size.1);
+            let (expected, reported) = (identity.size, rank_and_size.1);
             return Err(Error::Launch(format!(
-                "rank 0 reports {theirs} ranks, but this process expects {ours}"
+                "rank 0 reports {reported} ranks, but this process expects {expected}"
             )));
         }
         let identity = Identity { rank: welcome.rank, ..identity };
@@ -229,25 +229,25 @@ impl Rendezvous {
 
     /// Notifies the other ranks that this rank has failed, and returns the root cause.
     pub(crate) fn fail(self, error: Error) -> Error {
-        first_cause(error, &self.detector.shared)
+        report_root_cause(error, &self.detector.shared)
     }
 
     /// Builds the data mesh and returns this rank's communicator.
     pub(crate) fn open(mut self) -> Result<Comm> {
         let (rank, size) = (self.identity.rank, self.addresses.len());
         let shared = self.detector.shared.clone();
-        let connections = self.mesh().map_err(|error| first_cause(error, &shared))?;
+        let connections = self.mesh().map_err(|error| report_root_cause(error, &shared))?;
         let Rendezvous { identity, listener, detector, spins, join_policy, .. } = self;
         // Keep the port bound during the run, so that no other process can claim this rank.
         let listener_guard: Box<dyn Send> = match join_policy {
             Some(join_policy) => Box::new(
                 JoinAcceptor::start(listener, identity, join_policy)
-                    .map_err(|error| first_cause(error, &shared))?,
+                    .map_err(|error| report_root_cause(error, &shared))?,
             ),
             None => Box::new(listener),
         };
-        let link =
-            TcpLink::new(rank, connections, detector, spins).map_err(|error| first_cause(error, &shared))?;
+        let link = TcpLink::new(rank, connections, detector, spins)
+            .map_err(|error| report_root_cause(error, &shared))?;
         Ok(Comm::new(Box::new(link), rank, size).with_listener(listener_guard))
     }
 
@@ -262,7 +262,7 @@ impl Rendezvous {
             Ok(results)
         });
         // `comm` keeps the heartbeat thread alive so that it can notify the other ranks.
-        outcome.map_err(|error| first_cause(error, &shared))
+        outcome.map_err(|error| report_root_cause(error, &shared))
     }
 }
 
@@ -316,7 +316,7 @@ fn welcome(
 
 /// Returns an earlier failure of another rank if there is one. Otherwise reports `error` to the other ranks
 /// and returns it.
-fn first_cause(error: Error, shared: &Shared) -> Error {
+fn report_root_cause(error: Error, shared: &Shared) -> Error {
     if let Err(failure) = shared.check() {
         return match failure {
             Error::Lost(failure) if failure.cause.starts_with(RankFailure::JOB_FAILED_PREFIX) => {

@@ -78,16 +78,18 @@ fn configs() -> std::result::Result<Configs, Box<dyn std::error::Error>> {
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(certified)));
     let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13])?;
-    let client =
-        client.dangerous().with_custom_certificate_verifier(Arc::new(AnyKey(provider))).with_no_client_auth();
+    let client = client
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyKeyVerifier(provider)))
+        .with_no_client_auth();
     Ok(Configs { client: Arc::new(client), server: Arc::new(server) })
 }
 
 /// A verifier that accepts any key whose private half the peer holds. The token authenticates the peer.
 #[derive(Debug)]
-struct AnyKey(Arc<CryptoProvider>);
+struct AnyKeyVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyKey {
+impl ServerCertVerifier for AnyKeyVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -212,16 +214,16 @@ fn handshake(
     let keying_material = tls.export_keying_material([0; 32], b"EXPORTER-dunlin-token", None)?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
     let proof = |side: Side| [&[side as u8][..], &keying_material].concat();
-    let (own, other) = match side {
+    let (local_side, peer_side) = match side {
         Side::Client => (Side::Client, Side::Server),
         Side::Server => (Side::Server, Side::Client),
     };
     let mut peer_proof = [0; 32];
     if side == Side::Client {
-        write_all(&mut tls, stream, hmac::sign(&key, &proof(own)).as_ref())?;
+        write_all(&mut tls, stream, hmac::sign(&key, &proof(local_side)).as_ref())?;
     }
     read_exact(&mut tls, stream, &mut peer_proof)?;
-    if hmac::verify(&key, &proof(other), &peer_proof).is_err() {
+    if hmac::verify(&key, &proof(peer_side), &peer_proof).is_err() {
         if side == Side::Server {
             // An invalid proof reveals nothing, and lets the client distinguish a rejection from a broken
             // connection.
@@ -230,7 +232,7 @@ fn handshake(
         return Err("its token does not match the token of this run".into());
     }
     if side == Side::Server {
-        write_all(&mut tls, stream, hmac::sign(&key, &proof(own)).as_ref())?;
+        write_all(&mut tls, stream, hmac::sign(&key, &proof(local_side)).as_ref())?;
     }
     Ok(tls)
 }
@@ -311,16 +313,17 @@ mod tests {
 
     #[test]
     fn traffic_is_encrypted() {
-        let ((client, mut near), (mut far, server)) = (pair(), pair());
+        let ((client, mut client_side), (mut server_side, server)) = (pair(), pair());
         let mut server = wrap(server, Side::Server, TOKEN).unwrap();
         let captured = std::thread::spawn(move || {
-            let (mut back, mut there) = (far.try_clone().unwrap(), near.try_clone().unwrap());
-            std::thread::spawn(move || std::io::copy(&mut back, &mut there));
+            let (mut reply_source, mut reply_sink) =
+                (server_side.try_clone().unwrap(), client_side.try_clone().unwrap());
+            std::thread::spawn(move || std::io::copy(&mut reply_source, &mut reply_sink));
             let mut captured = Vec::new();
             let mut chunk = [0; 4096];
-            while let Ok(count @ 1..) = near.read(&mut chunk) {
+            while let Ok(count @ 1..) = client_side.read(&mut chunk) {
                 captured.extend_from_slice(&chunk[..count]);
-                far.write_all(&chunk[..count]).unwrap();
+                server_side.write_all(&chunk[..count]).unwrap();
             }
             captured
         });

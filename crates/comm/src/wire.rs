@@ -34,7 +34,7 @@ pub const MAX_HEAD: usize = 4 << 20;
 /// Maximum size of a frame's body in bytes. A larger body is split across frames.
 pub const MAX_BODY: usize = 256 << 20;
 /// Maximum size of a reassembled message in bytes.
-const MAX_MESSAGE: u64 = 64 << 30;
+const MAX_MESSAGE_BYTES: u64 = 64 << 30;
 
 /// The type of a frame. Data frames reach [`crate::Comm`]; the link handles the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +110,7 @@ impl Frame {
     ///
     /// # Errors
     /// Returns [`Error::BadFrame`] if the frame does not continue the message, or the message exceeds
-    /// [`MAX_MESSAGE`].
+    /// [`MAX_MESSAGE_BYTES`].
     pub(crate) fn join(self, partial: &mut Option<Frame>) -> Result<Option<Frame>> {
         match partial {
             None => *partial = Some(self),
@@ -127,8 +127,8 @@ impl Frame {
                 "a split message continues with kind, channel and remaining frames {found:?}; expected {expected:?}"
             )));
         }
-        if self.wire_bytes() as u64 + next.wire_bytes() as u64 > MAX_MESSAGE {
-            return Err(Error::BadFrame(format!("a message exceeds the limit of {MAX_MESSAGE} bytes")));
+        if self.wire_bytes() as u64 + next.wire_bytes() as u64 > MAX_MESSAGE_BYTES {
+            return Err(Error::BadFrame(format!("a message exceeds the limit of {MAX_MESSAGE_BYTES} bytes")));
         }
         self.rest = next.rest;
         self.head.extend_from_slice(&next.head);

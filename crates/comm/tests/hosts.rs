@@ -9,19 +9,20 @@ use dunlin_comm::Job;
 use dunlin_comm::collective::Op;
 use dunlin_comm::time::sleep;
 use dunlin_comm::wire::{Frame, Kind, VERSION};
-use dunlin_comm::{Channel, Cluster, Comm, Error, Hosts, Message, Result};
+use dunlin_comm::{Channel, Cluster, Comm, Error, Hosts, Message, RendezvousStatus, Result};
 use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{JoinHandle, spawn};
 use std::time::Duration;
 
 #[derive(Serialize, Deserialize)]
-struct Adding;
+struct SumJob;
 
-impl Job for Adding {
-    const NAME: &'static str = "adding";
+impl Job for SumJob {
+    const NAME: &'static str = "sum";
     type Out = u64;
     fn body(&self, comm: &mut Comm) -> Result<u64> {
         let mut sum = [10u64.pow(comm.rank() as u32)];
@@ -37,7 +38,7 @@ fn addresses(count: usize) -> Vec<String> {
 }
 
 fn start(hosts: Hosts) -> JoinHandle<Result<Vec<u64>>> {
-    spawn(move || Cluster::Hosts(hosts).run(&Adding))
+    spawn(move || Cluster::Hosts(hosts).run(&SumJob))
 }
 
 fn rank(rank: usize, addresses: &[String]) -> Hosts {
@@ -100,12 +101,13 @@ fn dynamic_cluster_needs_only_one_address() {
 #[test]
 fn run_starts_with_the_minimum_number_of_ranks() {
     let address = &addresses(1)[0];
-    let runs = [(); 2].map(|()| start(Hosts { least: Some(2), ..dynamic_member(address, 5) }));
+    let return_within = Duration::from_millis(50);
+    let runs = [(); 2].map(|()| start(Hosts { least: Some(2), return_within, ..dynamic_member(address, 5) }));
     let results: Vec<_> = runs.into_iter().flat_map(|run| run.join().unwrap().unwrap()).collect();
     assert_eq!(results, [11; 2]);
-    let patience = Duration::from_secs(1);
+    let patience = Duration::from_millis(100);
     let error = message(start(Hosts { least: Some(2), patience, ..dynamic_member(address, 5) }));
-    assert!(error.contains("1 of at least 2 ranks joined within 1 s"), "{error}");
+    assert!(error.contains("1 of at least 2 ranks joined within 0.1 s"), "{error}");
 }
 
 /// After a failure, the surviving ranks of a program without a `Job` open a new communicator.
@@ -125,10 +127,10 @@ fn communicator_is_reopened_after_a_failure() {
             return Ok([first, 0]); // Returning closes all of its connections.
         }
         comm.send(1, Channel::USER, Message::default())?;
-        let Err(Error::Lost(lost)) = comm.barrier() else { panic!("expected a rank failure") };
+        let Err(Error::Lost(failure)) = comm.barrier() else { panic!("expected a rank failure") };
         drop(comm);
-        let Some(Cluster::Hosts(survivors)) = Cluster::Hosts(hosts).without(lost.rank) else {
-            panic!("hosts")
+        let Some(Cluster::Hosts(survivors)) = Cluster::Hosts(hosts).without(failure.rank) else {
+            panic!("expected a host cluster")
         };
         let mut comm = survivors.open()?;
         let second = sum(&mut comm)?;
@@ -150,7 +152,7 @@ fn invalid_connections_do_not_end_the_run() {
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 100_000], &[0; 40], b"DLNf", b""] {
         let _ = connect(&addresses[0]).write_all(garbage); // The server may close the connection during the write.
     }
-    let huge = Frame { head: vec![0; 1 << 20], ..hello_like() }.encode().unwrap();
+    let huge = Frame { head: vec![0; 1 << 20], ..malformed_hello() }.encode().unwrap();
     let _ = connect(&addresses[0]).write_all(&huge);
     let other = start(rank(1, &addresses));
     assert_eq!(leader.join().unwrap().unwrap(), [11; 2]);
@@ -158,7 +160,7 @@ fn invalid_connections_do_not_end_the_run() {
     drop(silent);
 }
 
-fn hello_like() -> Frame {
+fn malformed_hello() -> Frame {
     let (head, body) = (vec![1, 2, 3], Default::default());
     Frame { kind: Kind::Hello, from: 1, to: 0, channel: 0, rest: 0, sequence: 0, head, body }
 }
@@ -166,14 +168,21 @@ fn hello_like() -> Frame {
 #[test]
 fn duplicate_rank_is_rejected() {
     let addresses = addresses(4);
-    let (ours, spare) = (addresses[..3].to_vec(), addresses[3].clone());
-    let leader = start(rank(0, &ours));
-    let first = start(rank(1, &ours));
-    sleep(Duration::from_millis(500)); // Let the first process join first.
-    let duplicate = start(rank(1, &[ours[0].clone(), spare, ours[2].clone()]));
+    let (listed, spare) = (addresses[..3].to_vec(), addresses[3].clone());
+    static HAS_JOINED: AtomicBool = AtomicBool::new(false);
+    let record_join = |status: RendezvousStatus| {
+        HAS_JOINED.fetch_or(matches!(status, RendezvousStatus::Others { here: 2, .. }), Ordering::Relaxed);
+        false
+    };
+    let leader = start(Hosts { waits: record_join, ..rank(0, &listed) });
+    let first = start(rank(1, &listed));
+    while !HAS_JOINED.load(Ordering::Relaxed) && !leader.is_finished() {
+        sleep(Duration::from_millis(5));
+    }
+    let duplicate = start(rank(1, &[listed[0].clone(), spare, listed[2].clone()]));
     let error = message(duplicate);
     assert!(error.contains("rank 1 has already joined from 127.0.0.1"), "{error}");
-    let last = start(rank(2, &ours));
+    let last = start(rank(2, &listed));
     assert_eq!(leader.join().unwrap().unwrap(), [111; 3], "the run continues");
     assert!(first.join().unwrap().is_ok() && last.join().unwrap().is_ok());
 }
@@ -182,13 +191,13 @@ fn duplicate_rank_is_rejected() {
 fn wire_version_mismatch_is_reported_on_both_sides() {
     let addresses = addresses(3);
     let leader = start(Hosts { patience: Duration::from_secs(2), ..rank(0, &addresses) });
-    let mut bytes = hello_like().encode().unwrap();
+    let mut bytes = malformed_hello().encode().unwrap();
     bytes[4] = VERSION + 1;
     let mut stream = connect(&addresses[0]);
     stream.write_all(&bytes).unwrap();
-    let mut answer = [0; 6];
-    stream.read_exact(&mut answer).unwrap();
-    assert_eq!(&answer[..5], [b'D', b'L', b'N', b'f', VERSION], "the reply carries the local version");
+    let mut reply = [0; 6];
+    stream.read_exact(&mut reply).unwrap();
+    assert_eq!(&reply[..5], [b'D', b'L', b'N', b'f', VERSION], "the reply carries the local version");
     let error = message(leader);
     assert!(error.contains("expected 3 ranks, 1 joined within 2 s; ranks 1, 2 are missing"), "{error}");
     let both = format!("wire version {}, but this process uses {VERSION}", VERSION + 1);
@@ -211,16 +220,16 @@ fn wrong_token_is_rejected() {
     let error = message(start(Hosts { token: "ruff".into(), ..rank(1, &addresses) }));
     assert!(error.contains("rejected this process") && error.contains("token"), "{error}");
     assert!(!error.contains("plover") && !error.contains("ruff"), "errors must not reveal tokens: {error}");
-    let right = start(rank(1, &addresses));
+    let authorized = start(rank(1, &addresses));
     assert_eq!(leader.join().unwrap().unwrap(), [11; 2]);
-    right.join().unwrap().unwrap();
+    authorized.join().unwrap().unwrap();
 }
 
 #[test]
 fn a_missing_rank_0_is_named() {
     let addresses = addresses(2);
-    let error = message(start(Hosts { patience: Duration::from_secs(1), ..rank(1, &addresses) }));
-    assert!(error.contains("cannot reach rank 0 at 127.0.0.1") && error.contains("within 1 s"), "{error}");
+    let error = message(start(Hosts { patience: Duration::from_millis(100), ..rank(1, &addresses) }));
+    assert!(error.contains("cannot reach rank 0 at 127.0.0.1") && error.contains("within 0.1 s"), "{error}");
 }
 
 #[test]
@@ -251,18 +260,18 @@ fn bad_lines_of_a_host_file_are_named() {
     }
 }
 
-const RANK: &str = "DUNLIN_TEST_HOST_RANK";
-const NAMES: [&str; 2] = ["dunlin-test-0", "dunlin-test-1"];
+const RANK_VARIABLE: &str = "DUNLIN_TEST_HOST_RANK";
+const NAMESPACES: [&str; 2] = ["dunlin-test-0", "dunlin-test-1"];
 
 /// One rank of the namespace test below; not a test itself.
 #[test]
 #[ignore = "run by another test"]
 fn rank_in_a_namespace() {
-    let Ok(number) = std::env::var(RANK) else { return };
+    let Ok(number) = std::env::var(RANK_VARIABLE) else { return };
     let list = [0, 1].map(|rank| format!("10.213.7.{}:7000", rank + 1));
     let token = "grey plover, golden plover".into();
     let hosts = Hosts { rank: None, token, ..rank(0, &list) };
-    let results = Cluster::Hosts(hosts).run(&Adding).unwrap();
+    let results = Cluster::Hosts(hosts).run(&SumJob).unwrap();
     assert_eq!(results, if number == "0" { vec![11; 2] } else { vec![] });
 }
 
@@ -273,8 +282,8 @@ fn ip(arguments: &str) -> bool {
 
 #[test]
 fn ranks_in_two_network_namespaces() {
-    let [a, b] = NAMES;
-    let remove = || NAMES.map(|name| ip(&format!("netns del {name}")));
+    let [a, b] = NAMESPACES;
+    let remove = || NAMESPACES.map(|name| ip(&format!("netns del {name}")));
     remove(); // Clean up after a killed test.
     let set_up = [
         format!("netns add {a}"),
@@ -296,10 +305,10 @@ fn ranks_in_two_network_namespaces() {
     let program = std::env::current_exe().unwrap();
     let run = |rank: usize| {
         Command::new("ip")
-            .args(["netns", "exec", NAMES[rank]])
+            .args(["netns", "exec", NAMESPACES[rank]])
             .arg(&program)
             .args(["--exact", "hosts::rank_in_a_namespace", "--ignored", "--nocapture"])
-            .env(RANK, rank.to_string())
+            .env(RANK_VARIABLE, rank.to_string())
             .spawn()
             .unwrap()
     };

@@ -42,11 +42,14 @@ fn reduce(comm: &mut Comm, leaves: usize, op: Op) -> Result<Vec<u32>> {
 fn results_on_many_ranks_are_bitwise_identical_to_one_rank() {
     for (ranks, leaves) in [(33, 33), (33, 100), (64, 64), (64, 200), (100, 131)] {
         for op in [Op::Sum, Op::Mean, Op::Max] {
-            let one = Cluster::Threads(1).run_closure(|comm| reduce(comm, leaves, op)).unwrap();
-            let (many, report) = run_sim(&SimConfig::new(ranks, 5), |comm| reduce(comm, leaves, op));
-            let many = many.unwrap();
-            assert!(many.iter().all(|bits| *bits == one[0]), "{ranks} ranks, {leaves} leaves, {op:?}");
-            assert!(many[0].iter().all(|bits| f32::from_bits(*bits).is_finite()));
+            let reference = Cluster::Threads(1).run_closure(|comm| reduce(comm, leaves, op)).unwrap();
+            let (results, report) = run_sim(&SimConfig::new(ranks, 5), |comm| reduce(comm, leaves, op));
+            let results = results.unwrap();
+            assert!(
+                results.iter().all(|bits| *bits == reference[0]),
+                "{ranks} ranks, {leaves} leaves, {op:?}"
+            );
+            assert!(results[0].iter().all(|bits| f32::from_bits(*bits).is_finite()));
             // Each rank sends its maximal subtrees, at most two per level, and receives one result.
             let max_frames = (ranks - 1) * (1 + 2 * leaves.next_power_of_two().ilog2() as usize);
             assert!((report.frames_delivered as usize) < max_frames, "{} frames", report.frames_delivered);
@@ -93,8 +96,8 @@ fn subgroups_run_independent_collectives() {
 }
 
 #[test]
-fn forty_threads_agree() {
-    let few = Cluster::Threads(4).run_closure(|comm| reduce(comm, 41, Op::Sum)).unwrap();
-    let many = Cluster::Threads(40).run_closure(|comm| reduce(comm, 41, Op::Sum)).unwrap();
-    assert!(many.iter().all(|bits| *bits == few[0]));
+fn forty_threads_match_four_threads() {
+    let reference = Cluster::Threads(4).run_closure(|comm| reduce(comm, 41, Op::Sum)).unwrap();
+    let results = Cluster::Threads(40).run_closure(|comm| reduce(comm, 41, Op::Sum)).unwrap();
+    assert!(results.iter().all(|bits| *bits == reference[0]));
 }

@@ -9,6 +9,9 @@ use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{
     Buffer, Channel, Cluster, Comm, Error, Message, Outbox, Processes, Result, Service, child, job,
 };
+use dunlin_os::fs::write_atomically;
+use dunlin_os::process::has_exited;
+use dunlin_os::temp_dir::TempDir;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -18,12 +21,12 @@ use std::time::Duration;
 
 /// A job that sums an array across all ranks.
 #[derive(Serialize, Deserialize)]
-struct Adding {
+struct SumJob {
     count: usize,
 }
 
-impl Job for Adding {
-    const NAME: &'static str = "adding";
+impl Job for SumJob {
+    const NAME: &'static str = "sum";
     type Out = (usize, Vec<f64>, u64);
     fn body(&self, comm: &mut Comm) -> Result<Self::Out> {
         let mut values: Vec<f64> = (0..self.count).map(|i| (i * (comm.rank() + 1)) as f64 * 0.1).collect();
@@ -110,7 +113,7 @@ struct Aborting {
 }
 
 impl Job for Aborting {
-    const NAME: &'static str = "mortal";
+    const NAME: &'static str = "aborting";
     type Out = usize;
     fn body(&self, comm: &mut Comm) -> Result<usize> {
         static RUNS: AtomicUsize = AtomicUsize::new(0);
@@ -142,7 +145,7 @@ impl Service for AckService {
 }
 
 impl Job for BusySender {
-    const NAME: &'static str = "absent";
+    const NAME: &'static str = "busy_sender";
     type Out = usize;
     fn body(&self, comm: &mut Comm) -> Result<usize> {
         comm.install(|_| Box::new(AckService));
@@ -163,7 +166,7 @@ impl Job for BusySender {
 }
 
 const JOBS: [dunlin_comm::JobEntry; 7] = [
-    job::<Adding>(),
+    job::<SumJob>(),
     job::<Exchange>(),
     job::<Endless>(),
     job::<Failing>(),
@@ -187,7 +190,7 @@ pub(crate) fn cluster(ranks: usize) -> Cluster {
 fn results_are_bitwise_identical_to_threads() {
     for ranks in 1..=4 {
         for count in [1, 1000, 100_000] {
-            let job = Adding { count };
+            let job = SumJob { count };
             let on_processes = cluster(ranks).run(&job).unwrap();
             let on_threads = Cluster::Threads(ranks).run(&job).unwrap();
             assert_eq!(on_processes.len(), ranks);
@@ -210,14 +213,15 @@ fn large_bodies_both_ways_do_not_block() {
 
 #[test]
 fn surviving_processes_take_part_in_the_next_run() {
-    let Cluster::Processes(processes) = cluster(4) else { panic!("processes") };
+    let Cluster::Processes(processes) = cluster(4) else { panic!("expected a process cluster") };
     let mut cluster = Cluster::Processes(Processes { goes_on: true, ..processes });
     for aborting_ranks in [vec![2], vec![1, 3]] {
-        let Err(Error::Lost(lost)) = cluster.run(&Aborting { aborting_ranks: aborting_ranks.clone() }) else {
-            panic!("lost")
+        let Err(Error::Lost(failure)) = cluster.run(&Aborting { aborting_ranks: aborting_ranks.clone() })
+        else {
+            panic!("expected a rank failure")
         };
-        assert!(aborting_ranks.contains(&lost.rank), "{lost}");
-        cluster = cluster.without(lost.rank).unwrap();
+        assert!(aborting_ranks.contains(&failure.rank), "{failure}");
+        cluster = cluster.without(failure.rank).unwrap();
     }
     assert_eq!(cluster.run(&Aborting { aborting_ranks: vec![] }).unwrap(), [0, 1, 2, 1]);
     assert_eq!(
@@ -252,7 +256,7 @@ fn a_child_that_does_not_join_is_named() {
     // Without arguments, a child would run all tests. With these, it runs none and exits.
     let arguments = vec!["--exact".into(), "no such test".into()];
     let cluster = Cluster::Processes(Processes { arguments, ..Processes::new(3) });
-    let error = cluster.run(&Adding { count: 1 }).unwrap_err().to_string();
+    let error = cluster.run(&SumJob { count: 1 }).unwrap_err().to_string();
     assert!(error.contains("exited before it joined: exit status: 0"), "{error}");
 }
 
@@ -268,12 +272,12 @@ fn an_unknown_job_is_named() {
         }
     }
     let error = cluster(2).run(&Unknown).unwrap_err().to_string();
-    assert!(error.contains("the job \"unknown\" is not registered") && error.contains("adding"), "{error}");
+    assert!(error.contains("the job \"unknown\" is not registered") && error.contains("sum"), "{error}");
 }
 
 // The failure tests observe a run from outside, so the launcher is also a separate process.
 
-const DIR_VARIABLE: &str = "DUNLIN_TEST_FOLDER";
+const DIR_VARIABLE: &str = "DUNLIN_TEST_DIR";
 
 /// The launcher process for the tests below; not a test itself.
 #[test]
@@ -289,19 +293,17 @@ fn launcher() {
 }
 
 fn write_pid(dir: &Path, rank: usize) {
-    let temporary = dir.join(format!("{rank}.tmp"));
-    std::fs::write(&temporary, std::process::id().to_string()).unwrap();
-    std::fs::rename(temporary, dir.join(rank.to_string())).unwrap();
+    write_atomically(&dir.join(rank.to_string()), std::process::id().to_string().as_bytes()).unwrap();
 }
 
 /// Runs [`Endless`], calls `act` with the process IDs once all ranks are working, and returns the launcher's
 /// output. Panics if a rank is still alive a few seconds later.
 fn observe(name: &str, ranks: usize, computing: &str, act: impl FnOnce(&[Pid])) -> Output {
-    let dir = std::env::temp_dir().join(format!("dunlin-{name}-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).unwrap();
+    let temp_dir = TempDir::new(name).unwrap();
+    let dir = temp_dir.path();
     let launcher = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "processes::launcher", "--ignored", "--nocapture"])
-        .env(DIR_VARIABLE, &dir)
+        .env(DIR_VARIABLE, dir)
         .env("DUNLIN_TEST_RANKS", ranks.to_string())
         .env("DUNLIN_TEST_COMPUTING", computing)
         .stdout(Stdio::null())
@@ -313,13 +315,12 @@ fn observe(name: &str, ranks: usize, computing: &str, act: impl FnOnce(&[Pid])) 
     act(&pids);
     let output = launcher.wait_with_output().unwrap();
     let clock = Clock::start();
-    while let Some(rank) =
-        pids.iter().position(|pid| Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists())
+    while let Some(rank) = pids.iter().position(|pid| !has_exited(pid.as_raw_nonzero().get().unsigned_abs()))
     {
         assert!(clock.now().seconds() < 5.0, "rank {rank} is still running");
         sleep(Duration::from_millis(10));
     }
-    std::fs::remove_dir_all(&dir).unwrap();
+
     output
 }
 

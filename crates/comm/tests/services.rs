@@ -60,7 +60,7 @@ impl Service for ReplyToBoth {
 pub(crate) struct CallPeers;
 
 impl Job for CallPeers {
-    const NAME: &'static str = "asking";
+    const NAME: &'static str = "call_peers";
     type Out = Vec<u64>;
     fn body(&self, comm: &mut Comm) -> Result<Vec<u64>> {
         let (rank, size, rounds) = (comm.rank(), comm.size(), 300);
@@ -70,16 +70,16 @@ impl Job for CallPeers {
         for _ in 0..rounds {
             others.iter().try_for_each(|other| comm.call(*other, Message::default()))?;
         }
-        let (mut own, wanted) = (Vec::new(), rounds * others.len());
-        for _ in 0..2 * wanted {
+        let (mut local_counts, expected) = (Vec::new(), rounds * others.len());
+        for _ in 0..2 * expected {
             let message = comm.recv(REPLIES, None, "a count")?;
             // With shared memory, replies of other services also appear to come from this rank.
             if message.from == rank && comm.locality() != Locality::Threads {
-                own.push(message.head::<u64>()?);
+                local_counts.push(message.head::<u64>()?);
             }
         }
         comm.barrier()?;
-        Ok(own)
+        Ok(local_counts)
     }
 }
 

@@ -23,7 +23,7 @@ fn message(values: &[u64]) -> Message {
 }
 
 /// Returns a configuration without network or compute jitter.
-fn exact(ranks: usize) -> SimConfig {
+fn jitter_free(ranks: usize) -> SimConfig {
     let network = Network { jitter: 0.0, ..Network::default() };
     SimConfig { network, compute_jitter: 0.0, ..SimConfig::new(ranks, 1) }
 }
@@ -42,7 +42,7 @@ impl Service for Adder {
 
 /// Exercises every operation: compute, send, receive from one or any rank, poll, call a service and reduce.
 /// The result depends on all of them but not on the order of events.
-fn mixed(comm: &mut Comm, rounds: u64) -> Result<u64> {
+fn mixed_workload(comm: &mut Comm, rounds: u64) -> Result<u64> {
     let (rank, size) = (comm.rank(), comm.size());
     comm.install(|_| Box::new(Adder::default()));
     comm.barrier()?;
@@ -56,8 +56,8 @@ fn mixed(comm: &mut Comm, rounds: u64) -> Result<u64> {
         while comm.recv_deadline(Channel(21), None, Time(0))?.is_some() {
             messages += 1; // The count at this point depends on the order.
         }
-        let got = comm.recv(Channel(20), Some((rank + size - 1) % size), "the neighbor")?;
-        total += got.numbers::<u64>(0, 1)?[0];
+        let received = comm.recv(Channel(20), Some((rank + size - 1) % size), "the neighbor")?;
+        total += received.numbers::<u64>(0, 1)?[0];
         let _: u64 = comm.recv(MESSAGES, None, "the adder")?.head()?;
         comm.send((rank + 2) % size, Channel(21), message(&[1]))?;
         if round % 3 == 0 {
@@ -80,16 +80,16 @@ fn one_seed_replays_to_identical_bytes_and_another_does_not() {
         let mut config = SimConfig::new(5, seed);
         config.record = true;
         config.stragglers = Stragglers::Random { probability: 0.2, factor: 5.0 };
-        let (results, report) = run_sim(&config, |comm| mixed(comm, 9).map(|_| comm.now()));
+        let (results, report) = run_sim(&config, |comm| mixed_workload(comm, 9).map(|_| comm.now()));
         (results.unwrap(), report)
     };
     let (times, report) = run(7);
     assert!(report.transcript.lines().count() as u64 == report.frames_delivered);
     assert!(report.frames_delivered > 5 * 9 * 3);
     for _ in 0..3 {
-        let again = run(7);
-        assert_eq!(again.1.transcript.as_bytes(), report.transcript.as_bytes());
-        assert_eq!(again, (times.clone(), report.clone()));
+        let replayed = run(7);
+        assert_eq!(replayed.1.transcript.as_bytes(), report.transcript.as_bytes());
+        assert_eq!(replayed, (times.clone(), report.clone()));
     }
     assert_ne!(run(8).1.transcript, report.transcript);
 }
@@ -103,7 +103,7 @@ fn seeds_explore_different_orders() {
                 comm.send(0, MESSAGES, message(&[]))?;
                 return Ok(Vec::new());
             }
-            (0..3).map(|_| comm.recv(MESSAGES, None, "anybody").map(|m| m.from)).collect::<Result<Vec<_>>>()
+            (0..3).map(|_| comm.recv(MESSAGES, None, "a message").map(|m| m.from)).collect::<Result<Vec<_>>>()
         });
         orders.insert(results.unwrap().swap_remove(0));
     }
@@ -112,7 +112,7 @@ fn seeds_explore_different_orders() {
 
 /// Sends one megabyte for each (sender, receiver) pair at once, and returns the time of the last arrival.
 fn last_arrival(frames: &[(usize, usize)]) -> f64 {
-    let (times, _) = run_sim(&exact(3), |comm| {
+    let (times, _) = run_sim(&jitter_free(3), |comm| {
         let rank = comm.rank();
         for (_, to) in frames.iter().filter(|(from, _)| *from == rank) {
             let body = Buffer::zeroed(1_000_000 - dunlin_comm::wire::HEADER_BYTES);
@@ -128,22 +128,22 @@ fn last_arrival(frames: &[(usize, usize)]) -> f64 {
 
 #[test]
 fn bandwidth_is_shared_per_nic_and_latency_adds_up() {
-    let near = |a: f64, b: f64| assert!((a - b).abs() < 1e-8, "{a} is not {b}");
-    near(last_arrival(&[(0, 2)]), 0.0081); // 8 Mbit at 1 Gbit/s and 100 µs
-    near(last_arrival(&[(0, 2), (1, 2)]), 0.0161); // the receiver's NIC
-    near(last_arrival(&[(0, 1), (0, 2)]), 0.0161); // the sender's
-    near(last_arrival(&[(0, 2), (0, 2)]), 0.0161);
-    near(last_arrival(&[(0, 1), (1, 0)]), 0.0081); // full duplex
-    near(last_arrival(&[(0, 1), (1, 2), (2, 0)]), 0.0081); // the switch does not block
+    let assert_close = |a: f64, b: f64| assert!((a - b).abs() < 1e-8, "{a} is not {b}");
+    assert_close(last_arrival(&[(0, 2)]), 0.0081); // 8 Mbit at 1 Gbit/s and 100 µs
+    assert_close(last_arrival(&[(0, 2), (1, 2)]), 0.0161); // limited by the receiver's NIC
+    assert_close(last_arrival(&[(0, 1), (0, 2)]), 0.0161); // limited by the sender's NIC
+    assert_close(last_arrival(&[(0, 2), (0, 2)]), 0.0161);
+    assert_close(last_arrival(&[(0, 1), (1, 0)]), 0.0081); // full duplex
+    assert_close(last_arrival(&[(0, 1), (1, 2), (2, 0)]), 0.0081); // the switch does not block
 
-    let mut far = exact(2);
-    far.network.latency_seconds = 0.25;
-    far.network.bandwidth_bits_per_second = f64::INFINITY;
-    let (times, _) = run_sim(&far, |comm| {
+    let mut high_latency = jitter_free(2);
+    high_latency.network.latency_seconds = 0.25;
+    high_latency.network.bandwidth_bits_per_second = f64::INFINITY;
+    let (times, _) = run_sim(&high_latency, |comm| {
         for hop in 0..4 {
             match hop % 2 == comm.rank() {
                 true => comm.send(1 - comm.rank(), MESSAGES, message(&[]))?,
-                false => drop(comm.recv(MESSAGES, None, "the ball")?),
+                false => drop(comm.recv(MESSAGES, None, "the ping")?),
             }
         }
         Ok(comm.now())
@@ -153,7 +153,7 @@ fn bandwidth_is_shared_per_nic_and_latency_adds_up() {
 
 #[test]
 fn a_straggler_takes_its_factor_of_virtual_time() {
-    let mut config = exact(2);
+    let mut config = jitter_free(2);
     config.stragglers = Stragglers::Fixed(vec![(1, 4.0)]);
     let work = |comm: &mut Comm| {
         (0..100).for_each(|_| comm.pause(Duration::from_millis(1)));
@@ -162,17 +162,20 @@ fn a_straggler_takes_its_factor_of_virtual_time() {
     assert_eq!(run_sim(&config, work).0.unwrap(), [100_000_000, 400_000_000]);
 
     config.stragglers = Stragglers::Random { probability: 0.1, factor: 5.0 };
-    let often = |comm: &mut Comm| {
+    let many_pauses = |comm: &mut Comm| {
         (0..10_000).for_each(|_| comm.pause(Duration::from_millis(1)));
         Ok(comm.now().seconds())
     };
-    for seconds in run_sim(&config, often).0.unwrap() {
-        assert!((13.5..14.5).contains(&seconds), "10 s, a tenth of it five times as long: {seconds}");
+    for seconds in run_sim(&config, many_pauses).0.unwrap() {
+        assert!(
+            (13.5..14.5).contains(&seconds),
+            "expected 14 s, because a tenth of 10 s takes five times as long: {seconds}"
+        );
     }
 
-    let (times, _) = run_sim(&SimConfig::new(2, 5), often);
+    let (times, _) = run_sim(&SimConfig::new(2, 5), many_pauses);
     for seconds in times.unwrap() {
-        assert!((9.99..10.01).contains(&seconds) && seconds != 10.0, "jitter evens out: {seconds}");
+        assert!((9.99..10.01).contains(&seconds) && seconds != 10.0, "jitter should average out: {seconds}");
     }
 }
 
@@ -234,7 +237,7 @@ fn rank_that_finishes_early_delivers_its_frames_and_does_not_fail() {
 #[test]
 fn the_same_code_gives_the_same_results_on_threads() {
     for ranks in [1, 2, 3, 6] {
-        let body = |comm: &mut Comm| mixed(comm, 7);
+        let body = |comm: &mut Comm| mixed_workload(comm, 7);
         let threads = Cluster::Threads(ranks).run_closure(body).unwrap();
         let cluster = Cluster::Sim(SimConfig::new(ranks, 11));
         assert_eq!(cluster.ranks(), ranks);
@@ -250,7 +253,7 @@ fn invalid_configuration_is_rejected() {
 
 #[test]
 fn poll_sees_all_frames_delivered_so_far() {
-    let mut config = exact(2);
+    let mut config = jitter_free(2);
     config.network =
         Network { bandwidth_bits_per_second: f64::INFINITY, latency_seconds: 0.001, jitter: 0.0 };
     let (found, _) = run_sim(&config, |comm| {
@@ -268,18 +271,18 @@ fn poll_sees_all_frames_delivered_so_far() {
     assert_eq!(found.unwrap()[1], [false, true]);
 }
 
-/// Prints the cost of a handover: `cargo test -p dunlin-comm --test ranks -- hand_over --ignored
-/// --nocapture`.
+/// Prints the cost of a context switch:
+/// `cargo test -p dunlin-comm --test ranks -- context_switch --ignored --nocapture`.
 #[test]
 #[ignore = "prints a measurement"]
-fn hand_over_cost() {
+fn context_switch_cost() {
     for ranks in [2, 8, 64] {
         let laps = 20_000 / ranks;
         let clock = Clock::start();
         let (outcome, report) = run_sim(&SimConfig::new(ranks, 1), |comm| {
             for lap in 0..laps {
                 if comm.rank() > 0 || lap > 0 {
-                    comm.recv(MESSAGES, None, "the ball")?;
+                    comm.recv(MESSAGES, None, "the token")?;
                 }
                 comm.send((comm.rank() + 1) % ranks, MESSAGES, message(&[]))?;
             }
@@ -287,6 +290,6 @@ fn hand_over_cost() {
         });
         outcome.unwrap();
         let micros = clock.now().seconds() * 1e6 / report.hand_overs as f64;
-        println!("{ranks} ranks: {micros:.2} µs a hand-over, {} hand-overs", report.hand_overs);
+        println!("{ranks} ranks: {micros:.2} µs per context switch, {} switches", report.hand_overs);
     }
 }

@@ -7,14 +7,17 @@ use dunlin_comm::{Channel, Cluster, Comm, Error, Message, Processes, Result, Sim
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-const STALL: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Processes report their progress in heartbeats, so their timeout must span several of those.
+const PROCESS_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A job in which rank `waiter` has a stall timeout of 3 s and rank 1 replies after 5 s. If `makes_progress`
-/// is set, rank 1 updates its status in the meantime.
+/// A job in which rank `waiter` has the stall timeout `timeout` and rank 1 replies after 5/3 of it. If
+/// `makes_progress` is set, rank 1 updates its status in the meantime.
 #[derive(Serialize, Deserialize)]
 struct Slow {
     waiter: usize,
     makes_progress: bool,
+    timeout: Duration,
 }
 
 impl Job for Slow {
@@ -27,12 +30,12 @@ impl Job for Slow {
                 if self.makes_progress || clock == 0 {
                     comm.describe(&format!("lane 5 at clock {clock}"));
                 }
-                comm.pause(Duration::from_millis(500));
+                comm.pause(self.timeout / 6);
             }
             return comm.send(self.waiter, Channel::USER, Message::default());
         }
         if comm.rank() == self.waiter {
-            comm.waits.stall_timeout = STALL;
+            comm.waits.stall_timeout = self.timeout;
             return comm.recv(Channel::USER, Some(1), "an answer").map(drop);
         }
         Ok(())
@@ -44,12 +47,13 @@ fn entry() {
     child(&[job::<Slow>()]);
 }
 
-fn check(cluster: &Cluster) {
+fn check_stall_detection(cluster: &Cluster, timeout: Duration) {
     std::thread::scope(|scope| {
         for waiter in [0, 2] {
-            scope.spawn(move || cluster.run(&Slow { waiter, makes_progress: true }).unwrap());
+            scope.spawn(move || cluster.run(&Slow { waiter, timeout, makes_progress: true }).unwrap());
             scope.spawn(move || {
-                let error = cluster.run(&Slow { waiter, makes_progress: false }).unwrap_err().to_string();
+                let error =
+                    cluster.run(&Slow { waiter, timeout, makes_progress: false }).unwrap_err().to_string();
                 assert!(error.contains("for rank 1 (an answer)"), "waiter {waiter}: {error}");
                 assert!(
                     error.contains("rank 1 (lane 5 at clock 0) last made progress"),
@@ -62,19 +66,22 @@ fn check(cluster: &Cluster) {
 
 #[test]
 fn progress_extends_the_timeout_on_threads() {
-    check(&Cluster::Threads(3));
+    check_stall_detection(&Cluster::Threads(3), STALL_TIMEOUT);
 }
 
 #[test]
 fn progress_extends_the_timeout_across_processes() {
     let arguments = ["--exact", "stall_detection::entry", "--nocapture"].map(String::from).to_vec();
-    check(&Cluster::Processes(Processes { arguments, ..Processes::new(3) }));
+    check_stall_detection(
+        &Cluster::Processes(Processes { arguments, ..Processes::new(3) }),
+        PROCESS_STALL_TIMEOUT,
+    );
 }
 
 #[test]
 fn progress_extends_the_timeout_in_the_simulator() {
     for seed in 0..50 {
-        check(&Cluster::Sim(SimConfig::new(3, seed)));
+        check_stall_detection(&Cluster::Sim(SimConfig::new(3, seed)), STALL_TIMEOUT);
     }
 }
 
@@ -82,7 +89,7 @@ fn progress_extends_the_timeout_in_the_simulator() {
 fn indirect_wait_names_the_slowest_rank() {
     // Rank 0 waits for rank 1, which cannot answer before rank 2 is done.
     let body = |comm: &mut Comm| {
-        comm.waits.stall_timeout = if comm.rank() == 0 { STALL } else { 100 * STALL };
+        comm.waits.stall_timeout = if comm.rank() == 0 { STALL_TIMEOUT } else { 100 * STALL_TIMEOUT };
         comm.barrier()?;
         match comm.rank() {
             0 => comm.recv(Channel::USER, Some(1), "a row").map(drop),
@@ -93,7 +100,7 @@ fn indirect_wait_names_the_slowest_rank() {
             }
             _ => {
                 comm.describe("lane 2 at clock 4");
-                comm.pause(2 * STALL);
+                comm.pause(2 * STALL_TIMEOUT);
                 comm.send(1, Channel::USER, Message::default())
             }
         }

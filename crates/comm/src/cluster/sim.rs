@@ -1,6 +1,6 @@
 //! Runs ranks in the simulator.
 
-use super::first_cause;
+use super::results_or_root_cause;
 use crate::job::catch_panic;
 use crate::link::sim::{Hub, Report, SimConfig, SimLink, current_core, pin_to};
 use crate::{Comm, Error, Result, Time};
@@ -63,12 +63,12 @@ pub fn run_sim<T: Send>(
         let panicked = |_| Err(Error::Body("it panicked".into()));
         threads.into_iter().map(|thread| thread?.join().unwrap_or_else(panicked)).collect()
     });
-    (first_in_time(outcomes, &hub), hub.report())
+    (results_or_earliest_error(outcomes, &hub), hub.report())
 }
 
 /// Returns all results, or the error of the rank whose failure was detected first.
-fn first_in_time<T>(mut outcomes: Vec<Result<T>>, hub: &Hub) -> Result<Vec<T>> {
-    let Some(failure) = hub.lost() else { return first_cause(outcomes) };
+fn results_or_earliest_error<T>(mut outcomes: Vec<Result<T>>, hub: &Hub) -> Result<Vec<T>> {
+    let Some(failure) = hub.lost() else { return results_or_root_cause(outcomes) };
     match outcomes.swap_remove(failure.rank) {
         Err(error) if !matches!(error, Error::Lost(_)) => Err(error),
         _ => Err(Error::Lost(failure)),

@@ -44,32 +44,32 @@ impl BufferPool {
 }
 
 impl Comm {
-    /// Replaces `values` with the reduction over all `leaves`. `own` holds this rank's partial results.
+    /// Replaces `values` with the reduction over all `leaves`. `local_parts` holds this rank's partial results.
     ///
     /// # Errors
     /// Returns the errors of [`Comm::all_reduce_tree`].
     pub(super) fn reduce_chunked<T: Number>(
         &mut self,
-        own: &[LocalPart],
+        local_parts: &[LocalPart],
         values: &mut [T],
         leaves: usize,
         op: Op,
     ) -> Result<()> {
         let (rank, member_index, size, length) =
             (self.rank(), self.member_index(), self.members().len(), values.len());
-        let step = CHUNK_BYTES / size_of::<T>();
-        let rounds = length.div_ceil(size).div_ceil(step);
+        let chunk_length = CHUNK_BYTES / size_of::<T>();
+        let rounds = length.div_ceil(size).div_ceil(chunk_length);
         let chunk = |member_index: usize, round: usize| {
             let end = length * (member_index + 1) / size;
-            let start = (length * member_index / size + round * step).min(end);
-            start..(start + step).min(end)
+            let start = (length * member_index / size + round * chunk_length).min(end);
+            start..(start + chunk_length).min(end)
         };
         let others = self.indexed_others();
         let mut pool = BufferPool::default();
         for round in 0..rounds + 2 * PIPELINE_DEPTH {
             for (peer_index, to) in others.iter().filter(|_| round < rounds) {
                 let range = chunk(*peer_index, round);
-                for (node, part) in own {
+                for (node, part) in local_parts {
                     let body = match part {
                         None => pool.outgoing(&values[range.clone()]),
                         Some(part) => {
@@ -77,24 +77,28 @@ impl Comm {
                             pool.outgoing(part.slice::<T>(start, range.len()).unwrap_or_default())
                         }
                     };
-                    self.send(*to, Channel::COLLECTIVE, Message::shared(&(*node, own.len() as u32), body))?;
+                    self.send(
+                        *to,
+                        Channel::COLLECTIVE,
+                        Message::shared(&(*node, local_parts.len() as u32), body),
+                    )?;
                 }
             }
             if let Some(round) = round.checked_sub(PIPELINE_DEPTH).filter(|round| *round < rounds) {
                 let range = chunk(member_index, round);
-                let mut all: Vec<Part> = Vec::with_capacity(size);
-                for (node, part) in own {
+                let mut all_parts: Vec<Part> = Vec::with_capacity(size);
+                for (node, part) in local_parts {
                     let (body, start) = match part {
                         None => (pool.copy(&values[range.clone()]), 0),
                         Some(part) => (part.clone(), range.start * size_of::<T>()),
                     };
-                    all.push((*node, Message { from: rank, head: Vec::new(), body }, start));
+                    all_parts.push((*node, Message { from: rank, head: Vec::new(), body }, start));
                 }
                 for (_, from) in &others {
-                    self.receive_parts(*from, 0, &mut all)?;
+                    self.receive_parts(*from, 0, &mut all_parts)?;
                 }
-                all.sort_by_key(|(node, _, _)| node.start);
-                let sum = Arc::new(combine::<T>(all, leaves, range.len(), op)?);
+                all_parts.sort_by_key(|(node, _, _)| node.start);
+                let sum = Arc::new(combine::<T>(all_parts, leaves, range.len(), op)?);
                 for (_, to) in &others {
                     self.send(*to, Channel::COLLECTIVE, Message::shared(&(), sum.clone()))?;
                 }

@@ -11,7 +11,7 @@ pub trait Number: Pod + PartialOrd + Send + Sync + std::fmt::Debug {
     fn divided(self, count: usize) -> Self;
 }
 
-macro_rules! numbers {
+macro_rules! impl_number {
     ($plus:expr; $($t:ty),*) => {$(
         impl Number for $t {
             #[inline(always)]
@@ -21,8 +21,8 @@ macro_rules! numbers {
         }
     )*};
 }
-numbers!(|a, b| a + b; f32, f64);
-numbers!(|a, b| a.wrapping_add(b); u64, i64, u32, i32);
+impl_number!(|a, b| a + b; f32, f64);
+impl_number!(|a, b| a.wrapping_add(b); u64, i64, u32, i32);
 
 /// How values are combined. A mean is a sum divided by the number of leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +126,7 @@ pub(super) fn fold<T: Number>(op: Op, into: &mut [T], other: &[T]) {
 }
 
 /// Combines like [`fold`], but with `other` as the left operand.
-pub(super) fn fold_before<T: Number>(op: Op, into: &mut [T], other: &[T]) {
+pub(super) fn fold_reversed<T: Number>(op: Op, into: &mut [T], other: &[T]) {
     match op {
         Op::Sum | Op::Mean => into.iter_mut().zip(other).for_each(|(b, a)| *b = a.plus(*b)),
         Op::Max => into.iter_mut().zip(other).for_each(|(b, a)| *b = if *b > *a { *b } else { *a }),

@@ -42,15 +42,15 @@ impl Comm {
         what: &str,
         start: Time,
     ) -> Result<Message> {
-        let warn_at = start + WARN_AFTER;
+        let warn_at = start + self.warn_after;
         let mut may_warn = self.waits.warn.is_some() && self.locality() != Locality::Simulator;
         loop {
             let deadline = start.max(self.last_progress_time(from)) + self.waits.stall_timeout;
             let now = self.now();
             if now >= deadline {
-                let (whom, standing) = (peer_name(from), self.diagnosis(from));
+                let (peer, diagnosis) = (peer_name(from), self.diagnosis(from));
                 let seconds = now.since(start).as_secs_f64();
-                return Err(Error::Timeout { whom, what: what.into(), seconds, standing });
+                return Err(Error::Timeout { whom: peer, what: what.into(), seconds, standing: diagnosis });
             }
             let until = if may_warn { deadline.min(warn_at) } else { deadline };
             if let Some(message) = self.recv_deadline(channel, from, until)? {
@@ -59,9 +59,9 @@ impl Comm {
             if may_warn && self.now() >= warn_at {
                 may_warn = false;
                 let (rank, peer, diagnosis) = (self.rank, peer_name(from), self.diagnosis(from));
-                let limit = self.waits.stall_timeout.as_secs_f64();
+                let (waited, limit) = (self.warn_after.as_secs_f64(), self.waits.stall_timeout.as_secs_f64());
                 let text = format!(
-                    "rank {rank} has waited 5 s for {peer} ({what}){diagnosis}; it will time out after \
+                    "rank {rank} has waited {waited} s for {peer} ({what}){diagnosis}; it will time out after \
                      {limit} s without progress"
                 );
                 self.waits.warn.iter_mut().for_each(|warn| warn(&text));
@@ -104,4 +104,29 @@ impl Comm {
 /// Names the awaited rank for error messages.
 fn peer_name(from: Option<usize>) -> String {
     from.map_or("any rank".to_string(), |rank| format!("rank {rank}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Cluster;
+
+    #[test]
+    fn long_wait_warns_once() {
+        let (sender, warnings) = crossbeam_channel::unbounded();
+        let body = |comm: &mut Comm| {
+            if comm.rank() == 0 {
+                let sender = sender.clone();
+                comm.warn_after = Duration::from_millis(10);
+                comm.waits.warn = Some(Box::new(move |text| sender.send(text.to_string()).unwrap()));
+            } else {
+                let text = warnings.recv_timeout(Duration::from_secs(60)).unwrap();
+                assert!(text.contains("rank 0 has waited 0.01 s for rank 1 (all_reduce)"), "{text}");
+                comm.pause(Duration::from_millis(50)); // Leave time for a second warning.
+            }
+            comm.barrier()
+        };
+        Cluster::Threads(2).run_closure(body).unwrap();
+        assert!(warnings.is_empty());
+    }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use twox_hash::XxHash3_64 as Xxh3;
 
 /// Size of the staging buffer. It is small because up to this much of each large frame is copied twice.
-const STAGE_BYTES: usize = 16 << 10;
+const STAGING_BYTES: usize = 16 << 10;
 
 /// Maximum number of body bytes per read, so that they are hashed while still in the cache.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -21,7 +21,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// receiver has dropped.
 #[derive(Default)]
 pub(crate) struct Pool {
-    lent: VecDeque<Arc<Buffer>>,
+    buffers: VecDeque<Arc<Buffer>>,
     bytes: usize,
 }
 
@@ -38,8 +38,8 @@ impl Pool {
         let fits = |b: &Arc<Buffer>| {
             Arc::strong_count(b) == 1 && b.len() >= length / 2 && b.len() <= length.saturating_mul(2)
         };
-        let found = if length < Self::MIN_BUFFER_BYTES { None } else { self.lent.iter().position(fits) };
-        let shared = found.and_then(|index| self.lent.remove(index));
+        let found = if length < Self::MIN_BUFFER_BYTES { None } else { self.buffers.iter().position(fits) };
+        let shared = found.and_then(|index| self.buffers.remove(index));
         self.bytes -= shared.as_ref().map_or(0, |b| b.len());
         match shared.and_then(Arc::into_inner) {
             Some(mut buffer) => {
@@ -51,20 +51,20 @@ impl Pool {
     }
 
     /// Tracks a delivered buffer for later reuse.
-    pub(super) fn lend(&mut self, buffer: &Arc<Buffer>) {
+    pub(super) fn track(&mut self, buffer: &Arc<Buffer>) {
         if buffer.len() < Self::MIN_BUFFER_BYTES || buffer.len() > Self::MAX_BYTES {
             return;
         }
-        self.lent.push_back(buffer.clone());
+        self.buffers.push_back(buffer.clone());
         self.bytes += buffer.len();
-        while self.bytes > Self::MAX_BYTES || self.lent.len() > Self::MAX_BUFFERS {
-            self.bytes -= self.lent.pop_front().map_or(self.bytes, |b| b.len());
+        while self.bytes > Self::MAX_BYTES || self.buffers.len() > Self::MAX_BUFFERS {
+            self.bytes -= self.buffers.pop_front().map_or(self.bytes, |b| b.len());
         }
     }
 }
 
 /// A frame that has not arrived in full.
-struct Partial {
+struct PartialFrame {
     header: Header,
     /// `None` for a small frame, which is hashed in one call once it is complete.
     hasher: Option<Xxh3>,
@@ -73,16 +73,16 @@ struct Partial {
     body_filled: usize,
 }
 
-impl Partial {
-    fn new(header: Header, pool: &mut Pool) -> Partial {
+impl PartialFrame {
+    fn new(header: Header, pool: &mut Pool) -> PartialFrame {
         let body = pool.take(header.body_bytes);
         let head = Vec::with_capacity(header.head_bytes);
         let hasher = (!header.is_small()).then(|| header.hasher());
-        Partial { hasher, head, body, body_filled: 0, header }
+        PartialFrame { hasher, head, body, body_filled: 0, header }
     }
 
     /// Consumes this frame's bytes from the start of `bytes` and returns their count.
-    fn absorb(&mut self, bytes: &[u8]) -> usize {
+    fn consume(&mut self, bytes: &[u8]) -> usize {
         let (head, rest) = bytes.split_at(bytes.len().min(self.header.head_bytes - self.head.len()));
         if let Some(hasher) = &mut self.hasher {
             hasher.write(head);
@@ -142,16 +142,16 @@ impl Read for Source<'_> {
 
 /// A decoder that reassembles frames from reads of any size.
 pub(crate) struct Reader {
-    stage: Box<[u8]>,
+    staging: Box<[u8]>,
     /// Number of unparsed bytes in the staging buffer. Between reads, this is less than a header, and zero
     /// while a frame is partial.
     staged: usize,
-    partial: Option<Partial>,
+    partial: Option<PartialFrame>,
 }
 
 impl Reader {
     pub(crate) fn new() -> Reader {
-        Reader { stage: vec![0; STAGE_BYTES].into(), staged: 0, partial: None }
+        Reader { staging: vec![0; STAGING_BYTES].into(), staged: 0, partial: None }
     }
 
     /// Reads once from `source` and appends the complete frames to `ready`.
@@ -164,9 +164,9 @@ impl Reader {
         pool: &mut Pool,
         ready: &mut VecDeque<Frame>,
     ) -> Result<Progress> {
-        let direct = self.partial.as_ref().is_some_and(Partial::head_is_complete);
+        let direct = self.partial.as_ref().is_some_and(PartialFrame::head_is_complete);
         let outcome = loop {
-            let outcome = if direct { self.read_body(source) } else { self.read_stage(source) };
+            let outcome = if direct { self.read_body(source) } else { self.read_staging(source) };
             match outcome {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 outcome => break outcome,
@@ -180,20 +180,20 @@ impl Reader {
         }
     }
 
-    fn read_stage(&mut self, source: &mut impl Read) -> std::io::Result<usize> {
-        let count = source.read(&mut self.stage[self.staged..])?;
+    fn read_staging(&mut self, source: &mut impl Read) -> std::io::Result<usize> {
+        let count = source.read(&mut self.staging[self.staged..])?;
         self.staged += count;
         Ok(count)
     }
 
     /// Reads into the body of the partial frame. Any following bytes go into the staging buffer.
     fn read_body(&mut self, source: &mut impl Read) -> std::io::Result<usize> {
-        let Some(partial) = &mut self.partial else { return self.read_stage(source) };
+        let Some(partial) = &mut self.partial else { return self.read_staging(source) };
         let missing = partial.body_missing();
         let limit = missing.min(CHUNK_BYTES);
         let rest = &mut partial.body.bytes_mut()[partial.body_filled..][..limit];
         let count = if limit == missing {
-            source.read_vectored(&mut [IoSliceMut::new(rest), IoSliceMut::new(&mut self.stage)])?
+            source.read_vectored(&mut [IoSliceMut::new(rest), IoSliceMut::new(&mut self.staging)])?
         } else {
             source.read(rest)?
         };
@@ -209,25 +209,25 @@ impl Reader {
             let mut partial = match self.partial.take() {
                 Some(partial) => partial,
                 None => {
-                    let rest = &self.stage[start..self.staged];
+                    let rest = &self.staging[start..self.staged];
                     let Some(header) = rest.first_chunk::<HEADER_BYTES>() else { break };
-                    let partial = Partial::new(Header::decode(header)?, pool);
+                    let partial = PartialFrame::new(Header::decode(header)?, pool);
                     start += HEADER_BYTES;
                     partial
                 }
             };
-            start += partial.absorb(&self.stage[start..self.staged]);
+            start += partial.consume(&self.staging[start..self.staged]);
             if !partial.is_complete() {
                 self.partial = Some(partial);
                 break;
             }
             let frame = partial.finish()?;
             if frame.channel < Channel::KEPT.0 {
-                pool.lend(&frame.body);
+                pool.track(&frame.body);
             }
             ready.push_back(frame);
         }
-        self.stage.copy_within(start..self.staged, 0);
+        self.staging.copy_within(start..self.staged, 0);
         self.staged -= start;
         Ok(())
     }

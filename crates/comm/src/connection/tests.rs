@@ -36,9 +36,9 @@ impl Read for ChunkedSource<'_> {
         }
         let max = [1, 50, 5000, usize::MAX][self.rng.next() % 4];
         let count = into.len().min(self.bytes.len()).min(max);
-        let (now, later) = self.bytes.split_at(count);
-        into[..count].copy_from_slice(now);
-        self.bytes = later;
+        let (chunk, rest) = self.bytes.split_at(count);
+        into[..count].copy_from_slice(chunk);
+        self.bytes = rest;
         Ok(count)
     }
 
@@ -133,7 +133,7 @@ fn truncated_and_corrupted_frames_are_not_delivered() {
 fn released_buffers_are_reused() {
     let mut pool = Pool::default();
     let first = Arc::new(pool.take(100_000));
-    pool.lend(&first);
+    pool.track(&first);
     let address = first.bytes().as_ptr();
     assert_ne!(pool.take(100_000).bytes().as_ptr(), address, "it is still in use");
     drop(first);

@@ -25,10 +25,10 @@ enum MailboxItem {
 #[derive(Default)]
 #[repr(align(64))] // Written by one rank and rarely read by the others.
 struct SharedProgress {
-    held: Mutex<String>,
+    status: Mutex<String>,
     progress: AtomicU64,
     /// When the rank last made progress, in nanoseconds.
-    moved_at: AtomicU64,
+    last_progress_nanos: AtomicU64,
     is_waiting: AtomicBool,
     has_ended: AtomicBool,
 }
@@ -40,8 +40,8 @@ impl SharedProgress {
             (false, true) => Activity::Waits,
             (false, false) => Activity::Works,
         };
-        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let moved_at = Time(self.moved_at.load(Relaxed));
+        let held = self.status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let moved_at = Time(self.last_progress_nanos.load(Relaxed));
         RankProgress { rank, doing, progress: self.progress.load(Relaxed), moved_at, held }
     }
 }
@@ -67,7 +67,7 @@ impl Hub {
             failure: Mutex::new(None),
         });
         let spins = has_core_per_rank(ranks);
-        let spin = || Spin::new(spins, LONG_SPIN, PENALTIES);
+        let spin = || Spin::new(spins, LONG_SPIN, PREEMPTION_BACKOFF);
         let link = |(rank, inbox)| MemoryLink { rank, hub: hub.clone(), inbox, spin: spin() };
         let links = receivers.into_iter().enumerate().map(link).collect();
         (hub, links)
@@ -75,7 +75,7 @@ impl Hub {
 
     /// Records the failure of `rank` if it is the first, and wakes all ranks.
     pub fn lose(&self, rank: usize, cause: String, status: u8) {
-        let held = self.ranks[rank].held.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let held = self.ranks[rank].status.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(RankFailure {
             rank,
             cause,
@@ -109,11 +109,11 @@ type Polled = ControlFlow<Option<Frame>>;
 
 /// Number of times a waiting rank polls its mailbox before it sleeps. This takes about 10 µs, less than a
 /// wake-up.
-const SPINS: usize = 200;
+const MIN_SPIN_POLLS: usize = 200;
 /// How long a rank with its own core keeps spinning. A wake-up takes about 50 µs.
 const LONG_SPIN: Duration = Duration::from_micros(80);
-/// Minimum and maximum number of waits that poll only [`SPINS`] times after a preemption.
-const PENALTIES: (u32, u32) = (20, 2_000);
+/// Minimum and maximum number of waits that poll only [`MIN_SPIN_POLLS`] times after a preemption.
+const PREEMPTION_BACKOFF: (u32, u32) = (20, 2_000);
 
 impl MemoryLink {
     fn shared_progress(&self) -> &SharedProgress {
@@ -122,7 +122,7 @@ impl MemoryLink {
 
     fn record_progress(&self) {
         self.shared_progress().progress.fetch_add(1, Relaxed);
-        self.shared_progress().moved_at.store(self.hub.clock.now().0, Relaxed);
+        self.shared_progress().last_progress_nanos.store(self.hub.clock.now().0, Relaxed);
     }
 
     fn await_frame(&mut self, deadline: Time) -> Result<Option<Frame>> {
@@ -147,7 +147,7 @@ impl MemoryLink {
 
     /// Polls the mailbox without sleeping, for as long as the spinning policy allows.
     fn spin_for_frame(&mut self, deadline: Time) -> Result<Polled> {
-        for _ in 0..SPINS {
+        for _ in 0..MIN_SPIN_POLLS {
             if let Break(found) = self.poll_once(deadline)? {
                 return Ok(Break(found));
             }
@@ -210,11 +210,11 @@ impl Link for MemoryLink {
         self.hub.clock.now()
     }
 
-    fn describe(&mut self, held: &str) {
+    fn describe(&mut self, text: &str) {
         self.record_progress();
-        let mut status = self.shared_progress().held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.shared_progress().status.lock().unwrap_or_else(PoisonError::into_inner);
         status.clear();
-        status.push_str(held);
+        status.push_str(text);
     }
 
     fn standings(&self) -> Vec<RankProgress> {

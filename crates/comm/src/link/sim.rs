@@ -1,9 +1,10 @@
 //! A deterministic simulator that runs unmodified rank code in virtual time.
 //!
-//! Every rank is a thread, all pinned to one core, and only the rank that holds the baton runs. A rank keeps
-//! the baton while it computes and sends. It yields when it waits or polls while another rank or a frame is
-//! earlier in virtual time. The order of events thus depends only on the [`SimConfig`], and a seed that finds
-//! a bug reproduces it. Each handover costs a context switch of a few microseconds.
+//! Every rank is a thread, all pinned to one core. Scheduling is cooperative: a token called the baton passes
+//! between the ranks, and only its holder runs. A rank keeps the baton while it computes and sends. It yields
+//! when it waits or polls while another rank or a frame is earlier in virtual time. The order of events thus
+//! depends only on the [`SimConfig`], and a seed that finds a bug reproduces it. Each yield costs a context
+//! switch of a few microseconds.
 //!
 //! Rank code must block only in [`crate::Comm`]. A rank that waits for another rank through a lock or a
 //! thread keeps the baton and deadlocks.
@@ -220,8 +221,8 @@ impl Link for SimLink {
         Locality::Simulator
     }
 
-    fn describe(&mut self, held: &str) {
-        self.hub.world().describe(self.rank, self.time, held);
+    fn describe(&mut self, status: &str) {
+        self.hub.world().describe(self.rank, self.time, status);
     }
 
     fn standings(&self) -> Vec<RankProgress> {
@@ -253,7 +254,7 @@ pub(crate) fn current_core() -> Option<usize> {
     None
 }
 
-/// Pins this thread to one core, which makes handovers cheapest. Errors are ignored.
+/// Pins this thread to one core, which makes context switches cheapest. Errors are ignored.
 pub(crate) fn pin_to(core: Option<usize>) {
     #[cfg(target_os = "linux")]
     if let Some(core) = core.filter(|number| *number < rustix::thread::CpuSet::MAX_CPU) {

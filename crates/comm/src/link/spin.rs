@@ -24,14 +24,14 @@ pub(super) struct Spin {
     /// Number of waits to skip after the next preemption. It grows while preemptions continue.
     penalty: u32,
     /// The minimum and maximum of `penalty`.
-    penalties: (u32, u32),
+    penalty_range: (u32, u32),
 }
 
 impl Spin {
-    /// Creates a policy that spins for `budget` if `is_allowed`. `penalties` bounds the number of waits that
-    /// skip spinning after a preemption.
-    pub(super) fn new(is_allowed: bool, budget: Duration, penalties: (u32, u32)) -> Spin {
-        Spin { is_allowed, budget, skip: 0, misses: 0, penalty: penalties.0, penalties }
+    /// Creates a policy that spins for `budget` if `is_allowed`. `penalty_range` bounds the number of waits
+    /// that skip spinning after a preemption.
+    pub(super) fn new(is_allowed: bool, budget: Duration, penalty_range: (u32, u32)) -> Spin {
+        Spin { is_allowed, budget, skip: 0, misses: 0, penalty: penalty_range.0, penalty_range }
     }
 
     /// Returns how long the next wait may spin, or `None` if it should sleep immediately.
@@ -47,7 +47,7 @@ impl Spin {
     /// indicates preemption.
     pub(super) fn record_spin(&mut self, received: bool, longest_gap: Duration) {
         self.misses = if received { 0 } else { (self.misses + 1).min(6) };
-        let (min, max) = self.penalties;
+        let (min, max) = self.penalty_range;
         if longest_gap > PREEMPTION_GAP {
             self.skip = self.penalty;
             self.penalty = (self.penalty * 2).min(max);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     /// Counts the waits that sleep before the next one spins.
-    fn slept(spin: &mut Spin) -> usize {
+    fn skipped_waits(spin: &mut Spin) -> usize {
         (0..).take_while(|_| spin.budget().is_none()).count()
     }
 
@@ -86,16 +86,18 @@ mod tests {
     #[test]
     fn misses_cause_bounded_exponential_backoff() {
         let mut spin = spin();
-        let slept: Vec<usize> = (0..8).map(|_| (slept(&mut spin), spin.record_spin(false, FAST)).0).collect();
-        assert_eq!(slept, [0, 1, 3, 7, 15, 31, 63, 63]);
+        let skipped_waits: Vec<usize> =
+            (0..8).map(|_| (skipped_waits(&mut spin), spin.record_spin(false, FAST)).0).collect();
+        assert_eq!(skipped_waits, [0, 1, 3, 7, 15, 31, 63, 63]);
     }
 
     #[test]
     fn preemption_penalty_grows_up_to_its_maximum() {
         let mut spin = spin();
-        let slept: Vec<usize> =
-            (0..4).map(|_| (slept(&mut spin), spin.record_spin(true, 2 * PREEMPTION_GAP)).0).collect();
-        assert_eq!(slept, [0, 3, 6, 10]);
+        let skipped_waits: Vec<usize> = (0..4)
+            .map(|_| (skipped_waits(&mut spin), spin.record_spin(true, 2 * PREEMPTION_GAP)).0)
+            .collect();
+        assert_eq!(skipped_waits, [0, 3, 6, 10]);
         spin.skip = 0;
         (0..20).for_each(|_| spin.record_spin(true, FAST));
         spin.record_spin(true, 2 * PREEMPTION_GAP);

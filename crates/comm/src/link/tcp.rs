@@ -28,10 +28,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long a wait spins before it sleeps, if spinning is allowed.
-const SPIN: Duration = Duration::from_micros(60);
+const SPIN_BUDGET: Duration = Duration::from_micros(60);
 /// Minimum and maximum number of waits that skip spinning after a preemption. One preemption costs as much as
 /// a hundred round trips.
-const PENALTIES: (u32, u32) = (200, 20_000);
+const PREEMPTION_BACKOFF: (u32, u32) = (200, 20_000);
 
 /// One process's link to the TCP mesh.
 pub struct TcpLink {
@@ -39,7 +39,7 @@ pub struct TcpLink {
     detector: FailureDetector,
     clock: Clock,
     spin: Spin,
-    one_host: bool,
+    is_single_host: bool,
     _io_thread: IoThread,
 }
 
@@ -50,7 +50,7 @@ fn lock_mesh(mesh: &Mutex<Mesh>) -> MutexGuard<'_, Mesh> {
     if is_poisoned {
         mesh.fail(Error::Body("internal error: a service panicked".into()));
     }
-    mesh.visits += 1;
+    mesh.lock_count += 1;
     mesh
 }
 
@@ -66,12 +66,14 @@ impl TcpLink {
         detector: FailureDetector,
         spins: bool,
     ) -> Result<TcpLink> {
-        let one_host = connections.iter().all(|(_, connection)| connection.is_one_host());
+        let is_single_host = connections.iter().all(|(_, connection)| connection.is_same_host());
         let clock = detector.shared.clock();
         let mesh = Arc::new(Mutex::new(Mesh::new(rank, connections, detector.shared.clone())));
-        let (spin, _io_thread) =
-            (Spin::new(spins && one_host, SPIN, PENALTIES), IoThread::start(mesh.clone())?);
-        Ok(TcpLink { mesh, detector, clock, spin, one_host, _io_thread })
+        let (spin, _io_thread) = (
+            Spin::new(spins && is_single_host, SPIN_BUDGET, PREEMPTION_BACKOFF),
+            IoThread::start(mesh.clone())?,
+        );
+        Ok(TcpLink { mesh, detector, clock, spin, is_single_host, _io_thread })
     }
 
     /// Receives the next frame, prioritizing rank `from` if given.
@@ -120,9 +122,10 @@ impl Wait<'_> {
             // Block in a read at most once: the waker cannot interrupt it, and saving a system call matters
             // only for short waits.
             let has_time = deadline.since(now) > 4 * READ_TIMEOUT;
-            let only = if may_sleep_in_read && has_time { self.mesh.only_peer(from) } else { None };
+            let blocking_peer =
+                if may_sleep_in_read && has_time { self.mesh.blocking_peer(from) } else { None };
             may_sleep_in_read = false;
-            match only {
+            match blocking_peer {
                 Some(index) => self.mesh.read_blocking(index),
                 None => drop(self.mesh.wait(deadline.since(now), Some(&self.detector.waker))),
             }
@@ -171,13 +174,13 @@ impl Link for TcpLink {
         self.clock.now()
     }
 
-    fn describe(&mut self, held: &str) {
+    fn describe(&mut self, status: &str) {
         self.detector.shared.record_progress();
-        self.detector.shared.describe(held);
+        self.detector.shared.describe(status);
     }
 
-    fn end(&mut self, why: &str, status: u8) {
-        self.detector.shared.fail(why.into(), status);
+    fn end(&mut self, reason: &str, status: u8) {
+        self.detector.shared.fail(reason.into(), status);
     }
 
     fn watch(&mut self, on: bool) {
@@ -189,7 +192,7 @@ impl Link for TcpLink {
     }
 
     fn place(&self) -> Locality {
-        if self.one_host { Locality::Host } else { Locality::Network }
+        if self.is_single_host { Locality::Host } else { Locality::Network }
     }
 
     fn install(&mut self, make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) -> bool {

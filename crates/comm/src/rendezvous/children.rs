@@ -214,12 +214,12 @@ impl ChildSpec {
         };
         let ((rank, size, launcher), recovers, address, token): ((usize, usize, u32), bool, &str, String) =
             fields().filter(|((rank, size, _), ..)| (1..*size).contains(rank)).ok_or_else(invalid)?;
-        let (own, job) = (String::new(), String::new());
+        let (local_address, job) = (String::new(), String::new());
         let identity = Identity {
             rank,
             size,
             token,
-            address: own,
+            address: local_address,
             job,
             label: String::new(),
             uses_tls: false,

@@ -70,7 +70,7 @@ const LAUNCHERS: &[Launcher] = &[
 
 /// The first port that can be derived from a run ID. Ephemeral ports start at 32768.
 const FIRST_PORT: u64 = 20_000;
-const PORTS: u64 = 10_000;
+const PORT_COUNT: u64 = 10_000;
 
 /// Reads the launcher's environment variables. Returns `None` if no launcher set them.
 ///
@@ -109,7 +109,7 @@ fn find(variable: Variables) -> Result<Option<LauncherEnv>> {
         (Some(port), _) => {
             port + usize::from(variable("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True"))
         }
-        (None, Some(run)) => (FIRST_PORT + digest(&run) % PORTS) as usize,
+        (None, Some(run)) => (FIRST_PORT + fnv1a(&run) % PORT_COUNT) as usize,
         (None, None) => FIRST_PORT as usize,
     };
     Ok(Some(LauncherEnv { by, rank, ranks, address: format!("{host}:{port}") }))
@@ -137,7 +137,7 @@ fn first_host(nodes: &str) -> String {
 }
 
 /// Returns the FNV-1a hash of `name`, which is the same on every host.
-fn digest(name: &str) -> u64 {
+fn fnv1a(name: &str) -> u64 {
     name.bytes()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }

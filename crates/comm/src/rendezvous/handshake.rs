@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum size of a hello, which bounds the memory that an unauthenticated peer can use.
-const MAX_HELLO: usize = 4 << 10;
+const MAX_HELLO_BYTES: usize = 4 << 10;
 /// Maximum number of connections that have not yet sent a hello.
 const MAX_PENDING_HANDSHAKES: usize = 64;
 /// How often a waiting process checks its other conditions.
@@ -43,7 +43,7 @@ pub(crate) enum Role {
 /// The first message on a connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    program: String,
+    version: String,
     pub(crate) role: Role,
     pub(crate) rank: usize,
     pub(crate) size: usize,
@@ -89,7 +89,7 @@ pub(crate) struct Identity {
 impl Identity {
     fn hello(&self, role: Role) -> Hello {
         Hello {
-            program: CRATE_VERSION.into(),
+            version: CRATE_VERSION.into(),
             role,
             rank: self.rank,
             size: self.size,
@@ -102,10 +102,10 @@ impl Identity {
 
     /// Returns the reason to reject `hello`, or `None` if it belongs to this run.
     fn rejection_reason(&self, hello: &Hello) -> Option<String> {
-        let Hello { program, rank, size, .. } = hello;
-        if program != CRATE_VERSION {
+        let Hello { version, rank, size, .. } = hello;
+        if version != CRATE_VERSION {
             return Some(format!(
-                "its version {program} differs from {CRATE_VERSION}; run the same version on all hosts"
+                "its version {version} differs from {CRATE_VERSION}; run the same version on all hosts"
             ));
         }
         if hello.token != self.token {
@@ -268,7 +268,7 @@ impl HandshakeListener {
             if let Ok(stream) = stream
                 && stream.set_nonblocking(true).is_ok()
             {
-                self.pending.push((stream, address, FrameReader::new(MAX_HELLO)));
+                self.pending.push((stream, address, FrameReader::new(MAX_HELLO_BYTES)));
             }
         }
         // With dynamic membership, many workers may connect at once.
@@ -302,8 +302,8 @@ impl HandshakeListener {
         if self.rejections.len() < 8 {
             self.rejections.push(format!("{address} was rejected: {reason}"));
         }
-        let answer: std::result::Result<Welcome, String> = Err(reason.into());
-        let _ = reply_to_hello(stream, &answer, &Arc::default(), Duration::from_millis(100));
+        let reply: std::result::Result<Welcome, String> = Err(reason.into());
+        let _ = reply_to_hello(stream, &reply, &Arc::default(), Duration::from_millis(100));
     }
 }
 
@@ -329,11 +329,11 @@ pub(crate) fn acknowledge_hello(stream: &TcpStream, has_slot: bool) {
 /// Blocks until everything is written, for at most `timeout` per write.
 pub(crate) fn reply_to_hello(
     stream: &TcpStream,
-    answer: &std::result::Result<Welcome, String>,
+    reply: &std::result::Result<Welcome, String>,
     job: &Arc<Buffer>,
     timeout: Duration,
 ) -> Result<()> {
-    let head = postcard::to_stdvec(answer)
+    let head = postcard::to_stdvec(reply)
         .map_err(|e| Error::Launch(format!("cannot serialize the address list: {e}")))?;
     let mut frame = control_frame(Kind::Welcome, 0, 0, head);
     frame.body = job.clone();
@@ -342,14 +342,14 @@ pub(crate) fn reply_to_hello(
 
 fn write_blocking(mut stream: &TcpStream, frame: &Frame, timeout: Duration) -> Result<()> {
     let header = frame.encode_header()?;
-    let write = || {
+    let mut write = || {
         stream.set_nonblocking(false)?;
         stream.set_write_timeout(Some(timeout.max(Duration::from_millis(1))))?;
         stream.write_all(&header)?;
         stream.write_all(&frame.head)?;
         stream.write_all(frame.body.bytes())
     };
-    let mut write = write;
+
     write().map_err(Error::io("sending the handshake"))
 }
 
@@ -372,7 +372,7 @@ mod tests {
         let hello = identity(1).hello(Role::Control);
         assert_eq!(identity(0).rejection_reason(&hello), None);
         let text =
-            identity(0).rejection_reason(&Hello { program: "99.0.1".into(), ..hello }).unwrap_or_default();
+            identity(0).rejection_reason(&Hello { version: "99.0.1".into(), ..hello }).unwrap_or_default();
         assert!(text.contains("version 99.0.1") && text.contains(CRATE_VERSION), "{text}");
     }
 }

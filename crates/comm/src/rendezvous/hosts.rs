@@ -48,6 +48,7 @@ pub struct Hosts {
     pub lost_after: Duration,
     /// How long recovery waits for surviving ranks after the most recent arrival. A rank that computes for
     /// longer without communicating is left out.
+    #[doc(alias = "rejoin_timeout")]
     pub return_within: Duration,
     /// A callback invoked periodically during the rendezvous. Returning true aborts the wait, for example
     /// after Ctrl-C.
@@ -86,6 +87,7 @@ pub struct MemberInfo {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum RendezvousStatus {
     /// Rank 0 is waiting for more ranks.
+    #[doc(alias = "WaitingForRanks")]
     Others {
         /// The number of ranks that have joined.
         here: usize,
@@ -95,8 +97,10 @@ pub enum RendezvousStatus {
         most: usize,
     },
     /// The process is waiting for rank 0 to start the run.
+    #[doc(alias = "WaitingForLeader")]
     Beginning,
     /// The cluster is full, and the process is waiting for a free slot.
+    #[doc(alias = "WaitingForSlot")]
     Place,
 }
 
@@ -277,17 +281,17 @@ impl Hosts {
         &self,
         job: &str,
         deadline: Deadline,
-        watch: &dyn Fn(RendezvousStatus) -> Result<()>,
+        check: &dyn Fn(RendezvousStatus) -> Result<()>,
     ) -> Result<LocalNode> {
-        let resolved = self.resolve(deadline, || watch(RendezvousStatus::Beginning))?;
+        let resolved = self.resolve(deadline, || check(RendezvousStatus::Beginning))?;
         self.check_addresses(&resolved)?;
         let (mut rank, mut leader) = (0, resolved[0]);
-        let (own, listener, address) = self.listen_as(&resolved)?;
+        let (local_rank, listener, address) = self.listen_as(&resolved)?;
         match &self.chair {
-            None => rank = own,
+            None => rank = local_rank,
             Some(resolver) => {
                 leader = dynamic::find_leader(&**resolver, &address, deadline, || {
-                    watch(RendezvousStatus::Beginning)
+                    check(RendezvousStatus::Beginning)
                 })?;
                 let mut state = self.kept.lock();
                 state.set_leader(leader);
@@ -357,32 +361,32 @@ impl Hosts {
         let size = self.size();
         check_size(size)?;
         let deadline = Deadline::start(self.patience);
-        let watch = |status: RendezvousStatus| match (self.waits)(status) {
+        let check = |status: RendezvousStatus| match (self.waits)(status) {
             true => Err(Error::Failed {
                 status: RankFailure::INTERRUPTED,
                 text: "interrupted during the rendezvous; the run did not start".into(),
             }),
             false => Ok(()),
         };
-        let LocalNode { identity, listener, leader, resolved } = self.identify(name, deadline, &watch)?;
+        let LocalNode { identity, listener, leader, resolved } = self.identify(name, deadline, &check)?;
         let rank = identity.rank;
-        let spins = |addresses: &[String], own: &str| {
-            has_core_per_rank(self.count_local_ranks(&resolved, addresses, own))
+        let spins = |addresses: &[String], local_address: &str| {
+            has_core_per_rank(self.count_local_ranks(&resolved, addresses, local_address))
         };
         let mut abort_policy = AbortPolicy::new(self.goes_on, |_| true);
         abort_policy.has_failover = self.chair.is_some();
-        let own = identity.address.clone();
-        let mut check_leader = dynamic::watch_leader(self.chair.as_deref(), &own, leader);
+        let local_address = identity.address.clone();
+        let mut check_leader = dynamic::watch_leader(self.chair.as_deref(), &local_address, leader);
         if rank == 0 {
             let (job_bytes, heartbeat_timeout) = (job()?, HeartbeatTimeout(self.lost_after));
             let (expected, has_run) = {
                 let state = self.kept.lock();
                 (state.expected(), state.has_run)
             };
-            let least = self.least.or(has_run.then_some(1));
+            let min_ranks = self.least.or(has_run.then_some(1));
             let quorum = Quorum {
                 expected,
-                min_ranks: least,
+                min_ranks,
                 settle_time: Some(self.return_within),
                 membership: self.kept.clone(),
             };
@@ -395,9 +399,9 @@ impl Hosts {
                 quorum,
                 &mut |joined| {
                     check_leader()?;
-                    watch(RendezvousStatus::Others {
+                    check(RendezvousStatus::Others {
                         here: joined.len() + 1,
-                        least: least.unwrap_or(size),
+                        least: min_ranks.unwrap_or(size),
                         most: size,
                     })
                 },
@@ -409,14 +413,14 @@ impl Hosts {
                 accepts_during_run: true,
             });
             return Ok((
-                Rendezvous { spins: spins(&rendezvous.addresses, &own), join_policy, ..rendezvous },
+                Rendezvous { spins: spins(&rendezvous.addresses, &local_address), join_policy, ..rendezvous },
                 None,
             ));
         }
         let (rendezvous, welcome, bytes) =
             Rendezvous::join(identity, listener, deadline, leader, abort_policy, |is_full| {
                 check_leader()?;
-                watch(if is_full == Some(true) {
+                check(if is_full == Some(true) {
                     RendezvousStatus::Place
                 } else {
                     RendezvousStatus::Beginning
@@ -426,23 +430,23 @@ impl Hosts {
         if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
             return Err(rendezvous.fail(Error::Launch(text)));
         }
-        Ok((Rendezvous { spins: spins(&rendezvous.addresses, &own), ..rendezvous }, Some(bytes)))
+        Ok((Rendezvous { spins: spins(&rendezvous.addresses, &local_address), ..rendezvous }, Some(bytes)))
     }
 
-    /// Describes a conflict between the local host list and the addresses `theirs` that rank 0 sent, if there
+    /// Describes a conflict between the local host list and the addresses `received` that rank 0 sent, if there
     /// is one.
-    fn host_list_conflict(&self, theirs: &[String], rank: usize) -> Option<String> {
+    fn host_list_conflict(&self, received: &[String], rank: usize) -> Option<String> {
         // After a recovery some ranks may be missing, but the remaining addresses must be in the list.
-        let all = theirs.len() == self.addresses.len();
-        let is_elsewhere = |r: &usize| match all {
-            true => theirs[*r] != self.addresses[*r],
-            false => !self.addresses.contains(&theirs[*r]),
+        let is_complete = received.len() == self.addresses.len();
+        let differs = |index: &usize| match is_complete {
+            true => received[*index] != self.addresses[*index],
+            false => !self.addresses.contains(&received[*index]),
         };
-        let other = (0..theirs.len()).find(|rank| self.meets.is_none() && is_elsewhere(rank))?;
+        let other = (0..received.len()).find(|rank| self.meets.is_none() && differs(rank))?;
         Some(format!(
             "the host lists differ: rank {other} is at {} according to rank 0, but at {} according to \
              rank {rank}",
-            theirs[other], self.addresses[other]
+            received[other], self.addresses[other]
         ))
     }
 
@@ -456,19 +460,19 @@ impl Hosts {
     /// Binds the address of the configured rank, or the first one available. Returns the rank, the listener
     /// and the address to advertise.
     fn listen_as(&self, resolved: &[SocketAddr]) -> Result<(usize, HandshakeListener, String)> {
-        let (own, listener) = {
+        let (local_rank, listener) = {
             let mut state = self.kept.lock();
             (state.own_id.or(self.rank), state.listener.take())
         };
         let is_remote = self.is_remote(resolved);
         if self.meets.is_some() {
-            let own = if self.chair.is_some() { Some(UNASSIGNED_RANK) } else { own };
-            return dynamic::open((resolved[0], &self.addresses[0]), own, listener, is_remote);
+            let local_rank = if self.chair.is_some() { Some(UNASSIGNED_RANK) } else { local_rank };
+            return dynamic::open((resolved[0], &self.addresses[0]), local_rank, listener, is_remote);
         }
-        if let (Some(own), Some(listener)) = (own, listener) {
-            return Ok((own, listener, self.addresses[own].clone()));
+        if let (Some(local_rank), Some(listener)) = (local_rank, listener) {
+            return Ok((local_rank, listener, self.addresses[local_rank].clone()));
         }
-        if let Some(rank) = own {
+        if let Some(rank) = local_rank {
             let address = resolved.get(rank).ok_or_else(|| {
                 Error::Launch(format!(
                     "rank {rank} is out of range for a host list with {} addresses",
@@ -496,14 +500,14 @@ impl Hosts {
     pub(crate) fn resolve(
         &self,
         deadline: Deadline,
-        mut watch: impl FnMut() -> Result<()>,
+        mut check: impl FnMut() -> Result<()>,
     ) -> Result<Vec<SocketAddr>> {
         loop {
             let found: Result<Vec<_>> = self.addresses.iter().map(|address| resolve(address)).collect();
             if found.is_ok() || self.meets.is_none() || deadline.has_passed() {
                 return found;
             }
-            watch()?;
+            check()?;
             sleep(Duration::from_millis(500).min(deadline.remaining()));
         }
     }

@@ -92,10 +92,10 @@ impl Processes {
         let detection = (HeartbeatTimeout::ONE_HOST, abort_policy);
         let job_bytes = encode_job(job)?;
         let quorum = Quorum { membership: children.membership.clone(), ..Quorum::default() };
-        let (own, clock) = (identity.clone(), Clock::start());
+        let (leader_identity, clock) = (identity.clone(), Clock::start());
         let (rendezvous, _) =
             Rendezvous::gather(identity, listener, deadline, job_bytes, detection, quorum, &mut |joined| {
-                children.supervise(self, &own, clock, |rank| joined.contains_key(&rank))
+                children.supervise(self, &leader_identity, clock, |rank| joined.contains_key(&rank))
             })?;
         let join_policy = self.goes_on.then(|| children.join_policy(self.ranks));
         let outcome = Rendezvous { spins: has_core_per_rank(self.ranks), join_policy, ..rendezvous }.run(job);
@@ -163,7 +163,8 @@ fn must_report(failure: &RankFailure) -> bool {
 
 fn serve(text: &str, jobs: &[JobEntry]) -> Result<()> {
     let spec = ChildSpec::parse(text)?;
-    // A stopped child cannot notice that its launcher died, so it must be continued. Other children notice anyway.
+    // A stopped child cannot notice that its launcher died, so it must be continued. Other children notice
+    // anyway.
     let _ = dunlin_os::process::signal_on_parent_exit(rustix::process::Signal::CONT);
     let mut outcome = run_job(join(&spec)?, jobs);
     while let Err(Error::Lost(failure)) = &outcome
@@ -187,7 +188,7 @@ fn join(spec: &ChildSpec) -> Result<(Rendezvous, Welcome, Buffer)> {
     let identity = Identity { address: listener.address()?.to_string(), ..spec.identity.clone() };
     // If the launcher dies before this process connects, no connection closes. It may even die before this
     // process can query its parent, which is why the launcher passes its process ID.
-    let watch = |_| match parent_id() == spec.launcher {
+    let check_launcher = |_| match parent_id() == spec.launcher {
         true => Ok(()),
         false => Err(Error::Launch("the process that started this rank has exited".into())),
     };
@@ -198,7 +199,7 @@ fn join(spec: &ChildSpec) -> Result<(Rendezvous, Welcome, Buffer)> {
         Deadline::start(DEFAULT_JOIN_TIMEOUT),
         spec.leader,
         abort_policy,
-        watch,
+        check_launcher,
     )
 }
 

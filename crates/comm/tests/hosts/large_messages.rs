@@ -57,7 +57,8 @@ fn large_jobs_and_messages_reach_other_ranks() {
 #[test]
 fn large_messages_reach_other_endpoints() {
     let address = &addresses(1)[0];
-    let [leader, worker] = [true, false].map(|leads| dynamic_member(address, 2).endpoint(leads).unwrap());
+    let [leader, worker] =
+        [true, false].map(|is_leader| dynamic_member(address, 2).endpoint(is_leader).unwrap());
     for sizes in SIZES {
         worker.send(address, Channel::USER, &message(sizes));
         match leader.next(Duration::from_secs(120)) {

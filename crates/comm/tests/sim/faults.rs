@@ -18,22 +18,22 @@ fn check_outcome(seed: u64, config: &SimConfig, outcome: &Result<Vec<(u64, u64)>
         .min_by(|a, b| a.0.total_cmp(&b.0));
     match (outcome, first) {
         (Ok(results), None | Some((_, Fault::Cut { .. }))) => {
-            let expected = Cluster::Threads(config.ranks).run_closure(|comm| mixed(comm, 6));
+            let expected = Cluster::Threads(config.ranks).run_closure(|comm| mixed_workload(comm, 6));
             let expected = expected.expect("threads have no faults");
             let values: Vec<u64> = results.iter().map(|(value, _)| *value).collect();
             assert_eq!(values, expected, "seed {seed}");
             let duplicates: u64 = results.iter().map(|(_, duplicates)| duplicates).sum();
             assert!(duplicates <= report.frames_doubled as u64, "seed {seed}");
         }
-        (Err(Error::Lost(lost)), Some((_, fault))) => {
-            assert_eq!(Some(lost.rank), fault.loses(), "seed {seed}: {lost} after {:?}", report.fired);
+        (Err(Error::Lost(failure)), Some((_, fault))) => {
+            assert_eq!(Some(failure.rank), fault.loses(), "seed {seed}: {failure} after {:?}", report.fired);
             let cause = match fault {
                 Fault::Crash { .. } => "it crashed".to_string(),
                 Fault::Silence { .. } => "no heartbeat for 1.5 s".to_string(),
                 Fault::Cut { a, b, .. } => format!("cut off from rank {}", a.min(b)),
                 _ => unreachable!("this fault is not fatal"),
             };
-            assert_eq!(lost.cause, cause, "seed {seed}");
+            assert_eq!(failure.cause, cause, "seed {seed}");
         }
         (outcome, first) => panic!("seed {seed}: {outcome:?} after {first:?} of {:?}", report.fired),
     }
@@ -42,13 +42,13 @@ fn check_outcome(seed: u64, config: &SimConfig, outcome: &Result<Vec<(u64, u64)>
 #[test]
 fn random_faults_reproducibly_succeed_or_report_the_first_failure() {
     let mut fired = BTreeMap::new();
-    let (mut resent, mut doubled, mut duplicates, mut successes, mut held) = (0, 0, 0, 0, 0);
+    let (mut resent, mut duplicated, mut duplicates, mut successes, mut with_status) = (0, 0, 0, 0, 0);
     for seed in 0..1000 {
         let ranks = 3 + seed as usize % 3;
         let mut config = SimConfig::new(ranks, seed);
         config.record = true;
         config.faults = Fault::random(seed, ranks, Time::from_seconds(0.007));
-        let run = || run_sim(&config, |comm| Ok((mixed(comm, 6)?, comm.counters().duplicates)));
+        let run = || run_sim(&config, |comm| Ok((mixed_workload(comm, 6)?, comm.counters().duplicates)));
         let (outcome, report) = run();
         check_outcome(seed, &config, &outcome, &report);
         let (again, replayed) = run();
@@ -56,42 +56,42 @@ fn random_faults_reproducibly_succeed_or_report_the_first_failure() {
         assert_eq!(format!("{again:?}"), format!("{outcome:?}"), "seed {seed}");
 
         report.fired.iter().for_each(|fault| *fired.entry(fault.kind()).or_insert(0) += 1);
-        (resent, doubled) = (resent + report.frames_resent, doubled + report.frames_doubled);
+        (resent, duplicated) = (resent + report.frames_resent, duplicated + report.frames_doubled);
         match outcome {
             Ok(results) => {
                 successes += 1;
                 duplicates += results.iter().map(|(_, duplicates)| duplicates).sum::<u64>();
             }
             Err(Error::Lost(RankFailure { held: text, .. })) => {
-                held += usize::from(text.starts_with("round"))
+                with_status += usize::from(text.starts_with("round"))
             }
             Err(_) => {}
         }
     }
     println!(
-        "{successes} succeeded; fired {fired:?}; {resent} resent, {doubled} duplicated, {duplicates} dropped"
+        "{successes} succeeded; fired {fired:?}; {resent} resent, {duplicated} duplicated, {duplicates} dropped"
     );
     for kind in Fault::KINDS {
         assert!(fired.get(kind).is_some_and(|count| *count >= 100), "{kind} fired too rarely: {fired:?}");
     }
-    assert!(resent > 100 && doubled > 100 && duplicates > 100, "{resent}, {doubled}, {duplicates}");
+    assert!(resent > 100 && duplicated > 100 && duplicates > 100, "{resent}, {duplicated}, {duplicates}");
     assert!((300..700).contains(&successes), "{successes} runs succeeded");
-    assert!(held > 200, "{held} failures include a status");
+    assert!(with_status > 200, "{with_status} failures include a status");
 }
 
 #[test]
 fn panic_or_error_releases_the_baton_and_is_reported() {
     let errors = Mutex::new(Vec::new());
-    let fail = |how: fn() -> Result<()>| {
+    let fail = |trigger: fn() -> Result<()>| {
         let (outcome, _) = run_sim(&SimConfig::new(3, 1), |comm| {
             if comm.rank() == 1 {
                 comm.describe("lane 7");
                 comm.pause(Duration::from_millis(3));
-                how()?;
+                trigger()?;
             }
-            let waited = comm.recv(MESSAGES, Some(1), "a message");
-            errors.lock().unwrap().push((comm.now(), waited.as_ref().unwrap_err().to_string()));
-            waited
+            let received = comm.recv(MESSAGES, Some(1), "a message");
+            errors.lock().unwrap().push((comm.now(), received.as_ref().unwrap_err().to_string()));
+            received
         });
         outcome.unwrap_err().to_string()
     };
@@ -114,9 +114,9 @@ fn deadlock_is_reported_to_all_ranks_with_their_states() {
         if comm.rank() == 2 {
             return Ok(());
         }
-        let waited = comm.recv_deadline(MESSAGES, None, Time::NEVER);
-        errors.lock().unwrap().push(waited.as_ref().unwrap_err().to_string());
-        waited.map(drop)
+        let received = comm.recv_deadline(MESSAGES, None, Time::NEVER);
+        errors.lock().unwrap().push(received.as_ref().unwrap_err().to_string());
+        received.map(drop)
     });
     assert!(matches!(outcome, Err(Error::Timeout { .. })), "{outcome:?}");
     let errors = errors.into_inner().unwrap();
@@ -137,7 +137,7 @@ fn deadlock_is_reported_to_all_ranks_with_their_states() {
 
 /// Returns the arrival times at rank 1 of one-megabyte messages that rank 0 sends at the given milliseconds.
 fn arrivals(fault: Fault, sent: &[u64]) -> Vec<f64> {
-    let config = SimConfig { faults: vec![fault], ..exact(2) };
+    let config = SimConfig { faults: vec![fault], ..jitter_free(2) };
     let (times, report) = run_sim(&config, |comm| {
         let mut times = Vec::new();
         for at in sent {
@@ -165,18 +165,18 @@ fn arrivals(fault: Fault, sent: &[u64]) -> Vec<f64> {
 
 #[test]
 fn delay_and_reconnect_shift_arrival_times() {
-    let near = |got: Vec<f64>, expected: &[f64]| {
-        let close = got.iter().zip(expected).all(|(a, b)| (a - b).abs() < 1e-8);
-        assert!(close && got.len() == expected.len(), "{got:?} is not {expected:?}");
+    let assert_close = |actual: Vec<f64>, expected: &[f64]| {
+        let close = actual.iter().zip(expected).all(|(a, b)| (a - b).abs() < 1e-8);
+        assert!(close && actual.len() == expected.len(), "{actual:?} is not {expected:?}");
     };
     let (from, until) = (Time(0), Time(1_000_000));
     let late = Fault::Delay { a: 1, b: 0, from, until, extra_seconds: 1.0 };
-    near(arrivals(late, &[0, 2]), &[1.0081, 1.0161]); // The second frame is not delayed but must not overtake.
+    assert_close(arrivals(late, &[0, 2]), &[1.0081, 1.0161]); // The second frame is not delayed but must not overtake.
     let broken = Fault::Reconnect { a: 1, b: 0, at: Time(4_000_000) };
-    near(arrivals(broken.clone(), &[0]), &[0.0161]); // The first attempt still occupies the NIC in full.
-    near(arrivals(broken, &[5]), &[0.0131]); // not yet sent
-    let doubling = Fault::Reconnect { a: 1, b: 0, at: Time(50_000_000) };
-    near(arrivals(doubling, &[0, 51]), &[0.0081, 0.0662]); // A handshake, then a duplicate of the first frame.
+    assert_close(arrivals(broken.clone(), &[0]), &[0.0161]); // The first attempt still occupies the NIC in full.
+    assert_close(arrivals(broken, &[5]), &[0.0131]); // The frame is sent after the reconnect.
+    let duplicating = Fault::Reconnect { a: 1, b: 0, at: Time(50_000_000) };
+    assert_close(arrivals(duplicating, &[0, 51]), &[0.0081, 0.0662]); // A handshake, then a duplicate of the first frame.
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn stopped_rank_sends_nothing_and_is_reported_as_failed() {
         (Fault::Crash { rank: 0, at: Time(5_000_000) }, "it crashed"),
         (Fault::Silence { rank: 0, at: Time(5_000_000) }, "no heartbeat"),
     ] {
-        let mut config = exact(2);
+        let mut config = jitter_free(2);
         config.record = true;
         config.network.latency_seconds = 0.5;
         config.faults = vec![fault];
@@ -199,11 +199,11 @@ fn stopped_rank_sends_nothing_and_is_reported_as_failed() {
                 *seen.lock().unwrap() += 1;
                 return Ok(());
             }
-            comm.recv(MESSAGES, Some(0), "what was sent before")?;
+            comm.recv(MESSAGES, Some(0), "the message sent before the fault")?;
             comm.send(0, MESSAGES, message(&[3]))?;
-            comm.recv(MESSAGES, Some(0), "what was sent after").map(drop)
+            comm.recv(MESSAGES, Some(0), "the message sent after the fault").map(drop)
         });
-        assert_eq!(*seen.lock().unwrap(), 0, "a rank that has stopped sees nothing");
+        assert_eq!(*seen.lock().unwrap(), 0, "a stopped rank must not receive messages");
         assert_eq!(report.transcript.lines().filter(|line| line.contains(" 0>1 ")).count(), 1);
         let text = outcome.expect_err("rank 0 should fail").to_string();
         assert!(text.starts_with(&format!("rank 0 failed: {cause}")), "{text}");

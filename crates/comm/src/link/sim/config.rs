@@ -44,10 +44,16 @@ impl SimConfig {
     /// Returns [`Error::Launch`], naming the field and its allowed values.
     pub fn check(&self) -> Result<()> {
         if !(1..=4096).contains(&self.ranks) {
-            return Err(bad(format!("invalid number of simulated ranks {}: expected 1 to 4096", self.ranks)));
+            return Err(config_error(format!(
+                "invalid number of simulated ranks {}: expected 1 to 4096",
+                self.ranks
+            )));
         }
         if !(0.0..=1.0).contains(&self.compute_jitter) {
-            return Err(bad(format!("invalid compute jitter {}: expected 0 to 1", self.compute_jitter)));
+            return Err(config_error(format!(
+                "invalid compute jitter {}: expected 0 to 1",
+                self.compute_jitter
+            )));
         }
         self.network.check()?;
         self.stragglers.check(self.ranks)?;
@@ -108,7 +114,8 @@ impl Network {
         let mut found = [None; 3];
         for item in text.split(',') {
             let item = item.trim();
-            let invalid = |what: &str| bad(format!("invalid network {text:?}: {item:?} {what}; {EXPECTED}"));
+            let invalid =
+                |what: &str| config_error(format!("invalid network {text:?}: {item:?} {what}; {EXPECTED}"));
             let unit = UNITS
                 .iter()
                 .find_map(|(unit, field, scale)| Some((item.strip_suffix(unit)?.trim_end(), *field, *scale)));
@@ -130,13 +137,17 @@ impl Network {
     fn check(&self) -> Result<()> {
         let Network { bandwidth_bits_per_second: bandwidth, latency_seconds: latency, jitter } = *self;
         if bandwidth.is_nan() || bandwidth <= 0.0 {
-            return Err(bad(format!("invalid bandwidth {bandwidth} bit/s: expected a value above 0")));
+            return Err(config_error(format!(
+                "invalid bandwidth {bandwidth} bit/s: expected a value above 0"
+            )));
         }
         if !(0.0..=3600.0).contains(&latency) {
-            return Err(bad(format!("invalid latency {latency} s: expected 0 to 3600 s")));
+            return Err(config_error(format!("invalid latency {latency} s: expected 0 to 3600 s")));
         }
         if !(0.0..=100.0).contains(&jitter) {
-            return Err(bad(format!("invalid jitter {jitter}: expected 0 to 100 times the latency")));
+            return Err(config_error(format!(
+                "invalid jitter {jitter}: expected 0 to 100 times the latency"
+            )));
         }
         Ok(())
     }
@@ -180,7 +191,7 @@ impl Stragglers {
     pub fn parse(text: &str) -> Result<Stragglers> {
         const EXPECTED: &str =
             "expected none, 0.1:5x (probability:factor), rotating:4x or rank3:2x,rank5:10x";
-        let invalid = |what: String| bad(format!("invalid stragglers {text:?}: {what}; {EXPECTED}"));
+        let invalid = |what: String| config_error(format!("invalid stragglers {text:?}: {what}; {EXPECTED}"));
         if text.trim() == "none" {
             return Ok(Stragglers::None);
         }
@@ -219,7 +230,7 @@ impl Stragglers {
     fn check(&self, ranks: usize) -> Result<()> {
         let check_factor = |factor: f64| match factor > 0.0 && factor <= 1e6 {
             true => Ok(()),
-            false => Err(bad(format!(
+            false => Err(config_error(format!(
                 "invalid straggler factor {factor}: expected a value above 0 and at most 1e6"
             ))),
         };
@@ -228,11 +239,15 @@ impl Stragglers {
             Stragglers::Rotating { factor } => check_factor(*factor),
             Stragglers::Random { probability, factor } => match (0.0..=1.0).contains(probability) {
                 true => check_factor(*factor),
-                false => Err(bad(format!("invalid straggler probability {probability}: expected 0 to 1"))),
+                false => {
+                    Err(config_error(format!("invalid straggler probability {probability}: expected 0 to 1")))
+                }
             },
             Stragglers::Fixed(list) => list.iter().try_for_each(|(rank, factor)| match *rank < ranks {
                 true => check_factor(*factor),
-                false => Err(bad(format!("invalid straggler rank {rank}: expected 0 to {}", ranks - 1))),
+                false => {
+                    Err(config_error(format!("invalid straggler rank {rank}: expected 0 to {}", ranks - 1)))
+                }
             }),
         }
     }
@@ -252,7 +267,7 @@ impl Stragglers {
     }
 }
 
-pub(super) fn bad(what: String) -> Error {
+pub(super) fn config_error(what: String) -> Error {
     Error::Launch(what)
 }
 

@@ -1,6 +1,6 @@
 //! Fault injection for the simulator.
 
-use super::config::bad;
+use super::config::config_error;
 use super::random::{Purpose, Random};
 use crate::{Result, Time};
 
@@ -21,6 +21,7 @@ pub enum Fault {
         at: Time,
     },
     /// The rank hangs, as if stopped by SIGSTOP. The other ranks detect this through missed heartbeats.
+    #[doc(alias = "Hang")]
     Silence {
         /// The affected rank.
         rank: usize,
@@ -29,6 +30,7 @@ pub enum Fault {
     },
     /// The link between two ranks drops all frames. After the heartbeat timeout, the higher-numbered rank
     /// counts as failed.
+    #[doc(alias = "Partition")]
     Cut {
         /// One end.
         a: usize,
@@ -78,6 +80,7 @@ impl Fault {
     }
 
     /// Returns the rank that fails because of this fault, if any.
+    #[doc(alias = "failed_rank")]
     pub fn loses(&self) -> Option<usize> {
         match *self {
             Fault::Crash { rank, .. } | Fault::Silence { rank, .. } => Some(rank),
@@ -128,14 +131,17 @@ impl Fault {
             }
         };
         if first >= ranks || second.is_some_and(|rank| rank >= ranks) {
-            return Err(bad(format!("invalid fault {self:?}: expected ranks from 0 to {}", ranks - 1)));
+            return Err(config_error(format!(
+                "invalid fault {self:?}: expected ranks from 0 to {}",
+                ranks - 1
+            )));
         }
         if second == Some(first) {
-            return Err(bad(format!("invalid fault {self:?}: the two ranks must differ")));
+            return Err(config_error(format!("invalid fault {self:?}: the two ranks must differ")));
         }
         match self {
             Fault::Delay { extra_seconds, .. } if !(0.0..=1e6).contains(extra_seconds) => {
-                Err(bad(format!("invalid fault {self:?}: expected a delay of 0 to 1e6 s")))
+                Err(config_error(format!("invalid fault {self:?}: expected a delay of 0 to 1e6 s")))
             }
             _ => Ok(()),
         }

@@ -31,8 +31,8 @@ pub(super) enum Event {
     Deliver { ends: Ends, connection: u32 },
     /// The fault of this index begins.
     Fault(usize),
-    /// Missed heartbeats reveal that a link was cut.
-    CutNoticed { a: usize, b: usize },
+    /// Missed heartbeats reveal that the link between two ranks was cut.
+    PartitionDetected { a: usize, b: usize },
     /// All ranks are notified of a failure.
     Announce(RankFailure),
 }
@@ -46,7 +46,7 @@ impl Event {
             Event::Arrive { ends, .. } => 1 << 40 | (ends.0 as u64) << 20 | ends.1 as u64,
             Event::Deliver { ends, .. } => 2 << 40 | (ends.0 as u64) << 20 | ends.1 as u64,
             Event::Fault(index) => 3 << 40 | *index as u64,
-            Event::CutNoticed { a, b } => 5 << 40 | (*a as u64) << 20 | *b as u64,
+            Event::PartitionDetected { a, b } => 5 << 40 | (*a as u64) << 20 | *b as u64,
             Event::Announce(failure) => 4 << 40 | failure.rank as u64,
         }
     }
@@ -89,7 +89,7 @@ impl Queue {
 
     pub(super) fn push(&mut self, time: Time, event: Event) {
         self.queued += 1;
-        let key = (time, tie(self.seed, time, event.source()), self.queued);
+        let key = (time, tie_breaker(self.seed, time, event.source()), self.queued);
         self.heap.push(Reverse(Entry { key, event }));
     }
 
@@ -103,7 +103,7 @@ impl Queue {
 }
 
 /// Returns a pseudorandom key that orders simultaneous events.
-pub(super) fn tie(seed: u64, time: Time, source: u64) -> u64 {
+pub(super) fn tie_breaker(seed: u64, time: Time, source: u64) -> u64 {
     mix(seed ^ mix(time.0 ^ mix(source)))
 }
 
@@ -116,7 +116,7 @@ struct DirectedLink {
     connection: u32,
     cut: bool,
     /// Arrival time of the latest frame's first byte. Later frames cannot overtake it.
-    latest: Time,
+    last_arrival: Time,
     /// Submitted and not delivered, oldest first; the first `arriving` have reached the receiver's NIC.
     in_flight: VecDeque<Frame>,
     arriving: usize,
@@ -128,8 +128,8 @@ struct DirectedLink {
 pub(super) struct NetworkState {
     seed: u64,
     network: Network,
-    send_free: Vec<Time>,
-    receive_free: Vec<Time>,
+    send_idle_at: Vec<Time>,
+    receive_idle_at: Vec<Time>,
     links: BTreeMap<Ends, DirectedLink>,
     reconnecting: Vec<Ends>,
 }
@@ -143,8 +143,8 @@ impl NetworkState {
         NetworkState {
             seed: config.seed,
             network: config.network,
-            send_free: vec![Time(0); config.ranks],
-            receive_free: vec![Time(0); config.ranks],
+            send_idle_at: vec![Time(0); config.ranks],
+            receive_idle_at: vec![Time(0); config.ranks],
             links: BTreeMap::new(),
             reconnecting: reconnecting.collect(),
         }
@@ -156,7 +156,7 @@ impl NetworkState {
             random: Random::new(seed, Purpose::Link, ends.0 << 20 | ends.1),
             connection: 0,
             cut: false,
-            latest: Time(0),
+            last_arrival: Time(0),
             in_flight: VecDeque::new(),
             arriving: 0,
             delivered: (reconnecting.contains(&ends) || reconnecting.contains(&(ends.1, ends.0)))
@@ -164,7 +164,7 @@ impl NetworkState {
         })
     }
 
-    fn transmission(&self, bytes: usize) -> Duration {
+    fn transmission_time(&self, bytes: usize) -> Duration {
         let seconds = bytes as f64 * 8.0 / self.network.bandwidth_bits_per_second;
         Duration::from_nanos(nanos(seconds))
     }
@@ -176,22 +176,22 @@ impl NetworkState {
 
     /// Returns when all frames that `rank` has submitted will have left its NIC.
     pub(super) fn drained(&self, rank: usize) -> Time {
-        self.send_free[rank]
+        self.send_idle_at[rank]
     }
 
     /// Queues a frame in its sender's NIC, with an `extra` delay.
     pub(super) fn submit(&mut self, now: Time, frame: Frame, extra: Duration, queue: &mut Queue) {
         let ends = (usize::from(frame.from), usize::from(frame.to));
-        let (transmission, network) = (self.transmission(frame.wire_bytes()), self.network);
+        let (transmission_time, network) = (self.transmission_time(frame.wire_bytes()), self.network);
         if self.link(ends).cut {
             return;
         }
-        let start = self.send_free[ends.0].max(now);
-        self.send_free[ends.0] = start + transmission;
+        let start = self.send_idle_at[ends.0].max(now);
+        self.send_idle_at[ends.0] = start + transmission_time;
         let link = self.link(ends);
         let latency = network.latency_seconds * (1.0 + network.jitter * link.random.unit());
-        let first_byte = (start + Duration::from_nanos(nanos(latency)) + extra).max(link.latest);
-        link.latest = first_byte;
+        let first_byte = (start + Duration::from_nanos(nanos(latency)) + extra).max(link.last_arrival);
+        link.last_arrival = first_byte;
         link.in_flight.push_back(frame);
         queue.push(first_byte, Event::Arrive { ends, connection: link.connection });
     }
@@ -204,8 +204,8 @@ impl NetworkState {
         }
         let Some(bytes) = link.in_flight.get(link.arriving).map(Frame::wire_bytes) else { return };
         link.arriving += 1;
-        let done = self.receive_free[ends.1].max(now) + self.transmission(bytes);
-        self.receive_free[ends.1] = done;
+        let done = self.receive_idle_at[ends.1].max(now) + self.transmission_time(bytes);
+        self.receive_idle_at[ends.1] = done;
         queue.push(done, Event::Deliver { ends, connection });
     }
 
@@ -242,7 +242,7 @@ impl NetworkState {
             return (0, 0);
         }
         link.connection += 1;
-        link.latest = now + handshake;
+        link.last_arrival = now + handshake;
         link.arriving = 0;
         let in_flight = std::mem::take(&mut link.in_flight);
         let delivered = link.delivered.clone().unwrap_or_default();

@@ -8,7 +8,7 @@ mod events;
 
 use super::config::SimConfig;
 use super::faults::Fault;
-use super::network::{Event, NetworkState, Queue, tie};
+use super::network::{Event, NetworkState, Queue, tie_breaker};
 use crate::wire::Frame;
 use crate::{Activity, Error, RankFailure, RankProgress, Result, Time};
 use std::collections::VecDeque;
@@ -58,24 +58,24 @@ struct Rank {
     /// The rank's virtual time when it last parked or ended.
     time: Time,
     inbox: VecDeque<Frame>,
-    held: String,
+    status: String,
     /// Number of frames sent, frames received and status updates.
     progress_count: u64,
     /// Recent times of progress, in order, at [`HISTORY_RESOLUTION`]. A rank may run ahead in virtual time,
     /// so the latest entry alone does not show its progress as of another rank's time.
-    moved_at: VecDeque<Time>,
+    progress_times: VecDeque<Time>,
     crashed: bool,
-    silent: bool,
+    is_hung: bool,
     deadlock: Option<String>,
 }
 
 impl Rank {
     fn record_progress(&mut self, time: Time) {
         self.progress_count += 1;
-        if self.moved_at.back().is_none_or(|last| time.since(*last) >= HISTORY_RESOLUTION) {
-            self.moved_at.push_back(time);
-            if self.moved_at.len() > HISTORY_LENGTH {
-                self.moved_at.pop_front();
+        if self.progress_times.back().is_none_or(|last| time.since(*last) >= HISTORY_RESOLUTION) {
+            self.progress_times.push_back(time);
+            if self.progress_times.len() > HISTORY_LENGTH {
+                self.progress_times.pop_front();
             }
         }
     }
@@ -87,8 +87,9 @@ impl Rank {
             State::Parked { .. } if self.time <= now => Activity::Waits,
             _ => Activity::Works, // A rank parked at a later time is still computing at `now`.
         };
-        let moved_at = self.moved_at.iter().rev().find(|time| **time <= now).copied().unwrap_or_default();
-        RankProgress { rank, doing, progress: self.progress_count, moved_at, held: self.held.clone() }
+        let moved_at =
+            self.progress_times.iter().rev().find(|time| **time <= now).copied().unwrap_or_default();
+        RankProgress { rank, doing, progress: self.progress_count, moved_at, held: self.status.clone() }
     }
 }
 
@@ -111,11 +112,11 @@ impl World {
             state: State::Parked { wake: Time(0), ignores_frames: true },
             time: Time(0),
             inbox: VecDeque::new(),
-            held: String::new(),
+            status: String::new(),
             progress_count: 0,
-            moved_at: VecDeque::new(),
+            progress_times: VecDeque::new(),
             crashed: false,
-            silent: false,
+            is_hung: false,
             deadlock: None,
         };
         let mut queue = Queue::new(config.seed);
@@ -146,9 +147,9 @@ impl World {
 
     /// Removes the next frame from the inbox of `rank`.
     pub(super) fn take(&mut self, rank: usize) -> Option<Frame> {
-        let this = &mut self.ranks[rank];
-        let frame = this.inbox.pop_front()?;
-        this.record_progress(this.time);
+        let node = &mut self.ranks[rank];
+        let frame = node.inbox.pop_front()?;
+        node.record_progress(node.time);
         Some(frame)
     }
 
@@ -158,18 +159,18 @@ impl World {
     }
 
     /// Sets the status of `rank` at `time`.
-    pub(super) fn describe(&mut self, rank: usize, time: Time, held: &str) {
-        let this = &mut self.ranks[rank];
-        this.record_progress(time);
-        this.held.clear();
-        this.held.push_str(held);
+    pub(super) fn describe(&mut self, rank: usize, time: Time, status: &str) {
+        let node = &mut self.ranks[rank];
+        node.record_progress(time);
+        node.status.clear();
+        node.status.push_str(status);
     }
 
     /// Returns the progress of all ranks except `rank` as of `now`. Counters and statuses are the latest
     /// ones, even for a rank that has run ahead in virtual time.
     pub(super) fn peer_progress(&self, rank: usize, now: Time) -> Vec<RankProgress> {
         let others = self.ranks.iter().enumerate().filter(|(other, _)| *other != rank);
-        others.map(|(other, this)| this.progress_at(other, now)).collect()
+        others.map(|(other, node)| node.progress_at(other, now)).collect()
     }
 
     /// Returns when all frames that `rank` has submitted will have left its NIC.
@@ -184,13 +185,13 @@ impl World {
 
     /// Returns an error if `rank` must stop.
     pub(super) fn check(&self, rank: usize) -> Result<()> {
-        let this = &self.ranks[rank];
-        if this.crashed {
+        let node = &self.ranks[rank];
+        if node.crashed {
             return Err(Error::Lost(self.build_failure(rank, "it crashed".into())));
         }
-        if let Some(what) = &this.deadlock {
+        if let Some(what) = &node.deadlock {
             let latest = self.ranks.iter().map(|r| r.time).max().unwrap_or_default();
-            let seconds = latest.since(this.time).as_secs_f64();
+            let seconds = latest.since(node.time).as_secs_f64();
             return Err(Error::Timeout {
                 whom: "any rank".into(),
                 what: what.clone(),
@@ -204,10 +205,10 @@ impl World {
     /// Suspends `rank` at `time` until `deadline`, or until a frame arrives unless `ignores_frames` is set.
     pub(super) fn park(&mut self, rank: usize, time: Time, deadline: Time, ignores_frames: bool) {
         let stop = self.failure.is_some() || self.ranks[rank].deadlock.is_some();
-        let this = &mut self.ranks[rank];
-        this.time = time;
-        let ready = stop || this.crashed || (!ignores_frames && !this.inbox.is_empty());
-        this.state = State::Parked { wake: if ready { time } else { deadline.max(time) }, ignores_frames };
+        let node = &mut self.ranks[rank];
+        node.time = time;
+        let ready = stop || node.crashed || (!ignores_frames && !node.inbox.is_empty());
+        node.state = State::Parked { wake: if ready { time } else { deadline.max(time) }, ignores_frames };
     }
 
     /// Records activity at `time`, so that polling ranks are not considered deadlocked.
@@ -246,12 +247,12 @@ impl World {
             } else if wake == Time::NEVER {
                 self.deadlock();
             } else {
-                let this = &mut self.ranks[rank];
-                if wake > this.time {
+                let node = &mut self.ranks[rank];
+                if wake > node.time {
                     self.progress = self.progress.max(wake);
                 }
-                this.time = wake;
-                this.state = State::Running;
+                node.time = wake;
+                node.state = State::Running;
                 if self.running.replace(rank) != Some(rank) {
                     self.report.hand_overs += 1;
                 }
@@ -263,7 +264,7 @@ impl World {
     /// Returns the parked rank that resumes first. The seed breaks ties.
     fn earliest(&self) -> Option<(usize, Time)> {
         let mut best: Option<(usize, Time)> = None;
-        let order = |rank: usize, wake| tie(self.config.seed, wake, 5 << 40 | rank as u64);
+        let order = |rank: usize, wake| tie_breaker(self.config.seed, wake, 5 << 40 | rank as u64);
         for (rank, state) in self.ranks.iter().map(|r| r.state).enumerate() {
             let State::Parked { wake, .. } = state else { continue };
             let first = best.is_none_or(|(other, earliest)| {
@@ -278,7 +279,7 @@ impl World {
 
     /// Builds the failure report of `rank`, including its last status.
     fn build_failure(&self, rank: usize, cause: String) -> RankFailure {
-        RankFailure { rank, cause, held: self.ranks[rank].held.clone(), status: RankFailure::GONE }
+        RankFailure { rank, cause, held: self.ranks[rank].status.clone(), status: RankFailure::GONE }
     }
 
     /// Wakes all waiting ranks with a deadlock error.
@@ -286,10 +287,10 @@ impl World {
         let text =
             format!("deadlock: all ranks are waiting and no frames are in flight: {}", self.describe_ranks());
         for rank in 0..self.ranks.len() {
-            let this = &mut self.ranks[rank];
-            if let State::Parked { wake, .. } = &mut this.state {
-                *wake = this.time;
-                this.deadlock = Some(text.clone());
+            let node = &mut self.ranks[rank];
+            if let State::Parked { wake, .. } = &mut node.state {
+                *wake = node.time;
+                node.deadlock = Some(text.clone());
             }
         }
     }
@@ -299,11 +300,11 @@ impl World {
         const MAX_SHOWN: usize = 16;
         let line = |(number, rank): (usize, &Rank)| {
             let time = seconds(rank.time);
-            let held = if rank.held.is_empty() { String::new() } else { format!(" ({})", rank.held) };
+            let status = if rank.status.is_empty() { String::new() } else { format!(" ({})", rank.status) };
             match rank.state {
                 State::Ended => format!("rank {number} ended at {time}"),
-                State::Running => format!("rank {number} is running at {time}{held}"),
-                State::Parked { .. } => format!("rank {number} has been waiting since {time}{held}"),
+                State::Running => format!("rank {number} is running at {time}{status}"),
+                State::Parked { .. } => format!("rank {number} has been waiting since {time}{status}"),
             }
         };
         let mut lines: Vec<String> = self.ranks.iter().enumerate().take(MAX_SHOWN).map(line).collect();

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// The polling interval while connections are active, and while they are idle.
-const TICKS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(5)];
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(5)];
 /// Number of consecutive empty polls after which the connections count as idle.
 const IDLE_AFTER_POLLS: u32 = 20;
 
@@ -43,8 +43,8 @@ impl Drop for IoThread {
 }
 
 fn run(mesh: &Mutex<Mesh>, stopped: &Receiver<()>) {
-    let (mut visits, mut empty_polls) = (0, IDLE_AFTER_POLLS);
-    while stopped.recv_timeout(TICKS[usize::from(empty_polls >= IDLE_AFTER_POLLS)])
+    let (mut lock_count, mut empty_polls) = (0, IDLE_AFTER_POLLS);
+    while stopped.recv_timeout(POLL_INTERVALS[usize::from(empty_polls >= IDLE_AFTER_POLLS)])
         == Err(RecvTimeoutError::Timeout)
     {
         let mut mesh = match mesh.try_lock() {
@@ -52,7 +52,7 @@ fn run(mesh: &Mutex<Mesh>, stopped: &Receiver<()>) {
             Err(TryLockError::WouldBlock) => continue, // The rank's thread holds the mesh.
             Err(TryLockError::Poisoned(_)) => return,
         };
-        let rank_was_active = std::mem::replace(&mut visits, mesh.visits) != mesh.visits;
+        let rank_was_active = std::mem::replace(&mut lock_count, mesh.lock_count) != mesh.lock_count;
         if !rank_was_active {
             empty_polls = if mesh.poll() { 0 } else { empty_polls.saturating_add(1) };
         }

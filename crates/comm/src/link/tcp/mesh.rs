@@ -47,7 +47,7 @@ pub(super) struct Mesh {
     error: Option<Error>,
     pub(super) bytes_sent: u64,
     /// Incremented each time the rank's thread locks the mesh.
-    pub(super) visits: u64,
+    pub(super) lock_count: u64,
 }
 
 impl Mesh {
@@ -76,7 +76,7 @@ impl Mesh {
             service: None,
             error: None,
             bytes_sent: 0,
-            visits: 0,
+            lock_count: 0,
         }
     }
 
@@ -98,7 +98,7 @@ impl Mesh {
     /// earlier.
     pub(super) fn install(&mut self, make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) {
         self.service = Some(make(self.service.take()));
-        let (early, rest) = std::mem::take(&mut self.ready).into_iter().partition(for_service);
+        let (early, rest) = std::mem::take(&mut self.ready).into_iter().partition(is_service_request);
         self.ready = rest;
         for frame in early {
             self.dispatch(frame);
@@ -137,7 +137,7 @@ impl Mesh {
 
     /// Returns the peer on which a wait for `from` (or for any rank) may block in a read, if that would delay
     /// nothing urgent.
-    pub(super) fn only_peer(&self, from: Option<usize>) -> Option<usize> {
+    pub(super) fn blocking_peer(&self, from: Option<usize>) -> Option<usize> {
         let index = match from {
             Some(rank) => self.peer_indices.get(rank).copied().flatten()?,
             None => self.peers.iter().position(|peer| !peer.is_closed)?,
@@ -164,14 +164,14 @@ impl Mesh {
         self.handle_read(index, before, outcome)
     }
 
-    /// Blocks in a read from peer `position` for at most [`READ_TIMEOUT`](crate::connection::READ_TIMEOUT).
+    /// Blocks in a read from peer `index` for at most [`READ_TIMEOUT`](crate::connection::READ_TIMEOUT).
     pub(super) fn read_blocking(&mut self, index: usize) {
         let before = self.ready.len();
         let outcome = self.peers[index].connection.fill_blocking(&mut self.pool, &mut self.ready);
         self.handle_read(index, before, outcome);
     }
 
-    /// Handles the `outcome` of a read from peer `position`, whose frames start at `ready[before]`. Returns
+    /// Handles the `outcome` of a read from peer `index`, whose frames start at `ready[before]`. Returns
     /// whether anything arrived.
     fn handle_read(&mut self, index: usize, before: usize, outcome: Result<Progress>) -> bool {
         let cause = match outcome {
@@ -190,7 +190,7 @@ impl Mesh {
         true
     }
 
-    /// Validates the frames of peer `position`, which start at `ready[first]`. Keeps data frames and passes
+    /// Validates the frames of peer `index`, which start at `ready[first]`. Keeps data frames and passes
     /// requests to the service.
     fn accept_frames(&mut self, index: usize, first: usize) -> std::result::Result<(), String> {
         let mut position = first;
@@ -213,7 +213,7 @@ impl Mesh {
                         }
                     }
                 }
-                match self.service.is_some() && for_service(&self.ready[position]) {
+                match self.service.is_some() && is_service_request(&self.ready[position]) {
                     true => self.ready.remove(position).into_iter().for_each(|frame| self.dispatch(frame)),
                     false => position += 1,
                 }
@@ -261,7 +261,7 @@ impl Mesh {
     pub(super) fn push(&mut self, mut frame: Frame) -> Result<()> {
         if usize::from(frame.to) == self.rank {
             frame.sequence = 0;
-            match self.service.is_some() && for_service(&frame) {
+            match self.service.is_some() && is_service_request(&frame) {
                 true => self.dispatch(frame),
                 false => self.ready.push_back(frame),
             }
@@ -307,7 +307,7 @@ impl Mesh {
     }
 }
 
-fn for_service(frame: &Frame) -> bool {
+fn is_service_request(frame: &Frame) -> bool {
     frame.channel == Channel::SERVICE.0
 }
 

@@ -20,20 +20,20 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// or is reset. `name` identifies the peer in errors.
 ///
 /// # Blocking
-/// Blocks until connected or until `deadline`. `watch` is called periodically and may abort the wait.
+/// Blocks until connected or until `deadline`. `check` is called periodically and may abort the wait.
 ///
 /// # Errors
-/// Returns [`Error::Launch`] if the peer cannot be reached, or the error of `watch`.
+/// Returns [`Error::Launch`] if the peer cannot be reached, or the error of `check`.
 pub(crate) fn connect(
     name: &str,
     peer: SocketAddr,
     role: Role,
     identity: &Identity,
     deadline: Deadline,
-    mut watch: impl FnMut() -> Result<()>,
+    mut check: impl FnMut() -> Result<()>,
 ) -> Result<TcpStream> {
     loop {
-        watch()?;
+        check()?;
         let limit = deadline.remaining().clamp(Duration::from_millis(1), Duration::from_secs(1));
         let error = match TcpStream::connect_timeout(&peer, limit) {
             // Connecting to an unused local port can connect the socket to itself.
@@ -85,17 +85,17 @@ fn enable_keepalive(stream: &TcpStream) -> std::io::Result<()> {
 /// Reads the reply of rank 0 and returns the welcome and the job.
 ///
 /// # Blocking
-/// Blocks until the reply arrives or until `deadline`. `watch` is called periodically with whether the
+/// Blocks until the reply arrives or until `deadline`. `check` is called periodically with whether the
 /// cluster is full, and may abort the wait.
 ///
 /// # Errors
 /// Returns [`Error::Launch`] if rank 0 rejects this process or does not reply, [`Error::Lost`] if it closes
-/// the connection, or the error of `watch`.
+/// the connection, or the error of `check`.
 pub(crate) fn receive_welcome(
     stream: &TcpStream,
     identity: &Identity,
     deadline: Deadline,
-    mut watch: impl FnMut(bool) -> Result<()>,
+    mut check: impl FnMut(bool) -> Result<()>,
 ) -> Result<(Welcome, Buffer)> {
     let (clock, mut has_slot) = (Clock::start(), None::<bool>);
     stream.set_nonblocking(true).map_err(Error::io("making a connection non-blocking"))?;
@@ -137,7 +137,7 @@ pub(crate) fn receive_welcome(
                 "rank 0 did not start the run within {seconds} s; it is still waiting for other ranks"
             )));
         }
-        watch(has_slot == Some(false))?;
+        check(has_slot == Some(false))?;
         wait(&mut [PollFd::new(stream, PollFlags::IN)], deadline.remaining().min(POLL_INTERVAL));
     }
 }

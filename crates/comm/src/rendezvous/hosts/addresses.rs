@@ -12,8 +12,8 @@ impl Hosts {
     /// Returns [`Error::Launch`] if there are remote addresses but no sufficiently long token, or if remote
     /// and loopback addresses are mixed.
     pub(crate) fn check_addresses(&self, resolved: &[SocketAddr]) -> Result<()> {
-        let own = self.addresses.iter().position(|address| is_loopback_literal(address));
-        if let (Some(rank), true) = (own, self.is_remote(resolved)) {
+        let loopback_rank = self.addresses.iter().position(|address| is_loopback_literal(address));
+        if let (Some(rank), true) = (loopback_rank, self.is_remote(resolved)) {
             return Err(Error::Launch(format!(
                 "the loopback address {} of rank {rank} cannot be combined with remote hosts; use an \
                  address that the other hosts can reach",
@@ -42,12 +42,12 @@ impl Hosts {
         }
     }
 
-    /// Counts the ranks among `addresses` that are on the same host as `own`.
+    /// Counts the ranks among `addresses` that are on the same host as `local`.
     pub(super) fn count_local_ranks(
         &self,
         resolved: &[SocketAddr],
         addresses: &[String],
-        own: &str,
+        local: &str,
     ) -> usize {
         let host =
             |address: &str| address.rsplit_once(':').map_or(String::new(), |(host, _)| host.to_string());
@@ -57,7 +57,7 @@ impl Hosts {
         };
         addresses
             .iter()
-            .filter(|other| host(other) == host(own) || (ip(other).is_some() && ip(other) == ip(own)))
+            .filter(|other| host(other) == host(local) || (ip(other).is_some() && ip(other) == ip(local)))
             .count()
     }
 }
@@ -72,13 +72,17 @@ fn is_loopback_literal(address: &str) -> bool {
 /// loopback address (127.0.1.1 on Debian), which other hosts cannot reach. With remote peers, that case binds
 /// all interfaces.
 pub(super) fn bind_address(address: SocketAddr, is_remote: bool) -> SocketAddr {
-    let unspecified: IpAddr = match address {
+    match address.ip().is_loopback() && is_remote {
+        true => SocketAddr::new(wildcard_ip(address), address.port()),
+        false => address,
+    }
+}
+
+/// Returns the IP address that stands for all interfaces in the address family of `address`.
+pub(super) fn wildcard_ip(address: SocketAddr) -> IpAddr {
+    match address {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    match address.ip().is_loopback() && is_remote {
-        true => SocketAddr::new(unspecified, address.port()),
-        false => address,
     }
 }
 
@@ -88,14 +92,15 @@ mod tests {
 
     #[test]
     fn host_name_resolving_to_loopback_binds_all_interfaces() {
-        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let (own, remote) = (at("127.0.1.1:7000"), at("10.0.0.2:7000"));
-        assert_eq!(bind_address(own, true), at("0.0.0.0:7000"));
+        let parse_address = |text: &str| text.parse::<SocketAddr>().unwrap();
+        let (local, remote) = (parse_address("127.0.1.1:7000"), parse_address("10.0.0.2:7000"));
+        assert_eq!(bind_address(local, true), parse_address("0.0.0.0:7000"));
         assert_eq!(bind_address(remote, true), remote);
-        assert_eq!(bind_address(own, false), own, "a local cluster binds only loopback");
+        assert_eq!(bind_address(local, false), local, "a local cluster binds only loopback");
         let hosts =
             Hosts { insecure: true, ..Hosts::new(vec!["127.0.0.1:7000".into(), "10.0.0.2:7000".into()]) };
-        let error = hosts.check_addresses(&[at("127.0.0.1:7000"), remote]).unwrap_err().to_string();
+        let error =
+            hosts.check_addresses(&[parse_address("127.0.0.1:7000"), remote]).unwrap_err().to_string();
         assert!(
             error.contains("127.0.0.1:7000 of rank 0") && error.contains("other hosts can reach"),
             "{error}"

@@ -1,27 +1,27 @@
 //! Rendezvous without a host list. Only the address of rank 0 is known, and the other ranks listen on free
 //! ports.
 
-use super::addresses::bind_address;
+use super::addresses::{bind_address, wildcard_ip};
 use crate::rendezvous::handshake::{Deadline, HandshakeListener, UNASSIGNED_RANK};
 use crate::rendezvous::resolve;
 use crate::time::sleep;
 use crate::{Error, RankFailure, Result};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 /// Number of ports after the leader's port that workers try. A firewall must allow this range.
-const PORTS: u16 = 100;
+const WORKER_PORTS: u16 = 100;
 /// Interval between checks for a new leader during rendezvous.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens a listener and returns the rank, the listener and the address to advertise.
 ///
-/// The rank is `own` if given, 0 if this process can bind the rendezvous address, and unassigned otherwise.
-/// `leader` and `name` are the resolved and literal rendezvous address. `listener` is reused from an earlier
-/// run as rank 0.
+/// The result has the given `rank` if there is one, 0 if this process can bind the rendezvous address, and
+/// unassigned otherwise. `leader` and `name` are the resolved and literal rendezvous address. `listener` is
+/// reused from an earlier run as rank 0.
 pub(crate) fn open(
     (leader, name): (SocketAddr, &str),
-    own: Option<usize>,
+    rank: Option<usize>,
     mut listener: Option<HandshakeListener>,
     is_remote: bool,
 ) -> Result<(usize, HandshakeListener, String)> {
@@ -30,10 +30,10 @@ pub(crate) fn open(
         (true, Some((host, _))) => Some(format!("{host}:{port}")),
         _ => None,
     };
-    if own.unwrap_or(0) == 0 {
+    if rank.unwrap_or(0) == 0 {
         let listener =
             listener.take().map_or_else(|| HandshakeListener::open(bind_address(leader, is_remote)), Ok);
-        match (listener, own) {
+        match (listener, rank) {
             (Ok(listener), _) => {
                 return Ok((0, listener, named_address(leader.port()).unwrap_or(leader.to_string())));
             }
@@ -48,7 +48,7 @@ pub(crate) fn open(
         return Ok((UNASSIGNED_RANK, listener, advertised(port)));
     }
     // Skip the leader's port, because rank 0 may start later on this host.
-    let ports = leader.port().saturating_add(1)..=leader.port().saturating_add(PORTS);
+    let ports = leader.port().saturating_add(1)..=leader.port().saturating_add(WORKER_PORTS);
     let mut listeners = ports.map(|port| {
         HandshakeListener::open(bind_address(
             SocketAddr::new(local.ip(), port),
@@ -60,33 +60,34 @@ pub(crate) fn open(
         None => HandshakeListener::open(SocketAddr::new(local.ip(), 0))?,
     };
     let port = listener.address()?.port();
-    Ok((own.unwrap_or(UNASSIGNED_RANK), listener, advertised(port)))
+    Ok((rank.unwrap_or(UNASSIGNED_RANK), listener, advertised(port)))
 }
 
-/// Waits until `resolver` names a reachable leader and returns its address. `own` is the address of this
-/// process.
+/// Waits until `resolver` names a reachable leader and returns its address. `local_address` is the address of
+/// this process.
 ///
 /// # Errors
-/// Returns [`Error::Launch`] if there is no leader by `deadline`, or the error of `watch`.
+/// Returns [`Error::Launch`] if there is no leader by `deadline`, or the error of `check`.
 pub(super) fn find_leader(
     resolver: &(dyn Fn(&str) -> Option<String> + Send + Sync),
-    own: &str,
+    local_address: &str,
     deadline: Deadline,
-    mut watch: impl FnMut() -> Result<()>,
+    mut check: impl FnMut() -> Result<()>,
 ) -> Result<SocketAddr> {
     loop {
-        if let Some(address) = resolver(own) {
+        if let Some(address) = resolver(local_address) {
             let found = resolve(&address);
             // A failed leader keeps its lease for a few seconds.
             let is_reachable = |candidate: &SocketAddr| {
                 TcpStream::connect_timeout(candidate, Duration::from_secs(1)).is_ok()
             };
-            if let Some(candidate) = found.ok().filter(|candidate| address == own || is_reachable(candidate))
+            if let Some(candidate) =
+                found.ok().filter(|candidate| address == local_address || is_reachable(candidate))
             {
                 return Ok(candidate);
             }
         }
-        watch()?;
+        check()?;
         if deadline.has_passed() {
             let seconds = deadline.seconds();
             return Err(Error::Launch(format!("no leader was elected within {seconds} s")));
@@ -99,13 +100,13 @@ pub(super) fn find_leader(
 /// ends the rendezvous of a deposed leader and of the workers that wait for it.
 pub(super) fn watch_leader(
     resolver: Option<impl Fn(&str) -> Option<String>>,
-    own: &str,
+    local_address: &str,
     leader: SocketAddr,
 ) -> impl FnMut() -> Result<()> {
     let mut next_poll = Deadline::start(LEADER_POLL_INTERVAL);
     move || {
         let Some(resolver) = resolver.as_ref().filter(|_| next_poll.has_passed()) else { return Ok(()) };
-        let current = resolver(own).and_then(|address| resolve(&address).ok());
+        let current = resolver(local_address).and_then(|address| resolve(&address).ok());
         next_poll = Deadline::start(LEADER_POLL_INTERVAL);
         if current.is_none_or(|current| current == leader) {
             return Ok(());
@@ -117,13 +118,9 @@ pub(super) fn watch_leader(
 
 /// Returns the local IP address that routes to `peer`. No packet is sent.
 pub(super) fn local_ip_for(peer: SocketAddr) -> Result<IpAddr> {
-    let any: IpAddr = match peer {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let own = UdpSocket::bind((any, 0)).and_then(|socket| {
+    let local = UdpSocket::bind((wildcard_ip(peer), 0)).and_then(|socket| {
         socket.connect(peer)?;
         socket.local_addr()
     });
-    Ok(own.map_err(Error::io(format!("finding a route to {peer}")))?.ip())
+    Ok(local.map_err(Error::io(format!("finding a route to {peer}")))?.ip())
 }

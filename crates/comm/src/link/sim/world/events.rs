@@ -23,11 +23,11 @@ impl World {
             }
             Event::Fault(index) => {
                 let fault = self.config.faults[index].clone();
-                if self.failure.is_none() && self.begin(now, &fault) {
-                    self.fired(now, fault);
+                if self.failure.is_none() && self.start_fault(now, &fault) {
+                    self.record_fault(now, fault);
                 }
             }
-            Event::CutNoticed { a, b } => {
+            Event::PartitionDetected { a, b } => {
                 let has_ended = |rank: usize| self.ranks[rank].state == State::Ended;
                 if !(has_ended(a) && has_ended(b)) {
                     self.announce(
@@ -50,7 +50,7 @@ impl World {
 
     fn submit(&mut self, now: Time, frame: Frame) {
         let (from, to) = (usize::from(frame.from), usize::from(frame.to));
-        if self.ranks[from].crashed || self.ranks[from].silent {
+        if self.ranks[from].crashed || self.ranks[from].is_hung {
             return;
         }
         let mut extra = 0.0;
@@ -60,7 +60,7 @@ impl World {
             if ((a, b) == (from, to) || (b, a) == (from, to)) && (start..until).contains(&now) {
                 extra += extra_seconds;
                 if !self.report.fired.contains(fault) {
-                    self.fired(now, fault.clone());
+                    self.record_fault(now, fault.clone());
                 }
             }
         }
@@ -83,23 +83,23 @@ impl World {
         let to = &mut self.ranks[usize::from(frame.to)];
         to.inbox.push_back(frame);
         if let State::Parked { wake, ignores_frames: false } = &mut to.state
-            && !to.silent
+            && !to.is_hung
         {
             *wake = (*wake).min(to.time.max(now));
         }
     }
 
     /// Starts `fault`. Returns whether it had any effect.
-    fn begin(&mut self, now: Time, fault: &Fault) -> bool {
+    fn start_fault(&mut self, now: Time, fault: &Fault) -> bool {
         match *fault {
-            Fault::Crash { rank, .. } => self.stop(now, rank, true),
-            Fault::Silence { rank, .. } => self.stop(now, rank, false),
+            Fault::Crash { rank, .. } => self.stop_rank(now, rank, true),
+            Fault::Silence { rank, .. } => self.stop_rank(now, rank, false),
             Fault::Cut { a, b, .. } => {
                 let connected = self.connected(a, b);
                 if connected {
                     self.network.cut((a, b));
                     self.network.cut((b, a));
-                    self.queue.push(now + heartbeat_timeout(), Event::CutNoticed { a, b });
+                    self.queue.push(now + heartbeat_timeout(), Event::PartitionDetected { a, b });
                 }
                 connected
             }
@@ -117,21 +117,21 @@ impl World {
     }
 
     /// Makes `rank` crash or hang. Returns false if it has already done so or has ended.
-    fn stop(&mut self, now: Time, rank: usize, crash: bool) -> bool {
-        let this = &mut self.ranks[rank];
+    fn stop_rank(&mut self, now: Time, rank: usize, crash: bool) -> bool {
+        let node = &mut self.ranks[rank];
         // A rank that ended at a later virtual time ran ahead of the fault, so the fault still applies.
-        let ended = this.state == State::Ended && this.time <= now;
-        if ended || this.crashed || this.silent {
+        let ended = node.state == State::Ended && node.time <= now;
+        if ended || node.crashed || node.is_hung {
             return false;
         }
         if crash {
-            this.crashed = true;
+            node.crashed = true;
             self.wake_rank(rank, now);
             let failure = self.build_failure(rank, "it crashed".into());
             self.queue.push(now + self.network.latency(), Event::Announce(failure));
         } else {
-            this.silent = true;
-            if let State::Parked { wake, .. } = &mut this.state {
+            node.is_hung = true;
+            if let State::Parked { wake, .. } = &mut node.state {
                 *wake = Time::NEVER;
             }
             let failure =
@@ -149,7 +149,7 @@ impl World {
         })
     }
 
-    fn fired(&mut self, now: Time, fault: Fault) {
+    fn record_fault(&mut self, now: Time, fault: Fault) {
         if self.config.record {
             let _ = writeln!(self.report.transcript, "{} {fault:?}", now.0); // Writing to a String cannot fail.
         }
@@ -158,9 +158,9 @@ impl World {
 
     /// Wakes `rank` no later than `now`, so that it observes the failure.
     fn wake_rank(&mut self, rank: usize, now: Time) {
-        let this = &mut self.ranks[rank];
-        if let State::Parked { wake, .. } = &mut this.state {
-            *wake = (*wake).min(this.time.max(now));
+        let node = &mut self.ranks[rank];
+        if let State::Parked { wake, .. } = &mut node.state {
+            *wake = (*wake).min(node.time.max(now));
         }
     }
 }
