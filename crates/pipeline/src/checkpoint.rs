@@ -1,8 +1,9 @@
 //! Checkpoints, from which a run resumes even if all of its processes have failed.
 //!
 //! `saved/STEPS/` in the run directory contains the serialized layers (`layer-0`, `layer-1`, ...), `settled`
-//! and `course.json`. The directory gets its final name once it is complete, and the latest two are kept. A
-//! damaged checkpoint is skipped and renamed to `damaged-STEPS`.
+//! (the global values of the last step) and `course.json` (the manifest). The directory gets its final name
+//! once it is complete, and the latest two are kept. A damaged checkpoint is skipped and renamed to
+//! `damaged-STEPS`.
 
 mod manifest;
 
@@ -16,10 +17,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-/// The number of committed steps and the `settled` values of the last one.
+/// The number of committed steps and the [global values](LayeredModel::settle) of the last one.
 pub(crate) type Progress = (u64, Arc<Buffer>);
 
-fn steps_in(run_dir: &Path) -> Vec<u64> {
+fn checkpoint_steps(run_dir: &Path) -> Vec<u64> {
     let entries = std::fs::read_dir(run_dir.join("saved")).into_iter().flatten().flatten();
     let mut steps: Vec<u64> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     steps.sort_unstable();
@@ -30,7 +31,7 @@ fn steps_in(run_dir: &Path) -> Vec<u64> {
 struct Checkpoint {
     spec: TrainingSpec,
     layers: Vec<Buffer>,
-    settled: Buffer,
+    global_values: Buffer,
 }
 
 enum ReadError {
@@ -51,14 +52,14 @@ pub(crate) fn restore(
     model: &mut dyn LayeredModel,
 ) -> Result<(Progress, Vec<String>)> {
     let (saved, mut skipped) = (run_dir.join("saved"), Vec::new());
-    for steps in steps_in(run_dir).into_iter().rev() {
+    for steps in checkpoint_steps(run_dir).into_iter().rev() {
         let directory = saved.join(steps.to_string());
         match read(&directory, steps, model) {
             Ok(checkpoint) => {
                 check_same_run(run_dir, &checkpoint.spec, spec, steps)?;
                 (0..).zip(&checkpoint.layers).try_for_each(|(layer, state)| model.restore(layer, state))?;
-                set_aside_newer(run_dir, steps)?;
-                return Ok(((steps, Arc::new(checkpoint.settled)), skipped));
+                quarantine_newer(run_dir, steps)?;
+                return Ok(((steps, Arc::new(checkpoint.global_values)), skipped));
             }
             Err(ReadError::Damaged(reason)) => skipped.push(format!("{}: {reason}", directory.display())),
             Err(ReadError::Fatal(error)) => return Err(error),
@@ -111,13 +112,13 @@ fn read(
         }
         layers.push(state);
     }
-    Ok(Checkpoint { settled: verified("settled")?, layers, spec: manifest.spec })
+    Ok(Checkpoint { global_values: verified("settled")?, layers, spec: manifest.spec })
 }
 
 /// Renames the damaged checkpoints after step `intact`, so that pruning does not keep them in place of intact
 /// ones.
-fn set_aside_newer(run_dir: &Path, intact: u64) -> Result<()> {
-    for steps in steps_in(run_dir).into_iter().filter(|steps| *steps > intact) {
+fn quarantine_newer(run_dir: &Path, intact: u64) -> Result<()> {
+    for steps in checkpoint_steps(run_dir).into_iter().filter(|steps| *steps > intact) {
         let from = run_dir.join("saved").join(steps.to_string());
         let to = from.with_file_name(format!("damaged-{steps}"));
         let _ = std::fs::remove_dir_all(&to); // usually absent
@@ -163,7 +164,7 @@ fn describe(spec: &TrainingSpec) -> String {
 /// A writer of periodic checkpoints that works in the background.
 pub(crate) struct CheckpointWriter {
     run_dir: PathBuf,
-    every_s: f64,
+    interval_s: f64,
     last: f64,
     /// The step count of the last checkpoint.
     steps: Option<u64>,
@@ -173,18 +174,18 @@ pub(crate) struct CheckpointWriter {
 impl CheckpointWriter {
     /// Creates a writer and deletes incomplete checkpoints. They must be stale, because there is only one
     /// leader.
-    pub(crate) fn new(run_dir: &Path, every_s: f64, now: f64) -> CheckpointWriter {
+    pub(crate) fn new(run_dir: &Path, interval_s: f64, now: f64) -> CheckpointWriter {
         for entry in std::fs::read_dir(run_dir.join("saved")).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with("new-") {
                 let _ = std::fs::remove_dir_all(entry.path()); // A leftover directory only wastes space.
             }
         }
-        CheckpointWriter { run_dir: run_dir.into(), every_s, last: now, steps: None, writing: None }
+        CheckpointWriter { run_dir: run_dir.into(), interval_s, last: now, steps: None, writing: None }
     }
 
     /// Returns whether the next checkpoint is due.
     pub(crate) fn is_due(&self, now: f64) -> bool {
-        self.writing.is_none() && now - self.last >= self.every_s
+        self.writing.is_none() && now - self.last >= self.interval_s
     }
 
     /// Returns whether `steps` differs from the step count of the last checkpoint.
@@ -242,7 +243,7 @@ fn write_files(
     run_dir: &Path,
     temporary: &Path,
     spec: &TrainingSpec,
-    (steps, settled): &Progress,
+    (steps, global_values): &Progress,
     states: &[Buffer],
 ) -> Result<()> {
     let saved = run_dir.join("saved");
@@ -256,7 +257,7 @@ fn write_files(
     };
     let mut manifest = Manifest::new(spec, *steps);
     let layers = states.iter().enumerate().map(|(layer, state)| (format!("layer-{layer}"), state));
-    for (name, contents) in layers.chain([("settled".to_string(), &**settled)]) {
+    for (name, contents) in layers.chain([("settled".to_string(), &**global_values)]) {
         manifest.add(&name, contents.bytes());
         write_file(&name, contents.bytes())?;
     }
@@ -264,7 +265,7 @@ fn write_files(
     let directory = saved.join(steps.to_string());
     let _ = std::fs::remove_dir_all(&directory); // A failed leader may have saved the same step.
     std::fs::rename(temporary, &directory).map_err(write_error(&directory))?;
-    let old = steps_in(run_dir);
+    let old = checkpoint_steps(run_dir);
     for steps in &old[..old.len().saturating_sub(2)] {
         // An old checkpoint that cannot be deleted is harmless.
         let _ = std::fs::remove_dir_all(saved.join(steps.to_string()));

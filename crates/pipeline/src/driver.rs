@@ -28,20 +28,24 @@ pub enum ControlRequest {
     /// End the run. A worker exits immediately instead.
     Stop,
     /// Drain and exit. Holds the seconds until preemption, if known.
+    #[doc(alias = "Drain")]
     Leave(Option<f64>),
     /// Cancel a drain.
+    #[doc(alias = "CancelDrain")]
     Stay,
 }
 
 /// Callbacks through which a running process reports events and receives control requests.
 pub trait RunHooks {
     /// Receives an event of the run.
+    #[doc(alias = "on_event")]
     fn tell(&mut self, event: &Event);
 
     /// Returns the pending control request, if any.
     ///
     /// # Errors
     /// Returns an error to end the run.
+    #[doc(alias = "poll_request")]
     fn wish(&mut self) -> Result<Option<ControlRequest>>;
 }
 
@@ -53,14 +57,17 @@ pub struct Setup {
     /// The name of this host, as its workers report it.
     pub host: String,
     /// Number of workers to wait for, for a few seconds, at the start.
+    #[doc(alias = "expected_workers")]
     pub wanted: usize,
     /// The training settings.
+    #[doc(alias = "spec")]
     pub course: TrainingSpec,
     /// The run directory, which holds the ledger, the profile and checkpoints.
     pub out: Option<PathBuf>,
     /// Seconds between checkpoints.
     pub save_every: f64,
     /// The deadline and prices.
+    #[doc(alias = "options")]
     pub terms: SpotOptions,
 }
 

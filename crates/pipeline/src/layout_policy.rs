@@ -11,6 +11,7 @@ use std::ops::Range;
 #[derive(Clone, Debug)]
 pub struct ClusterState {
     /// The workers that can take a role, by worker ID.
+    #[doc(alias = "workers")]
     pub there: BTreeMap<u64, AvailableWorker>,
     /// The current layout. Some of its workers may have failed.
     pub layout: Layout,
@@ -36,8 +37,10 @@ pub struct Stage {
     pub layers: Range<u32>,
     /// Whether to store only the input and recompute the activations in the backward pass, which saves
     /// memory.
+    #[doc(alias = "recompute")]
     pub lean: bool,
     /// Maximum number of lanes in flight. At least the number of stages from this one to the last.
+    #[doc(alias = "max_in_flight")]
     pub ahead: u32,
 }
 
@@ -54,9 +57,11 @@ pub trait LayoutPolicy {
     fn paused(&mut self, _seconds: f64) {}
 
     /// Records a measurement of the link to a worker.
+    #[doc(alias = "record_link")]
     fn wired(&mut self, _worker: u64, _wire: LinkProfile) {}
 
     /// Returns whether a worker should get a role only if there are too few others.
+    #[doc(alias = "is_deprioritized")]
     fn shuns(&self, _worker: u64) -> bool {
         false
     }
@@ -67,6 +72,7 @@ pub trait LayoutPolicy {
     }
 
     /// Partitions the model into `stages` stages.
+    #[doc(alias = "partition")]
     fn cut(&self, stages: u32) -> Vec<Stage>;
 
     /// Returns the size of a layer's state in bytes.

@@ -52,7 +52,7 @@ struct Member {
     machine: Machine,
     /// The state that it reported when it joined.
     worker_state: WorkerState,
-    settled: Arc<Buffer>,
+    global_values: Arc<Buffer>,
     /// The layers that it holds as of the committed steps.
     layers: BTreeSet<u32>,
     role: Option<Role>,
@@ -84,7 +84,7 @@ enum Phase {
         losses: Vec<(u32, f64)>,
         digest: u64,
         verdict: Option<Verdict>,
-        settled: Arc<Buffer>,
+        global_values: Arc<Buffer>,
     },
     Finished,
 }
@@ -130,10 +130,11 @@ pub(crate) struct Leader {
     highest_view: u64,
     /// Number of committed steps.
     steps: u64,
-    settled: Arc<Buffer>,
+    global_values: Arc<Buffer>,
     phase: Phase,
     layout: Layout,
-    why: String,
+    /// The reason for the current layout.
+    layout_reason: String,
     pause: Option<Pause>,
     /// When the policy was last queried.
     last_query: f64,
@@ -171,10 +172,10 @@ impl Leader {
             view: 0,
             highest_view: 0,
             steps: 0,
-            settled: Arc::default(),
+            global_values: Arc::default(),
             phase: Phase::Gathering { since: now },
             layout: Layout::IDLE,
-            why: String::new(),
+            layout_reason: String::new(),
             pause: Some(Pause::since(now)),
             last_query: now,
             has_trained: false,
@@ -251,13 +252,13 @@ impl Leader {
         match (head, &mut self.phase) {
             (
                 PipelineMessage::Ready { view, bytes, lanes },
-                Phase::Migrating { pending, bytes: all, salvage },
+                Phase::Migrating { pending, bytes: total_bytes, salvage },
             ) if view == self.view => {
                 if let Some(Member { layers, role: Some(role), .. }) = self.members.get_mut(&id) {
                     layers.extend(role.layers.clone());
                     salvage.add(role.stage, lanes);
                 }
-                *all += bytes;
+                *total_bytes += bytes;
                 pending.remove(&id);
                 if pending.is_empty() {
                     self.finish_migration(now);
@@ -268,19 +269,19 @@ impl Leader {
                     view,
                     losses: worker_losses,
                     digest: worker_digest,
-                    verdict: decided,
+                    verdict: worker_verdict,
                     ..
                 },
-                Phase::Training { pending, losses, digest, settled, verdict, .. },
+                Phase::Training { pending, losses, digest, global_values, verdict, .. },
             ) if view == self.view => {
                 losses.extend(worker_losses);
                 *digest = digest.wrapping_add(worker_digest);
                 if id == FULL_REPLICA {
-                    (*settled, *verdict) = (body, decided);
+                    (*global_values, *verdict) = (body, worker_verdict);
                 }
                 pending.remove(&id);
                 if pending.is_empty() {
-                    self.conclude(now)?;
+                    self.conclude_step(now)?;
                 }
             }
             (PipelineMessage::ProbeReply, _) => {
@@ -401,11 +402,11 @@ impl Leader {
     fn query_policy(&mut self, now: f64) -> (Layout, String) {
         self.last_query = now;
         let is_migrating = matches!(self.phase, Phase::Migrating { .. });
-        let present = |member: &Member| AvailableWorker {
+        let describe = |member: &Member| AvailableWorker {
             machine: member.machine.clone(),
             is_busy: member.role.is_some() || is_migrating,
         };
-        let available = self.eligible().map(|(id, member)| (*id, present(member))).collect();
+        let available = self.eligible().map(|(id, member)| (*id, describe(member))).collect();
         let samples = self.spec.steps.saturating_sub(self.steps) as f64 * self.full_batch();
         let choice =
             self.policy.choose(&ClusterState { there: available, layout: self.layout, samples, now });
@@ -432,7 +433,7 @@ impl Leader {
             true => (Layout::new(1, 1), "training on a single machine".to_string()),
             false => self.query_policy(now),
         };
-        (self.layout, self.why) = (layout, why);
+        (self.layout, self.layout_reason) = (layout, why);
         if layout.machines() > machines || layout.is_idle() {
             self.layout = Layout::IDLE;
             self.phase = Phase::Waiting;
@@ -449,11 +450,11 @@ impl Leader {
             bytes: 0,
             salvage: Salvage::default(),
         };
-        let (view, steps, settled) = (self.view, self.steps, self.settled.clone());
+        let (view, steps, global_values) = (self.view, self.steps, self.global_values.clone());
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             let (role, fetch) = (roles.remove(&id), sources.remove(&id).unwrap_or_default());
             self.members.entry(id).and_modify(|member| member.role = role.clone());
-            self.send(id, PipelineMessage::Layout { view, steps, role, fetch }, &settled);
+            self.send(id, PipelineMessage::Layout { view, steps, role, fetch }, &global_values);
         }
         Ok(())
     }
@@ -491,7 +492,7 @@ impl Leader {
             pipelines: self.layout.pipelines,
             stages: self.layout.stages,
             workers: workers.map(|(id, _)| *id).collect(),
-            why: self.why.clone(),
+            why: self.layout_reason.clone(),
             kept_lanes: salvage.lanes(self.layout.stages).len() as u32,
             kept_seconds,
             repeated_seconds: pause.aborted_s - kept_seconds,
@@ -526,10 +527,10 @@ impl Leader {
                 step: self.steps,
                 salvaged: salvaged[role.stage as usize].clone(),
             };
-            self.outbox.push(Envelope { to: member.name.clone(), head, body: self.settled.clone() });
+            self.outbox.push(Envelope { to: member.name.clone(), head, body: self.global_values.clone() });
             pending.insert(*id);
         }
-        let is_full_step = salvaged.iter().all(|salvaged| salvaged.everywhere.is_empty());
+        let is_full_step = salvaged.iter().all(|salvaged| salvaged.in_all_stages.is_empty());
         self.phase = Phase::Training {
             since: now,
             is_full_step,
@@ -537,13 +538,14 @@ impl Leader {
             losses: Vec::new(),
             digest: 0,
             verdict: None,
-            settled: Arc::default(),
+            global_values: Arc::default(),
         };
     }
 
     /// Commits the current step, once all workers hold its gradient.
     fn commit(&mut self, loss_scale: f64, now: f64) -> Result<()> {
-        let Phase::Training { since, is_full_step, losses, digest, settled, .. } = &mut self.phase else {
+        let Phase::Training { since, is_full_step, losses, digest, global_values, .. } = &mut self.phase
+        else {
             return Ok(());
         };
         losses.sort_by_key(|(lane, _)| *lane);
@@ -551,7 +553,7 @@ impl Leader {
         let (samples, seconds) = (self.spec.positions(self.steps).len() as u32, now - *since);
         let event =
             Event::Step { step: self.steps, samples, digest: format!("{digest:016x}"), loss, seconds };
-        self.settled = std::mem::take(settled);
+        self.global_values = std::mem::take(global_values);
         if *is_full_step && f64::from(samples) >= self.full_batch() {
             self.policy.measure(self.layout, samples.into(), seconds);
         }
@@ -593,11 +595,11 @@ impl Leader {
     }
 
     fn end(&mut self, reason: &str) {
-        let (steps, settled) = (self.steps, self.settled.clone());
+        let (steps, global_values) = (self.steps, self.global_values.clone());
         let recipients =
             self.members.keys().copied().filter(|id| *id == FULL_REPLICA || reason != HANDED_OVER);
         for id in recipients.collect::<Vec<_>>() {
-            self.send(id, PipelineMessage::Finished { steps }, &settled);
+            self.send(id, PipelineMessage::Finished { steps }, &global_values);
         }
         self.events.push(Event::Ended { step: steps, reason: reason.into() });
         self.phase = Phase::Finished;

@@ -50,12 +50,12 @@ impl LeaderNode {
         now: f64,
     ) -> Result<()> {
         if let PipelineMessage::Join { machine, fingerprint_bytes, .. } = &head {
-            let (fingerprint, settled) = body.bytes().split_at(body.len().min(*fingerprint_bytes));
+            let (fingerprint, global_values) = body.bytes().split_at(body.len().min(*fingerprint_bytes));
             if let Some(reason) = model.compare_fingerprint(fingerprint)? {
                 self.leader.reject(from, &machine.host, &reason);
                 return self.route(model, now);
             }
-            body = Arc::new(Buffer::from(settled));
+            body = Arc::new(Buffer::from(global_values));
         }
         match head.is_for_leader() {
             true => self.leader.handle(from, head, body, now)?,

@@ -38,6 +38,7 @@ pub struct Line {
 pub enum Event {
     /// Training starts, or resumes under a new leader. Earlier lines for `step` and later steps are rolled
     /// back.
+    #[doc(alias = "Started")]
     Begun {
         /// The Dunlin version.
         version: String,
@@ -60,6 +61,7 @@ pub enum Event {
         run: u64,
     },
     /// A worker joined.
+    #[doc(alias = "Joined")]
     Came {
         /// The worker ID, starting at 1 and never reused within the run.
         worker: u64,
@@ -73,6 +75,7 @@ pub enum Event {
         stays: bool,
     },
     /// A worker received a preemption notice.
+    #[doc(alias = "PreemptionNotice")]
     Noticed {
         /// The worker ID.
         worker: u64,
@@ -81,6 +84,7 @@ pub enum Event {
         within: Option<f64>,
     },
     /// A worker failed or exited.
+    #[doc(alias = "Left")]
     Gone {
         /// The worker ID.
         worker: u64,
@@ -132,12 +136,14 @@ pub enum Event {
         /// The duration of the step.
         seconds: f64,
     },
-    /// A new planner started from this profile alone.
+    /// The model was profiled. A new planner starts from this profile, without earlier observations.
+    #[doc(alias = "Profiled")]
     Surveyed {
         /// The measured model.
         survey: ModelProfile,
     },
     /// The link from the leader to a worker was measured.
+    #[doc(alias = "LinkMeasured")]
     Wired {
         /// The worker ID.
         worker: u64,
@@ -152,6 +158,7 @@ pub enum Event {
         on_demand: f64,
     },
     /// The planner observed the availability of one interval.
+    #[doc(alias = "AvailabilityObserved")]
     Seen {
         /// Number of machines at the start of the interval.
         before: u32,
@@ -170,6 +177,7 @@ pub enum Event {
         pause_seconds: f64,
     },
     /// The planner was queried, with knowledge of all earlier lines. It answers while training continues.
+    #[doc(alias = "PlannerQueried")]
     Asked {
         /// Number of available machines.
         machines: u32,
@@ -191,6 +199,7 @@ pub enum Event {
         why: String,
     },
     /// An estimate of whether the run will meet its deadline.
+    #[doc(alias = "DeadlineEstimate")]
     Due {
         /// Seconds until the deadline.
         seconds: f64,
@@ -211,6 +220,7 @@ pub enum Event {
         dollars_per_hour: f64,
     },
     /// The run requests one more machine.
+    #[doc(alias = "MachineRequested")]
     Wanted {
         /// Whether it should be an on-demand machine.
         stays: bool,
@@ -227,6 +237,7 @@ pub enum Event {
         seconds: f64,
     },
     /// A message for the user.
+    #[doc(alias = "Log")]
     Remark {
         /// The message.
         text: String,
@@ -358,6 +369,7 @@ pub fn read(run_dir: &Path) -> Result<Option<Read>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dunlin_os::temp_dir::TempDir;
 
     #[test]
     fn nan_loss_survives_a_round_trip() {
@@ -372,7 +384,8 @@ mod tests {
 
     #[test]
     fn ledger_has_one_writer_and_survives_a_torn_line() {
-        let run_dir = std::env::temp_dir().join(format!("dunlin-ledger-{}", std::process::id()));
+        let dir = TempDir::new("ledger").unwrap();
+        let run_dir = dir.path().join("run");
         let mut ledger = Ledger::open(&run_dir).unwrap();
         let error = Ledger::open(&run_dir).err().unwrap().to_string();
         assert!(error.contains("already the leader"), "{error}");
@@ -387,6 +400,5 @@ mod tests {
             matches!(lines[1].event, Event::Step { loss, .. } if loss.is_nan()),
             "NaN should survive a round trip"
         );
-        std::fs::remove_dir_all(&run_dir).unwrap();
     }
 }

@@ -26,6 +26,7 @@ pub struct Pass {
 #[derive(Clone, Debug)]
 pub enum ForwardOutput {
     /// The activations for the next stage.
+    #[doc(alias = "Activations")]
     On(Buffer),
     /// The output of the last stage: the mean loss over the lane's samples.
     Loss(f64),
@@ -106,10 +107,11 @@ pub trait LayeredModel {
 
     /// Computes the global values that every stage needs before it can [`apply`](LayeredModel::apply) its
     /// update, such as the gradient norm or the gradients of shared parameters. `gradient` covers the entire
-    /// model and all lanes. The result is passed on as `settled`.
+    /// model and all lanes. Every stage receives the result.
     ///
     /// # Errors
     /// Returns any error of the model, which ends the run.
+    #[doc(alias = "global_values")]
     fn settle(&mut self, step: u64, gradient: &[f32]) -> Result<Buffer>;
 
     /// Applies the optimizer update to `layers`, given their gradient and the result of
@@ -117,7 +119,13 @@ pub trait LayeredModel {
     ///
     /// # Errors
     /// Returns any error of the model, which ends the run.
-    fn apply(&mut self, step: u64, layers: Range<u32>, gradient: &[f32], settled: &Buffer) -> Result<()>;
+    fn apply(
+        &mut self,
+        step: u64,
+        layers: Range<u32>,
+        gradient: &[f32],
+        global_values: &Buffer,
+    ) -> Result<()>;
 
     /// Serializes a layer's parameters and optimizer state.
     ///

@@ -80,9 +80,9 @@ pub fn deadline_summary(deadline: f64) -> Event {
 
 /// A price file, to which rows may be appended during the run.
 struct PriceFile {
-    source: Source,
+    source: PriceSource,
     /// Reloads in the background, because the file may be on a network disk.
-    reading: BackgroundTask<(Source, Result<Option<PriceSeries>>)>,
+    reading: BackgroundTask<(PriceSource, Result<Option<PriceSeries>>)>,
     series: PriceSeries,
     on_demand: f64,
     /// Seconds that the run had lasted when this process became the leader.
@@ -90,16 +90,16 @@ struct PriceFile {
 }
 
 #[derive(Clone)]
-struct Source {
+struct PriceSource {
     path: PathBuf,
     copy: Option<PathBuf>,
     /// The contents at the last read, whether or not they were valid.
     text: Arc<[u8]>,
     /// The Unix time at which the run started.
-    began: f64,
+    started_at: f64,
 }
 
-impl Source {
+impl PriceSource {
     /// Parses the contents and, if they are valid, copies them to the run directory.
     fn load(&self) -> Result<PriceSeries> {
         let series =
@@ -107,7 +107,7 @@ impl Source {
         if let Some(copy) = &self.copy {
             write_atomic(copy, &self.text)?;
         }
-        Ok(series.begun_at(self.began))
+        Ok(series.begun_at(self.started_at))
     }
 
     /// Reloads the prices if the file has changed. A missing file counts as unchanged, since it may be being
@@ -119,14 +119,15 @@ impl Source {
 }
 
 impl PriceFile {
-    /// Opens the price file of `options`, if any, for a run that `began` at the given Unix time.
+    /// Opens the price file of `options`, if any, for a run that started at the Unix time `started_at`.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, parsed or copied.
-    fn open(options: &SpotOptions, run_dir: Option<&Path>, began: f64) -> Result<Option<PriceFile>> {
+    fn open(options: &SpotOptions, run_dir: Option<&Path>, started_at: f64) -> Result<Option<PriceFile>> {
         let Some(path) = options.prices.clone() else { return Ok(None) };
         let text = std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))?.into();
-        let source = Source { path, copy: run_dir.map(|run_dir| run_dir.join(PRICES)), text, began };
+        let source =
+            PriceSource { path, copy: run_dir.map(|run_dir| run_dir.join(PRICES)), text, started_at };
         let series = source.load()?;
         let on_demand = options.on_demand_price.unwrap_or(ON_DEMAND_FACTOR * highest_price(&series, 0.0));
         Ok(Some(PriceFile {
@@ -134,7 +135,7 @@ impl PriceFile {
             reading: BackgroundTask::new(),
             series,
             on_demand,
-            elapsed_s: unix_time() - began,
+            elapsed_s: unix_time() - started_at,
         }))
     }
 }
@@ -181,15 +182,17 @@ impl Prices for PriceFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dunlin_os::temp_dir::TempDir;
 
-    fn renewed(file: &mut PriceFile) -> Option<String> {
+    fn reload_and_wait(file: &mut PriceFile) -> Option<String> {
         file.renew();
         std::iter::from_fn(|| file.reading.is_busy().then(|| file.news())).last()?
     }
 
     #[test]
     fn appended_rows_apply_and_invalid_rows_are_reported_once() {
-        let path = std::env::temp_dir().join(format!("dunlin-prices-{}", std::process::id()));
+        let dir = TempDir::new("prices").unwrap();
+        let path = dir.path().join("prices.csv");
         let write = |rows: &str| {
             std::fs::write(&path, format!("seconds,zone,dollars_per_hour\n0,a,1\n0,b,2\n{rows}")).unwrap()
         };
@@ -201,10 +204,9 @@ mod tests {
         let prices = |file: &PriceFile| machines.each_ref().map(|machine| file.of(machine, 0.0));
         assert_eq!(prices(&file), [1.0, 2.0, 6.0]);
         write("4000,a,5\n9000,a,7\n");
-        assert_eq!((renewed(&mut file), prices(&file)), (None, [5.0, 5.0, 6.0]));
-        write("4000,a,dear\n");
-        assert!(renewed(&mut file).unwrap().contains(":4:"));
-        assert_eq!((renewed(&mut file), prices(&file)), (None, [5.0, 5.0, 6.0]));
-        std::fs::remove_file(path).unwrap();
+        assert_eq!((reload_and_wait(&mut file), prices(&file)), (None, [5.0, 5.0, 6.0]));
+        write("4000,a,invalid\n");
+        assert!(reload_and_wait(&mut file).unwrap().contains(":4:"));
+        assert_eq!((reload_and_wait(&mut file), prices(&file)), (None, [5.0, 5.0, 6.0]));
     }
 }

@@ -54,7 +54,7 @@ pub struct Planner {
     max_machines: u32,
     /// The link and machine count from which `estimated` was computed. Estimation is slow, so it is updated
     /// lazily.
-    basis: (Option<LinkProfile>, u32),
+    estimated_for: (Option<LinkProfile>, u32),
     pause_ms: f64,
     intervals: Vec<Interval>,
 }
@@ -62,6 +62,11 @@ pub struct Planner {
 /// Converts a planning error into an error of the run.
 pub(crate) fn planning_error(error: dunlin_spot::Error) -> Error {
     Error::Failed { status: 2, text: error.to_string() }
+}
+
+/// Formats a machine count for a decision's reason, such as "1 paid machine" or "3 available machines".
+fn count_machines(count: u32, adjective: &str) -> String {
+    format!("{count} {adjective} machine{}", if count == 1 { "" } else { "s" })
 }
 
 impl Planner {
@@ -88,7 +93,7 @@ impl Planner {
             estimated: BTreeMap::new(),
             measured: BTreeMap::new(),
             max_machines: layers.clamp(8, 64).max(model_profile.stages.unwrap_or(0)),
-            basis: (None, 0),
+            estimated_for: (None, 0),
             pause_ms: DEFAULT_PAUSE_MS,
             intervals: Vec::new(),
             model_profile,
@@ -119,8 +124,9 @@ impl Planner {
 
     /// Adopts the estimates of a `copy` of this planner, if they are still current.
     pub(crate) fn adopt(&mut self, copy: Planner) {
-        if copy.basis == (self.link, self.max_machines) {
-            (self.table, self.estimated, self.basis) = (copy.table, copy.estimated, copy.basis);
+        if copy.estimated_for == (self.link, self.max_machines) {
+            (self.table, self.estimated, self.estimated_for) =
+                (copy.table, copy.estimated, copy.estimated_for);
         }
     }
 
@@ -130,7 +136,7 @@ impl Planner {
     /// # Errors
     /// Returns an error if the link profile is invalid.
     pub(crate) fn estimate(&mut self) -> Result<()> {
-        if self.basis == (self.link, self.max_machines) {
+        if self.estimated_for == (self.link, self.max_machines) {
             return Ok(());
         }
         let (model_profile, link) = (&self.model_profile, self.link.unwrap_or(LinkProfile::ASSUMED));
@@ -149,7 +155,7 @@ impl Planner {
             ))
         };
         self.estimated = allowed.filter_map(rate).collect();
-        self.basis = (self.link, self.max_machines);
+        self.estimated_for = (self.link, self.max_machines);
         Ok(())
     }
 
@@ -223,21 +229,21 @@ impl Planner {
     }
 
     /// Explains why no layout fits on `machines` machines.
-    fn too_few(&self, machines: u32) -> String {
+    fn idle_reason(&self, machines: u32) -> String {
         match (self.estimated.keys().map(|layout| layout.machines()).min(), self.model_profile.stages) {
             (None | Some(1), _) => "no machines are available".into(),
-            (Some(fewest), Some(_)) => {
-                format!("stages={fewest} needs {fewest} machines, but only {machines} joined")
+            (Some(required), Some(_)) => {
+                format!("stages={required} needs {required} machines, but only {machines} joined")
             }
-            (Some(fewest), None) => {
-                format!("the model needs the memory of {fewest} machines, but only {machines} joined")
+            (Some(required), None) => {
+                format!("the model needs the memory of {required} machines, but only {machines} joined")
             }
         }
     }
 
     /// Returns the immediate replacement for `layout` on `machines` machines: as many of its pipelines as
     /// fit, or else the fastest layout that fits.
-    fn shrunk(&self, layout: Layout, machines: u32) -> Layout {
+    fn shrink_layout(&self, layout: Layout, machines: u32) -> Layout {
         let smaller = Layout::new(machines.checked_div(layout.stages).unwrap_or(0), layout.stages);
         if smaller.machines() > 0 && self.estimated.contains_key(&smaller) {
             smaller
@@ -247,16 +253,13 @@ impl Planner {
     }
 
     /// Returns the layout that should follow `from` on `machines` machines, and the reason. It maximizes the
-    /// expected samples or, with a `goal`, is the cheapest that is likely to reach it.
-    ///
-    /// # Errors
-    /// Returns an error if the throughput cannot be estimated.
+    /// expected number of samples or, with a `goal`, is the cheapest that is likely to reach it.
     pub fn decide(&mut self, machines: u32, from: Layout, goal: Option<&Goal>) -> Result<(Layout, String)> {
         self.extend_to(machines);
         self.estimate()?;
         let profile = Profile::parse(&self.profile(), "of this run").map_err(planning_error)?;
         if profile.fewest_machines() > machines {
-            return Ok((Layout::IDLE, self.too_few(machines)));
+            return Ok((Layout::IDLE, self.idle_reason(machines)));
         }
         let costs = CostModel::new(&profile);
         let history = &self.intervals[self.intervals.len().saturating_sub(HISTORY_INTERVALS)..];
@@ -281,10 +284,11 @@ impl Planner {
         let (best, rate) = (self.best(machines), |layout| profile.samples_per_second(layout));
         let gained_s =
             (rate(best) - rate(from)) / rate(best) * PAYBACK_INTERVALS * self.model_profile.interval_s;
-        let then = format!("{} once more machines join", decision.layout);
+        let available = count_machines(machines, "available");
+        let next_plan = format!("{} once more machines join", decision.layout);
         Ok(match from.machines() > machines || gained_s > self.pause_ms / 1e3 {
-            true => (best, format!("the fastest layout on the {machines} available machines; {then}")),
-            false => (from, format!("no change is worthwhile on the {machines} available machines; {then}")),
+            true => (best, format!("the fastest layout on {available}; {next_plan}")),
+            false => (from, format!("no change is worthwhile on {available}; {next_plan}")),
         })
     }
 }

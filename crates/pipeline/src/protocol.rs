@@ -1,4 +1,7 @@
 //! The messages between the leader and the workers. The documentation of each message describes its body.
+//!
+//! The *global values* of a step are the result of [`crate::LayeredModel::settle`], such as the gradient norm.
+//! A *view* numbers a layout or an attempt at a step, so that stale messages can be dropped.
 
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Channel};
@@ -19,6 +22,7 @@ pub struct Machine {
     /// The availability zone, if known.
     pub zone: Option<String>,
     /// Whether the machine is on-demand and thus never preempted.
+    #[doc(alias = "on_demand")]
     pub stays: bool,
 }
 
@@ -34,10 +38,10 @@ pub(crate) struct WorkerState {
     /// The layers that it holds.
     pub(crate) layers: Vec<u32>,
     /// Whether it holds the gradient of the next step.
-    pub(crate) has_next: bool,
+    pub(crate) has_pending_gradient: bool,
     /// The view of the last [`PipelineMessage::Discard`] it received. Gradients from earlier views may be
     /// invalid.
-    pub(crate) discarded: u64,
+    pub(crate) discard_view: u64,
 }
 
 /// A worker's assignment in a layout.
@@ -74,10 +78,10 @@ pub(crate) struct StepTag {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SalvagedLanes {
     /// Lanes whose gradients survive in every stage. The pipelines share the remaining lanes.
-    pub(crate) everywhere: Vec<u32>,
+    pub(crate) in_all_stages: Vec<u32>,
     /// Lanes whose gradients survive in the receiver's stage. If one is recomputed for another stage, this
     /// stage does not accumulate it again.
-    pub(crate) here: Vec<u32>,
+    pub(crate) in_this_stage: Vec<u32>,
 }
 
 /// The full-model replica's decision on a finished step.
@@ -91,7 +95,7 @@ pub(crate) enum Verdict {
 /// The head of a protocol message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum PipelineMessage {
-    /// Worker to leader: a request to join. Body: its fingerprint, followed by the last `settled` values that
+    /// Worker to leader: a request to join. Body: its fingerprint, followed by the last global values that
     /// it received.
     Join {
         machine: Machine,
@@ -108,7 +112,7 @@ pub(crate) enum PipelineMessage {
     Probe,
     ProbeReply,
     /// Leader to all: `steps` steps are committed; take this role and fetch these layers from the named
-    /// workers. Body: the last `settled` values.
+    /// workers. Body: the last global values.
     Layout {
         view: u64,
         steps: u64,
@@ -132,7 +136,7 @@ pub(crate) enum PipelineMessage {
         bytes: u64,
         lanes: Vec<u32>,
     },
-    /// Leader to active workers: `step` steps are committed; compute the next one. Body: the last `settled`
+    /// Leader to active workers: `step` steps are committed; compute the next one. Body: the last global
     /// values.
     StartStep {
         view: u64,
@@ -164,7 +168,7 @@ pub(crate) enum PipelineMessage {
         shard: u32,
     },
     /// Worker to leader: the gradient over all lanes is complete. The last stage reports the losses, and the
-    /// first stage the digest of its samples. Body, from the full-model replica only: the `settled` values,
+    /// first stage the digest of its samples. Body, from the full-model replica only: the global values,
     /// or the correction for a repeated step.
     StepDone {
         view: u64,
@@ -185,7 +189,7 @@ pub(crate) enum PipelineMessage {
     CancelDrain,
     /// Leader to worker: exit, because the worker is no longer needed.
     Exit,
-    /// Leader to all: training has ended. Body: the last `settled` values.
+    /// Leader to all: training has ended. Body: the last global values.
     Finished {
         steps: u64,
     },

@@ -22,7 +22,7 @@ const LEADER: &str = "home";
 /// The [`TrainingSpec::data`] of runs in which the model repeats every other step.
 const REPEATING: u64 = 1;
 
-/// A policy that picks random layouts, and the worker that it currently deprioritizes.
+/// A policy that picks random layouts. The second field is the worker that it currently deprioritizes.
 struct RandomPolicy(Stream, Option<u64>);
 
 impl LayoutPolicy for RandomPolicy {
@@ -32,8 +32,8 @@ impl LayoutPolicy for RandomPolicy {
         if self.0.below(40) == 0 {
             return (Layout::IDLE, "machines are too expensive".into());
         }
-        let stays = current.machines() <= machines && !current.is_idle();
-        if stays && self.0.below(8) > 0 {
+        let fits = current.machines() <= machines && !current.is_idle();
+        if fits && self.0.below(8) > 0 {
             return (current, "unchanged".into());
         }
         let stages = 1 + self.0.below(machines.clamp(1, LAYERS) as usize) as u32;
@@ -42,12 +42,12 @@ impl LayoutPolicy for RandomPolicy {
     }
 
     fn cut(&self, stages: u32) -> Vec<Stage> {
-        let stage = |at| part(LAYERS as usize, at as usize, stages as usize);
+        let stage = |index| part(LAYERS as usize, index as usize, stages as usize);
         (0..stages)
-            .map(|at| Stage {
-                layers: stage(at).start as u32..stage(at).end as u32,
-                lean: at % 2 == 1,
-                ahead: (stages - at) * (2 - at % 2),
+            .map(|index| Stage {
+                layers: stage(index).start as u32..stage(index).end as u32,
+                lean: index % 2 == 1,
+                ahead: (stages - index) * (2 - index % 2),
             })
             .collect()
     }
@@ -78,8 +78,8 @@ impl LayoutPolicy for FixedDepth {
     }
 }
 
-/// A checkpoint: the step count, the last `settled` values and each layer's state.
-type Saved = (u64, Arc<Buffer>, Vec<Buffer>);
+/// A checkpoint: the step count, the last global values and each layer's state.
+type Checkpoint = (u64, Arc<Buffer>, Vec<Buffer>);
 
 /// The messages in flight from one process to another.
 type Queue = VecDeque<(PipelineMessage, Arc<Buffer>)>;
@@ -92,33 +92,33 @@ struct World {
     workers: BTreeMap<String, (Worker, Toy)>,
     links: BTreeMap<(String, String), Queue>,
     events: Vec<Event>,
-    saved: Saved,
+    checkpoint: Checkpoint,
     now: f64,
     last_id: u64,
 }
 
-fn begin(
+fn start_leader(
     spec: &TrainingSpec,
     (seed, stages): (u64, Option<u32>),
     expected_workers: Option<usize>,
-    saved: &Saved,
+    checkpoint: &Checkpoint,
     last_id: u64,
 ) -> (LeaderNode, Toy) {
     let mut full_replica = Toy::new();
     full_replica.repeats = spec.data == REPEATING;
-    for (layer, state) in saved.2.iter().enumerate() {
+    for (layer, state) in checkpoint.2.iter().enumerate() {
         full_replica.restore(layer as u32, state).unwrap();
     }
     let policy: Box<dyn LayoutPolicy> = match stages {
         Some(stages) => Box::new(FixedDepth(stages)),
         None => Box::new(RandomPolicy(stream(seed, "layouts", &[last_id]), None)),
     };
-    let leader = Leader::new((spec.clone(), 7), policy, expected_workers, (last_id, saved.0), 0.0);
+    let leader = Leader::new((spec.clone(), 7), policy, expected_workers, (last_id, checkpoint.0), 0.0);
     let worker = Worker::new(
         (LEADER.into(), LEADER.into()),
         Machine::default(),
         0..LAYERS,
-        (saved.0, saved.1.clone()),
+        (checkpoint.0, checkpoint.1.clone()),
     );
     let node = LeaderNode::new(LEADER.into(), leader, worker, &mut full_replica, 0.0).unwrap();
     (node, full_replica)
@@ -126,8 +126,8 @@ fn begin(
 
 impl World {
     fn new(spec: TrainingSpec, seed: u64, expected_workers: Option<usize>) -> World {
-        let saved = (0, Arc::default(), Vec::new());
-        let (node, full_replica) = begin(&spec, (seed, None), expected_workers, &saved, 0);
+        let checkpoint = (0, Arc::default(), Vec::new());
+        let (node, full_replica) = start_leader(&spec, (seed, None), expected_workers, &checkpoint, 0);
         World {
             spec,
             seed,
@@ -136,7 +136,7 @@ impl World {
             workers: BTreeMap::new(),
             links: BTreeMap::new(),
             events: Vec::new(),
-            saved,
+            checkpoint,
             now: 0.0,
             last_id: 0,
         }
@@ -154,11 +154,11 @@ impl World {
         worker.fingerprint = fingerprint;
         worker.join();
         self.workers.insert(name.clone(), (worker, Toy::new()));
-        self.post(&name);
+        self.flush_outbox(&name);
     }
 
     /// Moves the outbox of `name` onto its links.
-    fn post(&mut self, name: &str) {
+    fn flush_outbox(&mut self, name: &str) {
         let outbox = match self.workers.get_mut(name) {
             Some((worker, _)) => std::mem::take(&mut worker.outbox),
             None => std::mem::take(&mut self.node.outbox),
@@ -175,7 +175,7 @@ impl World {
         self.workers.remove(name);
         self.links.retain(|(from, to), _| from != name && to != name);
         let outcome = self.node.handle_failure(&mut self.full_replica, name, "killed", self.now);
-        self.post(LEADER);
+        self.flush_outbox(LEADER);
         self.recover(outcome);
     }
 
@@ -191,14 +191,14 @@ impl World {
     /// Breaks a random connection between two workers and drops its messages.
     fn break_random_link(&mut self, stream: &mut Stream) {
         let names: Vec<String> = self.workers.keys().cloned().collect();
-        let [one, other] = [(); 2].map(|()| names[stream.below(names.len())].clone());
-        self.sever((one, other));
+        let [from, to] = [(); 2].map(|()| names[stream.below(names.len())].clone());
+        self.break_link((from, to));
     }
 
-    fn sever(&mut self, (one, other): (String, String)) {
-        if one != other && self.links.remove(&(one.clone(), other.clone())).is_some() {
-            self.workers.get_mut(&other).unwrap().0.report_unreachable(one);
-            self.post(&other);
+    fn break_link(&mut self, (from, to): (String, String)) {
+        if from != to && self.links.remove(&(from.clone(), to.clone())).is_some() {
+            self.workers.get_mut(&to).unwrap().0.report_unreachable(from);
+            self.flush_outbox(&to);
         }
     }
 
@@ -206,11 +206,12 @@ impl World {
     fn fail_leader(&mut self) {
         self.links.retain(|(from, to), _| from != LEADER && to != LEADER);
         let known = self.events.iter().filter(|event| matches!(event, Event::Came { .. })).count() as u64;
-        (self.node, self.full_replica) = begin(&self.spec, (self.seed, None), Some(2), &self.saved, known);
+        (self.node, self.full_replica) =
+            start_leader(&self.spec, (self.seed, None), Some(2), &self.checkpoint, known);
         // The workers rejoin in any order.
         for name in self.workers.keys().cloned().collect::<Vec<_>>() {
             self.workers.get_mut(&name).unwrap().0.join();
-            self.post(&name);
+            self.flush_outbox(&name);
         }
     }
 
@@ -222,7 +223,7 @@ impl World {
     }
 
     /// Delivers one message or runs one pass.
-    fn turn(&mut self, stream: &mut Stream) {
+    fn advance(&mut self, stream: &mut Stream) {
         self.now += 0.001;
         let busy: Vec<(String, String)> = self
             .links
@@ -239,11 +240,11 @@ impl World {
                 Some((worker, toy)) => worker.handle(toy, &link.0, head, body).unwrap(),
                 None => {
                     let outcome = self.node.handle(&mut self.full_replica, (&link.0, head, body), self.now);
-                    self.post(LEADER);
+                    self.flush_outbox(LEADER);
                     self.recover(outcome);
                 }
             }
-            self.post(&link.1.clone());
+            self.flush_outbox(&link.1.clone());
             if self
                 .workers
                 .get(&link.1)
@@ -259,11 +260,11 @@ impl World {
             Some((worker, toy)) => worker.work(toy).map(|_| ()).unwrap(),
             None => {
                 let worked = self.node.work(&mut self.full_replica, self.now);
-                self.post(LEADER);
+                self.flush_outbox(LEADER);
                 self.recover(worked.map(|_| ()));
             }
         }
-        self.post(name);
+        self.flush_outbox(name);
     }
 
     /// Returns the last reported loss of each step.
@@ -276,7 +277,7 @@ impl World {
     }
 
     /// Checks that the reported digests cover every sample once per epoch.
-    fn check(&self) {
+    fn check_digests(&self) {
         // A repeated step appears more than once, and the last entry applies.
         let mut digests = BTreeMap::new();
         for event in &self.events {
@@ -300,22 +301,22 @@ fn spec() -> TrainingSpec {
 }
 
 /// Trains on a single machine and returns the reference result.
-fn alone() -> (Vec<u32>, World) {
-    alone_on(spec())
+fn train_alone() -> (Vec<u32>, World) {
+    train_alone_with(spec())
 }
 
-fn alone_on(spec: TrainingSpec) -> (Vec<u32>, World) {
+fn train_alone_with(spec: TrainingSpec) -> (Vec<u32>, World) {
     let mut world = World::new(spec, 0, None);
     while !world.node.is_finished() {
-        world.turn(&mut stream(0, "alone", &[]));
+        world.advance(&mut stream(0, "alone", &[]));
     }
-    world.check();
+    world.check_digests();
     (world.full_replica.bits(), world)
 }
 
 #[test]
 fn one_machine_trains_alone_and_learns() {
-    let losses = alone().1.losses();
+    let losses = train_alone().1.losses();
     assert!(losses[10] < losses[0] / 2.0, "{losses:?}");
 }
 
@@ -327,23 +328,23 @@ fn random_faults_give_the_single_machine_result_bitwise() {
 #[test]
 fn repeated_steps_survive_random_faults() {
     let repeating = TrainingSpec { data: REPEATING, ..spec() };
-    assert!(alone_on(repeating.clone()).0 != alone().0, "corrections change the result");
+    assert!(train_alone_with(repeating.clone()).0 != train_alone().0, "corrections change the result");
     check_random_faults(&repeating);
 }
 
 fn check_random_faults(spec: &TrainingSpec) {
-    let (expected, one) = alone_on(spec.clone());
+    let (expected, reference) = train_alone_with(spec.clone());
     for seed in 0..cases(300, 20_000) as u64 {
         let mut stream = stream(seed, "faults", &[]);
         let mut world = World::new(spec.clone(), seed, Some(3));
         (0..3).for_each(|_| world.join());
-        let (mut turns, mut faults) = (0, 0);
+        let (mut iterations, mut faults) = (0, 0);
         // The turns at which notices are withdrawn, possibly too late.
         let mut withdrawn: Vec<(usize, String)> = Vec::new();
         while !world.node.is_finished() {
-            turns += 1;
-            assert!(turns < 200_000, "seed {seed} does not finish: {}", world.describe());
-            world.turn(&mut stream);
+            iterations += 1;
+            assert!(iterations < 200_000, "seed {seed} does not finish: {}", world.describe());
+            world.advance(&mut stream);
             if stream.below(150) == 0 && faults < 12 {
                 faults += 1;
                 let names: Vec<String> = world.workers.keys().cloned().collect();
@@ -353,14 +354,16 @@ fn check_random_faults(spec: &TrainingSpec) {
                     (3..5, Some(victim)) => {
                         world.workers.get_mut(&victim).unwrap().0.drain(Some(5.0));
                         withdrawn.extend(
-                            (stream.below(2) == 0).then(|| (turns + stream.below(200), victim.clone())),
+                            (stream.below(2) == 0).then(|| (iterations + stream.below(200), victim.clone())),
                         );
-                        world.post(&victim);
+                        world.flush_outbox(&victim);
                     }
                     (5, _) => {
-                        if let Some((steps, settled)) = world.node.full_replica.full_model_progress(LAYERS) {
+                        if let Some((steps, global_values)) =
+                            world.node.full_replica.full_model_progress(LAYERS)
+                        {
                             let states = (0..LAYERS).map(|layer| world.full_replica.state(layer).unwrap());
-                            world.saved = (steps, settled, states.collect());
+                            world.checkpoint = (steps, global_values, states.collect());
                         }
                     }
                     (6, _) => world.fail_leader(),
@@ -368,26 +371,26 @@ fn check_random_faults(spec: &TrainingSpec) {
                     _ => world.join(),
                 }
             }
-            for (_, name) in withdrawn.extract_if(.., |(at, _)| *at <= turns) {
+            for (_, name) in withdrawn.extract_if(.., |(at, _)| *at <= iterations) {
                 if let Some((worker, _)) = world.workers.get_mut(&name) {
                     worker.cancel_drain();
-                    world.post(&name);
+                    world.flush_outbox(&name);
                 }
             }
             if world.workers.len() < 2 {
                 world.join();
             }
         }
-        world.check();
+        world.check_digests();
         assert_eq!(validation::rejections(&world), 0, "seed {seed}");
         assert!(world.full_replica.bits() == expected, "seed {seed}: the result is not bitwise identical");
-        assert_eq!(world.losses(), one.losses(), "seed {seed}");
+        assert_eq!(world.losses(), reference.losses(), "seed {seed}");
     }
 }
 
 #[test]
 fn drained_worker_leaves_without_repeating_a_step() {
-    let expected = alone().0;
+    let expected = train_alone().0;
     for seed in 0..50 {
         let mut stream = stream(seed, "notices", &[]);
         let mut world = World::new(spec(), seed, Some(4));
@@ -395,12 +398,12 @@ fn drained_worker_leaves_without_repeating_a_step() {
         while !world.node.is_finished() {
             if world.node.leader.steps() == 5 && world.workers.contains_key("w2") {
                 world.workers.get_mut("w2").unwrap().0.drain(None);
-                world.post("w2");
+                world.flush_outbox("w2");
                 while world.workers.contains_key("w2") && !world.node.is_finished() {
-                    world.turn(&mut stream);
+                    world.advance(&mut stream);
                 }
             }
-            world.turn(&mut stream);
+            world.advance(&mut stream);
         }
         let repeated = world
             .events
@@ -414,21 +417,25 @@ fn drained_worker_leaves_without_repeating_a_step() {
 
 #[test]
 fn only_lanes_of_failed_workers_are_recomputed() {
-    let (expected, one) = alone();
-    let mut kept = [0; 3];
+    let (expected, reference) = train_alone();
+    let mut salvaging_layouts = [0; 3];
     for seed in 0..cases(300, 20_000) as u64 {
         let (mut stream, stages) = (stream(seed, "kept", &[]), 1 + seed as u32 % 3);
         let (mut world, machines) = (World::new(spec(), seed, None), 2 * stages as usize + 1);
         (world.node, world.full_replica) =
-            begin(&spec(), (seed, Some(stages)), Some(machines), &world.saved, 0);
+            start_leader(&spec(), (seed, Some(stages)), Some(machines), &world.checkpoint, 0);
         (0..machines).for_each(|_| world.join());
         // Backward passes per worker at the start of the current step, and those of failed workers in
         // committed steps.
         let (mut before, mut steps, mut by_failed) = (BTreeMap::new(), 0, 0);
         while !world.node.is_finished() {
-            world.turn(&mut stream);
+            world.advance(&mut stream);
             if std::mem::replace(&mut steps, world.node.leader.steps()) != steps {
-                before = world.workers.iter().map(|(name, (_, toy))| (name.clone(), toy.done)).collect();
+                before = world
+                    .workers
+                    .iter()
+                    .map(|(name, (_, toy))| (name.clone(), toy.backward_passes))
+                    .collect();
             }
             if steps > 0 && stream.below(60 * stages as usize) == 0 {
                 let victim = world.workers.keys().nth(stream.below(machines)).unwrap().clone();
@@ -437,23 +444,24 @@ fn only_lanes_of_failed_workers_are_recomputed() {
                 world.join();
             }
         }
-        world.check();
-        assert!(world.full_replica.bits() == expected && world.losses() == one.losses(), "seed {seed}");
-        let done = by_failed + world.workers.values().map(|(_, toy)| toy.done).sum::<usize>();
+        world.check_digests();
+        assert!(world.full_replica.bits() == expected && world.losses() == reference.losses(), "seed {seed}");
+        let backward_passes =
+            by_failed + world.workers.values().map(|(_, toy)| toy.backward_passes).sum::<usize>();
         assert!(
-            stages > 1 || done == one.full_replica.done,
-            "seed {seed}: {done} lanes for {}",
-            one.full_replica.done
+            stages > 1 || backward_passes == reference.full_replica.backward_passes,
+            "seed {seed}: {backward_passes} lanes for {}",
+            reference.full_replica.backward_passes
         );
-        let keeps = |event: &&Event| matches!(event, Event::Layout { kept_lanes: 1.., .. });
-        kept[stages as usize - 1] += world.events.iter().filter(keeps).count();
+        let has_salvaged = |event: &&Event| matches!(event, Event::Layout { kept_lanes: 1.., .. });
+        salvaging_layouts[stages as usize - 1] += world.events.iter().filter(has_salvaged).count();
     }
-    assert!(kept.iter().all(|layouts| *layouts > 100), "{kept:?}");
+    assert!(salvaging_layouts.iter().all(|layouts| *layouts > 100), "{salvaging_layouts:?}");
 }
 
 #[test]
 fn message_lost_before_its_receiver_has_the_layout_triggers_recovery() {
-    let expected = alone().0;
+    let expected = train_alone().0;
     let mut lost = 0;
     for seed in 0..200 {
         let (mut world, mut stream) = (World::new(spec(), seed, Some(4)), stream(seed, "early", &[]));
@@ -461,18 +469,18 @@ fn message_lost_before_its_receiver_has_the_layout_triggers_recovery() {
         let before = lost;
         while !world.node.is_finished() {
             assert!(world.now < 200.0, "seed {seed} does not finish: {}", world.describe());
-            world.turn(&mut stream);
+            world.advance(&mut stream);
             let messages =
                 || world.links.iter().flat_map(|(ends, link)| link.iter().map(move |(head, _)| (ends, head)));
-            let is_behind = |who: &String| {
+            let is_behind = |name: &String| {
                 messages()
-                    .any(|(ends, head)| ends.1 == *who && matches!(head, PipelineMessage::Layout { .. }))
+                    .any(|(ends, head)| ends.1 == *name && matches!(head, PipelineMessage::Layout { .. }))
             };
             let early = messages().find(|(ends, head)| {
                 matches!(head, PipelineMessage::FetchLayer { .. }) && is_behind(&ends.1)
             });
             if let (Some(ends), true) = (early.map(|(ends, _)| ends.clone()), lost == before) {
-                world.sever(ends);
+                world.break_link(ends);
                 lost += 1;
             }
         }

@@ -34,17 +34,17 @@ pub(crate) struct Worker {
     role: Option<Role>,
     /// Layers that have been requested but not yet received.
     fetching: BTreeSet<u32>,
-    fetched: u64,
+    fetched_bytes: u64,
     is_ready: bool,
     /// The gradient of its layers for the next step, summed over all lanes but not yet applied.
-    next: Option<Arc<Buffer>>,
-    settled: Arc<Buffer>,
+    pending_gradient: Option<Arc<Buffer>>,
+    global_values: Arc<Buffer>,
     /// The pending preemption notice, with the seconds remaining if known.
     notice: Option<Option<f64>>,
     active: Option<StepState>,
     accumulator: Accumulator,
-    /// See [`WorkerState::discarded`].
-    discarded: u64,
+    /// See [`WorkerState::discard_view`].
+    discard_view: u64,
     /// The correction for the next attempt at the current step.
     correction: Arc<Buffer>,
     /// Messages for a future view or step.
@@ -67,12 +67,12 @@ pub(crate) enum End {
 }
 
 impl Worker {
-    /// Creates a worker that holds `layers` after `steps` steps, and the `settled` values of the last step.
+    /// Creates a worker that holds `layers` after `steps` steps, and the global values of the last step.
     pub(crate) fn new(
         (name, leader): (String, String),
         machine: Machine,
         layers: Range<u32>,
-        (steps, settled): (u64, Arc<Buffer>),
+        (steps, global_values): (u64, Arc<Buffer>),
     ) -> Worker {
         Worker {
             name,
@@ -86,14 +86,14 @@ impl Worker {
             layers: layers.collect(),
             role: None,
             fetching: BTreeSet::new(),
-            fetched: 0,
+            fetched_bytes: 0,
             is_ready: false,
-            next: None,
-            settled,
+            pending_gradient: None,
+            global_values,
             notice: None,
             active: None,
             accumulator: Accumulator::default(),
-            discarded: 0,
+            discard_view: 0,
             correction: Arc::default(),
             deferred: Vec::new(),
             outbox: Vec::new(),
@@ -101,10 +101,10 @@ impl Worker {
         }
     }
 
-    /// Returns the step count and the last `settled` values, if this worker holds all `layers` layers.
+    /// Returns the step count and the last global values, if this worker holds all `layers` layers.
     pub(crate) fn full_model_progress(&self, layers: u32) -> Option<(u64, Arc<Buffer>)> {
         let has_all = self.layers.len() == layers as usize && self.fetching.is_empty();
-        has_all.then(|| (self.steps, self.settled.clone()))
+        has_all.then(|| (self.steps, self.global_values.clone()))
     }
 
     /// Returns whether a preemption notice is pending.
@@ -128,15 +128,15 @@ impl Worker {
             view: self.view,
             steps: self.steps,
             layers: self.layers.iter().copied().collect(),
-            has_next: self.next.is_some(),
-            discarded: self.discarded,
+            has_pending_gradient: self.pending_gradient.is_some(),
+            discard_view: self.discard_view,
         };
         let head = PipelineMessage::Join {
             machine: self.machine.clone(),
             worker_state,
             fingerprint_bytes: self.fingerprint.len(),
         };
-        let body = [self.fingerprint.bytes(), self.settled.bytes()].concat();
+        let body = [self.fingerprint.bytes(), self.global_values.bytes()].concat();
         self.send_to_leader(head, Arc::new(Buffer::from(&body[..])));
         if let Some(within) = self.notice {
             self.drain(within); // A new leader may not know about the notice.
@@ -215,7 +215,7 @@ impl Worker {
             PipelineMessage::LayerState { layer, .. } if self.fetching.remove(&layer) => {
                 model.restore(layer, &body)?;
                 self.layers.insert(layer);
-                self.fetched += body.len() as u64;
+                self.fetched_bytes += body.len() as u64;
                 self.notify_if_ready();
             }
             PipelineMessage::StartStep { view, step, salvaged } if view == self.view => {
@@ -240,8 +240,8 @@ impl Worker {
                 self.finish_step(model)?;
             }
             PipelineMessage::Discard { view } if view > self.view => {
-                (self.view, self.discarded, self.correction) = (view, view, body);
-                (self.active, self.next, self.accumulator) = (None, None, Accumulator::default());
+                (self.view, self.discard_view, self.correction) = (view, view, body);
+                (self.active, self.pending_gradient, self.accumulator) = (None, None, Accumulator::default());
             }
             PipelineMessage::Rejected { reason } => self.end = Some(End::Rejected(reason)),
             PipelineMessage::Exit => self.end = Some(End::Left),
@@ -271,18 +271,24 @@ impl Worker {
 
     /// Advances to `steps` committed steps. Applies the pending gradient if the layers are one step behind,
     /// and drops them if they cannot catch up.
-    fn advance_to(&mut self, model: &mut dyn LayeredModel, steps: u64, settled: &Arc<Buffer>) -> Result<()> {
+    fn advance_to(
+        &mut self,
+        model: &mut dyn LayeredModel,
+        steps: u64,
+        global_values: &Arc<Buffer>,
+    ) -> Result<()> {
         self.accumulator.reset_for(steps, self.role.as_ref().map_or(0..0, |role| role.layers.clone()));
-        let next = self.next.take();
+        let pending = self.pending_gradient.take();
         if steps == self.steps + 1
-            && let (Some(gradient), Some(first), Some(last)) = (next, self.layers.first(), self.layers.last())
+            && let (Some(gradient), Some(first), Some(last)) =
+                (pending, self.layers.first(), self.layers.last())
         {
-            model.apply(self.steps, *first..last + 1, as_floats(&gradient), settled)?;
+            model.apply(self.steps, *first..last + 1, as_floats(&gradient), global_values)?;
         } else if steps != self.steps {
             self.layers.clear();
         }
         // A new leader may need these values.
-        (self.steps, self.settled) = (steps, settled.clone());
+        (self.steps, self.global_values) = (steps, global_values.clone());
         Ok(())
     }
 
@@ -292,11 +298,11 @@ impl Worker {
         (view, steps): (u64, u64),
         role: Option<Role>,
         fetch: Vec<(u32, String)>,
-        settled: Arc<Buffer>,
+        global_values: Arc<Buffer>,
     ) -> Result<()> {
         self.active = None;
-        (self.view, self.role, self.is_ready, self.fetched) = (view, role, false, 0);
-        self.advance_to(model, steps, &settled)?;
+        (self.view, self.role, self.is_ready, self.fetched_bytes) = (view, role, false, 0);
+        self.advance_to(model, steps, &global_values)?;
         self.fetching = fetch.iter().map(|(layer, _)| *layer).collect();
         for (layer, from) in fetch {
             self.send(model, &from, PipelineMessage::FetchLayer { view, layer }, Arc::default())?;
@@ -317,7 +323,7 @@ impl Worker {
         if self.fetching.is_empty() && !std::mem::replace(&mut self.is_ready, true) {
             let head = PipelineMessage::Ready {
                 view: self.view,
-                bytes: self.fetched,
+                bytes: self.fetched_bytes,
                 lanes: self.accumulator.lanes(),
             };
             self.send_to_leader(head, Arc::default());

@@ -14,7 +14,7 @@ use dunlin_spot::trace::{self, Availability, Change, Trace};
 use serde::Serialize;
 
 /// The planning interval in seconds, if the ledger does not reveal it.
-const INTERVAL_SECONDS: f64 = 60.0;
+const DEFAULT_INTERVAL_SECONDS: f64 = 60.0;
 
 /// The name and description of each baseline policy.
 ///
@@ -101,5 +101,5 @@ pub(super) fn interval(entries: &[TimedEvent<'_>]) -> f64 {
     let mut gaps: Vec<f64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
     gaps.sort_by(f64::total_cmp);
     let median = gaps.get(gaps.len() / 2).copied();
-    median.filter(|seconds| *seconds > 0.0).unwrap_or(INTERVAL_SECONDS)
+    median.filter(|seconds| *seconds > 0.0).unwrap_or(DEFAULT_INTERVAL_SECONDS)
 }

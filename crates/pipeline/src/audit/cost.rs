@@ -36,7 +36,7 @@ impl Audit {
                 _ if machine.stays => bill.on_demand += dollars.on_demand * hours,
                 None => bill.spot += dollars.spot * hours,
                 Some(_) if hours <= 0.0 => {} // There is no interval to average over.
-                Some(series) => bill.spot += mean(series, machine)? * hours,
+                Some(series) => bill.spot += mean_price(series, machine)? * hours,
             }
         }
         Ok(bill)
@@ -44,17 +44,17 @@ impl Audit {
 }
 
 /// Returns the mean price of `machine` over its lifetime, in dollars per hour.
-fn mean(series: &PriceSeries, machine: &Machine) -> Result<f64> {
+fn mean_price(series: &PriceSeries, machine: &Machine) -> Result<f64> {
     let Machine { worker, host, zone, from, to, .. } = machine;
     series.zone_of(zone.as_deref()).and_then(|zone| series.mean(zone, *from, *to)).ok_or_else(|| {
-        let names = series.zones().collect::<Vec<_>>().join(", ");
+        let zone_names = series.zones().collect::<Vec<_>>().join(", ");
         Error::usage(match zone {
             Some(zone) => format!(
                 "machine {worker} ({host}) was in zone {zone}, which has no price; the price file covers \
-             {names}"
+             {zone_names}"
             ),
             None => format!(
-                "the price file covers the zones {names}, but the ledger records no zone for machine \
+                "the price file covers the zones {zone_names}, but the ledger records no zone for machine \
              {worker} ({host})"
             ),
         })

@@ -13,6 +13,7 @@ use std::fmt;
 /// The result of verifying the committed steps.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
+#[doc(alias = "Verification")]
 pub enum Proof {
     /// There are no committed steps.
     NoSteps,

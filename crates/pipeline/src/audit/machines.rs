@@ -33,6 +33,7 @@ pub struct Machine {
 #[serde(tag = "how", rename_all = "snake_case")]
 pub enum End {
     /// It is still running.
+    #[doc(alias = "Running")]
     There,
     /// It stopped because the run did.
     Stopped,
@@ -70,7 +71,7 @@ struct Scan {
     parts: Vec<Part>,
     is_active: bool,
     /// The time of the last step or layout in this part.
-    trained: Option<f64>,
+    last_trained: Option<f64>,
 }
 
 /// Returns all machines, without their activities, and the active periods of the run.
@@ -90,7 +91,7 @@ pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>)
                 let end = End::Gone { handed_over: *handed_over, why: why.clone() };
                 scan.leave(*worker, *at, end);
             }
-            Event::Step { .. } | Event::Layout { .. } => scan.trained = Some(*at),
+            Event::Step { .. } | Event::Layout { .. } => scan.last_trained = Some(*at),
             Event::Begun { .. } => scan.restart(*at, |worker| last_mention[&worker] > number),
             Event::Ended { .. } => scan.stop(*at),
             _ => {}
@@ -157,28 +158,28 @@ impl Scan {
         for worker in self.running.keys().copied().collect::<Vec<_>>() {
             self.leave(worker, at, End::Stopped);
         }
-        (self.is_active, self.trained) = (false, None);
+        (self.is_active, self.last_trained) = (false, None);
     }
 
     /// Handles a restart after a leader failure. If any machine is mentioned again, the machines survived.
     /// Otherwise they all failed with the leader without being recorded, and the run was restarted, possibly
     /// much later.
     fn restart(&mut self, at: f64, is_mentioned_again: impl Fn(u64) -> bool) {
-        let Some(trained) = self.trained else { return };
+        let Some(last_trained) = self.last_trained else { return };
         let before: Vec<u64> = self
             .running
             .iter()
-            .filter(|(_, index)| self.machines[**index].from <= trained)
+            .filter(|(_, index)| self.machines[**index].from <= last_trained)
             .map(|(worker, _)| *worker)
             .collect();
         if before.is_empty() || before.iter().any(|worker| is_mentioned_again(*worker)) {
             return;
         }
         for worker in before {
-            self.leave(worker, trained, End::Stopped);
+            self.leave(worker, last_trained, End::Stopped);
         }
         if let Some(part) = self.parts.last_mut() {
-            part.to = trained;
+            part.to = last_trained;
         }
         let first = self.running.values().map(|index| self.machines[*index].from).fold(at, f64::min);
         self.parts.push(Part { from: first, to: at });

@@ -80,7 +80,7 @@ impl LedgerBuilder {
     }
 }
 
-fn near(found: Seconds, expected: [f64; 4]) {
+fn assert_close(found: Seconds, expected: [f64; 4]) {
     let is_near = found.each().iter().zip(expected).all(|(found, expected)| (found - expected).abs() < 1e-4);
     assert!(is_near, "{found:?}, expected {expected:?}");
 }
@@ -111,7 +111,7 @@ fn all_machine_time_is_accounted_for_once() {
     assert_eq!(audit.proof, Proof::Holds { epochs: 1, samples_beyond: 4 });
     // Useful: two steps on two machines and two 2 s steps on one. Machine 3 waits for 6.5 s, and machine 2
     // fails after 0.5 s of repeated work.
-    near(audit.seconds(), [8.0, 1.0, 8.0, 6.5]);
+    assert_close(audit.seconds(), [8.0, 1.0, 8.0, 6.5]);
     assert_eq!(audit.machines[1].to, 5.5);
     assert!(matches!(&audit.machines[1].end, End::Gone { why, .. } if why == "preempted"));
     assert_eq!((audit.samples(), audit.ended), (14, None));
@@ -125,7 +125,7 @@ fn salvaged_work_counts_as_useful() {
             (*kept_seconds, *repeated_seconds) = (0.25, 0.25);
         }
     }
-    near(builder.audit().seconds(), [8.5, 0.5, 8.0, 6.5]);
+    assert_close(builder.audit().seconds(), [8.5, 0.5, 8.0, 6.5]);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn rolled_back_steps_count_as_repeated() {
     let audit = builder.audit();
     assert_eq!(audit.proof, Proof::Holds { epochs: 2, samples_beyond: 0 });
     // Step 0 stays committed; steps 1 to 3 are rolled back.
-    near(audit.seconds(), [7.0, 7.0, 8.0, 11.5]);
+    assert_close(audit.seconds(), [7.0, 7.0, 8.0, 11.5]);
     assert_eq!(audit.ended.as_deref(), Some("steps"));
 }
 
@@ -205,7 +205,7 @@ fn machines_of_a_killed_run_stop_with_it() {
     assert_eq!(audit.parts.len(), 2, "{:?}", audit.parts);
     assert!((audit.running_seconds(f64::INFINITY) - (killed - 1e9 + 1.0)).abs() < 1e-4);
     assert_eq!(audit.machines[0].end, End::Stopped);
-    near(audit.seconds(), [9.0, 1.0, 8.0, 6.5]);
+    assert_close(audit.seconds(), [9.0, 1.0, 8.0, 6.5]);
     // With a leader failover instead, the machines remain and training pauses.
     let mut builder = with_a_failure();
     builder.at += 10.0;
@@ -213,7 +213,7 @@ fn machines_of_a_killed_run_stop_with_it() {
     builder.layout(4, &[1], 0.0, 0.0);
     let audit = builder.audit();
     assert_eq!((audit.parts.len(), &audit.machines[0].end), (1, &End::There));
-    near(audit.seconds(), [8.0, 1.0, 18.0, 16.5]);
+    assert_close(audit.seconds(), [8.0, 1.0, 18.0, 16.5]);
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn waiting_for_machines_does_not_count_as_migration() {
     builder.join(2);
     builder.at += 5.0;
     builder.layout(0, &[1, 2], 0.0, 105.0);
-    near(builder.audit().seconds(), [0.0, 0.0, 10.0, 100.0]);
+    assert_close(builder.audit().seconds(), [0.0, 0.0, 10.0, 100.0]);
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn baselines_are_replayed_on_the_same_trace() {
 
 /// Generates random failures, joins, rollbacks and leader changes. Also returns the expected step count and
 /// machine-seconds.
-fn history(random: &mut Stream) -> (LedgerBuilder, u64, f64) {
+fn random_history(random: &mut Stream) -> (LedgerBuilder, u64, f64) {
     let seed = (random.below(2) == 0).then(|| random.next());
     let mut builder = LedgerBuilder::new(1 + random.below(40) as u32, 1 + random.below(9) as u32, seed);
     let (mut workers, mut next, mut step, mut machine_seconds) = (vec![1u64], 2, 0u64, 0.0);
@@ -325,7 +325,7 @@ fn history(random: &mut Stream) -> (LedgerBuilder, u64, f64) {
 fn random_histories_verify_and_account_for_all_time() {
     for case in 0..dunlin_rng::cases(300, 10_000) as u64 {
         let mut random = stream(1, "ledgers", &[case]);
-        let (mut builder, steps, machine_seconds) = history(&mut random);
+        let (mut builder, steps, machine_seconds) = random_history(&mut random);
         let audit = builder.audit();
         assert!(!matches!(audit.proof, Proof::Broken(_)), "case {case}: {}", audit.proof);
         assert_eq!(audit.steps.len() as u64, steps, "case {case}");

@@ -10,6 +10,7 @@ use serde::Serialize;
 /// The activity of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
+#[doc(alias = "Activity")]
 pub enum Use {
     /// Training in a step that was committed.
     Useful,
@@ -95,7 +96,7 @@ struct PhaseBuilder {
 
 impl PhaseBuilder {
     /// Attributes the time up to `to` to the activity `on`.
-    fn spend(&mut self, to: f64, on: Use, workers: Vec<u64>) {
+    fn attribute(&mut self, to: f64, on: Use, workers: Vec<u64>) {
         let from = self.since;
         if to <= from {
             return;
@@ -121,25 +122,25 @@ pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Pha
         match event {
             Event::Step { .. } => {
                 let is_committed = committed.binary_search(&index).is_ok();
-                builder.spend(*at, if is_committed { Use::Useful } else { Use::Repeated }, previous);
+                builder.attribute(*at, if is_committed { Use::Useful } else { Use::Repeated }, previous);
             }
             // With too few machines, migration cannot start until the last required one has joined.
-            Event::Came { .. } if previous.is_empty() => builder.spend(*at, Use::Waiting, previous),
+            Event::Came { .. } if previous.is_empty() => builder.attribute(*at, Use::Waiting, previous),
             Event::Layout { workers, kept_seconds, repeated_seconds, paused_seconds, .. } => {
                 let paused = at - paused_seconds;
-                builder.spend(paused - repeated_seconds - kept_seconds, Use::Migrating, previous.clone());
-                builder.spend(paused - repeated_seconds, Use::Useful, previous.clone());
-                builder.spend(paused, Use::Repeated, previous.clone());
+                builder.attribute(paused - repeated_seconds - kept_seconds, Use::Migrating, previous.clone());
+                builder.attribute(paused - repeated_seconds, Use::Useful, previous.clone());
+                builder.attribute(paused, Use::Repeated, previous.clone());
                 let mut current = workers.clone();
                 current.sort_unstable();
-                let mut either = [previous, current.clone()].concat();
-                either.sort_unstable();
-                either.dedup();
-                builder.spend(*at, Use::Migrating, either);
+                let mut participants = [previous, current.clone()].concat();
+                participants.sort_unstable();
+                participants.dedup();
+                builder.attribute(*at, Use::Migrating, participants);
                 builder.workers = current;
             }
             Event::Ended { .. } => {
-                builder.spend(*at, Use::Migrating, previous);
+                builder.attribute(*at, Use::Migrating, previous);
                 builder.workers.clear();
             }
             _ => {}
@@ -147,7 +148,7 @@ pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Pha
     }
     // Assume that a step in progress will be committed.
     let (end, current) = (entries.last().map_or(0.0, |last| last.at), builder.workers.clone());
-    builder.spend(end, Use::Useful, current);
+    builder.attribute(end, Use::Useful, current);
     builder.phases
 }
 

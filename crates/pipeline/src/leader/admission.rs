@@ -14,7 +14,7 @@ impl Leader {
         from: &str,
         machine: Machine,
         worker_state: WorkerState,
-        settled: Arc<Buffer>,
+        global_values: Arc<Buffer>,
         now: f64,
     ) -> Result<()> {
         self.handle_failure(from, "it rejoined", now)?;
@@ -39,7 +39,7 @@ impl Leader {
             name,
             machine,
             worker_state,
-            settled,
+            global_values,
             layers,
             role: None,
             is_draining: false,
@@ -64,27 +64,27 @@ impl Leader {
     /// may have committed more steps than this leader's replica holds, in which case the workers still have
     /// them.
     pub(super) fn reconcile_steps(&mut self) {
-        let all: BTreeSet<u32> = (0..self.spec.layers).collect();
+        let all_layers: BTreeSet<u32> = (0..self.spec.layers).collect();
         let mut counts: Vec<u64> = self.members.values().map(|member| member.worker_state.steps).collect();
         counts.sort_unstable();
         for steps in counts.into_iter().rev() {
             let current = self.members.values().filter(|member| member.worker_state.steps == steps);
-            let discarded = current.map(|member| member.worker_state.discarded).max().unwrap_or(0);
+            let discard_view = current.map(|member| member.worker_state.discard_view).max().unwrap_or(0);
             let is_up_to_date = |member: &Member| {
-                let WorkerState { steps: applied, has_next, view, .. } = member.worker_state;
-                applied == steps || (applied + 1 == steps && has_next && view >= discarded)
+                let WorkerState { steps: applied, has_pending_gradient, view, .. } = member.worker_state;
+                applied == steps || (applied + 1 == steps && has_pending_gradient && view >= discard_view)
             };
             let layers =
                 |member: &Member| -> BTreeSet<u32> { member.worker_state.layers.iter().copied().collect() };
             let available: BTreeSet<u32> =
                 self.members.values().filter(|member| is_up_to_date(member)).flat_map(&layers).collect();
-            if available == all {
+            if available == all_layers {
                 let is_at_step = |member: &&Member| member.worker_state.steps == steps;
-                self.settled = self
+                self.global_values = self
                     .members
                     .values()
                     .find(is_at_step)
-                    .map_or_else(Arc::default, |member| member.settled.clone());
+                    .map_or_else(Arc::default, |member| member.global_values.clone());
                 self.steps = steps;
                 for member in self.members.values_mut() {
                     member.layers = if is_up_to_date(member) { layers(member) } else { BTreeSet::new() };

@@ -11,7 +11,7 @@ const MAX_HOSTS: usize = 4;
 /// Probe sizes in bytes. After the empty probe, each is eight times the previous one.
 const SIZES: [usize; 4] = [0, 1 << 16, 1 << 19, 1 << 22];
 /// Number of probes per size. The fastest is used, because either side may be briefly busy.
-const TRIES: usize = 3;
+const PROBES_PER_SIZE: usize = 3;
 /// Minimum transfer time beyond the latency for a reliable bandwidth, in seconds.
 const MIN_TRANSFER_S: f64 = 0.02;
 /// Seconds after which a host is admitted without a measurement.
@@ -19,18 +19,18 @@ const TIMEOUT_S: f64 = 5.0;
 
 #[derive(Default)]
 pub(super) struct LinkProber {
-    known: BTreeSet<String>,
+    known_hosts: BTreeSet<String>,
     /// The hosts still to be measured, each with one of its workers. The first is being probed.
     waiting: VecDeque<(String, u64)>,
-    trial: Option<Trial>,
+    measurement: Option<Measurement>,
 }
 
-struct Trial {
-    began: f64,
+struct Measurement {
+    started_at: f64,
     /// When the probe in flight was sent.
     sent: Option<f64>,
     /// Round-trip times of the earlier probes, in seconds.
-    trips: Vec<f64>,
+    round_trips: Vec<f64>,
 }
 
 /// Returns the host of an endpoint name such as `10.0.0.2:7001/5f3a`.
@@ -41,7 +41,7 @@ fn host(name: &str) -> &str {
 impl LinkProber {
     /// Registers a worker that has joined.
     pub(super) fn add_worker(&mut self, worker: u64, name: &str) {
-        if self.known.len() < MAX_HOSTS && self.known.insert(host(name).into()) {
+        if self.known_hosts.len() < MAX_HOSTS && self.known_hosts.insert(host(name).into()) {
             self.waiting.push_back((host(name).into(), worker));
         }
     }
@@ -49,7 +49,7 @@ impl LinkProber {
     /// Stops probing a worker.
     pub(super) fn forget(&mut self, worker: u64) {
         if self.waiting.front().is_some_and(|(_, first)| *first == worker) {
-            self.trial = None;
+            self.measurement = None;
         }
         self.waiting.retain(|(_, other)| *other != worker);
     }
@@ -61,28 +61,35 @@ impl LinkProber {
 
     /// Returns the worker and the size of the probe to send at `now`, if any.
     pub(super) fn next_probe(&mut self, now: f64) -> Option<(u64, usize)> {
-        if self.trial.take_if(|trial| now - trial.began > TIMEOUT_S).is_some() {
+        if self.measurement.take_if(|measurement| now - measurement.started_at > TIMEOUT_S).is_some() {
             self.waiting.pop_front();
         }
         let (_, worker) = self.waiting.front()?;
-        let trial = self.trial.get_or_insert(Trial { began: now, sent: None, trips: Vec::new() });
-        trial.sent.is_none().then(|| {
-            trial.sent = Some(now);
-            (*worker, SIZES[trial.trips.len() / TRIES])
+        let measurement = self.measurement.get_or_insert(Measurement {
+            started_at: now,
+            sent: None,
+            round_trips: Vec::new(),
+        });
+        measurement.sent.is_none().then(|| {
+            measurement.sent = Some(now);
+            (*worker, SIZES[measurement.round_trips.len() / PROBES_PER_SIZE])
         })
     }
 
     /// Records a reply. Returns the link profile after the last probe.
     pub(super) fn on_reply(&mut self, worker: u64, now: f64) -> Option<LinkProfile> {
         self.waiting.front().filter(|(_, first)| *first == worker)?;
-        let trial = self.trial.as_mut()?;
-        trial.trips.push(now - trial.sent.take()?);
-        let (sizes @ [empty, .., last], []) = trial.trips.as_chunks::<TRIES>() else { return None };
-        let fastest = |trips: &[f64]| trips.iter().copied().fold(f64::INFINITY, f64::min);
+        let measurement = self.measurement.as_mut()?;
+        measurement.round_trips.push(now - measurement.sent.take()?);
+        let (sizes @ [empty, .., last], []) = measurement.round_trips.as_chunks::<PROBES_PER_SIZE>() else {
+            return None;
+        };
+        let fastest = |round_trips: &[f64]| round_trips.iter().copied().fold(f64::INFINITY, f64::min);
         let transfer_s = fastest(last) - fastest(empty);
         // On a high-latency link, TCP slow start delays the first bytes.
-        let has_time =
-            now - trial.began + TRIES as f64 * (fastest(empty) + 8.0 * transfer_s) < TIMEOUT_S / 2.0;
+        let has_time = now - measurement.started_at
+            + PROBES_PER_SIZE as f64 * (fastest(empty) + 8.0 * transfer_s)
+            < TIMEOUT_S / 2.0;
         if transfer_s < MIN_TRANSFER_S.max(4.0 * fastest(empty)) && has_time && sizes.len() < SIZES.len() {
             return None;
         }

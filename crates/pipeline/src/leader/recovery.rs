@@ -25,7 +25,7 @@ impl Salvage {
     pub(super) fn lanes(&self, stages: u32) -> BTreeSet<u32> {
         (0..stages)
             .map(|stage| self.lanes_of_stage(stage))
-            .reduce(|all, more| &all & &more)
+            .reduce(|common, stage_lanes| &common & &stage_lanes)
             .unwrap_or_default()
     }
 
@@ -37,11 +37,11 @@ impl Salvage {
 
     /// Returns the salvaged lanes to send to each of the `stages` stages.
     pub(super) fn by_stage(&self, stages: u32) -> Vec<SalvagedLanes> {
-        let everywhere = Vec::from_iter(self.lanes(stages));
+        let in_all_stages = Vec::from_iter(self.lanes(stages));
         (0..stages)
             .map(|stage| SalvagedLanes {
-                everywhere: everywhere.clone(),
-                here: Vec::from_iter(self.lanes_of_stage(stage)),
+                in_all_stages: in_all_stages.clone(),
+                in_this_stage: Vec::from_iter(self.lanes_of_stage(stage)),
             })
             .collect()
     }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 impl Leader {
     /// Concludes the current step once all workers have finished it.
-    pub(super) fn conclude(&mut self, now: f64) -> Result<()> {
-        let Phase::Training { verdict, settled, since, .. } = &mut self.phase else { return Ok(()) };
+    pub(super) fn conclude_step(&mut self, now: f64) -> Result<()> {
+        let Phase::Training { verdict, global_values, since, .. } = &mut self.phase else { return Ok(()) };
         match verdict.take() {
             Some(Verdict::Accept { loss_scale }) => self.commit(loss_scale, now),
             Some(Verdict::Repeat) => {
-                let (correction, started) = (settled.clone(), *since);
+                let (correction, started) = (global_values.clone(), *since);
                 self.discard(&correction);
                 self.start_step(started, &Salvage::default()); // the step's duration covers both attempts
                 Ok(())

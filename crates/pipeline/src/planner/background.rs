@@ -1,6 +1,6 @@
 //! Runs the slow planner on a background thread, so that the leader never waits for it.
 
-use super::{Budget, DEFAULT_PAUSE_MS, Planner};
+use super::{Budget, DEFAULT_PAUSE_MS, Planner, count_machines};
 use crate::background::BackgroundTask;
 use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
 use crate::ledger::{Event, Goal};
@@ -12,13 +12,13 @@ use dunlin_spot::{Interval, Layout};
 use std::collections::VecDeque;
 
 /// The minimum and maximum number of recent steps whose median is a layout's throughput. A layout that
-/// appeared slow is not tried again, so a new worker's first step must not decide.
+/// appeared slow is not tried again, so the slow first step of a new worker must not determine the result.
 const THROUGHPUT_WINDOW: (usize, usize) = (3, 64);
 /// The smallest change in the probability of meeting the deadline that is reported.
 const MIN_PROBABILITY_CHANGE: f64 = 0.1;
 
 /// A decision of the planner, with the inputs of the query.
-struct Answer {
+struct QueryResult {
     planner: Planner,
     machines: u32,
     from: Layout,
@@ -35,7 +35,7 @@ pub struct BackgroundPlanner {
     /// The start of the current interval, whose availability changes are counted in `interval`.
     since: f64,
     interval: Interval,
-    pending_decision: BackgroundTask<Answer>,
+    pending_decision: BackgroundTask<QueryResult>,
     /// The pending deadline estimate: seconds left, probability, and additional machines needed.
     pending_estimate: BackgroundTask<(f64, (f64, Option<u32>))>,
     /// The probability and additional machines that were last reported.
@@ -44,7 +44,7 @@ pub struct BackgroundPlanner {
     has_changed: bool,
     last_decision: Option<(u32, Layout, String)>,
     /// The most recently measured layout and the throughput of its recent steps, in samples per second.
-    trained: (Layout, VecDeque<f64>),
+    recent_rates: (Layout, VecDeque<f64>),
     /// Exponential moving average of the duration of a layout change.
     pause_s: f64,
     events: Vec<Event>,
@@ -70,7 +70,7 @@ impl BackgroundPlanner {
             last_estimate: None,
             has_changed: true,
             last_decision: None,
-            trained: (Layout::IDLE, VecDeque::new()),
+            recent_rates: (Layout::IDLE, VecDeque::new()),
             pause_s: DEFAULT_PAUSE_MS / 1e3,
         };
         priced.into_iter().for_each(|event| policy.record(event));
@@ -130,7 +130,7 @@ impl BackgroundPlanner {
             self.last_estimate = Some((chance, more));
             self.events.push(Event::Due { seconds, chance, more });
         }
-        let Some(Answer { planner, machines, from, had_goal, decision }) = self.pending_decision.take()
+        let Some(QueryResult { planner, machines, from, had_goal, decision }) = self.pending_decision.take()
         else {
             return;
         };
@@ -165,29 +165,29 @@ impl BackgroundPlanner {
                 let keeps_layout = current.machines() == paid;
                 (
                     if keeps_layout { current } else { self.planner.best(paid) },
-                    format!("the plan is {layout}; using the {paid} paid machines until then"),
+                    format!("the plan is {layout}; using {} until then", count_machines(paid, "paid")),
                 )
             }
             (Some((_, layout, why)), Some(_)) => (*layout, why.clone()),
             (Some((planned_for, layout, why)), None) if *planned_for == running => (*layout, why.clone()),
             _ if current.is_idle() => match self.planner.best(running) {
-                Layout::IDLE => (Layout::IDLE, self.planner.too_few(running)),
-                best => (best, format!("the fastest layout on the {running} available machines")),
+                Layout::IDLE => (Layout::IDLE, self.planner.idle_reason(running)),
+                best => (best, format!("the fastest layout on {}", count_machines(running, "available"))),
             },
             _ if current.machines() <= running => (current, "keeping the current layout".into()),
-            _ => match self.planner.shrunk(current, running) {
-                Layout::IDLE => (Layout::IDLE, self.planner.too_few(running)),
-                smaller => (smaller, format!("{running} machines remain")),
+            _ => match self.planner.shrink_layout(current, running) {
+                Layout::IDLE => (Layout::IDLE, self.planner.idle_reason(running)),
+                smaller => (smaller, format!("shrinking to {}", count_machines(running, "remaining"))),
             },
         }
     }
 
     /// Starts a background query for the layout that follows `from`.
     fn query(&mut self, cluster: &ClusterState, from: Layout) {
-        let mut rates = Vec::from(self.trained.1.clone());
+        let mut rates = Vec::from(self.recent_rates.1.clone());
         if rates.len() >= THROUGHPUT_WINDOW.0 {
             rates.sort_by(f64::total_cmp);
-            let (layout, samples_per_second) = (self.trained.0.to_string(), rates[rates.len() / 2]);
+            let (layout, samples_per_second) = (self.recent_rates.0.to_string(), rates[rates.len() / 2]);
             self.record(Event::Measured { layout, samples_per_second, pause_seconds: self.pause_s });
         }
         let goal = self.goal(cluster, from);
@@ -206,7 +206,7 @@ impl BackgroundPlanner {
         let mut planner = self.planner.clone();
         self.pending_decision.start(move || {
             let decision = planner.decide(machines, from, goal.as_ref());
-            Answer { planner, machines, from, had_goal: goal.is_some(), decision }
+            QueryResult { planner, machines, from, had_goal: goal.is_some(), decision }
         });
     }
 
@@ -262,10 +262,10 @@ impl LayoutPolicy for BackgroundPlanner {
     }
 
     fn measure(&mut self, layout: Layout, samples: f64, seconds: f64) {
-        if self.trained.0 != layout {
-            self.trained = (layout, VecDeque::new());
+        if self.recent_rates.0 != layout {
+            self.recent_rates = (layout, VecDeque::new());
         }
-        let rates = &mut self.trained.1;
+        let rates = &mut self.recent_rates.1;
         rates.truncate(THROUGHPUT_WINDOW.1 - 1);
         rates.push_front(samples / seconds.max(1e-9));
         self.has_changed |= rates.len() == THROUGHPUT_WINDOW.0 && self.planner.measured.is_empty();

@@ -20,12 +20,15 @@ const REPLACEMENT_THRESHOLD: f64 = 0.9;
 /// A source of machine prices.
 pub trait Prices: Send {
     /// Returns the price of `machine` in dollars per hour, `now` seconds after the current leader started.
+    #[doc(alias = "price")]
     fn of(&self, machine: &Machine, now: f64) -> f64;
 
     /// Starts looking for new prices. Must return quickly.
+    #[doc(alias = "refresh")]
     fn renew(&mut self) {}
 
     /// Applies any new prices, and returns a message if they are invalid. Must return quickly.
+    #[doc(alias = "poll")]
     fn news(&mut self) -> Option<String> {
         None
     }
@@ -126,10 +129,10 @@ impl Budget {
 
     fn on_join(&mut self, machine: &Machine) {
         let same_kind = self.absent.iter().enumerate().filter(|(_, (other, _))| other.stays == machine.stays);
-        let nearest = same_kind
+        let best_match = same_kind
             .max_by_key(|(_, (other, requested_at))| (requested_at.is_some(), other.zone == machine.zone));
-        if let Some((at, _)) = nearest {
-            self.absent.remove(at);
+        if let Some((index, _)) = best_match {
+            self.absent.remove(index);
         }
     }
 
@@ -185,13 +188,13 @@ impl Budget {
         let is_known = self.offered == self.running.len() + self.absent.len();
         let Some(budgeted) = self.paid_machines().filter(|_| is_known) else { return Vec::new() };
         let mut events = Vec::new();
-        let (mut present, mut spare) = (0, Vec::new());
+        let (mut retained, mut spare) = (0, Vec::new());
         self.deprioritized.clear();
         for (position, (candidate, dollars_per_hour)) in (0..).zip(self.cheapest_first(now)) {
             match candidate {
-                Candidate::Absent(at) => {
+                Candidate::Absent(index) => {
                     if let ((machine, requested_at @ None), true) =
-                        (&mut self.absent[at], position < budgeted)
+                        (&mut self.absent[index], position < budgeted)
                     {
                         *requested_at = Some(now);
                         events.push(Event::Wanted {
@@ -202,8 +205,8 @@ impl Budget {
                     }
                 }
                 // Keep this worker until its cheaper replacement has joined.
-                Candidate::Running(id) if position < budgeted || present < used => {
-                    present += 1;
+                Candidate::Running(id) if position < budgeted || retained < used => {
+                    retained += 1;
                     self.released.remove(&id);
                 }
                 Candidate::Running(id) => {
@@ -235,8 +238,8 @@ impl Budget {
             (Candidate::Running(*id), &entry.machine, !is_released, entry.is_busy)
         });
         let absent = self.absent.iter().enumerate();
-        let absent = absent.map(|(at, (machine, requested_at))| {
-            (Candidate::Absent(at), machine, requested_at.is_some(), false)
+        let absent = absent.map(|(index, (machine, requested_at))| {
+            (Candidate::Absent(index), machine, requested_at.is_some(), false)
         });
         let mut all: Vec<_> = running
             .chain(absent)

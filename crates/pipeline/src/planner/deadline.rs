@@ -12,15 +12,15 @@ use dunlin_spot::plan::{Drift, Odds, Use};
 use dunlin_spot::policy::{Aimed, Books, Decision, Notice, Sight, Walk};
 
 /// The probability at which meeting a deadline counts as likely.
-const LIKELY: f64 = 0.9;
+const LIKELY_PROBABILITY: f64 = 0.9;
 /// Below this probability, the planner stops saving money. A replay would abandon the run, but a real run
 /// should minimize its delay.
-const AT_RISK: f64 = 0.5;
+const AT_RISK_PROBABILITY: f64 = 0.5;
 /// Maximum number of additional machines that an estimate considers.
 const MAX_EXTRA_MACHINES: u32 = 32;
 /// The fraction of the remaining time that a plan may use, and the number of intervals it reserves in
 /// addition. Throughput varies, and machines take time to start.
-const MARGIN: (f64, f64) = (0.9, 3.0);
+const SAFETY_MARGIN: (f64, f64) = (0.9, 3.0);
 /// Prices within this factor count as equal.
 const PRICE_TOLERANCE: f64 = 1.1;
 
@@ -46,30 +46,35 @@ impl Planner {
                 uses.push(Use { machines, samples, money: 0.0 });
             }
         }
-        let chance_with = |more: u32| {
-            let mean = drift.mean + f64::from(more);
-            let drift = Drift { mean, lowest: drift.lowest + more, highest: drift.highest + more, ..drift };
+        let probability_with = |extra: u32| {
+            let mean = drift.mean + f64::from(extra);
+            let drift = Drift { mean, lowest: drift.lowest + extra, highest: drift.highest + extra, ..drift };
             Odds::new(drift, &uses, goal.samples, intervals)
-                .at(intervals, machines + more, goal.samples)
+                .at(intervals, machines + extra, goal.samples)
                 .chance
         };
-        let chance = chance_with(0);
-        let mut enough = (0..=MAX_EXTRA_MACHINES).filter(|more| more.count_ones() <= 1);
-        (chance, enough.find(|more| chance >= LIKELY || (*more > 0 && chance_with(*more) >= LIKELY)))
+        let chance = probability_with(0);
+        let mut candidates = (0..=MAX_EXTRA_MACHINES).filter(|extra| extra.count_ones() <= 1);
+        (
+            chance,
+            candidates.find(|extra| {
+                chance >= LIKELY_PROBABILITY || (*extra > 0 && probability_with(*extra) >= LIKELY_PROBABILITY)
+            }),
+        )
     }
 
     /// Returns the fastest of the layouts with the lowest cost per sample, using only machines that cost no
-    /// more than the initial spot price. The plan is indifferent to whether these train now or at the last
-    /// moment, but the user is not.
-    fn cheap(&self, goal: &Goal, bill: &Bill) -> Option<Layout> {
+    /// more than the initial spot price. The objective is the same whether they train now or just before the
+    /// deadline, but users prefer to finish early.
+    fn cheapest_layout(&self, goal: &Goal, bill: &Bill) -> Option<Layout> {
         let machines =
             goal.prices.iter().filter(|price| **price <= PRICE_TOLERANCE * self.dollars.spot).count() as u32;
         let mut rates = self.rates();
         rates.retain(|layout, _| layout.machines() <= machines);
         let cost = |(layout, rate): (&Layout, &f64)| bill.dollars_per_hour(layout.machines()) / rate;
         let min_cost = rates.iter().map(cost).fold(f64::INFINITY, f64::min);
-        let cheap = rates.iter().filter(|entry| cost(*entry) <= PRICE_TOLERANCE * min_cost);
-        cheap.max_by(|a, b| a.1.total_cmp(b.1)).map(|(layout, _)| *layout)
+        let cheapest_layout = rates.iter().filter(|entry| cost(*entry) <= PRICE_TOLERANCE * min_cost);
+        cheapest_layout.max_by(|a, b| a.1.total_cmp(b.1)).map(|(layout, _)| *layout)
     }
 
     /// Decides like `dunlin spot replay --objective deadline`, but keeps a safety margin, never gives up and
@@ -82,23 +87,26 @@ impl Planner {
         goal: &Goal,
     ) -> Decision {
         let interval_s = self.model_profile.interval_s;
-        let seconds = MARGIN.0 * goal.seconds - MARGIN.1 * interval_s;
+        let seconds = SAFETY_MARGIN.0 * goal.seconds - SAFETY_MARGIN.1 * interval_s;
         let objective = Objective::Deadline { samples: goal.samples, seconds };
         let mut decider = Aimed::new(forecaster, costs, interval_s, Notice::None, objective, goal.stay);
         self.intervals.iter().for_each(|interval| decider.observe(*interval));
         let bill = &Bill::new(goal.prices.iter().map(|price| (1, *price)).collect());
         let books = Books { samples: 0.0, dollars: 0.0, seconds: 0.0, useful_s: 0.0, working_s: 0.0, bill };
         let decision = decider.decide(standing, sight, &books);
-        if decider.chance().is_some_and(|chance| chance >= AT_RISK) {
-            let cheap = self.cheap(goal, bill).filter(|cheap| cheap.machines() > decision.layout.machines());
+        if decider.chance().is_some_and(|chance| chance >= AT_RISK_PROBABILITY) {
+            let cheapest_layout = self
+                .cheapest_layout(goal, bill)
+                .filter(|cheapest_layout| cheapest_layout.machines() > decision.layout.machines());
             let why = "the fastest of the layouts with the lowest cost per sample".into();
-            return cheap.map_or(decision, |layout| Decision { layout, why, forecast: Vec::new() });
+            return cheapest_layout.map_or(decision, |layout| Decision { layout, why, forecast: Vec::new() });
         }
         let rate = self.rates().get(&standing.layout).copied().unwrap_or(0.0);
-        let (layout, why) = match seconds < interval_s && rate * MARGIN.0 * goal.seconds >= goal.samples {
-            true => (standing.layout, "the run is nearly finished"),
-            false => (self.best(sight.machines), "the deadline is at risk, so using the fastest layout"),
-        };
+        let (layout, why) =
+            match seconds < interval_s && rate * SAFETY_MARGIN.0 * goal.seconds >= goal.samples {
+                true => (standing.layout, "the run is nearly finished"),
+                false => (self.best(sight.machines), "the deadline is at risk, so using the fastest layout"),
+            };
         Decision { layout, why: why.into(), forecast: Vec::new() }
     }
 }

@@ -7,8 +7,8 @@ use crate::protocol::Machine;
 
 /// Returns a profile for which one machine trains about 44 samples per second with 6 layers.
 fn model_profile(layers: usize, memory_gib: f64) -> ModelProfile {
-    let layer = |at| LayerProfile {
-        name: format!("layer {at}"),
+    let layer = |index| LayerProfile {
+        name: format!("layer {index}"),
         forward_ms: 10.0,
         backward_ms: 20.0,
         activation_mib: 4.0,
@@ -84,7 +84,7 @@ impl Cloud {
     }
 
     /// Trains until time `seconds` or until the run finishes.
-    fn until(&mut self, seconds: f64) {
+    fn run_until(&mut self, seconds: f64) {
         while self.cluster.now < seconds && self.cluster.samples > 0.0 {
             let Cloud { policy, cluster, .. } = self;
             cluster.layout = policy.choose(cluster).0;
@@ -121,10 +121,10 @@ impl Cloud {
         let ClusterState { there, layout, samples, now } = &mut self.cluster;
         assert!(layout.machines() as usize <= there.len(), "{layout} on {there:?}");
         let mut by_priority: Vec<_> = there.iter_mut().collect();
-        by_priority.sort_by_key(|(id, one)| (self.policy.shuns(**id), !one.is_busy));
-        for (index, (_, one)) in (0..).zip(by_priority) {
-            one.is_busy = index < layout.machines();
-            self.dollars += FixedPrices.of(&one.machine, *now) * STEP_S / HOUR;
+        by_priority.sort_by_key(|(id, worker)| (self.policy.shuns(**id), !worker.is_busy));
+        for (index, (_, worker)) in (0..).zip(by_priority) {
+            worker.is_busy = index < layout.machines();
+            self.dollars += FixedPrices.of(&worker.machine, *now) * STEP_S / HOUR;
         }
         if let Some(rate) = self.rates.get(layout) {
             self.policy.measure(*layout, rate * STEP_S, STEP_S);
@@ -155,12 +155,12 @@ impl Cloud {
 fn failure_shrinks_the_layout_immediately_and_decisions_replay() {
     let mut cloud = Cloud::new(100.0, None);
     cloud.add(4, false);
-    cloud.until(240.0);
+    cloud.run_until(240.0);
     cloud.cluster.there.remove(&2);
     assert!((1..=3).contains(&cloud.policy.choose(&cloud.cluster).0.machines()));
-    cloud.until(360.0);
+    cloud.run_until(360.0);
     cloud.add(2, false);
-    cloud.until(600.0);
+    cloud.run_until(600.0);
     assert!(cloud.cluster.layout.machines() >= 4, "new machines should be used: {}", cloud.cluster.layout);
     assert_eq!(cloud.count(|event| matches!(event, Event::Seen { .. })), 9);
     cloud.check_replay();
@@ -172,7 +172,7 @@ fn expensive_machines_are_released_when_time_allows() {
         let mut cloud = Cloud::new(1.5, on_demand);
         cloud.add(4, true);
         cloud.add(4, false);
-        cloud.until(HOUR);
+        cloud.run_until(HOUR);
         assert!(cloud.cluster.samples <= 0.0, "late: {:?}", cloud.cluster);
         cloud
     });
@@ -184,18 +184,19 @@ fn expensive_machines_are_released_when_time_allows() {
 fn stale_plan_does_not_release_a_new_worker() {
     let mut cloud = Cloud::new(10.0, Some(0));
     cloud.add(1, false);
-    cloud.until(200.0);
+    cloud.run_until(200.0);
     cloud.add(1, false);
-    cloud.until(250.0);
+    cloud.run_until(250.0);
     assert_eq!(cloud.cluster.layout.machines(), 2);
 }
 
 #[test]
 fn new_leader_can_request_released_but_not_preempted_machines() {
-    let came = |worker: u64| Event::Came { worker, host: worker.to_string(), zone: None, stays: false };
-    let gone = |worker| Event::Gone { worker, handed_over: false, why: String::new() };
+    let joined = |worker: u64| Event::Came { worker, host: worker.to_string(), zone: None, stays: false };
+    let left = |worker| Event::Gone { worker, handed_over: false, why: String::new() };
     let released = Event::Released { worker: 1, host: "1".into(), whole_host: true, dollars_per_hour: 1.0 };
-    let lines = [came(1), came(2), came(3), released, gone(1), gone(2)].map(|event| Line { at: 0.0, event });
+    let lines =
+        [joined(1), joined(2), joined(3), released, left(1), left(2)].map(|event| Line { at: 0.0, event });
     let budget = Budget::new(Box::new(FixedPrices), 0, "home".into()).resume(&lines);
     assert_eq!(budget.absent().map(|machine| &*machine.host).collect::<Vec<_>>(), ["1", "3"]);
 }
@@ -210,7 +211,7 @@ fn machines_are_kept_while_too_few_for_any_layout() {
         Some(Budget::new(Box::new(FixedPrices), 0, "home".into())),
     );
     cloud.add(1, false);
-    cloud.until(600.0);
+    cloud.run_until(600.0);
     assert_eq!((cloud.cluster.there.len(), cloud.cluster.layout), (1, Layout::IDLE));
 }
 
@@ -218,7 +219,7 @@ fn machines_are_kept_while_too_few_for_any_layout() {
 fn cheap_work_is_not_postponed() {
     let mut cloud = Cloud::new(0.2, Some(4));
     cloud.add(2, false);
-    cloud.until(0.11 * HOUR);
+    cloud.run_until(0.11 * HOUR);
     assert!(cloud.cluster.samples <= 0.0, "{:?}", cloud.cluster);
 }
 
@@ -227,11 +228,11 @@ fn on_demand_machines_are_requested_when_spot_is_unavailable() {
     let mut cloud = Cloud::new(2.0, Some(6));
     let is_on_demand = |event: &Event| matches!(event, Event::Wanted { stays: true, .. });
     cloud.add(4, false);
-    cloud.until(600.0);
+    cloud.run_until(600.0);
     assert_eq!(cloud.count(is_on_demand), 0);
     cloud.has_spot = false;
     cloud.cluster.there.clear();
-    cloud.until(HOUR);
+    cloud.run_until(HOUR);
     assert!(cloud.cluster.samples <= 0.0, "late: {:?}", cloud.cluster);
     assert!((2..=8).contains(&cloud.count(is_on_demand)), "{}", cloud.count(is_on_demand));
 }
@@ -240,9 +241,9 @@ fn on_demand_machines_are_requested_when_spot_is_unavailable() {
 fn infeasible_deadline_is_reported_early_and_training_continues() {
     let mut cloud = Cloud::new(5.0, Some(2));
     cloud.add(2, false);
-    cloud.until(60.0);
+    cloud.run_until(60.0);
     assert_eq!(cloud.count(|event| matches!(event, Event::Due { chance: ..0.5, more: Some(1..), .. })), 1);
-    cloud.until(1.5 * HOUR);
+    cloud.run_until(1.5 * HOUR);
     assert!(cloud.cluster.samples <= 0.0, "{:?}", cloud.cluster);
 }
 
@@ -252,13 +253,13 @@ fn deadline_estimate_counts_the_missing_machines() {
     (0..900).for_each(|_| planner.observe(&Event::Seen { before: 4, added: 0, removed: 0 }));
     let rates = planner.rates();
     let [four, eight] = [4, 8].map(|machines| HOUR * rates[&planner.best(machines)]);
-    let mut due = |samples| {
+    let mut estimate = |samples| {
         planner.deadline_probability(4, &Goal { samples, seconds: HOUR, stay: 0, prices: Vec::new() })
     };
-    assert_eq!(due(0.7 * four).1, Some(0));
-    let (chance, more) = due(0.5 * (four + eight));
+    assert_eq!(estimate(0.7 * four).1, Some(0));
+    let (chance, more) = estimate(0.5 * (four + eight));
     assert!(chance < 0.5 && more.is_some_and(|more| (1..=8).contains(&more)), "{chance} {more:?}");
-    assert_eq!(due(1e3 * eight), (0.0, None));
+    assert_eq!(estimate(1e3 * eight), (0.0, None));
 }
 
 #[test]
@@ -279,17 +280,17 @@ fn slow_link_favors_stages_over_replicas() {
 fn slower_link_and_new_machines_are_replanned_in_the_background() {
     let mut cloud = Cloud::new(100.0, None);
     cloud.add(2, false);
-    cloud.until(10.0);
+    cloud.run_until(10.0);
     cloud.policy.wired(1, LinkProfile { latency_seconds: 1e-3, bytes_per_second: 1.25e7 });
     assert_eq!(
         cloud.policy.choose(&cloud.cluster).0,
         Layout::new(2, 1),
         "training continues during replanning"
     );
-    cloud.until(100.0);
+    cloud.run_until(100.0);
     assert_eq!(cloud.cluster.layout, Layout::new(1, 2));
     cloud.add(10, false);
-    cloud.until(600.0);
+    cloud.run_until(600.0);
     cloud.check_replay();
 }
 

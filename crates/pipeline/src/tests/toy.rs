@@ -16,7 +16,7 @@ pub(super) struct Toy {
     /// Inputs of all layers of a stage, by lane.
     passes: BTreeMap<u32, Vec<Vec<f32>>>,
     /// Number of backward passes run.
-    pub(super) done: usize,
+    pub(super) backward_passes: usize,
     /// Whether odd steps are repeated with a correction, which scales the gradient.
     pub(super) repeats: bool,
     correction: Option<f32>,
@@ -35,7 +35,7 @@ impl Toy {
         Toy {
             layers: (0..LAYERS).map(layer).collect(),
             passes: BTreeMap::new(),
-            done: 0,
+            backward_passes: 0,
             repeats: false,
             correction: None,
             report: [0; 2],
@@ -60,9 +60,10 @@ impl LayeredModel for Toy {
         input: Option<Arc<Buffer>>,
         _: bool,
     ) -> Result<ForwardOutput> {
-        let start = |sample: u32, i: usize| 0.3 + ((sample * 7 + i as u32 * 3) % 11) as f32 * 0.1;
-        let begin = || pass.samples.iter().flat_map(|sample| (0..WIDTH).map(|i| start(*sample, i))).collect();
-        let mut values: Vec<f32> = input.map_or_else(begin, |input| floats(&input));
+        let feature = |sample: u32, i: usize| 0.3 + ((sample * 7 + i as u32 * 3) % 11) as f32 * 0.1;
+        let read_samples =
+            || pass.samples.iter().flat_map(|sample| (0..WIDTH).map(|i| feature(*sample, i))).collect();
+        let mut values: Vec<f32> = input.map_or_else(read_samples, |input| floats(&input));
         let mut inputs = Vec::new();
         for layer in layers.clone() {
             let weights = &self.layers[layer as usize];
@@ -87,12 +88,14 @@ impl LayeredModel for Toy {
         accumulator: &mut Gradient,
     ) -> Result<Option<Buffer>> {
         let mut inputs = self.passes.remove(&pass.lane).unwrap();
-        self.done += 1;
+        self.backward_passes += 1;
         self.report = [pass.step as u8, pass.lane as u8];
         let output = inputs.pop().unwrap();
         let scale = self.correction.unwrap_or(2.0) * pass.share as f32 / pass.samples.len() as f32;
-        let mut values: Vec<f32> = gradient
-            .map_or_else(|| output.iter().map(|value| scale * (value - 1.0)).collect(), |one| floats(&one));
+        let mut values: Vec<f32> = gradient.map_or_else(
+            || output.iter().map(|value| scale * (value - 1.0)).collect(),
+            |buffer| floats(&buffer),
+        );
         let mut gradients = Vec::new();
         for (layer, input) in layers.clone().zip(inputs).rev() {
             let mut layer_gradient = [0.0; WIDTH];
@@ -112,8 +115,14 @@ impl LayeredModel for Toy {
         Ok(Buffer::from(&[1.0 / norm.max(1.0)][..]))
     }
 
-    fn apply(&mut self, step: u64, layers: Range<u32>, gradient: &[f32], settled: &Buffer) -> Result<()> {
-        let scale = if self.diverges_at == Some(step) { 9.0 } else { floats(settled)[0] };
+    fn apply(
+        &mut self,
+        step: u64,
+        layers: Range<u32>,
+        gradient: &[f32],
+        global_values: &Buffer,
+    ) -> Result<()> {
+        let scale = if self.diverges_at == Some(step) { 9.0 } else { floats(global_values)[0] };
         for (layer, layer_gradient) in layers.zip(gradient.chunks_exact(WIDTH)) {
             let (weights, momenta) = self.layers[layer as usize].split_at_mut(WIDTH);
             for ((weight, momentum), grad) in weights.iter_mut().zip(momenta).zip(layer_gradient) {

@@ -44,8 +44,8 @@ pub(super) fn review(
     let mut lanes = Vec::new();
     for (worker, body) in reports {
         let mismatch = match postcard::from_bytes::<Report>(body.bytes()) {
-            Ok((checksum, own)) => {
-                lanes.extend(own);
+            Ok((checksum, lane_reports)) => {
+                lanes.extend(lane_reports);
                 if checksum.is_empty() { None } else { model.compare_checksum(checksum)? }
             }
             Err(error) => Some(format!("its step report is malformed: {error}")),

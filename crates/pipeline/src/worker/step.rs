@@ -21,7 +21,7 @@ pub(super) struct StepState {
     forward_count: usize,
     /// Number of lanes whose backward pass has run.
     backward_count: usize,
-    /// See [`SalvagedLanes::here`].
+    /// See [`SalvagedLanes::in_this_stage`].
     already_accumulated: Vec<u32>,
     pub(super) inputs: BTreeMap<u32, Arc<Buffer>>,
     pub(super) output_gradients: BTreeMap<u32, Arc<Buffer>>,
@@ -39,9 +39,9 @@ impl Worker {
         &mut self,
         model: &mut dyn LayeredModel,
         (step, salvaged): (u64, SalvagedLanes),
-        settled: &Arc<Buffer>,
+        global_values: &Arc<Buffer>,
     ) -> Result<()> {
-        self.advance_to(model, step, settled)?;
+        self.advance_to(model, step, global_values)?;
         let (Some(role), Some(passes)) = (&self.role, &self.passes) else { return Ok(()) };
         if !role.layers.clone().all(|layer| self.layers.contains(&layer)) {
             let text = format!(
@@ -60,13 +60,17 @@ impl Worker {
         self.accumulator.is_corrected = !correction.is_empty();
         model.begin_step(&correction)?;
         let remaining: Vec<u32> = (0..passes.spec.lanes_of(step))
-            .filter(|lane| salvaged.everywhere.binary_search(lane).is_err())
+            .filter(|lane| salvaged.in_all_stages.binary_search(lane).is_err())
             .collect();
         let assigned =
             role.pipeline.map(|pipeline| part(remaining.len(), pipeline as usize, role.pipelines as usize));
         let lanes = remaining[assigned.unwrap_or_default()].to_vec();
-        self.active =
-            Some(StepState { step, lanes, already_accumulated: salvaged.here, ..StepState::default() });
+        self.active = Some(StepState {
+            step,
+            lanes,
+            already_accumulated: salvaged.in_this_stage,
+            ..StepState::default()
+        });
         self.scatter_if_finished(model)?;
         self.handle_deferred(model)
     }
@@ -235,7 +239,7 @@ impl Worker {
         let (verdict, body) = reviewed.transpose()?.unzip();
         let (losses, digest) = (self.accumulator.losses.clone(), self.accumulator.digest);
         let head = PipelineMessage::StepDone { view: self.view, step: active.step, losses, digest, verdict };
-        self.next = Some(gradient);
+        self.pending_gradient = Some(gradient);
         self.send_to_leader(head, Arc::new(body.unwrap_or_default()));
         Ok(())
     }
