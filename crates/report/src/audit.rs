@@ -1,4 +1,4 @@
-//! The audit of a spot run: its correctness proof, machine usage and cost.
+//! The audit of a spot run: exactly-once verification, machine usage and cost.
 
 use crate::format::{plural, row};
 use crate::ledger::{RunLedger, facts};
@@ -40,12 +40,16 @@ pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
     }
     // The built-in models do not record when each machine was training.
     if audit.plan.is_some() {
-        seconds(&mut text, audit.seconds());
+        append_machine_time(&mut text, audit.seconds());
     }
     if let Some(bill) = &costs.bill {
-        let (spot, on_demand) = (money(bill.spot), money(bill.on_demand));
-        let _ = writeln!(text, "\n$ {} for machines: {spot} spot, {on_demand} on demand", money(bill.sum())); // cannot fail
-        alternatives(&mut text, ledger, costs);
+        let (spot, on_demand) = (format_dollars(bill.spot), format_dollars(bill.on_demand));
+        let _ = writeln!(
+            text,
+            "\n$ {} for machines: {spot} spot, {on_demand} on demand",
+            format_dollars(bill.sum())
+        ); // cannot fail
+        append_baselines(&mut text, ledger, costs);
     }
     let notes = ledger.notes();
     if !notes.is_empty() || !costs.notes.is_empty() {
@@ -58,7 +62,7 @@ pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
 }
 
 /// Appends the machine time by activity, as totals and percentages.
-fn seconds(text: &mut String, seconds: Seconds) {
+fn append_machine_time(text: &mut String, seconds: Seconds) {
     let sum = seconds.sum();
     if sum <= 0.0 {
         return;
@@ -70,15 +74,15 @@ fn seconds(text: &mut String, seconds: Seconds) {
         "\n{name:<17} {:>10} {:>10} {:>10} {:>10} {:>10}",
         "useful", "repeated", "migrating", "waiting", "all"
     );
-    let each = seconds.each().into_iter().chain([sum]);
-    let (amounts, shares): (String, String) = each
+    let values = seconds.values().into_iter().chain([sum]);
+    let (amounts, shares): (String, String) = values
         .map(|part| (format!(" {:>10.2}", part / unit), format!(" {:>9.1}%", 100.0 * part / sum)))
         .unzip();
     let _ = writeln!(text, "{:<17}{amounts}\n{:<17}{shares}", "", "");
 }
 
 /// Appends a comparison of this run with what other policies would have trained in the same time.
-fn alternatives(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis) {
+fn append_baselines(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis) {
     let (Some(bill), false) = (&costs.bill, costs.instead.is_empty()) else { return };
     let elapsed = ledger.audit.running_seconds(f64::INFINITY);
     let _ = writeln!(
@@ -87,17 +91,17 @@ fn alternatives(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis) {
         "in the same time", "samples", "samples/s", "$", "$/million"
     );
     let mut line = |name: &str, samples: f64, dollars: f64| {
-        let per_million = if samples > 0.0 { money(1e6 * dollars / samples) } else { "-".into() };
+        let per_million = if samples > 0.0 { format_dollars(1e6 * dollars / samples) } else { "-".into() };
         let speed = if elapsed > 0.0 { samples / elapsed } else { 0.0 };
         let _ = writeln!(
             text,
             "{name:<32} {samples:>12.0} {speed:>10.1} {:>10} {per_million:>10}",
-            money(dollars)
+            format_dollars(dollars)
         );
     };
     line("this run", ledger.audit.samples() as f64, bill.sum());
-    for other in &costs.instead {
-        line(&format!("{} ({})", other.about, other.policy), other.samples, other.dollars);
+    for baseline in &costs.instead {
+        line(&format!("{} ({})", baseline.about, baseline.policy), baseline.samples, baseline.dollars);
     }
     let _ = writeln!(
         text,
@@ -107,7 +111,7 @@ fn alternatives(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis) {
 }
 
 /// Formats dollars with two decimals, or four for amounts below one dollar.
-fn money(dollars: f64) -> String {
+fn format_dollars(dollars: f64) -> String {
     if dollars != 0.0 && dollars < 1.0 { format!("{dollars:.4}") } else { format!("{dollars:.2}") }
 }
 

@@ -67,10 +67,10 @@ impl Target {
     /// Returns the seconds and epochs at the first evaluation that reaches the target.
     fn reached(&self, run_state: &RunState) -> Option<(f64, usize)> {
         let value = self.value?;
-        let reaches = |actual: f64| if self.at_most { actual <= value } else { actual >= value };
+        let reaches_target = |actual: f64| if self.at_most { actual <= value } else { actual >= value };
         let mut evaluations = run_state.evaluations.iter();
         let first = evaluations
-            .find(|evaluation| evaluation.metrics.get(&self.metric).is_some_and(|v| reaches(*v)))?;
+            .find(|evaluation| evaluation.metrics.get(&self.metric).is_some_and(|v| reaches_target(*v)))?;
         Some((first.seconds, first.epochs))
     }
 }
@@ -101,13 +101,23 @@ impl Comparison {
     }
 
     /// Returns the column headers.
-    fn head(&self) -> Vec<String> {
-        let to = if self.time_unit == "seconds" { "s to target" } else { "virtual s to target" };
+    fn headers(&self) -> Vec<String> {
+        let time_to_target = if self.time_unit == "seconds" { "s to target" } else { "virtual s to target" };
         let seconds = if self.time_unit == "seconds" { "seconds" } else { "virtual s" };
         let final_metric = self.target.metric.as_str();
-        ["strategy", to, final_metric, "epochs", seconds, "blocked s", "sent, MB", "staleness", "ended by"]
-            .map(String::from)
-            .to_vec()
+        [
+            "strategy",
+            time_to_target,
+            final_metric,
+            "epochs",
+            seconds,
+            "blocked s",
+            "sent, MB",
+            "staleness",
+            "ended by",
+        ]
+        .map(String::from)
+        .to_vec()
     }
 
     /// Returns the table rows. A failed strategy has its error in the last column.
@@ -152,10 +162,12 @@ impl Comparison {
 
     /// Returns the comparison as a text table.
     pub fn to_text(&self) -> String {
-        let (head, cells) = (self.head(), self.cells());
-        let last = head.len() - 1;
-        let widths: Vec<usize> = (0..head.len())
-            .map(|index| cells.iter().chain([&head]).map(|row| row[index].chars().count()).max().unwrap_or(0))
+        let (headers, cells) = (self.headers(), self.cells());
+        let last = headers.len() - 1;
+        let widths: Vec<usize> = (0..headers.len())
+            .map(|index| {
+                cells.iter().chain([&headers]).map(|row| row[index].chars().count()).max().unwrap_or(0)
+            })
             .collect();
         let line = |row: &Vec<String>| {
             let cell = |(index, cell): (usize, &String)| match index {
@@ -165,7 +177,7 @@ impl Comparison {
             };
             row.iter().enumerate().map(cell).collect::<Vec<_>>().join("  ") + "\n"
         };
-        let lines: String = [&head].into_iter().chain(&cells).map(line).collect();
+        let lines: String = [&headers].into_iter().chain(&cells).map(line).collect();
         format!("{}\n{}\n\n{lines}", self.title, self.describe())
     }
 
@@ -202,9 +214,10 @@ mod tests {
 
     #[test]
     fn diverged_strategy_shows_its_error() {
-        let reaches = Outcome { metrics: [("test_rmse".to_string(), 0.9)].into(), ..Outcome::default() };
-        let bad = Err(Error::Diverged("lower rate".into()));
-        let rows = [("bsp", bad), ("asp", Ok(reaches))].map(|(strategy, outcome)| Row {
+        let reaches_target =
+            Outcome { metrics: [("test_rmse".to_string(), 0.9)].into(), ..Outcome::default() };
+        let diverged = Err(Error::Diverged("lower rate".into()));
+        let rows = [("bsp", diverged), ("asp", Ok(reaches_target))].map(|(strategy, outcome)| Row {
             strategy: strategy.into(),
             outcome,
             run_state: RunState::default(),

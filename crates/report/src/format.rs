@@ -18,14 +18,21 @@ pub fn epoch_structure(run: &Run, clocks_per_epoch: usize) -> String {
 
 /// Describes a lane migration, such as "worker 3 is 2.0 x slower and keeps 2 of 16 lanes". Lanes can differ
 /// in size, so a fast worker may also end up with fewer.
-pub fn lane_migration(worker: usize, slower: f64, had: usize, lanes: usize, cuts: &[usize]) -> String {
-    let has = cuts.windows(2).nth(worker).map_or(0, |cuts| cuts[1].saturating_sub(cuts[0]));
-    let change = match (slower >= 1.05, has < had) {
-        (true, true) => format!("is {slower:.1} x slower and keeps"),
+pub fn lane_migration(
+    worker: usize,
+    slowdown: f64,
+    previous_lanes: usize,
+    lanes: usize,
+    boundaries: &[usize],
+) -> String {
+    let current_lanes =
+        boundaries.windows(2).nth(worker).map_or(0, |boundaries| boundaries[1].saturating_sub(boundaries[0]));
+    let change = match (slowdown >= 1.05, current_lanes < previous_lanes) {
+        (true, true) => format!("is {slowdown:.1} x slower and keeps"),
         (false, false) => "is among the fastest and now has".to_string(),
         _ => "now has".to_string(),
     };
-    format!("worker {worker} {change} {has} of {lanes} lanes (had {had})")
+    format!("worker {worker} {change} {current_lanes} of {lanes} lanes (had {previous_lanes})")
 }
 
 /// Formats a number with the SI prefix k, M or G.

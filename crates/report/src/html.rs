@@ -21,10 +21,10 @@ pub(crate) struct Curve {
 impl Curve {
     /// Returns about [`MAX_POINTS`] evenly spaced points at most, always including the last.
     fn downsampled(&self) -> Vec<(f64, f64, f64)> {
-        let every = self.points.len().div_ceil(MAX_POINTS).max(1);
+        let stride = self.points.len().div_ceil(MAX_POINTS).max(1);
         let last = self.points.len().saturating_sub(1);
         let sampled =
-            self.points.iter().enumerate().filter(|(index, _)| index % every == 0 || *index == last);
+            self.points.iter().enumerate().filter(|(index, _)| index % stride == 0 || *index == last);
         sampled.map(|(_, point)| *point).collect()
     }
 }
@@ -46,8 +46,8 @@ impl Page {
         Page { title: title.into(), time_unit, coordinate_labels: ("s", "epoch"), body, charts: Vec::new() }
     }
 
-    /// Creates an empty report with custom axes. `time_unit` labels the time axis, and `coordinate_labels` holds the
-    /// unit of a point's first coordinate and the name of its second.
+    /// Creates an empty report with custom axes. `time_unit` labels the time axis, and `coordinate_labels`
+    /// holds the unit of a point's first coordinate and the name of its second.
     pub(crate) fn with_axes(
         title: &str,
         time_unit: &'static str,
@@ -132,12 +132,12 @@ impl Page {
         );
     }
 
-    /// Adds a table whose first column contains row headers. An empty `head` omits the header row.
-    pub(crate) fn table(&mut self, head: &[&str], rows: &[Vec<String>]) {
+    /// Adds a table whose first column contains row headers. An empty `headers` omits the header row.
+    pub(crate) fn table(&mut self, headers: &[&str], rows: &[Vec<String>]) {
         self.body.push_str("<div class=\"wide\"><table>");
-        if !head.is_empty() {
+        if !headers.is_empty() {
             self.body.push_str("<thead><tr>");
-            for name in head {
+            for name in headers {
                 let _ = write!(self.body, "<th scope=\"col\">{}</th>", escape(name));
             }
             self.body.push_str("</tr></thead>");
@@ -218,14 +218,21 @@ mod tests {
 
     #[test]
     fn all_input_is_escaped() {
-        let evil = "</script><script>alert(1)</script>\"'&";
-        let mut page = Page::new(evil, "seconds");
-        page.text("note", evil);
-        page.heading(evil);
-        page.chart(evil, &[Curve { name: evil.into(), points: vec![(0.0, 0.0, 1.0), (1.0, 1.0, f64::NAN)] }]);
-        page.figure(evil, &["compute"], &svg::stacked(&[(evil.into(), vec![1.0])], &["compute"], "seconds"));
-        page.table(&[evil], &[vec![evil.into()]]);
-        page.fold(Some(evil));
+        let malicious = "</script><script>alert(1)</script>\"'&";
+        let mut page = Page::new(malicious, "seconds");
+        page.text("note", malicious);
+        page.heading(malicious);
+        page.chart(
+            malicious,
+            &[Curve { name: malicious.into(), points: vec![(0.0, 0.0, 1.0), (1.0, 1.0, f64::NAN)] }],
+        );
+        page.figure(
+            malicious,
+            &["compute"],
+            &svg::stacked(&[(malicious.into(), vec![1.0])], &["compute"], "seconds"),
+        );
+        page.table(&[malicious], &[vec![malicious.into()]]);
+        page.fold(Some(malicious));
         page.fold(None);
         let page = page.finish();
         assert!(!page.contains("<script>alert"), "{page}");

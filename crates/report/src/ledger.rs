@@ -160,13 +160,13 @@ fn events(ledger: &RunLedger) -> Vec<(String, String)> {
     let mut events: Vec<_> =
         ledger.lines.iter().filter_map(|line| Some((line, describe_event(ledger, &line.event)?))).collect();
     // The planner confirms an unchanged layout every minute, so collapse the repetitions.
-    let stays = |line: &Line| matches!(&line.event, Event::Decided { from, to, .. } if from == to);
-    events.dedup_by(|later, earlier| stays(later.0) && stays(earlier.0));
-    events.into_iter().map(|(line, text)| (clock(line.at - ledger.audit.began), text)).collect()
+    let keeps_layout = |line: &Line| matches!(&line.event, Event::Decided { from, to, .. } if from == to);
+    events.dedup_by(|later, earlier| keeps_layout(later.0) && keeps_layout(earlier.0));
+    events.into_iter().map(|(line, text)| (format_elapsed(line.at - ledger.audit.began), text)).collect()
 }
 
 /// Formats seconds as H:MM:SS.
-fn clock(seconds: f64) -> String {
+fn format_elapsed(seconds: f64) -> String {
     let seconds = seconds.max(0.0) as u64;
     format!("{}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
@@ -200,9 +200,14 @@ pub(crate) fn section(page: &mut Page, ledger: &RunLedger) {
     let seconds = ledger.audit.seconds();
     if seconds.sum() > 0.0 {
         let mut shares = String::from("Share of machine time:");
-        for (on, part) in Use::ALL.into_iter().zip(seconds.each()) {
-            let comma = if on == Use::Useful { "" } else { "," };
-            let _ = write!(shares, "{comma} {:.1} % {}", 100.0 * part / seconds.sum(), activity_name(on)); // cannot fail
+        for (activity, activity_seconds) in Use::ALL.into_iter().zip(seconds.each()) {
+            let comma = if activity == Use::Useful { "" } else { "," };
+            let _ = write!(
+                shares,
+                "{comma} {:.1} % {}",
+                100.0 * activity_seconds / seconds.sum(),
+                activity_name(activity)
+            ); // cannot fail
         }
         page.text("soft", &shares);
         let title = "Machines over time (▼ preemption notice, ✕ left or failed)";

@@ -94,7 +94,7 @@ fn state_to_json(run_state: &RunState) -> Value {
     let checkpoints = run_state
         .checkpoints
         .iter()
-        .map(|saved| json!({"epochs": saved.epochs, "folder": saved.folder, "seconds": saved.seconds}));
+        .map(|saved| json!({"epochs": saved.epochs, "folder": saved.directory, "seconds": saved.seconds}));
     let evaluations = run_state.evaluations.iter().map(|evaluation| {
         json!({"epochs": evaluation.epochs, "seconds": evaluation.seconds, "metrics": evaluation.metrics})
     });

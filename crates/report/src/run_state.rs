@@ -49,7 +49,7 @@ pub(crate) struct Evaluation {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CheckpointInfo {
     pub(crate) epochs: usize,
-    pub(crate) folder: String,
+    pub(crate) directory: String,
     pub(crate) seconds: f64,
 }
 
@@ -111,7 +111,7 @@ impl RunState {
             match parse(&line) {
                 Some(event) => {
                     events += 1;
-                    run_state.take(event);
+                    run_state.apply(event);
                 }
                 None if line.last() != Some(&b'\n') => run_state.torn = true,
                 None if line.iter().all(u8::is_ascii_whitespace) => {}
@@ -127,7 +127,8 @@ impl RunState {
         Ok(run_state)
     }
 
-    fn take(&mut self, event: Event) {
+    /// Updates the state with the next event.
+    fn apply(&mut self, event: Event) {
         match event {
             Event::Started {
                 run,
@@ -161,7 +162,7 @@ impl RunState {
             }
             Event::Checkpoint { epochs, folder, seconds, .. } => {
                 self.log.push(format!("epoch {epochs}: checkpoint {folder} in {seconds:.3} s"));
-                self.checkpoints.push(CheckpointInfo { epochs, folder, seconds });
+                self.checkpoints.push(CheckpointInfo { epochs, directory: folder, seconds });
             }
             Event::Rehosted { epochs, worker, slower, had, lanes, cuts, seconds } => {
                 let description = lane_migration(worker, slower, had, lanes, &cuts);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// The width and height of a chart. `FRAME` holds the left, right, top and bottom of its plot area.
+/// The width and height of a chart. `PLOT_AREA` holds the left, right, top and bottom of its plot area.
 const SIZE: (f64, f64) = (640.0, 300.0);
-const FRAME: (f64, f64, f64, f64) = (66.0, 626.0, 14.0, 258.0);
+const PLOT_AREA: (f64, f64, f64, f64) = (66.0, 626.0, 14.0, 258.0);
 
 /// A mapping from data values to coordinates on one axis.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -40,17 +40,17 @@ impl Scale {
 
     /// Returns the coordinate of `value`.
     pub(crate) fn at(&self, value: f64) -> f64 {
-        let part = match self.log {
+        let fraction = match self.log {
             true => (value / self.low).ln() / (self.high / self.low).ln(),
             false => (value - self.low) / (self.high - self.low),
         };
-        self.from + part * (self.to - self.from)
+        self.from + fraction * (self.to - self.from)
     }
 
     /// Returns round values for tick marks.
     pub(crate) fn ticks(&self) -> Vec<f64> {
         if self.log && self.high / self.low >= 10.0 {
-            return self.powers();
+            return self.log_ticks();
         }
         let step = round_step((self.high - self.low) / 5.0);
         let first = (self.low / step).ceil();
@@ -60,15 +60,15 @@ impl Scale {
             .collect()
     }
 
-    fn powers(&self) -> Vec<f64> {
+    fn log_ticks(&self) -> Vec<f64> {
         let (first, last) = (self.low.log10().floor() as i32, self.high.log10().ceil() as i32);
         let decades = last - first;
         let marks: &[f64] = if decades <= 2 { &[1.0, 2.0, 5.0] } else { &[1.0] };
-        let every = (decades / 6 + 1) as usize;
-        let powers = (first..=last)
-            .step_by(every)
+        let stride = (decades / 6 + 1) as usize;
+        let log_ticks = (first..=last)
+            .step_by(stride)
             .flat_map(|power| marks.iter().map(move |mark| mark * 10f64.powi(power)));
-        powers.filter(|tick| (self.low..=self.high).contains(tick)).collect()
+        log_ticks.filter(|tick| (self.low..=self.high).contains(tick)).collect()
     }
 
     /// Encodes the scale as "low high from to log" for the report's script.
@@ -91,7 +91,7 @@ pub(crate) fn labels(ticks: &[f64]) -> Vec<String> {
     if largest < 1e-3 || largest / smallest >= 1e3 {
         return ticks.iter().map(|tick| standalone_label(*tick)).collect();
     }
-    let (unit, letter) = match largest {
+    let (unit, suffix) = match largest {
         m if m >= 1e9 => (1e9, "G"),
         m if m >= 1e6 => (1e6, "M"),
         m if m >= 1e4 => (1e3, "k"),
@@ -100,7 +100,7 @@ pub(crate) fn labels(ticks: &[f64]) -> Vec<String> {
     let gap = ticks.windows(2).map(|pair| (pair[1] - pair[0]).abs() / unit).fold(f64::INFINITY, f64::min);
     let gap = if gap.is_finite() { gap } else { largest / unit / 10.0 };
     let decimals = (-(gap.log10() + 1e-9).floor()).clamp(0.0, 6.0) as usize;
-    ticks.iter().map(|tick| format!("{:.decimals$}{letter}", tick / unit)).collect()
+    ticks.iter().map(|tick| format!("{:.decimals$}{suffix}", tick / unit)).collect()
 }
 
 /// Formats a single tick with three digits, in scientific notation if it is very large or small.
@@ -127,7 +127,7 @@ pub(crate) struct Line {
 
 /// Draws a line chart. The script selects it by the CSS class `kind` and finds its data at index `chart`.
 pub(crate) fn lines(lines: &[Line], x_name: &str, log: bool, kind: &str, chart: usize) -> String {
-    let (left, right, top, bottom) = FRAME;
+    let (left, right, top, bottom) = PLOT_AREA;
     let points = || lines.iter().flat_map(|line| &line.points).filter(|point| point.1.is_finite());
     let x = Scale::covering(points().map(|point| point.0).chain([0.0]), left, right, false);
     let y = Scale::covering(points().map(|point| point.1), bottom - 6.0, top + 6.0, log);
@@ -154,18 +154,8 @@ pub(crate) fn lines(lines: &[Line], x_name: &str, log: bool, kind: &str, chart: 
 }
 
 fn axes(svg: &mut String, x: &Scale, y: &Scale, x_name: &str) {
-    let (left, right, top, bottom) = FRAME;
-    let ticks = y.ticks();
-    for (tick, label) in ticks.iter().zip(labels(&ticks)) {
-        let at = y.at(*tick);
-        // Writing to a String cannot fail, here and below.
-        let _ = write!(
-            svg,
-            "<line class=\"grid\" x1=\"{left}\" x2=\"{right}\" y1=\"{at:.1}\" y2=\"{at:.1}\"></line>"
-        );
-        let _ =
-            write!(svg, "<text class=\"tick end\" x=\"{}\" y=\"{:.1}\">{label}</text>", left - 8.0, at + 4.0);
-    }
+    let (left, right, _, bottom) = PLOT_AREA;
+    svg.push_str(&horizontal_grid(y, left, right));
     let ticks = x.ticks();
     for (tick, label) in ticks.iter().zip(labels(&ticks)) {
         let at = x.at(*tick);
@@ -187,18 +177,49 @@ fn axes(svg: &mut String, x: &Scale, y: &Scale, x_name: &str) {
         SIZE.1 - 6.0,
         escape(x_name)
     );
-    let _ = top; // the frame has no upper edge
+}
+
+/// Draws a labeled grid line from `left` to `right` at each tick of `y`.
+pub(crate) fn horizontal_grid(y: &Scale, left: f64, right: f64) -> String {
+    let (mut svg, ticks) = (String::new(), y.ticks());
+    for (tick, label) in ticks.iter().zip(labels(&ticks)) {
+        let position = y.at(*tick);
+        // Writing to a String cannot fail.
+        let _ = write!(
+            svg,
+            "<line class=\"grid\" x1=\"{left}\" x2=\"{right}\" y1=\"{position:.1}\" y2=\"{position:.1}\"></line>\
+             <text class=\"tick end\" x=\"{}\" y=\"{:.1}\">{label}</text>",
+            left - 8.0,
+            position + 4.0
+        );
+    }
+    svg
+}
+
+/// Draws a labeled grid line from the top edge to `bottom` at each tick of `x`.
+pub(crate) fn vertical_grid(x: &Scale, bottom: f64) -> String {
+    let (mut svg, ticks) = (String::new(), x.ticks());
+    for (tick, label) in ticks.iter().zip(labels(&ticks)) {
+        let position = x.at(*tick);
+        let _ = write!(
+            svg,
+            "<line class=\"grid\" x1=\"{position:.1}\" x2=\"{position:.1}\" y1=\"0\" y2=\"{bottom}\"></line>\
+             <text class=\"tick mid\" x=\"{position:.1}\" y=\"{}\">{label}</text>",
+            bottom + 14.0
+        );
+    }
+    svg
 }
 
 /// Draws one line without axes.
 pub(crate) fn path(line: &Line, x: &Scale, y: &Scale) -> String {
     let (mut data, mut pen_up) = (String::new(), true);
-    for (at, value) in &line.points {
+    for (x_value, value) in &line.points {
         if !value.is_finite() {
             pen_up = true;
             continue;
         }
-        let _ = write!(data, "{}{:.1} {:.1}", if pen_up { "M" } else { "L" }, x.at(*at), y.at(*value));
+        let _ = write!(data, "{}{:.1} {:.1}", if pen_up { "M" } else { "L" }, x.at(*x_value), y.at(*value));
         pen_up = false;
     }
     let style = line.style;
@@ -221,19 +242,11 @@ pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -
     let x = Scale::covering(totals.chain([0.0]), left, SIZE.0 - 14.0, false);
     let mut svg = format!("<svg class=\"bars\" viewBox=\"0 0 {} {height}\" role=\"img\">", SIZE.0);
     let bottom = height - 34.0;
-    let ticks = x.ticks();
-    for (tick, label) in ticks.iter().zip(labels(&ticks)) {
-        let at = x.at(*tick);
-        let _ = write!(
-            svg,
-            "<line class=\"grid\" x1=\"{at:.1}\" x2=\"{at:.1}\" y1=\"0\" y2=\"{bottom}\"></line>"
-        );
-        let _ = write!(svg, "<text class=\"tick mid\" x=\"{at:.1}\" y=\"{}\">{label}</text>", bottom + 14.0);
-    }
-    let every = if rows.len() <= 40 { 1 } else { 4 };
+    svg.push_str(&vertical_grid(&x, bottom));
+    let stride = if rows.len() <= 40 { 1 } else { 4 };
     for (number, (name, values)) in rows.iter().enumerate() {
         let top = number as f64 * (thickness + gap) + gap / 2.0;
-        if number % every == 0 {
+        if number % stride == 0 {
             let middle = top + thickness / 2.0 + 4.0;
             let _ = write!(
                 svg,
@@ -242,10 +255,10 @@ pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -
                 escape(name)
             );
         }
-        let mut before = 0.0;
+        let mut offset = 0.0;
         for ((value, part), class) in values.iter().zip(parts).zip(0..) {
-            let (from, to) = (x.at(before), x.at(before + value));
-            before += value;
+            let (from, to) = (x.at(offset), x.at(offset + value));
+            offset += value;
             if value.is_nan() || *value <= 0.0 {
                 continue;
             }
@@ -270,23 +283,14 @@ pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -
 
 /// Draws a histogram with labeled bins.
 pub(crate) fn histogram(bins: &[(String, u64)], x_name: &str) -> String {
-    let (left, right, _, bottom) = FRAME;
+    let (left, right, _, bottom) = PLOT_AREA;
     let top = 22.0;
     let largest = bins.iter().map(|bin| bin.1).max().unwrap_or(1).max(1) as f64;
     let y = Scale::covering([0.0, largest].into_iter(), bottom, top, false);
     let mut svg = format!("<svg class=\"bars\" viewBox=\"0 0 {} {}\" role=\"img\">", SIZE.0, SIZE.1);
-    let ticks = y.ticks();
-    for (tick, label) in ticks.iter().zip(labels(&ticks)) {
-        let at = y.at(*tick);
-        let _ = write!(
-            svg,
-            "<line class=\"grid\" x1=\"{left}\" x2=\"{right}\" y1=\"{at:.1}\" y2=\"{at:.1}\"></line>"
-        );
-        let _ =
-            write!(svg, "<text class=\"tick end\" x=\"{}\" y=\"{:.1}\">{label}</text>", left - 8.0, at + 4.0);
-    }
+    svg.push_str(&horizontal_grid(&y, left, right));
     let slot = ((right - left) / bins.len().max(1) as f64).min(80.0);
-    let every =
+    let stride =
         (bins.iter().map(|bin| bin.0.len()).max().unwrap_or(1) as f64 * 8.0 / slot).ceil().max(1.0) as usize;
     for (number, (name, count)) in bins.iter().enumerate() {
         let (from, height) = (left + number as f64 * slot, bottom - y.at(*count as f64));
@@ -298,7 +302,7 @@ pub(crate) fn histogram(bins: &[(String, u64)], x_name: &str) -> String {
             bottom - height,
             slot * 0.84
         );
-        if number % every == 0 {
+        if number % stride == 0 {
             let _ = write!(
                 svg,
                 "<text class=\"tick mid\" x=\"{:.1}\" y=\"{}\">{name}</text>",

@@ -1,13 +1,13 @@
 //! A timeline chart of a spot run: pipeline layouts, one row per machine, loss and throughput on a shared
 //! time axis.
 
-use crate::svg::{Line, Scale, escape, labels, path};
+use crate::svg::{Line, Scale, escape, horizontal_grid, path, vertical_grid};
 use dunlin_pipeline::audit::{Audit, End, Machine, Step, Use};
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 900.0;
 /// The x coordinates of the start and the end of the time axis.
-const FRAME: (f64, f64) = (128.0, 886.0);
+const X_RANGE: (f64, f64) = (128.0, 886.0);
 /// The maximum number of machines that each get their own row. Above it, machines share rows.
 const MAX_ROWS: usize = 40;
 /// The maximum length of a row label, in characters.
@@ -35,7 +35,7 @@ struct Point {
     steps: (u64, u64),
     loss: f64,
     /// The throughput in samples per second, including idle time.
-    speed: f64,
+    throughput: f64,
 }
 
 /// Returns the timeline as SVG. Periods in which the run was stopped are omitted.
@@ -46,7 +46,7 @@ pub(crate) fn draw(audit: &Audit) -> String {
         s if s < 10_800.0 => (60.0, "minutes"),
         _ => (3600.0, "hours"),
     };
-    let x = Scale::covering([0.0, seconds / unit.0].into_iter(), FRAME.0, FRAME.1, false);
+    let x = Scale::covering([0.0, seconds / unit.0].into_iter(), X_RANGE.0, X_RANGE.1, false);
     let mut timeline = Timeline { audit, x, unit, svg: String::new(), top: 4.0 };
     timeline.layouts();
     timeline.machines();
@@ -56,7 +56,7 @@ pub(crate) fn draw(audit: &Audit) -> String {
 
 impl Timeline<'_> {
     /// Returns the x coordinate of a ledger timestamp.
-    fn at(&self, seconds: f64) -> f64 {
+    fn x_at(&self, seconds: f64) -> f64 {
         self.x.at(self.audit.running_seconds(seconds) / self.unit.0)
     }
 
@@ -69,12 +69,12 @@ impl Timeline<'_> {
         let _ = self.svg.write_fmt(text); // writing to a String cannot fail
     }
 
-    fn name(&mut self, middle: f64, name: &str) {
+    fn row_label(&mut self, middle: f64, name: &str) {
         let short = match name.chars().count() {
             0..=MAX_LABEL_CHARS => name.to_string(),
             _ => name.chars().take(MAX_LABEL_CHARS - 1).chain(['…']).collect(),
         };
-        let (x, y) = (FRAME.0 - 8.0, middle + 4.0);
+        let (x, y) = (X_RANGE.0 - 8.0, middle + 4.0);
         self.write(format_args!("<text class=\"tick end\" x=\"{x}\" y=\"{y:.1}\">{}</text>", escape(&short)));
     }
 
@@ -86,10 +86,10 @@ impl Timeline<'_> {
             return;
         }
         let top = self.top;
-        self.name(top + HEIGHT / 2.0, "layout");
+        self.row_label(top + HEIGHT / 2.0, "layout");
         for (number, layout) in layouts.iter().enumerate() {
             let until = layouts.get(number + 1).map_or(f64::INFINITY, |next| next.at);
-            let (from, to) = (self.at(layout.at), self.at(until));
+            let (from, to) = (self.x_at(layout.at), self.x_at(until));
             if to - from < MIN_BAR_WIDTH {
                 continue;
             }
@@ -129,12 +129,12 @@ impl Timeline<'_> {
         for (machine, row) in machines.iter().zip(rows) {
             let y = top + row as f64 * (thickness + gap);
             if machines.len() <= MAX_ROWS {
-                self.name(y + thickness / 2.0, &format!("{} {}", machine.worker, machine.host));
+                self.row_label(y + thickness / 2.0, &format!("{} {}", machine.worker, machine.host));
             }
             self.machine(machine, y, thickness);
         }
         if machines.len() > MAX_ROWS {
-            self.name(top + 8.0, &format!("{} machines", machines.len()));
+            self.row_label(top + 8.0, &format!("{} machines", machines.len()));
         }
         self.top += count as f64 * (thickness + gap) + 10.0;
     }
@@ -143,7 +143,7 @@ impl Timeline<'_> {
         let zone = machine.zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
         let name = escape(&format!("machine {} ({}{zone})", machine.worker, machine.host));
         for span in &machine.uses {
-            let (from, to) = (self.at(span.from), self.at(span.to));
+            let (from, to) = (self.x_at(span.from), self.x_at(span.to));
             if to - from < MIN_BAR_WIDTH {
                 continue;
             }
@@ -156,7 +156,7 @@ impl Timeline<'_> {
             ));
         }
         if let Some(noticed) = machine.noticed {
-            let (x, when) = (self.at(noticed) - 4.0, self.time(noticed));
+            let (x, when) = (self.x_at(noticed) - 4.0, self.time(noticed));
             self.write(format_args!(
                 "<path class=\"f3\" d=\"M{x:.1} {y:.1}h8l-4 7z\"><title>{name}: preemption notice at \
                  {when}</title></path>"
@@ -164,8 +164,8 @@ impl Timeline<'_> {
         }
         if let End::Gone { handed_over, why } = &machine.end {
             let size = thickness.min(8.0);
-            let (x, top) = (self.at(machine.to) - size / 2.0, y + (thickness - size) / 2.0);
-            let handed_over = if *handed_over { "; its work was handed over" } else { "" };
+            let (x, top) = (self.x_at(machine.to) - size / 2.0, y + (thickness - size) / 2.0);
+            let handed_over = if *handed_over { "; it had been drained" } else { "" };
             self.write(format_args!(
                 "<path class=\"line s3\" d=\"M{x:.1} {top:.1}l{size} {size}m0 -{size}l-{size} \
                  {size}\"><title>{name}: left at {}: {}{handed_over}</title></path>",
@@ -183,15 +183,20 @@ impl Timeline<'_> {
         }
         let top = self.top;
         self.curve("loss", 0, None, points.iter().map(|point| (point.to, point.loss)).collect());
-        self.curve("samples/s", 4, Some(0.0), points.iter().map(|point| (point.to, point.speed)).collect());
+        self.curve(
+            "samples/s",
+            4,
+            Some(0.0),
+            points.iter().map(|point| (point.to, point.throughput)).collect(),
+        );
         let height = self.top - top;
-        for Point { from, to, steps: (first, last), loss, speed } in points {
+        for Point { from, to, steps: (first, last), loss, throughput } in points {
             let (from, to) = (self.x.at(from / self.unit.0), self.x.at(to / self.unit.0));
             let steps =
                 if first == last { format!("step {first}") } else { format!("steps {first} to {last}") };
             self.write(format_args!(
                 "<rect fill-opacity=\"0\" x=\"{from:.1}\" y=\"{top}\" width=\"{:.1}\" height=\"{height}\">\
-                 <title>{steps}: loss {loss:.4}, {speed:.1} samples/s</title></rect>",
+                 <title>{steps}: loss {loss:.4}, {throughput:.1} samples/s</title></rect>",
                 to - from
             ));
         }
@@ -202,16 +207,7 @@ impl Timeline<'_> {
         const HEIGHT: f64 = 90.0;
         let (top, bottom) = (self.top + 6.0, self.top + HEIGHT);
         let y = Scale::covering(points.iter().map(|point| point.1).chain(y_min), bottom, top, false);
-        let ticks = y.ticks();
-        for (tick, label) in ticks.iter().zip(labels(&ticks)) {
-            let (at, (left, right)) = (y.at(*tick), FRAME);
-            self.write(format_args!(
-                "<line class=\"grid\" x1=\"{left}\" x2=\"{right}\" y1=\"{at:.1}\" y2=\"{at:.1}\"></line>\
-                 <text class=\"tick end\" x=\"{}\" y=\"{:.1}\">{label}</text>",
-                left - 8.0,
-                at + 4.0
-            ));
-        }
+        self.svg.push_str(&horizontal_grid(&y, X_RANGE.0, X_RANGE.1));
         let middle = (top + bottom) / 2.0;
         self.write(format_args!("<text class=\"name\" x=\"2\" y=\"{middle}\">{name}</text>"));
         let points = points.into_iter().map(|(seconds, value)| (seconds / self.unit.0, value)).collect();
@@ -223,18 +219,8 @@ impl Timeline<'_> {
     fn finish(self) -> String {
         let (bottom, height) = (self.top, self.top + 36.0);
         let mut svg = format!("<svg class=\"bars\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">");
-        let ticks = self.x.ticks();
-        for (tick, label) in ticks.iter().zip(labels(&ticks)) {
-            let at = self.x.at(*tick);
-            // Writing to a String cannot fail.
-            let _ = write!(
-                svg,
-                "<line class=\"grid\" x1=\"{at:.1}\" x2=\"{at:.1}\" y1=\"0\" y2=\"{bottom}\"></line>\
-                 <text class=\"tick mid\" x=\"{at:.1}\" y=\"{}\">{label}</text>",
-                bottom + 14.0
-            );
-        }
-        let (middle, below) = ((FRAME.0 + FRAME.1) / 2.0, height - 4.0);
+        svg.push_str(&vertical_grid(&self.x, bottom));
+        let (middle, below) = ((X_RANGE.0 + X_RANGE.1) / 2.0, height - 4.0);
         let _ = write!(
             svg,
             "{}<text class=\"name mid\" x=\"{middle}\" y=\"{below}\">{}</text></svg>",
@@ -268,8 +254,8 @@ fn points(audit: &Audit) -> Vec<Point> {
         let samples: f64 = steps.iter().map(|step| f64::from(step.samples)).sum();
         let loss: f64 = steps.iter().map(|step| f64::from(step.samples) * step.loss).sum();
         let to = audit.running_seconds(last.at).max(from);
-        let speed = if to > from { samples / (to - from) } else { f64::NAN };
-        let point = Point { from, to, steps: (first.step, last.step), loss: loss / samples, speed };
+        let throughput = if to > from { samples / (to - from) } else { f64::NAN };
+        let point = Point { from, to, steps: (first.step, last.step), loss: loss / samples, throughput };
         from = to;
         point
     };
@@ -277,8 +263,8 @@ fn points(audit: &Audit) -> Vec<Point> {
 }
 
 /// Returns the display name of a machine's activity.
-pub(crate) fn activity_name(on: Use) -> &'static str {
-    match on {
+pub(crate) fn activity_name(activity: Use) -> &'static str {
+    match activity {
         Use::Useful => "training",
         Use::Repeated => "repeating lost work",
         Use::Migrating => "migrating",

@@ -15,8 +15,8 @@ pub(super) fn page(comparison: &Comparison) -> String {
             page.text("note", &format!("{}: {error}", row.strategy));
         }
     }
-    let head = comparison.head();
-    page.table(&head.iter().map(String::as_str).collect::<Vec<_>>(), &comparison.cells());
+    let headers = comparison.headers();
+    page.table(&headers.iter().map(String::as_str).collect::<Vec<_>>(), &comparison.cells());
     page.heading(&comparison.target.metric);
     page.switches();
     chart(&mut page, comparison, &comparison.target.metric);
@@ -27,7 +27,7 @@ pub(super) fn page(comparison: &Comparison) -> String {
     for metric in others.iter().filter(|metric| **metric != comparison.target.metric) {
         chart(&mut page, comparison, metric);
     }
-    times(&mut page, comparison);
+    time_breakdown_chart(&mut page, comparison);
     page.grid(false);
     page.finish()
 }
@@ -38,7 +38,7 @@ fn chart(page: &mut Page, comparison: &Comparison, metric: &str) {
 }
 
 /// Adds a chart of the total worker time for each strategy.
-fn times(page: &mut Page, comparison: &Comparison) {
+fn time_breakdown_chart(page: &mut Page, comparison: &Comparison) {
     let rows: Vec<(String, Vec<f64>)> = comparison
         .rows
         .iter()
@@ -47,9 +47,9 @@ fn times(page: &mut Page, comparison: &Comparison) {
                 row.run_state.workers.iter().map(part).sum()
             };
             let parts = vec![
-                sum(|times| times.compute_seconds),
-                sum(|times| times.blocked_seconds),
-                sum(|times| times.exchange_seconds),
+                sum(|time_breakdown_chart| time_breakdown_chart.compute_seconds),
+                sum(|time_breakdown_chart| time_breakdown_chart.blocked_seconds),
+                sum(|time_breakdown_chart| time_breakdown_chart.exchange_seconds),
             ];
             (row.strategy.clone(), parts)
         })

@@ -30,11 +30,11 @@ pub(crate) fn page(name: &str, run_state: &RunState, ledger: Option<&RunLedger>)
     for note in failure.iter().chain(&run_state.log_warnings()).chain(&run_state.warnings) {
         page.text("note", note);
     }
-    curves(&mut page, run_state);
+    add_metric_charts(&mut page, run_state);
     page.heading("Time breakdown and staleness");
     page.grid(true);
-    times(&mut page, run_state);
-    staleness(&mut page, run_state);
+    add_time_breakdown(&mut page, run_state);
+    add_staleness(&mut page, run_state);
     page.grid(false);
     if let Some(ledger) = ledger {
         ledger::section(&mut page, ledger);
@@ -43,7 +43,7 @@ pub(crate) fn page(name: &str, run_state: &RunState, ledger: Option<&RunLedger>)
     let metrics = run_state.metrics().into_iter().map(|(name, value)| vec![name, figure(value)]);
     let facts = facts(run_state).into_iter().map(|(name, value)| vec![name, value]);
     page.table(&[], &facts.chain(metrics).collect::<Vec<_>>());
-    history(&mut page, run_state);
+    add_history(&mut page, run_state);
     page.finish()
 }
 
@@ -55,7 +55,7 @@ fn base_metric(metric: &str) -> &str {
         .unwrap_or(metric)
 }
 
-fn curves(page: &mut Page, run_state: &RunState) {
+fn add_metric_charts(page: &mut Page, run_state: &RunState) {
     let names = run_state.metric_names();
     if names.is_empty() {
         return;
@@ -78,7 +78,7 @@ fn curves(page: &mut Page, run_state: &RunState) {
     page.grid(false);
 }
 
-fn times(page: &mut Page, run_state: &RunState) {
+fn add_time_breakdown(page: &mut Page, run_state: &RunState) {
     if run_state.workers.is_empty() {
         return;
     }
@@ -95,7 +95,7 @@ fn times(page: &mut Page, run_state: &RunState) {
     );
 }
 
-fn staleness(page: &mut Page, run_state: &RunState) {
+fn add_staleness(page: &mut Page, run_state: &RunState) {
     for (table, histogram) in &run_state.report.staleness {
         let Some((mean, variance)) = mean_and_variance(histogram) else { continue };
         let title = format!("Staleness of {table}: mean {mean:.3}, variance {variance:.3} clocks");
@@ -107,20 +107,20 @@ fn staleness(page: &mut Page, run_state: &RunState) {
     }
 }
 
-fn history(page: &mut Page, run_state: &RunState) {
+fn add_history(page: &mut Page, run_state: &RunState) {
     page.heading("Events");
     let numbered = |(index, text): (usize, &String)| vec![(index + 1).to_string(), text.clone()];
     page.table(&[], &run_state.log.iter().enumerate().map(numbered).collect::<Vec<_>>());
     if run_state.evaluations.is_empty() {
         return;
     }
-    let every = run_state.evaluations.len().div_ceil(MAX_ROWS);
-    let thinned = if every > 1 { format!(" (every {every}th)") } else { String::new() };
-    page.fold(Some(&format!("{} evaluations{thinned}", run_state.evaluations.len())));
+    let stride = run_state.evaluations.len().div_ceil(MAX_ROWS);
+    let sampling_note = if stride > 1 { format!(" (showing 1 in {stride})") } else { String::new() };
+    page.fold(Some(&format!("{} evaluations{sampling_note}", run_state.evaluations.len())));
     let names = run_state.metric_names();
-    let mut head = vec!["epoch", run_state.time_unit()];
-    head.extend(names.iter().map(String::as_str));
-    let rows = run_state.evaluations.iter().step_by(every).map(|evaluation| {
+    let mut headers = vec!["epoch", run_state.time_unit()];
+    headers.extend(names.iter().map(String::as_str));
+    let rows = run_state.evaluations.iter().step_by(stride).map(|evaluation| {
         let values =
             names.iter().map(|name| evaluation.metrics.get(name).map_or("".into(), |v| format!("{v:.6}")));
         [evaluation.epochs.to_string(), format!("{:.3}", evaluation.seconds)]
@@ -128,6 +128,6 @@ fn history(page: &mut Page, run_state: &RunState) {
             .chain(values)
             .collect()
     });
-    page.table(&head, &rows.collect::<Vec<Vec<String>>>());
+    page.table(&headers, &rows.collect::<Vec<Vec<String>>>());
     page.fold(None);
 }

@@ -25,15 +25,15 @@ pub(crate) fn table(run_state: &RunState) -> String {
         row(&mut text, &name, &figure(value));
     }
     for saved in &run_state.checkpoints {
-        let (epochs, folder, seconds) = (saved.epochs, &saved.folder, saved.seconds);
-        row(&mut text, "checkpoint", &format!("{folder}, epoch {epochs}, written in {seconds:.3} s"));
+        let (epochs, directory, seconds) = (saved.epochs, &saved.directory, saved.seconds);
+        row(&mut text, "checkpoint", &format!("{directory}, epoch {epochs}, written in {seconds:.3} s"));
     }
     for note in run_state.warnings.iter().chain(&run_state.log_warnings()) {
         row(&mut text, "warning", note);
     }
-    workers(&mut text, run_state);
+    append_worker_times(&mut text, run_state);
     for (table, histogram) in &run_state.report.staleness {
-        staleness(&mut text, table, histogram);
+        append_staleness(&mut text, table, histogram);
     }
     text
 }
@@ -72,8 +72,8 @@ pub(crate) fn facts(run_state: &RunState) -> Vec<(String, String)> {
     if run_state.report.left_out > 0 {
         fact("clocks skipped by slow lanes", run_state.report.left_out.to_string());
     }
-    if let Some(words) = run_state.report.managed.describe() {
-        fact("updates", words);
+    if let Some(description) = run_state.report.managed.describe() {
+        fact("updates", description);
     }
     fact("bytes sent", format!("{}B", quantity(run_state.bytes_sent as f64)));
     if run_state.resumes > 0 {
@@ -121,7 +121,7 @@ fn configuration(start: &Start) -> Vec<(String, String)> {
     facts.into_iter().map(|(name, value)| (name.to_string(), value)).collect()
 }
 
-fn workers(text: &mut String, run_state: &RunState) {
+fn append_worker_times(text: &mut String, run_state: &RunState) {
     let parts = |times: &WorkerTimes| [times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
     let longest = run_state.workers.iter().map(|times| parts(times).iter().sum()).fold(0.0f64, f64::max);
     if run_state.workers.is_empty() {
@@ -146,7 +146,7 @@ fn bar_length(value: f64, longest: f64) -> usize {
     }
 }
 
-fn staleness(text: &mut String, table: &str, histogram: &BTreeMap<i64, u64>) {
+fn append_staleness(text: &mut String, table: &str, histogram: &BTreeMap<i64, u64>) {
     let Some((mean, variance)) = mean_and_variance(histogram) else { return };
     text.push('\n');
     row(text, &format!("staleness of {table}"), &format!("mean {mean:.3}, variance {variance:.3} clocks"));
@@ -175,8 +175,8 @@ pub fn outcome_table(outcome: &Outcome) -> String {
     row("samples per second", quantity(outcome.samples_per_second));
     row("seconds blocked, all workers", format!("{:.3}", outcome.blocked_seconds));
     row("bytes sent", format!("{}B", quantity(outcome.bytes_sent as f64)));
-    if let Some(words) = outcome.report.managed.describe() {
-        row("updates", words);
+    if let Some(description) = outcome.report.managed.describe() {
+        row("updates", description);
     }
     if outcome.report.left_out > 0 {
         row("clocks skipped by slow lanes", outcome.report.left_out.to_string());
