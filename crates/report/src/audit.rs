@@ -74,7 +74,7 @@ fn append_machine_time(text: &mut String, seconds: Seconds) {
         "\n{name:<17} {:>10} {:>10} {:>10} {:>10} {:>10}",
         "useful", "repeated", "migrating", "waiting", "all"
     );
-    let values = seconds.values().into_iter().chain([sum]);
+    let values = seconds.each().into_iter().chain([sum]);
     let (amounts, shares): (String, String) = values
         .map(|part| (format!(" {:>10.2}", part / unit), format!(" {:>9.1}%", 100.0 * part / sum)))
         .unzip();
