@@ -1,20 +1,58 @@
 //! Identifies the user that owns the other end of a local TCP connection.
 //!
 //! Linux lists every TCP socket with its owner in `/proc/net/tcp` (see proc(5)), including both ends of a
-//! local connection. The owner is unknown on other systems and for remote peers.
+//! local connection. macOS has no such table, but `lsof` lists the sockets of the current user, so a local
+//! peer that is missing from the list belongs to another. The owner of a remote peer is unknown.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::process::Command;
+use std::time::Duration;
+
+/// How long `lsof` may take before the owner counts as unknown. It usually takes a tenth of a second.
+const LSOF_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the user ID of the peer, if it is on this host and the OS reports it.
-pub(crate) fn peer_uid(stream: &TcpStream) -> Option<u32> {
-    let (ours, theirs) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
-    let table = if theirs.ip().to_canonical().is_ipv4() { "/proc/net/tcp" } else { "/proc/net/tcp6" };
-    find(&std::fs::read_to_string(table).ok()?, theirs, ours)
+fn peer_uid(stream: &TcpStream) -> Option<u32> {
+    let (local, peer) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
+    let table = if peer.ip().to_canonical().is_ipv4() { "/proc/net/tcp" } else { "/proc/net/tcp6" };
+    find(&std::fs::read_to_string(table).ok()?, peer, local)
 }
 
 /// Returns whether the peer is known to belong to a different user than this process.
 pub(crate) fn is_other_user(stream: &TcpStream) -> bool {
+    if cfg!(target_os = "macos") {
+        return lsof_lists_peer(stream) == Some(false);
+    }
     peer_uid(stream).is_some_and(|user| user != rustix::process::geteuid().as_raw())
+}
+
+/// Returns whether the peer's socket is open in a process of the current user, or `None` if the peer is
+/// remote or `lsof` fails.
+fn lsof_lists_peer(stream: &TcpStream) -> Option<bool> {
+    let (local, peer) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
+    if !peer.ip().is_loopback() && peer.ip() != local.ip() {
+        return None;
+    }
+    // The absolute path also works when `PATH` lacks the system directories.
+    let mut lsof = Command::new(if cfg!(target_os = "macos") { "/usr/sbin/lsof" } else { "lsof" });
+    let (user, port) = (rustix::process::geteuid().as_raw().to_string(), format!("TCP:{}", peer.port()));
+    // Avoid blocking calls, name lookups and warnings, and print the names of sockets that match both filters.
+    lsof.args(["-bnPw", "-Fn", "-a", "-u", &user, "-i", &port]);
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let run = move || drop(sender.send(lsof.output()));
+    std::thread::Builder::new().name("dunlin-lsof".into()).spawn(run).ok()?;
+    let output = receiver.recv_timeout(LSOF_TIMEOUT).ok()?.ok()?;
+    listing_has_peer(&String::from_utf8_lossy(&output.stdout), local, peer)
+}
+
+/// Returns whether the output of `lsof -Fn` has the peer's end of a connection. Returns `None` if even the
+/// local end is missing, because the listing is then unreliable.
+fn listing_has_peer(listing: &str, local: SocketAddr, peer: SocketAddr) -> Option<bool> {
+    let has_socket = |from: SocketAddr, to: SocketAddr| {
+        let name = format!("n{from}->{to}");
+        listing.lines().any(|line| line == name)
+    };
+    has_socket(local, peer).then(|| has_socket(peer, local))
 }
 
 /// Returns the user ID of the socket from `local` to `remote` in the socket table.
@@ -29,8 +67,8 @@ fn find(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
 /// Formats an address as in the socket table: native-endian 32-bit words, then the port, in hexadecimal.
 fn format_address(address: SocketAddr) -> String {
     let words = |octets: &[u8]| -> String {
-        let word = |four: &[u8]| u32::from_ne_bytes([four[0], four[1], four[2], four[3]]);
-        octets.chunks_exact(4).map(|four| format!("{:08X}", word(four))).collect()
+        let word = |bytes: &[u8]| u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+        octets.chunks_exact(4).map(|bytes| format!("{:08X}", word(bytes))).collect()
     };
     let address_words = match address.ip().to_canonical() {
         IpAddr::V4(ip) => words(&ip.octets()),
@@ -50,12 +88,26 @@ mod tests {
             let Ok(listener) = TcpListener::bind(address) else { continue }; // The host may lack IPv6.
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let server = listener.accept().unwrap().0;
-            let own = rustix::process::geteuid().as_raw();
+            let user = rustix::process::geteuid().as_raw();
             if std::path::Path::new("/proc/net/tcp").exists() {
-                assert_eq!([peer_uid(&client), peer_uid(&server)], [Some(own); 2]);
+                assert_eq!([peer_uid(&client), peer_uid(&server)], [Some(user); 2]);
+            }
+            if cfg!(target_os = "macos") {
+                assert_eq!([lsof_lists_peer(&client), lsof_lists_peer(&server)], [Some(true); 2]);
             }
             assert!(!is_other_user(&client) && !is_other_user(&server));
         }
+    }
+
+    #[test]
+    fn peer_missing_from_the_lsof_listing_is_detected() {
+        let [local, peer]: [SocketAddr; 2] =
+            ["127.0.0.1:7000", "127.0.0.1:50000"].map(|text| text.parse().unwrap());
+        let local_end = "p12\nf3\nn127.0.0.1:7000\nf4\nn127.0.0.1:7000->127.0.0.1:50000\n";
+        let both_ends = format!("{local_end}p13\nf3\nn127.0.0.1:50000->127.0.0.1:7000\n");
+        assert_eq!(listing_has_peer(&both_ends, local, peer), Some(true));
+        assert_eq!(listing_has_peer(local_end, local, peer), Some(false));
+        assert_eq!(listing_has_peer("", local, peer), None);
     }
 
     #[test]
