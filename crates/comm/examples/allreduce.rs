@@ -15,9 +15,9 @@ const REPETITIONS: usize = 7;
 #[derive(Serialize, Deserialize)]
 struct Bench;
 
-/// Returns the CPU time of this process in hundredths of a second (see proc(5)).
+/// Returns the CPU time of this process in hundredths of a second (see proc(5)), or NaN without `/proc`.
 fn cpu_centiseconds() -> f64 {
-    let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let Ok(text) = std::fs::read_to_string("/proc/self/stat") else { return f64::NAN };
     let fields = text.rsplit(')').next().unwrap_or_default();
     fields.split_whitespace().skip(11).take(2).filter_map(|number| number.parse::<f64>().ok()).sum()
 }

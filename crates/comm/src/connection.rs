@@ -15,11 +15,13 @@ use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, send, sendmsg};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of frames in one vectored write.
-const MAX_FRAMES_PER_WRITE: usize = 8;
+/// Maximum number of frames in one vectored write. macOS rejects a write of 2 GiB or more, which eight frames
+/// can reach.
+const MAX_FRAMES_PER_WRITE: usize = if cfg!(target_os = "macos") { 7 } else { 8 };
 /// Frames up to this size are copied into one buffer, which is cheaper than a vectored write of three.
 const SMALL_BYTES: usize = 1 << 10;
 /// Approximate timeout of [`Connection::fill_blocking`]. The kernel rounds it to timer ticks.
@@ -41,6 +43,18 @@ pub(crate) fn wait(sources: &mut [PollFd<'_>], timeout: Duration) {
     let timeout = timeout.min(Duration::from_secs(3600)); // Very long timeouts overflow the OS type.
     let limit = Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
     let _ = poll(sources, Some(&limit)); // Errors surface when the source is read.
+}
+
+/// Creates a pair of connected Unix sockets.
+pub(crate) fn socket_pair() -> Result<(UnixStream, UnixStream)> {
+    let (first, second) = UnixStream::pair().map_err(Error::io("creating a socket pair"))?;
+    #[cfg(target_os = "macos")]
+    for socket in [&first, &second] {
+        // The default buffer of 8 KiB would throttle the TLS proxy. Both settings are best effort.
+        let _ = rustix::net::sockopt::set_socket_send_buffer_size(socket, 256 << 10);
+        let _ = rustix::net::sockopt::set_socket_nosigpipe(socket, true);
+    }
+    Ok((first, second))
 }
 
 /// A queued frame and the number of bytes already written.
@@ -81,6 +95,8 @@ fn written(outcome: rustix::io::Result<usize>) -> Result<usize> {
     match outcome {
         Ok(count) => Ok(count),
         Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => Ok(0),
+        // macOS reports a temporary shortage of network buffers as an error.
+        Err(rustix::io::Errno::NOBUFS) if cfg!(target_os = "macos") => Ok(0),
         Err(errno) => Err(Error::Io { what: "writing".into(), source: errno.into() }),
     }
 }
@@ -101,7 +117,10 @@ impl Connection {
         // sockets too.
         #[cfg(target_os = "macos")]
         let _ = rustix::net::sockopt::set_socket_nosigpipe(&stream, true);
-        stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(Error::io("setting SO_RCVTIMEO"))?;
+        // A non-blocking socket needs no timeout, and macOS cannot set one after the peer has disconnected.
+        if BLOCKING_SOCKETS {
+            stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(Error::io("setting SO_RCVTIMEO"))?;
+        }
         let _ = stream.set_nodelay(true); // Fails harmlessly on the Unix socket of a TLS proxy.
         Ok(Connection { stream, reader: Reader::new(), queue: VecDeque::new() })
     }

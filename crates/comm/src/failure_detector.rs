@@ -20,7 +20,7 @@
 
 mod heartbeat;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, socket_pair};
 use crate::progress::{Activity, RankProgress, truncate};
 use crate::time::Clock;
 use crate::{Error, RankFailure, Result, Time};
@@ -109,11 +109,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Creates a non-blocking socket pair. Calling [`wake`] on one end wakes a thread that polls the other.
 pub(crate) fn waker_pair() -> Result<(UnixStream, UnixStream)> {
-    let (one, other) = UnixStream::pair().map_err(Error::io("creating a socket pair"))?;
-    for end in [&one, &other] {
+    let (first, second) = socket_pair()?;
+    for end in [&first, &second] {
         end.set_nonblocking(true).map_err(Error::io("creating a socket pair"))?;
     }
-    Ok((one, other))
+    Ok((first, second))
 }
 
 /// Signals a waker. A full buffer is harmless, because the reader wakes up anyway.

@@ -10,6 +10,7 @@
 
 mod proxy;
 
+use crate::connection::socket_pair;
 use crate::time::{Clock, sleep};
 use crate::{Error, Result};
 use ring::{hmac, rand, signature};
@@ -26,7 +27,7 @@ use rustls::{
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
+
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -149,7 +150,7 @@ pub(crate) fn wrap(stream: TcpStream, side: Side, token: &str) -> Result<TcpStre
         Side::Client => Some(handshake(&stream, side, &token).map_err(handshake_error)?),
         Side::Server => None,
     };
-    let (inner, plain) = UnixStream::pair().map_err(Error::io("creating a socket pair"))?;
+    let (inner, plain) = socket_pair()?;
     let work = move || {
         // Any error surfaces as a closed connection.
         if let Ok(tls) = tls.map_or_else(|| handshake(&stream, side, &token), Ok) {
