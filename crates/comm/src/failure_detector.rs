@@ -20,7 +20,7 @@
 
 mod heartbeat;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, socket_pair};
 use crate::progress::{Activity, RankProgress, truncate};
 use crate::time::Clock;
 use crate::{Error, RankFailure, Result, Time};
@@ -109,11 +109,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Creates a non-blocking socket pair. Calling [`wake`] on one end wakes a thread that polls the other.
 pub(crate) fn waker_pair() -> Result<(UnixStream, UnixStream)> {
-    let (one, other) = UnixStream::pair().map_err(Error::io("creating a socket pair"))?;
-    for end in [&one, &other] {
+    let (first, second) = socket_pair()?;
+    for end in [&first, &second] {
         end.set_nonblocking(true).map_err(Error::io("creating a socket pair"))?;
     }
-    Ok((one, other))
+    Ok((first, second))
 }
 
 /// Signals a waker. A full buffer is harmless, because the reader wakes up anyway.
@@ -170,7 +170,14 @@ impl Shared {
     }
 
     /// Records a progress report from `rank`. The first report does not reveal when the rank last advanced.
-    fn update_progress(&self, rank: usize, progress: u64, doing: Activity, held: Option<&str>, now: Time) {
+    fn update_progress(
+        &self,
+        rank: usize,
+        progress: u64,
+        activity: Activity,
+        status: Option<&str>,
+        now: Time,
+    ) {
         let mut peer_progress = lock(&self.peer_progress);
         let Some(entry) = peer_progress.get_mut(rank) else { return };
         let was_known = entry.is_some();
@@ -178,9 +185,9 @@ impl Shared {
         if was_known && peer.progress != progress {
             peer.moved_at = now;
         }
-        (peer.progress, peer.doing) = (progress, doing);
-        if let Some(held) = held {
-            peer.held = held.into();
+        (peer.progress, peer.doing) = (progress, activity);
+        if let Some(status) = status {
+            peer.held = status.into();
         }
     }
 
