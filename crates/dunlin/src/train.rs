@@ -10,28 +10,28 @@
 mod block_cache;
 mod block_pool;
 mod checkpointing;
+mod dedicated_server;
 mod early_stopping;
-mod evaluate;
+mod evaluation;
 mod evaluator;
 mod fingerprint;
 mod fit;
 mod interrupt;
 mod lane;
+mod lane_migration;
 mod lane_state;
 mod lifecycle;
 mod load_balancer;
-mod migration;
 mod observer;
 mod plan;
 mod recovery;
-mod rounds;
-mod serve;
+mod scheduled_rounds;
 mod source;
 pub mod staging;
 mod step;
 mod stop_protocol;
-mod strategies;
-mod sync;
+mod strategy_factory;
+mod sync_point;
 mod tables;
 mod warnings;
 
@@ -54,16 +54,16 @@ use crate::strategy::{Lanes, Strategy};
 use crate::table::Params;
 use crate::util::channel::CONTROL;
 use checkpointing::Checkpointer;
+use dedicated_server::serve;
 use dunlin_comm::{Cluster, Comm, Message, Time};
 use evaluator::Evaluator;
 use lane::Lane;
-use migration::Migrator;
+use lane_migration::Migrator;
 use plan::Plan;
 use recovery::{PlannedLanes, PreservedLanes, RecoveryPlan};
-use serve::serve;
 use std::time::Duration;
 use stop_protocol::StopProtocol;
-use strategies::RestoredState;
+use strategy_factory::RestoredState;
 use tables::{is_partitioned, make_tables};
 
 /// Trains model `A` on this rank.
@@ -145,7 +145,7 @@ pub(crate) fn train_model(
         Some((algorithm, cut)) => (algorithm, Some(cut)),
         None => (model.create(&run.settings, &run.training_context(&source.shape, is_in_memory))?, None),
     };
-    strategies::check(run, &*algorithm)?;
+    strategy_factory::check(run, &*algorithm)?;
     model.check_transfer(run)?;
     run.transfer.check(algorithm.model().name, &algorithm.plan().tables)?;
     let recovery_plan = match !comm.locality().is_one_process() && tables::has_replicas(run, &*algorithm) {

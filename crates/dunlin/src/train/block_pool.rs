@@ -4,18 +4,18 @@
 //! A lane keeps its test and validation blocks in one list and distinguishes them by block ID, so code that
 //! moves or splits blocks need not know the difference.
 
+mod block_file;
 mod disk;
 mod memory;
-mod packed;
 
 use super::lane::Lane;
 use crate::data::{Block, ColumnCounts, Data, Scratch, Shape, Store};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::{Error, Result};
+pub(super) use block_file::{Head, write};
 use disk::OnDisk;
 use memory::InMemory;
-pub(super) use packed::{Head, write};
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -82,7 +82,7 @@ impl BlockPool {
     /// Opens a file created by [`write()`] and returns its header and pool, or `None` if `path` is not such a
     /// file.
     pub(super) fn packed(path: &Path) -> Result<Option<(Head, BlockPool)>> {
-        let Some((head, train, held_out)) = packed::open(path)? else { return Ok(None) };
+        let Some((head, train, held_out)) = block_file::open(path)? else { return Ok(None) };
         let blocks = InMemory::packed(train, held_out);
         Ok(Some((head, BlockPool { backing: Backing::Memory(blocks), cut: Mutex::default() })))
     }

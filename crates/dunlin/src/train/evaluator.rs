@@ -1,6 +1,6 @@
 //! The history of a run's evaluations: the latest result, divergence detection and the best model.
 
-use super::evaluate::Evaluation;
+use super::evaluation::Evaluation;
 use crate::algorithm::metadata::ModelInfo;
 use crate::run::Run;
 use crate::run::best_model::{Best, MetricValues, monitored_metric};

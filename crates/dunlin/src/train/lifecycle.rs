@@ -1,11 +1,11 @@
 //! The start and end of a run: resuming from a checkpoint, the start event, saving the model and the outcome.
 
 use super::early_stopping::restore_best_tables;
-use super::evaluate::Evaluation;
+use super::evaluation::Evaluation;
 use super::evaluator::{BestModel, epoch_limit_reason};
 use super::interrupt::InterruptGuard;
 use super::lane_state::LaneSerializer;
-use super::sync::ClusterStatus;
+use super::sync_point::ClusterStatus;
 use super::tables::has_replicas;
 use super::warnings::{convergence_warning, label_warning};
 use super::{Worker, is_partitioned};

@@ -4,7 +4,7 @@ use super::block_pool::{self, BlockPool, ClaimOptions, Head};
 use super::fingerprint::fingerprint_of;
 use super::interrupt::StopToken;
 use super::lane::Lane;
-use super::migration::may_migrate;
+use super::lane_migration::may_migrate;
 use super::recovery::RecoveryState;
 use super::tables::is_partitioned;
 use crate::algorithm::Cut;

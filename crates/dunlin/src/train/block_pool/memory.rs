@@ -1,7 +1,7 @@
 //! The in-memory block pool. Lanes move or copy blocks out of it; blocks of a block file are loaded on
 //! demand.
 
-use super::packed::BlockRef;
+use super::block_file::BlockRef;
 use super::{ClaimOptions, consumed_error, lock};
 use crate::Result;
 use crate::data::{Block, Data, join_columns};

@@ -1,7 +1,7 @@
 //! Synchronization points: evaluation, reporting, checkpointing and the decision to stop.
 
 use super::Worker;
-use super::evaluate::Evaluation;
+use super::evaluation::Evaluation;
 use super::interrupt::{InterruptGuard, JOINING};
 use super::load_balancer::{LaneLoad, Rebalance};
 use crate::checkpoint::Position;
