@@ -11,8 +11,8 @@
 //!   lane-0000.bin ...      a lane's local states, example-axis rows and residuals (postcard)
 //!   manifest.json          name, size and xxh3 of each file; written last (`checkpoint/manifest.rs`)
 //! ```
-//! [`CheckpointWriter`] writes the files to a hidden directory while training continues, then syncs and renames it.
-//! The two newest checkpoints are kept.
+//! [`CheckpointWriter`] writes the files to a hidden directory while training continues, then syncs and
+//! renames it. The two newest checkpoints are kept.
 
 mod manifest;
 mod remote;
@@ -22,7 +22,7 @@ mod writer;
 pub use manifest::{FileEntry, Manifest};
 pub use remote::find;
 pub use writer::{CheckpointWriter, Done};
-pub(crate) use writer::{forget, write_start};
+pub(crate) use writer::{delete, write_start};
 
 use crate::table::io;
 use crate::table::{Axis, Params};
@@ -100,16 +100,16 @@ impl LaneState {
 /// Returns the checkpoints in `dir`, oldest first.
 fn list(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let named =
+    let is_checkpoint =
         |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("epochs-"));
-    let mut all: Vec<PathBuf> = entries.filter(named).collect();
+    let mut checkpoints: Vec<PathBuf> = entries.filter(is_checkpoint).collect();
     // Sort numerically, because the numbers may exceed their zero-padded width.
     let position = |path: &PathBuf| -> Vec<u64> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.trim_start_matches("epochs-").split('+').map(|number| number.parse().unwrap_or(0)).collect()
     };
-    all.sort_by_cached_key(position);
-    all
+    checkpoints.sort_by_cached_key(position);
+    checkpoints
 }
 
 /// Returns whether the run directory `out` contains any checkpoint, intact or not.
@@ -197,34 +197,34 @@ impl VerifiedCheckpoint {
         &self.dir
     }
 
-    /// Loads the shared tables whose axis `keep` accepts.
+    /// Loads the shared tables whose axis `filter` accepts.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] naming the file and table.
-    pub fn load_tables(&self, params: &mut Params, keep: impl Fn(Axis) -> bool) -> Result<()> {
+    pub fn load_tables(&self, params: &mut Params, filter: impl Fn(Axis) -> bool) -> Result<()> {
         let bytes = self.file(TABLES)?;
         let path = self.dir.join(TABLES);
         io::from_bytes(&bytes, &path.display().to_string(), params, |replica| {
-            replica.spec.axis != Axis::Example && keep(replica.spec.axis)
+            replica.spec.axis != Axis::Example && filter(replica.spec.axis)
         })
     }
 
-    /// Loads the state of `lane`. Its rows are passed to `put` as (table, first row, padded bytes), which
-    /// returns false if they do not fit.
+    /// Loads the state of `lane`. Its rows are passed to `store_rows` as (table, first row, padded bytes),
+    /// which returns false if they do not fit.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] naming the file.
     pub fn load_lane(
         &self,
         lane: usize,
-        mut put: impl FnMut(usize, usize, Vec<u8>) -> bool,
+        mut store_rows: impl FnMut(usize, usize, Vec<u8>) -> bool,
     ) -> Result<LaneState> {
         let name = lane_file(lane);
         let damaged = |what: String| Error::Damaged(format!("{}: {what}", self.dir.join(&name).display()));
         let mut state: LaneState =
             postcard::from_bytes(&self.file(&name)?).map_err(|e| damaged(e.to_string()))?;
         for (table, first, bytes) in std::mem::take(&mut state.rows) {
-            if !put(usize::from(table), first as usize, bytes) {
+            if !store_rows(usize::from(table), first as usize, bytes) {
                 return Err(damaged(format!("rows starting at {first} do not fit table {table}")));
             }
         }
@@ -262,12 +262,13 @@ mod tests {
 
     #[test]
     fn checkpoints_sort_numerically() {
-        let dir = std::env::temp_dir().join(format!("dunlin-list-{}", std::process::id()));
-        let at = |epochs, clock| Position { epochs, clock, ..Position::default() }.name();
-        let names = [at(0, 99_950), at(0, 100_000), at(1, 0), at(1, 7), at(999_999, 0), at(1_000_000, 0)];
+        let temp_dir = TempDir::new("list").unwrap();
+        let dir = temp_dir.path();
+        let name = |epochs, clock| Position { epochs, clock, ..Position::default() }.name();
+        let names =
+            [name(0, 99_950), name(0, 100_000), name(1, 0), name(1, 7), name(999_999, 0), name(1_000_000, 0)];
         names.iter().for_each(|name| std::fs::create_dir_all(dir.join(name)).unwrap());
-        let found = list(&dir);
-        std::fs::remove_dir_all(&dir).unwrap();
+        let found = list(dir);
         let found: Vec<_> = found.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
         assert_eq!(found, names);
     }

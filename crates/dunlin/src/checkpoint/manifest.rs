@@ -82,9 +82,9 @@ impl Manifest {
     /// # Errors
     /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
     pub fn to_text(&self) -> Result<String> {
-        let unsummed = Manifest { xxh3: CHECKSUM_PLACEHOLDER.into(), ..self.clone() };
-        let text =
-            serde_json::to_string_pretty(&unsummed).map_err(|e| Error::Damaged(format!("manifest: {e}")))?;
+        let with_placeholder = Manifest { xxh3: CHECKSUM_PLACEHOLDER.into(), ..self.clone() };
+        let text = serde_json::to_string_pretty(&with_placeholder)
+            .map_err(|e| Error::Damaged(format!("manifest: {e}")))?;
         let sum = checksum(text.as_bytes());
         Ok(text.replacen(CHECKSUM_PLACEHOLDER, &sum, 1))
     }
@@ -110,12 +110,12 @@ impl Manifest {
         let manifest: Manifest = serde_json::from_slice(text).map_err(|error| damaged(error.to_string()))?;
         if !manifest.is_old() {
             let recorded = format!("{CHECKSUM_PREFIX}{}", manifest.xxh3);
-            let unsummed = String::from_utf8_lossy(text).replacen(
+            let with_placeholder = String::from_utf8_lossy(text).replacen(
                 &recorded,
                 &format!("{CHECKSUM_PREFIX}{CHECKSUM_PLACEHOLDER}"),
                 1,
             );
-            let actual = checksum(unsummed.as_bytes());
+            let actual = checksum(with_placeholder.as_bytes());
             if actual != manifest.xxh3 {
                 return Err(damaged(format!("its checksum is {actual}, but {} was recorded", manifest.xxh3)));
             }

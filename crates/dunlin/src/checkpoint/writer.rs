@@ -161,7 +161,7 @@ impl CheckpointWriter {
             self.publish(comm)?;
         }
         match self.publishing.take_if(|publishing| publishing.is_done()) {
-            Some(publishing) => self.done(comm, publishing.take()).map(Some),
+            Some(publishing) => self.completion(comm, publishing.take()).map(Some),
             None => Ok(None),
         }
     }
@@ -188,7 +188,7 @@ impl CheckpointWriter {
         self.publish(comm)?;
         let Some(publishing) = self.publishing.take() else { return Ok(None) };
         let published = wait_for(comm, publishing)?;
-        self.done(comm, published).map(Some)
+        self.completion(comm, published).map(Some)
     }
 
     /// Reports this rank's result to rank 0.
@@ -232,7 +232,7 @@ impl CheckpointWriter {
         Ok(())
     }
 
-    fn done(&self, comm: &Comm, published: Result<()>) -> Result<Done> {
+    fn completion(&self, comm: &Comm, published: Result<()>) -> Result<Done> {
         let seconds = comm.now().since(self.start).as_secs_f64();
         published.map(|()| Done { folder: self.name.clone(), seconds, held_seconds: self.held_seconds })
     }
@@ -246,8 +246,8 @@ fn wait_for<T: Send + 'static>(comm: &mut Comm, work: BackgroundTask<T>) -> Resu
     Ok(work.take())
 }
 
-/// Returns whether this rank sees the directory `staging_dir` that rank 0 created. Ranks that do not see it send
-/// their `parts` to rank 0, which records their reports.
+/// Returns whether this rank sees the directory `staging_dir` that rank 0 created. Ranks that do not see it
+/// send their `parts` to rank 0, which records their reports.
 fn upload_unless_shared(
     comm: &mut Comm,
     staging_dir: &Path,
@@ -269,11 +269,11 @@ fn upload_unless_shared(
         bytes: bytes.len() as u64,
         xxh3: checksum(bytes),
     };
-    let own: Option<Vec<FileEntry>> = (!is_shared).then(|| parts.iter().map(entry).collect());
-    let all = comm.all_gather(Message::new(&own, Buffer::new()))?;
+    let uploads: Option<Vec<FileEntry>> = (!is_shared).then(|| parts.iter().map(entry).collect());
+    let messages = comm.all_gather(Message::new(&uploads, Buffer::new()))?;
     if comm.rank() == 0 {
         let _ = std::fs::remove_file(&marker_path); // Files that are not in the manifest are harmless.
-        for message in all {
+        for message in messages {
             if let Some(files) = message.head::<Option<Vec<FileEntry>>>()? {
                 if files.iter().any(|file| file.name.contains(['/', '\\'])) {
                     return Err(message.bad("a file name that contains a path separator").into());
@@ -304,7 +304,7 @@ pub(crate) fn write_start(out: &Path, manifest: &Manifest) -> Result<()> {
 }
 
 /// Deletes the checkpoint at `position`, if it exists, because its state has diverged.
-pub(crate) fn forget(out: &Path, position: Position) -> Result<()> {
+pub(crate) fn delete(out: &Path, position: Position) -> Result<()> {
     let path = out.join("checkpoints").join(position.name());
     remove(&path).map_err(Error::io(format!("cannot remove {}", path.display())))
 }
@@ -329,7 +329,8 @@ fn write_file(dir: &Path, name: &str, bytes: &[u8]) -> Result<FileEntry> {
     Ok(FileEntry { name: name.into(), bytes: bytes.len() as u64, xxh3 })
 }
 
-/// Writes the manifest into `staging_dir`, renames it to `path` and deletes all but the two newest checkpoints.
+/// Writes the manifest into `staging_dir`, renames it to `path` and deletes all but the two newest
+/// checkpoints.
 fn publish(manifest: &Manifest, dir: &Path, staging_dir: &Path, path: &Path) -> Result<()> {
     write_atomically(&staging_dir.join("manifest.json"), manifest.to_text()?.as_bytes())?;
     let install = || {

@@ -39,20 +39,20 @@ pub fn default_eval_every(strategy: &StrategySpec) -> usize {
 /// Default lanes per worker under `allreduce:backup`, where a straggler skips some of them.
 const BACKUP_LANES_PER_WORKER: usize = 4;
 
-/// Returns the number of lanes: `given`, or the default for the strategy.
+/// Returns the number of lanes: `requested`, or the default for the strategy.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if `allreduce:backup` would wait for no worker, or leaves stragglers no lanes to
 /// skip.
-pub fn lanes_for(strategy: &StrategySpec, workers: usize, given: Option<usize>) -> Result<usize> {
+pub fn lanes_for(strategy: &StrategySpec, workers: usize, requested: Option<usize>) -> Result<usize> {
     let StrategySpec::Replicas(ReplicaSpec::Backup { count }) = strategy else {
-        return Ok(given.unwrap_or(workers));
+        return Ok(requested.unwrap_or(workers));
     };
-    let lanes = given.unwrap_or(BACKUP_LANES_PER_WORKER * workers);
+    let lanes = requested.unwrap_or(BACKUP_LANES_PER_WORKER * workers);
     if *count >= workers {
         let text = format!(
             "--strategy {strategy} with --workers {workers}: the backup count must be less than the number \
-         of workers"
+             of workers"
         );
         return Err(Error::Usage(text));
     }

@@ -11,11 +11,11 @@ use crate::{Error, Result};
 use std::any::Any;
 
 /// The type-erased local state of a block ([`Algorithm::Local`]).
-pub(crate) struct State(Box<dyn Any + Send>);
+pub(crate) struct LocalState(Box<dyn Any + Send>);
 
-impl State {
-    fn new<L: Send + 'static>(local: L) -> State {
-        State(Box::new(local))
+impl LocalState {
+    fn new<L: Send + 'static>(local: L) -> LocalState {
+        LocalState(Box::new(local))
     }
 
     fn get<L: 'static>(&self) -> &L {
@@ -27,7 +27,7 @@ impl State {
     }
 }
 
-/// An object-safe version of [`Algorithm`] that uses [`State`] for local state.
+/// An object-safe version of [`Algorithm`] that uses [`LocalState`] for local state.
 pub(crate) trait DynAlgorithm: Send + Sync {
     /// Returns the model's registry entry.
     fn model(&self) -> Model;
@@ -38,15 +38,15 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     /// Calls [`Algorithm::arrange`].
     fn arrange(&self, block: &mut Block, seed: u64);
     /// Calls [`Algorithm::begin`].
-    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<State>) -> Result<State>;
+    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<LocalState>) -> Result<LocalState>;
     /// Calls [`Algorithm::step`].
-    fn step(&self, unit: &Unit, params: &mut Params, local: &mut State, sums: &mut Sums) -> Result<()>;
+    fn step(&self, unit: &Unit, params: &mut Params, local: &mut LocalState, sums: &mut Sums) -> Result<()>;
     /// Calls [`Algorithm::end_clock`].
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()>;
     /// Calls [`Algorithm::scheduled`].
-    fn scheduled(&self) -> Option<Box<dyn Scheduled<State> + '_>>;
+    fn scheduled(&self) -> Option<Box<dyn Scheduled<LocalState> + '_>>;
     /// Calls [`Algorithm::measure`].
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&State>, sums: &mut Sums);
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
     /// Calls [`Algorithm::metrics`].
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
     /// Calls [`Algorithm::predict`].
@@ -57,10 +57,10 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
-    fn pack(&self, local: Option<&State>) -> Result<Vec<u8>>;
-    /// Deserializes the output of [`DynAlgorithm::pack`]. Returns `None` if the bytes are not a state of this
-    /// model.
-    fn unpack(&self, bytes: &[u8]) -> Option<Option<State>>;
+    fn serialize_local(&self, local: Option<&LocalState>) -> Result<Vec<u8>>;
+    /// Deserializes the output of [`DynAlgorithm::serialize_local`]. Returns `None` if the bytes are not a
+    /// state of this model.
+    fn deserialize_local(&self, bytes: &[u8]) -> Option<Option<LocalState>>;
 }
 
 impl std::fmt::Debug for dyn DynAlgorithm {
@@ -116,12 +116,12 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.arrange(block, seed);
     }
 
-    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<State>) -> Result<State> {
+    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<LocalState>) -> Result<LocalState> {
         let local = local.and_then(|state| state.0.downcast().ok()).map(|local| *local);
-        self.algorithm.begin(unit, params, local).map(State::new)
+        self.algorithm.begin(unit, params, local).map(LocalState::new)
     }
 
-    fn step(&self, unit: &Unit, params: &mut Params, local: &mut State, sums: &mut Sums) -> Result<()> {
+    fn step(&self, unit: &Unit, params: &mut Params, local: &mut LocalState, sums: &mut Sums) -> Result<()> {
         self.algorithm.step(unit, params, local.get_mut(), sums)
     }
 
@@ -129,12 +129,14 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.end_clock(sums, params)
     }
 
-    fn scheduled(&self) -> Option<Box<dyn Scheduled<State> + '_>> {
-        self.algorithm.scheduled().map(|model| Box::new(ErasedScheduled(model)) as Box<dyn Scheduled<State>>)
+    fn scheduled(&self) -> Option<Box<dyn Scheduled<LocalState> + '_>> {
+        self.algorithm
+            .scheduled()
+            .map(|model| Box::new(ErasedScheduled(model)) as Box<dyn Scheduled<LocalState>>)
     }
 
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&State>, sums: &mut Sums) {
-        self.algorithm.measure(unit, params, local.map(State::get), sums);
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
+        self.algorithm.measure(unit, params, local.map(LocalState::get), sums);
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
@@ -149,21 +151,21 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.readable(shape, names, params, out);
     }
 
-    fn pack(&self, local: Option<&State>) -> Result<Vec<u8>> {
-        let local: Option<&A::Local> = local.map(State::get);
+    fn serialize_local(&self, local: Option<&LocalState>) -> Result<Vec<u8>> {
+        let local: Option<&A::Local> = local.map(LocalState::get);
         postcard::to_stdvec(&local).map_err(|error| Error::Damaged(format!("local state: {error}")))
     }
 
-    fn unpack(&self, bytes: &[u8]) -> Option<Option<State>> {
+    fn deserialize_local(&self, bytes: &[u8]) -> Option<Option<LocalState>> {
         let local: Option<A::Local> = postcard::from_bytes(bytes).ok()?;
-        Some(local.map(State::new))
+        Some(local.map(LocalState::new))
     }
 }
 
 /// An adapter that erases the local state type of a [`Scheduled`] model.
 struct ErasedScheduled<'a, L>(&'a dyn Scheduled<L>);
 
-impl<L: Send + 'static> Scheduled<State> for ErasedScheduled<'_, L> {
+impl<L: Send + 'static> Scheduled<LocalState> for ErasedScheduled<'_, L> {
     fn variables(&self) -> usize {
         self.0.variables()
     }
@@ -172,7 +174,7 @@ impl<L: Send + 'static> Scheduled<State> for ErasedScheduled<'_, L> {
         self.0.partials()
     }
 
-    fn prepare(&self, block: &Block, params: &Params, local: &mut State) -> Result<()> {
+    fn prepare(&self, block: &Block, params: &Params, local: &mut LocalState) -> Result<()> {
         self.0.prepare(block, params, local.get_mut())
     }
 
@@ -180,7 +182,14 @@ impl<L: Send + 'static> Scheduled<State> for ErasedScheduled<'_, L> {
         self.0.exchange()
     }
 
-    fn push(&self, variables: &[u32], block: &Block, params: &Params, local: &State, partial: &mut [f64]) {
+    fn push(
+        &self,
+        variables: &[u32],
+        block: &Block,
+        params: &Params,
+        local: &LocalState,
+        partial: &mut [f64],
+    ) {
         self.0.push(variables, block, params, local.get(), partial);
     }
 
@@ -188,11 +197,11 @@ impl<L: Send + 'static> Scheduled<State> for ErasedScheduled<'_, L> {
         self.0.pull(variables, sums, params, changes);
     }
 
-    fn apply(&self, changes: &[Change], block: &Block, params: &Params, local: &mut State) {
+    fn apply(&self, changes: &[Change], block: &Block, params: &Params, local: &mut LocalState) {
         self.0.apply(changes, block, params, local.get_mut());
     }
 
-    fn products(&self, pairs: &[Pair], block: &Block, params: &Params, local: &State, out: &mut [f64]) {
+    fn products(&self, pairs: &[Pair], block: &Block, params: &Params, local: &LocalState, out: &mut [f64]) {
         self.0.products(pairs, block, params, local.get(), out);
     }
 
@@ -200,7 +209,7 @@ impl<L: Send + 'static> Scheduled<State> for ErasedScheduled<'_, L> {
         self.0.survey_numbers()
     }
 
-    fn survey(&self, block: &Block, params: &Params, local: &State, out: &mut [f64]) {
+    fn survey(&self, block: &Block, params: &Params, local: &LocalState, out: &mut [f64]) {
         self.0.survey(block, params, local.get(), out);
     }
 

@@ -40,21 +40,21 @@ impl Model {
                 format_bytes(limit as f64)
             )));
         }
-        let all = needs.model_here(run);
-        if all <= memory as f64 {
+        let on_machine = needs.model_here(run);
+        if on_machine <= memory as f64 {
             return Ok(());
         }
-        let (workers, fewer) = match run.workers {
+        let (workers, advice) = match run.workers {
             1 => ("the run".to_string(), ""),
             workers => (format!("{workers} workers"), ", or use fewer --workers"),
         };
         Err(Error::Usage(format!(
             "{}: its tables take {}, and all copies for {workers} about {}, but this machine has {}; \
              the largest table is {name}, with {rows} rows of {width} values. Check the largest index \
-             in the data and the settings{fewer}",
+             in the data and the settings{advice}",
             self.name,
             format_bytes(table_bytes),
-            format_bytes(all),
+            format_bytes(on_machine),
             format_bytes(memory as f64)
         )))
     }
@@ -77,11 +77,11 @@ impl Model {
             return Ok(());
         }
         let allowed = self.strategies.iter().map(|kind| kind.display_names()).collect::<Vec<_>>().join(", ");
-        let (name, word) = match kind {
+        let (name, strategy) = match kind {
             StrategyKind::Replicas => (self.name, "a replica strategy for neural networks"),
             kind => (self.name, kind.word()),
         };
-        Err(Error::Usage(format!("{name} does not support {word}; supported strategies: {allowed}")))
+        Err(Error::Usage(format!("{name} does not support {strategy}; supported strategies: {allowed}")))
     }
 
     /// Checks what [`Run::check_strategy`] leaves to the model: under `allreduce`, only gradients can be

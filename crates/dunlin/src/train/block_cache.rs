@@ -1,10 +1,10 @@
 //! A worker's blocks, held in memory or on disk with prefetching.
 //!
 //! With `--memory`, each worker writes the blocks of its own lanes to a private file, already arranged and
-//! split into cells. A background thread prefetches them in the order given to [`Blocks::plan`]. Any other
-//! block is read on demand, so a wrong prediction only costs time. The current block and [`PREFETCH_BLOCKS`] more are
-//! in memory, in recycled buffers. Files are not memory-mapped, because mapped pages would count against the
-//! budget and a truncated file would crash the process.
+//! split into cells. A background thread prefetches them in the order given to [`Blocks::prefetch`]. Any
+//! other block is read on demand, so a wrong prediction only costs time. The current block and
+//! [`PREFETCH_BLOCKS`] more are in memory, in recycled buffers. Files are not memory-mapped, because mapped
+//! pages would count against the budget and a truncated file would crash the process.
 
 use crate::data::{Block, Contents, Store};
 use crate::run::memory::{BLOCKS_IN_MEMORY, PREFETCH_BLOCKS};
@@ -63,7 +63,7 @@ impl Blocks {
     }
 
     /// Returns the cache and the index of the first block in it, or `None` if the blocks are in memory.
-    pub(super) fn keys(&self) -> Option<(&Rc<BlockCache>, usize)> {
+    pub(super) fn cache_offset(&self) -> Option<(&Rc<BlockCache>, usize)> {
         match self {
             Blocks::Memory(_) => None,
             Blocks::Disk(cache, range) => Some((cache, range.start)),
@@ -71,9 +71,9 @@ impl Blocks {
     }
 
     /// Announces the order in which blocks will be requested.
-    pub(super) fn plan(&self, order: impl Iterator<Item = usize>) {
-        if let Some((cache, start)) = self.keys() {
-            cache.plan(order.map(|index| start + index).collect());
+    pub(super) fn prefetch(&self, order: impl Iterator<Item = usize>) {
+        if let Some((cache, start)) = self.cache_offset() {
+            cache.prefetch(order.map(|index| start + index).collect());
         }
     }
 }
@@ -106,7 +106,7 @@ impl Detached {
 
 /// Merges the caches of all lanes of a worker, so that the lanes share one memory budget. Blocks that no lane
 /// refers to are released.
-pub(super) fn join(blocks: &mut [&mut Blocks]) {
+pub(super) fn merge_caches(blocks: &mut [&mut Blocks]) {
     let parts = blocks.iter().filter_map(|blocks| match &**blocks {
         Blocks::Memory(_) => None,
         Blocks::Disk(cache, range) => Some((&*cache.store, range.clone())),
@@ -141,8 +141,8 @@ impl Deref for BlockGuard<'_> {
 impl Drop for BlockGuard<'_> {
     fn drop(&mut self) {
         if let BlockGuard::Disk(block, cache) = self {
-            let none = Contents::Ratings(Default::default());
-            cache.state.borrow_mut().recycle(std::mem::replace(&mut block.contents, none));
+            let empty = Contents::Ratings(Default::default());
+            cache.state.borrow_mut().recycle(std::mem::replace(&mut block.contents, empty));
         }
     }
 }
@@ -156,10 +156,11 @@ pub(super) struct BlockCache {
 #[derive(Default)]
 struct State {
     /// Upcoming requests, in order.
-    wanted: VecDeque<usize>,
+    upcoming: VecDeque<usize>,
     /// Reads submitted to the prefetch thread, in order.
     in_flight: VecDeque<usize>,
     prefetched: Vec<(usize, Block)>,
+    /// Buffers of released blocks, for reuse.
     spare: Vec<Contents>,
     prefetcher: Option<Prefetcher>,
 }
@@ -202,23 +203,23 @@ impl BlockCache {
         BlockCache { store: Arc::new(store), state: RefCell::default() }
     }
 
-    /// Replaces the prefetch order with `wanted`.
-    pub(super) fn plan(&self, wanted: VecDeque<usize>) {
+    /// Replaces the prefetch order with `upcoming`.
+    pub(super) fn prefetch(&self, upcoming: VecDeque<usize>) {
         let state = &mut *self.state.borrow_mut();
-        state.wanted = wanted;
+        state.upcoming = upcoming;
         for (index, block) in std::mem::take(&mut state.prefetched) {
-            match state.wanted.contains(&index) {
+            match state.upcoming.contains(&index) {
                 true => state.prefetched.push((index, block)),
                 false => state.recycle(block.contents),
             }
         }
-        state.order(&self.store);
+        state.submit_reads(&self.store);
     }
 
     fn get(&self, index: usize) -> Result<BlockGuard<'_>> {
         let state = &mut *self.state.borrow_mut();
-        if let Some(position) = state.wanted.iter().position(|wanted| *wanted == index) {
-            state.wanted.drain(..=position);
+        if let Some(position) = state.upcoming.iter().position(|upcoming| *upcoming == index) {
+            state.upcoming.drain(..=position);
         }
         let block = loop {
             if let Some(position) = state.prefetched.iter().position(|(prefetched, _)| *prefetched == index) {
@@ -229,20 +230,20 @@ impl BlockCache {
             }
             state.receive()?;
         };
-        state.order(&self.store);
+        state.submit_reads(&self.store);
         Ok(BlockGuard::Disk(block, self))
     }
 }
 
 impl State {
     /// Submits reads until the prefetch window is full.
-    fn order(&mut self, store: &Arc<Store>) {
+    fn submit_reads(&mut self, store: &Arc<Store>) {
         while self.in_flight.len() + self.prefetched.len() < PREFETCH_BLOCKS {
             let is_requested = |index: &usize| {
                 self.in_flight.contains(index)
                     || self.prefetched.iter().any(|(prefetched, _)| prefetched == index)
             };
-            let Some(next) = self.wanted.iter().copied().find(|index| !is_requested(index)) else { return };
+            let Some(next) = self.upcoming.iter().copied().find(|index| !is_requested(index)) else { return };
             let prefetcher = self.prefetcher.get_or_insert_with(|| Prefetcher::new(Arc::clone(store)));
             let spare = self.spare.pop();
             if prefetcher.requests.as_ref().is_none_or(|requests| requests.send((next, spare)).is_err()) {
@@ -274,7 +275,7 @@ mod tests {
 
     /// Also checks that only a few blocks are in memory at once.
     #[test]
-    fn get_returns_the_right_block_regardless_of_the_plan() {
+    fn get_returns_the_right_block_regardless_of_the_prefetch_order() {
         let options = ReadOptions { blocks: 20, ..ReadOptions::default() };
         let data = read("synth:mf?n=2000&users=200&items=50", &options, None).unwrap();
         let mut store = Store::new(&Scratch::new(&std::env::temp_dir())).unwrap();
@@ -287,14 +288,14 @@ mod tests {
             let mut order: Vec<usize> = (0..15).collect();
             rng.shuffle(&mut order);
             order.truncate(rng.below(15));
-            blocks.plan(order.iter().copied());
+            blocks.prefetch(order.iter().copied());
             if rng.below(3) == 0 {
                 rng.shuffle(&mut order);
             }
             for index in order {
                 let index = if rng.below(10) == 0 { rng.below(15) } else { index };
-                let held = blocks.get(index).unwrap();
-                assert_eq!(*held, data.blocks[5 + index], "round {round}");
+                let block = blocks.get(index).unwrap();
+                assert_eq!(*block, data.blocks[5 + index], "round {round}");
                 let state = cache.state.borrow();
                 let resident = state.in_flight.len() + state.prefetched.len();
                 assert!(
@@ -306,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn join_merges_caches() {
+    fn merged_lanes_share_one_cache() {
         let options = ReadOptions { blocks: 9, ..ReadOptions::default() };
         let data = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap();
         let cache = |blocks: &[Block]| {
@@ -321,7 +322,7 @@ mod tests {
             (Blocks::Disk(second, 0..3), 6..9),
             (Blocks::Disk(first, 5..6), 5..6),
         ];
-        join(&mut all.iter_mut().map(|(blocks, _)| blocks).collect::<Vec<_>>());
+        merge_caches(&mut all.iter_mut().map(|(blocks, _)| blocks).collect::<Vec<_>>());
         let mut ids = Vec::new();
         for (blocks, expected) in &all {
             let Blocks::Disk(cache, _) = blocks else { panic!("expected on-disk blocks") };

@@ -13,7 +13,7 @@ use crate::data::{Block, ColumnCounts, Data, Scratch, Shape, Store};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::{Error, Result};
-pub(super) use block_file::{Head, write};
+pub(super) use block_file::{Header, write};
 use disk::OnDisk;
 use memory::InMemory;
 use std::ops::{ControlFlow, Range};
@@ -33,7 +33,7 @@ pub(super) fn is_validation(block: &Block) -> bool {
 pub(super) struct BlockPool {
     backing: Backing,
     /// Cached result of [`BlockPool::partition_columns`], for the other ranks.
-    cut: Mutex<Option<Vec<Range<usize>>>>,
+    column_ranges: Mutex<Option<Vec<Range<usize>>>>,
 }
 
 #[derive(Debug)]
@@ -54,12 +54,12 @@ pub(super) struct ClaimOptions<'a> {
 
 impl ClaimOptions<'_> {
     /// Returns the number of cells per training block.
-    fn count(&self) -> usize {
+    fn cell_count(&self) -> usize {
         self.cells.map_or(1, <[_]>::len)
     }
 
-    fn test_count(&self) -> usize {
-        if self.splits_held_out { self.count() } else { 1 }
+    fn held_out_cell_count(&self) -> usize {
+        if self.splits_held_out { self.cell_count() } else { 1 }
     }
 
     fn cells_of(&self, block: Block) -> Result<Vec<Block>> {
@@ -69,26 +69,29 @@ impl ClaimOptions<'_> {
         }
     }
 
-    fn test_cells_of(&self, block: Block) -> Result<Vec<Block>> {
+    fn held_out_cells_of(&self, block: Block) -> Result<Vec<Block>> {
         if self.splits_held_out { self.cells_of(block) } else { Ok(vec![block]) }
     }
 }
 
 impl BlockPool {
     pub(super) fn in_memory(train: Data, test: Option<Data>) -> BlockPool {
-        BlockPool { backing: Backing::Memory(InMemory::new(train, test)), cut: Mutex::default() }
+        BlockPool { backing: Backing::Memory(InMemory::new(train, test)), column_ranges: Mutex::default() }
     }
 
     /// Opens a file created by [`write()`] and returns its header and pool, or `None` if `path` is not such a
     /// file.
-    pub(super) fn packed(path: &Path) -> Result<Option<(Head, BlockPool)>> {
-        let Some((head, train, held_out)) = block_file::open(path)? else { return Ok(None) };
-        let blocks = InMemory::packed(train, held_out);
-        Ok(Some((head, BlockPool { backing: Backing::Memory(blocks), cut: Mutex::default() })))
+    pub(super) fn open_block_file(path: &Path) -> Result<Option<(Header, BlockPool)>> {
+        let Some((header, train, held_out)) = block_file::open(path)? else { return Ok(None) };
+        let blocks = InMemory::from_block_file(train, held_out);
+        Ok(Some((header, BlockPool { backing: Backing::Memory(blocks), column_ranges: Mutex::default() })))
     }
 
     pub(super) fn on_disk(train: Store, test: Option<Store>, scratch: &Scratch) -> BlockPool {
-        BlockPool { backing: Backing::Disk(OnDisk::new(train, test, scratch)), cut: Mutex::default() }
+        BlockPool {
+            backing: Backing::Disk(OnDisk::new(train, test, scratch)),
+            column_ranges: Mutex::default(),
+        }
     }
 
     /// Makes lanes copy in-memory blocks instead of moving them out.
@@ -135,7 +138,7 @@ impl BlockPool {
     }
 
     /// Returns the size of the largest block in bytes, if the blocks are on disk.
-    pub(super) fn largest(&self) -> Option<usize> {
+    pub(super) fn largest_block(&self) -> Option<usize> {
         match &self.backing {
             Backing::Memory(_) => None,
             Backing::Disk(disk) => Some(disk.largest),
@@ -154,35 +157,36 @@ impl BlockPool {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if an earlier run consumed the blocks, or an error if a disk read fails.
-    pub(super) fn each(
+    pub(super) fn for_each_block(
         &self,
         range: Range<usize>,
         visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
     ) -> Result<()> {
         match &self.backing {
-            Backing::Memory(memory) => memory.each(range, visit),
-            Backing::Disk(disk) => disk.each(range, visit),
+            Backing::Memory(memory) => memory.for_each_block(range, visit),
+            Backing::Disk(disk) => disk.for_each_block(range, visit),
         }
     }
 
     /// Runs [`Algorithm::survey`](crate::Algorithm::survey) over all training blocks.
     pub(super) fn survey(&self, algorithm: &dyn DynAlgorithm, lanes: usize, seed: u64) -> Result<usize> {
         let blocks = self.blocks();
-        algorithm.survey(lanes, seed, &mut |lane, visit| self.each(share(blocks, lanes, lane), visit))
+        algorithm
+            .survey(lanes, seed, &mut |lane, visit| self.for_each_block(share(blocks, lanes, lane), visit))
     }
 
     /// Partitions the training columns into `count` ranges with roughly equal numbers of entries.
     pub(super) fn partition_columns(&self, columns: usize, count: usize) -> Result<Vec<Range<usize>>> {
-        let mut cut = lock(&self.cut);
-        match &*cut {
-            Some(cut) if cut.len() == count => Ok(cut.clone()),
+        let mut cached = lock(&self.column_ranges);
+        match &*cached {
+            Some(ranges) if ranges.len() == count => Ok(ranges.clone()),
             _ => {
                 let mut counts = ColumnCounts::new(columns);
-                self.each(0..self.blocks(), &mut |block| {
+                self.for_each_block(0..self.blocks(), &mut |block| {
                     counts.add(block);
                     ControlFlow::Continue(())
                 })?;
-                Ok(cut.insert(counts.cut(count)).clone())
+                Ok(cached.insert(counts.cut(count)).clone())
             }
         }
     }
@@ -222,10 +226,10 @@ impl BlockPool {
     }
 
     /// Drops unclaimed blocks, unless the pool is reusable.
-    pub(super) fn forget(&self) {
+    pub(super) fn release(&self) {
         match &self.backing {
-            Backing::Memory(memory) => memory.forget(),
-            Backing::Disk(disk) => disk.forget(),
+            Backing::Memory(memory) => memory.release(),
+            Backing::Disk(disk) => disk.release(),
         }
     }
 }

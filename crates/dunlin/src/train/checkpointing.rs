@@ -2,8 +2,10 @@
 //!
 //! State is copied at a synchronization point and written by a background thread while training continues.
 
+use super::Observer;
+use super::early_stopping::BestModel;
 use super::interrupt::InterruptGuard;
-use super::{Observer, Worker, is_partitioned};
+use super::state::TrainingState;
 use crate::checkpoint::{self, CheckpointWriter, Done, Manifest, Position};
 use crate::run::Run;
 use crate::run::event::Event;
@@ -11,7 +13,6 @@ use crate::table::Axis;
 use crate::table::io;
 use crate::{Error, Result};
 use dunlin_comm::{self as comm, Buffer, Comm, Locality, Message, Time};
-use std::path::Path;
 
 /// Gap in seconds between checkpoint opportunities that counts as long. A checkpoint is written before such a
 /// gap, so that an interrupted run can exit promptly with a recent one.
@@ -33,9 +34,10 @@ struct CheckpointTimer {
     clocks: u64,
     /// The slowest lane's clock and the time at the last opportunity.
     last: (u64, Time),
-    seconds: f64,
+    /// Seconds between the last two opportunities.
+    gap_seconds: f64,
     /// Duration of the last evaluation in seconds. No checkpoint can start during an evaluation.
-    evaluation: f64,
+    evaluation_seconds: f64,
     /// Duration of the last checkpoint in seconds.
     write_seconds: f64,
 }
@@ -48,17 +50,18 @@ impl CheckpointTimer {
 
     /// Records that the slowest lane has completed `clock` clocks.
     fn record_clock(&mut self, clock: u64, now: Time) {
-        let stretches = clock.saturating_sub(self.last.0) / self.clocks.max(1);
-        if stretches > 0 {
-            self.seconds = now.since(self.last.1).as_secs_f64() / stretches as f64;
+        let gaps = clock.saturating_sub(self.last.0) / self.clocks.max(1);
+        if gaps > 0 {
+            self.gap_seconds = now.since(self.last.1).as_secs_f64() / gaps as f64;
             self.last = (clock, now);
         }
     }
 
     /// Returns whether a checkpoint should precede the next gap, `since` seconds after the last one. At the
     /// end of an epoch the gap may be an evaluation.
-    fn precedes_long_gap(&self, since: f64, is_epoch: bool) -> bool {
-        let next = if is_epoch { self.seconds.max(self.evaluation) } else { self.seconds };
+    fn precedes_long_gap(&self, since: f64, is_epoch_end: bool) -> bool {
+        let next =
+            if is_epoch_end { self.gap_seconds.max(self.evaluation_seconds) } else { self.gap_seconds };
         next >= LONG_GAP_SECONDS && since >= LONG_GAP_SECONDS.max(LONG_GAP_COST_RATIO * self.write_seconds)
     }
 
@@ -68,7 +71,8 @@ impl CheckpointTimer {
     }
 }
 
-/// A worker's checkpoint state: when the next checkpoint is due, which is being written and which are complete.
+/// A worker's checkpoint state: when the next checkpoint is due, which is being written and which are
+/// complete.
 pub(super) struct Checkpointer<'a> {
     run: &'a Run,
     timer: CheckpointTimer,
@@ -118,7 +122,7 @@ impl<'a> Checkpointer<'a> {
     }
 
     /// Returns whether a checkpoint has already been started at `position`.
-    pub(super) fn covers(&self, position: Position) -> bool {
+    pub(super) fn is_started_at(&self, position: Position) -> bool {
         self.last_started != Position::default() && is_same_clock(self.last_started, position)
     }
 
@@ -139,27 +143,61 @@ impl<'a> Checkpointer<'a> {
 
     /// Records the duration of an evaluation.
     pub(super) fn record_evaluation(&mut self, seconds: f64) {
-        self.timer.evaluation = seconds;
+        self.timer.evaluation_seconds = seconds;
     }
 
     /// Returns whether a timed checkpoint is due at the times in `now` and no write is in progress. In the
     /// simulator, only an explicitly requested interval counts.
-    pub(super) fn is_due(&self, comm: &Comm, now: Position, is_epoch: bool) -> bool {
+    pub(super) fn is_due(&self, comm: &Comm, now: Position, is_epoch_end: bool) -> bool {
         let Some(every) = self.run.checkpoint.seconds else { return false };
         let since = now.seconds - self.last_started.seconds;
         let is_time = match comm.locality() {
             Locality::Simulator => self.run.checkpoint.explicit_seconds().is_some_and(|every| since >= every),
             // Evaluation time counts toward the interval, because users think in wall-clock time.
             _ => {
-                let evaluated = now.evaluation_seconds - self.last_started.evaluation_seconds;
+                let evaluation_seconds = now.evaluation_seconds - self.last_started.evaluation_seconds;
                 let can_fail = comm.size() > 1 && !comm.locality().is_one_process();
                 let is_explicit = self.run.checkpoint.explicit_seconds().is_some();
-                since + evaluated >= every
-                    || self.timer.precedes_long_gap(since, is_epoch)
+                since + evaluation_seconds >= every
+                    || self.timer.precedes_long_gap(since, is_epoch_end)
                     || (can_fail && !is_explicit && self.timer.is_recovery_due(since))
             }
         };
         is_time && self.run.checkpoint_dir().is_some() && self.writer.is_none() && !self.is_disabled
+    }
+
+    /// Waits for the previous checkpoint, copies the current state and starts writing it in the background.
+    /// `end` is the stop reason if the run ends here.
+    pub(super) fn save(
+        &mut self,
+        state: &mut TrainingState,
+        best_model: &BestModel,
+        end: Option<&str>,
+    ) -> Result<()> {
+        let Some(out) = self.run.checkpoint_dir() else { return Ok(()) };
+        let start = state.comm.now();
+        self.wait(state.comm, state.observer)?;
+        let mut parts = Vec::new();
+        for lane in &state.lanes {
+            parts.push(state.serializer().lane_state(lane)?.into_file(lane.number)?);
+        }
+        if state.comm.rank() == 0 {
+            let is_partitioned = state.is_partitioned();
+            let is_shared = |axis: Axis| axis != Axis::Example && !(is_partitioned && axis.rotates());
+            let tables = io::to_bytes(&state.params, |replica| is_shared(replica.spec.axis))?;
+            parts.push((checkpoint::TABLES.into(), tables));
+            parts.extend(best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables.to_vec())));
+        }
+        let ended = end.filter(|end| ["converged", "until", "patience"].contains(end)).map(String::from);
+        let manifest =
+            Manifest::new(self.run, &state.source.fingerprint, state.position, state.plan.clocks_per_epoch);
+        let manifest = Manifest { ended, best: best_model.best.clone(), ..manifest };
+        self.last_started = manifest.position;
+        self.writer = Some(CheckpointWriter::begin(state.comm, out, manifest, parts, start)?);
+        if state.comm.locality() == Locality::Simulator {
+            self.wait(state.comm, state.observer)?;
+        }
+        Ok(())
     }
 
     /// Advances the checkpoint in progress without blocking.
@@ -196,7 +234,7 @@ impl<'a> Checkpointer<'a> {
         if self.complete.is_some_and(|complete| is_same_clock(complete, position)) {
             self.complete = self.previous_complete;
             if let (0, Some(out)) = (comm.rank(), self.run.checkpoint_dir()) {
-                checkpoint::forget(out, position)?;
+                checkpoint::delete(out, position)?;
             }
         }
         self.complete = comm.broadcast(0, Message::new(&self.complete, Buffer::new()))?.head()?;
@@ -204,7 +242,7 @@ impl<'a> Checkpointer<'a> {
     }
 
     /// Extends a divergence error with the checkpoint that remains.
-    pub(super) fn annotate(&self, error: Error) -> Error {
+    pub(super) fn annotate_divergence(&self, error: Error) -> Error {
         match (error, self.complete.filter(|_| self.run.out.is_some())) {
             (Error::Diverged(text), None) => Error::Diverged(format!("{text}; no earlier checkpoint exists")),
             (Error::Diverged(text), Some(position)) => {
@@ -212,20 +250,6 @@ impl<'a> Checkpointer<'a> {
             }
             (other, _) => other,
         }
-    }
-
-    /// Starts writing this rank's `parts` into the directory `out`. Training has been paused since `start`.
-    fn begin(
-        &mut self,
-        comm: &mut Comm,
-        out: &Path,
-        manifest: Manifest,
-        parts: Vec<(String, Vec<u8>)>,
-        start: Time,
-    ) -> Result<()> {
-        self.last_started = manifest.position;
-        self.writer = Some(CheckpointWriter::begin(comm, out, manifest, parts, start)?);
-        Ok(())
     }
 
     /// Passes on the result of a checkpoint write. The failure of a temporary recovery checkpoint becomes a
@@ -253,7 +277,7 @@ impl<'a> Checkpointer<'a> {
         if self.complete.is_none_or(|complete| complete != self.last_started) {
             self.previous_complete = self.complete.replace(self.last_started);
         }
-        InterruptGuard::saved(self.last_started);
+        InterruptGuard::record_checkpoint(self.last_started);
     }
 
     fn report(&mut self, done: Done, observer: &mut dyn Observer) {
@@ -270,40 +294,4 @@ impl<'a> Checkpointer<'a> {
 /// Returns whether two positions are at the same clock, ignoring their times.
 fn is_same_clock(left: Position, right: Position) -> bool {
     (left.epochs, left.clock) == (right.epochs, right.clock)
-}
-
-impl Worker<'_> {
-    /// Waits for the previous checkpoint, copies the current state and starts writing it in the background.
-    /// `end` is the stop reason if the run ends here.
-    pub(super) fn save(&mut self, end: Option<&str>) -> Result<()> {
-        let Some(out) = self.run.checkpoint_dir() else { return Ok(()) };
-        let start = self.comm.now();
-        self.checkpointer.wait(self.comm, self.observer)?;
-        let mut parts = Vec::new();
-        for lane in &self.lanes {
-            parts.push(self.lane_state(lane)?.into_file(lane.number)?);
-        }
-        if self.comm.rank() == 0 {
-            let is_partitioned = is_partitioned(self.run, &*self.algorithm);
-            let is_shared = |axis: Axis| axis != Axis::Example && !(is_partitioned && axis.rotates());
-            let tables = io::to_bytes(&self.params, |replica| is_shared(replica.spec.axis))?;
-            parts.push((checkpoint::TABLES.into(), tables));
-            parts.extend(
-                self.evaluator
-                    .best_model()
-                    .tables
-                    .iter()
-                    .map(|tables| (checkpoint::BEST.into(), tables.to_vec())),
-            );
-        }
-        let ended = end.filter(|end| ["converged", "until", "patience"].contains(end)).map(String::from);
-        let manifest =
-            Manifest::new(self.run, &self.source.fingerprint, self.position, self.plan.clocks_per_epoch);
-        let manifest = Manifest { ended, best: self.evaluator.best_model().best.clone(), ..manifest };
-        self.checkpointer.begin(self.comm, out, manifest, parts, start)?;
-        if self.comm.locality() == Locality::Simulator {
-            self.checkpointer.wait(self.comm, self.observer)?;
-        }
-        Ok(())
-    }
 }

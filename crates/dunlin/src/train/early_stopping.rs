@@ -4,172 +4,170 @@
 //! that evaluation in serialized form, includes them in its checkpoints and restores them at the end of the
 //! run.
 
-use super::evaluator::BestModel;
-use super::{Worker, is_partitioned};
-use crate::checkpoint::VerifiedCheckpoint;
-use crate::run::best_model::MetricValues;
-use crate::strategy::GatherTarget;
-use crate::table::io;
-use crate::table::{Params, Storage};
+use super::evaluation::compute_metrics;
+use super::model_export::snapshot_tables;
+use super::state::TrainingState;
+use crate::checkpoint::{Position, VerifiedCheckpoint};
+use crate::run::Run;
+use crate::run::best_model::{Best, MetricValues, monitored_metric};
 use crate::{Error, Result, Sums};
-use dunlin_comm::{Buffer, Message};
 use std::sync::Arc;
 
-impl Worker<'_> {
-    /// Returns the metrics that the run refers to by name, each with the option that names it.
-    fn wanted_metrics(&self) -> impl Iterator<Item = (String, &String)> {
-        let until = self.run.stop.until.iter().map(|until| (format!("--until {until}"), &until.metric));
-        let patience = self.run.patience.iter();
-        let patience = patience
-            .filter_map(|patience| Some((format!("--patience {patience}"), patience.metric.as_ref()?)));
-        until.chain(patience)
+/// The best evaluation so far and, on rank 0, its serialized tables.
+#[derive(Clone, Default)]
+pub(super) struct BestModel {
+    pub(super) best: Option<Best>,
+    pub(super) tables: Option<Arc<Vec<u8>>>,
+}
+
+/// A worker's early-stopping state: the best evaluation so far and its model.
+pub(super) struct EarlyStopping<'a> {
+    run: &'a Run,
+    best_model: BestModel,
+    /// The value of `best_model` at the last fully processed synchronization point.
+    committed_best_model: BestModel,
+}
+
+impl<'a> EarlyStopping<'a> {
+    pub(super) fn new(run: &'a Run) -> EarlyStopping<'a> {
+        EarlyStopping { run, best_model: BestModel::default(), committed_best_model: BestModel::default() }
     }
 
-    /// Returns whether the model reports all requested metrics regardless of the data. If not, an evaluation
-    /// before the first epoch must check the names.
-    pub(super) fn are_metrics_known(&self) -> bool {
-        if self.wanted_metrics().next().is_none() {
-            return true;
-        }
-        let none = Sums::default();
-        let held_out = self.source.pool.held_out().map(|there| there.then_some(&none));
-        let names = self.compute_metrics(&none, held_out).metrics;
-        self.wanted_metrics().all(|(_, metric)| names.contains_key(metric))
-    }
-
-    /// Checks that all requested metrics exist.
-    ///
-    /// # Errors
-    /// Returns [`Error::Usage`] if one is missing from `metrics`.
-    pub(super) fn check_targets(&self, metrics: &MetricValues) -> Result<()> {
-        let missing = self.wanted_metrics().find(|(_, metric)| !metrics.contains_key(*metric));
-        let Some((option, metric)) = missing else { return Ok(()) };
-        let names: Vec<String> = metrics.keys().cloned().collect();
-        let suggestion = crate::util::humanize::did_you_mean(metric, &names);
-        let others = match self.source.pool.held_out() {
-            [false, false] => "; test metrics need --test, validation metrics need --validation",
-            [false, true] => "; test metrics need --test",
-            [true, false] => "; validation metrics need --validation",
-            [true, true] => "",
-        };
-        let names = names.join(", ");
-        Err(Error::Usage(format!("{option}: no such metric{suggestion} (available: {names}{others})")))
-    }
-
-    /// Checks that evaluations can be compared and that the best model can be retained.
-    ///
-    /// # Errors
-    /// Returns [`Error::Usage`] if there is no metric to compare or the model is never fully in memory.
-    pub(super) fn check_comparing(&self) -> Result<()> {
-        let run = self.run;
-        let option = match &run.patience {
-            Some(patience) => format!("--patience {patience}"),
-            None => "--keep best".into(),
-        };
-        let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
-        if run.compares() && !is_named && self.source.pool.held_out() == [false, false] {
-            return Err(Error::Usage(format!(
-                "{option}: there is no held-out data to measure improvement on; add --validation 0.1 or \
-                 --test, or name a metric, such as --patience 3,train_objective"
-            )));
-        }
-        if run.keeps_best() && run.has_memory_limit() && is_partitioned(run, &*self.algorithm) {
-            return Err(Error::Usage(format!(
-                "{option} with --memory and --strategy {}: the model is partitioned across workers and \
-                 written only once, at the end; add --keep last, or use another strategy, such as bsp",
-                run.strategy
-            )));
-        }
-        Ok(())
-    }
-
-    /// Gathers and serializes the current tables on rank 0 as the best model.
+    /// Compares an evaluation with the best so far, and retains the current model if it is the new best.
     ///
     /// # Blocking
-    /// Waits for all workers.
-    pub(super) fn retain_best_tables(&mut self) -> Result<()> {
-        if !self.is_model_wanted()? {
-            return Ok(());
-        }
-        self.gather_own_rows()?;
-        let is_partitioned = is_partitioned(self.run, &*self.algorithm);
-        if is_partitioned {
-            let clock = self.clock_of(self.position) + self.evaluation_clocks;
-            self.strategy.meet(self.comm, &mut self.params, clock, GatherTarget::Rank0)?;
-        }
-        if self.comm.rank() == 0 {
-            let tables = io::to_bytes(&self.params, |replica| replica.spec.saved)?;
-            self.evaluator.retain_tables(tables);
-        }
-        if is_partitioned {
-            // Release the gathered tables, since a rank holds only visiting rows during training. No rank
-            // continues until rank 0 has received all rows.
-            let partitioned = self.params.replicas.iter_mut().filter(|replica| replica.spec.axis.rotates());
-            partitioned.for_each(|replica| replica.values = Storage::zeroed(replica.spec.element, 0));
-            self.comm.barrier()?;
+    /// Waits for all workers if the model is retained.
+    pub(super) fn record(&mut self, state: &mut TrainingState, metrics: &MetricValues) -> Result<()> {
+        let (info, epochs) = (state.algorithm.model().details, state.position.epochs);
+        let monitored = if self.run.compares() { monitored_metric(self.run, info, metrics) } else { None };
+        let is_best = monitored
+            .is_some_and(|monitored| Best::record(&mut self.best_model.best, monitored, epochs, metrics));
+        if is_best
+            && self.run.keeps_best()
+            && let Some(tables) = snapshot_tables(state)?
+        {
+            self.best_model.tables = Some(Arc::new(tables));
         }
         Ok(())
     }
 
-    /// Returns, on all ranks, whether the observer on rank 0 wants the trained model.
-    pub(super) fn is_model_wanted(&mut self) -> Result<bool> {
-        let is_wanted = self.comm.rank() == 0 && self.observer.wants_model();
-        Ok(self.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head()?)
+    /// Returns whether the metric has not improved for `--patience` evaluations.
+    pub(super) fn is_out_of_patience(&self) -> bool {
+        let since = self.best_model.best.as_ref().map_or(0, |best| best.since);
+        self.run.patience.as_ref().is_some_and(|patience| since >= patience.evaluations)
     }
 
-    /// Gathers the rows of example-axis tables, which stay with their lanes, on rank 0.
-    pub(super) fn gather_own_rows(&mut self) -> Result<()> {
-        let mut own: Vec<(u16, u64, Vec<u8>)> = Vec::new();
-        for lane in &self.lanes {
-            self.serializer().own_rows(lane, &mut |table, first, bytes| {
-                own.push((table, first, bytes.to_vec()));
-                Ok(())
-            })?;
-        }
-        for message in self.comm.gather(0, Message::new(&own, Buffer::new()))? {
-            for (table, first, bytes) in message.head::<Vec<(u16, u64, Vec<u8>)>>()? {
-                if let Some(replica) = self.params.replicas.get_mut(usize::from(table)) {
-                    replica.set_row_bytes(first as usize, &bytes);
-                }
-            }
-        }
-        Ok(())
+    /// Returns whether a checkpoint at `position` was written just before an evaluation that must be
+    /// recorded.
+    pub(super) fn lacks_evaluation(&self, position: Position) -> bool {
+        let is_due =
+            position.epochs.is_multiple_of(self.run.eval_every) || position.epochs == self.run.stop.epochs;
+        let is_evaluated = self.best_model.best.as_ref().is_some_and(|best| best.seen >= position.epochs);
+        self.run.compares() && position.epochs > 0 && position.clock == 0 && is_due && !is_evaluated
     }
 
     /// Restores the best evaluation from a checkpoint.
-    pub(super) fn restore_best_model(&mut self, checkpoint: &VerifiedCheckpoint) -> Result<()> {
-        // If the earlier run did not retain its best model, there is nothing to revert to.
-        let is_best_missing = self.run.keeps_best() && self.run.out.is_some() && !checkpoint.has_best();
-        let best = checkpoint.manifest.best.clone().filter(|_| !is_best_missing);
+    pub(super) fn resume(&mut self, checkpoint: &VerifiedCheckpoint, rank: usize) -> Result<()> {
         // Load the retained tables only if this run maintains them; otherwise they would become stale.
-        let is_wanted = self.comm.rank() == 0 && self.run.keeps_best() && checkpoint.has_best();
+        let is_wanted = rank == 0 && self.run.keeps_best() && checkpoint.has_best();
         let tables = if is_wanted { Some(checkpoint.best_tables()?) } else { None };
-        self.evaluator.restore(BestModel { best, tables: tables.map(Arc::new) });
+        let best_model = BestModel { best: checkpoint.manifest.best.clone(), tables: tables.map(Arc::new) };
+        self.restore(best_model, checkpoint.has_best());
         Ok(())
     }
 
-    /// Returns whether the run resumes from a checkpoint that was written just before an evaluation.
-    pub(super) fn lacks_evaluation(&self) -> bool {
-        let is_due = self.position.epochs.is_multiple_of(self.run.eval_every)
-            || self.position.epochs == self.run.stop.epochs;
-        let is_evaluated =
-            self.evaluator.best_model().best.as_ref().is_some_and(|best| best.seen >= self.position.epochs);
-        self.run.compares() && self.position.epochs > 0 && self.position.clock == 0 && is_due && !is_evaluated
+    /// Adopts the best model of a run that is resumed or recovered. `has_tables` is whether its tables were
+    /// retained. If the run must save them but they are missing, there is nothing to revert to and tracking
+    /// restarts.
+    pub(super) fn restore(&mut self, BestModel { best, tables }: BestModel, has_tables: bool) {
+        let is_missing = self.run.keeps_best() && self.run.out.is_some() && !has_tables;
+        self.best_model = BestModel { best: best.filter(|_| !is_missing), tables };
+    }
+
+    pub(super) fn best_model(&self) -> &BestModel {
+        &self.best_model
+    }
+
+    /// Takes the best model, if the run saves it instead of the last one.
+    pub(super) fn take_best_model(&mut self) -> Option<BestModel> {
+        Some(std::mem::take(&mut self.best_model))
+            .filter(|model| self.run.keeps_best() && model.best.is_some())
+    }
+
+    /// Marks the end of a synchronization point. Recovery continues from the state as of this call.
+    pub(super) fn commit(&mut self) {
+        self.committed_best_model = self.best_model.clone();
+    }
+
+    /// Returns the best model as of the last [`EarlyStopping::commit`].
+    pub(super) fn committed_best_model(&self) -> &BestModel {
+        &self.committed_best_model
     }
 }
 
-/// Replaces the saved tables of `params` with the retained ones.
+/// Checks that evaluations can be compared and that the best model can be retained.
 ///
 /// # Errors
-/// Returns [`Error::Damaged`] if they are missing or do not match, which indicates a bug.
-pub(super) fn restore_best_tables(tables: Option<Arc<Vec<u8>>>, params: &mut Params) -> Result<()> {
-    let tables = tables.ok_or_else(|| Error::Damaged("the best model was not retained".into()))?;
-    for replica in params.replicas.iter_mut().filter(|replica| replica.spec.saved) {
-        let length = replica.spec.rows * replica.spec.stride();
-        replica.first = 0;
-        if replica.values.bytes().len() != length * replica.spec.element.bytes() {
-            replica.values = Storage::zeroed(replica.spec.element, length);
-        }
+/// Returns [`Error::Usage`] if there is no metric to compare or the model is never fully in memory.
+pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
+    let run = state.run;
+    let option = match &run.patience {
+        Some(patience) => format!("--patience {patience}"),
+        None => "--keep best".into(),
+    };
+    let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
+    if run.compares() && !is_named && state.source.pool.held_out() == [false, false] {
+        return Err(Error::Usage(format!(
+            "{option}: there is no held-out data to measure improvement on; add --validation 0.1 or \
+             --test, or name a metric, such as --patience 3,train_objective"
+        )));
     }
-    io::from_bytes(&tables, "the best model", params, |replica| replica.spec.saved)
+    if run.keeps_best() && run.has_memory_limit() && state.is_partitioned() {
+        return Err(Error::Usage(format!(
+            "{option} with --memory and --strategy {}: the model is partitioned across workers and \
+             written only once, at the end; add --keep last, or use another strategy, such as bsp",
+            run.strategy
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the metrics that the run refers to by name, each with the option that names it.
+fn requested_metrics(run: &Run) -> impl Iterator<Item = (String, &String)> {
+    let until = run.stop.until.iter().map(|until| (format!("--until {until}"), &until.metric));
+    let patience = run.patience.iter();
+    let patience =
+        patience.filter_map(|patience| Some((format!("--patience {patience}"), patience.metric.as_ref()?)));
+    until.chain(patience)
+}
+
+/// Returns whether the model reports all requested metrics regardless of the data. If not, an evaluation
+/// before the first epoch must check the names.
+pub(super) fn are_metrics_known(state: &TrainingState) -> bool {
+    if requested_metrics(state.run).next().is_none() {
+        return true;
+    }
+    let empty = Sums::default();
+    let held_out = state.source.pool.held_out().map(|exists| exists.then_some(&empty));
+    let names = compute_metrics(state, &empty, held_out).metrics;
+    requested_metrics(state.run).all(|(_, metric)| names.contains_key(metric))
+}
+
+/// Checks that all requested metrics exist.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if one is missing from `metrics`.
+pub(super) fn check_metric_names(state: &TrainingState, metrics: &MetricValues) -> Result<()> {
+    let missing = requested_metrics(state.run).find(|(_, metric)| !metrics.contains_key(*metric));
+    let Some((option, metric)) = missing else { return Ok(()) };
+    let names: Vec<String> = metrics.keys().cloned().collect();
+    let suggestion = crate::util::humanize::did_you_mean(metric, &names);
+    let hint = match state.source.pool.held_out() {
+        [false, false] => "; test metrics need --test, validation metrics need --validation",
+        [false, true] => "; test metrics need --test",
+        [true, false] => "; validation metrics need --validation",
+        [true, true] => "",
+    };
+    let names = names.join(", ");
+    Err(Error::Usage(format!("{option}: no such metric{suggestion} (available: {names}{hint})")))
 }

@@ -1,25 +1,99 @@
-//! Evaluation, either on complete tables or, for partitioned tables, by one lap of the row blocks.
+//! Evaluation and divergence detection.
 //!
-//! An evaluation lap uses the training strategy without changing anything, so no second mechanism for moving
-//! rows is needed.
+//! The model is evaluated on complete tables or, if they are partitioned, in one lap of the row blocks. Such
+//! a lap uses the training strategy without changing anything, so no second mechanism for moving rows is
+//! needed.
 
 use super::block_pool::is_validation;
+use super::cluster_status::ClusterStatus;
 use super::lane::Lane;
-use super::{Worker, is_partitioned};
-use crate::Sums;
+use super::scheduled_rounds;
+use super::state::TrainingState;
+use super::stop_protocol::StopProtocol;
 use crate::algorithm::metadata::validation_name;
 use crate::algorithm::{Measured, Unit};
+use crate::checkpoint::Position;
 use crate::data::Block;
+use crate::run::best_model::MetricValues;
+use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
 use crate::strategy::{GatherTarget, Task};
-use crate::{Error, Result};
+use crate::{Error, Result, Sums};
 use dunlin_comm::collective::Node;
-use std::collections::BTreeMap;
+
+/// The factor by which the objective must exceed its first value to count as diverged.
+const DIVERGENCE_FACTOR: f64 = 1e3;
 
 /// The result of an evaluation: [`Measured`] with the metric names that a run reports.
 pub(super) struct Evaluation {
-    pub(super) metrics: BTreeMap<String, f64>,
+    pub(super) metrics: MetricValues,
     pub(super) converged: Option<bool>,
+}
+
+/// A worker's record of its evaluations. All ranks record the same metrics.
+#[derive(Default)]
+pub(super) struct Evaluator {
+    /// The training objective at the first evaluation.
+    first_objective: Option<f64>,
+    latest: Option<Evaluation>,
+    /// Number of strategy remarks already emitted.
+    reported_remarks: usize,
+}
+
+impl Evaluator {
+    /// Emits the event for an evaluation on rank 0, preceded by any new remarks of the strategy.
+    pub(super) fn report(
+        &mut self,
+        state: &mut TrainingState,
+        status: ClusterStatus,
+        metrics: &MetricValues,
+    ) {
+        if state.comm.rank() != 0 {
+            return;
+        }
+        let Position { epochs, clock, seconds, evaluation_seconds } = state.position;
+        let ClusterStatus { workers, report, bytes_sent, .. } = status;
+        for text in report.remarks.iter().skip(self.reported_remarks) {
+            state.observer.event(&Event::Remark { text: text.clone() });
+        }
+        self.reported_remarks = report.remarks.len();
+        let metrics = metrics.clone();
+        state.observer.event(&Event::Evaluated {
+            seconds,
+            epochs,
+            clock,
+            evaluation_seconds,
+            metrics,
+            workers,
+            report,
+            bytes_sent,
+        });
+    }
+
+    /// Returns the name and value of a training metric that has diverged: one that is not finite, or an
+    /// objective above [`DIVERGENCE_FACTOR`] times its first value.
+    pub(super) fn find_divergence<'m>(&mut self, metrics: &'m MetricValues) -> Option<(&'m str, f64)> {
+        let objective = metrics.get("train_objective").copied().unwrap_or(0.0);
+        let has_exploded =
+            self.first_objective.is_some_and(|first| objective > DIVERGENCE_FACTOR * first.abs().max(1e-30));
+        self.first_objective.get_or_insert(objective);
+        match metrics.iter().find(|(name, value)| name.starts_with("train") && !value.is_finite()) {
+            Some((name, value)) => Some((name, *value)),
+            None => has_exploded.then_some(("train_objective", objective)),
+        }
+    }
+
+    pub(super) fn set_latest(&mut self, evaluation: Evaluation) {
+        self.latest = Some(evaluation);
+    }
+
+    pub(super) fn latest_metrics(&self) -> Option<&MetricValues> {
+        self.latest.as_ref().map(|latest| &latest.metrics)
+    }
+
+    pub(super) fn take_latest(&mut self) -> Option<Evaluation> {
+        self.latest.take()
+    }
 }
 
 /// Sums over the training, test and validation data.
@@ -35,163 +109,165 @@ struct CarriedState([Vec<Vec<f32>>; 2]);
 
 impl CarriedState {
     fn new(lane: &Lane) -> CarriedState {
-        let none = |blocks: usize, cells: usize| vec![Vec::new(); blocks / cells.max(1)];
-        CarriedState([none(lane.blocks.len(), lane.cells), none(lane.test.len(), lane.test_cells)])
+        let empty = |blocks: usize, cells: usize| vec![Vec::new(); blocks / cells.max(1)];
+        CarriedState([empty(lane.blocks.len(), lane.cells), empty(lane.held_out.len(), lane.held_out_cells)])
     }
 }
 
-impl Worker<'_> {
-    /// Evaluates the model. Every rank gets the same result.
-    pub(super) fn evaluate(&mut self) -> Result<Evaluation> {
-        let survey = self.survey()?;
-        let sums = match is_partitioned(self.run, &*self.algorithm) {
-            true => self.evaluate_by_lap()?,
-            false => self.evaluate_complete_tables()?,
-        };
-        let mut reduce = |which: usize| -> Result<Sums> {
-            let lanes = self.lanes.iter().zip(&sums);
-            let numbered = lanes.map(|(lane, sums)| (Node::leaf(lane.number), sums[which].clone()));
-            reduce_sums(self.comm, self.run.lanes, numbered.collect())
-        };
-        let mut train = reduce(0)?;
-        let [test, validation] = self.source.pool.held_out();
-        let test = test.then(|| reduce(1)).transpose()?;
-        let validation = validation.then(|| reduce(2)).transpose()?;
-        if let (Some(sums), Some(model)) = (survey, self.algorithm.scheduled()) {
-            let numbers = sums.slice::<f64>(0, model.survey_numbers()).unwrap_or_default();
-            model.judge(numbers, &self.params, &mut train);
-        }
-        Ok(self.compute_metrics(&train, [test.as_ref(), validation.as_ref()]))
+/// Evaluates the model. Every rank gets the same result.
+pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Evaluation> {
+    let statistics = scheduled_rounds::reduce_statistics(state)?;
+    let sums = match state.is_partitioned() {
+        true => evaluate_by_lap(state, stop_protocol)?,
+        false => evaluate_complete_tables(state)?,
+    };
+    let mut reduce = |split: usize| -> Result<Sums> {
+        let lanes = state.lanes.iter().zip(&sums);
+        let numbered = lanes.map(|(lane, sums)| (Node::leaf(lane.number), sums[split].clone()));
+        reduce_sums(state.comm, state.run.lanes, numbered.collect())
+    };
+    let mut train = reduce(0)?;
+    let [test, validation] = state.source.pool.held_out();
+    let test = test.then(|| reduce(1)).transpose()?;
+    let validation = validation.then(|| reduce(2)).transpose()?;
+    if let (Some(sums), Some(model)) = (statistics, state.algorithm.scheduled()) {
+        let numbers = sums.slice::<f64>(0, model.survey_numbers()).unwrap_or_default();
+        model.judge(numbers, &state.params, &mut train);
     }
+    Ok(compute_metrics(state, &train, [test.as_ref(), validation.as_ref()]))
+}
 
-    /// Computes the metrics from the sums of the training data and of any test and validation data.
-    pub(super) fn compute_metrics(&self, train: &Sums, [test, validation]: [Option<&Sums>; 2]) -> Evaluation {
-        let Measured { metrics, converged } = self.algorithm.metrics(train, test, &self.params);
-        let mut metrics: BTreeMap<String, f64> =
-            metrics.into_iter().map(|(name, value)| (name.to_string(), value)).collect();
-        if let Some(validation) = validation {
-            let info = self.algorithm.model().details;
-            let all_metrics = self.algorithm.metrics(train, Some(validation), &self.params).metrics;
-            let held_out_metrics = all_metrics.into_iter().filter(|(name, _)| info.needs_test(name));
-            metrics.extend(held_out_metrics.map(|(name, value)| (validation_name(name), value)));
-        }
-        Evaluation { metrics, converged }
+/// Computes the metrics from the sums of the training data and of any test and validation data.
+pub(super) fn compute_metrics(
+    state: &TrainingState,
+    train: &Sums,
+    [test, validation]: [Option<&Sums>; 2],
+) -> Evaluation {
+    let Measured { metrics, converged } = state.algorithm.metrics(train, test, &state.params);
+    let mut metrics: MetricValues =
+        metrics.into_iter().map(|(name, value)| (name.to_string(), value)).collect();
+    if let Some(validation) = validation {
+        let info = state.algorithm.model().details;
+        let all_metrics = state.algorithm.metrics(train, Some(validation), &state.params).metrics;
+        let held_out_metrics = all_metrics.into_iter().filter(|(name, _)| info.needs_test(name));
+        metrics.extend(held_out_metrics.map(|(name, value)| (validation_name(name), value)));
     }
+    Evaluation { metrics, converged }
+}
 
-    /// Returns the sums of each hosted lane, computed on complete tables.
-    fn evaluate_complete_tables(&self) -> Result<Vec<SplitSums>> {
-        let measure = |lane: &Lane| {
-            let mut sums = SplitSums::default();
-            lane.blocks.plan(0..lane.blocks.len());
-            for (index, local) in lane.locals.iter().enumerate() {
-                sums[0].carried.clear();
-                for cell in 0..lane.cells {
-                    let block = lane.blocks.get(index * lane.cells + cell)?;
-                    let mut unit = self.visit(lane, &block, cell, [cell, lane.cells]);
-                    unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
-                    self.algorithm.measure(&unit, &self.params, local.as_ref(), &mut sums[0]);
-                }
-            }
-            lane.test.plan(0..lane.test.len());
-            let takes_beside = self.algorithm.model().details.measures_beside && lane.cells == 1;
-            // Test blocks precede validation blocks. The n-th block of each kind is paired with the n-th
-            // training block.
-            let mut seen = [0; 3];
-            for index in 0..lane.test.len() {
-                let block = lane.test.get(index)?;
-                let slot = split_index(&block);
-                let has_beside = takes_beside && seen[slot] < lane.blocks.len();
-                let beside = has_beside.then(|| lane.blocks.get(seen[slot])).transpose()?;
-                seen[slot] += 1;
-                let unit = Unit { beside: beside.as_deref(), ..Unit::alone(&block) };
-                self.algorithm.measure(&unit, &self.params, None, &mut sums[slot]);
-            }
-            Ok(sums)
-        };
-        self.lanes.iter().map(measure).collect()
-    }
-
-    /// Returns the sums of each hosted lane, computed in one read-only lap of the row blocks.
-    fn evaluate_by_lap(&mut self) -> Result<Vec<SplitSums>> {
-        let mut seen: Vec<CarriedState> = self.lanes.iter().map(CarriedState::new).collect();
-        let mut sums: Vec<SplitSums> = self.lanes.iter().map(|_| SplitSums::default()).collect();
-        let from = self.clocks.slowest().map_or(0, |(_, clock)| clock);
-        let until = from + self.plan.row_blocks.len() as u64;
-        self.stop_protocol.run_through(until);
-        loop {
-            match self.strategy.next(self.comm, &mut self.params, &self.clocks, until)? {
-                Task::Work { lane, row_block, clock, visit } => {
-                    self.record_visit(visit);
-                    let slot = lane - self.clocks.hosted.start;
-                    let visit = (clock - from) as usize;
-                    let (lane_seen, lane_sums) = (&mut seen[slot], &mut sums[slot]);
-                    self.evaluate_row_block(&self.lanes[slot], row_block, visit, lane_seen, lane_sums)?;
-                    self.strategy.wrote(self.comm, &mut self.params, lane, clock, Some(Sums::default()))?;
-                    *self.clocks.clock_mut(lane) += 1;
-                }
-                // An evaluation lap cannot be stopped, so declare it started immediately.
-                Task::LookAround => drop(self.strategy.furthest(&self.clocks)),
-                Task::EndClock(_) | Task::LeaveOut(_) => {
-                    return Err(Error::Usage("evaluation by lap requires a rotation strategy".into()));
-                }
-                Task::Reached => break,
+/// Returns the sums of each hosted lane, computed on complete tables.
+fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
+    let evaluate_lane = |lane: &Lane| {
+        let mut sums = SplitSums::default();
+        lane.blocks.prefetch(0..lane.blocks.len());
+        for (index, local) in lane.locals.iter().enumerate() {
+            sums[0].carried.clear();
+            for cell in 0..lane.cells {
+                let block = lane.blocks.get(index * lane.cells + cell)?;
+                let mut unit = evaluation_unit(state, lane, &block, cell, [cell, lane.cells]);
+                unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
+                state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
             }
         }
-        self.evaluation_clocks += self.plan.row_blocks.len() as u64;
-        self.strategy.meet(self.comm, &mut self.params, until, GatherTarget::Everywhere)?;
+        lane.held_out.prefetch(0..lane.held_out.len());
+        let needs_training_block = state.algorithm.model().details.measures_beside && lane.cells == 1;
+        // Test blocks precede validation blocks. The n-th block of each kind is paired with the n-th
+        // training block.
+        let mut counts = [0; 3];
+        for index in 0..lane.held_out.len() {
+            let block = lane.held_out.get(index)?;
+            let slot = split_index(&block);
+            let has_training_block = needs_training_block && counts[slot] < lane.blocks.len();
+            let beside = has_training_block.then(|| lane.blocks.get(counts[slot])).transpose()?;
+            counts[slot] += 1;
+            let unit = Unit { beside: beside.as_deref(), ..Unit::alone(&block) };
+            state.algorithm.measure(&unit, &state.params, None, &mut sums[slot]);
+        }
         Ok(sums)
-    }
+    };
+    state.lanes.iter().map(evaluate_lane).collect()
+}
 
-    /// Evaluates all training and held-out blocks of `lane` against the rows of `row_block`.
-    fn evaluate_row_block(
-        &self,
-        lane: &Lane,
-        row_block: usize,
-        visit: usize,
-        CarriedState(seen): &mut CarriedState,
-        sums: &mut SplitSums,
-    ) -> Result<()> {
-        let visits = self.plan.row_blocks.len();
-        let [train_state, test_state] = seen;
-        lane.blocks.plan((0..lane.locals.len()).map(|index| index * lane.cells + row_block % lane.cells));
-        for (index, (local, seen)) in lane.locals.iter().zip(train_state).enumerate() {
-            let block = lane.blocks.get(index * lane.cells + row_block % lane.cells)?;
-            let mut unit = self.visit(lane, &block, row_block, [visit, visits]);
-            // Every lane visits every row block once per lap, so this counts each row exactly once.
-            unit.counts_rows = index == 0 && row_block * self.run.lanes / visits == lane.number;
-            std::mem::swap(&mut sums[0].carried, seen);
-            self.algorithm.measure(&unit, &self.params, local.as_ref(), &mut sums[0]);
-            std::mem::swap(&mut sums[0].carried, seen);
+/// Returns the sums of each hosted lane, computed in one read-only lap of the row blocks.
+fn evaluate_by_lap(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Vec<SplitSums>> {
+    let mut carried: Vec<CarriedState> = state.lanes.iter().map(CarriedState::new).collect();
+    let mut sums: Vec<SplitSums> = state.lanes.iter().map(|_| SplitSums::default()).collect();
+    let from = state.slowest_clock();
+    let until = from + state.plan.row_blocks.len() as u64;
+    stop_protocol.mark_started(until);
+    loop {
+        match state.strategy.next(state.comm, &mut state.params, &state.clocks, until)? {
+            Task::Work { lane, row_block, clock, visit } => {
+                state.record_visit(visit);
+                let slot = lane - state.clocks.hosted.start;
+                let visit = (clock - from) as usize;
+                let (lane_carried, lane_sums) = (&mut carried[slot], &mut sums[slot]);
+                evaluate_row_block(state, &state.lanes[slot], row_block, visit, lane_carried, lane_sums)?;
+                state.strategy.wrote(state.comm, &mut state.params, lane, clock, Some(Sums::default()))?;
+                *state.clocks.clock_mut(lane) += 1;
+            }
+            // An evaluation lap cannot be stopped, so declare it started immediately.
+            Task::LookAround => drop(state.strategy.furthest(&state.clocks)),
+            Task::EndClock(_) | Task::LeaveOut(_) => {
+                return Err(Error::Usage("evaluation by lap requires a rotation strategy".into()));
+            }
+            Task::Reached => break,
         }
-        for (index, seen) in test_state.iter_mut().enumerate() {
-            let block = lane.test.get(index * lane.test_cells + row_block % lane.test_cells)?;
-            let unit = self.visit(lane, &block, row_block, [visit, visits]);
-            let sums = &mut sums[split_index(&block)];
-            std::mem::swap(&mut sums.carried, seen);
-            self.algorithm.measure(&unit, &self.params, None, sums);
-            std::mem::swap(&mut sums.carried, seen);
-        }
-        Ok(())
     }
+    state.evaluation_clocks += state.plan.row_blocks.len() as u64;
+    state.strategy.meet(state.comm, &mut state.params, until, GatherTarget::Everywhere)?;
+    Ok(sums)
+}
 
-    /// Returns the unit of work for visit number `visit` out of `visits`.
-    fn visit<'b>(
-        &self,
-        lane: &Lane,
-        block: &'b Block,
-        row_block: usize,
-        [visit, visits]: [usize; 2],
-    ) -> Unit<'b> {
-        Unit {
-            epoch: self.position.epochs,
-            clock: self.position.clock,
-            lane: lane.number,
-            lanes: self.run.lanes,
-            row_block,
-            visit,
-            visits,
-            seed: self.run.seed,
-            ..Unit::alone(block)
-        }
+/// Evaluates all training and held-out blocks of `lane` against the rows of `row_block`.
+fn evaluate_row_block(
+    state: &TrainingState,
+    lane: &Lane,
+    row_block: usize,
+    visit: usize,
+    CarriedState(carried): &mut CarriedState,
+    sums: &mut SplitSums,
+) -> Result<()> {
+    let visits = state.plan.row_blocks.len();
+    let [train_state, held_out_state] = carried;
+    lane.blocks.prefetch((0..lane.locals.len()).map(|index| index * lane.cells + row_block % lane.cells));
+    for (index, (local, carried)) in lane.locals.iter().zip(train_state).enumerate() {
+        let block = lane.blocks.get(index * lane.cells + row_block % lane.cells)?;
+        let mut unit = evaluation_unit(state, lane, &block, row_block, [visit, visits]);
+        // Every lane visits every row block once per lap, so this counts each row exactly once.
+        unit.counts_rows = index == 0 && row_block * state.run.lanes / visits == lane.number;
+        std::mem::swap(&mut sums[0].carried, carried);
+        state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
+        std::mem::swap(&mut sums[0].carried, carried);
+    }
+    for (index, carried) in held_out_state.iter_mut().enumerate() {
+        let block = lane.held_out.get(index * lane.held_out_cells + row_block % lane.held_out_cells)?;
+        let unit = evaluation_unit(state, lane, &block, row_block, [visit, visits]);
+        let sums = &mut sums[split_index(&block)];
+        std::mem::swap(&mut sums.carried, carried);
+        state.algorithm.measure(&unit, &state.params, None, sums);
+        std::mem::swap(&mut sums.carried, carried);
+    }
+    Ok(())
+}
+
+/// Returns the unit of work for visit number `visit` out of `visits`.
+fn evaluation_unit<'b>(
+    state: &TrainingState,
+    lane: &Lane,
+    block: &'b Block,
+    row_block: usize,
+    [visit, visits]: [usize; 2],
+) -> Unit<'b> {
+    Unit {
+        epoch: state.position.epochs,
+        clock: state.position.clock,
+        lane: lane.number,
+        lanes: state.run.lanes,
+        row_block,
+        visit,
+        visits,
+        seed: state.run.seed,
+        ..Unit::alone(block)
     }
 }

@@ -4,10 +4,12 @@ use crate::Result;
 use crate::data::{Block, Contents};
 use std::hash::Hasher;
 
-/// Returns a hash of all blocks that `each` yields.
-pub(super) fn fingerprint_of(each: impl FnOnce(&mut dyn FnMut(&Block)) -> Result<()>) -> Result<String> {
+/// Returns a hash of all blocks that `for_each_block` yields.
+pub(super) fn fingerprint_of(
+    for_each_block: impl FnOnce(&mut dyn FnMut(&Block)) -> Result<()>,
+) -> Result<String> {
     let (mut hasher, mut bytes) = (twox_hash::XxHash3_64::new(), Vec::new());
-    each(&mut |block| {
+    for_each_block(&mut |block| {
         bytes.clear();
         // Reuse the buffer, because allocating it costs more than filling it.
         bytes = serialize_block(block, std::mem::take(&mut bytes)).unwrap_or_default();
@@ -19,7 +21,7 @@ pub(super) fn fingerprint_of(each: impl FnOnce(&mut dyn FnMut(&Block)) -> Result
 /// Serializes a block with postcard, omitting the trailing zero that encodes an empty weight list. This keeps
 /// the fingerprints in checkpoints from before sample weights valid.
 pub(super) fn serialize_block(block: &Block, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
-    let rows = |contents: &Contents, bytes: Vec<u8>| {
+    let serialize_rows = |contents: &Contents, bytes: Vec<u8>| {
         let mut bytes = postcard::to_extend(contents, bytes)?;
         let is_unweighted = match contents {
             Contents::Dense(rows) => rows.weights.is_empty(),
@@ -35,9 +37,9 @@ pub(super) fn serialize_block(block: &Block, bytes: Vec<u8>) -> postcard::Result
     match &block.contents {
         Contents::Pairs(pairs) => {
             let variant: u32 = 4; // The variant index of `Contents::Pairs`.
-            let bytes = rows(&pairs.rows, postcard::to_extend(&variant, bytes)?)?;
+            let bytes = serialize_rows(&pairs.rows, postcard::to_extend(&variant, bytes)?)?;
             postcard::to_extend(&(&pairs.pairs, &pairs.similar), bytes)
         }
-        contents => rows(contents, bytes),
+        contents => serialize_rows(contents, bytes),
     }
 }

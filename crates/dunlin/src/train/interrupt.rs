@@ -5,7 +5,7 @@
 //! with long clocks or evaluations therefore checkpoints before them (`train/checkpointing.rs`), and a signal
 //! handler can call [`give_up`] to abandon a clock that takes too long, losing only that clock.
 
-use super::Worker;
+use super::state::TrainingState;
 use crate::checkpoint::{self, Manifest, Position};
 use crate::run::Run;
 use std::path::PathBuf;
@@ -42,7 +42,8 @@ impl StopToken {
 }
 
 /// Set while workers are waiting to join. The run is checkpointed after its current clock and ends on all
-/// ranks with [`Lost::JOINING`](dunlin_comm::RankFailure::JOINING), so that it can restart with the new workers.
+/// ranks with [`RankFailure::JOINING`](dunlin_comm::RankFailure::JOINING), so that it can restart with the
+/// new workers.
 pub static JOINING: AtomicBool = AtomicBool::new(false);
 
 /// The phase of the run in this process.
@@ -105,10 +106,10 @@ pub fn give_up() -> Option<String> {
     {
         return Some(format!("interrupted; there is no checkpoint: {error}"));
     }
-    let at = last.unwrap_or_default().describe();
+    let position = last.unwrap_or_default().describe();
     let out = out.display();
     Some(format!(
-        "interrupted after {at}; abandoned a long-running clock that started later; resume with --out \
+        "interrupted after {position}; abandoned a long-running clock that started later; resume with --out \
          {out} --resume"
     ))
 }
@@ -119,24 +120,24 @@ pub(super) struct InterruptGuard {
 }
 
 impl InterruptGuard {
-    /// Registers the run if `worker` represents this process.
-    pub(super) fn begin(worker: &Worker) -> InterruptGuard {
-        let (run, rank) = (worker.run, worker.comm.rank());
-        let is_registered = rank == 0 || !worker.comm.locality().is_one_process();
+    /// Registers the run if this worker represents its process. `checkpoint` is the latest complete one.
+    pub(super) fn begin(state: &TrainingState, checkpoint: Option<Position>) -> InterruptGuard {
+        let (run, rank) = (state.run, state.comm.rank());
+        let is_registered = rank == 0 || !state.comm.locality().is_one_process();
         if is_registered {
             let start = || {
                 Manifest::new(
                     run,
-                    &worker.source.fingerprint,
+                    &state.source.fingerprint,
                     Position::default(),
-                    worker.plan.clocks_per_epoch,
+                    state.plan.clocks_per_epoch,
                 )
             };
             *phase() = Phase::Training(Box::new(SavedProgress {
                 out: run.out.clone(),
                 has_periodic_checkpoints: writes_periodic_checkpoints(run),
                 start: (rank == 0).then(start),
-                last: worker.checkpointer.complete(),
+                last: checkpoint,
                 is_saving: false,
             }));
         }
@@ -150,10 +151,10 @@ impl InterruptGuard {
         }
     }
 
-    /// Records that the checkpoint at `at` is complete.
-    pub(super) fn saved(at: Position) {
+    /// Records that the checkpoint at `position` is complete.
+    pub(super) fn record_checkpoint(position: Position) {
         if let Phase::Training(progress) = &mut *phase() {
-            progress.last = Some(at);
+            progress.last = Some(position);
         }
     }
 }
@@ -167,6 +168,6 @@ impl Drop for InterruptGuard {
 }
 
 /// Returns whether `run` writes periodic checkpoints.
-pub(super) fn writes_periodic_checkpoints(run: &Run) -> bool {
+fn writes_periodic_checkpoints(run: &Run) -> bool {
     run.out.is_some() && run.checkpoint.seconds.is_some()
 }

@@ -4,7 +4,7 @@ use super::block_cache::Blocks;
 use super::load_balancer::LaneLoad;
 use crate::Result;
 use crate::data::Block;
-use crate::model::State;
+use crate::model::LocalState;
 use std::ops::Range;
 
 /// One lane on this worker.
@@ -12,13 +12,16 @@ pub(super) struct Lane {
     pub(super) number: usize,
     /// Training blocks. Under feature rotation these are cells: cell r of block b has index b x cells + r.
     pub(super) blocks: Blocks,
+    /// Cells per training block.
     pub(super) cells: usize,
     /// The model's local state of each block.
-    pub(super) locals: Vec<Option<State>>,
+    pub(super) locals: Vec<Option<LocalState>>,
     /// Test and validation blocks, indexed like `blocks`. They are split into cells only for evaluation by
     /// lap.
-    pub(super) test: Blocks,
-    pub(super) test_cells: usize,
+    pub(super) held_out: Blocks,
+    /// Cells per held-out block.
+    pub(super) held_out_cells: usize,
+    /// The training rows that the blocks cover.
     pub(super) rows: Range<usize>,
     /// Work done since the lane was placed on this worker.
     pub(super) load: LaneLoad,
@@ -26,7 +29,7 @@ pub(super) struct Lane {
 
 impl Lane {
     /// Returns the ID and local state of each block.
-    pub(super) fn locals_by_block(&self) -> impl Iterator<Item = (u32, Option<&State>)> {
+    pub(super) fn locals_by_block(&self) -> impl Iterator<Item = (u32, Option<&LocalState>)> {
         self.locals
             .iter()
             .enumerate()
@@ -34,11 +37,11 @@ impl Lane {
     }
 
     /// Calls `work` on each block that has local state. The blocks must not be split into cells.
-    pub(super) fn each_block(
+    pub(super) fn for_each_block(
         &mut self,
-        mut work: impl FnMut(&Block, &mut State) -> Result<()>,
+        mut work: impl FnMut(&Block, &mut LocalState) -> Result<()>,
     ) -> Result<()> {
-        self.blocks.plan(0..self.blocks.len());
+        self.blocks.prefetch(0..self.blocks.len());
         for (index, local) in self.locals.iter_mut().enumerate() {
             let Some(local) = local else { continue };
             work(&*self.blocks.get(index)?, local)?;

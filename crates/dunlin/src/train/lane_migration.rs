@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! rank 0: lane counters ── new placement ──▶ all
-//! old owner ── State, Train, Test, Visits ..., End ──▶ new owner          for every lane that moves
+//! old owner ── State, Train, HeldOut, Visits ..., End ──▶ new owner          for every lane that moves
 //! ```
 //! The transfers cannot deadlock. Without a memory limit, a worker sends all outgoing lanes before it waits.
 //! With `--memory`, a sender waits for its receiver, but all workers process their transfers in lane order,
@@ -21,10 +21,10 @@
 mod transfer;
 
 use super::lane::Lane;
-use super::lane_state::LaneSerializer;
 use super::load_balancer::{LaneLoad, LoadBalancer, Rebalance};
-use super::source::Source;
-use super::{Observer, Worker, block_cache};
+use super::state::TrainingState;
+use super::strategy_factory::install_strategy;
+use super::{Observer, Source, block_cache};
 use crate::Result;
 use crate::checkpoint::Position;
 use crate::model::DynAlgorithm;
@@ -32,12 +32,11 @@ use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::event::Event;
 use crate::run::memory::Needs;
-use crate::strategy::async_rotation::order;
 use crate::strategy::{Lanes, Report};
 use crate::table::{Axis, Storage};
 use crate::util::humanize::format_bytes;
 use std::collections::BTreeMap;
-use transfer::{Chunk, LaneTransfer, serialization_error};
+use transfer::{receive_lane, send_lane};
 
 /// Maximum number of lanes for which migration is enabled under a memory limit. Each lane needs its own file,
 /// and a process can open only a few hundred.
@@ -75,7 +74,7 @@ impl<'a> Migrator<'a> {
         } else {
             LoadBalancer::default()
         };
-        let cells = lanes.first().map_or((1, 1), |lane| (lane.cells, lane.test_cells));
+        let cells = lanes.first().map_or((1, 1), |lane| (lane.cells, lane.held_out_cells));
         Migrator { run, load_balancer, cells, earlier_report: Report::default() }
     }
 
@@ -100,28 +99,12 @@ impl<'a> Migrator<'a> {
         rebalance
     }
 
-    /// Returns the statistics of the `current` strategy plus those of the strategies before it.
-    pub(super) fn total_report(&self, current: &Report) -> Report {
-        let mut report = current.clone();
-        report.merge(&self.earlier_report);
-        report
-    }
-}
-
-/// Returns the `[lane, from, to]` transfers that involve `rank`, in the order in which it processes them.
-fn moves(old: &Placement, new: &Placement, rank: usize, has_memory_limit: bool) -> Vec<[usize; 3]> {
-    let all = (0..old.lanes()).map(|lane| [lane, old.owner(lane), new.owner(lane)]);
-    let mut own: Vec<_> = all.filter(|[_, from, to]| from != to && (*from == rank || *to == rank)).collect();
-    if !has_memory_limit {
-        own.sort_by_key(|[_, from, _]| *from != rank);
-    }
-    own
-}
-
-impl Worker<'_> {
-    /// Returns the counters of the hosted lanes.
-    pub(super) fn lane_loads(&self) -> Vec<LaneLoad> {
-        self.lanes.iter().map(|lane| lane.load).collect()
+    /// Returns the counters of the hosted lanes, or none if lanes cannot migrate now.
+    pub(super) fn lane_loads(&self, state: &TrainingState) -> Vec<LaneLoad> {
+        match self.is_allowed_at(state.position) {
+            true => state.lanes.iter().map(|lane| lane.load).collect(),
+            false => Vec::new(),
+        }
     }
 
     /// Migrates lanes to the placement in `rebalance`.
@@ -133,95 +116,94 @@ impl Worker<'_> {
     /// # Errors
     /// Returns an error naming the lane on a worker failure or timeout, [`dunlin_comm::Error::BadMessage`]
     /// for invalid lane data, or [`crate::Error::Io`] if a scratch file cannot be written.
-    pub(super) fn migrate(&mut self, rebalance: Rebalance) -> Result<()> {
-        let (start, rank, old) = (self.comm.now(), self.comm.rank(), self.clocks.hosting.clone());
+    pub(super) fn migrate(&mut self, state: &mut TrainingState, rebalance: Rebalance) -> Result<()> {
+        let (start, rank, old) = (state.comm.now(), state.comm.rank(), state.clocks.hosting.clone());
         let Some(new) = Placement::from_cuts(rebalance.cuts.clone(), old.lanes(), old.workers()) else {
             let what = format!("invalid lane boundaries {:?} for {} workers", rebalance.cuts, old.workers());
             return Err(dunlin_comm::Error::BadMessage { from: 0, what }.into());
         };
-        let clock = self.clocks.slowest().map_or(0, |(_, clock)| clock);
-        self.migrator.earlier_report.merge(self.strategy.report());
-        self.move_lanes(&old, &new)?;
-        self.clocks = Lanes::new(new, rank, clock);
-        self.strategy = self.make_strategy()?;
-        self.restored.rows.clear();
-        self.comm.barrier()?;
-        let seconds = self.comm.now().since(start).as_secs_f64();
-        self.position.seconds += seconds;
+        let clock = state.slowest_clock();
+        self.earlier_report.merge(state.strategy.report());
+        self.move_lanes(state, &old, &new)?;
+        state.clocks = Lanes::new(new, rank, clock);
+        install_strategy(state)?;
+        state.comm.barrier()?;
+        let seconds = state.comm.now().since(start).as_secs_f64();
+        state.position.seconds += seconds;
         if rank == 0 {
             let (lanes, had) = (old.lanes(), old.lanes_of(rebalance.worker).len());
-            let (epochs, Rebalance { cuts, worker, slower }) = (self.position.epochs, rebalance);
-            self.observer.event(&Event::Rehosted { epochs, worker, slower, had, lanes, cuts, seconds });
+            let (epochs, Rebalance { cuts, worker, slower }) = (state.position.epochs, rebalance);
+            state.observer.event(&Event::Rehosted { epochs, worker, slower, had, lanes, cuts, seconds });
         }
         Ok(())
     }
 
-    fn move_lanes(&mut self, old: &Placement, new: &Placement) -> Result<()> {
-        let (rank, has_memory_limit) = (self.comm.rank(), self.run.has_memory_limit());
-        let numbered = std::mem::take(&mut self.lanes).into_iter().map(|lane| (lane.number, lane));
+    /// Sends the lanes that leave this worker and receives those that arrive.
+    fn move_lanes(&self, state: &mut TrainingState, old: &Placement, new: &Placement) -> Result<()> {
+        let (rank, has_memory_limit) = (state.comm.rank(), state.run.has_memory_limit());
+        let numbered = std::mem::take(&mut state.lanes).into_iter().map(|lane| (lane.number, lane));
         let mut lanes: BTreeMap<usize, Lane> = numbered.collect();
         lanes
             .keys()
             .filter(|lane| new.owner(**lane) == rank)
-            .for_each(|lane| self.stash_partitioned_rows(*lane));
-        for [number, from, to] in moves(old, new, rank, has_memory_limit) {
+            .for_each(|lane| stash_partitioned_rows(state, *lane));
+        for [number, from, to] in transfers_of(old, new, rank, has_memory_limit) {
             if let Some(lane) = lanes.remove(&number) {
-                self.comm.describe(&format!("lane {number}, which was migrating to rank {to}"));
-                self.send_lane(lane, to)?;
+                state.comm.describe(&format!("lane {number}, which was migrating to rank {to}"));
+                send_lane(state, lane, to)?;
             } else {
                 let what = format!("no data yet for lane {number}, which was migrating from rank {from}");
-                self.comm.describe(&what);
-                lanes.insert(number, self.receive_lane(number, from)?);
+                state.comm.describe(&what);
+                lanes.insert(number, receive_lane(state, number, from, self.cells)?);
             }
         }
-        self.lanes = lanes.into_values().collect();
-        self.lanes.iter_mut().for_each(|lane| lane.load = LaneLoad::default());
-        let blocks = self.lanes.iter_mut().flat_map(|lane| [&mut lane.blocks, &mut lane.test]);
-        block_cache::join(&mut blocks.collect::<Vec<_>>());
+        state.lanes = lanes.into_values().collect();
+        state.lanes.iter_mut().for_each(|lane| lane.load = LaneLoad::default());
+        let blocks = state.lanes.iter_mut().flat_map(|lane| [&mut lane.blocks, &mut lane.held_out]);
+        block_cache::merge_caches(&mut blocks.collect::<Vec<_>>());
         if has_memory_limit {
-            self.release_departed_rows();
+            release_departed_rows(state);
         }
         Ok(())
     }
 
-    /// Stashes the lane's rows of partitioned tables for the rebuilt strategy.
-    fn stash_partitioned_rows(&mut self, lane: usize) {
-        for (table, first, bytes) in self.strategy.keep(lane).rows {
-            self.restored.rows.insert((table, first), bytes.to_vec());
-        }
+    /// Returns the statistics of the `current` strategy plus those of the strategies before it.
+    pub(super) fn total_report(&self, current: &Report) -> Report {
+        let mut report = current.clone();
+        report.merge(&self.earlier_report);
+        report
     }
+}
 
-    /// Frees the memory of rows whose lanes have left.
-    fn release_departed_rows(&mut self) {
-        for replica in self.params.replicas.iter_mut().filter(|replica| replica.spec.axis == Axis::Example) {
-            let (bytes, row_bytes) = (replica.values.bytes().len(), replica.spec.bytes_per_row());
-            let element = replica.spec.element;
-            let mut retained = Storage::zeroed(element, bytes / element.bytes());
-            for rows in self.lanes.iter().map(|lane| lane.rows.clone()) {
-                let range = rows.start * row_bytes..rows.end * row_bytes;
-                retained.bytes_mut()[range].copy_from_slice(replica.row_bytes(rows));
-            }
-            replica.values = retained;
-        }
+/// Returns the `[lane, from, to]` transfers that involve `rank`, in the order in which it processes them.
+fn transfers_of(old: &Placement, new: &Placement, rank: usize, has_memory_limit: bool) -> Vec<[usize; 3]> {
+    let all = (0..old.lanes()).map(|lane| [lane, old.owner(lane), new.owner(lane)]);
+    let mut transfers: Vec<_> =
+        all.filter(|[_, from, to]| from != to && (*from == rank || *to == rank)).collect();
+    if !has_memory_limit {
+        transfers.sort_by_key(|[_, from, _]| *from != rank);
     }
+    transfers
+}
 
-    fn send_lane(&mut self, lane: Lane, to: usize) -> Result<()> {
-        let number = lane.number;
-        let mut transfer = LaneTransfer::new(number, to, self.run.has_memory_limit());
-        let serializer = LaneSerializer::new(&*self.algorithm, &self.params, &*self.strategy);
-        serializer.all(&lane, &mut |part, bytes| transfer.send(self.comm, Chunk::State(part), bytes))?;
-        for (blocks, chunk) in [(&lane.blocks, Chunk::Train), (&lane.test, Chunk::Test)] {
-            blocks.plan(std::iter::empty());
-            for index in 0..blocks.len() {
-                let bytes = postcard::to_stdvec(&*blocks.get(index)?).map_err(serialization_error(number))?;
-                transfer.send(self.comm, chunk, &bytes)?;
-            }
+/// Stashes the lane's rows of partitioned tables for the rebuilt strategy.
+fn stash_partitioned_rows(state: &mut TrainingState, lane: usize) {
+    for (table, first, bytes) in state.strategy.keep(lane).rows {
+        state.restored.rows.insert((table, first), bytes.to_vec());
+    }
+}
+
+/// Frees the memory of rows whose lanes have left.
+fn release_departed_rows(state: &mut TrainingState) {
+    for replica in state.params.replicas.iter_mut().filter(|replica| replica.spec.axis == Axis::Example) {
+        let (bytes, row_bytes) = (replica.values.bytes().len(), replica.spec.bytes_per_row());
+        let element = replica.spec.element;
+        let mut retained = Storage::zeroed(element, bytes / element.bytes());
+        for rows in state.lanes.iter().map(|lane| lane.rows.clone()) {
+            let range = rows.start * row_bytes..rows.end * row_bytes;
+            retained.bytes_mut()[range].copy_from_slice(replica.row_bytes(rows));
         }
-        let (own, moves): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.visits).into_iter().partition(|visit| visit.lane != number);
-        self.visits = own;
-        transfer.send(self.comm, Chunk::Visits, order::to_message(&moves).body.bytes())?;
-        transfer.end(self.comm)
+        replica.values = retained;
     }
 }
 
@@ -236,7 +218,7 @@ mod tests {
             let mut rng = crate::rng::stream(seed, "moves", &[]);
             let workers = 2 + rng.below(5);
             let lanes = workers + rng.below(12);
-            let mut cuts = |()| {
+            let mut random_placement = || {
                 let mut all: Vec<usize> = (1..lanes).collect();
                 rng.shuffle(&mut all);
                 all.truncate(workers - 1);
@@ -244,8 +226,8 @@ mod tests {
                 all.sort_unstable();
                 Placement::from_cuts(all, lanes, workers).unwrap()
             };
-            let (old, new) = (cuts(()), cuts(()));
-            let mut pending: Vec<_> = (0..workers).map(|rank| moves(&old, &new, rank, true)).collect();
+            let (old, new) = (random_placement(), random_placement());
+            let mut pending: Vec<_> = (0..workers).map(|rank| transfers_of(&old, &new, rank, true)).collect();
             let moving = (0..lanes).filter(|lane| old.owner(*lane) != new.owner(*lane)).count();
             assert_eq!(pending.iter().map(Vec::len).sum::<usize>(), 2 * moving, "seed {seed}");
             for _ in 0..moving {

@@ -1,6 +1,5 @@
 //! Serialization of a lane's state, shared by checkpoints, migration and model saving.
 
-use super::Worker;
 use super::lane::Lane;
 use crate::Result;
 use crate::checkpoint::LaneState;
@@ -27,7 +26,7 @@ pub(super) type VisitPart<'a> = &'a mut dyn FnMut(Part, &[u8]) -> Result<()>;
 /// A callback that receives a table index, a first row and padded rows.
 pub(super) type VisitRows<'a> = &'a mut dyn FnMut(u16, u64, &[u8]) -> Result<()>;
 
-/// A view of everything that holds lane state.
+/// A serializer of lane state, which is spread over the lane itself, the tables and the strategy.
 pub(super) struct LaneSerializer<'a> {
     algorithm: &'a dyn DynAlgorithm,
     params: &'a Params,
@@ -43,26 +42,41 @@ impl<'a> LaneSerializer<'a> {
         LaneSerializer { algorithm, params, strategy }
     }
 
+    /// Returns the state of `lane` in checkpoint form.
+    pub(super) fn lane_state(&self, lane: &Lane) -> Result<LaneState> {
+        let mut state = LaneState { locals: Vec::new(), rows: Vec::new(), carries: Vec::new() };
+        self.visit_parts(lane, &mut |part, bytes| {
+            let bytes = bytes.to_vec();
+            match part {
+                Part::Local { block } => state.locals.push((block, bytes)),
+                Part::Rows { table, first } => state.rows.push((table, first, bytes)),
+                Part::Residuals { table } => state.carries.push((table, bytes)),
+            }
+            Ok(())
+        })?;
+        Ok(state)
+    }
+
     /// Visits all parts of the lane's state.
-    pub(super) fn all(&self, lane: &Lane, visit: VisitPart) -> Result<()> {
+    pub(super) fn visit_parts(&self, lane: &Lane, visit: VisitPart) -> Result<()> {
         for (block, local) in lane.locals_by_block() {
-            visit(Part::Local { block }, &self.algorithm.pack(local)?)?;
+            visit(Part::Local { block }, &self.algorithm.serialize_local(local)?)?;
         }
-        self.rows(lane, &mut |table, first, bytes| visit(Part::Rows { table, first }, bytes))?;
-        let mut carries = self.strategy.keep(lane.number).carries.into_iter();
-        carries.try_for_each(|(table, bytes)| visit(Part::Residuals { table }, bytes))
+        self.visit_rows(lane, &mut |table, first, bytes| visit(Part::Rows { table, first }, bytes))?;
+        let mut residuals = self.strategy.keep(lane.number).carries.into_iter();
+        residuals.try_for_each(|(table, bytes)| visit(Part::Residuals { table }, bytes))
     }
 
     /// Visits only the lane's table rows, which are its share of the model.
-    pub(super) fn rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
-        self.own_rows(lane, visit)?;
+    pub(super) fn visit_rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
+        self.visit_example_rows(lane, visit)?;
         let mut partitioned = self.strategy.keep(lane.number).rows.into_iter();
         partitioned.try_for_each(|(table, first, bytes)| visit(table as u16, first as u64, bytes))
     }
 
     /// Visits the lane's example-axis rows in one range per block, so that each range is about as small as a
     /// block.
-    pub(super) fn own_rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
+    pub(super) fn visit_example_rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
         let parts = lane.locals.len().max(1);
         for (table, replica) in self.params.replicas.iter().enumerate() {
             if replica.spec.axis != Axis::Example {
@@ -76,26 +90,5 @@ impl<'a> LaneSerializer<'a> {
             }
         }
         Ok(())
-    }
-}
-
-impl Worker<'_> {
-    pub(super) fn serializer(&self) -> LaneSerializer<'_> {
-        LaneSerializer::new(&*self.algorithm, &self.params, &*self.strategy)
-    }
-
-    /// Returns the state of `lane` in checkpoint form.
-    pub(super) fn lane_state(&self, lane: &Lane) -> Result<LaneState> {
-        let mut state = LaneState { locals: Vec::new(), rows: Vec::new(), carries: Vec::new() };
-        self.serializer().all(lane, &mut |part, bytes| {
-            let bytes = bytes.to_vec();
-            match part {
-                Part::Local { block } => state.locals.push((block, bytes)),
-                Part::Rows { table, first } => state.rows.push((table, first, bytes)),
-                Part::Residuals { table } => state.carries.push((table, bytes)),
-            }
-            Ok(())
-        })?;
-        Ok(state)
     }
 }

@@ -33,11 +33,12 @@ pub(super) struct LaneLoad {
 pub(super) struct LoadBalancer {
     /// Per-lane counters at the start of the current interval; empty means zero.
     baseline: Vec<LaneLoad>,
-    earlier: Option<Interval>,
+    /// The previous interval.
+    previous: Option<Interval>,
     /// Maximum number of lanes per worker, if memory is limited.
     max_lanes: Option<usize>,
     /// Number of migrations so far.
-    moves: usize,
+    migrations: usize,
     /// A straggler whose lanes fit on no other worker.
     blocked: Option<BlockedStraggler>,
 }
@@ -92,31 +93,38 @@ impl LoadBalancer {
         lane_loads: &[Vec<LaneLoad>],
         placement: &Placement,
     ) -> Option<Rebalance> {
-        let now: Vec<LaneLoad> = lane_loads.iter().flatten().copied().collect();
-        if now.len() != placement.lanes() || lane_loads.len() != placement.workers() {
+        let loads: Vec<LaneLoad> = lane_loads.iter().flatten().copied().collect();
+        if loads.len() != placement.lanes() || lane_loads.len() != placement.workers() {
             return None;
         }
-        let interval = self.interval(&now, placement)?;
-        self.baseline = now;
-        let earlier = self.earlier.replace(interval.clone())?;
-        let speeds: Vec<f64> =
-            interval.speeds.iter().zip(&earlier.speeds).map(|(now, then)| 0.5 * (now + then)).collect();
-        let required_gain = (MIN_GAIN * (1 + self.moves) as f64).min(MAX_REQUIRED_GAIN);
-        let gains = |balanced: &Placement| {
-            let shorter = |interval: &Interval| {
+        let interval = self.interval(&loads, placement)?;
+        self.baseline = loads;
+        let previous = self.previous.replace(interval.clone())?;
+        let speeds: Vec<f64> = interval
+            .speeds
+            .iter()
+            .zip(&previous.speeds)
+            .map(|(current, previous)| 0.5 * (current + previous))
+            .collect();
+        let required_gain = (MIN_GAIN * (1 + self.migrations) as f64).min(MAX_REQUIRED_GAIN);
+        let is_worthwhile = |balanced: &Placement| {
+            let is_shorter = |interval: &Interval| {
                 let lap = |placement: &Placement| placement.lap(&interval.work, &interval.speeds);
                 lap(balanced) < (1.0 - required_gain) * lap(placement)
             };
-            shorter(&interval) && shorter(&earlier)
+            is_shorter(&interval) && is_shorter(&previous)
         };
-        let best = Some(Placement::balanced(&interval.work, &speeds)).filter(gains)?;
+        let best = Some(Placement::balanced(&interval.work, &speeds)).filter(is_worthwhile)?;
         let balanced = match self.max_lanes {
             None => Some(best.clone()),
-            Some(max_lanes) => Placement::balanced_within(&interval.work, &speeds, max_lanes).filter(gains),
+            Some(max_lanes) => {
+                Placement::balanced_within(&interval.work, &speeds, max_lanes).filter(is_worthwhile)
+            }
         };
         let fastest = speeds.iter().copied().fold(0.0, f64::max);
-        let to = balanced.as_ref().unwrap_or(&best);
-        let change = |worker: &usize| to.lanes_of(*worker).len().abs_diff(placement.lanes_of(*worker).len());
+        let target = balanced.as_ref().unwrap_or(&best);
+        let change =
+            |worker: &usize| target.lanes_of(*worker).len().abs_diff(placement.lanes_of(*worker).len());
         // Break ties in favor of the slowest worker.
         let order = |a: &usize, b: &usize| change(a).cmp(&change(b)).then(speeds[*b].total_cmp(&speeds[*a]));
         let worker = (0..speeds.len()).max_by(order)?;
@@ -128,23 +136,23 @@ impl LoadBalancer {
         *self = LoadBalancer {
             max_lanes: self.max_lanes,
             blocked: self.blocked,
-            moves: self.moves + 1,
+            migrations: self.migrations + 1,
             ..LoadBalancer::default()
         };
         Some(Rebalance { cuts: balanced.cuts().to_vec(), worker, slower })
     }
 
     /// Returns the measurements of the current interval if it is long enough.
-    fn interval(&self, now: &[LaneLoad], placement: &Placement) -> Option<Interval> {
+    fn interval(&self, loads: &[LaneLoad], placement: &Placement) -> Option<Interval> {
         let baseline = |lane: usize| self.baseline.get(lane).copied().unwrap_or_default();
         let work: Vec<f64> =
-            now.iter().enumerate().map(|(lane, now)| now.samples - baseline(lane).samples).collect();
-        let of_worker = |worker: usize| {
+            loads.iter().enumerate().map(|(lane, load)| load.samples - baseline(lane).samples).collect();
+        let worker_totals = |worker: usize| {
             let lanes = placement.lanes_of(worker);
-            let seconds: f64 = lanes.clone().map(|lane| now[lane].seconds - baseline(lane).seconds).sum();
+            let seconds: f64 = lanes.clone().map(|lane| loads[lane].seconds - baseline(lane).seconds).sum();
             (work[lanes].iter().sum::<f64>(), seconds)
         };
-        let workers: Vec<(f64, f64)> = (0..placement.workers()).map(of_worker).collect();
+        let workers: Vec<(f64, f64)> = (0..placement.workers()).map(worker_totals).collect();
         let is_long = workers.iter().any(|(_, seconds)| *seconds >= MIN_INTERVAL_SECONDS);
         let speeds: Vec<f64> = workers.iter().map(|(samples, seconds)| samples / seconds).collect();
         let are_known = speeds.iter().all(|speed| speed.is_finite() && *speed > 0.0);

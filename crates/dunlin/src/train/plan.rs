@@ -71,15 +71,15 @@ impl Plan {
                 let count = resumed_row_blocks(run, resumed).unwrap_or(run.lanes * per_lane);
                 match (tables.iter().any(|table| table.axis == Axis::Feature), unsplittable_kind) {
                     (true, Some(kind)) => return Err(unsplittable_error(algorithm.model().name, kind)),
-                    (true, None) => Plan::along_columns(source, count)?,
-                    (false, _) => Plan::along_classes(tables, count),
+                    (true, None) => Plan::rotating_columns(source, count)?,
+                    (false, _) => Plan::rotating_classes(tables, count),
                 }
             }
             (StrategySpec::Scheduled(schedule), Some(model)) => {
                 let plan = schedule.resolve(model.variables(), run.lanes)?;
                 Plan { clocks_per_epoch: plan.clocks_per_epoch(), schedule: Some(plan), ..Plan::default() }
             }
-            _ => Plan::in_clocks(algorithm, run, source.blocks(), requested.max(1))?,
+            _ => Plan::unpartitioned(algorithm, run, source.blocks(), requested.max(1))?,
         };
         match algorithm.plan().cut {
             Cut::Columns => Ok(Plan { warning: Some(column_partition_notice(&source.shape)), ..plan }),
@@ -88,18 +88,18 @@ impl Plan {
     }
 
     /// Plans `count` rotating row blocks of features, and splits the data along the same columns.
-    fn along_columns(source: &Source, count: usize) -> Result<Plan> {
+    fn rotating_columns(source: &Source, count: usize) -> Result<Plan> {
         let row_blocks = source.pool.partition_columns(source.shape.columns, count)?;
         Ok(Plan { clocks_per_epoch: row_blocks.len(), row_blocks, splits_data: true, ..Plan::default() })
     }
 
     /// Plans `count` rotating row blocks of classes.
-    fn along_classes(tables: &[TableSpec], count: usize) -> Plan {
+    fn rotating_classes(tables: &[TableSpec], count: usize) -> Plan {
         let classes = tables.iter().filter(|table| table.axis == Axis::Output).map(|table| table.rows);
         let classes = classes.max().unwrap_or(0);
         // With fewer classes than row blocks, the empty blocks come last.
-        let cut = count.min(classes).max(1);
-        let part = |part| if part < cut { share(classes, cut, part) } else { classes..classes };
+        let filled = count.min(classes).max(1);
+        let part = |part| if part < filled { share(classes, filled, part) } else { classes..classes };
         Plan { clocks_per_epoch: count, row_blocks: (0..count).map(part).collect(), ..Plan::default() }
     }
 
@@ -107,7 +107,12 @@ impl Plan {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the user requests more clocks than a lane has blocks.
-    fn in_clocks(algorithm: &dyn DynAlgorithm, run: &Run, blocks: usize, requested: usize) -> Result<Plan> {
+    fn unpartitioned(
+        algorithm: &dyn DynAlgorithm,
+        run: &Run,
+        blocks: usize,
+        requested: usize,
+    ) -> Result<Plan> {
         // A clock without a block would change nothing.
         let max_clocks = if algorithm.plan().in_parts { requested } else { (blocks / run.lanes).max(1) };
         if let Some(clocks) =
@@ -120,7 +125,7 @@ impl Plan {
         }
         let clocks = run.clocks_per_epoch.unwrap_or(requested.min(max_clocks)).max(1);
         let warning = (clocks < requested && run.lanes > 1 && !algorithm.plan().in_parts).then(|| {
-            let more =
+            let options =
                 if requested > max_clocks { "--blocks and --clocks-per-epoch" } else { "--clocks-per-epoch" };
             let rotation = match algorithm.model().strategies.contains(&StrategyKind::Rotation) {
                 true => "use --strategy rotation, which needs no extra clocks, or ",
@@ -128,7 +133,7 @@ impl Plan {
             };
             format!(
                 "{clocks} clocks per epoch, but {} needs {requested} with {} lanes to keep their summed \
-                 updates from overshooting: {rotation}try fewer --lanes, a lower rate, or more {more}",
+                 updates from overshooting: {rotation}try fewer --lanes, a lower rate, or more {options}",
                 algorithm.model().name,
                 run.lanes
             )
@@ -151,7 +156,7 @@ fn resumed_row_blocks(run: &Run, resumed: Option<&Manifest>) -> Option<usize> {
 /// Returns [`Error::Usage`] if an earlier run consumed the data.
 fn unsplittable_kind(source: &Source) -> Result<Option<&'static str>> {
     let mut kind = None;
-    source.pool.each(0..source.blocks().min(1), &mut |block| {
+    source.pool.for_each_block(0..source.blocks().min(1), &mut |block| {
         kind = match block.contents {
             Contents::Dense(_) => Some("dense rows"),
             Contents::Pairs(_) => Some("pairs"),

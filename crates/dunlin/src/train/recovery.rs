@@ -6,11 +6,11 @@
 
 mod replicas;
 
-use super::Worker;
 use super::block_cache::Detached;
 use super::lane::Lane;
 use super::plan::Plan;
 use super::source::Source;
+use super::state::TrainingState;
 use crate::checkpoint::Manifest;
 use crate::model::DynAlgorithm;
 use crate::placement::Placement;
@@ -27,9 +27,9 @@ pub(super) struct RecoveryState(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    work: Option<PreservedLanes>,
+    lanes: Option<PreservedLanes>,
     /// Replica state of the lanes, kept until the next run has started.
-    state: Option<Arc<ReplicaSnapshot>>,
+    snapshot: Option<Arc<ReplicaSnapshot>>,
 }
 
 /// The plan of a run and a worker's lanes.
@@ -41,15 +41,15 @@ pub(super) type PlannedLanes = (Plan, Vec<Lane>);
 /// # Blocking
 /// Waits for the other ranks.
 pub(super) fn planned_lanes(
-    work: Option<PlannedLanes>,
+    preserved: Option<PlannedLanes>,
     algorithm: &dyn DynAlgorithm,
     run: &Run,
     source: &Source,
     comm: &mut Comm,
     resumed: Option<&Manifest>,
 ) -> Result<PlannedLanes> {
-    if let Some(work) = work {
-        return source.join_claim_barriers(comm, algorithm).map(|()| work);
+    if let Some(preserved) = preserved {
+        return source.join_claim_barriers(comm, algorithm).map(|()| preserved);
     }
     let plan = Plan::new(algorithm, run, source, resumed)?;
     let cells = plan.splits_data.then_some(&plan.row_blocks[..]);
@@ -60,8 +60,8 @@ pub(super) fn planned_lanes(
 
 /// The algorithm instance, the plan and the lanes preserved from the last run.
 pub(super) struct PreservedLanes {
-    pub(super) algorithm: Box<dyn DynAlgorithm>,
-    pub(super) plan: Plan,
+    algorithm: Box<dyn DynAlgorithm>,
+    plan: Plan,
     lanes: Vec<LaneData>,
 }
 
@@ -70,7 +70,7 @@ struct LaneData {
     number: usize,
     blocks: [Detached; 2],
     cells: [usize; 2],
-    count: usize,
+    block_count: usize,
     rows: Range<usize>,
 }
 
@@ -84,15 +84,22 @@ impl PreservedLanes {
     /// Rebuilds the lanes as if they had just been claimed from the source.
     pub(super) fn into_lanes(self) -> (Box<dyn DynAlgorithm>, PlannedLanes) {
         let lane = |lane: LaneData| {
-            let LaneData { number, blocks: [blocks, test], cells: [cells, test_cells], count, rows } = lane;
-            let (blocks, test, locals) = (blocks.attach(), test.attach(), (0..count).map(|_| None));
+            let LaneData {
+                number,
+                blocks: [blocks, held_out],
+                cells: [cells, held_out_cells],
+                block_count,
+                rows,
+            } = lane;
+            let (blocks, held_out, locals) =
+                (blocks.attach(), held_out.attach(), (0..block_count).map(|_| None));
             Lane {
                 number,
                 blocks,
                 cells,
                 locals: locals.collect(),
-                test,
-                test_cells,
+                held_out,
+                held_out_cells,
                 rows,
                 load: Default::default(),
             }
@@ -109,61 +116,58 @@ impl RecoveryState {
     /// Returns whether the preserved lanes are exactly those that `rank` hosts in `run`.
     pub(super) fn has_lanes(&self, run: &Run, rank: usize) -> bool {
         let wanted = Placement::even(run.lanes, run.workers).lanes_of(rank);
-        self.lock().work.as_ref().is_some_and(|work| work.lanes.iter().map(|lane| lane.number).eq(wanted))
+        self.lock()
+            .lanes
+            .as_ref()
+            .is_some_and(|preserved| preserved.lanes.iter().map(|lane| lane.number).eq(wanted))
     }
 
     /// Takes the preserved lanes, and returns them if `rank` hosts exactly those in `run`.
     pub(super) fn take_lanes(&self, run: &Run, rank: usize) -> Option<PreservedLanes> {
         let is_match = self.has_lanes(run, rank);
-        self.lock().work.take().filter(|_| is_match)
+        self.lock().lanes.take().filter(|_| is_match)
     }
 
     pub(super) fn forget_lanes(&self) {
-        self.lock().work = None;
+        self.lock().lanes = None;
     }
 
     /// Drops the replica state once the next run has started.
-    pub(super) fn clear_state(&self) {
-        self.lock().state = None;
+    pub(super) fn clear_snapshot(&self) {
+        self.lock().snapshot = None;
     }
 
     /// Adopts the replica state from another source of the same run.
     pub(super) fn recover_from(&self, earlier: &RecoveryState) {
-        self.lock().state = earlier.lock().state.clone();
+        self.lock().snapshot = earlier.lock().snapshot.clone();
     }
 
     /// Returns the clock of the most advanced lane, if the lanes can continue from memory.
     pub(super) fn clock(&self) -> Option<u64> {
-        self.lock().state.as_ref().and_then(|state| state.clock())
+        self.lock().snapshot.as_ref().and_then(|snapshot| snapshot.clock())
     }
 }
 
 /// Returns whether the surviving workers restart the run after `error`.
-fn is_recoverable(error: &Error) -> bool {
+pub(super) fn is_recoverable(error: &Error) -> bool {
     [RankFailure::GONE, RankFailure::JOINING].contains(&error.status())
 }
 
-impl Worker<'_> {
-    /// Preserves state in the source for the next run in this process, if `error` is recoverable.
-    pub(super) fn preserve_after(mut self, error: &Error) {
-        if !is_recoverable(error) || self.comm.locality().is_one_process() {
-            return;
-        }
-        let state = self.snapshot_replicas();
-        let plan = Plan { warning: None, ..self.plan };
-        let lane = |lane: Lane| LaneData {
-            number: lane.number,
-            blocks: [lane.blocks.detach(), lane.test.detach()],
-            cells: [lane.cells, lane.test_cells],
-            count: lane.locals.len(),
-            rows: lane.rows,
-        };
-        let lanes = self.lanes.into_iter().map(lane).collect();
-        let mut preserved = self.source.recovery.lock();
-        preserved.work = Some(PreservedLanes { algorithm: self.algorithm, plan, lanes });
-        // If this run never started, keep the state of the previous one.
-        preserved.state = state.map(Arc::new).or(preserved.state.take());
-    }
+/// Preserves the lanes and any `snapshot` of their replicas in the source, for the next run in this process.
+pub(super) fn preserve(state: TrainingState, snapshot: Option<ReplicaSnapshot>) {
+    let plan = Plan { warning: None, ..state.plan };
+    let lane_data = |lane: Lane| LaneData {
+        number: lane.number,
+        blocks: [lane.blocks.detach(), lane.held_out.detach()],
+        cells: [lane.cells, lane.held_out_cells],
+        block_count: lane.locals.len(),
+        rows: lane.rows,
+    };
+    let lanes = state.lanes.into_iter().map(lane_data).collect();
+    let mut preserved = state.source.recovery.lock();
+    preserved.lanes = Some(PreservedLanes { algorithm: state.algorithm, plan, lanes });
+    // If this run never started, keep the snapshot of the previous one.
+    preserved.snapshot = snapshot.map(Arc::new).or(preserved.snapshot.take());
 }
 
 /// Agrees with all workers on how to continue an aborted run. Returns `None` unless rank 0 took part in it
@@ -179,6 +183,6 @@ pub(super) fn plan_recovery(
     run: &Run,
     preserved: &RecoveryState,
 ) -> Result<Option<RecoveryPlan>> {
-    let state = preserved.lock().state.clone();
-    RecoveryPlan::agree(comm, run, state.as_deref())
+    let snapshot = preserved.lock().snapshot.clone();
+    RecoveryPlan::agree(comm, run, snapshot.as_deref())
 }

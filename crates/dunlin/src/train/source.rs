@@ -1,6 +1,6 @@
 //! The data of a run, shared by the ranks of a process.
 
-use super::block_pool::{self, BlockPool, ClaimOptions, Head};
+use super::block_pool::{self, BlockPool, ClaimOptions, Header};
 use super::fingerprint::fingerprint_of;
 use super::interrupt::StopToken;
 use super::lane::Lane;
@@ -27,7 +27,7 @@ pub struct Source {
     pub(super) names: Names,
     pub(super) pool: BlockPool,
     pub(super) fingerprint: String,
-    understood: Understood,
+    detected_format: Understood,
     schema: Schema,
     /// State preserved from a run that was aborted by a worker failure.
     pub(super) recovery: RecoveryState,
@@ -41,11 +41,11 @@ impl Source {
     /// lanes that each see only some classes converge slowly.
     pub fn new(train: Data, test: Option<Data>) -> Source {
         let train = mix(train);
-        let all = |hash: &mut dyn FnMut(&Block)| -> Result<()> {
+        let for_each_block = |hash: &mut dyn FnMut(&Block)| -> Result<()> {
             train.blocks.iter().for_each(hash);
             Ok(())
         };
-        let fingerprint = fingerprint_of(all).unwrap_or_default(); // Hashing in-memory blocks cannot fail.
+        let fingerprint = fingerprint_of(for_each_block).unwrap_or_default(); // Hashing in-memory blocks cannot fail.
         Source::from_shuffled(train, test, fingerprint)
     }
 
@@ -59,9 +59,9 @@ impl Source {
     fn from_shuffled(train: Data, test: Option<Data>, fingerprint: String) -> Source {
         let (shape, names) = (train.shape.clone(), train.names.clone());
         let pool = BlockPool::in_memory(train, test);
-        let (understood, recovery, stop) =
+        let (detected_format, recovery, stop) =
             (Understood::default(), RecoveryState::default(), StopToken::default());
-        Source { shape, names, pool, fingerprint, understood, schema: Schema::default(), recovery, stop }
+        Source { shape, names, pool, fingerprint, detected_format, schema: Schema::default(), recovery, stop }
     }
 
     /// Creates a source from on-disk data ([`crate::data::read_to_disk`]), using files in `scratch`. The
@@ -77,14 +77,23 @@ impl Source {
         let (Data { shape, names, .. }, store) = mix_on_disk(train, store, scratch)?;
         let pool = BlockPool::on_disk(store, test.map(|(_, store)| store), scratch);
         let fingerprint = fingerprint_of(|hash| {
-            pool.each(0..pool.blocks(), &mut |block| {
+            pool.for_each_block(0..pool.blocks(), &mut |block| {
                 hash(block);
                 ControlFlow::Continue(())
             })
         })?;
-        let (understood, recovery, stop) =
+        let (detected_format, recovery, stop) =
             (Understood::default(), RecoveryState::default(), StopToken::default());
-        Ok(Source { shape, names, pool, fingerprint, understood, schema: Schema::default(), recovery, stop })
+        Ok(Source {
+            shape,
+            names,
+            pool,
+            fingerprint,
+            detected_format,
+            schema: Schema::default(),
+            recovery,
+            stop,
+        })
     }
 
     /// Adds validation data, for example from [`hold_out`](crate::data::hold_out). Runs report its metrics as
@@ -131,18 +140,20 @@ impl Source {
     /// # Errors
     /// Returns [`Error::Io`] if reading fails, or [`Error::Damaged`] if the file is corrupt.
     pub fn packed(path: &Path) -> Result<Option<Source>> {
-        let Some((Head { shape, names, fingerprint, schema, .. }, pool)) = BlockPool::packed(path)? else {
+        let Some((Header { shape, names, fingerprint, schema, .. }, pool)) =
+            BlockPool::open_block_file(path)?
+        else {
             return Ok(None);
         };
-        let (understood, recovery, stop) =
+        let (detected_format, recovery, stop) =
             (Understood::default(), RecoveryState::default(), StopToken::default());
-        Ok(Some(Source { shape, names, pool, fingerprint, understood, schema, recovery, stop }))
+        Ok(Some(Source { shape, names, pool, fingerprint, detected_format, schema, recovery, stop }))
     }
 
     /// Attaches the detected format of the training data, which is reported in the
     /// [`Outcome`](crate::run::event::Outcome).
-    pub fn read_as(self, understood: Understood) -> Source {
-        Source { understood, ..self }
+    pub fn read_as(self, detected_format: Understood) -> Source {
+        Source { detected_format, ..self }
     }
 
     /// Attaches the schema of the training data, which is saved with the model.
@@ -190,11 +201,11 @@ impl Source {
         self.recovery.clock()
     }
 
-    pub(super) fn facts(&self) -> DataFacts {
+    pub(super) fn summary(&self) -> DataFacts {
         let Shape { rows, columns, classes, .. } = &self.shape;
         let labels =
             (0..classes.len().min(20)).map(|class| self.names.class_name(&self.shape, class)).collect();
-        let Understood { header, label, encoding, remarks } = self.understood.clone();
+        let Understood { header, label, encoding, remarks } = self.detected_format.clone();
         let (rows, columns, classes) = (*rows, *columns, classes.len());
         DataFacts { rows, columns, classes, labels, header, label, encoding, remarks }
     }
@@ -222,7 +233,7 @@ impl Source {
 
     /// Returns the size of the largest block in bytes, if the blocks are on disk.
     pub fn largest_block(&self) -> Option<usize> {
-        self.pool.largest()
+        self.pool.largest_block()
     }
 
     /// Checks that ranks that load their own data have read the same data as rank 0.
@@ -233,8 +244,8 @@ impl Source {
         if comm.locality().is_one_process() || comm.rank() >= run.workers {
             return Ok(());
         }
-        let own = (&self.fingerprint, dunlin_os::process::host_name());
-        for message in comm.gather(0, Message::new(&own, Buffer::new()))? {
+        let local = (&self.fingerprint, dunlin_os::process::host_name());
+        for message in comm.gather(0, Message::new(&local, Buffer::new()))? {
             let (fingerprint, host): (String, String) = message.head()?;
             if fingerprint != self.fingerprint {
                 return Err(Error::Usage(format!(
@@ -279,12 +290,12 @@ impl Source {
         if algorithm.plan().cut == Cut::Columns {
             let lanes = self.pool.take_columns(algorithm, hosted, &options, &self.shape)?;
             comm.barrier()?; // All ranks have copied their columns.
-            self.pool.forget();
+            self.pool.release();
             return Ok(lanes);
         }
         let lanes = self.pool.take_lanes(algorithm, hosted, &options, may_migrate(run))?;
         if !comm.locality().is_one_process() {
-            self.pool.forget();
+            self.pool.release();
         }
         Ok(lanes)
     }
@@ -294,15 +305,12 @@ impl Source {
 mod tests {
     use super::*;
     use crate::data::{Contents, Pairing, ReadOptions, read};
-    use std::path::PathBuf;
-
-    fn place(name: &str) -> PathBuf {
-        std::env::temp_dir().join(format!("dunlin-packed-{name}-{}", std::process::id()))
-    }
+    use dunlin_os::temp_dir::TempDir;
 
     #[test]
     fn packed_data_round_trips() {
-        let path = place("whole");
+        let dir = TempDir::new("packed").unwrap();
+        let path = dir.path().join("blocks");
         let pairs = ReadOptions { pairing: Pairing::Adjacent, blocks: 7, ..ReadOptions::default() };
         let plain = ReadOptions { blocks: 7, ..ReadOptions::default() };
         for (source, options) in [
@@ -320,19 +328,19 @@ mod tests {
             let loaded = Source::packed(&path).unwrap().unwrap();
             assert_eq!((&loaded.shape, &loaded.names, &loaded.fingerprint), (&shape, &names, &fingerprint));
             let blocks = fingerprint_of(|hash| {
-                loaded.pool.each(0..loaded.blocks(), &mut |block| {
+                loaded.pool.for_each_block(0..loaded.blocks(), &mut |block| {
                     hash(block);
                     ControlFlow::Continue(())
                 })
             });
             assert_eq!((blocks.unwrap(), loaded.pool.held_out()), (fingerprint, [true, false]), "{source}");
         }
-        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]
     fn other_formats_are_skipped_and_corruption_is_reported() {
-        let path = place("half");
+        let dir = TempDir::new("packed").unwrap();
+        let path = dir.path().join("damaged.blocks");
         assert!(Source::packed(&path).unwrap().is_none());
         std::fs::write(&path, "1 2 3\n").unwrap();
         assert!(Source::packed(&path).unwrap().is_none());
@@ -340,14 +348,13 @@ mod tests {
             .unwrap();
         let original = std::fs::read(&path).unwrap();
         std::fs::write(&path, &original[..original.len() - 100]).unwrap();
-        assert!(Source::packed(&path).unwrap_err().to_string().contains("half"));
+        assert!(Source::packed(&path).unwrap_err().to_string().contains("damaged.blocks"));
         let mut changed = original;
         changed[1000] ^= 1;
         std::fs::write(&path, changed).unwrap();
         let source = Source::packed(&path).unwrap().unwrap();
-        let read = source.pool.each(0..source.blocks(), &mut |_| ControlFlow::Continue(()));
+        let read = source.pool.for_each_block(0..source.blocks(), &mut |_| ControlFlow::Continue(()));
         assert!(read.unwrap_err().to_string().contains("checksum"));
-        std::fs::remove_file(&path).unwrap();
     }
 
     /// The expected values come from a release without sample weights.

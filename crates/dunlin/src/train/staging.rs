@@ -32,8 +32,8 @@ pub struct StagedInputs {
 }
 
 /// Copies the input files of `run` to the ranks that lack any of them. All ranks must call this; a rank that
-/// will not read the data passes false for `needs_data`. On rank 0, `log` receives a message with the amount of
-/// data.
+/// will not read the data passes false for `needs_data`. On rank 0, `log` receives a message with the amount
+/// of data.
 ///
 /// # Blocking
 /// Waits for rank 0 and for the preceding rank in the chain.
@@ -48,12 +48,12 @@ pub fn stage_inputs(
     log: impl FnOnce(&str),
 ) -> Result<Option<StagedInputs>> {
     let rank = comm.rank();
-    let own = if rank == 0 { files(run)? } else { Vec::new() };
-    let names: Vec<String> = own.iter().map(|path| path.to_string_lossy().into_owned()).collect();
+    let paths = if rank == 0 { files(run)? } else { Vec::new() };
+    let names: Vec<String> = paths.iter().map(|path| path.to_string_lossy().into_owned()).collect();
     let names: Vec<String> = comm.broadcast(0, Message::new(&names, Buffer::new()))?.head()?;
-    let lacks = rank > 0 && needs_data && names.iter().any(|name| !Path::new(name).exists());
+    let lacks_files = rank > 0 && needs_data && names.iter().any(|name| !Path::new(name).exists());
     let mut chain = vec![0];
-    for message in comm.all_gather(Message::new(&lacks, Buffer::new()))? {
+    for message in comm.all_gather(Message::new(&lacks_files, Buffer::new()))? {
         chain.extend(message.head::<bool>()?.then_some(message.from));
     }
     let Some(position) = chain.iter().position(|other| *other == rank).filter(|_| chain.len() > 1) else {
@@ -61,13 +61,14 @@ pub fn stage_inputs(
     };
     let mut next = Downstream { rank: chain.get(position + 1).copied(), in_flight: 0 };
     if position == 0 {
-        let bytes = own.iter().map(|path| std::fs::metadata(path).map_or(0, |file| file.len())).sum::<u64>();
+        let bytes =
+            paths.iter().map(|path| std::fs::metadata(path).map_or(0, |file| file.len())).sum::<u64>();
         let ranks = match chain.len() - 1 {
             1 => "1 rank that lacks the files".to_string(),
             ranks => format!("{ranks} ranks that lack the files"),
         };
         log(&format!("copying {} of data to {ranks}", format_bytes(bytes as f64)));
-        own.iter().try_for_each(|path| next.send_file(comm, path))?;
+        paths.iter().try_for_each(|path| next.send_file(comm, path))?;
         return next.wait(comm, 0).map(|()| None);
     }
     let dir = TempDir::new("data")?;
@@ -96,12 +97,13 @@ pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
 fn with_staged_paths(run: &Run, dir: &Path) -> Run {
     let is_file = |line: &str| !line.starts_with("synth:") && !line.starts_with("sample:");
     let staged_path = |path: &Path| dir.join(below(path));
-    let line = |line: &str| match is_file(line) {
+    let staged_line = |line: &str| match is_file(line) {
         true => staged_path(Path::new(line)).to_string_lossy().into_owned(),
         false => line.into(),
     };
-    let lines = |source: &String| source.split('\n').map(line).collect::<Vec<_>>().join("\n");
-    let mut run = Run { train: lines(&run.train), test: run.test.as_ref().map(lines), ..run.clone() };
+    let staged_source = |source: &String| source.split('\n').map(staged_line).collect::<Vec<_>>().join("\n");
+    let mut run =
+        Run { train: staged_source(&run.train), test: run.test.as_ref().map(staged_source), ..run.clone() };
     run.read.vocabulary = run.read.vocabulary.as_deref().map(staged_path);
     if let Pairing::File(list) = &run.read.pairing {
         run.read.pairing = Pairing::File(staged_path(list));

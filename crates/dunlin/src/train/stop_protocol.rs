@@ -54,7 +54,7 @@ struct State {
     stops: (u64, u64),
     /// On rank 0: the latest round and, while it is open, each rank's reported clock.
     round: u64,
-    started_by: Option<Vec<Option<u64>>>,
+    reported_clocks: Option<Vec<Option<u64>>>,
 }
 
 impl State {
@@ -65,9 +65,9 @@ impl State {
         workers: usize,
     ) -> Vec<(usize, StopMessage)> {
         match stop_message {
-            StopMessage::Request if self.started_by.is_none() => {
+            StopMessage::Request if self.reported_clocks.is_none() => {
                 self.round += 1;
-                self.started_by = Some(vec![None; workers]);
+                self.reported_clocks = Some(vec![None; workers]);
                 (0..workers).map(|worker| (worker, StopMessage::Hold { round: self.round })).collect()
             }
             StopMessage::Hold { round } if round > self.ended_round => {
@@ -100,16 +100,18 @@ impl State {
 
     /// Records a report on rank 0. Once all ranks have reported, returns the stop messages.
     fn collect(&mut self, from: usize, clocks: u64) -> Vec<(usize, StopMessage)> {
-        let Some(started_by) = &mut self.started_by else { return Vec::new() };
-        if let Some(slot) = started_by.get_mut(from) {
+        let Some(reported_clocks) = &mut self.reported_clocks else { return Vec::new() };
+        if let Some(slot) = reported_clocks.get_mut(from) {
             *slot = Some(clocks);
         }
-        let Some(all) = started_by.iter().copied().collect::<Option<Vec<u64>>>() else { return Vec::new() };
+        let Some(reported) = reported_clocks.iter().copied().collect::<Option<Vec<u64>>>() else {
+            return Vec::new();
+        };
         let (first, step) = self.stops;
-        let latest = all.iter().copied().max().unwrap_or(0);
+        let latest = reported.iter().copied().max().unwrap_or(0);
         let clocks = first + latest.saturating_sub(first).next_multiple_of(step.max(1));
         let stop_message = StopMessage::Stop { round: self.round, clocks };
-        (0..all.len()).map(|worker| (worker, stop_message)).collect()
+        (0..reported.len()).map(|worker| (worker, stop_message)).collect()
     }
 }
 
@@ -164,12 +166,12 @@ pub(super) struct StopProtocol {
 }
 
 impl StopProtocol {
-    /// Wraps the rank's service with the protocol handler, for a run that starts at clock `started`. Stops are
-    /// possible at clock `stops.0` and every `stops.1` clocks after it.
+    /// Wraps the rank's service with the protocol handler, for a run that starts at clock `started`. Stops
+    /// are possible at clock `stops.0` and every `stops.1` clocks after it.
     pub(super) fn install(comm: &mut Comm, workers: usize, started: u64, stops: (u64, u64)) -> StopProtocol {
         let state = Arc::new(Mutex::new(State { started, stops, ..State::default() }));
-        let (rank, own) = (comm.rank(), state.clone());
-        comm.install(|shard| Box::new(StopService { rank, workers, state: own, shard }));
+        let (rank, shared) = (comm.rank(), state.clone());
+        comm.install(|shard| Box::new(StopService { rank, workers, state: shared, shard }));
         StopProtocol { state, has_requested: false }
     }
 
@@ -208,7 +210,7 @@ impl StopProtocol {
 
     /// Marks clocks up to `clock` as started, so that no request can stop the run earlier. All ranks must
     /// call this.
-    pub(super) fn run_through(&self, clock: u64) {
+    pub(super) fn mark_started(&self, clock: u64) {
         let mut state = lock(&self.state);
         state.started = state.started.max(clock);
     }
@@ -216,7 +218,7 @@ impl StopProtocol {
     /// Ends the current round at a synchronization point and returns its number. Called on rank 0.
     pub(super) fn end_round(&self) -> u64 {
         let mut state = lock(&self.state);
-        state.started_by = None;
+        state.reported_clocks = None;
         state.round
     }
 
@@ -232,7 +234,7 @@ impl StopProtocol {
     /// exited.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
-        (state.ended_round, state.started_by) = (u64::MAX, Some(Vec::new()));
+        (state.ended_round, state.reported_clocks) = (u64::MAX, Some(Vec::new()));
     }
 }
 

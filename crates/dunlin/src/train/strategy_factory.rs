@@ -1,7 +1,7 @@
 //! Construction of the strategy that a run specifies.
 
+use super::state::TrainingState;
 use super::tables::has_replicas;
-use super::{Worker, is_partitioned};
 use crate::algorithm::{Replicated, StrategyKind};
 use crate::model::DynAlgorithm;
 use crate::replica::{self, Mailbox, ReplicaSpec, ReplicaSync};
@@ -54,158 +54,168 @@ pub(super) struct RestoredState {
     /// Rows of partitioned tables, keyed by table and first row.
     pub(super) rows: BTreeMap<(usize, usize), Vec<u8>>,
     /// Quantization residuals or replicas, as (table, bytes) by lane.
-    pub(super) carries: BTreeMap<usize, Vec<(u16, Vec<u8>)>>,
+    pub(super) lane_tables: BTreeMap<usize, Vec<(u16, Vec<u8>)>>,
     /// Lanes recovered mid-run, and whether each adopted the state of another lane.
     pub(super) recovered_lanes: BTreeMap<usize, bool>,
 }
 
-impl Worker<'_> {
-    /// Creates the run's strategy, including any restored strategy state.
-    ///
-    /// # Errors
-    /// Returns an error on a worker failure or timeout, or [`Error::Damaged`] if restored rows do not match.
-    pub(super) fn make_strategy(&mut self) -> Result<Box<dyn Strategy>> {
-        let run = self.run;
-        if let (Some(plan), Some(model)) = (&self.plan.schedule, self.algorithm.scheduled()) {
-            let clocks = [self.rounds, self.clocks.clocks[0]];
-            let partials = model.partials();
-            let strategy =
-                Scheduled::new(&self.params, plan, run.workers, &self.clocks, partials, run.seed, clocks);
-            return Ok(Box::new(strategy.with_exchange(model.exchange())));
-        }
-        if run.lanes == 1 {
-            return Ok(Box::new(Solo::default()));
-        }
-        let clock = self.clocks.clocks[0];
-        if let Some(tables) = self.algorithm.plan().replicas.filter(|_| has_replicas(run, &*self.algorithm)) {
-            return Ok(Box::new(self.make_replicas(tables)?));
-        }
-        if run.strategy == StrategySpec::AllReduce {
-            return Ok(Box::new(AllReduce::new(&self.params, &self.clocks, clock)));
-        }
-        if run.rotates() {
-            return self.make_rotation(clock);
-        }
-        let servers = if self.comm.rank() == 0 { run.workers..self.comm.size() } else { 0..0 };
-        for server in servers.clone() {
-            self.comm.send(server, CONTROL, Message::new(&clock, Buffer::new()))?;
-        }
-        for server in servers {
-            self.comm.recv(CONTROL, Some(server), "a server to start")?;
-        }
-        let shards = if run.servers == 0 { 0..run.workers } else { run.workers..self.comm.size() };
-        let mut strategy = ParameterServer::new(
-            &run.strategy,
-            self.comm,
-            &self.params,
-            run.workers,
-            &self.clocks,
-            place_shards(&self.params, shards),
-            clock,
-        )
-        .with_transfer(&run.transfer, &self.params)
-        .with_budget(run.bandwidth, run.workers);
-        for (lane, carries) in std::mem::take(&mut self.restored.carries) {
-            for (table, bytes) in carries {
-                if !strategy.carry_mut(lane).set(table, &bytes) {
-                    let bytes = bytes.len();
-                    return Err(Error::Damaged(format!(
-                        "checkpoint: the {bytes} bytes of quantization residuals in lane {lane} do not \
-                         match table {table}"
-                    )));
-                }
-            }
-        }
-        Ok(Box::new(strategy))
-    }
+/// Creates the run's strategy for the current lanes and clock, and moves any restored state into it.
+///
+/// # Errors
+/// Returns an error on a worker failure or timeout, or [`Error::Damaged`] if restored rows do not match.
+pub(super) fn install_strategy(state: &mut TrainingState) -> Result<()> {
+    state.strategy = make_strategy(state)?;
+    state.restored.rows.clear();
+    Ok(())
+}
 
-    /// Creates the strategy for lanes that each hold a replica of `tables`.
-    fn make_replicas(&mut self, tables: Replicated) -> Result<Replicas> {
-        let sync: Box<dyn ReplicaSync> = match &self.run.strategy {
-            StrategySpec::Replicas(spec) => spec.build(),
-            _ => Box::new(replica::AllReduce),
-        };
-        let replicas = Replicas::new(sync, tables, &self.params, &self.clocks, self.run.seed);
-        let replicas = replicas.after(self.rounds).with_format(self.run.transfer.format);
-        let mut replicas = match &self.run.strategy {
-            StrategySpec::AllReduce if self.run.transfer.is_exact() => {
-                replicas.identical().with_mailbox(Mailbox::new(self.comm, &self.clocks.hosting)?)
-            }
-            StrategySpec::Replicas(spec) if spec.is_asynchronous() => replicas.without_waiting(),
-            StrategySpec::Replicas(ReplicaSpec::Backup { count }) => {
-                let replicas = replicas.with_backup(*count);
-                if self.run.transfer.is_exact() { replicas.identical() } else { replicas }
-            }
-            _ => replicas,
-        };
-        let first = self.clocks.hosted.start;
-        for (lane, state) in std::mem::take(&mut self.restored.carries) {
-            state.iter().try_for_each(|(table, bytes)| replicas.restore(lane - first, *table, bytes))?;
-        }
-        for (lane, is_copy) in std::mem::take(&mut self.restored.recovered_lanes) {
-            replicas.renew(lane - first, is_copy);
-        }
-        Ok(replicas)
+fn make_strategy(state: &mut TrainingState) -> Result<Box<dyn Strategy>> {
+    let run = state.run;
+    if let (Some(plan), Some(model)) = (&state.plan.schedule, state.algorithm.scheduled()) {
+        let clocks = [state.init_clocks, state.clocks.clocks[0]];
+        let partials = model.partials();
+        let strategy =
+            Scheduled::new(&state.params, plan, run.workers, &state.clocks, partials, run.seed, clocks);
+        return Ok(Box::new(strategy.with_exchange(model.exchange())));
     }
+    if run.lanes == 1 {
+        return Ok(Box::new(Solo::default()));
+    }
+    let clock = state.clocks.clocks[0];
+    if let Some(tables) = state.algorithm.plan().replicas.filter(|_| has_replicas(run, &*state.algorithm)) {
+        return Ok(Box::new(make_replicas(state, tables)?));
+    }
+    if run.strategy == StrategySpec::AllReduce {
+        return Ok(Box::new(AllReduce::new(&state.params, &state.clocks, clock)));
+    }
+    if run.rotates() {
+        return make_rotation(state, clock);
+    }
+    Ok(Box::new(make_parameter_server(state, clock)?))
+}
 
-    /// Creates a rotation strategy for lanes that have completed `clock` clocks.
-    fn make_rotation(&mut self, clock: u64) -> Result<Box<dyn Strategy>> {
-        let usage = self.feature_usage()?;
-        let asynchronous = self.run.strategy == StrategySpec::RotationAsync;
-        let order = self.run.replay.as_deref().filter(|_| asynchronous);
-        let script = order.map(|path| Script::read(path, &self.order_head())).transpose()?;
-        let (params, restored) = (&self.params, &mut self.restored.rows);
-        let mut start = |table: usize, rows: Range<usize>| {
-            let spec = &params.replicas[table].spec;
-            // An empty row block may start at the same row as the next one.
-            let saved = if rows.is_empty() { None } else { restored.remove(&(table, rows.start)) };
-            match saved {
-                None => Ok(spec.started(table, self.run.seed, rows)),
-                Some(bytes) if bytes.len() == rows.len() * spec.bytes_per_row() => {
-                    Ok(Storage::from_buffer(spec.element, Buffer::from(&bytes[..])))
-                }
-                Some(bytes) => Err(Error::Damaged(format!(
-                    "checkpoint: {} bytes for rows {} to {} of table {}",
-                    bytes.len(),
-                    rows.start,
-                    rows.end,
-                    spec.name
-                ))),
-            }
-        };
-        let partitioned: Option<MakeRows> =
-            if is_partitioned(self.run, &*self.algorithm) { Some(&mut start) } else { None };
-        let (run, row_blocks) = (self.run, self.plan.row_blocks.clone());
-        if run.strategy == StrategySpec::Rotation {
-            let paced = self.comm.locality() != Locality::Threads;
-            let rotation = Rotation::new(params, &self.clocks, row_blocks, clock, partitioned)?;
-            return Ok(Box::new(rotation.with_backpressure(paced).with_sparse_transfer(usage)));
-        }
-        let interleaves = self.algorithm.model().interleaves_passes;
-        let tokens =
-            AsyncRotation::new(params, run, &self.clocks, row_blocks, interleaves, script, partitioned)?;
-        Ok(Box::new(tokens.with_sparse_transfer(usage)))
+/// Starts any dedicated servers and creates the parameter-server strategy at `clock`.
+fn make_parameter_server(state: &mut TrainingState, clock: u64) -> Result<ParameterServer> {
+    let run = state.run;
+    let servers = if state.comm.rank() == 0 { run.workers..state.comm.size() } else { 0..0 };
+    for server in servers.clone() {
+        state.comm.send(server, CONTROL, Message::new(&clock, Buffer::new()))?;
     }
+    for server in servers {
+        state.comm.recv(CONTROL, Some(server), "a server to start")?;
+    }
+    let shards = if run.servers == 0 { 0..run.workers } else { run.workers..state.comm.size() };
+    let mut strategy = ParameterServer::new(
+        &run.strategy,
+        state.comm,
+        &state.params,
+        run.workers,
+        &state.clocks,
+        place_shards(&state.params, shards),
+        clock,
+    )
+    .with_transfer(&run.transfer, &state.params)
+    .with_budget(run.bandwidth, run.workers);
+    for (lane, residuals) in std::mem::take(&mut state.restored.lane_tables) {
+        for (table, bytes) in residuals {
+            if !strategy.carry_mut(lane).set(table, &bytes) {
+                let bytes = bytes.len();
+                return Err(Error::Damaged(format!(
+                    "checkpoint: the {bytes} bytes of quantization residuals in lane {lane} do not \
+                     match table {table}"
+                )));
+            }
+        }
+    }
+    Ok(strategy)
+}
 
-    /// Exchanges the features that each worker's data uses. Returns `None` if row blocks are sent in full.
-    fn feature_usage(&mut self) -> Result<Option<FeatureUsage>> {
-        if self.run.workers == 1
-            || self.comm.locality() == Locality::Threads
-            || !self.algorithm.plan().keeps_to_its_features
-        {
-            return Ok(None);
+/// Creates the strategy for lanes that each hold a replica of `tables`.
+fn make_replicas(state: &mut TrainingState, tables: Replicated) -> Result<Replicas> {
+    let sync: Box<dyn ReplicaSync> = match &state.run.strategy {
+        StrategySpec::Replicas(spec) => spec.build(),
+        _ => Box::new(replica::AllReduce),
+    };
+    let replicas = Replicas::new(sync, tables, &state.params, &state.clocks, state.run.seed);
+    let replicas = replicas.after(state.init_clocks).with_format(state.run.transfer.format);
+    let mut replicas = match &state.run.strategy {
+        StrategySpec::AllReduce if state.run.transfer.is_exact() => {
+            replicas.identical().with_mailbox(Mailbox::new(state.comm, &state.clocks.hosting)?)
         }
-        let tables = 0..self.params.replicas.len();
-        let rotates = |table: &usize| self.params.replicas[*table].spec.axis.rotates();
-        let rotating: Vec<usize> = tables.filter(rotates).collect();
-        let mut touched = TouchedFeatures::new(&self.params, &rotating, self.source.shape.columns);
-        for blocks in self.lanes.iter().flat_map(|lane| [&lane.blocks, &lane.test]) {
-            blocks.plan(0..blocks.len());
-            for index in 0..blocks.len() {
-                touched.add(&*blocks.get(index)?);
-            }
+        StrategySpec::Replicas(spec) if spec.is_asynchronous() => replicas.without_waiting(),
+        StrategySpec::Replicas(ReplicaSpec::Backup { count }) => {
+            let replicas = replicas.with_backup(*count);
+            if state.run.transfer.is_exact() { replicas.identical() } else { replicas }
         }
-        let counts = (self.run.workers, self.plan.row_blocks.len());
-        FeatureUsage::exchange(self.comm, &self.params, &rotating, touched, counts)
+        _ => replicas,
+    };
+    let first = state.clocks.hosted.start;
+    for (lane, tables) in std::mem::take(&mut state.restored.lane_tables) {
+        tables.iter().try_for_each(|(table, bytes)| replicas.restore(lane - first, *table, bytes))?;
     }
+    for (lane, is_copy) in std::mem::take(&mut state.restored.recovered_lanes) {
+        replicas.renew(lane - first, is_copy);
+    }
+    Ok(replicas)
+}
+
+/// Creates a rotation strategy for lanes that have completed `clock` clocks.
+fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strategy>> {
+    let usage = feature_usage(state)?;
+    let asynchronous = state.run.strategy == StrategySpec::RotationAsync;
+    let visit_log = state.run.replay.as_deref().filter(|_| asynchronous);
+    let script = visit_log.map(|path| Script::read(path, &state.visit_log_header())).transpose()?;
+    let is_partitioned = state.is_partitioned();
+    let (params, restored) = (&state.params, &mut state.restored.rows);
+    let mut initial_rows = |table: usize, rows: Range<usize>| {
+        let spec = &params.replicas[table].spec;
+        // An empty row block may start at the same row as the next one.
+        let saved = if rows.is_empty() { None } else { restored.remove(&(table, rows.start)) };
+        match saved {
+            None => Ok(spec.started(table, state.run.seed, rows)),
+            Some(bytes) if bytes.len() == rows.len() * spec.bytes_per_row() => {
+                Ok(Storage::from_buffer(spec.element, Buffer::from(&bytes[..])))
+            }
+            Some(bytes) => Err(Error::Damaged(format!(
+                "checkpoint: {} bytes for rows {} to {} of table {}",
+                bytes.len(),
+                rows.start,
+                rows.end,
+                spec.name
+            ))),
+        }
+    };
+    let partitioned: Option<MakeRows> = if is_partitioned { Some(&mut initial_rows) } else { None };
+    let (run, row_blocks) = (state.run, state.plan.row_blocks.clone());
+    if run.strategy == StrategySpec::Rotation {
+        let has_backpressure = state.comm.locality() != Locality::Threads;
+        let rotation = Rotation::new(params, &state.clocks, row_blocks, clock, partitioned)?;
+        return Ok(Box::new(rotation.with_backpressure(has_backpressure).with_sparse_transfer(usage)));
+    }
+    let interleaves = state.algorithm.model().interleaves_passes;
+    let rotation =
+        AsyncRotation::new(params, run, &state.clocks, row_blocks, interleaves, script, partitioned)?;
+    Ok(Box::new(rotation.with_sparse_transfer(usage)))
+}
+
+/// Exchanges the features that each worker's data uses. Returns `None` if row blocks are sent in full.
+fn feature_usage(state: &mut TrainingState) -> Result<Option<FeatureUsage>> {
+    if state.run.workers == 1
+        || state.comm.locality() == Locality::Threads
+        || !state.algorithm.plan().keeps_to_its_features
+    {
+        return Ok(None);
+    }
+    let tables = 0..state.params.replicas.len();
+    let rotates = |table: &usize| state.params.replicas[*table].spec.axis.rotates();
+    let rotating: Vec<usize> = tables.filter(rotates).collect();
+    let mut touched = TouchedFeatures::new(&state.params, &rotating, state.source.shape.columns);
+    for blocks in state.lanes.iter().flat_map(|lane| [&lane.blocks, &lane.held_out]) {
+        blocks.prefetch(0..blocks.len());
+        for index in 0..blocks.len() {
+            touched.add(&*blocks.get(index)?);
+        }
+    }
+    let counts = (state.run.workers, state.plan.row_blocks.len());
+    FeatureUsage::exchange(state.comm, &state.params, &rotating, touched, counts)
 }

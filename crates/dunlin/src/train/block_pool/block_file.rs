@@ -32,14 +32,14 @@ struct Extent {
 
 /// The metadata available without reading a block.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::train) struct Head {
+pub(in crate::train) struct Header {
     pub(in crate::train) shape: Shape,
     pub(in crate::train) names: Names,
     pub(in crate::train) fingerprint: String,
     train: Vec<Extent>,
     /// Test blocks and validation blocks.
     held_out: [Option<Vec<Extent>>; 2],
-    /// Stored after the head; older files lack it.
+    /// Stored after the header; older files lack it.
     #[serde(skip)]
     pub(in crate::train) schema: Schema,
 }
@@ -78,22 +78,22 @@ pub(in crate::train) fn write(
     let mut writer = FileWriter { file, context: context.clone(), offset: MAGIC.len() as u64 };
     writer.file.write_all(&MAGIC).map_err(Error::io(&context))?;
     let mut extents = Vec::new();
-    let fingerprint = fingerprint_of(|take| {
+    let fingerprint = fingerprint_of(|hash| {
         for_each_shuffled(train.blocks, |block| {
-            take(&block);
+            hash(&block);
             extents.push(writer.write(&block));
         });
         Ok(())
     })?;
     let train_extents = extents.into_iter().collect::<Result<_>>()?;
-    let mut write_blocks = |data: Option<Data>, mark: u32| {
+    let mut write_blocks = |data: Option<Data>, id_flag: u32| {
         let blocks =
-            data.map(|data| data.blocks.into_iter().map(|block| Block { id: block.id | mark, ..block }));
+            data.map(|data| data.blocks.into_iter().map(|block| Block { id: block.id | id_flag, ..block }));
         blocks.map(|blocks| blocks.map(|block| writer.write(&block)).collect::<Result<_>>()).transpose()
     };
     let [test, validation] = held_out;
     let held_out = [write_blocks(test, 0)?, write_blocks(validation, VALIDATION)?];
-    let head = Head {
+    let header = Header {
         shape: train.shape,
         names: train.names,
         fingerprint,
@@ -103,7 +103,7 @@ pub(in crate::train) fn write(
     };
     let schema =
         serde_json::to_string(schema).map_err(|error| Error::Damaged(format!("{context}: {error}")))?;
-    let Extent { offset, length, checksum } = writer.write(&(head, schema))?;
+    let Extent { offset, length, checksum } = writer.write(&(header, schema))?;
     let footer = [offset, length, checksum].map(u64::to_le_bytes).concat();
     let written = writer.file.write_all(&footer).and_then(|()| writer.file.flush());
     written.map_err(Error::io(context))
@@ -133,8 +133,8 @@ impl BlockFile {
     }
 
     #[cold]
-    fn damaged(&self, value: &str) -> Error {
-        Error::Damaged(format!("{}: {value}; write it again", self.name))
+    fn damaged(&self, problem: &str) -> Error {
+        Error::Damaged(format!("{}: {problem}; write it again", self.name))
     }
 }
 
@@ -144,7 +144,7 @@ pub(super) struct BlockRef {
     file: Arc<BlockFile>,
     shape: Arc<Shape>,
     extent: Extent,
-    is_test: bool,
+    is_held_out: bool,
 }
 
 impl BlockRef {
@@ -154,7 +154,7 @@ impl BlockRef {
     /// Returns [`Error::Io`] if reading fails, or [`Error::Damaged`] if the block is corrupt.
     pub(super) fn load(&self) -> Result<Block> {
         let block: Block = self.file.read(self.extent)?;
-        match fault(&block, &self.shape, self.is_test) {
+        match validation_error(&block, &self.shape, self.is_held_out) {
             None => Ok(block),
             Some(fault) => Err(self.file.damaged(&fault)),
         }
@@ -162,9 +162,9 @@ impl BlockRef {
 }
 
 /// Returns a description of the problem if the block is invalid.
-fn fault(block: &Block, shape: &Shape, is_test: bool) -> Option<String> {
+fn validation_error(block: &Block, shape: &Shape, is_held_out: bool) -> Option<String> {
     let Contents::Pairs(RowPairs { rows, pairs, similar }) = &block.contents else {
-        return block.fault(shape, &(0..shape.columns), is_test);
+        return block.fault(shape, &(0..shape.columns), is_held_out);
     };
     let count = match &**rows {
         Contents::Sparse(rows) => rows.classes.len(),
@@ -176,7 +176,7 @@ fn fault(block: &Block, shape: &Shape, is_test: bool) -> Option<String> {
 }
 
 /// The header, training blocks, and optional test and validation blocks of a file.
-type OpenedFile = (Head, Vec<BlockRef>, [Option<Vec<BlockRef>>; 2]);
+type OpenedFile = (Header, Vec<BlockRef>, [Option<Vec<BlockRef>>; 2]);
 
 /// Opens `path`. Returns `None` if it is missing or has another format.
 ///
@@ -200,21 +200,25 @@ pub(super) fn open(path: &Path) -> Result<Option<OpenedFile>> {
     }
     let [offset, length, checksum] = footer.map(u64::from_le_bytes);
     let extent = Extent { offset, length, checksum };
-    let head = match file.read::<(Head, String)>(extent) {
-        Ok((head, schema)) => Head {
+    let header = match file.read::<(Header, String)>(extent) {
+        Ok((header, schema)) => Header {
             schema: serde_json::from_str(&schema).map_err(|_| file.damaged("its schema is invalid"))?,
-            ..head
+            ..header
         },
         Err(_) => file.read(extent)?,
     };
-    let (file, shape) = (Arc::new(file), Arc::new(head.shape.clone()));
-    let block_refs = |extents: &Vec<Extent>, is_test| {
-        let block_ref =
-            |extent: &Extent| BlockRef { file: file.clone(), shape: shape.clone(), extent: *extent, is_test };
+    let (file, shape) = (Arc::new(file), Arc::new(header.shape.clone()));
+    let block_refs = |extents: &Vec<Extent>, is_held_out| {
+        let block_ref = |extent: &Extent| BlockRef {
+            file: file.clone(),
+            shape: shape.clone(),
+            extent: *extent,
+            is_held_out,
+        };
         extents.iter().map(block_ref).collect()
     };
     let held_out =
-        head.held_out.each_ref().map(|extents| extents.as_ref().map(|extents| block_refs(extents, true)));
-    let train = block_refs(&head.train, false);
-    Ok(Some((head, train, held_out)))
+        header.held_out.each_ref().map(|extents| extents.as_ref().map(|extents| block_refs(extents, true)));
+    let train = block_refs(&header.train, false);
+    Ok(Some((header, train, held_out)))
 }

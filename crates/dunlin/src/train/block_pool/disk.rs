@@ -61,7 +61,7 @@ impl OnDisk {
     }
 
     /// Calls `visit` on each training block in `range` until it breaks.
-    pub(super) fn each(
+    pub(super) fn for_each_block(
         &self,
         range: Range<usize>,
         visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
@@ -78,7 +78,7 @@ impl OnDisk {
     }
 
     /// Releases the pool's files once no rank in this process needs them.
-    pub(super) fn forget(&self) {
+    pub(super) fn release(&self) {
         *lock(&self.stores) = None;
     }
 
@@ -97,38 +97,43 @@ impl OnDisk {
         may_migrate: bool,
     ) -> Result<Vec<Lane>> {
         let (train, held_out) = self.stores()?;
-        let (mut own, mut written) = (Store::new(&self.scratch)?, Vec::new());
+        let (mut private_store, mut written) = (Store::new(&self.scratch)?, Vec::new());
         for number in hosted.clone() {
-            if may_migrate && !own.is_empty() {
-                own.begin_file(&self.scratch)?;
+            if may_migrate && !private_store.is_empty() {
+                private_store.begin_file(&self.scratch)?;
             }
-            let (from, range) = (own.len(), share(train.len(), options.lanes, number));
+            let (train_start, range) = (private_store.len(), share(train.len(), options.lanes, number));
             let rows = train.stub(range.start).first_row..train.stub(range.end - 1).end_row;
             for index in range.clone() {
                 for mut cell in options.cells_of(train.load(index, None)?)? {
                     algorithm.arrange(&mut cell, options.seed);
-                    own.push(&cell)?;
+                    private_store.push(&cell)?;
                 }
             }
-            let until = own.len();
+            let train_end = private_store.len();
             for store in held_out.iter().flatten() {
                 for index in share(store.len(), options.lanes, number) {
-                    let cells = options.test_cells_of(store.load(index, None)?)?;
-                    cells.iter().try_for_each(|cell| own.push(cell))?;
+                    let cells = options.held_out_cells_of(store.load(index, None)?)?;
+                    cells.iter().try_for_each(|cell| private_store.push(cell))?;
                 }
             }
-            written.push((number, [from..until, until..own.len()], range.len(), rows));
+            written.push((
+                number,
+                [train_start..train_end, train_end..private_store.len()],
+                range.len(),
+                rows,
+            ));
         }
         drop((train, held_out));
         self.count_claimed(hosted.len(), options.lanes);
-        let cache = Rc::new(BlockCache::new(own));
-        let lane = |(number, [train, test], blocks, rows): (_, [_; 2], usize, _)| Lane {
+        let cache = Rc::new(BlockCache::new(private_store));
+        let lane = |(number, [train, held_out], blocks, rows): (_, [_; 2], usize, _)| Lane {
             number,
             blocks: Blocks::Disk(cache.clone(), train),
-            cells: options.count(),
+            cells: options.cell_count(),
             locals: (0..blocks).map(|_| None).collect(),
-            test: Blocks::Disk(cache.clone(), test),
-            test_cells: options.test_count(),
+            held_out: Blocks::Disk(cache.clone(), held_out),
+            held_out_cells: options.held_out_cell_count(),
             rows,
             load: LaneLoad::default(),
         };
@@ -140,7 +145,7 @@ impl OnDisk {
         let mut claimed = lock(&self.claimed);
         *claimed += hosted;
         if *claimed >= lanes {
-            self.forget();
+            self.release();
         }
     }
 }

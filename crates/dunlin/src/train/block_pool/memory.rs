@@ -33,7 +33,7 @@ impl Slot {
     }
 
     /// Returns the block, or `None` if it was already claimed.
-    fn block(self) -> Option<Result<Block>> {
+    fn into_block(self) -> Option<Result<Block>> {
         match self {
             Slot::Memory(block) => Some(Ok(block)),
             Slot::Disk(block_ref) => Some(block_ref.load()),
@@ -54,23 +54,27 @@ pub(super) struct InMemory {
     pub(super) is_reusable: bool,
 }
 
-fn list(data: Data) -> Slots {
+fn to_slots(data: Data) -> Slots {
     Mutex::new(data.blocks.into_iter().map(Slot::Memory).collect())
 }
 
 impl InMemory {
     pub(super) fn new(train: Data, test: Option<Data>) -> InMemory {
-        InMemory { train: list(train), held_out: [test.map(list), None], is_reusable: false }
+        InMemory { train: to_slots(train), held_out: [test.map(to_slots), None], is_reusable: false }
     }
 
     pub(super) fn set_validation(&mut self, data: Data) {
-        self.held_out[1] = Some(list(data));
+        self.held_out[1] = Some(to_slots(data));
     }
 
     /// Creates a pool of blocks that are stored in a block file.
-    pub(super) fn packed(train: Vec<BlockRef>, held_out: [Option<Vec<BlockRef>>; 2]) -> InMemory {
-        let list = |blocks: Vec<BlockRef>| Mutex::new(blocks.into_iter().map(Slot::Disk).collect());
-        InMemory { train: list(train), held_out: held_out.map(|blocks| blocks.map(list)), is_reusable: false }
+    pub(super) fn from_block_file(train: Vec<BlockRef>, held_out: [Option<Vec<BlockRef>>; 2]) -> InMemory {
+        let to_slots = |blocks: Vec<BlockRef>| Mutex::new(blocks.into_iter().map(Slot::Disk).collect());
+        InMemory {
+            train: to_slots(train),
+            held_out: held_out.map(|blocks| blocks.map(to_slots)),
+            is_reusable: false,
+        }
     }
 
     pub(super) fn blocks(&self) -> usize {
@@ -81,13 +85,13 @@ impl InMemory {
         self.held_out.each_ref().map(Option::is_some)
     }
 
-    pub(super) fn each(
+    pub(super) fn for_each_block(
         &self,
         range: Range<usize>,
-        take: &mut dyn FnMut(&Block) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
     ) -> Result<()> {
         for slot in &lock(&self.train)[range] {
-            if slot.read(&mut *take)?.is_break() {
+            if slot.read(&mut *visit)?.is_break() {
                 break;
             }
         }
@@ -96,23 +100,23 @@ impl InMemory {
 
     /// Takes the share of `lane` from a list of blocks.
     fn take(&self, list: &Slots, lanes: usize, lane: usize) -> Result<Vec<Block>> {
-        let own: Vec<Slot> = {
+        let claimed: Vec<Slot> = {
             let mut slots = lock(list);
             let range = share(slots.len(), lanes, lane);
-            let own = slots[range].iter_mut();
+            let lane_slots = slots[range].iter_mut();
             match self.is_reusable {
-                true => own.map(|slot| slot.clone()).collect(),
-                false => own.map(|slot| std::mem::replace(slot, Slot::Taken)).collect(),
+                true => lane_slots.map(|slot| slot.clone()).collect(),
+                false => lane_slots.map(|slot| std::mem::replace(slot, Slot::Taken)).collect(),
             }
         };
-        own.into_iter().filter_map(Slot::block).collect()
+        claimed.into_iter().filter_map(Slot::into_block).collect()
     }
 
-    fn take_test(&self, lane: usize, options: &ClaimOptions) -> Result<Vec<Block>> {
+    fn take_held_out(&self, lane: usize, options: &ClaimOptions) -> Result<Vec<Block>> {
         let mut cells = Vec::new();
         for list in self.held_out.iter().flatten() {
             for block in self.take(list, options.lanes, lane)? {
-                cells.extend(options.test_cells_of(block)?);
+                cells.extend(options.held_out_cells_of(block)?);
             }
         }
         Ok(cells)
@@ -125,7 +129,8 @@ impl InMemory {
         options: &ClaimOptions,
     ) -> Result<Lane> {
         let blocks = self.take(&self.train, options.lanes, number)?;
-        let rows = blocks.first().map_or(0, |b| b.first_row)..blocks.last().map_or(0, |b| b.end_row);
+        let rows =
+            blocks.first().map_or(0, |block| block.first_row)..blocks.last().map_or(0, |block| block.end_row);
         let (locals, mut cells) = (blocks.iter().map(|_| None).collect(), Vec::new());
         for block in blocks {
             cells.extend(options.cells_of(block)?);
@@ -134,10 +139,10 @@ impl InMemory {
         Ok(Lane {
             number,
             blocks: Blocks::Memory(cells),
-            cells: options.count(),
+            cells: options.cell_count(),
             locals,
-            test: Blocks::Memory(self.take_test(number, options)?),
-            test_cells: options.test_count(),
+            held_out: Blocks::Memory(self.take_held_out(number, options)?),
+            held_out_cells: options.held_out_cell_count(),
             rows,
             load: LaneLoad::default(),
         })
@@ -153,18 +158,19 @@ impl InMemory {
         columns: usize,
     ) -> Result<Lane> {
         let mut block = {
-            let (train, own, id) = (lock(&self.train), share(columns, options.lanes, number), number as u32);
+            let (train, lane_columns, id) =
+                (lock(&self.train), share(columns, options.lanes, number), number as u32);
             // Keep only this lane's columns of blocks that are read from a file.
             let mut parts = Vec::new();
             for slot in train.iter().filter(|slot| matches!(slot, Slot::Disk(_))) {
-                parts.push(slot.read(|block| join_columns(&[block], own.clone(), id))??);
+                parts.push(slot.read(|block| join_columns(&[block], lane_columns.clone(), id))??);
             }
             let resident = train
                 .iter()
                 .filter_map(|slot| if let Slot::Memory(block) = slot { Some(block) } else { None });
             match parts.is_empty() {
-                true => join_columns(&resident.collect::<Vec<_>>(), own, id)?,
-                false => join_columns(&parts.iter().collect::<Vec<_>>(), 0..own.len(), id)?,
+                true => join_columns(&resident.collect::<Vec<_>>(), lane_columns, id)?,
+                false => join_columns(&parts.iter().collect::<Vec<_>>(), 0..lane_columns.len(), id)?,
             }
         };
         algorithm.arrange(&mut block, options.seed);
@@ -174,13 +180,13 @@ impl InMemory {
             blocks: Blocks::Memory(vec![block]),
             cells: 1,
             locals: vec![None],
-            test: Blocks::Memory(self.take_test(number, options)?),
-            test_cells: 1,
+            held_out: Blocks::Memory(self.take_held_out(number, options)?),
+            held_out_cells: 1,
             load: LaneLoad::default(),
         })
     }
 
-    pub(super) fn forget(&self) {
+    pub(super) fn release(&self) {
         if !self.is_reusable {
             let lists = self.held_out.iter().flatten().chain([&self.train]);
             lists.for_each(|list| lock(list).fill(Slot::Taken));

@@ -1,23 +1,23 @@
-//! The protocol that transfers a lane between workers, and the assembly of incoming lanes.
+//! Sending and receiving a migrating lane.
 //!
 //! ```text
 //! old owner ── chunk, chunk, ... End ──▶ new owner
 //!           ◀── Ack, Ack, ... ──             under a memory limit, one per chunk
 //! ```
-//! A chunk is a data block or a part of the lane's state. Chunks larger than [`MAX_MESSAGE_BYTES`] span several
-//! messages. Under a memory limit at most [`MAX_IN_FLIGHT`] chunks are in flight, regardless of the lane's size;
-//! otherwise all are sent at once.
+//! A chunk is a data block or a part of the lane's state. Chunks larger than [`MAX_MESSAGE_BYTES`] span
+//! several messages. Under a memory limit at most [`MAX_IN_FLIGHT`] chunks are in flight, regardless of the
+//! lane's size; otherwise all are sent at once.
 
 use crate::data::{Block, Store};
-use crate::model::State;
+use crate::model::LocalState;
 use crate::placement::share;
 use crate::strategy::async_rotation::order;
 use crate::table::Axis;
-use crate::train::Worker;
 use crate::train::block_cache::{BlockCache, Blocks};
 use crate::train::lane::Lane;
-use crate::train::lane_state::Part;
+use crate::train::lane_state::{LaneSerializer, Part};
 use crate::train::load_balancer::LaneLoad;
+use crate::train::state::TrainingState;
 use crate::util::channel::MIGRATION;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
@@ -33,13 +33,13 @@ const MAX_IN_FLIGHT: usize = 2;
 
 /// The kind of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) enum Chunk {
+enum Chunk {
     /// The next part of the lane's state.
     State(Part),
     /// The next cell of its training blocks.
     Train,
-    /// The next cell of its test blocks.
-    Test,
+    /// The next cell of its held-out blocks.
+    HeldOut,
     /// The lane's recorded row-block visits.
     Visits,
     /// The end of the transfer.
@@ -50,7 +50,7 @@ pub(super) enum Chunk {
 
 /// The header of a transfer message.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-struct Head {
+struct Header {
     lane: u32,
     chunk: Chunk,
     /// Whether the chunk continues in the next message.
@@ -58,7 +58,7 @@ struct Head {
 }
 
 /// One end of a lane transfer.
-pub(super) struct LaneTransfer {
+struct LaneTransfer {
     lane: usize,
     peer: usize,
     /// Whether every chunk is acknowledged.
@@ -69,7 +69,7 @@ pub(super) struct LaneTransfer {
 
 impl LaneTransfer {
     /// Starts a transfer of `lane` to or from worker `peer`. Both ends must agree on `has_memory_limit`.
-    pub(super) fn new(lane: usize, peer: usize, has_memory_limit: bool) -> LaneTransfer {
+    fn new(lane: usize, peer: usize, has_memory_limit: bool) -> LaneTransfer {
         LaneTransfer { lane, peer, has_memory_limit, unacknowledged: 0 }
     }
 
@@ -77,33 +77,33 @@ impl LaneTransfer {
     ///
     /// # Blocking
     /// Under a memory limit, waits until the peer has acknowledged earlier chunks.
-    pub(super) fn send(&mut self, comm: &mut Comm, chunk: Chunk, bytes: &[u8]) -> Result<()> {
+    fn send(&mut self, comm: &mut Comm, chunk: Chunk, bytes: &[u8]) -> Result<()> {
         while self.unacknowledged >= MAX_IN_FLIGHT {
-            self.wait(comm)?;
+            self.wait_for_ack(comm)?;
         }
         let parts = bytes.len().div_ceil(MAX_MESSAGE_BYTES).max(1);
         for part in 0..parts {
             let range = part * MAX_MESSAGE_BYTES..bytes.len().min((part + 1) * MAX_MESSAGE_BYTES);
-            let head = Head { lane: self.lane as u32, chunk, has_more: part + 1 < parts };
-            comm.send(self.peer, MIGRATION, Message::new(&head, Buffer::from(&bytes[range])))?;
+            let header = Header { lane: self.lane as u32, chunk, has_more: part + 1 < parts };
+            comm.send(self.peer, MIGRATION, Message::new(&header, Buffer::from(&bytes[range])))?;
         }
         self.unacknowledged += usize::from(self.has_memory_limit);
         Ok(())
     }
 
     /// Ends the transfer and, under a memory limit, waits for all acknowledgments.
-    pub(super) fn end(mut self, comm: &mut Comm) -> Result<()> {
+    fn end(mut self, comm: &mut Comm) -> Result<()> {
         self.send(comm, Chunk::End, &[])?;
         while self.unacknowledged > 0 {
-            self.wait(comm)?;
+            self.wait_for_ack(comm)?;
         }
         Ok(())
     }
 
-    fn wait(&mut self, comm: &mut Comm) -> Result<()> {
+    fn wait_for_ack(&mut self, comm: &mut Comm) -> Result<()> {
         let what = format!("acknowledgment of migrating lane {}", self.lane);
         let message = comm.recv(MIGRATION, Some(self.peer), &what)?;
-        let Head { lane, chunk, .. } = message.head()?;
+        let Header { lane, chunk, .. } = message.head()?;
         if (lane as usize, chunk) != (self.lane, Chunk::Ack) {
             return Err(message.bad(format!("{chunk:?} of lane {lane} instead of an acknowledgment")).into());
         }
@@ -115,12 +115,12 @@ impl LaneTransfer {
     ///
     /// # Blocking
     /// Waits for the peer.
-    pub(super) fn receive(&mut self, comm: &mut Comm) -> Result<(Message, Chunk)> {
+    fn receive(&mut self, comm: &mut Comm) -> Result<(Message, Chunk)> {
         let what = format!("migrating lane {}", self.lane);
         let mut bytes: Option<Buffer> = None;
         loop {
             let mut message = comm.recv(MIGRATION, Some(self.peer), &what)?;
-            let Head { lane, chunk, has_more } = message.head()?;
+            let Header { lane, chunk, has_more } = message.head()?;
             if lane as usize != self.lane {
                 let expected = self.lane;
                 let what = format!("a chunk of lane {lane} instead of lane {expected}");
@@ -138,8 +138,8 @@ impl LaneTransfer {
                 message.body = bytes.into();
             }
             if self.has_memory_limit {
-                let head = Head { lane, chunk: Chunk::Ack, has_more: false };
-                comm.send(self.peer, MIGRATION, Message::new(&head, Buffer::new()))?;
+                let header = Header { lane, chunk: Chunk::Ack, has_more: false };
+                comm.send(self.peer, MIGRATION, Message::new(&header, Buffer::new()))?;
             }
             return Ok((message, chunk));
         }
@@ -153,15 +153,15 @@ struct IncomingLane {
     expected: Range<usize>,
     /// Cells per training block and per held-out block.
     cells: [usize; 2],
-    locals: Vec<Option<State>>,
+    locals: Vec<Option<LocalState>>,
     /// The received cells; only stubs if their contents are in `store`.
     train: Vec<Block>,
-    test: Vec<Block>,
+    held_out: Vec<Block>,
     store: Option<Store>,
 }
 
 impl IncomingLane {
-    fn add_block(&mut self, block: Block, is_test: bool) -> Result<()> {
+    fn add_block(&mut self, block: Block, is_held_out: bool) -> Result<()> {
         let stored = match &mut self.store {
             None => block,
             Some(store) => {
@@ -169,13 +169,14 @@ impl IncomingLane {
                 store.stub(store.len() - 1).clone()
             }
         };
-        if is_test { &mut self.test } else { &mut self.train }.push(stored);
+        if is_held_out { &mut self.held_out } else { &mut self.train }.push(stored);
         Ok(())
     }
 
     /// Returns the lane, or a description of what is missing.
-    fn lane(self) -> std::result::Result<Lane, String> {
-        let IncomingLane { number, expected, cells: [cells, test_cells], locals, train, test, store } = self;
+    fn into_lane(self) -> std::result::Result<Lane, String> {
+        let IncomingLane { number, expected, cells: [cells, held_out_cells], locals, train, held_out, store } =
+            self;
         let ids = train.iter().step_by(cells).map(|block| block.id as usize);
         if !ids.eq(expected.clone())
             || train.len() != expected.len() * cells
@@ -184,107 +185,134 @@ impl IncomingLane {
             let count = train.len();
             return Err(format!("lane {number} with {count} cells that do not match blocks {expected:?}"));
         }
-        let rows = train.first().map_or(0, |b| b.first_row)..train.last().map_or(0, |b| b.end_row);
-        let (blocks, test) = match store {
-            None => (Blocks::Memory(train), Blocks::Memory(test)),
+        let rows =
+            train.first().map_or(0, |block| block.first_row)..train.last().map_or(0, |block| block.end_row);
+        let (blocks, held_out) = match store {
+            None => (Blocks::Memory(train), Blocks::Memory(held_out)),
             Some(store) => {
                 let (middle, end) = (train.len(), store.len());
                 let cache = Rc::new(BlockCache::new(store));
                 (Blocks::Disk(Rc::clone(&cache), 0..middle), Blocks::Disk(cache, middle..end))
             }
         };
-        Ok(Lane { number, blocks, cells, locals, test, test_cells, rows, load: LaneLoad::default() })
+        Ok(Lane { number, blocks, cells, locals, held_out, held_out_cells, rows, load: LaneLoad::default() })
     }
 }
 
-impl Worker<'_> {
-    /// Receives lane `number`. Under a memory limit, its blocks are written to a per-lane file as they
-    /// arrive.
-    pub(super) fn receive_lane(&mut self, number: usize, from: usize) -> Result<Lane> {
-        let mut transfer = LaneTransfer::new(number, from, self.run.has_memory_limit());
-        let expected = share(self.source.blocks(), self.run.lanes, number);
-        let (cells, test_cells) = self.migrator.cells;
-        let mut lane = IncomingLane {
-            number,
-            expected,
-            cells: [cells, test_cells],
-            locals: Vec::new(),
-            train: Vec::new(),
-            test: Vec::new(),
-            store: self.source.pool.new_store()?,
-        };
-        loop {
-            let (message, chunk) = transfer.receive(self.comm)?;
-            match chunk {
-                Chunk::State(Part::Local { .. }) if lane.locals.len() < lane.expected.len() => {
-                    let local = self.algorithm.unpack(message.body.bytes());
-                    let bad = || {
-                        message.bad(format!("a local state of lane {number} that does not match this model"))
-                    };
-                    lane.locals.push(local.ok_or_else(bad)?);
-                }
-                Chunk::Train if lane.train.len() < lane.expected.len() * cells && lane.test.is_empty() => {
-                    let block = self.decode_block(&message, lane.train.len() % cells, cells, false)?;
-                    lane.add_block(block, false)?;
-                }
-                Chunk::Test => {
-                    let block =
-                        self.decode_block(&message, lane.test.len() % test_cells, test_cells, true)?;
-                    lane.add_block(block, true)?;
-                }
-                Chunk::State(Part::Rows { table, first }) => self.store_rows(&message, table, first)?,
-                Chunk::State(Part::Residuals { table }) => {
-                    let carries = self.restored.carries.entry(number).or_default();
-                    carries.push((table, message.body.bytes().to_vec()));
-                }
-                Chunk::Visits => self.visits.extend(order::from_body(&message)?),
-                Chunk::End => return Ok(lane.lane().map_err(|what| message.bad(what))?),
-                Chunk::State(Part::Local { .. }) | Chunk::Train | Chunk::Ack => {
-                    return Err(message
-                        .bad(format!("an unexpected extra part of lane {number}: {chunk:?}"))
-                        .into());
-                }
-            }
+/// Sends `lane` with its state, data and recorded visits to worker `to`.
+pub(super) fn send_lane(state: &mut TrainingState, lane: Lane, to: usize) -> Result<()> {
+    let number = lane.number;
+    let mut transfer = LaneTransfer::new(number, to, state.run.has_memory_limit());
+    let serializer = LaneSerializer::new(&*state.algorithm, &state.params, &*state.strategy);
+    serializer.visit_parts(&lane, &mut |part, bytes| transfer.send(state.comm, Chunk::State(part), bytes))?;
+    for (blocks, chunk) in [(&lane.blocks, Chunk::Train), (&lane.held_out, Chunk::HeldOut)] {
+        blocks.prefetch(std::iter::empty());
+        for index in 0..blocks.len() {
+            let bytes = postcard::to_stdvec(&*blocks.get(index)?).map_err(|error| {
+                Error::Damaged(format!("cannot serialize lane {number} for migration: {error}"))
+            })?;
+            transfer.send(state.comm, chunk, &bytes)?;
         }
     }
+    let (remaining, departing): (Vec<_>, Vec<_>) =
+        std::mem::take(&mut state.visits).into_iter().partition(|visit| visit.lane != number);
+    state.visits = remaining;
+    transfer.send(state.comm, Chunk::Visits, order::to_message(&departing).body.bytes())?;
+    transfer.end(state.comm)
+}
 
-    /// Decodes and validates one cell of a block.
-    fn decode_block(&self, message: &Message, cell: usize, cells: usize, is_test: bool) -> Result<Block> {
-        let block: Block = postcard::from_bytes(message.body.bytes())
-            .map_err(|e| message.bad(format!("an invalid data block: {e}")))?;
-        let shape = &self.source.shape;
-        let columns = if cells > 1 { self.plan.row_blocks[cell].clone() } else { 0..shape.columns };
-        match block.fault(shape, &columns, is_test) {
-            None => Ok(block),
-            Some(fault) => Err(message.bad(fault).into()),
-        }
-    }
-
-    /// Stores received rows of an example-axis or partitioned table.
-    fn store_rows(&mut self, message: &Message, table: u16, first: u64) -> Result<()> {
-        let (table, first, bytes) = (usize::from(table), first as usize, message.body.bytes());
-        let fits = match self.params.replicas.get_mut(table) {
-            Some(replica) if replica.spec.axis == Axis::Example => replica.set_row_bytes(first, bytes),
-            Some(replica) if replica.spec.axis.rotates() => {
-                let of_block =
-                    self.plan.row_blocks.iter().find(|rows| rows.start == first && !rows.is_empty());
-                of_block.is_some_and(|rows| rows.len() * replica.spec.bytes_per_row() == bytes.len())
-                    && self.restored.rows.insert((table, first), bytes.to_vec()).is_none()
+/// Receives lane `number`, whose training and held-out blocks have the given numbers of cells. Under a memory
+/// limit, they are written to a per-lane file as they arrive.
+pub(super) fn receive_lane(
+    state: &mut TrainingState,
+    number: usize,
+    from: usize,
+    (cells, held_out_cells): (usize, usize),
+) -> Result<Lane> {
+    let mut transfer = LaneTransfer::new(number, from, state.run.has_memory_limit());
+    let expected = share(state.source.blocks(), state.run.lanes, number);
+    let mut lane = IncomingLane {
+        number,
+        expected,
+        cells: [cells, held_out_cells],
+        locals: Vec::new(),
+        train: Vec::new(),
+        held_out: Vec::new(),
+        store: state.source.pool.new_store()?,
+    };
+    loop {
+        let (message, chunk) = transfer.receive(state.comm)?;
+        match chunk {
+            Chunk::State(Part::Local { .. }) if lane.locals.len() < lane.expected.len() => {
+                let local = state.algorithm.deserialize_local(message.body.bytes());
+                let bad =
+                    || message.bad(format!("a local state of lane {number} that does not match this model"));
+                lane.locals.push(local.ok_or_else(bad)?);
             }
-            _ => false,
-        };
-        match fits {
-            true => Ok(()),
-            false => {
-                Err(message.bad(format!("rows starting at {first} that do not fit table {table}")).into())
+            Chunk::Train if lane.train.len() < lane.expected.len() * cells && lane.held_out.is_empty() => {
+                let block = decode_block(state, &message, lane.train.len() % cells, cells, false)?;
+                lane.add_block(block, false)?;
+            }
+            Chunk::HeldOut => {
+                let block = decode_block(
+                    state,
+                    &message,
+                    lane.held_out.len() % held_out_cells,
+                    held_out_cells,
+                    true,
+                )?;
+                lane.add_block(block, true)?;
+            }
+            Chunk::State(Part::Rows { table, first }) => store_rows(state, &message, table, first)?,
+            Chunk::State(Part::Residuals { table }) => {
+                let residuals = state.restored.lane_tables.entry(number).or_default();
+                residuals.push((table, message.body.bytes().to_vec()));
+            }
+            Chunk::Visits => state.visits.extend(order::from_body(&message)?),
+            Chunk::End => return Ok(lane.into_lane().map_err(|what| message.bad(what))?),
+            Chunk::State(Part::Local { .. }) | Chunk::Train | Chunk::Ack => {
+                return Err(message
+                    .bad(format!("an unexpected extra part of lane {number}: {chunk:?}"))
+                    .into());
             }
         }
     }
 }
 
-/// Returns a function that converts a serialization error for lane `number`.
-pub(super) fn serialization_error(number: usize) -> impl Fn(postcard::Error) -> Error {
-    move |error| Error::Damaged(format!("cannot serialize lane {number} for migration: {error}"))
+/// Decodes and validates one cell of a block.
+fn decode_block(
+    state: &TrainingState,
+    message: &Message,
+    cell: usize,
+    cells: usize,
+    is_held_out: bool,
+) -> Result<Block> {
+    let block: Block = postcard::from_bytes(message.body.bytes())
+        .map_err(|e| message.bad(format!("an invalid data block: {e}")))?;
+    let shape = &state.source.shape;
+    let columns = if cells > 1 { state.plan.row_blocks[cell].clone() } else { 0..shape.columns };
+    match block.fault(shape, &columns, is_held_out) {
+        None => Ok(block),
+        Some(fault) => Err(message.bad(fault).into()),
+    }
+}
+
+/// Stores received rows of an example-axis or partitioned table.
+fn store_rows(state: &mut TrainingState, message: &Message, table: u16, first: u64) -> Result<()> {
+    let (table, first, bytes) = (usize::from(table), first as usize, message.body.bytes());
+    let is_valid = match state.params.replicas.get_mut(table) {
+        Some(replica) if replica.spec.axis == Axis::Example => replica.set_row_bytes(first, bytes),
+        Some(replica) if replica.spec.axis.rotates() => {
+            let row_block = state.plan.row_blocks.iter().find(|rows| rows.start == first && !rows.is_empty());
+            row_block.is_some_and(|rows| rows.len() * replica.spec.bytes_per_row() == bytes.len())
+                && state.restored.rows.insert((table, first), bytes.to_vec()).is_none()
+        }
+        _ => false,
+    };
+    match is_valid {
+        true => Ok(()),
+        false => Err(message.bad(format!("rows starting at {first} that do not fit table {table}")).into()),
+    }
 }
 
 #[cfg(test)]
@@ -296,7 +324,7 @@ mod tests {
 
     const LOCAL: Chunk = Chunk::State(Part::Local { block: 2 });
     const ROWS: Chunk = Chunk::State(Part::Rows { table: 3, first: 40 });
-    const CHUNKS: [Chunk; 5] = [LOCAL, Chunk::Train, Chunk::Test, ROWS, Chunk::Visits];
+    const CHUNKS: [Chunk; 5] = [LOCAL, Chunk::Train, Chunk::HeldOut, ROWS, Chunk::Visits];
 
     fn bytes(number: usize) -> Vec<u8> {
         (0..number * 37 % 500).map(|index| (index * number) as u8).collect()

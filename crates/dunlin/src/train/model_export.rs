@@ -1,0 +1,157 @@
+//! Gathering the trained model from all workers, to save it or to retain it as the best so far.
+
+use super::early_stopping::BestModel;
+use super::lane_state::LaneSerializer;
+use super::state::TrainingState;
+use crate::strategy::GatherTarget;
+use crate::table::io::{self, TablesFile};
+use crate::table::{Axis, Params, Storage, TableSpec};
+use crate::util::channel::CONTROL;
+use crate::{Error, Result};
+use dunlin_comm::{Buffer, Comm, Message};
+use std::sync::Arc;
+
+/// Passes the model to the observer on rank 0 if it is wanted: the best model if one was retained,
+/// otherwise the current one. Tables that may exceed a worker's memory are streamed to disk.
+pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>) -> Result<()> {
+    if !is_model_wanted(state)? {
+        return Ok(());
+    }
+    match retained {
+        Some(_) if state.comm.rank() > 0 => return Ok(()),
+        Some(retained) => restore_best_tables(retained.tables, &mut state.params)?,
+        None if state.is_partitioned() && state.run.has_memory_limit() => {
+            return stream_model(state);
+        }
+        None => {
+            // The strategy gathers the rotating tables.
+            gather_example_rows(state)?;
+            let clock = state.clock_of(state.position) + state.evaluation_clocks;
+            state.strategy.meet(state.comm, &mut state.params, clock, GatherTarget::Rank0)?;
+        }
+    }
+    match state.comm.rank() {
+        0 => state.observer.finished(Some(&state.params), state.source),
+        _ => Ok(()),
+    }
+}
+
+/// Gathers and serializes the current model. Returns it on rank 0, unless the observer does not want a model.
+///
+/// # Blocking
+/// Waits for all workers.
+pub(super) fn snapshot_tables(state: &mut TrainingState) -> Result<Option<Vec<u8>>> {
+    if !is_model_wanted(state)? {
+        return Ok(None);
+    }
+    gather_example_rows(state)?;
+    let is_partitioned = state.is_partitioned();
+    if is_partitioned {
+        let clock = state.clock_of(state.position) + state.evaluation_clocks;
+        state.strategy.meet(state.comm, &mut state.params, clock, GatherTarget::Rank0)?;
+    }
+    let tables = match state.comm.rank() {
+        0 => Some(io::to_bytes(&state.params, |replica| replica.spec.saved)?),
+        _ => None,
+    };
+    if is_partitioned {
+        // Release the gathered tables, since a rank holds only visiting rows during training. No rank
+        // continues until rank 0 has received all rows.
+        let partitioned = state.params.replicas.iter_mut().filter(|replica| replica.spec.axis.rotates());
+        partitioned.for_each(|replica| replica.values = Storage::zeroed(replica.spec.element, 0));
+        state.comm.barrier()?;
+    }
+    Ok(tables)
+}
+
+/// Replaces the saved tables of `params` with the retained ones.
+///
+/// # Errors
+/// Returns [`Error::Damaged`] if they are missing or do not match, which indicates a bug.
+fn restore_best_tables(tables: Option<Arc<Vec<u8>>>, params: &mut Params) -> Result<()> {
+    let tables = tables.ok_or_else(|| Error::Damaged("the best model was not retained".into()))?;
+    for replica in params.replicas.iter_mut().filter(|replica| replica.spec.saved) {
+        let length = replica.spec.rows * replica.spec.stride();
+        replica.first = 0;
+        if replica.values.bytes().len() != length * replica.spec.element.bytes() {
+            replica.values = Storage::zeroed(replica.spec.element, length);
+        }
+    }
+    io::from_bytes(&tables, "the best model", params, |replica| replica.spec.saved)
+}
+
+/// Returns, on all ranks, whether the observer on rank 0 wants the trained model.
+fn is_model_wanted(state: &mut TrainingState) -> Result<bool> {
+    let is_wanted = state.comm.rank() == 0 && state.observer.wants_model();
+    Ok(state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head()?)
+}
+
+/// Gathers the rows of example-axis tables, which stay with their lanes, on rank 0.
+fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
+    let mut local_rows: Vec<(u16, u64, Vec<u8>)> = Vec::new();
+    for lane in &state.lanes {
+        state.serializer().visit_example_rows(lane, &mut |table, first, bytes| {
+            local_rows.push((table, first, bytes.to_vec()));
+            Ok(())
+        })?;
+    }
+    for message in state.comm.gather(0, Message::new(&local_rows, Buffer::new()))? {
+        for (table, first, bytes) in message.head::<Vec<(u16, u64, Vec<u8>)>>()? {
+            if let Some(replica) = state.params.replicas.get_mut(usize::from(table)) {
+                replica.set_row_bytes(first as usize, &bytes);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Streams the model to its file. Rank 0 requests one row range at a time from each worker in turn, so
+/// that none accumulate in memory.
+fn stream_model(state: &mut TrainingState) -> Result<()> {
+    if state.comm.rank() > 0 {
+        let request = "the request for this worker's rows of the model";
+        for_each_row_range(state, |comm, table, first, bytes| {
+            comm.recv(CONTROL, Some(0), request)?;
+            Ok(comm.send(0, CONTROL, Message::new(&Some((table, first)), Buffer::from(bytes)))?)
+        })?;
+        state.comm.recv(CONTROL, Some(0), request)?;
+        let end: Option<(u16, u64)> = None;
+        return Ok(state.comm.send(0, CONTROL, Message::new(&end, Buffer::new()))?);
+    }
+    let out = state.run.out.as_ref().map(|out| out.join(io::MODEL));
+    let specs: Vec<&TableSpec> = state.params.replicas.iter().map(|replica| &replica.spec).collect();
+    let mut file = out.map(|path| TablesFile::create(&path, &specs)).transpose()?;
+    let mut write = |table: u16, first: u64, bytes: &[u8]| match &mut file {
+        Some(file) => file.write_rows(usize::from(table), first as usize, bytes),
+        None => Ok(()),
+    };
+    for (table, replica) in state.params.replicas.iter().enumerate() {
+        if replica.spec.axis == Axis::Whole {
+            write(table as u16, 0, replica.row_bytes(0..replica.spec.rows))?;
+        }
+    }
+    for_each_row_range(state, |_, table, first, bytes| write(table, first, bytes))?;
+    for worker in 1..state.run.workers {
+        loop {
+            state.comm.send(worker, CONTROL, Message::default())?;
+            let message = state.comm.recv(CONTROL, Some(worker), "the next rows of the model")?;
+            let Some((table, first)) = message.head::<Option<(u16, u64)>>()? else { break };
+            write(table, first, message.body.bytes())?;
+        }
+    }
+    file.map_or(Ok(()), TablesFile::finish)?;
+    state.observer.finished(None, state.source)
+}
+
+/// Calls `visit` with the table, first row and padded bytes of every row range that belongs to a local
+/// lane.
+fn for_each_row_range(
+    state: &mut TrainingState,
+    mut visit: impl FnMut(&mut Comm, u16, u64, &[u8]) -> Result<()>,
+) -> Result<()> {
+    let serializer = LaneSerializer::new(&*state.algorithm, &state.params, &*state.strategy);
+    for lane in &state.lanes {
+        serializer.visit_rows(lane, &mut |table, first, bytes| visit(state.comm, table, first, bytes))?;
+    }
+    Ok(())
+}
