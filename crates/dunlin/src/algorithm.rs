@@ -47,11 +47,13 @@ pub struct Unit<'a> {
     pub counts_rows: bool,
     /// When evaluating a test block: the training block with the same rows, if it is known and the model
     /// requests it ([`ModelInfo::measures_beside`]).
+    #[doc(alias = "training_block")]
     pub beside: Option<&'a Block>,
     /// The run's seed.
     pub seed: u64,
     /// If present, a step can use this to release finished parts of its gradient ([`Plan::replicas`]) while
     /// it computes the rest.
+    #[doc(alias = "bucket_sender")]
     pub leaving: Option<&'a BucketSender>,
 }
 
@@ -235,8 +237,9 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
 
 /// Settings that construct algorithm `A`; see [`crate::model::model_with`].
 ///
-/// A released [`Algorithm::Config`] cannot gain fields or enum variants without breaking its users. An algorithm that needs more
-/// settings defines a superset type, implements this trait for it, and converts its `Config` to that type in [`Algorithm::new`].
+/// A released [`Algorithm::Config`] cannot gain fields or enum variants without breaking its users. An
+/// algorithm that needs more settings defines a superset type, implements this trait for it, and converts its
+/// `Config` to that type in [`Algorithm::new`].
 pub trait Build<A: Algorithm>: Settings {
     /// Constructs the algorithm, as [`Algorithm::new`] does.
     ///
@@ -267,7 +270,7 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
 
     /// Inspects the training data once, identically on every rank, and rejects data that cannot be learned
     /// from. Returns the number of clocks per epoch needed to keep the summed updates of `lanes` lanes from
-    /// overshooting. `blocks(lane, take)` passes each block of any lane to `take`.
+    /// overshooting. `blocks(lane, visit)` passes each block of any lane to `visit`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] or [`Error::Usage`] with the problem and its fix, or any error from `blocks`.

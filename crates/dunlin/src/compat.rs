@@ -214,10 +214,7 @@ mod methods {
         pub fn at_least(self, min_ranks: usize) -> DataParallel {
             self.with_min_ranks(min_ranks)
         }
-    }
 
-    #[doc(hidden)]
-    impl DataParallel {
         pub fn goes_ahead(&self, parameters: usize) -> bool {
             self.can_overlap(parameters)
         }
@@ -350,10 +347,7 @@ mod methods {
         pub fn with_reach(self, usage: Option<FeatureUsage>) -> Rotation {
             self.with_sparse_transfer(usage)
         }
-    }
 
-    #[doc(hidden)]
-    impl Rotation {
         pub fn with_pace(self, paced: bool) -> Rotation {
             self.with_backpressure(paced)
         }

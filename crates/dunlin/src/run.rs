@@ -1,16 +1,16 @@
 //! The configuration of a run: everything that determines what is computed, sufficient to repeat it.
 
 pub mod best_model;
-mod communication;
 mod early_stopping;
 pub mod event;
 pub mod memory;
 mod resume;
 mod stragglers;
+mod validate;
 
-pub use communication::parse_bandwidth;
 pub use early_stopping::{Keep, Patience};
 pub use stragglers::Slow;
+pub use validate::parse_bandwidth;
 
 use crate::algorithm::TrainingContext;
 use crate::algorithm::strategy_spec::StrategySpec;
@@ -25,9 +25,6 @@ use std::str::FromStr;
 /// Default seconds between checkpoints when there is a run directory. Little work is lost, and the cost is
 /// negligible.
 pub const CHECKPOINT_SECONDS: f64 = 300.0;
-
-/// Maximum number of epochs, chosen so that the clock count cannot overflow even with one clock per block.
-const MAX_EPOCHS: usize = 1_000_000_000;
 
 /// The configuration of a training run. It is stored unchanged in the run directory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -242,10 +239,17 @@ impl Run {
         self.strategy.rotates() && self.lanes > 1
     }
 
-    /// Returns the training context for data of this shape. `at_hand` is true if all of it is in memory.
-    pub(crate) fn training_context<'a>(&self, shape: &'a Shape, at_hand: bool) -> TrainingContext<'a> {
+    /// Returns the training context for data of this shape. `is_in_memory` is true if all of it is in memory.
+    pub(crate) fn training_context<'a>(&self, shape: &'a Shape, is_in_memory: bool) -> TrainingContext<'a> {
         let (strategy, staleness) = (self.strategy.kind(), self.strategy.staleness());
-        TrainingContext { shape, strategy, staleness, lanes: self.lanes, epochs: self.stop.epochs, at_hand }
+        TrainingContext {
+            shape,
+            strategy,
+            staleness,
+            lanes: self.lanes,
+            epochs: self.stop.epochs,
+            at_hand: is_in_memory,
+        }
     }
 
     /// Returns the directory that holds checkpoints, if there is one.
@@ -256,136 +260,6 @@ impl Run {
     /// Returns whether workers have a memory limit.
     pub fn has_memory_limit(&self) -> bool {
         self.memory.is_some()
-    }
-
-    /// Checks the options that depend on the strategy but not on the data.
-    ///
-    /// # Errors
-    /// Returns [`Error::Usage`] with the invalid value and what is allowed.
-    pub fn check_strategy(&self) -> Result<()> {
-        let (servers, lanes, strategy) = (self.servers, self.lanes, &self.strategy);
-        let serves = strategy.has_servers();
-        if servers > 0 && (lanes == 1 || !serves) {
-            return Err(Error::Usage(format!(
-                "--servers {servers} with --lanes {lanes} and --strategy {strategy}: there is nothing \
-                 to serve; servers need at least two lanes and bsp, ssp, essp or asp"
-            )));
-        }
-        self.check_order()?;
-        self.check_transfer()?;
-        self.check_bandwidth()?;
-        if let (Some(clocks), StrategySpec::Scheduled(_)) = (self.clocks_per_epoch, strategy) {
-            return Err(Error::Usage(format!(
-                "--clocks-per-epoch {clocks} with --strategy {strategy}: an epoch consists of enough \
-                 rounds to make one update per variable; use want= to set the number of variables per \
-                 round"
-            )));
-        }
-        match self.clocks_per_epoch.filter(|_| self.rotates()) {
-            None => Ok(()),
-            Some(clocks) if *strategy == StrategySpec::RotationAsync => Err(Error::Usage(format!(
-                "--clocks-per-epoch {clocks} with --strategy rotation:async: an epoch is one visit of \
-                 each row block to each lane; remove the option"
-            ))),
-            Some(clocks) => Err(Error::Usage(format!(
-                "--clocks-per-epoch {clocks} with --strategy rotation: an epoch has R sub-steps, one \
-                 for each of the R row blocks (with --lanes {lanes}, R is {} or, if the tables are \
-                 large, a multiple of it); remove the option",
-                2 * lanes
-            ))),
-        }
-    }
-
-    /// Checks `--log-order` and `--replay`, which apply only to `rotation:async`.
-    fn check_order(&self) -> Result<()> {
-        let is_async = self.rotates() && self.strategy == StrategySpec::RotationAsync;
-        let options = [("--log-order", &self.log_order), ("--replay", &self.replay)];
-        for (flag, path) in
-            options.into_iter().filter_map(|(flag, path)| Some((flag, path.as_ref()?.display())))
-        {
-            if !is_async {
-                let (strategy, lanes) = (&self.strategy, self.lanes);
-                return Err(Error::Usage(format!(
-                    "{flag} {path} with --strategy {strategy} and --lanes {lanes}: the order of visits \
-                     is always the same; this option needs rotation:async and at least two lanes"
-                )));
-            }
-            if self.resume {
-                return Err(Error::Usage(format!(
-                    "{flag} {path} with --resume: a visit log covers a run from its start; remove one \
-                     of the options, or start a new run in another --out"
-                )));
-            }
-            if flag == "--replay" && self.workers > 1 {
-                let (workers, lanes) = (self.workers, self.lanes);
-                return Err(Error::Usage(format!(
-                    "{flag} {path} with --workers {workers}: a replay runs on one worker; use --workers \
-                     1 --lanes {lanes}"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that the options are consistent, for data with `blocks` blocks.
-    ///
-    /// # Errors
-    /// Returns [`Error::Usage`] with the invalid value and what is allowed.
-    pub fn check(&self, blocks: usize) -> Result<()> {
-        let invalid = |text: String| Err(Error::Usage(text));
-        if self.workers == 0 || self.workers > 1000 {
-            return invalid(format!("--workers {}: must be from 1 to 1000", self.workers));
-        }
-        if self.lanes < self.workers {
-            let (lanes, workers) = (self.lanes, self.workers);
-            return invalid(format!(
-                "--lanes {lanes} for --workers {workers}: every worker needs at least one lane"
-            ));
-        }
-        if self.lanes > blocks {
-            let lanes = self.lanes;
-            return invalid(format!(
-                "--lanes {lanes}: the data has {blocks} blocks, and every lane needs at least one"
-            ));
-        }
-        if self.servers > 1000 {
-            return invalid(format!("--servers {}: must be from 0 to 1000", self.servers));
-        }
-        self.out.as_deref().map_or(Ok(()), crate::util::location::require_local)?;
-        self.check_strategy()?;
-        self.check_validation()?;
-        let counts = [
-            ("--epochs", self.stop.epochs),
-            ("--eval-every", self.eval_every),
-            ("--checkpoint-epochs", self.checkpoint.epochs),
-        ];
-        if let Some((flag, count)) = counts.iter().find(|(_, count)| *count > MAX_EPOCHS) {
-            return invalid(format!("{flag} {count}: must be at most {MAX_EPOCHS}"));
-        }
-        if self.clocks_per_epoch == Some(0) || self.eval_every == 0 {
-            return invalid("--clocks-per-epoch and --eval-every: must be at least 1".into());
-        }
-        if let Some(slow) =
-            self.slow.iter().find(|slow| matches!(slow, Slow::Rank { rank, .. } if *rank >= self.workers))
-        {
-            return invalid(format!(
-                "--slow {slow}: no such worker; there are {}, numbered from 0",
-                self.workers
-            ));
-        }
-        if self.checkpoint_dir().is_none()
-            && (self.checkpoint.epochs > 0 || self.checkpoint.seconds.is_some())
-        {
-            return invalid(
-                "--checkpoint-epochs and --checkpoint-seconds: set --out to the run directory for the \
-                 checkpoints"
-                    .into(),
-            );
-        }
-        if self.resume && self.checkpoint_dir().is_none() {
-            return invalid("--resume: set --out to the run directory to resume".into());
-        }
-        Ok(())
     }
 }
 

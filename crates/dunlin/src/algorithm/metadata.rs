@@ -58,6 +58,7 @@ pub struct MetricNote {
 
 impl MetricNote {
     /// Returns whether higher values are better.
+    #[doc(alias = "higher_is_better")]
     pub fn rises(&self) -> bool {
         self.meaning.contains("higher is better") || self.meaning.contains("rises")
     }
@@ -65,8 +66,8 @@ impl MetricNote {
 
 /// Returns the validation name of a test metric, such as `validation_rmse` for `test_rmse`.
 pub fn validation_name(name: &str) -> String {
-    let kind = ["test_", "heldout_"].iter().find_map(|data| name.strip_prefix(data));
-    format!("validation_{}", kind.unwrap_or(name))
+    let suffix = ["test_", "heldout_"].iter().find_map(|prefix| name.strip_prefix(prefix));
+    format!("validation_{}", suffix.unwrap_or(name))
 }
 
 /// The naming of the values in a line of `dunlin predict`.
@@ -197,7 +198,7 @@ impl ModelInfo {
 /// Completes the settings `stored` that an earlier run stored. A missing setting gets its [`Setting::before`]
 /// value or else its default. If `is_old` is true, so does `auto`.
 pub(crate) fn migrate_settings(stored: &Value, defaults: Value, settings: &[Setting], is_old: bool) -> Value {
-    let before = |name: &str| {
+    let legacy_value = |name: &str| {
         let text = settings.iter().find(|setting| setting.name == name)?.before?;
         Some(serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into())))
     };
@@ -205,10 +206,10 @@ pub(crate) fn migrate_settings(stored: &Value, defaults: Value, settings: &[Sett
     let migrated = defaults.into_iter().map(|(name, default)| {
         let value = match stored.get(&name) {
             Some(Value::String(value_text)) if is_old && value_text == "auto" => {
-                before(&name).unwrap_or("auto".into())
+                legacy_value(&name).unwrap_or("auto".into())
             }
             Some(value) => value.clone(),
-            None => before(&name).unwrap_or(default),
+            None => legacy_value(&name).unwrap_or(default),
         };
         (name, value)
     });

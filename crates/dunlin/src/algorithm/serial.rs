@@ -49,9 +49,9 @@ impl<A: Algorithm> Serial<A> {
         for (table, replica) in replicas.iter_mut().enumerate() {
             replica.initialise(table, seed, 0..replica.spec.rows);
         }
-        algorithm.survey(lanes, seed, &mut |lane, take| {
+        algorithm.survey(lanes, seed, &mut |lane, visit| {
             let owned = &data.blocks[share(data.blocks.len(), lanes, lane)];
-            let _ = owned.iter().try_for_each(take);
+            let _ = owned.iter().try_for_each(visit);
             Ok(())
         })?;
         data.blocks.iter_mut().for_each(|block| algorithm.arrange(block, seed));
@@ -61,7 +61,7 @@ impl<A: Algorithm> Serial<A> {
             Serial { algorithm, params, locals, data, lanes, clocks_per_epoch, in_parts, seed, epoch };
         let mut locals: Vec<Option<A::Local>> = serial.data.blocks.iter().map(|_| None).collect();
         for round in 0..rounds {
-            serial.clock(round, round, 1, 0, |algorithm, unit, params, _| {
+            serial.run_clock(round, round, 1, 0, |algorithm, unit, params, _| {
                 let local = locals[unit.block.id as usize].take();
                 locals[unit.block.id as usize] = Some(algorithm.begin(unit, params, local)?);
                 Ok(())
@@ -79,9 +79,15 @@ impl<A: Algorithm> Serial<A> {
         let mut locals = std::mem::take(&mut self.locals);
         for part in 0..self.clocks_per_epoch {
             let clock = self.epoch * self.clocks_per_epoch + part;
-            self.clock(self.epoch, clock, self.clocks_per_epoch, part, |algorithm, unit, params, sums| {
-                algorithm.step(unit, params, &mut locals[unit.block.id as usize], sums)
-            })?;
+            self.run_clock(
+                self.epoch,
+                clock,
+                self.clocks_per_epoch,
+                part,
+                |algorithm, unit, params, sums| {
+                    algorithm.step(unit, params, &mut locals[unit.block.id as usize], sums)
+                },
+            )?;
         }
         self.locals = locals;
         self.epoch += 1;
@@ -114,7 +120,7 @@ impl<A: Algorithm> Serial<A> {
 
     /// Runs one clock: starting from the same tables, every lane calls `work` on part `part` of `parts` of
     /// its blocks.
-    fn clock(
+    fn run_clock(
         &mut self,
         epoch: usize,
         clock: usize,
@@ -143,15 +149,15 @@ impl<A: Algorithm> Serial<A> {
             }
             all_sums.push(Node::leaf(lane), sums, |left, right| left.merge(&right));
             if let Some(start) = &start {
-                let updates = update(&mut self.params.replicas, start, lanes);
+                let updates = take_updates(&mut self.params.replicas, start, lanes);
                 reducer.push(Node::leaf(lane), updates, |left, right| {
-                    left.iter_mut().zip(&right).for_each(|(left, right)| on_storage(left, right, Add));
+                    left.iter_mut().zip(&right).for_each(|(left, right)| apply_elementwise(left, right, Add));
                 });
             }
         }
         for (_, updates) in reducer.into_parts() {
             for (replica, update) in self.params.replicas.iter_mut().zip(&updates) {
-                on_storage(&mut replica.values, update, Add);
+                apply_elementwise(&mut replica.values, update, Add);
             }
         }
         let sums = all_sums.into_parts().pop().map(|(_, sums)| sums).unwrap_or_default();
@@ -161,7 +167,7 @@ impl<A: Algorithm> Serial<A> {
 
 /// Returns a lane's updates as values − start, divided by the lane count for averaged tables, and resets the
 /// values. Example-axis tables are left unchanged, because each row belongs to one lane.
-fn update(replicas: &mut [Replica], start: &[Replica], lanes: usize) -> Vec<Storage> {
+fn take_updates(replicas: &mut [Replica], start: &[Replica], lanes: usize) -> Vec<Storage> {
     let mut updates = Vec::new();
     for (replica, start) in replicas.iter_mut().zip(start) {
         if replica.spec.axis == Axis::Example {
@@ -169,40 +175,40 @@ fn update(replicas: &mut [Replica], start: &[Replica], lanes: usize) -> Vec<Stor
             continue;
         }
         let mut update = std::mem::replace(&mut replica.values, start.values.clone());
-        on_storage(&mut update, &start.values, Subtract);
+        apply_elementwise(&mut update, &start.values, Subtract);
         if replica.spec.merge == Merge::Mean {
             let divisor = update.clone();
-            on_storage(&mut update, &divisor, Divide(lanes));
+            apply_elementwise(&mut update, &divisor, Divide(lanes));
         }
         updates.push(update);
     }
     updates
 }
 
-trait Pairwise {
+trait BinaryOp {
     fn apply<T: Element>(&self, left: T, right: T) -> T;
 }
 struct Add;
 struct Subtract;
 struct Divide(usize);
-impl Pairwise for Add {
+impl BinaryOp for Add {
     fn apply<T: Element>(&self, left: T, right: T) -> T {
         left.plus(right)
     }
 }
-impl Pairwise for Subtract {
+impl BinaryOp for Subtract {
     fn apply<T: Element>(&self, left: T, right: T) -> T {
         left.minus(right)
     }
 }
-impl Pairwise for Divide {
+impl BinaryOp for Divide {
     fn apply<T: Element>(&self, left: T, _: T) -> T {
         left.divided(self.0)
     }
 }
 
-fn on_storage(left: &mut Storage, right: &Storage, op: impl Pairwise) {
-    fn zip<T: Element>(left: &mut [T], right: &[T], op: impl Pairwise) {
+fn apply_elementwise(left: &mut Storage, right: &Storage, op: impl BinaryOp) {
+    fn zip<T: Element>(left: &mut [T], right: &[T], op: impl BinaryOp) {
         left.iter_mut().zip(right).for_each(|(left, right)| *left = op.apply(*left, *right));
     }
     match (left, right) {

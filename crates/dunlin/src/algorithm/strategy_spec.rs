@@ -32,6 +32,7 @@ pub enum StrategyKind {
 
 impl StrategyKind {
     /// Returns the family's name.
+    #[doc(alias = "name")]
     pub fn word(self) -> &'static str {
         match self {
             StrategyKind::Bsp => "bsp",
@@ -54,6 +55,7 @@ impl StrategyKind {
     }
 
     /// Returns one example of each strategy in the family, in `--strategy` syntax.
+    #[doc(alias = "examples")]
     pub fn words(self) -> Vec<&'static str> {
         match self {
             StrategyKind::Rotation => vec!["rotation", "rotation:async"],
@@ -64,7 +66,7 @@ impl StrategyKind {
 }
 
 /// The names of all strategies, without options.
-const WORDS: [&str; 11] = [
+const STRATEGY_NAMES: [&str; 11] = [
     "bsp",
     "ssp",
     "essp",
@@ -243,21 +245,21 @@ impl FromStr for StrategySpec {
                 "strategy {text}{}: expected bsp, ssp:S, essp:S, asp, allreduce, rotation, \
                  rotation:async or scheduled:POLICY (S = staleness in clocks, e.g. ssp:4); neural \
                  networks also support {}",
-                did_you_mean(name, &WORDS),
+                did_you_mean(name, &STRATEGY_NAMES),
                 replica::spec::ALLOWED
             ))),
         }
     }
 }
 
-fn parse_staleness(text: &str, rest: Option<&str>) -> Result<Staleness> {
+fn parse_staleness(text: &str, options: Option<&str>) -> Result<Staleness> {
     let number = |part: &str| {
         let allowed = "staleness must be an integer from 0 to 1000000 clocks, e.g. ssp:4 or ssp:4,totals=0";
         let clocks = part.parse().ok().filter(|clocks| *clocks <= 1_000_000);
         clocks.ok_or_else(|| Error::Usage(format!("strategy {text}: \"{part}\"; {allowed}")))
     };
     let mut staleness = Staleness { clocks: DEFAULT_STALENESS, tables: BTreeMap::new() };
-    for part in rest.iter().flat_map(|rest| rest.split(',')) {
+    for part in options.iter().flat_map(|options| options.split(',')) {
         match part.split_once('=') {
             Some((table, clocks)) => drop(staleness.tables.insert(table.into(), number(clocks)?)),
             None => staleness.clocks = number(part)?,

@@ -67,19 +67,19 @@ impl Best {
 /// the metric that the run names, or else the model's preferred validation or test metric among `metrics`.
 pub fn monitored_metric(run: &Run, info: &ModelInfo, metrics: &MetricValues) -> Option<(String, bool)> {
     let is_reported = |name: &String| metrics.contains_key(name);
-    let by_model = || {
+    let preferred = || {
         let names = info.held_out_metrics().into_iter();
         let validation = names.clone().map(validation_name).find(is_reported);
         // A model may report metrics that it does not describe.
-        let other = || {
+        let undescribed = || {
             ["validation_", "test_"]
                 .iter()
-                .find_map(|data| metrics.keys().find(|name| name.starts_with(data)))
+                .find_map(|prefix| metrics.keys().find(|name| name.starts_with(prefix)))
         };
-        validation.or_else(|| names.map(String::from).find(is_reported)).or_else(|| other().cloned())
+        validation.or_else(|| names.map(String::from).find(is_reported)).or_else(|| undescribed().cloned())
     };
     let named = run.patience.as_ref().and_then(|patience| patience.metric.clone());
-    let metric = named.or_else(by_model)?;
+    let metric = named.or_else(preferred)?;
     let rises = info.metric(&metric).is_some_and(|note| note.rises());
     Some((metric, rises))
 }
@@ -118,7 +118,7 @@ mod tests {
         note("test_log_loss", "in nats; falls"),
     ];
 
-    fn named(values: &[(&str, f64)]) -> MetricValues {
+    fn metric_values(values: &[(&str, f64)]) -> MetricValues {
         values.iter().map(|(name, value)| (name.to_string(), *value)).collect()
     }
 
@@ -128,8 +128,12 @@ mod tests {
             let (mut best, sign) = (None, if rises { -1.0 } else { 1.0 });
             let values = [f64::NAN, 5.0, 4.0, 4.0, f64::NAN, 4.5, 3.0, 9.0].map(|value| sign * value);
             let history = values.iter().zip(1..).map(|(value, epochs)| {
-                let is_best =
-                    Best::record(&mut best, ("loss".into(), rises), epochs, &named(&[("loss", *value)]));
+                let is_best = Best::record(
+                    &mut best,
+                    ("loss".into(), rises),
+                    epochs,
+                    &metric_values(&[("loss", *value)]),
+                );
                 let best = best.as_ref().unwrap();
                 (is_best, best.epochs, best.since, best.seen)
             });
@@ -137,7 +141,7 @@ mod tests {
             let expected =
                 expected.iter().zip(1..).map(|((epochs, since), seen)| (*since == 0, *epochs, *since, seen));
             assert_eq!(history.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
-            Best::record(&mut best, ("loss".into(), rises), 8, &named(&[("loss", sign * 9.0)]));
+            Best::record(&mut best, ("loss".into(), rises), 8, &metric_values(&[("loss", sign * 9.0)]));
             assert_eq!(best.unwrap().since, 1, "a repeated epoch is not counted");
         }
     }
@@ -145,22 +149,28 @@ mod tests {
     #[test]
     fn validation_loss_is_monitored_by_default() {
         let info = ModelInfo { metrics: &NOTES, ..ModelInfo::new("m", "", Kind::Labelled, ANY_STRATEGY) };
-        let test = named(&[("train_loss", 1.0), ("test_accuracy", 0.5), ("test_log_loss", 1.0)]);
-        let all =
-            named(&[("test_log_loss", 1.0), ("validation_accuracy", 0.5), ("validation_log_loss", 1.0)]);
-        let by = |patience: Option<&str>, metrics| {
+        let test = metric_values(&[("train_loss", 1.0), ("test_accuracy", 0.5), ("test_log_loss", 1.0)]);
+        let all = metric_values(&[
+            ("test_log_loss", 1.0),
+            ("validation_accuracy", 0.5),
+            ("validation_log_loss", 1.0),
+        ]);
+        let monitored = |patience: Option<&str>, metrics| {
             let patience = patience.map(|text| text.parse().unwrap());
             monitored_metric(&Run { patience, ..Run::default() }, &info, metrics)
         };
-        assert_eq!(by(None, &test), Some(("test_log_loss".into(), false)));
-        assert_eq!(by(Some("3"), &all), Some(("validation_log_loss".into(), false)));
-        assert_eq!(by(Some("3,validation_accuracy"), &all), Some(("validation_accuracy".into(), true)));
-        assert_eq!(by(Some("3"), &named(&[("train_loss", 1.0)])), None);
+        assert_eq!(monitored(None, &test), Some(("test_log_loss".into(), false)));
+        assert_eq!(monitored(Some("3"), &all), Some(("validation_log_loss".into(), false)));
+        assert_eq!(
+            monitored(Some("3,validation_accuracy"), &all),
+            Some(("validation_accuracy".into(), true))
+        );
+        assert_eq!(monitored(Some("3"), &metric_values(&[("train_loss", 1.0)])), None);
     }
 
     #[test]
     fn non_finite_metrics_round_trip_as_nan() {
-        let metrics = named(&[("a", f64::NAN), ("b", f64::INFINITY), ("c", 0.1)]);
+        let metrics = metric_values(&[("a", f64::NAN), ("b", f64::INFINITY), ("c", 0.1)]);
         let best = Best { metric: "c".into(), rises: false, epochs: 3, metrics, since: 1, seen: 4 };
         let text = serde_json::to_string(&best).unwrap();
         let read: Best = serde_json::from_str(&text).unwrap();

@@ -59,8 +59,9 @@ impl Needs {
         (shape, names): (&Shape, &Names),
     ) -> Needs {
         // A `String`, its heap allocation and the allocator's overhead.
-        let text = |name: &String| 24.0 + ((name.len() + 8).next_multiple_of(16).max(32)) as f64;
-        let names = [&names.rows, &names.columns, &names.classes].into_iter().flatten().map(text).sum();
+        let string_bytes = |name: &String| 24.0 + ((name.len() + 8).next_multiple_of(16).max(32)) as f64;
+        let names =
+            [&names.rows, &names.columns, &names.classes].into_iter().flatten().map(string_bytes).sum();
         let (kind, rows, tables, replicas) = (shape.kind, shape.rows, tables.clone(), replicas.is_some());
         Needs { tables, spreads, replicas, local_bytes, largest_block, kind, rows, names }
     }
@@ -68,25 +69,26 @@ impl Needs {
     /// Estimates the memory of each of `workers` workers.
     pub fn estimate(&self, run: &Run, workers: usize) -> Estimate {
         let lanes = run.lanes.max(workers);
-        self.estimate_of(run, workers, [lanes.div_ceil(workers), lanes])
+        self.estimate_hosting(run, workers, [lanes.div_ceil(workers), lanes])
     }
 
     /// Estimates the memory of one of `workers` workers that hosts `hosted` of `lanes` lanes.
-    fn estimate_of(&self, run: &Run, workers: usize, [hosted, lanes]: [usize; 2]) -> Estimate {
+    fn estimate_hosting(&self, run: &Run, workers: usize, [hosted, lanes]: [usize; 2]) -> Estimate {
         let (share, block) = (hosted as f64 / lanes as f64, self.largest_block as f64);
-        let of_process = if is_one_process(run) { 1.0 / workers as f64 } else { 1.0 };
+        let process_share = if is_one_process(run) { 1.0 / workers as f64 } else { 1.0 };
         let mut estimate = Estimate {
-            program: (PROCESS_BYTES + self.names) * of_process,
+            program: (PROCESS_BYTES + self.names) * process_share,
             data: BLOCKS_IN_MEMORY as f64 * block,
             locals: self.local_bytes * share,
             ..Estimate::default()
         };
-        let by_row = match self.kind {
+        let bytes_per_row = match self.kind {
             Kind::Labelled => 8.0,
             Kind::Documents => 16.0,
             Kind::Ratings => 24.0,
         };
-        estimate.reading = (READ_BUFFER_BYTES + by_row * self.rows as f64 + 3.0 * block) * of_process;
+        estimate.reading =
+            (READ_BUFFER_BYTES + bytes_per_row * self.rows as f64 + 3.0 * block) * process_share;
         for spec in &self.tables {
             let full_size = spec.rows as f64 * (spec.bytes_per_row() as f64 + 1.0);
             if run.keeps_best() && spec.saved {
@@ -100,8 +102,8 @@ impl Needs {
             }
             let is_partitioned = self.spreads && run.strategy.rotates() && lanes > 1;
             let (tables, exchange) = match is_partitioned && spec.axis != Axis::Whole {
-                // The worker's share of the rows, plus rows that are queued here, left at home or copied for
-                // the final gather.
+                // The worker's share of the rows, plus rows that are queued, retained by their owner or
+                // copied for the final gather.
                 true => (full_size * share, 3.0 * full_size * share),
                 false => table_bytes(spec, &run.strategy, lanes, full_size, share),
             };
@@ -121,7 +123,7 @@ impl Needs {
     /// hosts. Only half of the exchange memory is counted, because updates usually touch a subset of the
     /// rows.
     pub fn model_here(&self, run: &Run) -> f64 {
-        self.model_of(run, if run.cluster.starts_with("hosts") { 1 } else { run.workers })
+        self.model_bytes(run, if run.cluster.starts_with("hosts") { 1 } else { run.workers })
     }
 
     /// Estimates the bytes that the model takes in this process, including the copy that saving it makes.
@@ -132,11 +134,11 @@ impl Needs {
             0.0
         };
         let shards = if self.spreads { run.workers } else { 1 };
-        self.model_of(run, if is_one_process(run) { run.workers } else { 1 }) + saved / shards as f64
+        self.model_bytes(run, if is_one_process(run) { run.workers } else { 1 }) + saved / shards as f64
     }
 
     /// Estimates the bytes that the model takes on `workers` of the run's workers.
-    fn model_of(&self, run: &Run, workers: usize) -> f64 {
+    fn model_bytes(&self, run: &Run, workers: usize) -> f64 {
         let Estimate { tables, exchange, locals, .. } = self.estimate(run, run.workers);
         (tables + exchange / 2.0 + locals) * workers as f64
     }
@@ -145,10 +147,10 @@ impl Needs {
     /// receive one. Returns all lanes if there is no budget, and 0 if there is no room to migrate.
     pub fn max_lanes(&self, run: &Run) -> usize {
         let (Some(budget), lanes) = (run.memory, run.lanes) else { return run.lanes };
-        let moving = (MIGRATION_BLOCKS * self.largest_block) as f64;
+        let migration_bytes = (MIGRATION_BLOCKS * self.largest_block) as f64;
         let total = |hosted: usize| {
-            let estimate = self.estimate_of(run, run.workers, [hosted, lanes]);
-            Estimate { data: estimate.data + moving, ..estimate }.total()
+            let estimate = self.estimate_hosting(run, run.workers, [hosted, lanes]);
+            Estimate { data: estimate.data + migration_bytes, ..estimate }.total()
         };
         (1..=lanes).rev().find(|hosted| total(*hosted) <= budget as f64).unwrap_or(0)
     }
@@ -164,8 +166,8 @@ impl Needs {
         if estimate.total() <= budget {
             return Ok(estimate);
         }
-        let mut more = run.workers + 1..=1000;
-        let advice = match more.find(|workers| self.estimate(run, *workers).total() <= budget) {
+        let mut larger_counts = run.workers + 1..=1000;
+        let advice = match larger_counts.find(|workers| self.estimate(run, *workers).total() <= budget) {
             Some(workers) => {
                 format!("a larger --memory, or --workers {workers} on more machines, would be enough")
             }
@@ -313,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_number_of_workers_that_fits_is_named() {
+    fn error_suggests_the_smallest_sufficient_worker_count() {
         let run = |memory: u64| Run {
             memory: Some(memory),
             cluster: "processes".into(),
@@ -326,10 +328,10 @@ mod tests {
         assert!(needs.check(&run(4_000_000_000)).is_ok());
         let error = needs.check(&run(400_000_000)).unwrap_err().to_string();
         assert!(error.contains("each of 2 workers needs about") && error.contains("--workers"), "{error}");
-        let named: usize =
+        let suggested: usize =
             error.rsplit("--workers ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
         let total = |workers| needs.estimate(&run(1), workers).total();
-        assert!(total(named) <= 4e8 && total(named - 1) > 4e8, "{error}");
+        assert!(total(suggested) <= 4e8 && total(suggested - 1) > 4e8, "{error}");
     }
 
     #[test]
@@ -361,7 +363,7 @@ mod tests {
         };
         let needs = Needs { spreads: true, ..needs(1000, 1_000_000) };
         assert_eq!(needs.max_lanes(&run(None)), 12);
-        let total = |hosted| needs.estimate_of(&run(None), 3, [hosted, 12]).total();
+        let total = |hosted| needs.estimate_hosting(&run(None), 3, [hosted, 12]).total();
         let room = (MIGRATION_BLOCKS * 1_000_000) as f64;
         for hosted in 1..12 {
             let budget = |bytes: f64| run(Some(bytes as u64));
@@ -372,17 +374,17 @@ mod tests {
                 "no room to migrate"
             );
         }
-        assert_eq!(needs.estimate(&run(None), 3), needs.estimate_of(&run(None), 3, [4, 12]));
+        assert_eq!(needs.estimate(&run(None), 3), needs.estimate_hosting(&run(None), 3, [4, 12]));
         let uneven = Run { lanes: 10, ..run(None) };
         assert_eq!(
             needs.estimate(&uneven, 3),
-            needs.estimate_of(&uneven, 3, [4, 10]),
+            needs.estimate_hosting(&uneven, 3, [4, 10]),
             "the worker with the most lanes"
         );
     }
 
     #[test]
-    fn where_no_number_of_workers_fits_the_reason_is_given() {
+    fn infeasible_budget_is_explained() {
         let run = |strategy: &str, memory: u64| Run {
             memory: Some(memory),
             cluster: "processes".into(),

@@ -12,11 +12,11 @@ fn is_same(left: &Value, right: &Value) -> bool {
 }
 
 impl Run {
-    /// Returns the name, current value and earlier value of the first option that differs from `before`. It
-    /// compares the model, lanes, seed, transfer, validation and settings; the settings of `before` must
+    /// Returns the name, current value and earlier value of the first option that differs from `previous`. It
+    /// compares the model, lanes, seed, transfer, validation and settings; the settings of `previous` must
     /// already be migrated. Data is compared separately, by fingerprint.
-    pub fn first_difference(&self, before: &Run) -> Option<(&'static str, String, String)> {
-        let given = |run: &Run| {
+    pub fn first_difference(&self, previous: &Run) -> Option<(&'static str, String, String)> {
+        let options = |run: &Run| {
             [
                 ("the model", run.model.clone()),
                 ("--lanes", run.lanes.to_string()),
@@ -25,22 +25,22 @@ impl Run {
                 ("--validation", run.validation.map_or("nothing".into(), |share| share.to_string())),
             ]
         };
-        let mut pairs = given(self).into_iter().zip(given(before));
+        let mut pairs = options(self).into_iter().zip(options(previous));
         if let Some(((what, current), (_, earlier))) =
             pairs.find(|((_, current), (_, earlier))| current != earlier)
         {
             return Some((what, current, earlier));
         }
         let differing = |run: &Run, other: &Run| {
-            let all = run.settings.as_object().into_iter().flatten();
+            let settings = run.settings.as_object().into_iter().flatten();
             let differs = |(name, value): &(&String, &Value)| {
                 !other.settings.get(name.as_str()).is_some_and(|other| is_same(value, other))
             };
             let found: Map<String, Value> =
-                all.filter(differs).map(|(name, value)| (name.clone(), value.clone())).collect();
+                settings.filter(differs).map(|(name, value)| (name.clone(), value.clone())).collect();
             Value::Object(found).to_string()
         };
-        let (current, earlier) = (differing(self, before), differing(before, self));
+        let (current, earlier) = (differing(self, previous), differing(previous, self));
         (current != "{}" || earlier != "{}").then_some(("the settings", current, earlier))
     }
 }
@@ -58,7 +58,7 @@ mod tests {
         let (what, current, earlier) =
             current.first_difference(&run(json!({"rank": 32, "rate": 1.0}))).unwrap();
         assert_eq!((what, &*current, &*earlier), ("the settings", "{\"rank\":8}", "{\"rank\":32}"));
-        let (_, current, earlier) = run(json!({})).first_difference(&run(json!({"gone": 1}))).unwrap();
-        assert_eq!((&*current, &*earlier), ("{}", "{\"gone\":1}"));
+        let (_, current, earlier) = run(json!({})).first_difference(&run(json!({"removed": 1}))).unwrap();
+        assert_eq!((&*current, &*earlier), ("{}", "{\"removed\":1}"));
     }
 }

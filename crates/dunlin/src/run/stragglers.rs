@@ -70,10 +70,17 @@ impl Display for Slow {
 }
 
 impl Slow {
-    /// Returns the seconds that `rank` pauses in `clock` after computing for `worked` seconds.
-    pub fn extra_seconds(&self, rank: usize, workers: usize, clock: u64, worked: f64, seed: u64) -> f64 {
+    /// Returns the seconds that `rank` pauses in `clock` after computing for `compute_seconds`.
+    pub fn extra_seconds(
+        &self,
+        rank: usize,
+        workers: usize,
+        clock: u64,
+        compute_seconds: f64,
+        seed: u64,
+    ) -> f64 {
         match *self {
-            Slow::Rank { rank: slow, factor } if slow == rank => (factor - 1.0) * worked,
+            Slow::Rank { rank: slow, factor } if slow == rank => (factor - 1.0) * compute_seconds,
             Slow::Rank { .. } => 0.0,
             Slow::Random { probability, max_ms } => {
                 let mut rng = crate::rng::stream(seed, "slow", &[clock, rank as u64]);
@@ -81,7 +88,7 @@ impl Slow {
             }
             Slow::Rotating { factor } => {
                 let drawn = crate::rng::stream(seed, "slow", &[clock]).below(workers);
-                if drawn == rank { (factor - 1.0) * worked } else { 0.0 }
+                if drawn == rank { (factor - 1.0) * compute_seconds } else { 0.0 }
             }
         }
     }

@@ -15,7 +15,7 @@ pub struct Report {
     /// A histogram of read staleness per table. For every clock of every hosted lane, every other lane and
     /// every shard, it counts by how many clocks the reader was ahead of that lane's updates. 0 is lockstep;
     /// a negative value means that updates of the reader's own or later clocks were already visible.
-    #[serde(deserialize_with = "histograms")]
+    #[serde(deserialize_with = "deserialize_histograms")]
     pub staleness: BTreeMap<String, BTreeMap<i64, u64>>,
     /// Bytes of updates before and after encoding.
     pub update_bytes: [u64; 2],
@@ -43,17 +43,17 @@ impl Report {
     pub fn merge(&mut self, other: &Report) {
         self.blocked_seconds += other.blocked_seconds;
         for (table, histogram) in &other.staleness {
-            let own = self.staleness.entry(table.clone()).or_default();
-            histogram.iter().for_each(|(clocks, count)| *own.entry(*clocks).or_default() += count);
+            let total = self.staleness.entry(table.clone()).or_default();
+            histogram.iter().for_each(|(clocks, count)| *total.entry(*clocks).or_default() += count);
         }
-        self.update_bytes.iter_mut().zip(other.update_bytes).for_each(|(own, other)| *own += other);
+        self.update_bytes.iter_mut().zip(other.update_bytes).for_each(|(total, other)| *total += other);
         let new = other.remarks.iter().filter(|remark| !self.remarks.contains(remark));
         self.remarks.extend(new.cloned().collect::<Vec<_>>());
         self.left_out += other.left_out;
         self.managed.merge(&other.managed);
         for (table, (error, count)) in &other.merge_error {
-            let own = self.merge_error.entry(table.clone()).or_default();
-            *own = (own.0 + error, own.1 + count);
+            let total = self.merge_error.entry(table.clone()).or_default();
+            *total = (total.0 + error, total.1 + count);
         }
     }
 
@@ -65,18 +65,18 @@ impl Report {
 
 /// Deserializes histograms by table. JSON object keys are strings, and serde does not convert them back to
 /// numbers inside a tagged enum.
-fn histograms<'de, D: Deserializer<'de>>(
+fn deserialize_histograms<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> std::result::Result<BTreeMap<String, BTreeMap<i64, u64>>, D::Error> {
     if !deserializer.is_human_readable() {
         return Deserialize::deserialize(deserializer);
     }
     let tables = BTreeMap::<String, BTreeMap<String, u64>>::deserialize(deserializer)?;
-    let number = |(clocks, count): (String, u64)| Ok((clocks.parse().map_err(D::Error::custom)?, count));
-    let numbers = |(table, histogram): (String, BTreeMap<String, u64>)| {
-        Ok((table, histogram.into_iter().map(number).collect::<std::result::Result<_, D::Error>>()?))
+    let parse_bin = |(clocks, count): (String, u64)| Ok((clocks.parse().map_err(D::Error::custom)?, count));
+    let parse_histogram = |(table, histogram): (String, BTreeMap<String, u64>)| {
+        Ok((table, histogram.into_iter().map(parse_bin).collect::<std::result::Result<_, D::Error>>()?))
     };
-    tables.into_iter().map(numbers).collect()
+    tables.into_iter().map(parse_histogram).collect()
 }
 
 /// Returns the mean and variance of a staleness histogram, or `None` if it is empty.
@@ -112,7 +112,7 @@ impl Managed {
     /// Returns a summary, or `None` if there was no budget.
     pub fn describe(&self) -> Option<String> {
         let Managed { early_bytes, clock_bytes, budget_bytes, used_bytes } = *self;
-        let words = || {
+        let summary = || {
             let size = |bytes: u64| format_bytes(bytes as f64);
             let used = 100.0 * used_bytes / budget_bytes;
             format!(
@@ -121,6 +121,6 @@ impl Managed {
                 size(clock_bytes)
             )
         };
-        (budget_bytes > 0.0).then(words)
+        (budget_bytes > 0.0).then(summary)
     }
 }
