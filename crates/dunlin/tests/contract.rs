@@ -18,7 +18,7 @@ const GUARANTEES: [(&str, i64, bool); 8] = [
 
 fn clock_run(strategy: &str, bound: i64, exact: bool, workers: usize, lanes: usize) -> Run {
     Run {
-        settings: serde_json::json!({"lanes": lanes, "bound": bound, "exact": exact, "sleep": true}),
+        settings: serde_json::json!({"lanes": lanes, "bound": bound, "exact": exact}),
         clocks_per_epoch: Some(24 / lanes),
         eval_every: 3,
         slow: vec![Slow::Random { probability: 0.3, max_ms: 3.0 }],
@@ -34,12 +34,11 @@ fn every_read_satisfies_the_staleness_bound() {
                 let run = clock_run(strategy, bound, exact, workers, lanes);
                 let context = format!("{strategy}, {workers} workers, {lanes} lanes, {name}");
                 let trained = train_on(&cluster, &run).unwrap_or_else(|error| panic!("{context}: {error}"));
-                let metric = |name: &str| trained.metrics.iter().find(|(n, _)| n == name).unwrap().1;
                 let clocks = (6 * (24 / lanes)) as f64;
                 // Each lane has 24 / lanes blocks and as many clocks per epoch, so it takes one step per
                 // clock.
                 assert_eq!(
-                    (metric("least"), metric("most")),
+                    (trained.metric("min_clock"), trained.metric("max_clock")),
                     (clocks, clocks),
                     "{context}: updates were lost or duplicated"
                 );
@@ -56,8 +55,8 @@ fn every_read_satisfies_the_staleness_bound() {
 fn without_a_bound_a_straggler_falls_behind() {
     let cluster = &clusters(3)[1].1;
     let slow = vec![Slow::Rank { rank: 2, factor: 20.0 }];
-    let far = Run { slow: slow.clone(), eval_every: 6, ..clock_run("asp", -1, false, 3, 3) };
-    let trained = train_on(cluster, &far).unwrap();
+    let unbounded = Run { slow: slow.clone(), eval_every: 6, ..clock_run("asp", -1, false, 3, 3) };
+    let trained = train_on(cluster, &unbounded).unwrap();
     let worst = trained.staleness.iter().map(|(clocks, _)| *clocks).max().unwrap();
     assert!(worst > 4, "asp: {:?}", trained.staleness);
     let error =

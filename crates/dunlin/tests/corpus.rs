@@ -34,13 +34,13 @@ fn feed(target: &str, bytes: &[u8]) {
 
 fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
     for _ in 0..1 + rng.below(5) {
-        let at = rng.below(bytes.len().max(1));
+        let index = rng.below(bytes.len().max(1));
         match rng.below(4) {
             _ if bytes.is_empty() => bytes.push(rng.next() as u8),
-            0 => bytes[at] = rng.next() as u8,
-            1 => bytes[at] ^= 1 << rng.below(8),
-            2 => bytes.truncate(at),
-            _ => bytes.insert(at, b"\n\t ,:;\"-19.e\0\xff"[rng.below(14)]),
+            0 => bytes[index] = rng.next() as u8,
+            1 => bytes[index] ^= 1 << rng.below(8),
+            2 => bytes.truncate(index),
+            _ => bytes.insert(index, b"\n\t ,:;\"-19.e\0\xff"[rng.below(14)]),
         }
     }
 }
@@ -53,12 +53,12 @@ fn readers_do_not_panic_on_mutated_corpora() {
         let mut names: Vec<_> =
             std::fs::read_dir(dir.join(target)).unwrap().map(|file| file.unwrap().path()).collect();
         names.sort();
-        for (at, path) in names.iter().enumerate() {
+        for (index, path) in names.iter().enumerate() {
             let valid = std::fs::read(path).unwrap();
             feed(target, &valid);
             for seed in 0..500 {
                 let mut bytes = valid.clone();
-                mutate(&mut stream(seed, target, &[at as u64]), &mut bytes);
+                mutate(&mut stream(seed, target, &[index as u64]), &mut bytes);
                 let outcome = std::panic::catch_unwind(|| feed(target, &bytes));
                 assert!(outcome.is_ok(), "{}, seed {seed}: {bytes:?}", path.display());
             }

@@ -17,11 +17,21 @@ use std::time::Duration;
 const LENGTH: usize = 301;
 
 /// The target of each rank, repeated along the parameters.
-const GOALS: [[f32; 3]; 4] = [[1.0, 0.0, 2.0], [3.0, 1.0, 2.0], [-10.0, 50.0, 7.0], [5.0, 2.0, -1.0]];
+const TARGETS: [[f32; 3]; 4] = [[1.0, 0.0, 2.0], [3.0, 1.0, 2.0], [-10.0, 50.0, 7.0], [5.0, 2.0, -1.0]];
 
-/// Runs gradient descent on the mean of |θ − goal|² / 2 over the ranks. Rank 2 fails after `fail_after` steps.
+/// Each strategy with the maximum distance of its result from the optimum.
+const TOLERANCES: [(&str, f32); 6] = [
+    ("allreduce", 1e-4),
+    ("allreduce:every=4", 1.0),
+    ("gossip:pairs", 3.0),
+    ("gossip", 20.0),
+    ("easgd:2", 20.0),
+    ("downpour", 20.0),
+];
+
+/// Runs gradient descent on the mean of |θ − target|² / 2 over the ranks. Rank 2 fails after `fail_after` steps.
 fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Result<(Vec<f32>, Vec<View>)> {
-    let goal = GOALS[hosts.rank.unwrap()];
+    let target = TARGETS[hosts.rank.unwrap()];
     let mut member = DataParallel::join(hosts, &strategy.parse().unwrap(), Format::F32, 3)?;
     let rank = member.id();
     let mut parameters = vec![if rank == 0 { 7.0 } else { 0.0 }; LENGTH];
@@ -31,9 +41,12 @@ fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Resul
         if rank == 2 && step == fail_after {
             return Ok(Default::default()); // dropping the member closes its connections
         }
-        let mut gradient: Vec<f32> = (0..LENGTH).map(|at| parameters[at] - goal[at % 3]).collect();
+        let mut gradient: Vec<f32> = (0..LENGTH).map(|index| parameters[index] - target[index % 3]).collect();
         member.gradients(&mut parameters, &mut gradient, 8.0)?;
-        parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
+        parameters
+            .iter_mut()
+            .zip(gradient)
+            .for_each(|(parameter, derivative)| *parameter -= 0.1 * derivative);
         member.stepped(&mut parameters)?;
         sleep(Duration::from_micros(200)); // give messages time to arrive
     }
@@ -44,12 +57,13 @@ fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Resul
 }
 
 /// Runs `work` on four ranks at the given addresses and returns their results.
-fn ranks<T: Send + 'static>(
+fn run_ranks<T: Send + 'static>(
     addresses: [&str; 4],
     work: impl Fn(Hosts) -> Result<T> + Copy + Send + 'static,
 ) -> Vec<T> {
     let listeners = addresses.map(|address| TcpListener::bind((address, 0)).unwrap());
-    let addresses: Vec<String> = listeners.iter().map(|at| at.local_addr().unwrap().to_string()).collect();
+    let addresses: Vec<String> =
+        listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
     drop(listeners);
     let start = |rank| {
         let hosts = Hosts { rank: Some(rank), token: "grey plover".into(), ..Hosts::new(addresses.clone()) };
@@ -60,30 +74,26 @@ fn ranks<T: Send + 'static>(
 }
 
 fn run(strategy: &'static str, steps: u64, fail_after: u64) -> Vec<(Vec<f32>, Vec<View>)> {
-    ranks(["127.0.0.1"; 4], move |hosts| train(hosts, strategy, (steps, fail_after)))
+    run_ranks(["127.0.0.1"; 4], move |hosts| train(hosts, strategy, (steps, fail_after)))
 }
 
 /// Returns whether `mean` is within `tolerance` of the mean target of `ranks`.
 fn is_near(mean: &[f32], ranks: &[usize], tolerance: f32) -> bool {
-    let distances = mean.iter().zip(goal(ranks).into_iter().cycle()).map(|(own, goal)| (own - goal).abs());
+    let distances = mean
+        .iter()
+        .zip(mean_target(ranks).into_iter().cycle())
+        .map(|(parameter, target)| (parameter - target).abs());
     distances.fold(0.0, f32::max) < tolerance
 }
 
 /// Returns the mean target of `ranks`.
-fn goal(ranks: &[usize]) -> [f32; 3] {
-    [0, 1, 2].map(|at| ranks.iter().map(|rank| GOALS[*rank][at]).sum::<f32>() / ranks.len() as f32)
+fn mean_target(ranks: &[usize]) -> [f32; 3] {
+    [0, 1, 2].map(|index| ranks.iter().map(|rank| TARGETS[*rank][index]).sum::<f32>() / ranks.len() as f32)
 }
 
 #[test]
 fn ranks_converge_under_every_strategy() {
-    for (strategy, tolerance) in [
-        ("allreduce", 1e-4),
-        ("allreduce:every=4", 1.0),
-        ("gossip:pairs", 3.0),
-        ("gossip", 20.0),
-        ("easgd:2", 20.0),
-        ("downpour", 20.0),
-    ] {
+    for (strategy, tolerance) in TOLERANCES {
         let ranks = run(strategy, 200, 200);
         for (mean, views) in &ranks {
             assert_eq!((mean, views.len()), (&ranks[0].0, 1), "{strategy}");
@@ -94,14 +104,7 @@ fn ranks_converge_under_every_strategy() {
 
 #[test]
 fn surviving_ranks_continue() {
-    for (strategy, tolerance) in [
-        ("allreduce", 1e-4),
-        ("allreduce:every=4", 1.0),
-        ("gossip:pairs", 3.0),
-        ("gossip", 20.0),
-        ("easgd:2", 20.0),
-        ("downpour", 20.0),
-    ] {
+    for (strategy, tolerance) in TOLERANCES {
         let mut ranks = run(strategy, 300, 30);
         ranks.remove(2);
         for (mean, views) in &ranks {
@@ -128,7 +131,7 @@ fn train_with_overlap(
     let (rank, mut parameters) = (member.id(), vec![0.0f32; length]);
     member.begin(&mut parameters)?;
     for step in 0..6 {
-        let derivative = |at: usize| parameters[at] - ((at * (rank + 3) + step) % 11) as f32 / 7.0;
+        let derivative = |index: usize| parameters[index] - ((index * (rank + 3) + step) % 11) as f32 / 7.0;
         let mut gradient: Vec<f32> = (0..length).map(derivative).collect();
         for start in [length - 9, BUCKET_LEN + 3, 7, 0] {
             if overlaps {
@@ -143,29 +146,33 @@ fn train_with_overlap(
         }
         let samples = member.gradients(&mut parameters, &mut gradient, 3.0)?;
         assert_eq!(samples, if fails && step >= 3 { 9.0 } else { 12.0 }, "step {step}");
-        parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
+        parameters
+            .iter_mut()
+            .zip(gradient)
+            .for_each(|(parameter, derivative)| *parameter -= 0.1 * derivative);
         member.stepped(&mut parameters)?;
     }
-    let goes_ahead = member.can_overlap(length);
+    let can_overlap = member.can_overlap(length);
     member.leave()?;
-    Ok((parameters.into_iter().map(f32::to_bits).collect(), goes_ahead))
+    Ok((parameters.into_iter().map(f32::to_bits).collect(), can_overlap))
 }
 
 #[test]
 fn gradient_overlap_gives_identical_results() {
-    // they look remote, since connections come from 127.0.0.1
+    // These loopback addresses count as other hosts, because connections to them come from 127.0.0.1.
     let remote = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"];
     for changes in [false, true] {
-        let plain = ranks(["127.0.0.1"; 4], move |hosts| train_with_overlap(hosts, (false, changes, false)));
-        let ahead = ranks(remote, move |hosts| train_with_overlap(hosts, (true, changes, false)));
-        assert!(ahead.iter().all(|rank| rank.0 == plain[0].0), "gradient modified: {changes}");
-        assert_eq!(ahead.iter().map(|rank| rank.1).collect::<Vec<_>>(), [!changes; 4]);
+        let plain =
+            run_ranks(["127.0.0.1"; 4], move |hosts| train_with_overlap(hosts, (false, changes, false)));
+        let overlapped = run_ranks(remote, move |hosts| train_with_overlap(hosts, (true, changes, false)));
+        assert!(overlapped.iter().all(|rank| rank.0 == plain[0].0), "gradient modified: {changes}");
+        assert_eq!(overlapped.iter().map(|rank| rank.1).collect::<Vec<_>>(), [!changes; 4]);
     }
-    let [plain, ahead] = [(["127.0.0.1"; 4], false), (remote, true)].map(|(addresses, overlaps)| {
-        ranks(addresses, move |hosts| train_with_overlap(hosts, (overlaps, false, true)))
+    let [plain, overlapped] = [(["127.0.0.1"; 4], false), (remote, true)].map(|(addresses, overlaps)| {
+        run_ranks(addresses, move |hosts| train_with_overlap(hosts, (overlaps, false, true)))
     });
     for rank in [0, 1, 3] {
-        assert!(ahead[rank].0 == plain[0].0 && plain[rank].0 == plain[0].0 && ahead[rank].1);
+        assert!(overlapped[rank].0 == plain[0].0 && plain[rank].0 == plain[0].0 && overlapped[rank].1);
     }
 }
 
@@ -174,12 +181,12 @@ fn gradient_overlap_gives_identical_results() {
 fn train_with_rejoin(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
     let rank = hosts.rank.unwrap();
     let shared = Arc::new(Mutex::new(vec![7.0; LENGTH]));
-    let mut is_new = true;
+    let mut is_first_attempt = true;
     loop {
-        let own =
+        let rank_hosts =
             Hosts { rank: Some(rank), token: hosts.token.clone(), ..Hosts::new(hosts.addresses.clone()) };
-        let own = Hosts { knocked: Some(|| {}), ..own };
-        let member = DataParallel::join(own, &strategy.parse()?, Format::F32, 3)?;
+        let rank_hosts = Hosts { knocked: Some(|| {}), ..rank_hosts };
+        let member = DataParallel::join(rank_hosts, &strategy.parse()?, Format::F32, 3)?;
         let state = shared.clone();
         let mut member = member.with_state_provider(move || {
             Ok(state.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())
@@ -190,24 +197,28 @@ fn train_with_rejoin(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View
         };
         assert_eq!(parameters.len(), LENGTH);
         loop {
-            let now = member.views().last().unwrap();
-            if now.members.len() == 4 && now.from > 0 && member.steps() >= now.from + 150 {
+            let view = member.views().last().unwrap();
+            if view.members.len() == 4 && view.from > 0 && member.steps() >= view.from + 150 {
                 let mean = member.mean(&mut parameters)?;
                 let views = member.views().to_vec();
                 member.leave()?;
                 return Ok((mean, views));
             }
-            if (rank, is_new, member.steps()) == (2, true, 20) {
+            if (rank, is_first_attempt, member.steps()) == (2, true, 20) {
                 break;
             }
             shared.lock().unwrap().clone_from(&parameters);
-            let mut gradient: Vec<f32> = (0..LENGTH).map(|at| parameters[at] - GOALS[rank][at % 3]).collect();
+            let mut gradient: Vec<f32> =
+                (0..LENGTH).map(|index| parameters[index] - TARGETS[rank][index % 3]).collect();
             member.gradients(&mut parameters, &mut gradient, 8.0)?;
-            parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
+            parameters
+                .iter_mut()
+                .zip(gradient)
+                .for_each(|(parameter, derivative)| *parameter -= 0.1 * derivative);
             member.stepped(&mut parameters)?;
             sleep(Duration::from_micros(200));
         }
-        is_new = false;
+        is_first_attempt = false;
     }
 }
 
@@ -216,7 +227,7 @@ fn late_rank_joins_the_group() {
     for (strategy, tolerance) in
         [("allreduce", 1e-4), ("allreduce:every=4", 1.0), ("gossip", 20.0), ("easgd:2", 20.0), ("auto", 20.0)]
     {
-        let ranks = ranks(["127.0.0.1"; 4], move |hosts| train_with_rejoin(hosts, strategy));
+        let ranks = run_ranks(["127.0.0.1"; 4], move |hosts| train_with_rejoin(hosts, strategy));
         for (mean, views) in &ranks {
             assert_eq!(mean, &ranks[0].0, "{strategy}");
             assert!(is_near(mean, &[0, 1, 2, 3], tolerance), "{strategy}: {mean:?}");

@@ -29,8 +29,8 @@ fn six_lanes_are_identical_on_every_cluster() {
                 let context = format!("{strategy} on {workers} workers, {name}");
                 assert_eq!(trained.hash, expected, "{context}: the tables differ from the serial reference");
                 let first = first.get_or_insert(trained.clone());
-                assert_eq!(trained.losses, first.losses, "{context}: metrics differ");
-                let loss = trained.metrics.iter().find(|(name, _)| name == "train_objective").unwrap().1;
+                assert_eq!(trained.metric_bits, first.metric_bits, "{context}: metrics differ");
+                let loss = trained.metric("train_objective");
                 assert!((loss - losses[3]).abs() < 1e-9 * loss, "{context}: {loss} and {}", losses[3]);
             }
         }
@@ -70,6 +70,6 @@ fn source_is_consumed_unless_reusable() {
     let first = trained(&source).unwrap();
     let error = trained(&source).unwrap_err().to_string();
     assert!(error.contains("create a new source for each run, or make it reusable"), "{error}");
-    let kept = Source::new(ratings(), None).reusable();
-    assert_eq!([trained(&kept).unwrap(), trained(&kept).unwrap()], [first.clone(), first]);
+    let reusable = Source::new(ratings(), None).reusable();
+    assert_eq!([trained(&reusable).unwrap(), trained(&reusable).unwrap()], [first.clone(), first]);
 }

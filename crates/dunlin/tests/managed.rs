@@ -13,7 +13,7 @@ use dunlin::data::Kind;
 use dunlin::run::event::Outcome;
 use dunlin::run::{Run, Stop};
 use dunlin::table::{Axis, Params, TableSpec, Type};
-use dunlin::train::{Observer, Source, train};
+use dunlin::train::{Source, train};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,28 +32,28 @@ struct StepTest {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Seen {
+struct ReadStats {
     /// The maximum number of clocks by which another lane was behind.
-    behind: i64,
+    max_staleness: i64,
     /// The number of reads that saw another lane in the middle of a clock.
-    within: u64,
+    mid_clock_reads: u64,
 }
 
 impl Algorithm for StepTest {
     const ABOUT: &'static ModelInfo =
         &ModelInfo::new("step-test", "for tests", Kind::Ratings, ANY_TABLE_STRATEGY);
     type Config = NoSettings;
-    type Local = Seen;
+    type Local = ReadStats;
 
     fn new(_: &NoSettings, _: &TrainingContext) -> Result<(StepTest, Plan)> {
         let counts = TableSpec::new("counts", LANES, 600).axis(Axis::Whole);
         let floats = TableSpec { name: "floats".into(), ..counts.clone() };
         Ok((StepTest { done: Mutex::default() }, Plan::new(vec![counts.element(Type::I32), floats])))
     }
-    fn begin(&self, _: &Unit, _: &mut Params, _: Option<Seen>) -> Result<Seen> {
-        Ok(Seen::default())
+    fn begin(&self, _: &Unit, _: &mut Params, _: Option<ReadStats>) -> Result<ReadStats> {
+        Ok(ReadStats::default())
     }
-    fn step(&self, unit: &Unit, params: &mut Params, local: &mut Seen, _: &mut Sums) -> Result<()> {
+    fn step(&self, unit: &Unit, params: &mut Params, local: &mut ReadStats, _: &mut Sums) -> Result<()> {
         let (lane, clock) = (unit.lane, unit.clock as i64);
         let mut done = self.done.lock().unwrap();
         let done = done.entry(lane).or_default();
@@ -67,8 +67,8 @@ impl Algorithm for StepTest {
                 return Err(Error::Data(what));
             }
             if other != lane {
-                local.behind = local.behind.max(clock - count.min(float) / STEPS);
-                local.within += u64::from(count % STEPS != 0);
+                local.max_staleness = local.max_staleness.max(clock - count.min(float) / STEPS);
+                local.mid_clock_reads += u64::from(count % STEPS != 0);
             }
         }
         params.table_mut::<i32>(0).row_mut(lane).iter_mut().for_each(|n| *n += 1);
@@ -76,10 +76,10 @@ impl Algorithm for StepTest {
         *done += 1;
         Ok(())
     }
-    fn measure(&self, _: &Unit, _: &Params, local: Option<&Seen>, sums: &mut Sums) {
+    fn measure(&self, _: &Unit, _: &Params, local: Option<&ReadStats>, sums: &mut Sums) {
         let seen = local.cloned().unwrap_or_default();
-        sums.add("within", seen.within as f64);
-        sums.add("too far", if seen.behind > 2 { 1.0 } else { 0.0 });
+        sums.add("mid_clock_reads", seen.mid_clock_reads as f64);
+        sums.add("too_stale", if seen.max_staleness > 2 { 1.0 } else { 0.0 });
     }
     fn metrics(&self, train: &Sums, _: Option<&Sums>, params: &Params) -> Measured {
         let counts = params.table::<i32>(0);
@@ -88,16 +88,11 @@ impl Algorithm for StepTest {
         vec![
             ("steps", (0..LANES).map(|lane| f64::from(counts.row(lane)[599])).sum()),
             ("wrong", wrong.count() as f64),
-            ("within", train.get("within")),
-            ("too_far", train.get("too far")),
+            ("mid_clock_reads", train.get("mid_clock_reads")),
+            ("too_stale", train.get("too_stale")),
         ]
         .into()
     }
-}
-
-struct NoopObserver;
-impl Observer for NoopObserver {
-    fn event(&mut self, _: &dunlin::run::event::Event) {}
 }
 
 #[derive(Serialize, Deserialize)]
@@ -108,7 +103,7 @@ impl Job for CountJob {
     type Out = Outcome;
     fn body(&self, comm: &mut Comm) -> dunlin::comm::Result<Outcome> {
         let run: Run = serde_json::from_slice(&self.0).map_err(|e| CommError::Body(e.to_string()))?;
-        Ok(train::<StepTest>(&run, &Source::new(ratings(), None), comm, &mut NoopObserver)?)
+        Ok(train::<StepTest>(&run, &Source::new(ratings(), None), comm, &mut ())?)
     }
 }
 
@@ -132,10 +127,10 @@ fn check_counts(run: &Run, outcome: &Outcome, context: &str) -> f64 {
         "{context}: updates were lost or duplicated"
     );
     assert!(
-        metric("too_far") == 0.0 || run.strategy.to_string() == "asp",
+        metric("too_stale") == 0.0 || run.strategy.to_string() == "asp",
         "{context}: staleness beyond the bound"
     );
-    metric("within")
+    metric("mid_clock_reads")
 }
 
 /// Injects broken connections, rank failures and stragglers.
@@ -164,10 +159,10 @@ fn early_updates_apply_exactly_once_within_the_staleness_bound() {
         let context =
             format!("seed {seed}: {strategy}, {transfer}, {bandwidth} B/s, {} workers", run.workers);
         match outcome {
-            Ok(outs) => {
+            Ok(results) => {
                 succeeded += 1;
-                early += check_counts(&run, &outs[0], &context);
-                let managed = outs[0].report.managed;
+                early += check_counts(&run, &results[0], &context);
+                let managed = results[0].report.managed;
                 assert!(managed.clock_bytes > 0 && managed.budget_bytes > 0.0, "{context}: {managed:?}");
             }
             Err(CommError::Lost(failure)) => {
@@ -205,7 +200,7 @@ fn seconds_to_target(run: &Run, seed: u64) -> (f64, f64) {
     let network = Network { bandwidth_bits_per_second: 2e7, ..Network::default() };
     let config = SimConfig { network, ..SimConfig::new(run.workers, seed) };
     let (outcome, _) = run_sim(&config, |comm: &mut Comm| {
-        Ok(train::<crate::common::TinyMf>(run, &Source::new(ratings(), None), comm, &mut NoopObserver)?)
+        Ok(train::<crate::common::TinyMf>(run, &Source::new(ratings(), None), comm, &mut ())?)
     });
     let outcome = outcome.unwrap().remove(0);
     assert_eq!(outcome.reason, "until", "seed {seed}: {:?}", outcome.metrics);

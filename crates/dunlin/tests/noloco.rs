@@ -3,8 +3,8 @@
 //! pulls each pair together. There is no global barrier.
 //!
 //! ```text
-//! Δ_i = θ_i − φ_i      δ_i ← α δ_i + β mean Δ − γ (φ_i − mean φ)      φ_i ← φ_i + δ_i      θ_i ← φ_i      means over the pair
-//! ```
+//! Δ_i = θ_i − φ_i      δ_i ← α δ_i + β mean Δ − γ (φ_i − mean φ)      φ_i ← φ_i + δ_i      θ_i ← φ_i
+//! means over the pair ```
 
 use crate::replicas::simulate;
 use dunlin::Result;
@@ -39,14 +39,16 @@ impl ReplicaSync for NoLoCo {
         for replica in replicas {
             let length = replica.parameters.len();
             let message = group.wait(partners[replica.lane], replica.lane)?;
-            let theirs = message.numbers(2 * length)?;
+            let partner_values = message.numbers(2 * length)?;
             let (slow, momentum) = replica.kept.split_at_mut(length);
-            for at in 0..length {
-                let progress = 0.5 * (replica.parameters[at] - slow[at] + theirs[at] - theirs[length + at]);
-                let offset = 0.5 * (slow[at] - theirs[length + at]);
-                momentum[at] = self.alpha * momentum[at] + self.beta * progress - self.gamma * offset;
-                slow[at] += momentum[at];
-                replica.parameters[at] = slow[at];
+            for index in 0..length {
+                let progress = 0.5
+                    * (replica.parameters[index] - slow[index] + partner_values[index]
+                        - partner_values[length + index]);
+                let offset = 0.5 * (slow[index] - partner_values[length + index]);
+                momentum[index] = self.alpha * momentum[index] + self.beta * progress - self.gamma * offset;
+                slow[index] += momentum[index];
+                replica.parameters[index] = slow[index];
             }
         }
         Ok(())
@@ -57,15 +59,18 @@ impl ReplicaSync for NoLoCo {
 #[test]
 fn lanes_with_different_targets_converge_to_the_mean() {
     let lanes = 6;
-    let target = |lane: usize, at: usize| (lane * at % 5) as f32;
+    let target = |lane: usize, index: usize| (lane * index % 5) as f32;
     let make = || NoLoCo { every: 5, alpha: 0.5, beta: 0.7, gamma: 0.9 };
-    let after = simulate(lanes, 1, 600, &make, &|lane, step, parameters| {
+    let states = simulate(lanes, 1, 600, &make, &|lane, step, parameters| {
         let rate = 0.05 / (1.0 + step as f32 / 50.0);
-        parameters.iter_mut().enumerate().for_each(|(at, own)| *own -= rate * (*own - target(lane, at)));
+        parameters
+            .iter_mut()
+            .enumerate()
+            .for_each(|(index, value)| *value -= rate * (*value - target(lane, index)));
     });
-    for (lane, (parameters, _)) in after.iter().enumerate() {
-        for (at, found) in parameters.iter().enumerate() {
-            let mean = (0..lanes).map(|lane| target(lane, at)).sum::<f32>() / lanes as f32;
+    for (lane, (parameters, _)) in states.iter().enumerate() {
+        for (index, found) in parameters.iter().enumerate() {
+            let mean = (0..lanes).map(|lane| target(lane, index)).sum::<f32>() / lanes as f32;
             assert!((found - mean).abs() < 0.15, "lane {lane}: found {found}, expected {mean}");
         }
     }

@@ -3,13 +3,10 @@
 
 use crate::common::{Trained, clusters, run, train_on};
 use dunlin::run::{CheckpointPolicy, Run, Stop};
+use dunlin_os::temp_dir::TempDir;
 
 fn quantized(transfer: &str, strategy: &str, workers: usize, lanes: usize, epochs: usize) -> Run {
     Run { transfer: transfer.parse().unwrap(), ..run("tiny-mf", strategy, workers, lanes, epochs) }
-}
-
-fn objective(trained: &Trained) -> f64 {
-    trained.metrics.iter().find(|(name, _)| name == "train_objective").unwrap().1
 }
 
 #[test]
@@ -22,18 +19,21 @@ fn six_lanes_are_identical_on_every_cluster() {
                 let trained = train_on(&cluster, &quantized(transfer, "bsp", workers, 6, 4)).unwrap();
                 let first = first.get_or_insert(trained.clone());
                 let context = format!("{transfer} on {workers} workers, {name}");
-                assert_eq!((trained.hash, &trained.losses), (first.hash, &first.losses), "{context}");
+                assert_eq!(
+                    (trained.hash, &trained.metric_bits),
+                    (first.hash, &first.metric_bits),
+                    "{context}"
+                );
             }
         }
         let first = first.unwrap();
         assert_ne!(first.hash, exact.hash, "{transfer}: quantization must change the model");
-        let (loss, expected) = (objective(&first), objective(&exact));
+        let (loss, expected) = (first.metric("train_objective"), exact.metric("train_objective"));
         assert!(
             (loss - expected).abs() < 1e-3 * expected,
             "{transfer}: loss {loss}, but {expected} without quantization"
         );
-        let seen = |trained: &Trained| trained.metrics.iter().find(|(n, _)| n == "seen").unwrap().1;
-        assert_eq!(seen(&first), seen(&exact), "counts must be exact");
+        assert_eq!(first.metric("seen"), exact.metric("seen"), "counts must be exact");
     }
 }
 
@@ -44,16 +44,16 @@ fn tables_can_opt_out_and_invalid_formats_are_rejected() {
     let unquantized = train_on(cluster, &quantized("f32,items=f32", "bsp", 2, 2, 2)).unwrap();
     assert_eq!(unquantized.hash, exact.hash);
     let message = |run: &Run| train_on(cluster, run).unwrap_err().to_string();
-    let none = message(&quantized("bf16,items=f32", "bsp", 2, 2, 2));
-    assert!(none.contains("nothing to quantize") && none.contains("tiny-mf"), "{none}");
+    let error = message(&quantized("bf16,items=f32", "bsp", 2, 2, 2));
+    assert!(error.contains("nothing to quantize") && error.contains("tiny-mf"), "{error}");
     assert!(message(&quantized("bf16,seen=f16", "bsp", 2, 2, 2)).contains("counts, which are sent exactly"));
-    for (strategy, lanes, why) in [
+    for (strategy, lanes, reason) in [
         ("bsp", 1, "a single lane sends no updates"),
         ("allreduce", 2, "sums of several lanes"),
         ("rotation", 2, "rotation sends the rows themselves"),
     ] {
         let error = message(&quantized("bf16", strategy, 1, lanes, 2));
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(reason), "{error}");
     }
 }
 
@@ -74,12 +74,11 @@ fn bytes_of_updates_are_halved() {
 
 #[test]
 fn resumed_run_is_identical() {
-    let dir = std::env::temp_dir().join(format!("dunlin-transfer-{}", std::process::id()));
     for transfer in ["bf16", "f16"] {
-        let _ = std::fs::remove_dir_all(&dir);
+        let dir = TempDir::new("transfer").unwrap();
         let checkpoint = CheckpointPolicy { epochs: 3, seconds: None };
         let stop = |epochs| Stop { epochs, ..Stop::default() };
-        let first = Run { out: Some(dir.clone()), checkpoint, ..quantized(transfer, "bsp", 2, 4, 3) };
+        let first = Run { out: Some(dir.path().into()), checkpoint, ..quantized(transfer, "bsp", 2, 4, 3) };
         train_on(&clusters(2)[0].1, &first).unwrap();
         let second = Run { resume: true, workers: 3, stop: stop(6), ..first };
         let resumed = train_on(&clusters(3)[1].1, &second).unwrap();
@@ -89,5 +88,4 @@ fn resumed_run_is_identical() {
         let error = train_on(&clusters(3)[1].1, &other).unwrap_err().to_string();
         assert!(error.contains("--transfer of this run: f32") && error.contains("with the same"), "{error}");
     }
-    std::fs::remove_dir_all(&dir).unwrap();
 }

@@ -4,8 +4,9 @@ use dunlin::data::{Contents, Data, Kind, ReadOptions, UNKNOWN, read};
 use std::path::{Path, PathBuf};
 
 /// Returns the `shared/data` directory in the nearest ancestor of the repository that has one.
-fn shared() -> Option<PathBuf> {
-    let mut found = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|up| up.join("shared/data"));
+fn shared_data_dir() -> Option<PathBuf> {
+    let mut found =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|ancestor| ancestor.join("shared/data"));
     let found = found.find(|dir| dir.is_dir());
     if found.is_none() {
         eprintln!("NOT TESTED: ../shared/data is absent, so no real file was read");
@@ -13,16 +14,16 @@ fn shared() -> Option<PathBuf> {
     found
 }
 
-fn load(dir: &Path, name: &str, like: Option<&Data>) -> Data {
-    read(&dir.join(name).to_string_lossy(), &ReadOptions::default(), like)
+fn load(dir: &Path, name: &str, reference: Option<&Data>) -> Data {
+    read(&dir.join(name).to_string_lossy(), &ReadOptions::default(), reference)
         .unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Validates the blocks and returns their total rows, columns and nonzeros.
 fn sizes(data: &Data) -> (usize, usize, usize) {
     let (mut rows, mut entries) = (0, 0);
-    for (at, block) in data.blocks.iter().enumerate() {
-        assert_eq!((block.id as usize, block.first_row), (at, rows));
+    for (index, block) in data.blocks.iter().enumerate() {
+        assert_eq!((block.id as usize, block.first_row), (index, rows));
         rows = block.end_row;
         assert!(block.rows() > 0);
         match &block.contents {
@@ -60,7 +61,7 @@ fn sizes(data: &Data) -> (usize, usize, usize) {
 
 #[test]
 fn svmlight_files_have_the_sizes_of_the_readme() {
-    let Some(dir) = shared() else { return };
+    let Some(dir) = shared_data_dir() else { return };
     let train = load(&dir, "20news/20news.tfidf.train.svm.gz", None);
     assert_eq!(sizes(&train), (11_314, 130_107, 1_787_565));
     assert_eq!((train.blocks.len(), train.shape.classes.len()), (256, 20));
@@ -68,7 +69,6 @@ fn svmlight_files_have_the_sizes_of_the_readme() {
     let test = load(&dir, "20news/20news.tfidf.test.svm.gz", Some(&train));
     assert_eq!(sizes(&test), (7_532, 130_107, 1_107_956));
     assert_eq!(test.shape, train.shape);
-
     let letter = load(&dir, "letter/letter.train.svm.gz", None);
     assert_eq!(sizes(&letter), (15_000, 16, 233_723));
     assert!(matches!(letter.blocks[0].contents, Contents::Dense(_)));
@@ -86,7 +86,7 @@ fn svmlight_files_have_the_sizes_of_the_readme() {
 
 #[test]
 fn regression_target_is_rejected_with_its_line() {
-    let Some(dir) = shared() else { return };
+    let Some(dir) = shared_data_dir() else { return };
     let path = dir.join("riboflavin/riboflavin.svm.gz");
     let error = read(&path.to_string_lossy(), &ReadOptions::default(), None).unwrap_err().to_string();
     assert!(
@@ -97,7 +97,7 @@ fn regression_target_is_rejected_with_its_line() {
 
 #[test]
 fn multiple_labels_are_rejected_with_their_line() {
-    let Some(dir) = shared() else { return };
+    let Some(dir) = shared_data_dir() else { return };
     let path = dir.join("bibtex/bibtex_train.txt.gz");
     let error = read(&path.to_string_lossy(), &ReadOptions::default(), None).unwrap_err().to_string();
     assert!(error.contains("bibtex_train.txt.gz:"), "{error}");
@@ -105,7 +105,7 @@ fn multiple_labels_are_rejected_with_their_line() {
 
 #[test]
 fn movielens_has_the_sizes_of_the_readme() {
-    let Some(dir) = shared() else { return };
+    let Some(dir) = shared_data_dir() else { return };
     let full = load(&dir, "movielens-100k/u.data.gz", None);
     assert_eq!(sizes(&full), (943, 1_682, 100_000));
     assert_eq!((full.shape.min_target, full.shape.max_target), (1.0, 5.0));
@@ -123,7 +123,7 @@ fn movielens_has_the_sizes_of_the_readme() {
 
 #[test]
 fn documents_have_the_sizes_of_the_readme() {
-    let Some(dir) = shared() else { return };
+    let Some(dir) = shared_data_dir() else { return };
     let kos = load(&dir, "kos/docword.kos.txt.gz", None);
     assert_eq!((sizes(&kos), kos.shape.samples), ((3_430, 6_906, 353_160), 467_714));
     assert_eq!((kos.shape.kind, kos.names.columns.len()), (Kind::Documents, 6_906));
@@ -136,7 +136,7 @@ fn documents_have_the_sizes_of_the_readme() {
 
 #[test]
 fn mnist_is_read_from_its_directory() {
-    let Some(dir) = shared() else { return };
+    let Some(dir) = shared_data_dir() else { return };
     let train = load(&dir, "mnist", None);
     assert_eq!((train.shape.rows, train.shape.columns), (60_000, 784));
     assert_eq!(train.shape.classes, (0..10).collect::<Vec<i64>>());

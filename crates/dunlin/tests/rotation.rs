@@ -11,15 +11,16 @@ use dunlin::placement::{block_order, share};
 use dunlin::rng::stream;
 use dunlin::run::{CheckpointPolicy, Run, Stop};
 use dunlin::table::{Axis, Params, Replica, Storage};
+use dunlin_os::temp_dir::TempDir;
 
 /// The index of the merged table, `bias`.
 const BIAS: usize = 3;
 
-fn doubles(params: &Params) -> Vec<f64> {
+fn bias(params: &Params) -> Vec<f64> {
     params.table::<f64>(BIAS).flat().to_vec()
 }
 
-fn set_doubles(params: &mut Params, values: &[f64]) {
+fn set_bias(params: &mut Params, values: &[f64]) {
     params.table_mut::<f64>(BIAS).flat_mut().copy_from_slice(values);
 }
 
@@ -38,11 +39,11 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
     let ranges = cut_columns(data.blocks.iter(), data.shape.columns, row_blocks);
     let cells: Vec<Vec<Block>> = data.blocks.into_iter().map(|block| block.cells(&ranges).unwrap()).collect();
     let mut locals: Vec<Option<u64>> = cells.iter().map(|_| None).collect();
-    let mut views = vec![doubles(&params); lanes];
+    let mut views = vec![bias(&params); lanes];
     for sub_step in 0..row_blocks * (1 + epochs) {
         for (lane, view) in views.iter_mut().enumerate() {
-            let master = doubles(&params);
-            set_doubles(&mut params, view);
+            let master = bias(&params);
+            set_bias(&mut params, view);
             let row_block = (2 * lane + sub_step) % row_blocks;
             let owned = share(cells.len(), lanes, lane);
             let lap = sub_step / row_blocks;
@@ -52,8 +53,8 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
                 _ => block_order(seed, lane, epoch, owned.len()),
             };
             for index in order.into_iter().map(|offset| owned.start + offset) {
-                let at = Unit { epoch, clock, lane, lanes, seed, ..Unit::alone(&cells[index][row_block]) };
-                let unit = Unit { row_block, visit: sub_step % row_blocks, visits: row_blocks, ..at };
+                let base = Unit { epoch, clock, lane, lanes, seed, ..Unit::alone(&cells[index][row_block]) };
+                let unit = Unit { row_block, visit: sub_step % row_blocks, visits: row_blocks, ..base };
                 if lap == 0 {
                     let local = locals[index].take();
                     locals[index] = Some(algorithm.begin(&unit, &mut params, local).unwrap());
@@ -62,11 +63,11 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
                     algorithm.step(&unit, &mut params, local, &mut Sums::default()).unwrap();
                 }
             }
-            *view = doubles(&params);
-            set_doubles(&mut params, &master);
+            *view = bias(&params);
+            set_bias(&mut params, &master);
         }
         if (sub_step + 1) % row_blocks == 0 {
-            let start = doubles(&params);
+            let start = bias(&params);
             let mut reducer = TreeReducer::new(lanes);
             for (lane, view) in views.iter().enumerate() {
                 let update: Vec<f64> =
@@ -77,7 +78,7 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
             }
             let sum = reducer.into_parts().pop().unwrap().1;
             let merged: Vec<f64> = start.iter().zip(sum).map(|(start, sum)| start + sum).collect();
-            set_doubles(&mut params, &merged);
+            set_bias(&mut params, &merged);
             views.fill(merged);
         }
     }
@@ -94,9 +95,9 @@ fn six_lanes_match_the_serial_reference_on_every_cluster() {
             let context = format!("{workers} workers, {name}");
             assert_eq!(trained.hash, expected, "{context}: the tables differ from the serial reference");
             let first = first.get_or_insert(trained.clone());
-            assert_eq!(trained.losses, first.losses, "{context}: metrics differ");
+            assert_eq!(trained.metric_bits, first.metric_bits, "{context}: metrics differ");
             let losses: Vec<f64> =
-                trained.losses.chunks(3).map(|metrics| f64::from_bits(metrics[2])).collect();
+                trained.metric_bits.chunks(3).map(|metrics| f64::from_bits(metrics[2])).collect();
             assert!(losses.len() >= 4 && losses.iter().all(|loss| loss.is_finite()), "{losses:?}");
             assert!(
                 losses.windows(2).all(|pair| pair[1] < pair[0]),
@@ -111,23 +112,22 @@ fn six_lanes_match_the_serial_reference_on_every_cluster() {
 #[test]
 fn partitioned_tables_train_and_resume_identically() {
     for lanes in [6, 24] {
-        let whole = train_on(&Cluster::Threads(1), &run("tiny-mf", "rotation", 1, lanes, 4)).unwrap();
+        let gathered = train_on(&Cluster::Threads(1), &run("tiny-mf", "rotation", 1, lanes, 4)).unwrap();
         for workers in 1..=3 {
             for (name, cluster) in clusters(workers) {
                 let context = format!("{lanes} lanes, {workers} workers, {name}");
-                let uninterrupted = run("tiny-spread", "rotation", workers, lanes, 4);
+                let uninterrupted = run("tiny-partitioned", "rotation", workers, lanes, 4);
                 let trained = train_on(&cluster, &uninterrupted).unwrap();
-                assert_eq!(trained.hash, whole.hash, "{context}");
+                assert_eq!(trained.hash, gathered.hash, "{context}");
                 if name == "processes" && lanes == 6 {
                     continue;
                 }
-                let out = std::env::temp_dir().join(format!("dunlin-spread-{}-{lanes}", std::process::id()));
+                let out = TempDir::new("partitioned").unwrap();
                 let checkpoint = CheckpointPolicy { epochs: 1, seconds: None };
-                let first = Run { out: Some(out.clone()), checkpoint, stop: stop(2), ..uninterrupted };
+                let first = Run { out: Some(out.path().into()), checkpoint, stop: stop(2), ..uninterrupted };
                 train_on(&cluster, &first).unwrap();
-                let again = Run { resume: true, stop: stop(4), ..first };
-                assert_eq!(train_on(&cluster, &again).unwrap().hash, whole.hash, "{context}, resumed");
-                std::fs::remove_dir_all(out).unwrap();
+                let resumed = Run { resume: true, stop: stop(4), ..first };
+                assert_eq!(train_on(&cluster, &resumed).unwrap().hash, gathered.hash, "{context}, resumed");
             }
         }
     }
@@ -136,7 +136,7 @@ fn partitioned_tables_train_and_resume_identically() {
 /// Each of the three workers touches fewer than half of the items.
 #[test]
 fn sparse_transfer_sends_fewer_bytes_without_changing_results() {
-    for model in ["tiny-wide", "tiny-wide-spread"] {
+    for model in ["tiny-wide", "tiny-wide-partitioned"] {
         let baseline = train_on(&Cluster::Threads(1), &run(model, "rotation", 1, 6, 4)).unwrap();
         for strategy in ["rotation", "rotation:async"] {
             for (name, cluster) in clusters(3) {
@@ -148,9 +148,11 @@ fn sparse_transfer_sends_fewer_bytes_without_changing_results() {
                     false => assert!(after > 0 && 3 * after < 2 * before, "{context}"),
                 }
                 assert_eq!(trained.hash == baseline.hash, strategy == "rotation", "{context}");
-                let seen =
-                    |trained: &Trained| trained.metrics.iter().find(|(name, _)| name == "seen").cloned();
-                assert_eq!(seen(&trained), seen(&baseline), "{context}: every rating must be counted");
+                assert_eq!(
+                    trained.metric("seen"),
+                    baseline.metric("seen"),
+                    "{context}: every rating must be counted"
+                );
             }
         }
     }
@@ -186,7 +188,7 @@ fn cells_hold_every_entry_once() {
 #[test]
 fn bias_is_the_only_merged_table() {
     let tables = Tiny::<false>::plan().tables;
-    let whole: Vec<usize> = (0..tables.len()).filter(|table| tables[*table].axis == Axis::Whole).collect();
-    assert_eq!(whole, [BIAS]);
+    let merged: Vec<usize> = (0..tables.len()).filter(|table| tables[*table].axis == Axis::Whole).collect();
+    assert_eq!(merged, [BIAS]);
     assert!(matches!(Storage::zeroed(tables[BIAS].element, 1), Storage::F64(_)));
 }

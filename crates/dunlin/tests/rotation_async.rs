@@ -1,31 +1,15 @@
 //! Tests of `rotation:async`. Every execution equals some serial order that can be replayed bit for bit, and
 //! no fault causes lost updates, duplicated updates or a hang.
 
-use crate::common::{TestJob, Trained, run, train_on};
-use dunlin::comm::Job;
-use dunlin::comm::cluster::run_sim;
+use crate::common::{Trained, run, simulate_run, train_on};
 use dunlin::comm::link::sim::Stragglers;
-use dunlin::comm::{Cluster, Comm, Error, Fault, SimConfig, Time};
+use dunlin::comm::{Cluster, Error, Fault, SimConfig, Time};
 use dunlin::rng::stream;
 use dunlin::run::{CheckpointPolicy, Run, Stop};
+use dunlin_os::temp_dir::TempDir;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 const ASYNC: &str = "rotation:async";
-
-fn train_sim(
-    config: &SimConfig,
-    run: &Run,
-) -> (dunlin::comm::Result<Vec<Trained>>, dunlin::comm::link::sim::Report) {
-    let job = TestJob::new(run);
-    run_sim(config, |comm: &mut Comm| job.body(comm))
-}
-
-fn scratch(name: &str) -> PathBuf {
-    let dir = std::env::temp_dir().join(format!("dunlin-async-{}-{name}", std::process::id()));
-    std::fs::create_dir_all(&dir).unwrap();
-    dir
-}
 
 /// Returns the lane, row block and lap of each line of a visit log.
 fn visits(text: &str) -> Vec<[u64; 3]> {
@@ -61,28 +45,28 @@ fn check_order(context: &str, text: &str, lanes: u64, tokens: u64, laps: u64) ->
 
 #[test]
 fn replay_reproduces_any_run() {
-    let dir = scratch("replay");
+    let dir = TempDir::new("replay").unwrap();
     let (mut early, mut orders) = (0, BTreeSet::new());
     for seed in 0..40u64 {
         let mut rng = stream(seed, "replay-test", &[]);
         let lanes = 3 + rng.below(4);
-        let order = dir.join(format!("{seed}.order"));
+        let order = dir.path().join(format!("{seed}.order"));
         let eval_every = 1 + rng.below(4);
         // Half of the runs use partitioned tables, for which each evaluation takes an extra lap.
         let is_partitioned = seed % 8 >= 4;
-        let measured = if is_partitioned { 4u64.div_ceil(eval_every as u64) } else { 0 };
+        let evaluation_laps = if is_partitioned { 4u64.div_ceil(eval_every as u64) } else { 0 };
         let model = match (is_partitioned, seed % 16 >= 8) {
             (false, false) => "tiny-mf",
-            (true, false) => "tiny-spread",
+            (true, false) => "tiny-partitioned",
             (false, true) => "tiny-wide",
-            (true, true) => "tiny-wide-spread",
+            (true, true) => "tiny-wide-partitioned",
         };
         let base = Run { eval_every, seed, compute_ns: 20_000.0, ..run(model, ASYNC, 3, lanes, 4) };
         let logged = Run { log_order: Some(order.clone()), ..base.clone() };
         let stragglers = Stragglers::Random { probability: 0.2, factor: 10.0 };
         let trained = match seed % 4 {
             0 => train_on(&Cluster::Threads(3), &logged).unwrap(),
-            _ => train_sim(&SimConfig { stragglers, ..SimConfig::new(3, seed) }, &logged)
+            _ => simulate_run(&SimConfig { stragglers, ..SimConfig::new(3, seed) }, &logged)
                 .0
                 .unwrap()
                 .swap_remove(0),
@@ -90,23 +74,22 @@ fn replay_reproduces_any_run() {
         let context = format!("seed {seed}, {lanes} lanes, evaluated every {eval_every}");
         let text = std::fs::read_to_string(&order).unwrap();
         let tokens = (40 / lanes).min(8) * lanes;
-        early += check_order(&context, &text, lanes as u64, tokens as u64, 5 + measured);
+        early += check_order(&context, &text, lanes as u64, tokens as u64, 5 + evaluation_laps);
         let replay = Run { workers: 1, replay: Some(order), ..base };
-        let again = train_on(&Cluster::Threads(1), &replay).unwrap();
-        assert_eq!(again.hash, trained.hash, "{context}: the tables differ");
-        assert_eq!(again.losses, trained.losses, "{context}: the metrics differ");
+        let replayed = train_on(&Cluster::Threads(1), &replay).unwrap();
+        assert_eq!(replayed.hash, trained.hash, "{context}: the tables differ");
+        assert_eq!(replayed.metric_bits, trained.metric_bits, "{context}: the metrics differ");
         orders.insert(text);
     }
     assert!(early > 100 && orders.len() > 30, "{early} visits a lap ahead, {} orders", orders.len());
-    std::fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]
 fn invalid_visit_log_is_rejected() {
-    let dir = scratch("refused");
-    let order = dir.join("order");
+    let dir = TempDir::new("invalid-log").unwrap();
+    let order = dir.path().join("order");
     let base = Run { eval_every: 4, ..run("tiny-mf", ASYNC, 3, 4, 4) };
-    train_sim(&SimConfig::new(3, 1), &Run { log_order: Some(order.clone()), ..base.clone() }).0.unwrap();
+    simulate_run(&SimConfig::new(3, 1), &Run { log_order: Some(order.clone()), ..base.clone() }).0.unwrap();
     let text = std::fs::read_to_string(&order).unwrap();
     let replay_error = |text: &str, change: fn(Run) -> Run| {
         std::fs::write(&order, text).unwrap();
@@ -149,13 +132,6 @@ fn invalid_visit_log_is_rejected() {
     for (text, expected) in cases {
         assert!(text.contains(expected), "{text}\ndoes not contain: {expected}");
     }
-    std::fs::remove_dir_all(dir).unwrap();
-}
-
-/// Returns the metrics that do not depend on the order: the visit count of the ratings, and a sum of one
-/// random number per pair and epoch.
-fn ledger(trained: &Trained) -> Vec<&(String, f64)> {
-    trained.metrics.iter().filter(|(name, _)| name != "train_objective").collect()
 }
 
 #[test]
@@ -169,7 +145,7 @@ fn faults_lose_no_updates_or_name_the_lost_row_block() {
         let run = Run { eval_every: 1 + seed as usize % 4, compute_ns: 20_000.0, ..base };
         let expected = expected
             .entry(lanes)
-            .or_insert_with(|| train_sim(&SimConfig::new(3, 0), &run).0.unwrap().swap_remove(0));
+            .or_insert_with(|| simulate_run(&SimConfig::new(3, 0), &run).0.unwrap().swap_remove(0));
         let faults = Fault::random(seed, 3, Time::from_seconds(0.06));
         let stragglers = match seed % 3 {
             0 => Stragglers::None,
@@ -177,14 +153,18 @@ fn faults_lose_no_updates_or_name_the_lost_row_block() {
             _ => Stragglers::Random { probability: 0.2, factor: 10.0 },
         };
         let config = SimConfig { faults: faults.clone(), stragglers, ..SimConfig::new(3, seed) };
-        let (outcome, report) = train_sim(&config, &run);
+        let (outcome, report) = simulate_run(&config, &run);
         let context = format!("seed {seed}, {lanes} lanes, {faults:?}");
         report.fired.iter().for_each(|fault| *fired.entry(fault.kind()).or_default() += 1);
         resent += report.frames_resent;
         match outcome {
-            Ok(outs) => {
+            Ok(results) => {
                 succeeded += 1;
-                assert_eq!(ledger(&outs[0]), ledger(expected), "{context}: updates were lost or duplicated");
+                assert_eq!(
+                    results[0].order_independent_metrics(),
+                    expected.order_independent_metrics(),
+                    "{context}: updates were lost or duplicated"
+                );
             }
             Err(Error::Lost(failure)) => {
                 failed += 1;
@@ -203,20 +183,22 @@ fn faults_lose_no_updates_or_name_the_lost_row_block() {
 
 #[test]
 fn run_resumes_on_a_different_number_of_workers() {
-    let dir = scratch("resume");
+    let dir = TempDir::new("resume").unwrap();
     let epochs = |epochs| Stop { epochs, ..Stop::default() };
     let uninterrupted = train_on(&Cluster::Threads(3), &run("tiny-mf", ASYNC, 3, 6, 5)).unwrap();
-    for (workers, model) in [1, 2, 3]
-        .into_iter()
-        .flat_map(|workers| [(workers, "tiny-mf"), (workers, "tiny-spread"), (workers, "tiny-wide-spread")])
-    {
-        let out = Some(dir.join(format!("{model}-{workers}")));
+    for (workers, model) in [1, 2, 3].into_iter().flat_map(|workers| {
+        [(workers, "tiny-mf"), (workers, "tiny-partitioned"), (workers, "tiny-wide-partitioned")]
+    }) {
+        let out = Some(dir.path().join(format!("{model}-{workers}")));
         let checkpoint = CheckpointPolicy { epochs: 1, seconds: None };
         let first = Run { out, checkpoint, eval_every: 2, stop: epochs(2), ..run(model, ASYNC, 3, 6, 2) };
         train_on(&Cluster::Threads(3), &first).unwrap();
         let second = Run { workers, resume: true, stop: epochs(5), ..first };
         let resumed = train_on(&Cluster::Threads(workers), &second).unwrap();
-        assert_eq!(ledger(&resumed), ledger(&uninterrupted), "{workers} workers");
+        assert_eq!(
+            resumed.order_independent_metrics(),
+            uninterrupted.order_independent_metrics(),
+            "{workers} workers"
+        );
     }
-    std::fs::remove_dir_all(dir).unwrap();
 }

@@ -11,11 +11,10 @@ use dunlin::comm::cluster::run_sim;
 use dunlin::comm::{Comm, Message, SimConfig};
 use dunlin::data::{Block, Contents, Data, DenseRows, Kind, Names, Ratings, Shape};
 use dunlin::rng::stream;
-use dunlin::run::event::Event;
 use dunlin::run::{Run, Slow, Stop};
 use dunlin::strategy::StrategySpec;
 use dunlin::table::{Axis, Params, TableSpec, Type};
-use dunlin::train::{Observer, Source, train};
+use dunlin::train::{Source, train};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -35,16 +34,22 @@ struct Settings {
     /// Uses dense data, which cannot be split by column.
     dense: bool,
     /// Makes rank 1 send an unexpected message to rank 0 before training.
-    hostile: bool,
+    sends_bad_message: bool,
 }
 
 impl Ledger {
-    /// Records a visit of `unit`. Returns an error unless all of its counters show exactly `due` earlier
+    /// Records a visit of `unit`. Returns an error unless all of its counters show exactly `expected` earlier
     /// visits.
-    fn record_visit(&self, unit: &Unit, params: &mut Params, pairs: &mut Vec<u32>, due: u32) -> Result<()> {
+    fn record_visit(
+        &self,
+        unit: &Unit,
+        params: &mut Params,
+        pairs: &mut Vec<u32>,
+        expected: u32,
+    ) -> Result<()> {
         pairs.resize(pairs.len().max(unit.row_block + 1), 0);
-        let context = format!("block {}, row block {}, pass {due}", unit.block.id, unit.row_block);
-        if pairs[unit.row_block] != due {
+        let context = format!("block {}, row block {}, pass {expected}", unit.block.id, unit.row_block);
+        if pairs[unit.row_block] != expected {
             return Err(Error::Data(format!("{context}: {} visits before", pairs[unit.row_block])));
         }
         pairs[unit.row_block] += 1;
@@ -54,7 +59,7 @@ impl Ledger {
         let count = visits.flat_mut().len() / stride;
         for row in first..first + count {
             let seen = &mut visits.row_mut(row)[unit.block.id as usize];
-            if *seen != due as i32 {
+            if *seen != expected as i32 {
                 return Err(Error::Data(format!("{context}: row {row} has {seen} visits")));
             }
             *seen += 1;
@@ -155,12 +160,6 @@ fn data(settings: &Settings) -> Data {
     Data { shape, names: Names::default(), blocks }
 }
 
-struct NoopObserver;
-
-impl Observer for NoopObserver {
-    fn event(&mut self, _: &Event) {}
-}
-
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LedgerJob(Vec<u8>);
 
@@ -174,7 +173,7 @@ impl Job for LedgerJob {
         let run: Run = serde_json::from_slice(&self.0).map_err(|error| body(&error))?;
         let settings: Settings =
             serde_json::from_value(run.settings.clone()).map_err(|error| body(&error))?;
-        if settings.hostile && comm.rank() == 1 {
+        if settings.sends_bad_message && comm.rank() == 1 {
             // The encoding for plain rows, without sparse entries.
             const NO_ENTRIES: u8 = 0;
             // Name a row block or table that does not exist, using the encoding of the first packet variant.
@@ -187,7 +186,7 @@ impl Job for LedgerJob {
             };
             comm.send(0, dunlin::util::channel::ROTATION, message)?;
         }
-        let outcome = train::<Ledger>(&run, &Source::new(data(&settings), None), comm, &mut NoopObserver)?;
+        let outcome = train::<Ledger>(&run, &Source::new(data(&settings), None), comm, &mut ())?;
         let metric = |name: &str| outcome.metrics[name];
         Ok([metric("visits"), metric("rows"), metric("merged"), outcome.epochs as f64, metric("cells")])
     }
@@ -232,9 +231,9 @@ fn pairs_are_visited_once(strategy: &str) {
                     if name == "processes" && (lanes % 3 != 0 || rows == 3) {
                         continue; // processes are slow to start
                     }
-                    let outs = cluster.run(&job).unwrap_or_else(|error| panic!("{context}: {error}"));
-                    assert_eq!(outs[0][3], 4.0, "{context}");
-                    check(strategy, &context, outs[0], lanes, &settings);
+                    let results = cluster.run(&job).unwrap_or_else(|error| panic!("{context}: {error}"));
+                    assert_eq!(results[0][3], 4.0, "{context}");
+                    check(strategy, &context, results[0], lanes, &settings);
                 }
             }
         }
@@ -261,11 +260,11 @@ fn stops_at_the_end_of_a_lap(strategy: &str) {
         let ledger_run = ledger_run(strategy, workers, lanes, &settings);
         let run = Run { stop, slow, compute_ns, eval_every: 40, seed, ..ledger_run };
         let job = LedgerJob(serde_json::to_vec(&run).unwrap());
-        let (outs, _) = run_sim(&SimConfig::new(workers, seed), |comm: &mut Comm| job.body(comm));
+        let (results, _) = run_sim(&SimConfig::new(workers, seed), |comm: &mut Comm| job.body(comm));
         let context = format!("{strategy}, seed {seed}, {workers} workers, {lanes} lanes, merged {merged}");
-        let outs = outs.unwrap_or_else(|error| panic!("{context}: {error}"));
-        check(strategy, &context, outs[0], lanes, &settings);
-        early += usize::from(outs[0][3] < 40.0);
+        let results = results.unwrap_or_else(|error| panic!("{context}: {error}"));
+        check(strategy, &context, results[0], lanes, &settings);
+        early += usize::from(results[0][3] < 40.0);
     }
     assert!(early > 100, "{early} of 300 were stopped early");
 }
@@ -287,7 +286,7 @@ fn dense_data_is_rejected_before_training() {
 
 #[test]
 fn rank_that_sends_an_unexpected_message_is_named() {
-    let settings = Settings { rows: 20, hostile: true, ..Settings::default() };
+    let settings = Settings { rows: 20, sends_bad_message: true, ..Settings::default() };
     for (strategy, what) in
         STRATEGIES.into_iter().zip(["unexpected rows of table 7 for lane 0", "row block 77 for lane 0"])
     {

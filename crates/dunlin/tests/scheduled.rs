@@ -2,27 +2,22 @@
 //! identical results on any number of workers and every cluster backend, at any depth, and after a resume.
 
 use crate::common::lasso::optimum;
-use crate::common::{TestJob, Trained, clusters, run, train_on};
-use dunlin::comm::Job;
-use dunlin::comm::cluster::run_sim;
-use dunlin::comm::{Cluster, Comm, Error, Fault, SimConfig, Time};
+use crate::common::{Trained, clusters, run, simulate_run, train_on};
+use dunlin::comm::{Cluster, Error, Fault, SimConfig, Time};
 use dunlin::run::{CheckpointPolicy, Run, Stop, Until};
+use dunlin_os::temp_dir::TempDir;
 
 fn lasso(strategy: &str, workers: usize, lanes: usize, epochs: usize) -> Run {
     Run { eval_every: 5, ..run("tiny-lasso", strategy, workers, lanes, epochs) }
 }
 
-fn metric(trained: &Trained, name: &str) -> f64 {
-    trained.metrics.iter().find(|(own, _)| own == name).unwrap().1
-}
-
-fn excess(trained: &Trained, optimum: f64) -> f64 {
-    metric(trained, "train_objective") / optimum - 1.0
+fn suboptimality(trained: &Trained, optimum: f64) -> f64 {
+    trained.metric("train_objective") / optimum - 1.0
 }
 
 /// Returns the objective at each evaluation.
 fn objectives(trained: &Trained) -> Vec<f64> {
-    trained.losses.chunks(3).map(|metrics| f64::from_bits(metrics[2])).collect()
+    trained.metric_bits.chunks(3).map(|metrics| f64::from_bits(metrics[2])).collect()
 }
 
 #[test]
@@ -42,14 +37,14 @@ fn convergent_policies_reach_the_optimum() {
         "scheduled:random,want=1",
         "scheduled:priority,want=1",
     ] {
-        let near: Until = format!("train_objective<={}", optimum * (1.0 + 1e-9)).parse().unwrap();
-        let stop = Stop { epochs: 20_000, until: Some(near), seconds: None };
+        let target: Until = format!("train_objective<={}", optimum * (1.0 + 1e-9)).parse().unwrap();
+        let stop = Stop { epochs: 20_000, until: Some(target), seconds: None };
         let run = Run { stop, eval_every: 50, ..lasso(strategy, 1, 3, 0) };
         let trained = train_on(&Cluster::Threads(1), &run).unwrap();
-        let excess = excess(&trained, optimum);
-        assert!(excess <= 2e-9, "{strategy}: {excess:e} above the optimum");
-        assert!(metric(&trained, "off") < 1e-6, "{strategy}: the residuals must be up to date");
-        assert_eq!(metric(&trained, "seen"), 240.0, "{strategy}: the writes of begin must be summed");
+        let suboptimality = suboptimality(&trained, optimum);
+        assert!(suboptimality <= 2e-9, "{strategy}: {suboptimality:e} above the optimum");
+        assert!(trained.metric("residual_error") < 1e-6, "{strategy}: the residuals must be up to date");
+        assert_eq!(trained.metric("seen"), 240.0, "{strategy}: the writes of begin must be summed");
     }
 }
 
@@ -81,8 +76,8 @@ fn one_lane_updates_sequentially_and_always_converges() {
     for strategy in ["scheduled", "scheduled:all", "scheduled:random,want=45", "scheduled:priority,depth=3"] {
         for (name, cluster) in clusters(1) {
             let trained = train_on(&cluster, &lasso(strategy, 1, 1, 250)).unwrap();
-            let excess = excess(&trained, optimum);
-            assert!(excess < 1e-9, "{strategy}, {name}: {excess:e} above the optimum");
+            let suboptimality = suboptimality(&trained, optimum);
+            assert!(suboptimality < 1e-9, "{strategy}, {name}: {suboptimality:e} above the optimum");
         }
     }
 }
@@ -102,7 +97,7 @@ fn six_lanes_are_identical_on_every_cluster() {
                 let first = first.get_or_insert(trained.clone());
                 let context = format!("{strategy} on {workers} workers, {name}");
                 assert_eq!(trained.hash, first.hash, "{context}: tables differ");
-                assert_eq!(trained.losses, first.losses, "{context}: metrics differ");
+                assert_eq!(trained.metric_bits, first.metric_bits, "{context}: metrics differ");
             }
         }
     }
@@ -111,43 +106,38 @@ fn six_lanes_are_identical_on_every_cluster() {
 /// Uses too many ranks for the direct exchange of small arrays.
 #[test]
 fn many_ranks_match_one_rank() {
-    let data = 12; // the number of blocks, and therefore of lanes
-    let one = train_on(&clusters(1)[1].1, &lasso("scheduled:dependency,want=8", 1, data, 4)).unwrap();
-    let many = train_on(&clusters(data)[1].1, &lasso("scheduled:dependency,want=8", data, data, 4)).unwrap();
-    assert_eq!((one.hash, one.losses), (many.hash, many.losses));
+    let lanes = 12; // one per block
+    let one = train_on(&clusters(1)[1].1, &lasso("scheduled:dependency,want=8", 1, lanes, 4)).unwrap();
+    let many =
+        train_on(&clusters(lanes)[1].1, &lasso("scheduled:dependency,want=8", lanes, lanes, 4)).unwrap();
+    assert_eq!((one.hash, one.metric_bits), (many.hash, many.metric_bits));
 }
 
 #[test]
 fn resumed_run_is_identical() {
-    for (number, strategy) in [
+    for strategy in [
         "scheduled",
         "scheduled:dependency,want=6,depth=3,shards=2",
         "scheduled:workingset,want=8",
         "scheduled:roundrobin,want=7,theta=0.2,shards=2",
         "scheduled:random,want=4",
-    ]
-    .into_iter()
-    .enumerate()
-    {
+    ] {
         for epochs in [1, 2, 9] {
-            let out = std::env::temp_dir()
-                .join(format!("dunlin-scheduled-{}-{number}-{epochs}", std::process::id()));
-            let _ = std::fs::remove_dir_all(&out);
+            let out = TempDir::new("scheduled").unwrap();
             let checkpoint = CheckpointPolicy { epochs: 1, seconds: None };
-            let first = Run { out: Some(out.clone()), checkpoint, ..lasso(strategy, 2, 4, epochs) };
+            let first = Run { out: Some(out.path().into()), checkpoint, ..lasso(strategy, 2, 4, epochs) };
             train_on(&Cluster::Threads(2), &first).unwrap();
-            let rest =
+            let second =
                 Run { resume: true, workers: 3, stop: lasso(strategy, 3, 4, 20).stop, ..first.clone() };
-            let resumed = train_on(&Cluster::Threads(3), &rest).unwrap();
+            let resumed = train_on(&Cluster::Threads(3), &second).unwrap();
             let uninterrupted = train_on(&Cluster::Threads(1), &lasso(strategy, 1, 4, 20)).unwrap();
             assert_eq!(
                 resumed.hash, uninterrupted.hash,
                 "{strategy}, {epochs} epochs: the resumed run differs"
             );
-            let other = Run { strategy: "scheduled:random,want=3".parse().unwrap(), ..rest };
+            let other = Run { strategy: "scheduled:random,want=3".parse().unwrap(), ..second };
             let error = train_on(&Cluster::Threads(3), &other).unwrap_err().to_string();
             assert!(error.contains("was written with --strategy scheduled"), "{error}");
-            std::fs::remove_dir_all(&out).unwrap();
         }
     }
 }
@@ -178,21 +168,17 @@ fn faults_preserve_the_result_or_name_the_failed_rank() {
         "scheduled:random,want=4,depth=2",
     ] {
         let run = Run { compute_ns: 5_000.0, eval_every: 2, ..lasso(strategy, 3, 5, 6) };
-        let train = |config: &SimConfig| {
-            let job = TestJob::new(&run);
-            run_sim(config, |comm: &mut Comm| job.body(comm))
-        };
-        let expected = train(&SimConfig::new(3, 0)).0.unwrap()[0].hash;
+        let expected = simulate_run(&SimConfig::new(3, 0), &run).0.unwrap()[0].hash;
         for seed in 0..80u64 {
             let faults = Fault::random(seed, 3, Time::from_seconds(0.06));
             let config = SimConfig { faults: faults.clone(), ..SimConfig::new(3, seed) };
-            let (outcome, report) = train(&config);
+            let (outcome, report) = simulate_run(&config, &run);
             let context = format!("{strategy}, seed {seed}, {faults:?}");
             resent += report.frames_resent;
             match outcome {
-                Ok(outs) => {
+                Ok(results) => {
                     succeeded += 1;
-                    assert_eq!(outs[0].hash, expected, "{context}: the model differs");
+                    assert_eq!(results[0].hash, expected, "{context}: the model differs");
                 }
                 Err(Error::Lost(failure)) => {
                     failed += 1;
@@ -213,11 +199,10 @@ fn faults_preserve_the_result_or_name_the_failed_rank() {
 fn in_the_simulator_the_same_seed_replays_the_same_bytes_and_depth_hides_latency() {
     let seconds = |strategy: &str| {
         let run = Run { compute_ns: 50_000.0, eval_every: 10, ..lasso(strategy, 4, 4, 10) };
-        let job = TestJob::new(&run);
         let train = |seed| {
             let config = SimConfig { record: true, ..SimConfig::new(4, seed) };
-            let (outs, report) = run_sim(&config, |comm: &mut Comm| job.body(comm));
-            (outs.unwrap()[0].seconds, report.transcript)
+            let (results, report) = simulate_run(&config, &run);
+            (results.unwrap()[0].seconds, report.transcript)
         };
         let (seconds, transcript) = train(7);
         assert!(transcript == train(7).1, "{strategy}: the same seed gave different transcripts");

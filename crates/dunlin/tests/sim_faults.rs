@@ -1,14 +1,14 @@
 //! Tests of training in the simulator with broken connections, delayed frames and crashed ranks. A run must
 //! either give exactly the correct result or name the failed rank; it must never hang.
 
-use crate::common::{TestJob, TinyMf, Trained, hash, ratings, run};
+use crate::common::{TinyMf, hash, ratings, run, simulate_run};
 use dunlin::algorithm::serial::Serial;
 use dunlin::checkpoint;
-use dunlin::comm::cluster::run_sim;
 use dunlin::comm::link::sim::Stragglers;
-use dunlin::comm::{Comm, Error, Fault, Job, SimConfig, Time};
+use dunlin::comm::{Error, Fault, SimConfig, Time};
 use dunlin::rng::cases;
 use dunlin::run::{CheckpointPolicy, Run};
+use dunlin_os::temp_dir::TempDir;
 use std::collections::BTreeMap;
 
 /// The tested runs: the strategy, the model, and the staleness bound for the clock test.
@@ -32,14 +32,6 @@ fn test_run(strategy: &str, model: &str, bound: i64) -> Run {
     Run { settings, clocks_per_epoch, eval_every: 2, compute_ns: 20_000.0, ..run(model, strategy, 3, 4, 4) }
 }
 
-fn train(
-    config: &SimConfig,
-    run: &Run,
-) -> (dunlin::comm::Result<Vec<Trained>>, dunlin::comm::link::sim::Report) {
-    let job = TestJob::new(run);
-    run_sim(config, |comm: &mut Comm| job.body(comm))
-}
-
 #[test]
 fn faults_preserve_the_result_or_name_the_failed_rank() {
     let mut serial = Serial::<TinyMf>::new(&Default::default(), ratings(), 4, 2, 11).unwrap();
@@ -52,20 +44,19 @@ fn faults_preserve_the_result_or_name_the_failed_rank() {
         let run = test_run(strategy, model, bound);
         let faults = Fault::random(seed, 3, Time::from_seconds(0.06));
         let config = SimConfig { faults: faults.clone(), ..SimConfig::new(3, seed) };
-        let (outcome, report) = train(&config, &run);
+        let (outcome, report) = simulate_run(&config, &run);
         let context = format!("seed {seed}, {strategy}, {faults:?}");
         report.fired.iter().for_each(|fault| *fired.entry(fault.kind()).or_default() += 1);
         resent += report.frames_resent;
         match outcome {
-            Ok(outs) => {
+            Ok(results) => {
                 succeeded += 1;
                 if model == "tiny-mf" {
-                    assert_eq!(outs[0].hash, expected, "{context}: the model differs");
+                    assert_eq!(results[0].hash, expected, "{context}: the model differs");
                 } else {
-                    let metric = |name: &str| outs[0].metrics.iter().find(|(n, _)| n == name).unwrap().1;
                     // Each lane has six blocks and six clocks per epoch, so it counts one per clock.
                     assert_eq!(
-                        (metric("least"), metric("most")),
+                        (results[0].metric("min_clock"), results[0].metric("max_clock")),
                         (24.0, 24.0),
                         "{context}: updates were lost or duplicated"
                     );
@@ -94,8 +85,9 @@ fn rotation_faults_preserve_the_result_or_name_the_lost_row_block() {
     for seed in 0..400u64 {
         let lanes = 3 + seed as usize % 4;
         let run = Run { lanes, eval_every: 1 + seed as usize % 3, ..test_run("rotation", "tiny-mf", 0) };
-        let expected =
-            *expected.entry(lanes).or_insert_with(|| train(&SimConfig::new(3, 0), &run).0.unwrap()[0].hash);
+        let expected = *expected
+            .entry(lanes)
+            .or_insert_with(|| simulate_run(&SimConfig::new(3, 0), &run).0.unwrap()[0].hash);
         let faults = Fault::random(seed, 3, Time::from_seconds(0.06));
         let stragglers = match seed % 3 {
             0 => Stragglers::None,
@@ -103,14 +95,14 @@ fn rotation_faults_preserve_the_result_or_name_the_lost_row_block() {
             _ => Stragglers::Random { probability: 0.2, factor: 10.0 },
         };
         let config = SimConfig { faults: faults.clone(), stragglers, ..SimConfig::new(3, seed) };
-        let (outcome, report) = train(&config, &run);
+        let (outcome, report) = simulate_run(&config, &run);
         let context = format!("seed {seed}, {lanes} lanes, {faults:?}");
         report.fired.iter().for_each(|fault| *fired.entry(fault.kind()).or_default() += 1);
         resent += report.frames_resent;
         match outcome {
-            Ok(outs) => {
+            Ok(results) => {
                 succeeded += 1;
-                assert_eq!(outs[0].hash, expected, "{context}: the model differs");
+                assert_eq!(results[0].hash, expected, "{context}: the model differs");
             }
             Err(Error::Lost(failure)) => {
                 failed += 1;
@@ -134,7 +126,7 @@ fn the_same_seed_replays_the_same_bytes_through_the_whole_engine() {
         let transcript = |seed| {
             let faults = vec![Fault::Reconnect { a: 0, b: 1, at: Time::from_seconds(0.01) }];
             let config = SimConfig { record: true, faults, ..SimConfig::new(3, seed) };
-            let (outcome, report) = train(&config, &run);
+            let (outcome, report) = simulate_run(&config, &run);
             outcome.unwrap();
             report.transcript
         };
@@ -149,7 +141,6 @@ fn the_same_seed_replays_the_same_bytes_through_the_whole_engine() {
 /// of workers. No update may be lost or applied twice.
 #[test]
 fn recovery_from_failures_gives_identical_results() {
-    let dir = std::env::temp_dir().join(format!("dunlin-losses-{}", std::process::id()));
     let mut expected: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut restarts, mut from_checkpoints) = (0, 0);
     for seed in 0..cases(120, 10_000) as u64 {
@@ -157,9 +148,10 @@ fn recovery_from_failures_gives_identical_results() {
         let baseline = Run { eval_every: 1, ..test_run(strategy, "tiny-mf", 0) };
         let expected = *expected
             .entry(strategy)
-            .or_insert_with(|| train(&SimConfig::new(3, 0), &baseline).0.unwrap()[0].hash);
+            .or_insert_with(|| simulate_run(&SimConfig::new(3, 0), &baseline).0.unwrap()[0].hash);
+        let dir = TempDir::new("recovery").unwrap();
         let checkpoint = CheckpointPolicy { epochs: 1, seconds: None };
-        let mut run = Run { out: Some(dir.clone()), checkpoint, ..baseline };
+        let mut run = Run { out: Some(dir.path().into()), checkpoint, ..baseline };
         for attempt in 0.. {
             let workers = 2 + (seed as usize / 3 + attempt) % 3;
             let faults = match attempt {
@@ -167,19 +159,18 @@ fn recovery_from_failures_gives_identical_results() {
                 _ => Vec::new(),
             };
             run = Run { workers, resume: attempt > 0, ..run };
-            from_checkpoints += usize::from(attempt > 0 && checkpoint::last(&dir).is_some());
+            from_checkpoints += usize::from(attempt > 0 && checkpoint::last(dir.path()).is_some());
             let config = SimConfig { faults: faults.clone(), ..SimConfig::new(workers, seed) };
-            match train(&config, &run).0 {
-                Ok(outs) => {
+            match simulate_run(&config, &run).0 {
+                Ok(results) => {
                     let context = format!("seed {seed}, {strategy}, attempt {}, {faults:?}", attempt + 1);
-                    assert_eq!(outs[0].hash, expected, "{context}: the model differs");
+                    assert_eq!(results[0].hash, expected, "{context}: the model differs");
                     break;
                 }
                 Err(Error::Lost(_)) => restarts += 1,
                 Err(other) => panic!("seed {seed}, {strategy}, {faults:?}: {other}"),
             }
         }
-        let _ = std::fs::remove_dir_all(&dir); // absent if nothing was saved
     }
     assert!(
         restarts > 20 && from_checkpoints > 10,

@@ -61,17 +61,18 @@ impl Algorithm for TinyLasso {
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Vec<f64>>, sums: &mut Sums) {
         let beta = params.table::<f64>(0);
         for (row, residual) in rows(unit.block).zip(local.into_iter().flatten()) {
-            let fit: f64 = (0..COLUMNS).map(|j| f64::from(row[j]) * beta.row(j)[0]).sum();
-            let exact = f64::from(row[COLUMNS]) - fit;
+            let prediction: f64 = (0..COLUMNS).map(|j| f64::from(row[j]) * beta.row(j)[0]).sum();
+            let exact = f64::from(row[COLUMNS]) - prediction;
             sums.add("squares", exact * exact);
-            sums.add("off", (exact - residual).abs());
+            sums.add("residual_error", (exact - residual).abs());
         }
     }
     fn metrics(&self, train: &Sums, _: Option<&Sums>, params: &Params) -> Measured {
         let norm: f64 = params.table::<f64>(0).flat().iter().map(|beta| beta.abs()).sum();
         let objective = train.get("squares") / 2.0 + LAMBDA * norm;
         let seen = f64::from(params.table::<i32>(1).row(0)[0]);
-        vec![("train_objective", objective), ("off", train.get("off")), ("seen", seen)].into()
+        vec![("train_objective", objective), ("residual_error", train.get("residual_error")), ("seen", seen)]
+            .into()
     }
 }
 

@@ -15,6 +15,8 @@ use dunlin::algorithm::{
     ANY_STRATEGY, ANY_TABLE_STRATEGY, Algorithm, Measured, Plan, Settings, TrainingContext, Unit,
 };
 use dunlin::comm::Job;
+use dunlin::comm::cluster::run_sim;
+use dunlin::comm::link::sim;
 use dunlin::comm::{Cluster, Comm, Processes, SimConfig};
 use dunlin::data::{Block, Contents, Data, Kind, Names, Ratings, Scratch, Shape, Store};
 use dunlin::rng::stream;
@@ -70,9 +72,9 @@ impl<const PARTITIONED: bool, const WIDE: usize> Algorithm for Tiny<PARTITIONED,
         ..ModelInfo::new(
             match (PARTITIONED, WIDE > 0) {
                 (false, false) => "tiny-mf",
-                (true, false) => "tiny-spread",
+                (true, false) => "tiny-partitioned",
                 (false, true) => "tiny-wide",
-                (true, true) => "tiny-wide-spread",
+                (true, true) => "tiny-wide-partitioned",
             },
             "for tests",
             Kind::Ratings,
@@ -144,7 +146,7 @@ impl<const PARTITIONED: bool, const WIDE: usize> Algorithm for Tiny<PARTITIONED,
 /// the users touches fewer than half of the items.
 pub fn ratings() -> Data {
     let mut rng = stream(5, "test-ratings", &[]);
-    let taste: Vec<f64> = (0..100).map(|_| rng.normal()).collect();
+    let factors: Vec<f64> = (0..100).map(|_| rng.normal()).collect();
     let mut blocks = Vec::new();
     for id in 0..24usize {
         let (first, end) = (60 * id / 24, 60 * (id + 1) / 24);
@@ -154,7 +156,7 @@ pub fn ratings() -> Data {
                 let item = (user * 40 / 60 + rng.below(4)) % 40;
                 ratings.users.push(user as u32);
                 ratings.items.push(item as u32);
-                ratings.ratings.push((3.0 + taste[user] * taste[60 + item] + 0.1 * rng.normal()) as f32);
+                ratings.ratings.push((3.0 + factors[user] * factors[60 + item] + 0.1 * rng.normal()) as f32);
             }
         }
         let contents = Contents::Ratings(ratings);
@@ -192,8 +194,6 @@ pub struct ClockSettings {
     bound: i64,
     /// Whether a read must contain only the updates that the bound requires.
     exact: bool,
-    /// Whether each step sleeps for a random time.
-    sleep: bool,
 }
 
 impl Settings for ClockSettings {}
@@ -218,8 +218,8 @@ impl Algorithm for ClockTest {
         let clock = unit.clock as i64;
         for other in 0..self.lanes {
             let seen = i64::from(params.table::<i32>(0).row(other)[3]);
-            let own = other == unit.lane;
-            let wrong = (own && seen != clock)
+            let is_same_lane = other == unit.lane;
+            let wrong = (is_same_lane && seen != clock)
                 || (self.bound >= 0 && seen < clock - self.bound)
                 || (self.exact && seen != clock);
             if wrong {
@@ -241,8 +241,8 @@ impl Algorithm for ClockTest {
         let (min, max) = (clocks.iter().min(), clocks.iter().max());
         let stale = train.get("stale");
         vec![
-            ("least", f64::from(*min.unwrap_or(&0))),
-            ("most", f64::from(*max.unwrap_or(&0))),
+            ("min_clock", f64::from(*min.unwrap_or(&0))),
+            ("max_clock", f64::from(*max.unwrap_or(&0))),
             ("stale", stale),
         ]
         .into()
@@ -283,16 +283,31 @@ impl TestJob {
 /// The result of a [`TestJob`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Trained {
+    /// A hash of all tables.
     pub hash: u64,
-    pub losses: Vec<u64>,
+    /// The bit patterns of all metrics of all evaluations.
+    pub metric_bits: Vec<u64>,
     pub metrics: Vec<(String, f64)>,
     pub staleness: Vec<(i64, u64)>,
     pub blocked_seconds: f64,
     pub seconds: f64,
     pub update_bytes: [u64; 2],
     /// The lane boundaries after each migration.
-    pub rehosted: Vec<Vec<usize>>,
+    pub migrations: Vec<Vec<usize>>,
     pub warnings: Vec<String>,
+}
+
+impl Trained {
+    /// Returns the final value of a metric.
+    pub fn metric(&self, name: &str) -> f64 {
+        self.metrics.iter().find(|(metric, _)| metric == name).unwrap().1
+    }
+
+    /// Returns the metrics of [`Tiny`] that do not depend on the order of visits: the visit count of the
+    /// ratings, and a sum of one random number per cell and epoch.
+    pub fn order_independent_metrics(&self) -> Vec<&(String, f64)> {
+        self.metrics.iter().filter(|(name, _)| name != "train_objective").collect()
+    }
 }
 
 /// Stores `data` on disk as `--memory` does, in `dir` or else in the system's temporary directory.
@@ -300,7 +315,7 @@ pub fn on_disk(data: Data, dir: Option<&Path>) -> Result<Source> {
     let scratch = Scratch::new(dir.unwrap_or(&std::env::temp_dir()));
     let mut store = Store::new(&scratch)?;
     data.blocks.iter().try_for_each(|block| store.push(block))?;
-    let blocks = (0..store.len()).map(|at| store.stub(at).clone()).collect();
+    let blocks = (0..store.len()).map(|index| store.stub(index).clone()).collect();
     Source::on_disk((Data { blocks, ..data }, store), None, &scratch)
 }
 
@@ -311,9 +326,9 @@ impl Observer for Recorder {
     fn event(&mut self, event: &Event) {
         match event {
             Event::Evaluated { metrics, .. } => {
-                self.0.losses.extend(metrics.values().map(|value| value.to_bits()));
+                self.0.metric_bits.extend(metrics.values().map(|value| value.to_bits()));
             }
-            Event::Rehosted { cuts, .. } => self.0.rehosted.push(cuts.clone()),
+            Event::Rehosted { cuts, .. } => self.0.migrations.push(cuts.clone()),
             Event::Warning { text } => self.0.warnings.push(text.clone()),
             _ => {}
         }
@@ -321,13 +336,13 @@ impl Observer for Recorder {
     fn finished(&mut self, params: Option<&Params>, _: &Source) -> Result<()> {
         for replica in params.iter().flat_map(|params| &params.replicas) {
             let bytes = replica.row_bytes(0..replica.spec.rows);
-            self.0.hash = self.0.hash.rotate_left(7) ^ fold(bytes);
+            self.0.hash = self.0.hash.rotate_left(7) ^ fnv1a(bytes);
         }
         Ok(())
     }
 }
 
-fn fold(bytes: &[u8]) -> u64 {
+fn fnv1a(bytes: &[u8]) -> u64 {
     bytes
         .iter()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
@@ -337,7 +352,7 @@ fn fold(bytes: &[u8]) -> u64 {
 pub fn hash(params: &Params) -> u64 {
     params.replicas.iter().fold(0u64, |hash, replica| {
         assert!(matches!(&replica.values, Storage::F32(_) | Storage::F64(_) | Storage::I32(_)));
-        hash.rotate_left(7) ^ fold(replica.row_bytes(0..replica.spec.rows))
+        hash.rotate_left(7) ^ fnv1a(replica.row_bytes(0..replica.spec.rows))
     })
 }
 
@@ -355,9 +370,9 @@ impl Job for TestJob {
         let mut recorder = Recorder::default();
         let outcome: Outcome = match run.model.as_str() {
             "tiny-mf" => train::<TinyMf>(&run, &source, comm, &mut recorder)?,
-            "tiny-spread" => train::<Tiny<true>>(&run, &source, comm, &mut recorder)?,
+            "tiny-partitioned" => train::<Tiny<true>>(&run, &source, comm, &mut recorder)?,
             "tiny-wide" => train::<TinyWide<false>>(&run, &source, comm, &mut recorder)?,
-            "tiny-wide-spread" => train::<TinyWide<true>>(&run, &source, comm, &mut recorder)?,
+            "tiny-wide-partitioned" => train::<TinyWide<true>>(&run, &source, comm, &mut recorder)?,
             "tiny-lasso" => train::<lasso::TinyLasso>(&run, &source, comm, &mut recorder)?,
             _ => train::<ClockTest>(&run, &source, comm, &mut recorder)?,
         };
@@ -391,7 +406,13 @@ pub fn clusters(ranks: usize) -> Vec<(&'static str, Cluster)> {
     ]
 }
 
+/// Trains `run` in the simulator and returns the results of all ranks and the simulator's report.
+pub fn simulate_run(config: &SimConfig, run: &Run) -> (dunlin::comm::Result<Vec<Trained>>, sim::Report) {
+    let job = TestJob::new(run);
+    run_sim(config, |comm: &mut Comm| job.body(comm))
+}
+
 /// Trains `run` on `cluster` and returns the result of rank 0.
 pub fn train_on(cluster: &Cluster, run: &Run) -> dunlin::comm::Result<Trained> {
-    cluster.run(&TestJob::new(run)).map(|mut outs| outs.swap_remove(0))
+    cluster.run(&TestJob::new(run)).map(|mut results| results.swap_remove(0))
 }
