@@ -158,6 +158,7 @@ fn train_with_overlap(
 }
 
 #[test]
+#[cfg_attr(target_os = "macos", ignore = "macOS configures only one loopback address")]
 fn gradient_overlap_gives_identical_results() {
     // These loopback addresses count as other hosts, because connections to them come from 127.0.0.1.
     let remote = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"];

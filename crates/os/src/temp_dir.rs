@@ -37,7 +37,8 @@ impl TempDir {
                 let _ = std::fs::remove_dir_all(old.path()); // This fails for another user's directory, which is fine.
             }
         }
-        let number = unix_seconds() * 1000 + COUNT.fetch_add(1, Ordering::Relaxed) % 1000;
+        // The time distinguishes this process from an earlier one with the same ID.
+        let number = unix_seconds() * 1_000_000 + COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = scratch.join(format!("dunlin-{purpose}{}", name_suffix(std::process::id(), number)));
         let io_error = Error::io(format!("cannot create {}", dir.display()));
         std::fs::create_dir_all(&dir).map_err(io_error)?;
