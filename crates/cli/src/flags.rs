@@ -8,8 +8,12 @@
 
 mod kinds;
 mod remote;
+mod resume;
+mod seen_items;
+mod validation;
 
 pub(crate) use remote::RemoteArgs;
+pub(crate) use seen_items::Seen;
 
 use crate::run_file;
 use dunlin::data::{Kind, ReadOptions};

@@ -6,9 +6,7 @@
 
 mod commands;
 mod flags;
-mod resume;
 mod run_file;
-mod seen_items;
 
 use clap::Parser;
 use dunlin::Error;

@@ -1,7 +1,5 @@
 //! Tests that `--weight` applies sample weights in memory, on disk and across processes.
 
-mod solvers;
-
 use crate::common::{TestDir, assert_contains};
 
 /// Writes a table with a weight column, and an equivalent table in which each row is repeated by its weight.

@@ -1,7 +1,7 @@
 //! `dunlin predict` and `dunlin eval`: apply a trained model to new data.
 
 use crate::flags::ReadArgs;
-use crate::seen_items::Seen;
+use crate::flags::Seen;
 use dunlin::algorithm::metadata::Predicted;
 use dunlin::data::{Loaded, Reader, tsv_cell};
 use dunlin::model::SavedModel;

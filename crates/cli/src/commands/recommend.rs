@@ -2,7 +2,7 @@
 
 use crate::commands::predict::shortest;
 use crate::flags::ReadArgs;
-use crate::seen_items::Seen;
+use crate::flags::Seen;
 use dunlin::data::{Contents, Data, Loaded, ReadOptions, Reader, tsv_cell};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;

@@ -1,7 +1,5 @@
 //! `dunlin train`: trains a model configured by flags or a run file, and prints the result.
 
-mod check;
-
 use crate::flags::TrainFlags;
 use dunlin::comm::rendezvous::environment::LauncherEnv;
 use dunlin::isa::{self, Isa};

@@ -1,8 +1,8 @@
 //! Validates flags and run files and converts them to a run configuration.
 
-use super::ValidatedRun;
+use crate::commands::train::ValidatedRun;
 use crate::flags::TrainFlags;
-use crate::resume::earlier;
+use super::resume::earlier;
 use crate::run_file;
 use dunlin::algorithm::StrategyKind;
 use dunlin::codec::quantization::Transfer;
