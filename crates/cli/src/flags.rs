@@ -13,7 +13,7 @@ mod seen_items;
 mod validation;
 
 pub(crate) use remote::RemoteArgs;
-pub(crate) use seen_items::Seen;
+pub(crate) use seen_items::SeenItemsArgs;
 
 use crate::run_file;
 use dunlin::data::{Kind, ReadOptions};
@@ -68,7 +68,7 @@ macro_rules! flags {
 }
 
 /// Invokes [`flags!`] with the data options appended.
-macro_rules! flags_and_reading {
+macro_rules! flags_with_data_options {
     ($name:ident: $($start:tt)*) => {
         flags! {
             $($start)*
@@ -131,7 +131,7 @@ macro_rules! flags_and_reading {
             ///
             /// # Errors
             /// Returns [`Error::Usage`] if a flag has an invalid value.
-            pub(crate) fn over(&self, base: ReadOptions) -> Result<ReadOptions> {
+            pub(crate) fn apply_to(&self, base: ReadOptions) -> Result<ReadOptions> {
                 let mut base = base;
                 for (name, values) in [
                     ("format", self.format.as_slice()),
@@ -163,7 +163,7 @@ macro_rules! flags_and_reading {
     };
 }
 
-flags_and_reading! {
+flags_with_data_options! {
     ReadArgs:
     /// Options for reading data.
     #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -171,7 +171,7 @@ flags_and_reading! {
     ReadArgs;
 }
 
-flags_and_reading! {
+flags_with_data_options! {
     TrainFlags:
     /// The configuration of a run, from flags or a run file.
     #[derive(Clone, Debug, Default, clap::Args, Deserialize)]

@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     let outcome = match Arguments::try_parse() {
         Ok(arguments) => arguments.command.run(),
         Err(error) if is_help(&error) => error.exit(),
-        Err(error) => Err(Error::Usage(in_one_line(&error))),
+        Err(error) => Err(Error::Usage(one_line_message(&error))),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -49,7 +49,7 @@ fn is_help(error: &clap::Error) -> bool {
 
 /// Formats a clap error on one line. Removes the usage text and the `-- VALUE` tip, which applies to no
 /// argument here, and clarifies number parsing errors.
-fn in_one_line(error: &clap::Error) -> String {
+fn one_line_message(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let text = text
         .replace("invalid digit found in string", "expected a non-negative integer")

@@ -86,11 +86,9 @@ pub(crate) fn files<'de, D: Deserializer<'de>>(
 /// # Errors
 /// Returns [`Error::Usage`] if a string has no `=` or no key.
 pub(crate) fn split(set: &[String]) -> Result<Vec<(&str, &str)>> {
-    let split =
-        |text: &'_ String| -> Option<(usize, usize)> { text.find('=').map(|index| (index, index + 1)) };
     set.iter()
-        .map(|text| match split(text) {
-            Some((end, start)) if end > 0 => Ok((&text[..end], &text[start..])),
+        .map(|text| match text.split_once('=') {
+            Some((key, value)) if !key.is_empty() => Ok((key, value)),
             _ => Err(Error::Usage(format!("invalid value '{text}' for --set: expected key=value"))),
         })
         .collect()

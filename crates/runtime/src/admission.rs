@@ -8,7 +8,7 @@
 //! treating the model as a neural network with one layer.
 
 use crate::console::log_line;
-use crate::signals;
+use crate::control::RunControl;
 use dunlin::comm::rendezvous::environment::host_name;
 use dunlin::comm::time::Clock;
 use dunlin::comm::{Cluster, Error, Hosts, MemberInfo, RankFailure, Result};
@@ -32,7 +32,7 @@ use std::sync::atomic::Ordering;
 /// An observer of the training events on rank 0 that persists across restarts.
 pub(crate) struct AdmissionController {
     hosts: Hosts,
-    terms: SpotOptions,
+    spot_options: SpotOptions,
     host: String,
     out: PathBuf,
     /// The event file that `dunlin spot run` reads.
@@ -47,10 +47,10 @@ pub(crate) struct AdmissionController {
 impl AdmissionController {
     /// Returns a controller if `dunlin spot run` started this process. `cluster` then stops admitting workers
     /// automatically.
-    pub(crate) fn new(run: &Run, cluster: &mut Cluster) -> Option<AdmissionController> {
+    pub(crate) fn new(run: &Run, cluster: &mut Cluster, control: &RunControl) -> Option<AdmissionController> {
         let Cluster::Hosts(hosts) = cluster else { return None };
         let out = run.out.clone()?;
-        let terms = serde_json::from_str(&var("DUNLIN_SPOT_TERMS").ok()?).ok()?;
+        let spot_options = serde_json::from_str(&var("DUNLIN_SPOT_TERMS").ok()?).ok()?;
         let launcher_events =
             File::options().create(true).append(true).open(var("DUNLIN_SPOT_EVENTS").ok()?).ok()?;
         let host = var("DUNLIN_HOST").unwrap_or_else(|_| host_name());
@@ -59,11 +59,11 @@ impl AdmissionController {
         hosts.label = json!(Label { machine }).to_string();
         hosts.knocked = hosts.knocked.and(Some(|| ()));
         if hosts.chair.is_some() {
-            signals::enable_failover();
+            control.enable_failover();
         }
         Some(AdmissionController {
             hosts: hosts.clone(),
-            terms,
+            spot_options,
             host,
             out,
             launcher_events,
@@ -133,11 +133,11 @@ impl AdmissionController {
             self.notify_launcher(
                 &json!({"event": "elected", "text": "this machine leads", "process": std::process::id()}),
             );
-            let scaler = |terms| Scaler::new((run, samples), terms, &self.host, &lines);
-            let unpriced = SpotOptions { prices: None, ..self.terms.clone() };
+            let scaler = |spot_options| Scaler::new(run, samples, spot_options, &self.host, &lines);
+            let unpriced = SpotOptions { prices: None, ..self.spot_options.clone() };
             let warn =
                 |error: &Error| log_line(&format!("dunlin: warning: planning without prices: {error}"));
-            self.scaler = scaler(&self.terms).inspect_err(warn).or_else(|_| scaler(&unpriced)).ok();
+            self.scaler = scaler(&self.spot_options).inspect_err(warn).or_else(|_| scaler(&unpriced)).ok();
         }
         self.scaler
             .iter_mut()
@@ -181,9 +181,9 @@ impl AdmissionController {
 /// Returns the entries that record the failure of the previous leader, if it never wrote an end entry. They
 /// reuse the timestamp of its last entry, which may be days old.
 fn missing_end_entries(lines: &[Line]) -> Vec<Line> {
-    let worker_id = lines.rsplit(|line| matches!(line.event, Event::Ended { .. })).next().unwrap_or_default();
+    let last_term = lines.rsplit(|line| matches!(line.event, Event::Ended { .. })).next().unwrap_or_default();
     let (Some(Line { event: Event::Came { worker, .. }, .. }), Some(last)) =
-        (worker_id.first(), worker_id.last())
+        (last_term.first(), last_term.last())
     else {
         return Vec::new();
     };
@@ -204,12 +204,12 @@ struct Scaler {
     worker_id: u64,
     /// The deadline as a Unix timestamp.
     deadline: Option<f64>,
-    adviser: BackgroundPlanner,
+    planner: BackgroundPlanner,
     members: MemberList,
     clock: Clock,
     workers: u32,
-    /// The number of samples per epoch and the maximum number of epochs.
-    workload: (f64, f64),
+    samples_per_epoch: f64,
+    max_epochs: f64,
     /// The time and the epoch count at the last throughput measurement.
     last_measurement: Option<(f64, f64)>,
     /// The last time at which no worker was waiting to be admitted.
@@ -222,11 +222,17 @@ impl Scaler {
     ///
     /// # Errors
     /// Returns an error if the price file is invalid.
-    fn new((run, samples): (&Run, f64), terms: &SpotOptions, host: &str, lines: &[Line]) -> Result<Scaler> {
+    fn new(
+        run: &Run,
+        samples: f64,
+        spot_options: &SpotOptions,
+        host: &str,
+        lines: &[Line],
+    ) -> Result<Scaler> {
         // The real time per lane is measured soon. Until then only ratios matter.
         let layer =
             LayerProfile { forward_ms: 100.0, parameters: 1.0, bytes: 4.0, ..LayerProfile::default() };
-        let survey = ModelProfile {
+        let profile = ModelProfile {
             name: run.model.clone(),
             batch: run.lanes as u32,
             lanes: run.lanes as u32,
@@ -234,21 +240,27 @@ impl Scaler {
             memory_gib: 1.0,
             // Plans reserve a few intervals before the deadline, which must not use up all the available
             // time.
-            interval_s: terms
+            interval_s: spot_options
                 .deadline
-                .map_or(60.0, |at| ((at - terms.started) / 60.0).round().clamp(1.0, 60.0)),
+                .map_or(60.0, |deadline| ((deadline - spot_options.started) / 60.0).round().clamp(1.0, 60.0)),
             stages: Some(1),
             layers: vec![layer],
         };
-        let last = last_worker(lines);
+        let last_worker_id = last_worker(lines);
         Ok(Scaler {
-            worker_id: last + 1,
-            deadline: terms.effective_deadline(lines),
-            adviser: terms.background_planner(Planner::new(survey)?, host, run.out.as_deref(), lines)?,
-            members: MemberList::after(last),
+            worker_id: last_worker_id + 1,
+            deadline: spot_options.effective_deadline(lines),
+            planner: spot_options.background_planner(
+                Planner::new(profile)?,
+                host,
+                run.out.as_deref(),
+                lines,
+            )?,
+            members: MemberList::after(last_worker_id),
             clock: Clock::start(),
             workers: 1,
-            workload: (samples, run.stop.epochs as f64),
+            samples_per_epoch: samples,
+            max_epochs: run.stop.epochs as f64,
             last_measurement: None,
             pending_since: 0.0,
         })
@@ -262,8 +274,8 @@ impl Scaler {
         self.last_measurement
             .take()
             .into_iter()
-            .for_each(|(last_time, _)| self.adviser.paused(now - last_time));
-        [self.members.update(&hosts.members(), failure), self.adviser.events()].concat()
+            .for_each(|(last_time, _)| self.planner.paused(now - last_time));
+        [self.members.update(&hosts.members(), failure), self.planner.events()].concat()
     }
 
     /// Updates the plan after `epochs` epochs and admits pending workers if that is worthwhile. Returns the
@@ -275,18 +287,18 @@ impl Scaler {
             return Vec::new();
         }
         self.last_measurement = Some((now, epochs));
-        self.adviser.measure(layout, self.workload.0 * (epochs - last_epochs), now - last_time);
-        let seats = hosts.members();
-        let events = self.members.update(&seats, None);
-        let (there, waiting) = (self.members.present(), self.members.waiting());
-        let samples = self.workload.0 * (self.workload.1 - epochs).max(0.0);
-        let (wanted, _) = self.adviser.choose(&ClusterState { there, layout, samples, now });
-        if waiting == 0 || seats.len() - waiting >= hosts.size() {
+        self.planner.measure(layout, self.samples_per_epoch * (epochs - last_epochs), now - last_time);
+        let current = hosts.members();
+        let events = self.members.update(&current, None);
+        let (available, waiting) = (self.members.available(), self.members.waiting());
+        let samples = self.samples_per_epoch * (self.max_epochs - epochs).max(0.0);
+        let (wanted, _) = self.planner.choose(&ClusterState { there: available, layout, samples, now });
+        if waiting == 0 || current.len() - waiting >= hosts.size() {
             self.pending_since = now;
         } else if wanted.machines() > self.workers || now - self.pending_since > MAX_PENDING_SECONDS {
             JOINING.store(true, Ordering::Relaxed);
         }
-        [events, self.adviser.events()].concat()
+        [events, self.planner.events()].concat()
     }
 }
 
@@ -298,8 +310,8 @@ struct Label {
 }
 
 impl Label {
-    fn parse(seat: &MemberInfo) -> Label {
-        serde_json::from_str(&seat.label).unwrap_or_default()
+    fn parse(info: &MemberInfo) -> Label {
+        serde_json::from_str(&info.label).unwrap_or_default()
     }
 }
 
@@ -308,27 +320,27 @@ struct MemberList {
     /// The current members, keyed by their rendezvous ID.
     members: BTreeMap<usize, TrackedMember>,
     /// The highest ledger ID assigned so far.
-    last: u64,
+    last_id: u64,
 }
 
 struct TrackedMember {
     worker: u64,
     machine: Machine,
-    waits: bool,
+    is_pending: bool,
 }
 
 impl MemberList {
-    /// Creates an empty list that assigns ledger IDs above `last`.
-    fn after(last: u64) -> MemberList {
-        MemberList { members: BTreeMap::new(), last }
+    /// Creates an empty list that assigns ledger IDs above `last_id`.
+    fn after(last_id: u64) -> MemberList {
+        MemberList { members: BTreeMap::new(), last_id }
     }
 
-    /// Updates the list from `seats` and returns the join and departure events. `failure` is the failure that
-    /// aborted training since the last update, if any.
-    fn update(&mut self, seats: &[MemberInfo], failure: Option<&str>) -> Vec<Event> {
-        let gone = self.members.extract_if(.., |number, _| seats.iter().all(|seat| seat.number != *number));
-        let gone = gone.map(|(_, TrackedMember { worker, waits, .. })| {
-            let failure = failure.filter(|_| !waits);
+    /// Updates the list from `current` and returns the join and departure events. `failure` is the failure
+    /// that aborted training since the last update, if any.
+    fn update(&mut self, current: &[MemberInfo], failure: Option<&str>) -> Vec<Event> {
+        let gone = self.members.extract_if(.., |number, _| current.iter().all(|info| info.number != *number));
+        let gone = gone.map(|(_, TrackedMember { worker, is_pending, .. })| {
+            let failure = failure.filter(|_| !is_pending);
             Event::Gone {
                 worker,
                 handed_over: failure.is_none(),
@@ -336,22 +348,22 @@ impl MemberList {
             }
         });
         let mut events: Vec<Event> = gone.collect();
-        for seat @ MemberInfo { number, waits, .. } in seats {
+        for info @ MemberInfo { number, waits, .. } in current {
             let entry = self.members.entry(*number).or_insert_with(|| {
-                self.last += 1;
-                let Label { machine } = Label::parse(seat);
+                self.last_id += 1;
+                let Label { machine } = Label::parse(info);
                 let Machine { host, zone, stays } = machine.clone();
-                events.push(Event::Came { worker: self.last, host, zone, stays });
-                TrackedMember { worker: self.last, machine, waits: *waits }
+                events.push(Event::Came { worker: self.last_id, host, zone, stays });
+                TrackedMember { worker: self.last_id, machine, is_pending: *waits }
             });
-            entry.waits = *waits;
+            entry.is_pending = *waits;
         }
         events
     }
 
     /// Returns the members in the planner's format. None is marked busy: a node trains for as long as it is
     /// rented and drains when it is shut down.
-    fn present(&self) -> BTreeMap<u64, AvailableWorker> {
+    fn available(&self) -> BTreeMap<u64, AvailableWorker> {
         self.members
             .values()
             .map(|member| {
@@ -362,6 +374,6 @@ impl MemberList {
 
     /// Returns the number of members that are waiting to be admitted.
     fn waiting(&self) -> usize {
-        self.members.values().filter(|member| member.waits).count()
+        self.members.values().filter(|member| member.is_pending).count()
     }
 }

@@ -2,16 +2,14 @@
 
 pub use crate::election::etcd::Coordinator;
 
-use crate::console::log_line;
-use crate::signals;
+use crate::control::RunControl;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
-use dunlin::comm::time::Clock;
-use dunlin::comm::{Cluster, Hosts, Network, Processes, RendezvousStatus, SimConfig, Stragglers};
+use dunlin::comm::{Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
 use dunlin::train::JOINING;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The cluster backend selected by `--cluster`.
@@ -72,7 +70,7 @@ pub struct ClusterOptions {
 }
 
 impl ClusterSpec {
-    /// Parses `threads`, `processes`, `hosts:FILE`, `join:HOST:DEFAULT_PORT`, `env`, `sim` or `sim:N`.
+    /// Parses `threads`, `processes`, `hosts:FILE`, `join:HOST:PORT`, `env`, `sim` or `sim:N`.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if `text` is invalid, or if it is `env` and no launcher started this process.
@@ -97,7 +95,7 @@ impl ClusterSpec {
                 match environment::from_env()
                     .map_err(|text| Error::Usage(format!("--cluster env: {text}")))?
                 {
-                    Some(started) => Ok(ClusterSpec::Env(started)),
+                    Some(launcher) => Ok(ClusterSpec::Env(launcher)),
                     None => Err(Error::Usage(
                         "--cluster env: no launcher detected; set both RANK and WORLD_SIZE, or use srun or \
                      mpirun. `dunlin run -n 4 -- COMMAND` starts four local ranks"
@@ -125,8 +123,8 @@ impl ClusterSpec {
                 let ranks = addresses(file)?.len();
                 count_workers(ranks, servers, &format!("{file}: {ranks} hosts"))
             }
-            ClusterSpec::Env(LauncherEnv { ranks, by, .. }) => {
-                count_workers(*ranks, servers, &format!("{by}: {ranks} ranks"))
+            ClusterSpec::Env(LauncherEnv { ranks, by: launcher, .. }) => {
+                count_workers(*ranks, servers, &format!("{launcher}: {ranks} ranks"))
             }
             ClusterSpec::Threads | ClusterSpec::Processes | ClusterSpec::Join(_) => Ok(None),
         }
@@ -141,7 +139,12 @@ impl ClusterSpec {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the options or the host file are invalid for this backend.
-    pub fn cluster(&self, ranks: usize, options: &ClusterOptions) -> Result<Cluster> {
+    pub(crate) fn cluster(
+        &self,
+        ranks: usize,
+        options: &ClusterOptions,
+        control: &Arc<RunControl>,
+    ) -> Result<Cluster> {
         let simulated = matches!(self, ClusterSpec::Sim(_));
         if !simulated && (options.network.is_some() || options.stragglers.is_some()) {
             return Err(Error::Usage(
@@ -153,26 +156,32 @@ impl ClusterSpec {
             ClusterSpec::Processes => {
                 Cluster::Processes(Processes { goes_on: options.is_elastic, ..Processes::new(ranks) })
             }
-            ClusterSpec::Hosts(file) => options.hosts(Hosts::new(addresses(file)?)),
+            ClusterSpec::Hosts(file) => options.hosts(Hosts::new(addresses(file)?), control),
             ClusterSpec::Join(address) => {
-                let (address, chair) = match (address, &options.coordinator) {
+                let (address, leader_resolver) = match (address, &options.coordinator) {
                     (Some(address), None) => (address.clone(), None),
                     (None, Some(coordinator)) => (
-                        format!("{}:{DEFAULT_PORT}", coordinator.host()),
-                        Some(coordinator.leader_resolver()),
+                        format!("{}:{}", coordinator.host(), base_port()?),
+                        Some(coordinator.leader_resolver(control)),
                     ),
                     _ => {
                         let text = "specify the leader with either join:HOST:PORT or --coordinator";
                         return Err(Error::Usage(format!("--cluster join: {text}")));
                     }
                 };
-                let patience = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
-                options.hosts(Hosts { patience, chair, ..Hosts::dynamic(address, ranks) })
+                let timeout = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
+                options.hosts(
+                    Hosts { patience: timeout, chair: leader_resolver, ..Hosts::dynamic(address, ranks) },
+                    control,
+                )
             }
-            ClusterSpec::Env(started) => {
-                let (rank, patience) =
-                    (Some(started.rank), Duration::from_secs_f64(LAUNCHER_RENDEZVOUS_TIMEOUT));
-                options.hosts(Hosts { rank, patience, ..Hosts::dynamic(started.address.clone(), ranks) })
+            ClusterSpec::Env(launcher) => {
+                let (rank, timeout) =
+                    (Some(launcher.rank), Duration::from_secs_f64(LAUNCHER_RENDEZVOUS_TIMEOUT));
+                options.hosts(
+                    Hosts { rank, patience: timeout, ..Hosts::dynamic(launcher.address.clone(), ranks) },
+                    control,
+                )
             }
             ClusterSpec::Sim(_) => {
                 let mut config = SimConfig::new(ranks, options.seed);
@@ -191,76 +200,41 @@ impl ClusterSpec {
 
 impl ClusterOptions {
     /// Applies these options to `hosts`.
-    fn hosts(&self, hosts: Hosts) -> Cluster {
-        let knocked: Option<fn()> = Some(|| JOINING.store(true, Ordering::Relaxed));
-        let patience = self.rendezvous_timeout.or(self.min_ranks.map(|_| DYNAMIC_RENDEZVOUS_TIMEOUT));
+    fn hosts(&self, hosts: Hosts, control: &RunControl) -> Cluster {
+        let on_join_request: Option<fn()> = Some(|| JOINING.store(true, Ordering::Relaxed));
+        let timeout = self.rendezvous_timeout.or(self.min_ranks.map(|_| DYNAMIC_RENDEZVOUS_TIMEOUT));
         Cluster::Hosts(Hosts {
             rank: self.rank.or(hosts.rank),
             insecure: self.insecure,
             token: self.token.clone().unwrap_or_default(),
-            waits: poll_rendezvous,
-            patience: patience.map_or(hosts.patience, Duration::from_secs_f64),
+            waits: |status| RunControl::current().poll_rendezvous(status),
+            return_within: Duration::from_secs_f64(control.timeouts.settle),
+            patience: timeout.map_or(hosts.patience, Duration::from_secs_f64),
             lost_after: self.heartbeat_timeout.map_or(hosts.lost_after, Duration::from_secs_f64),
             goes_on: self.is_elastic,
-            knocked: knocked.filter(|_| self.accepts_joins),
+            knocked: on_join_request.filter(|_| self.accepts_joins),
             least: self.min_ranks,
             ..hosts
         })
     }
 }
 
-/// The state of a rendezvous in progress.
-struct RendezvousWait {
-    clock: Clock,
-    /// The time when the wait began and the time of the last poll, in seconds.
-    since: [f64; 2],
-    /// The status that was logged last.
-    logged: Option<RendezvousStatus>,
+/// Returns the port above which workers listen when a coordinator elects the leader. Tests that run at the
+/// same time select disjoint ranges with `DUNLIN_TEST_BASE_PORT`.
+fn base_port() -> Result<u16> {
+    let Ok(port) = std::env::var("DUNLIN_TEST_BASE_PORT") else { return Ok(DEFAULT_PORT) };
+    port.parse().map_err(|_| Error::Usage(format!("DUNLIN_TEST_BASE_PORT: '{port}' is not a port number")))
 }
 
-/// Returns whether to abort the rendezvous. Also logs its status after two seconds and whenever the status
-/// changes.
-fn poll_rendezvous(awaited: RendezvousStatus) -> bool {
-    static WAIT: Mutex<Option<RendezvousWait>> = Mutex::new(None);
-    let mut wait = WAIT.lock().unwrap_or_else(PoisonError::into_inner);
-    let wait =
-        wait.get_or_insert_with(|| RendezvousWait { clock: Clock::start(), since: [0.0; 2], logged: None });
-    let now = wait.clock.now().seconds();
-    if now - wait.since[1] > 3.0 {
-        (wait.since[0], wait.logged) = (now, None); // this is a new rendezvous
-    }
-    wait.since[1] = now;
-    if now - wait.since[0] > 2.0 && wait.logged != Some(awaited) {
-        wait.logged = Some(awaited);
-        let minimum = |least: usize, most: usize| match least < most {
-            true => format!("; at least {least} required"),
-            false => String::new(),
-        };
-        log_line(&match awaited {
-            RendezvousStatus::Others { here, least, most } => {
-                let minimum = minimum(least, most);
-                format!(
-                    "dunlin: waiting for the other hosts to join: {here} of {most} ranks \
-                     connected{minimum}"
-                )
-            }
-            RendezvousStatus::Beginning => "dunlin: waiting for the other hosts to join".into(),
-            RendezvousStatus::Place => {
-                "dunlin: the cluster is full; waiting on standby to replace a failed worker".into()
-            }
-        });
-    }
-    signals::stop_requested()
-}
-
-/// Returns the number of `ranks` that are not servers. `description` describes the ranks in the error message.
+/// Returns the number of `ranks` that are not servers. `description` describes the ranks in the error
+/// message.
 fn count_workers(ranks: usize, servers: usize, description: &str) -> Result<Option<usize>> {
     let no_workers =
         || Error::Usage(format!("{description} for {servers} servers leaves no worker; reduce --servers"));
     ranks.checked_sub(servers).filter(|workers| *workers > 0).map(Some).ok_or_else(no_workers)
 }
 
-/// Validates `HOST` or `HOST:DEFAULT_PORT` and adds the default port if it is missing.
+/// Validates `HOST` or `HOST:PORT` and adds the default port if it is missing.
 fn rendezvous_address(text: &str) -> Result<String> {
     let address = match text.rsplit_once(':') {
         Some((host, _)) if !host.ends_with(':') || host.starts_with('[') => text.to_string(),
@@ -303,20 +277,20 @@ mod tests {
 
     #[test]
     fn host_file_accepts_other_encodings_and_quoting() {
-        let path = std::env::temp_dir().join(format!("dunlin-hosts-{}.txt", std::process::id()));
+        let dir = dunlin_os::temp_dir::TempDir::new("hosts").unwrap();
+        let path = dir.path().join("hosts.txt");
         let name = path.to_string_lossy().into_owned();
         let plain = "10.0.0.1:7000 # rank 0\r\n10.0.0.2:7000\r\n";
-        let wide: Vec<u8> = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [
             plain.as_bytes().to_vec(),
             format!("\u{feff}{plain}").into_bytes(),
-            wide,
+            utf16,
             b"10.0.0.1:7000\r10.0.0.2:7000\r".to_vec(),
             b"\"10.0.0.1:7000\",\n\"10.0.0.2:7000\",\n,\n".to_vec(),
         ] {
             std::fs::write(&path, bytes).unwrap();
             assert_eq!(addresses(&name).unwrap(), ["10.0.0.1:7000", "10.0.0.2:7000"]);
         }
-        std::fs::remove_file(&path).unwrap();
     }
 }

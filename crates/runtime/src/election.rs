@@ -11,6 +11,8 @@
 
 pub(crate) mod etcd;
 
+use crate::control::RunControl;
+use crate::timeouts::Timeouts;
 use dunlin::Result;
 use dunlin::comm::time::unix_time;
 use etcd::Coordinator;
@@ -26,11 +28,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct Election {
     /// This machine's address plus a unique suffix, which distinguishes it from an earlier process at the
     /// same address.
-    own: String,
+    candidate_id: String,
     /// The file from which workers read the leader's address.
     file: PathBuf,
-    holder: String,
-    holders: Receiver<String>,
+    leader_id: String,
+    leader_updates: Receiver<String>,
     /// The campaign thread and the channel that stops it. A thread is needed because etcd can take seconds to
     /// respond.
     campaign: Option<(JoinHandle<()>, Sender<()>)>,
@@ -39,19 +41,27 @@ pub(crate) struct Election {
 impl Election {
     /// Starts campaigning for a machine that would lead at `address`. Workers read the leader from `file`,
     /// and create a sibling file ending in `.missed` when they lose their leader.
-    pub(crate) fn start(coordinator: &Coordinator, address: &str, file: PathBuf) -> Election {
-        let own = format!("{address}/{}-{}", std::process::id(), unix_time());
-        let ((sender, holders), (stop, stopped)) = (channel(), channel());
-        let (resolve_leader, name, missed) =
-            (coordinator.leader_resolver(), own.clone(), file.with_extension("missed"));
+    pub(crate) fn start(
+        coordinator: &Coordinator,
+        address: &str,
+        file: PathBuf,
+        timeouts: Timeouts,
+    ) -> Election {
+        let candidate_id = format!("{address}/{}-{}", std::process::id(), unix_time());
+        let ((sender, leader_updates), (stop, stopped)) = (channel(), channel());
+        let (resolve_leader, name, leader_lost_file) = (
+            coordinator.leader_resolver(&RunControl::new(timeouts)),
+            candidate_id.clone(),
+            file.with_extension("missed"),
+        );
         let run_campaign = move || {
             let mut is_follower = false;
             loop {
-                if (std::fs::remove_file(&missed).is_ok() || !is_follower)
-                    && let Some(holder) = resolve_leader(&name)
+                if (std::fs::remove_file(&leader_lost_file).is_ok() || !is_follower)
+                    && let Some(leader_id) = resolve_leader(&name)
                 {
-                    is_follower = holder != name;
-                    let _ = sender.send(holder); // the receiver outlives this thread
+                    is_follower = leader_id != name;
+                    let _ = sender.send(leader_id); // the receiver outlives this thread
                 }
                 if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
@@ -59,24 +69,26 @@ impl Election {
             }
         };
         Election {
-            own,
+            candidate_id,
             file,
-            holder: String::new(),
-            holders,
+            leader_id: String::new(),
+            leader_updates,
             campaign: Some((std::thread::spawn(run_campaign), stop)),
         }
     }
 
     /// If the leader has changed, publishes it to the workers and returns its address and whether it is this
     /// machine.
-    pub(crate) fn change(&mut self) -> Result<Option<(&str, bool)>> {
-        let Some(holder) = self.holders.try_iter().last().filter(|holder| *holder != self.holder) else {
+    pub(crate) fn poll_leader(&mut self) -> Result<Option<(&str, bool)>> {
+        let Some(leader_id) =
+            self.leader_updates.try_iter().last().filter(|leader_id| *leader_id != self.leader_id)
+        else {
             return Ok(None);
         };
-        self.holder = holder;
-        let address = self.holder.split('/').next().unwrap_or_default();
+        self.leader_id = leader_id;
+        let address = self.leader_id.split('/').next().unwrap_or_default();
         dunlin_pipeline::write_atomic(&self.file, address.as_bytes())?;
-        Ok(Some((address, self.holder == self.own)))
+        Ok(Some((address, self.leader_id == self.candidate_id)))
     }
 }
 

@@ -11,8 +11,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The time after which a hook is killed, in seconds.
-const TIMEOUT_SECONDS: f64 = 30.0;
 /// The length limit for an environment variable, in characters. Linux cannot start a program with a variable
 /// above 128 KiB.
 const MAX_VARIABLE_CHARS: usize = 10_000;
@@ -20,14 +18,16 @@ const MAX_VARIABLE_CHARS: usize = 10_000;
 /// Starts `command` in a shell without waiting for it.
 ///
 /// The hook receives `event` as one line of JSON on standard input, the event's name in `DUNLIN_EVENT` and
-/// its text in `DUNLIN_TEXT`. Its output goes to standard error, and it is killed after 30 seconds. Only the
-/// first hook failure is logged.
+/// its text in `DUNLIN_TEXT`. Its output goes to standard error, and it is killed after `timeout` seconds.
+/// Only the first hook failure is logged.
 ///
 /// Event data is never placed on the command line, where the shell would interpret it.
-pub(crate) fn run_hook(command: &str, event: &Value) {
+pub(crate) fn run_hook(command: &str, event: &Value, timeout: f64) {
     match start(command, event) {
         Ok(child) => {
-            std::thread::spawn(move || supervise(child).unwrap_or_else(|reason| log_failure(&reason)));
+            std::thread::spawn(move || {
+                supervise(child, timeout).unwrap_or_else(|reason| log_failure(&reason))
+            });
         }
         Err(error) => log_failure(&format!("could not be started: {error}")),
     }
@@ -53,18 +53,18 @@ fn start(command: &str, event: &Value) -> std::io::Result<Child> {
     shell.stdin(input).stdout(Stdio::from(std::io::stderr())).process_group(0).spawn()
 }
 
-/// Waits for a hook to exit, and kills it after the timeout.
-fn supervise(mut child: Child) -> Result<(), String> {
+/// Waits for a hook to exit, and kills it after `timeout` seconds.
+fn supervise(mut child: Child, timeout: f64) -> Result<(), String> {
     let (clock, group) = (Clock::start(), Pid::from_child(&child));
     loop {
         match child.try_wait() {
             Ok(Some(status)) if status.success() => return Ok(()),
             Ok(Some(status)) => return Err(format!("failed with {status}")),
-            Ok(None) if clock.now().seconds() < TIMEOUT_SECONDS => sleep(Duration::from_millis(20)),
+            Ok(None) if clock.now().seconds() < timeout => sleep(Duration::from_millis(20)),
             Ok(None) => {
                 let _ = kill_process_group(group, Signal::KILL); // it may have just exited
                 let _ = child.wait();
-                return Err(format!("was killed after {TIMEOUT_SECONDS} s"));
+                return Err(format!("was killed after {timeout} s"));
             }
             Err(error) => return Err(error.to_string()),
         }
@@ -72,6 +72,7 @@ fn supervise(mut child: Child) -> Result<(), String> {
 }
 
 fn log_failure(reason: &str) {
+    // A launcher runs one hook command, and the detached threads that supervise it share only this flag.
     static LOGGED: AtomicBool = AtomicBool::new(false);
     if !LOGGED.swap(true, Ordering::Relaxed) {
         log_line(&format!("dunlin: the --on-event command {reason}; further failures will not be logged"));
@@ -97,8 +98,9 @@ mod tests {
 
     #[test]
     fn hook_receives_event_without_shell_expansion() {
-        let path = std::env::temp_dir().join(format!("dunlin-call-{}", std::process::id()));
-        let text = "gone\0 in \"120 s\"; $(echo obeyed) `echo obeyed`";
+        let dir = dunlin_os::temp_dir::TempDir::new("hook").unwrap();
+        let path = dir.path().join("output");
+        let text = "gone\0 in \"120 s\"; $(echo expanded) `echo expanded`";
         let event = serde_json::json!({"event": "taken", "text": text});
         run_hook(
             &format!(
@@ -106,17 +108,21 @@ mod tests {
                 path.display()
             ),
             &event,
+            60.0,
         );
         let found = read(&path);
         assert_eq!(found, format!("taken|{}|{event}\nend\n", text.replace('\0', "")));
-        std::fs::remove_file(path).unwrap();
     }
 
     #[test]
     fn hook_failure_is_reported() {
         let event = serde_json::json!({"event": "taken"});
-        let run = |command| supervise(start(command, &event).unwrap());
+        let run = |command| supervise(start(command, &event).unwrap(), 60.0);
         assert_eq!(run("exit 0"), Ok(()));
         assert_eq!(run("exit 3"), Err("failed with exit status: 3".into()));
+        assert_eq!(
+            supervise(start("sleep 60", &event).unwrap(), 0.05),
+            Err("was killed after 0.05 s".into())
+        );
     }
 }

@@ -176,20 +176,20 @@ impl Listener {
         let ((sender, events), (stop, stopped)) = (channel(), channel());
         let source = source.clone();
         std::thread::spawn(move || {
-            let (mut before, mut failures) = (Status::default(), FailureLog::default());
+            let (mut previous, mut failures) = (Status::default(), FailureLog::default());
             loop {
                 let clock = Clock::start();
                 let result = poller.poll();
                 if let Some(message) = failures.record(&source, &result, clock.now().seconds()) {
                     log_line(&format!("dunlin: {message}"));
                 }
-                if let Ok(now) = result {
+                if let Ok(current) = result {
                     let all_sent =
-                        changes(&before, &now).into_iter().all(|change| sender.send(change).is_ok());
+                        changes(&previous, &current).into_iter().all(|change| sender.send(change).is_ok());
                     if !all_sent {
                         return;
                     }
-                    before = now;
+                    previous = current;
                 }
                 if stopped.recv_timeout(source.provider.poll_interval) != Err(RecvTimeoutError::Timeout) {
                     return;
@@ -205,24 +205,24 @@ impl Listener {
     }
 }
 
-/// Returns the events that lead from `before` to `now`. A notice whose time or reason changes is not a new
-/// notice.
-fn changes(before: &Status, now: &Status) -> Vec<PreemptionEvent> {
-    let mut new = Vec::new();
-    match (&before.preemption, &now.preemption) {
+/// Returns the events that lead from `previous` to `current`. A notice whose time or reason changes is not a
+/// new notice.
+fn changes(previous: &Status, current: &Status) -> Vec<PreemptionEvent> {
+    let mut events = Vec::new();
+    match (&previous.preemption, &current.preemption) {
         (None, Some(Preemption { time, reason })) => {
-            new.push(PreemptionEvent::Preemption {
+            events.push(PreemptionEvent::Preemption {
                 within: time.map(|time| (time - unix_time()).max(0.0)),
                 reason: reason.clone(),
             });
         }
-        (Some(_), None) => new.push(PreemptionEvent::Withdrawn),
+        (Some(_), None) => events.push(PreemptionEvent::Withdrawn),
         _ => {}
     }
-    if let (None, Some(reason)) = (&before.at_risk, &now.at_risk) {
-        new.push(PreemptionEvent::AtRisk { reason: reason.clone() });
+    if let (None, Some(reason)) = (&previous.at_risk, &current.at_risk) {
+        events.push(PreemptionEvent::AtRisk { reason: reason.clone() });
     }
-    new
+    events
 }
 
 /// The state needed to log each kind of polling failure only once.

@@ -5,6 +5,7 @@ mod lock;
 pub(crate) use lock::check_no_foreign_files;
 
 use crate::console::log_line;
+use crate::control::RunControl;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
 use dunlin::run::event::Event;
@@ -41,9 +42,9 @@ impl RunDir {
     /// # Errors
     /// Returns [`Error::Usage`] if the directory contains a different run or unrelated files, and
     /// [`Error::Io`] if it cannot be written.
-    pub(crate) fn open(path: &Path, run: &Run, source: &Source) -> Result<RunDir> {
+    pub(crate) fn open(path: &Path, run: &Run, source: &Source, control: &RunControl) -> Result<RunDir> {
         let fingerprint = source.fingerprint().to_string();
-        let file = lock::acquire(path, run, &fingerprint)?;
+        let file = lock::acquire(path, run, &fingerprint, control)?;
         let had_previous_run = file.metadata().is_ok_and(|events| events.len() > 0) || checkpoint::any(path);
         Ok(RunDir {
             path: path.into(),

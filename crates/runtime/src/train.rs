@@ -6,13 +6,16 @@ mod input_files;
 mod progress;
 mod recovery;
 mod signature;
+mod validated_run;
 mod validation;
 
 pub use input::{load_source, log_data_warnings};
+pub use validated_run::{Completion, ValidatedRun, select_strategy};
 
 use crate::admission::AdmissionController;
 use crate::cluster::{ClusterOptions, ClusterSpec};
 use crate::console::{log_line, print_line};
+use crate::control::RunControl;
 use crate::output_paths::{check_file, invalid_out_dir};
 use crate::run_dir::RunDir;
 use crate::signals;
@@ -22,15 +25,15 @@ use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
 use dunlin::train::staging::{StagedInputs, stage_inputs};
-use dunlin::train::{INTERRUPTED, JOINING, Observer, Source, has_begun};
-use dunlin::util::temp_dir::TempDir;
+use dunlin::train::{INTERRUPTED, Observer, Source, has_begun};
 use dunlin::{Error, Result};
+use dunlin_os::temp_dir::TempDir;
 use progress::ProgressPrinter;
 use recovery::RetryBudget;
 use serde::{Deserialize, Serialize};
 use signature::Signature;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use validation::Validation;
 
 /// The output that a training job prints.
@@ -57,22 +60,25 @@ impl Output {
 /// # Errors
 /// Returns [`Error::Usage`] if the cluster options are invalid, and otherwise the first error of any rank
 /// that the run does not recover from.
-pub fn run(
+fn run(
     run: &Run,
     backend: &ClusterSpec,
     options: &ClusterOptions,
     source: Option<Source>,
     output: Output,
+    control: &Arc<RunControl>,
 ) -> Result<Option<Outcome>> {
-    let cluster = backend.cluster(run.workers + run.servers, options)?;
+    let cluster = backend.cluster(run.workers + run.servers, options, control)?;
     let _registration = match (&options.coordinator, &cluster) {
         (Some(coordinator), Cluster::Hosts(hosts)) if hosts.chair.is_some() => {
-            let own = Signature::with_data(run);
-            Some(coordinator.register(&own.encode(), hosts.patience, |active| own.check_encoded(active))?)
+            let signature = Signature::with_data(run);
+            Some(coordinator.register(&signature.encode(), hosts.patience, control, |active| {
+                signature.check_encoded(active)
+            })?)
         }
         _ => None,
     };
-    TrainJob::run(run, cluster, source, output, options.is_elastic)
+    TrainJob::run(run, cluster, source, output, options.is_elastic, control)
 }
 
 /// Runs the training job and exits if this process is a rank started by [`ClusterSpec::Processes`], and
@@ -80,13 +86,6 @@ pub fn run(
 pub fn run_if_child() {
     signals::install_in_child();
     comm::child(&[comm::job::<TrainJob>()]);
-}
-
-/// The data and lane state that survived this process's last failed attempt.
-static RECOVERY_STATE: Mutex<Option<Arc<Source>>> = Mutex::new(None);
-
-fn recovery_state() -> MutexGuard<'static, Option<Arc<Source>>> {
-    RECOVERY_STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A training job, in the form that is sent to ranks in other processes.
@@ -107,7 +106,10 @@ struct TrainJob {
     validation: Option<Validation>,
     /// The admission controller, if `dunlin spot run` started this process. Only rank 0 uses it.
     #[serde(skip)]
-    controller: Option<Arc<Mutex<AdmissionController>>>,
+    admission: Option<Arc<Mutex<AdmissionController>>>,
+    /// The handle of the process that runs this copy of the job.
+    #[serde(skip, default = "RunControl::current")]
+    control: Arc<RunControl>,
 }
 
 impl TrainJob {
@@ -122,38 +124,39 @@ impl TrainJob {
         source: Option<Source>,
         Output { quiet, events }: Output,
         is_elastic: bool,
+        control: &Arc<RunControl>,
     ) -> Result<Option<Outcome>> {
         let can_recover = is_elastic && matches!(cluster, Cluster::Processes(_) | Cluster::Hosts(_));
         // A run without a run directory needs a temporary one for its recovery checkpoints.
-        let spare = (can_recover && run.out.is_none()).then(|| TempDir::new("spare"));
-        let spare = spare.and_then(|directory| {
+        let recovery_dir = (can_recover && run.out.is_none()).then(|| TempDir::new("recovery"));
+        let recovery_dir = recovery_dir.and_then(|directory| {
             let warn =
                 |error| log_line(&format!("dunlin: warning: recovery checkpoints are disabled: {error}"));
             directory.map_err(warn).ok()
         });
         let mut run = run.clone();
-        if let Some(spare) = &spare {
-            run.spare = Some(spare.path().into());
+        if let Some(directory) = &recovery_dir {
+            run.spare = Some(directory.path().into());
             run.checkpoint.seconds = Some(CHECKPOINT_SECONDS);
         }
         let (mut cluster, mut retries) = (cluster, RetryBudget::default());
-        let text = |run: &Run| serde_json::to_string(run).map_err(|error| Error::Usage(error.to_string()));
-        let controller =
-            AdmissionController::new(&run, &mut cluster).map(|controller| Arc::new(Mutex::new(controller)));
+        let to_json = |run: &Run| serde_json::to_string(run).map_err(|error| Error::Usage(error.to_string()));
+        let admission = AdmissionController::new(&run, &mut cluster, control)
+            .map(|controller| Arc::new(Mutex::new(controller)));
         let mut job = TrainJob {
-            run: text(&run)?,
+            run: to_json(&run)?,
             quiet,
             events,
             source: source.map(Arc::new),
             is_restart: false,
-            validation: Validation::new(&run, &cluster),
-            controller,
+            validation: Validation::new(&run, &cluster, control),
+            admission,
+            control: control.clone(),
         };
         loop {
-            JOINING.store(false, Ordering::Relaxed);
-            JOINING.fetch_or(signals::is_draining(), Ordering::Relaxed); // a signal may have just arrived
+            control.clear_restart_request();
             let result = cluster.run(&job);
-            signals::set_can_drain(false);
+            control.set_can_drain(false);
             let error = match result {
                 Ok(outcomes) => {
                     let outcome = outcomes.into_iter().next();
@@ -164,21 +167,22 @@ impl TrainJob {
                 }
                 Err(error) => error,
             };
-            if let Some(rejection) = validation::take_rejection() {
+            if let Some(rejection) = control.validation().rejection.take() {
                 return Err(rejection);
             }
-            if signals::is_draining() {
+            if control.is_draining() {
                 job.notify(AdmissionController::hand_over);
                 return Ok(None);
             }
-            let clock = recovery_state().as_ref().and_then(|recovery_state| recovery_state.recovered_clock());
+            let clock =
+                control.recovery_state().as_ref().and_then(|recovery_state| recovery_state.recovered_clock());
             let next_attempt =
                 if is_elastic { retries.next_attempt(&error, clock, &run, &cluster) } else { None };
             if let Some(attempt) = next_attempt {
                 job.notify(|controller| controller.pause(&error));
                 (run, cluster) = attempt;
                 job.validation.iter_mut().for_each(|validation| validation.restart(&run));
-                job = TrainJob { run: text(&run)?, source: None, is_restart: true, ..job };
+                job = TrainJob { run: to_json(&run)?, source: None, is_restart: true, ..job };
                 continue;
             }
             job.notify(|controller| controller.fail(&error));
@@ -196,7 +200,7 @@ impl TrainJob {
                     ))
                 }
                 comm::Error::Lost(lost)
-                    if lost.rank == 0 && job.controller.is_none() && matches!(cluster, Cluster::Hosts(_)) =>
+                    if lost.rank == 0 && job.admission.is_none() && matches!(cluster, Cluster::Hosts(_)) =>
                 {
                     let cause =
                         format!("{}; to resume, run the same command with --resume on all hosts", lost.cause);
@@ -208,7 +212,7 @@ impl TrainJob {
     }
 
     fn notify(&self, action: impl FnOnce(&mut AdmissionController)) {
-        if let Some(controller) = &self.controller {
+        if let Some(controller) = &self.admission {
             action(&mut controller.lock().unwrap_or_else(PoisonError::into_inner));
         }
     }
@@ -219,7 +223,7 @@ impl TrainJob {
             return Ok(source.clone());
         }
         // Keep the recovery state until training starts, because another rank may fail before then.
-        let recovery_state = recovery_state().clone().filter(|_| self.is_restart);
+        let recovery_state = self.control.recovery_state().clone().filter(|_| self.is_restart);
         let is_loaded =
             recovery_state.as_ref().is_some_and(|recovery_state| recovery_state.has_lanes(run, comm.rank()));
         let log_format = comm.rank() == 0 && !self.quiet && !self.is_restart;
@@ -271,14 +275,14 @@ impl TrainJob {
         let model = dunlin_models::find(&run.model)?;
         // A worker may leave only if workers can also join at any time.
         let can_drain = comm.rank() > 0 && run.cluster.starts_with("join") && run.out.is_some();
-        signals::set_can_drain(can_drain);
+        self.control.set_can_drain(can_drain);
         comm.waits.warn = Some(Box::new(|text| log_line(&format!("dunlin: warning: {text}"))));
         let shared = self.source(&run, comm)?;
         let source = &*shared;
-        let fits = model.check_copies(&run, source.shape(), source.names());
+        let memory_check = model.check_copies(&run, source.shape(), source.names());
         match &self.validation {
-            Some(validation) => validation.finish(comm, fits)?,
-            None => fits?,
+            Some(validation) => validation.finish(comm, memory_check)?,
+            None => memory_check?,
         }
         if run.memory.is_some() {
             let estimate = model.check_budget(
@@ -292,12 +296,13 @@ impl TrainJob {
         }
         let mut observer = EventSink {
             console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
-            controller: self.controller.clone(),
+            admission: self.admission.clone(),
             prints_events: comm.rank() == 0 && self.events,
             run_dir: match &run.out {
-                Some(out) if comm.rank() == 0 => {
-                    Some(RunDir::open(out, &run, source).map_err(|error| invalid_out_dir(out, error))?)
-                }
+                Some(out) if comm.rank() == 0 => Some(
+                    RunDir::open(out, &run, source, &self.control)
+                        .map_err(|error| invalid_out_dir(out, error))?,
+                ),
                 _ => None,
             },
         };
@@ -306,12 +311,12 @@ impl TrainJob {
         }
         let outcome = model.train(&run, source, comm, &mut observer);
         if let Err(error) = &outcome {
-            *recovery_state() = Some(shared).filter(|_| !comm.locality().is_one_process());
+            *self.control.recovery_state() = Some(shared).filter(|_| !comm.locality().is_one_process());
             observer.event(&Event::Failed { text: error.to_string() });
             observer.run_dir.iter_mut().for_each(|run_dir| run_dir.failed(error));
         }
         if outcome.as_ref().is_ok_and(|outcome| outcome.reason == "interrupted") {
-            signals::mark_interrupted();
+            self.control.mark_interrupted();
         }
         outcome
     }
@@ -333,7 +338,7 @@ struct EventSink {
     /// Whether to print events as JSON for a parent process.
     prints_events: bool,
     run_dir: Option<RunDir>,
-    controller: Option<Arc<Mutex<AdmissionController>>>,
+    admission: Option<Arc<Mutex<AdmissionController>>>,
 }
 
 impl Observer for EventSink {
@@ -347,7 +352,7 @@ impl Observer for EventSink {
         }
         self.console.iter_mut().for_each(|console| console.event(event));
         self.run_dir.iter_mut().for_each(|run_dir| run_dir.event(event));
-        if let Some(controller) = &self.controller {
+        if let Some(controller) = &self.admission {
             controller.lock().unwrap_or_else(PoisonError::into_inner).event(event);
         }
     }

@@ -30,7 +30,7 @@ pub(crate) struct DataCommand {
 impl DataCommand {
     pub(crate) fn run(self) -> Result<()> {
         self.write.iter().try_for_each(|path| dunlin_runtime::output_paths::check_file("--write", path))?;
-        let options = ReadOptions { targets: self.targets, ..self.reading.over(ReadOptions::default())? };
+        let options = ReadOptions { targets: self.targets, ..self.reading.apply_to(ReadOptions::default())? };
         let (data, notes) = read_noting(&self.source, &options, None)?;
         if let Some(path) = &self.write {
             let format = match data.shape.kind {

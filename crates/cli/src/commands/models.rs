@@ -58,7 +58,7 @@ fn strategy_list(model: &Model) -> String {
 
 /// Returns the type name of a setting, inferred from its default value. The names are part of the JSON
 /// output.
-fn type_of(default: &Value) -> &'static str {
+fn type_name(default: &Value) -> &'static str {
     match default {
         Value::Bool(_) => "true or false",
         Value::Number(number) if number.is_u64() => "whole number",
@@ -71,7 +71,7 @@ fn to_json(model: &Model) -> Value {
     let (defaults, details) = ((model.defaults)(), model.details);
     let settings = details.settings.iter().map(|setting| {
         let default = &defaults[setting.name];
-        json!({"name": setting.name, "type": type_of(default), "default": default, "range": setting.range,
+        json!({"name": setting.name, "type": type_name(default), "default": default, "range": setting.range,
             "meaning": setting.meaning})
     });
     let tables = details
@@ -107,7 +107,7 @@ fn describe(model: &Model) -> String {
         let value = &defaults[setting.name];
         let default = value.as_str().map_or_else(|| value.to_string(), String::from);
         let range_implies_type = matches!(value, Value::Bool(_) | Value::String(_));
-        let kind = if range_implies_type { String::new() } else { format!("{}, ", type_of(value)) };
+        let kind = if range_implies_type { String::new() } else { format!("{}, ", type_name(value)) };
         line(format!("  {:<15} {default:<9} {kind}{}", setting.name, setting.range));
         line(format!("  {:<15} {:<9} {}", "", "", setting.meaning));
     }

@@ -1,7 +1,7 @@
 //! `dunlin predict` and `dunlin eval`: apply a trained model to new data.
 
 use crate::flags::ReadArgs;
-use crate::flags::Seen;
+use crate::flags::SeenItemsArgs;
 use dunlin::algorithm::metadata::Predicted;
 use dunlin::data::{Loaded, Reader, tsv_cell};
 use dunlin::model::SavedModel;
@@ -41,7 +41,7 @@ pub(crate) struct Eval {
     #[command(flatten)]
     reading: ReadArgs,
     #[command(flatten)]
-    seen: Seen,
+    seen: SeenItemsArgs,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -50,14 +50,15 @@ pub(crate) struct Eval {
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
         let saved = SavedModel::load(&self.run, MODELS)?;
-        let options = self.reading.over(saved.prediction_options())?;
+        let options = self.reading.apply_to(saved.prediction_options())?;
         let details = &dunlin_models::find(&saved.card.model)?.details;
         let shape = &saved.card.shape;
         let labels = (0..shape.classes.len()).map(|class| saved.names.class_name(shape, class)).collect();
-        let names = Formatter { predicted: saved.predicted(), labels, is_f64: saved.target_origin() != 0.0 };
-        let is_regression = details.predicted.is_of_classes() && !names.predicted.is_of_classes();
+        let formatter =
+            Formatter { predicted: saved.predicted(), labels, is_f64: saved.target_origin() != 0.0 };
+        let is_regression = details.predicted.is_of_classes() && !formatter.predicted.is_of_classes();
         let predicts = if is_regression { "the predicted target" } else { details.predicts };
-        if self.labels && !names.predicted.is_of_classes() {
+        if self.labels && !formatter.predicted.is_of_classes() {
             let text = format!(
                 "--labels: {} does not predict classes; each line contains {predicts}",
                 saved.card.model
@@ -69,22 +70,22 @@ impl Predict {
         log_data_warnings(&self.file, &notes);
         // Explain the columns only on a terminal, so that piped output keeps a fixed format.
         if !self.labels && !self.json && !self.table && std::io::stdout().is_terminal() {
-            log_line(&format!("dunlin: {predicts}{}", names.label_list()));
+            log_line(&format!("dunlin: {predicts}{}", formatter.label_list()));
         }
         let mut lines = BufWriter::new(std::io::stdout());
-        let mut is_first = self.table;
+        let mut needs_header = self.table;
         // Row numbers refer to the input file, so skip the rows that were dropped.
         let mut rows = (0..).filter(|row| notes.left_out.binary_search(row).is_err());
         let mut outcome = Ok(());
         saved.predict_f64(&data, &mut |_, values| {
             let line = match (self.labels, self.json) {
-                (true, _) => names.most_likely(values).replace(char::is_control, " "),
-                (_, true) => names.to_json(rows.next().unwrap_or(0), values).to_string(),
-                _ if self.table => names.line(values),
-                _ => join_tabs(values.iter().map(|value| names.text(*value))),
+                (true, _) => formatter.most_likely(values).replace(char::is_control, " "),
+                (_, true) => formatter.to_json(rows.next().unwrap_or(0), values).to_string(),
+                _ if self.table => formatter.line(values),
+                _ => join_tabs(values.iter().map(|value| formatter.text(*value))),
             };
-            if std::mem::take(&mut is_first) {
-                outcome = writeln!(lines, "{}", names.header(values.len()));
+            if std::mem::take(&mut needs_header) {
+                outcome = writeln!(lines, "{}", formatter.header(values.len()));
             }
             if outcome.is_ok() {
                 outcome = writeln!(lines, "{line}");
@@ -113,7 +114,7 @@ impl Formatter {
     }
 
     fn json(&self, value: f64) -> serde_json::Value {
-        if self.is_f64 { value.into() } else { shortest(value as f32) }
+        if self.is_f64 { value.into() } else { f32_to_json(value as f32) }
     }
 
     /// Lists the class labels in order, unless there are too many to read.
@@ -183,22 +184,22 @@ impl Formatter {
 }
 
 /// Converts a value to JSON with the shortest decimal that round-trips in single precision.
-pub(super) fn shortest(value: f32) -> serde_json::Value {
+pub(super) fn f32_to_json(value: f32) -> serde_json::Value {
     value.to_string().parse::<f64>().map_or(serde_json::Value::Null, serde_json::Value::from)
 }
 
 impl Eval {
     pub(crate) fn run(self) -> Result<()> {
         let saved = SavedModel::load(&self.run, MODELS)?;
-        let options = self.reading.over(saved.evaluation_options())?;
+        let options = self.reading.apply_to(saved.evaluation_options())?;
         let Loaded { data, notes, .. } =
             Reader::new(&options).for_evaluation(&saved.like(), saved.schema()).read(&self.file)?;
         log_data_warnings(&self.file, &notes);
-        let trained = match dunlin_models::find(&saved.card.model)?.details.measures_beside {
+        let seen_items = match dunlin_models::find(&saved.card.model)?.details.measures_beside {
             true => Some(self.seen.read(&self.run, &saved)?),
             false => None,
         };
-        let metrics = saved.evaluate_beside(&data, trained.as_ref())?;
+        let metrics = saved.evaluate_beside(&data, seen_items.as_ref())?;
         if self.json {
             let metrics: std::collections::BTreeMap<_, _> = metrics.into_iter().collect();
             return print_line(&serde_json::json!({"model": saved.card.model, "metrics": metrics}));

@@ -1,8 +1,8 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
-use crate::commands::predict::shortest;
+use crate::commands::predict::f32_to_json;
 use crate::flags::ReadArgs;
-use crate::flags::Seen;
+use crate::flags::SeenItemsArgs;
 use dunlin::data::{Contents, Data, Loaded, ReadOptions, Reader, tsv_cell};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
@@ -52,7 +52,7 @@ pub(crate) struct Recommend {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    seen: Seen,
+    seen: SeenItemsArgs,
     #[command(flatten)]
     reading: ReadArgs,
 }
@@ -141,29 +141,29 @@ impl Recommend {
 
     /// Reads the ratings of each user in `file`, skipping unknown items.
     fn read_new_users(&self, saved: &SavedModel, file: &str) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
-        let options = ReadOptions { blocks: 1, ..self.reading.over(saved.evaluation_options())? };
+        let options = ReadOptions { blocks: 1, ..self.reading.apply_to(saved.evaluation_options())? };
         let Loaded { data, mut notes, .. } = Reader::new(&options).with_schema(saved.schema()).read(file)?;
         let Data { names, blocks, .. } = data;
         let items = saved.names.find_columns(names.columns.iter().map(String::as_str));
-        let mut all: BTreeMap<String, Vec<(u32, f32)>> = BTreeMap::new();
+        let mut by_user: BTreeMap<String, Vec<(u32, f32)>> = BTreeMap::new();
         for block in &blocks {
             let Contents::Ratings(ratings) = &block.contents else { continue };
             for ((user, item), value) in ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings) {
-                let user_ratings = all.entry(names.rows[*user as usize].clone()).or_default();
+                let user_ratings = by_user.entry(names.rows[*user as usize].clone()).or_default();
                 let Some(item) = items[*item as usize] else {
                     notes.unknown_columns += 1;
                     continue;
                 };
                 match user_ratings.iter_mut().find(|(other, _)| *other == item) {
                     // Implicit feedback counts are summed. For repeated ratings, the last one wins.
-                    Some((_, before)) => *before = if options.deeds { *before + value } else { *value },
+                    Some((_, stored)) => *stored = if options.deeds { *stored + value } else { *value },
                     None => user_ratings.push((item, *value)),
                 }
             }
         }
         notes.understood.remarks.clear();
         log_data_warnings(file, &notes);
-        Ok(all)
+        Ok(by_user)
     }
 }
 
@@ -194,7 +194,7 @@ impl<Out: Write> ListWriter<'_, Out> {
         }
         let item = |scored: &Scored| self.saved.names.column_name(scored.item as usize);
         self.result = if self.is_json {
-            let items = best.iter().map(|best| json!({"item": item(best), "score": shortest(best.score)}));
+            let items = best.iter().map(|best| json!({"item": item(best), "score": f32_to_json(best.score)}));
             writeln!(self.out, "{}", json!({kind: name, "items": items.collect::<Vec<_>>()}))
         } else {
             let name = tsv_cell(name);

@@ -2,7 +2,7 @@
 
 use crate::commands::train::Train;
 use crate::flags::{RemoteArgs, TrainFlags};
-use crate::in_one_line;
+use crate::one_line_message;
 use clap::Parser;
 use dunlin::run::Run;
 use dunlin::{Error, Result};
@@ -96,7 +96,7 @@ fn parse_train_flags(arguments: &[String]) -> Result<TrainFlags> {
         )));
     }
     let flags = TrainArguments::try_parse_from(arguments)
-        .map_err(|error| Error::Usage(in_one_line(&error)))?
+        .map_err(|error| Error::Usage(one_line_message(&error)))?
         .train
         .flags;
     let is_given =
@@ -122,7 +122,8 @@ fn add_run_file_paths(arguments: &mut Vec<String>) -> Result<()> {
     if !arguments.iter().any(|argument| argument.ends_with(".toml")) {
         return Ok(());
     }
-    let (flags, run) = (parse_train_flags(arguments)?, check_locally(parse_train_flags(arguments)?)?);
+    let flags = parse_train_flags(arguments)?;
+    let run = check_locally(flags.clone())?;
     if flags.train.is_empty() {
         arguments.extend(run.train.lines().map(|source| format!("--train={source}")));
     }

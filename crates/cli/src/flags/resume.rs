@@ -7,14 +7,14 @@ use std::path::Path;
 
 /// Returns the configuration of the run in `out`, migrated to the current version, if it is readable. Errors
 /// are reported later, when the directory is locked.
-pub(crate) fn earlier(out: &Path) -> Option<Run> {
+pub(crate) fn saved_run(out: &Path) -> Option<Run> {
     dunlin::checkpoint::run_metadata::previous_run(out, dunlin_models::MODELS).ok().flatten()
 }
 
 impl TrainFlags {
     /// With `--resume`, fills in omitted flags from the run in `--out`.
     pub(crate) fn with_saved_run(self) -> TrainFlags {
-        let Some(run) = self.out.as_deref().filter(|_| self.resume).and_then(earlier) else { return self };
+        let Some(run) = self.out.as_deref().filter(|_| self.resume).and_then(saved_run) else { return self };
         match &self.model {
             Some(model) if *model != run.model => self, // none of the settings apply; the mismatch is reported later
             _ => saved_flags(&run, &self).overridden_by(&self),
@@ -37,7 +37,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         .columns
         .iter()
         .filter(|(role, _)| role != "numeric")
-        .map(|(to_text, name)| format!("{to_text}={name}"));
+        .map(|(role, name)| format!("{role}={name}"));
     // The cluster options depend on each other, so restore either all of them or none.
     let same_cluster = flags.workers.is_none() && flags.cluster.is_none() && flags.servers.is_none();
     let same_strategy = flags.strategy.is_none();
@@ -55,7 +55,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         categorical: run.read.categorical.clone(),
         numeric: run.read.numeric_columns(),
         missing,
-        header: run.read.header.map(|named| if named { "yes" } else { "no" }.to_string()),
+        header: run.read.header.map(|has_header| if has_header { "yes" } else { "no" }.to_string()),
         decimal: run.read.decimal_comma.map(|comma| if comma { "comma" } else { "point" }.to_string()),
         columns: columns.collect(),
         zero_based: run.read.zero_based,

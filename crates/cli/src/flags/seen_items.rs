@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// Options that select the items to exclude.
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct Seen {
+pub(crate) struct SeenItemsArgs {
     /// Recommenders: known user-item interactions to exclude [default: the training data, at its original
     /// path]
     #[arg(long, value_name = "DATA")]
@@ -18,7 +18,7 @@ pub(crate) struct Seen {
     include_seen: bool,
 }
 
-impl Seen {
+impl SeenItemsArgs {
     /// Reads the pairs that evaluation excludes. Pairs held out for validation are new to the model, as they were during training.
     pub(crate) fn read(&self, run: &Path, saved: &SavedModel) -> Result<Data> {
         self.read_or(run, saved, || fitted_ratings(run, saved))

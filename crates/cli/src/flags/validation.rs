@@ -1,10 +1,8 @@
 //! Validates flags and run files and converts them to a run configuration.
 
-use crate::commands::train::ValidatedRun;
+use super::resume::saved_run;
 use crate::flags::TrainFlags;
-use super::resume::earlier;
 use crate::run_file;
-use dunlin::algorithm::StrategyKind;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::data::ReadOptions;
@@ -15,6 +13,7 @@ use dunlin::util::humanize::parse_bytes;
 use dunlin::{Error, Result, comm};
 use dunlin_runtime::cluster::{ClusterOptions, ClusterSpec, Coordinator};
 use dunlin_runtime::console::log_line;
+use dunlin_runtime::train::{ValidatedRun, select_strategy};
 use serde_json::Value;
 use std::path::Path;
 use std::sync::Once;
@@ -42,13 +41,13 @@ impl TrainFlags {
         let (train, test) = flags.files(&backend, &cluster)?;
         let strategy = flags.strategy_for(model)?;
         let settings = model.settings(run_file::split(&flags.set)?)?;
-        let reads_once = train == "-" || test.as_deref() == Some("-");
-        let workers_are_hint = workers > 1 && flags.workers_are_only_a_hint() && !reads_once;
+        let reads_stdin = train == "-" || test.as_deref() == Some("-");
+        let workers_are_hint = workers > 1 && flags.workers_are_only_a_hint() && !reads_stdin;
         let single_worker =
-            workers_are_hint.then(|| Box::new(TrainFlags { workers: Some(1), ..flags.clone() }));
+            workers_are_hint.then(|| Box::new(TrainFlags { workers: Some(1), ..flags.clone() }.check()));
         let lanes = lanes_for(&strategy, workers, flags.lanes)?;
         let seed = flags.seed.unwrap_or(1);
-        let read = flags.reading(model, &settings, model.default_blocks(lanes, &strategy))?;
+        let read = flags.read_options(model, &settings, model.default_blocks(lanes, &strategy))?;
         let run = Run {
             model: model.name.into(),
             settings,
@@ -85,21 +84,17 @@ impl TrainFlags {
         run.check_strategy().and_then(|()| model.check_transfer(&run))?;
         run.check_validation()?;
         let isa = flags.isa.clone();
-        Ok(ValidatedRun {
-            run,
-            backend,
-            cluster_options: flags.cluster_options(seed)?,
-            isa,
-            events: false,
-            single_worker,
-        })
+        let mut validated = ValidatedRun::new(run, backend, flags.cluster_options(seed)?);
+        validated.isa = isa;
+        validated.single_worker = single_worker;
+        Ok(validated)
     }
 
     /// Returns the read options, with `blocks` as the default number of blocks.
-    fn reading(&self, model: &Model, settings: &Value, blocks: usize) -> Result<ReadOptions> {
+    fn read_options(&self, model: &Model, settings: &Value, blocks: usize) -> Result<ReadOptions> {
         let read = ReadOptions { blocks, ..ReadOptions::default() };
-        let mut read = model.reading(settings, self.over(read)?)?;
-        if let Some(previous) = self.out.as_deref().filter(|_| self.resume).and_then(earlier) {
+        let mut read = model.reading(settings, self.apply_to(read)?)?;
+        if let Some(previous) = self.out.as_deref().filter(|_| self.resume).and_then(saved_run) {
             // The saved parameters are relative to the origins that the earlier run used.
             read.from_origins = previous.read.from_origins;
         }
@@ -167,7 +162,7 @@ impl TrainFlags {
         Ok(flags)
     }
 
-    /// Returns the number of workers for the backend `backend`, which was parsed from `cluster`.
+    /// Returns the number of workers for `backend`, which was parsed from `cluster`.
     fn worker_count(&self, backend: &ClusterSpec, cluster: &str) -> Result<usize> {
         let servers = self.servers.unwrap_or(0);
         let workers = match (backend.workers(servers)?, self.workers) {
@@ -221,18 +216,7 @@ impl TrainFlags {
             || self.transfer.is_some()
             || self.bandwidth.is_some()
             || self.clocks_per_epoch.is_some();
-        let fits = |kind: &&StrategyKind| !needs_servers || **kind != StrategyKind::Rotation;
-        let first = model.strategies.iter().find(fits).or(model.strategies.first());
-        let has_auto = model.strategies.contains(&StrategyKind::Replicas);
-        let strategy: StrategySpec = match &self.strategy {
-            // For models without replicas, the default is already the fastest strategy of equal accuracy.
-            Some(strategy) if strategy == "auto" && !has_auto => {
-                first.map_or("bsp", |kind| kind.word()).parse()?
-            }
-            Some(strategy) => strategy.parse()?,
-            None => first.map_or("bsp", |kind| kind.word()).parse()?,
-        };
-        model.check_strategy(strategy.kind())?;
+        let strategy = select_strategy(model, self.strategy.as_deref(), needs_servers)?;
         if let Some(servers) = self.servers.filter(|_| !strategy.has_servers()) {
             return Err(Error::Usage(format!(
                 "--servers {servers} cannot be used with --strategy {strategy}; dedicated servers \
@@ -246,11 +230,12 @@ impl TrainFlags {
 /// Returns the default cluster backend. Warns once if a launcher started several processes that would each
 /// train independently.
 fn default_cluster() -> String {
+    // `compare` and `plan` validate the flags many times, but the warning is about the process.
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        if let Ok(Some(LauncherEnv { by, rank: 0, ranks: 2.., .. })) = environment::from_env() {
+        if let Ok(Some(LauncherEnv { by: launcher, rank: 0, ranks: 2.., .. })) = environment::from_env() {
             log_line(&format!(
-                "dunlin: {by} started several processes, and each will train independently; add \
+                "dunlin: {launcher} started several processes, and each will train independently; add \
                  --cluster env to combine them into one run"
             ));
         }
@@ -275,7 +260,7 @@ fn token(secret: Option<String>, file: Option<&Path>) -> Result<Option<String>> 
     }
 }
 
-/// Parses `parse_auto_or_off` (the default) as true and `off` as false.
+/// Parses `auto` (the default) as true and `off` as false.
 fn parse_auto_or_off(flag: &str, value: Option<&str>) -> Result<bool> {
     match value {
         None | Some("auto") => Ok(true),

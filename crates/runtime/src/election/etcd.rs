@@ -7,7 +7,8 @@
 mod registration;
 
 use crate::console::log_line;
-use crate::signals;
+use crate::control::RunControl;
+use crate::timeouts::Timeouts;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use dunlin::comm::LeaderResolver;
 use dunlin::comm::time::sleep;
@@ -18,8 +19,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-/// The lease duration in seconds. The key of a failed leader expires after this time.
-const LEASE_SECONDS: u64 = 5;
 /// The timeout for one request to an etcd node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,8 +31,10 @@ struct EtcdKey {
     last_responsive: AtomicUsize,
     key: String,
     agent: ureq::Agent,
+    /// The duration of new leases.
+    lease_seconds: u64,
     /// The lease ID and the stored address, while this process holds the key.
-    held: Mutex<Option<(String, String)>>,
+    held_lease: Mutex<Option<(String, String)>>,
     /// Whether the current outage has been logged.
     outage_logged: AtomicBool,
 }
@@ -96,31 +97,32 @@ impl Coordinator {
 
     /// Returns a callback that looks up the leader's address and makes this process the leader if there is
     /// none. Dropping the callback releases the lease.
-    pub(crate) fn leader_resolver(&self) -> LeaderResolver {
-        let key = self.key("dunlin");
+    pub(crate) fn leader_resolver(&self, control: &Arc<RunControl>) -> LeaderResolver {
+        let key = self.key("dunlin", &control.timeouts);
+        let (control, interval) = (control.clone(), Duration::from_secs_f64(control.timeouts.lease_renewal));
         let weak = Arc::downgrade(&key);
-        std::thread::spawn(move || renew_lease(&weak));
+        std::thread::spawn(move || renew_lease(&weak, interval));
         Arc::new(move |own_address: &str| {
             let holder = key.holder(own_address)?;
             if holder != own_address {
                 // This process is about to join the leader, so a pending request to step down is obsolete.
-                *key.held() = None;
-                JOINING.store(false, Ordering::Relaxed);
-                JOINING.fetch_or(signals::is_draining(), Ordering::Relaxed);
+                *key.held_lease() = None;
+                control.clear_restart_request();
             }
             Some(holder)
         })
     }
 
     /// Returns a client for this run's key under `prefix`.
-    fn key(&self, prefix: &str) -> Arc<EtcdKey> {
+    fn key(&self, prefix: &str, timeouts: &Timeouts) -> Arc<EtcdKey> {
         let agent = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT)).proxy(None).build();
         Arc::new(EtcdKey {
             nodes: self.nodes.clone(),
             last_responsive: AtomicUsize::new(0),
             key: BASE64_STANDARD.encode(format!("{prefix}/{}", self.name)),
             agent: agent.into(),
-            held: Mutex::new(None),
+            lease_seconds: timeouts.lease.ceil() as u64,
+            held_lease: Mutex::new(None),
             outage_logged: AtomicBool::new(false),
         })
     }
@@ -134,12 +136,12 @@ impl std::fmt::Display for Coordinator {
 }
 
 /// Renews the lease until the client is dropped.
-fn renew_lease(key: &Weak<EtcdKey>) {
+fn renew_lease(key: &Weak<EtcdKey>, interval: Duration) {
     loop {
-        sleep(Duration::from_secs(LEASE_SECONDS) / 3);
+        sleep(interval);
         let Some(key) = key.upgrade() else { return };
-        let held = key.held().clone();
-        let Some((lease, own_address)) = held else { continue };
+        let held_lease = key.held_lease().clone();
+        let Some((lease, own_address)) = held_lease else { continue };
         match key.request("lease/keepalive", &json!({"ID": lease})) {
             Ok(response) if response["result"]["TTL"].is_string() => {
                 key.outage_logged.store(false, Ordering::Relaxed)
@@ -147,8 +149,8 @@ fn renew_lease(key: &Weak<EtcdKey>) {
             // The lease has expired. Reacquire it, or discard it and step down once.
             Ok(_) => {
                 if key.holder(&own_address).is_some_and(|holder| holder != own_address) {
-                    let mut held = key.held();
-                    if held.take_if(|(current, _)| *current == lease).is_some() {
+                    let mut held_lease = key.held_lease();
+                    if held_lease.take_if(|(current, _)| *current == lease).is_some() {
                         JOINING.store(true, Ordering::Relaxed);
                     }
                 }
@@ -159,8 +161,8 @@ fn renew_lease(key: &Weak<EtcdKey>) {
 }
 
 impl EtcdKey {
-    fn held(&self) -> std::sync::MutexGuard<'_, Option<(String, String)>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn held_lease(&self) -> std::sync::MutexGuard<'_, Option<(String, String)>> {
+        self.held_lease.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs an etcd outage and its consequence, once per outage.
@@ -170,8 +172,8 @@ impl EtcdKey {
         }
     }
 
-    /// Returns the leader's address, acquiring the key for `own_address` if it is free. Returns `None` if etcd is
-    /// unavailable.
+    /// Returns the leader's address, acquiring the key for `own_address` if it is free. Returns `None` if
+    /// etcd is unavailable.
     fn holder(&self, own_address: &str) -> Option<String> {
         match self.claim(own_address) {
             Ok(holder) => {
@@ -186,7 +188,7 @@ impl EtcdKey {
     }
 
     fn claim(&self, own_address: &str) -> std::result::Result<String, String> {
-        let is_held = self.held().as_ref().is_some_and(|(_, held)| held == own_address);
+        let is_held = self.held_lease().as_ref().is_some_and(|(_, address)| address == own_address);
         let previous = match self.get()? {
             Some(entry) if entry.value != own_address || is_held => return Ok(entry.value),
             // An earlier process at this address wrote the key. Replace its lease; otherwise the key would
@@ -196,7 +198,7 @@ impl EtcdKey {
         };
         let Entry { value, lease } = self.compare_and_swap(previous, own_address)?;
         if value == own_address {
-            *self.held() = Some((lease, own_address.into()));
+            *self.held_lease() = Some((lease, own_address.into()));
         }
         Ok(value)
     }
@@ -205,7 +207,8 @@ impl EtcdKey {
         Ok(Entry::parse(&self.request("kv/range", &json!({"key": self.key}))?))
     }
 
-    /// Stores `value` under a new lease if the key still has the `previous` value. Returns the resulting entry either way.
+    /// Stores `value` under a new lease if the key still has the `previous` value. Returns the resulting
+    /// entry either way.
     fn compare_and_swap(&self, previous: Option<&str>, value: &str) -> std::result::Result<Entry, String> {
         let unchanged = match previous.map(|previous| BASE64_STANDARD.encode(previous)) {
             Some(previous) => {
@@ -213,7 +216,7 @@ impl EtcdKey {
             }
             None => json!({"key": self.key, "target": "CREATE", "result": "EQUAL", "create_revision": 0}),
         };
-        let lease = self.request("lease/grant", &json!({"TTL": LEASE_SECONDS}))?;
+        let lease = self.request("lease/grant", &json!({"TTL": self.lease_seconds}))?;
         let lease = lease["ID"].as_str().ok_or("no lease was granted")?.to_string();
         let response = self.request(
             "kv/txn",
@@ -251,7 +254,7 @@ impl EtcdKey {
 
 impl Drop for EtcdKey {
     fn drop(&mut self) {
-        if let Some((lease, _)) = self.held().take() {
+        if let Some((lease, _)) = self.held_lease().take() {
             let _ = self.request("lease/revoke", &json!({"ID": lease})); // otherwise the lease expires
         }
     }

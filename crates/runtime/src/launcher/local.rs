@@ -1,21 +1,17 @@
 //! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
 //! sets.
 
-use super::process::{exit_code, find_ports, signal_child};
+use super::process::{StopSignals, exit_code, find_ports, signal_child};
 use crate::console::log_line;
+use crate::timeouts::Timeouts;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use rustix::process::Signal;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::flag;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The time that ranks have to exit after another rank has failed, in seconds.
-const SHUTDOWN_GRACE: f64 = 10.0;
 /// The maximum number of restarts per rank. A recurring cause, such as running out of memory, will not
 /// resolve itself.
 const MAX_RESTARTS: usize = 20;
@@ -24,8 +20,8 @@ const REPLACEMENT_GRACE: f64 = 60.0;
 
 /// Runs `command` as `ranks` processes. Returns 0, or the exit code of the failure that ended the run.
 ///
-/// The run survives failures as long as `min_ranks` ranks remain and rank 0, which hosts the rendezvous, is among
-/// them. If `replace_killed` is set, killed ranks are restarted.
+/// The run survives failures as long as `min_ranks` ranks remain and rank 0, which hosts the rendezvous, is
+/// among them. If `replace_killed` is set, killed ranks are restarted.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if a count is out of range, and [`Error::Io`] if a process cannot be started.
@@ -38,11 +34,7 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
             "invalid value '{min_ranks}' for --least (--min-workers): expected 1 to {ranks}, the value of -n"
         )));
     }
-    // The terminal sends Ctrl-C to all ranks itself.
-    let (terminated, interrupted) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    for (signal, received) in [(SIGTERM, &terminated), (SIGHUP, &terminated), (SIGINT, &interrupted)] {
-        flag::register(signal, received.clone()).map_err(Error::io("cannot install signal handlers"))?;
-    }
+    let (signals, timeouts) = (StopSignals::install()?, Timeouts::from_env()?);
     // `torch.distributed` listens on the first port and `dunlin.join` on the second.
     let ports = find_ports(2)?;
     let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
@@ -82,26 +74,19 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
             }
         }
     }
-    supervise(
-        children,
-        min_ranks,
-        if replace_killed { Some(&start) } else { None },
-        &terminated,
-        &interrupted,
-    )
+    supervise(children, min_ranks, if replace_killed { Some(&start) } else { None }, &signals, &timeouts)
 }
 
 /// Waits for all ranks, and stops them if a failure leaves fewer than `min_ranks`.
 ///
 /// A rank killed by a signal is restarted with `replace`. A rank that exits with an error is not, because it
-/// would fail again. `terminated` is a stop request to forward; `interrupted` is a Ctrl-C, which the ranks have already
-/// received.
+/// would fail again.
 fn supervise(
     mut children: Vec<(usize, Child)>,
     min_ranks: usize,
     replace: Option<&dyn Fn(usize) -> Result<Child>>,
-    terminated: &AtomicBool,
-    interrupted: &AtomicBool,
+    StopSignals { terminated, interrupted }: &StopSignals,
+    timeouts: &Timeouts,
 ) -> Result<i32> {
     let (clock, mut failed, mut is_stopping) = (Clock::start(), None::<(i32, f64)>, false);
     let (mut running, mut replaced, mut finished_at) = (children.len(), Vec::new(), None::<f64>);
@@ -148,7 +133,7 @@ fn supervise(
             }
             signal_all(&alive, Signal::TERM);
         }
-        if failed.is_some_and(|(_, since)| clock.now().seconds() - since > SHUTDOWN_GRACE) {
+        if failed.is_some_and(|(_, since)| clock.now().seconds() - since > timeouts.child_exit_grace) {
             signal_all(&alive, Signal::KILL);
         }
         if finished_at.is_some_and(|since| clock.now().seconds() - since > REPLACEMENT_GRACE) {

@@ -1,11 +1,36 @@
-//! Process and port helpers shared by the launchers.
+//! Process, signal and port helpers shared by the launchers.
 
 use dunlin::{Error, Result};
 use dunlin_os::process::signal_on_parent_exit;
 use rustix::process::{Pid, Signal, getppid, kill_process};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// Flags that record the stop signals that a launcher has received.
+#[derive(Default)]
+pub(super) struct StopSignals {
+    /// Set by `SIGTERM` and `SIGHUP`, which the launcher must forward.
+    pub(super) terminated: Arc<AtomicBool>,
+    /// Set by Ctrl-C, which the terminal also sends to the children.
+    pub(super) interrupted: Arc<AtomicBool>,
+}
+
+impl StopSignals {
+    pub(super) fn install() -> Result<StopSignals> {
+        let flags = StopSignals::default();
+        for (signal, flag) in
+            [(SIGTERM, &flags.terminated), (SIGHUP, &flags.terminated), (SIGINT, &flags.interrupted)]
+        {
+            signal_hook::flag::register(signal, flag.clone())
+                .map_err(Error::io("cannot install signal handlers"))?;
+        }
+        Ok(flags)
+    }
+}
 
 /// Returns a free local port.
 ///

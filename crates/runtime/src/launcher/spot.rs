@@ -12,23 +12,21 @@ mod environment;
 mod events;
 mod supervisor;
 
-use super::process::find_port;
+use super::process::{StopSignals, find_port};
 use crate::cluster::DEFAULT_PORT;
 use crate::console::log_line;
 use crate::election::Election;
 use crate::election::etcd::Coordinator;
 use crate::preemption::{Listener, NoticeSource, PreemptionEvent};
+use crate::timeouts::Timeouts;
 use chaos::Chaos;
 use dunlin::comm::Hosts;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
 use events::EventRelay;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::flag;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use supervisor::{RunStatus, Supervisor};
 
@@ -119,20 +117,19 @@ impl SpotLauncher {
         }
         let mut chaos =
             self.chaos.as_deref().map(|trace| Chaos::read(trace, workers, self.seed)).transpose()?;
-        let (terminated, interrupted) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        for (signal, received) in [(SIGTERM, &terminated), (SIGHUP, &terminated), (SIGINT, &interrupted)] {
-            flag::register(signal, received.clone()).map_err(Error::io("cannot install signal handlers"))?;
-        }
+        let StopSignals { terminated, interrupted } = StopSignals::install()?;
         let listener = self.notice.as_ref().map(Listener::start).transpose()?;
-        let mut relay = EventRelay::new(self.on_event.clone())?;
+        let timeouts = Timeouts::from_env()?;
+        let mut relay = EventRelay::new(self.on_event.clone(), timeouts.hook)?;
         let wanted = chaos.as_ref().map_or(workers, |chaos| chaos.wanted(0.0));
         let rendezvous = self.rendezvous_address()?;
-        let mut supervisor = Supervisor::new(self, rendezvous.clone(), (wanted, workers), &relay)?;
+        let mut supervisor =
+            Supervisor::new(self, rendezvous.clone(), (wanted, workers), &relay, timeouts.child_exit_grace)?;
         // The workers of `dunlin train` query the coordinator themselves.
         let mut election = self
             .coordinator()?
             .filter(|_| !self.is_built_in_model())
-            .map(|coordinator| Election::start(&coordinator, &rendezvous, relay.leader_file()));
+            .map(|coordinator| Election::start(&coordinator, &rendezvous, relay.leader_file(), timeouts));
         let clock = Clock::start();
         let now = || clock.now().seconds();
         supervisor.scale_up_to(wanted)?;
@@ -151,7 +148,7 @@ impl SpotLauncher {
                 // A leader change after a preemption notice matters only if the notice is withdrawn.
                 if draining_since.is_none()
                     && !is_stopping
-                    && let Some((address, is_local)) = election.change()?
+                    && let Some((address, is_local)) = election.poll_leader()?
                 {
                     let who = if is_local { "this" } else { "another" };
                     relay.emit("elected", &format!("{who} machine leads, at {address}"));

@@ -25,6 +25,7 @@ pub use shell::{DEFAULT_SSH_COMMAND, Ssh};
 use crate::console::log_line;
 use crate::output_paths::check_directory;
 use crate::run_dir::{check_no_foreign_files, contains_run};
+use crate::timeouts::Timeouts;
 use dunlin::checkpoint;
 use dunlin::data::below;
 use dunlin::run::Run;
@@ -94,12 +95,13 @@ impl RemoteCluster {
              directory with --out";
             return Err(Error::Usage(format!("{}: {text}", out.display())));
         }
+        let mut run = resolve(&job.arguments)?;
         if let Some(out) = out {
-            check_download_target(out, &resolve(&job.arguments)?)?;
+            check_download_target(out, &run)?;
         }
         let (mut last, mut failures) = (out.and_then(checkpoint::last), 0);
         loop {
-            let (leader, advice) = match self.attempt(&job, &resolve(&job.arguments)?)? {
+            let (leader, advice) = match self.attempt(&job, &run)? {
                 AttemptResult::Exited(code) => return Ok(code),
                 AttemptResult::LeaderFailed { leader, advice } => (leader, advice),
             };
@@ -110,7 +112,7 @@ impl RemoteCluster {
                 (Some(_), true)
                     if failures <= MAX_LEADER_RESTARTS && !INTERRUPTED.load(Ordering::Relaxed) =>
                 {
-                    reachable(&RemoteHost::all(&self.options, &self.members))
+                    reachable(&RemoteHost::from_members(&self.options, &self.members))
                 }
                 _ => Vec::new(),
             };
@@ -119,12 +121,15 @@ impl RemoteCluster {
                 log_line(&format!("dunlin: {leader} failed; {advice}"));
                 return Ok(EXIT_RANK_FAILED);
             }
-            let from = last.as_deref().unwrap_or_default();
-            let with = plural(self.members.len(), "worker");
-            log_line(&format!("dunlin: {leader} failed; resuming from checkpoint {from} with {with}"));
+            let checkpoint_name = last.as_deref().unwrap_or_default();
+            let workers = plural(self.members.len(), "worker");
+            log_line(&format!(
+                "dunlin: {leader} failed; resuming from checkpoint {checkpoint_name} with {workers}"
+            ));
             if !std::mem::replace(&mut job.resume, true) {
                 job.arguments.push("--resume".into());
             }
+            run = resolve(&job.arguments)?;
         }
     }
 
@@ -151,23 +156,24 @@ impl RemoteCluster {
             data,
             rendezvous_files: rendezvous_files.directory.clone(),
             arguments: quoted.join(" "),
-            run: rendezvous_files.run.clone(),
+            work_dir: rendezvous_files.work_dir.clone(),
         });
-        let machines = RemoteHost::all(&self.options, &self.members);
+        let hosts = RemoteHost::from_members(&self.options, &self.members);
         log_line(&format!(
             "dunlin: uploading {} to {}",
             deployment.describe(),
-            plural(machines.len(), "machine")
+            plural(hosts.len(), "machine")
         ));
         let remote_out = out.as_deref().map(|out| below(out).display().to_string()).unwrap_or_default();
-        supervisor::train(&machines, &deployment, (out.as_deref(), &remote_out))
+        supervisor::train(&hosts, &deployment, (out.as_deref(), &remote_out), &Timeouts::from_env()?)
     }
 }
 
-/// Checks that the run directory can be downloaded to `out` without overwriting other files. Rank 0 sees only the
-/// remote directory.
+/// Checks that the run directory can be downloaded to `out` without overwriting other files. Rank 0 sees only
+/// the remote directory.
 fn check_download_target(out: &Path, run: &Run) -> Result<()> {
-    // The run directory would be the remote working directory, which also holds the data and the shared secret.
+    // The run directory would be the remote working directory, which also holds the data and the shared
+    // secret.
     if below(out).file_name().is_none() {
         return Err(Error::Usage(format!(
             "--out {}: with --hosts, the path must end in a directory name, such as {}",
@@ -179,7 +185,8 @@ fn check_download_target(out: &Path, run: &Run) -> Result<()> {
     if contains_run(out) { Ok(()) } else { check_no_foreign_files(out, run) }
 }
 
-/// Rejects input `files` that would overwrite each other on the hosts, and output that would never be downloaded.
+/// Rejects input `files` that would overwrite each other on the hosts, and output that would never be
+/// downloaded.
 fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
     let mut uploads = BTreeMap::new();
     for file in files {
@@ -202,12 +209,12 @@ fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
     }
 }
 
-/// Returns the logins of the `machines` that are reachable.
-fn reachable(machines: &[RemoteHost]) -> Vec<String> {
-    let is_reachable = RemoteHost::on_all(machines, |machine| Ok(machine.is_reachable()));
+/// Returns the logins of the `hosts` that are reachable.
+fn reachable(hosts: &[RemoteHost]) -> Vec<String> {
+    let is_reachable = RemoteHost::in_parallel(hosts, |host| Ok(host.is_reachable()));
     let reachable =
-        machines.iter().zip(is_reachable).filter(|(_, is_reachable)| matches!(is_reachable, Ok(true)));
-    reachable.map(|(machine, _)| machine.login.clone()).collect()
+        hosts.iter().zip(is_reachable).filter(|(_, is_reachable)| matches!(is_reachable, Ok(true)));
+    reachable.map(|(host, _)| host.login.clone()).collect()
 }
 
 /// Rewrites an argument for the remote hosts. Input files, patterns and the run directory are moved into the

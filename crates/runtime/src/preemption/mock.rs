@@ -59,8 +59,8 @@ impl Request {
     fn read(stream: &TcpStream) -> Option<Request> {
         let mut lines = BufReader::new(stream.take(MAX_BYTES)).lines().map_while(std::io::Result::ok);
         let first = lines.next()?;
-        let mut words = first.split(' ');
-        let (method, path) = (words.next()?.into(), words.next()?.into());
+        let mut fields = first.split(' ');
+        let (method, path) = (fields.next()?.into(), fields.next()?.into());
         let headers = lines.take_while(|line| !line.is_empty());
         let headers = headers.filter_map(|line| {
             let (name, value) = line.split_once(':')?;
@@ -213,7 +213,7 @@ impl Shared {
         }
         let item = match request.path.strip_prefix("/latest/meta-data/") {
             Some("spot/instance-action") => {
-                self.count(&mut state);
+                self.count_poll(&mut state);
                 state
                     .preemption
                     .map(|time| format!(r#"{{"action": "terminate", "time": "{}"}}"#, date::iso(time)))
@@ -233,7 +233,7 @@ impl Shared {
         if !request.path.starts_with("/computeMetadata/v1/instance/preempted") {
             return ((404, "Not Found".into()), None);
         }
-        self.count(&mut self.state());
+        self.count_poll(&mut self.state());
         let etag = |state: &State| format!("e{}", state.version);
         let mut state = self.state();
         if request.value("wait_for_change") == "true" {
@@ -255,7 +255,7 @@ impl Shared {
         match request.path.split('?').next() {
             Some("/metadata/instance/compute/name") => (200, NAME.into()),
             Some("/metadata/scheduledevents") => {
-                self.count(&mut state);
+                self.count_poll(&mut state);
                 let event = |(id, kind, name, time)| {
                     let time = date::http(time);
                     serde_json::json!({
@@ -267,8 +267,8 @@ impl Shared {
                 // Every VM also sees events for other VMs and events that do not terminate it.
                 let others =
                     [("1", "Freeze", NAME, 4_102_444_800), ("2", "Preempt", "mock_1", 4_102_444_800)];
-                let own = state.preemption.map(|time| ("3", "Preempt", NAME, time));
-                let events: Vec<_> = others.into_iter().chain(own).map(event).collect();
+                let preemption = state.preemption.map(|time| ("3", "Preempt", NAME, time));
+                let events: Vec<_> = others.into_iter().chain(preemption).map(event).collect();
                 (200, serde_json::json!({"DocumentIncarnation": state.version, "Events": events}).to_string())
             }
             _ => (404, "Not Found".into()),
@@ -276,7 +276,7 @@ impl Shared {
     }
 
     /// Counts a status poll. This does not change the version that clients see.
-    fn count(&self, state: &mut State) {
+    fn count_poll(&self, state: &mut State) {
         state.polls += 1;
         self.changed.notify_all();
     }

@@ -2,6 +2,7 @@
 
 use super::mock::Mock;
 use super::{Listener, NoticeSource, PreemptionEvent};
+use crate::timeouts::Timeouts;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use rustix::process::{Pid, Signal, kill_process};
@@ -28,7 +29,8 @@ pub fn simulate_notice(source: &NoticeSource) -> Result<String> {
             "the simulated {source} notice was not detected within {timeout} s"
         )));
     };
-    let Some(shutdown) = time_shutdown(timeout - detection)? else {
+    let Some(shutdown) = time_shutdown((timeout - detection).min(Timeouts::from_env()?.simulated_shutdown))?
+    else {
         return Err(Error::Usage(
             "the test worker did not exit, because SIGTERM is ignored in this environment; check the \
              parent process"
@@ -45,7 +47,7 @@ pub fn simulate_notice(source: &NoticeSource) -> Result<String> {
 fn time_shutdown(timeout: f64) -> Result<Option<f64>> {
     let mut worker = Command::new("sleep").arg("600").spawn().map_err(Error::io("cannot start `sleep`"))?;
     let _ = kill_process(Pid::from_child(&worker), Signal::TERM); // a failure shows up as a timeout below
-    let shutdown = seconds_until(timeout.min(5.0), || !matches!(worker.try_wait(), Ok(None)));
+    let shutdown = seconds_until(timeout, || !matches!(worker.try_wait(), Ok(None)));
     let _ = worker.kill(); // fails only if it has exited
     let _ = worker.wait();
     Ok(shutdown)

@@ -103,14 +103,14 @@ fn only_status_changes_produce_events() {
         preemption: Some(Preemption { time: None, reason: reason.into() }),
         at_risk: None,
     };
-    let (free, risky) = (Status::default(), Status { preemption: None, at_risk: Some("crowded".into()) });
+    let (healthy, risky) = (Status::default(), Status { preemption: None, at_risk: Some("crowded".into()) });
     assert_eq!(
-        changes(&free, &preemption("a")),
+        changes(&healthy, &preemption("a")),
         [PreemptionEvent::Preemption { within: None, reason: "a".into() }]
     );
     assert_eq!(changes(&preemption("a"), &preemption("b")), []);
-    assert_eq!(changes(&free, &risky), [PreemptionEvent::AtRisk { reason: "crowded".into() }]);
-    assert_eq!(changes(&risky, &free), []);
+    assert_eq!(changes(&healthy, &risky), [PreemptionEvent::AtRisk { reason: "crowded".into() }]);
+    assert_eq!(changes(&risky, &healthy), []);
     assert_eq!(
         changes(&preemption("a"), &risky),
         [PreemptionEvent::Withdrawn, PreemptionEvent::AtRisk { reason: "crowded".into() }]
@@ -169,6 +169,6 @@ fn invalid_responses_are_poll_errors() {
     let sent = answer(&format!("302 Found\r\nLocation: {elsewhere}/"), "");
     assert!(matches!(&sent, PollError::UnexpectedResponse(excerpt) if excerpt.contains("302")), "{sent:?}");
     // Nothing listens on a port that was just released.
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    assert!(matches!(poll(&format!("http://{free}")), PollError::Unavailable(_)));
+    let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    assert!(matches!(poll(&format!("http://{unused}")), PollError::Unavailable(_)));
 }

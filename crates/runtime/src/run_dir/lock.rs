@@ -1,7 +1,7 @@
 //! The single-writer lock of a run directory, and the checks that keep a run from overwriting other files.
 
 use crate::console::log_line;
-use crate::signals;
+use crate::control::RunControl;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
 use dunlin::{Error, Result, checkpoint};
@@ -9,33 +9,26 @@ use dunlin_models::MODELS;
 use dunlin_report::format::file_list;
 use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::path::Path;
 use std::time::Duration;
 
 /// The fixed file names that a run writes. Models also export files ending in `.tsv` or `.txt`.
 const RUN_FILES: [&str; 6] =
     ["run.json", "events.jsonl", "model.safetensors", "model.json", "names.json", "checkpoints"];
 
-/// The time to wait for the lock of a failed leader. An NFS lease lasts 90 seconds.
-const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The run directory that this process claimed first. It claims the directory again when it recovers from a failure.
-static OWN_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
-
-/// Opens and locks the event log in `path` for `run`, whose training data has the fingerprint `data`. The
+/// Opens and locks the event log in `path` for `run`, whose training data has the given `fingerprint`. The
 /// lock lasts until the file is closed or the process exits.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if another run uses or used the directory, if the run cannot be resumed, or if it
 /// would overwrite unrelated files. Returns [`Error::Io`] if the directory cannot be written.
-pub(super) fn acquire(path: &Path, run: &Run, data: &str) -> Result<File> {
+pub(super) fn acquire(path: &Path, run: &Run, fingerprint: &str, control: &RunControl) -> Result<File> {
     let events = path.join("events.jsonl");
     if !events.exists() {
         check_no_foreign_files(path, run)?; // check before creating anything
     }
     let file = open(path, &events)?;
-    lock(&file, path, run.resume && run.cluster == "join")?;
+    lock(&file, path, run.resume && run.cluster == "join", control)?;
     // With the lock held, no other run can change the directory.
     let mut has_events = file.metadata().is_ok_and(|events| events.len() > 0);
     let has_run =
@@ -48,7 +41,7 @@ pub(super) fn acquire(path: &Path, run: &Run, data: &str) -> Result<File> {
     match (has_events, run.resume) {
         (false, _) => check_no_foreign_files(path, run)?,
         (true, true) if checkpoint::any(path) => {} // the checkpoint is validated when it is loaded
-        (true, true) => check_can_restart(path, run, data)?,
+        (true, true) => check_can_restart(path, run, fingerprint, control)?,
         (true, false) => {
             let has_ended = path.join("model.json").exists();
             let hint = match has_ended && !checkpoint::any(path) {
@@ -59,7 +52,7 @@ pub(super) fn acquire(path: &Path, run: &Run, data: &str) -> Result<File> {
             return Err(Error::Usage(text));
         }
     }
-    OWN_DIRECTORY.get_or_init(|| path.into());
+    control.claim_directory(path);
     Ok(file)
 }
 
@@ -86,17 +79,18 @@ fn ends_in_failure(events: &Path) -> bool {
 }
 
 /// Locks `file` in the run directory `path`. After a failover, waits for the previous leader to release it.
-fn lock(file: &File, path: &Path, is_failover: bool) -> Result<()> {
+fn lock(file: &File, path: &Path, is_failover: bool, control: &RunControl) -> Result<()> {
+    let timeout = Duration::from_secs_f64(control.timeouts.stale_lock);
     let mut has_logged = false;
     let keep_waiting = |waited: Duration| {
         if is_failover && waited.as_secs() >= 1 && !std::mem::replace(&mut has_logged, true) {
             log_line(&format!(
                 "dunlin: waiting up to {} s for the previous leader to release its lock on {}",
-                STALE_LOCK_TIMEOUT.as_secs(),
+                timeout.as_secs(),
                 path.display()
             ));
         }
-        is_failover && waited < STALE_LOCK_TIMEOUT && !signals::stop_requested()
+        is_failover && waited < timeout && !control.stop_requested()
     };
     if dunlin_os::fs::lock(file, keep_waiting)
         .map_err(Error::io(format!("cannot lock {}", path.display())))?
@@ -141,12 +135,13 @@ pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
 
 /// Checks that a run without a checkpoint can restart from scratch: it must be the same run and must not
 /// overwrite a saved model.
-fn check_can_restart(path: &Path, run: &Run, data: &str) -> Result<()> {
-    if let Some(before) = RunMetadata::read(path, MODELS)? {
-        check_same_run(&path.join("run.json"), &before, run, data)?;
+fn check_can_restart(path: &Path, run: &Run, fingerprint: &str, control: &RunControl) -> Result<()> {
+    if let Some(previous) = RunMetadata::read(path, MODELS)? {
+        check_same_run(&path.join("run.json"), &previous, run, fingerprint)?;
     }
-    // If a worker failed while this process was saving, the model belongs to the attempt that is being repeated.
-    if !path.join("model.json").exists() || OWN_DIRECTORY.get().is_some_and(|own| own == path) {
+    // If a worker failed while this process was saving, the model belongs to the attempt that is being
+    // repeated.
+    if !path.join("model.json").exists() || control.has_claimed(path) {
         return Ok(()); // `model.json` is the last file written when saving a model
     }
     Err(Error::Usage(format!(
@@ -157,8 +152,8 @@ fn check_can_restart(path: &Path, run: &Run, data: &str) -> Result<()> {
 }
 
 /// Fails if `run` differs from the configuration `previous`, which was read from `file_name`.
-fn check_same_run(file_name: &Path, previous: &RunMetadata, run: &Run, data: &str) -> Result<()> {
-    let (file_name, data_before, previous) = (file_name.display(), &previous.data, &previous.run);
+fn check_same_run(file_name: &Path, previous: &RunMetadata, run: &Run, fingerprint: &str) -> Result<()> {
+    let (file_name, saved_fingerprint, previous) = (file_name.display(), &previous.data, &previous.run);
     if let Some((option, current, saved)) = run.first_difference(previous) {
         return Err(Error::Usage(format!(
             "--resume: {option} of this run is {current}, but {file_name} has {saved}; use the same value, or \
@@ -166,7 +161,8 @@ fn check_same_run(file_name: &Path, previous: &RunMetadata, run: &Run, data: &st
         )));
     }
     // Earlier releases recorded only the path of the data, not its fingerprint.
-    let is_same = data_before.as_ref().map_or(previous.train == run.train, |previous| previous == data);
+    let is_same =
+        saved_fingerprint.as_ref().map_or(previous.train == run.train, |saved| saved == fingerprint);
     if is_same {
         return Ok(());
     }

@@ -12,15 +12,15 @@ use std::path::Path;
 
 /// Loads the data of `run`.
 ///
-/// If `log_warnings` is set, warnings about unusable data go to standard error. If `log_format` is set, so does the
-/// detected format of the training data, which only one rank needs to log.
+/// If `log_warnings` is set, warnings about unusable data go to standard error. If `log_format` is set, so
+/// does the detected format of the training data, which only one rank needs to log.
 ///
 /// # Errors
 /// Returns an error if the data cannot be read or parsed.
 pub fn load_source(run: &Run, log_warnings: bool, log_format: bool) -> Result<Source> {
     if let Some(packed) = Source::packed(Path::new(&run.train))? {
-        let given = [("--test", run.test.is_some()), ("--memory", run.memory.is_some())];
-        return match given.iter().find(|(_, is_given)| *is_given) {
+        let conflicts = [("--test", run.test.is_some()), ("--memory", run.memory.is_some())];
+        return match conflicts.iter().find(|(_, is_given)| *is_given) {
             None => Ok(packed),
             Some((flag, _)) => {
                 let text = "this file is already split into blocks for a run; remove the flag";
@@ -65,13 +65,13 @@ fn source_in_memory(run: &Run, reader: Reader, log_warnings: bool, log_format: b
     if log_format {
         log_line(&format!("dunlin: {}: {}", file_list(&run.train), told(&train, &notes)));
     }
-    let all = train.shape.clone();
+    let full_shape = train.shape.clone();
     let (train, validation) = match run.held_out() {
         None => (train, None),
         Some(split) => hold_out(train, split, &run.read).map(|(train, held_out)| (train, Some(held_out)))?,
     };
     if log_format {
-        log_validation_size(&all, &train.shape);
+        log_validation_size(&full_shape, &train.shape);
     }
     let test: Option<Data> = match &run.test {
         None => None,
@@ -91,11 +91,11 @@ fn source_in_memory(run: &Run, reader: Reader, log_warnings: bool, log_format: b
 }
 
 /// Logs the size of the validation split, given the shapes before and after it was held out.
-fn log_validation_size(all: &Shape, remaining: &Shape) {
-    let (noun, count) = match all.kind {
-        Kind::Labelled => ("row", all.rows - remaining.rows),
-        Kind::Documents => ("document", all.rows - remaining.rows),
-        Kind::Ratings => ("rating", all.samples - remaining.samples),
+fn log_validation_size(full_shape: &Shape, remaining: &Shape) {
+    let (noun, count) = match full_shape.kind {
+        Kind::Labelled => ("row", full_shape.rows - remaining.rows),
+        Kind::Documents => ("document", full_shape.rows - remaining.rows),
+        Kind::Ratings => ("rating", full_shape.samples - remaining.samples),
     };
     if count > 0 {
         log_line(&format!("dunlin: held out for validation: {}", plural(count, noun)));
@@ -123,14 +123,14 @@ fn source_on_disk(run: &Run, reader: Reader, log_warnings: bool, log_format: boo
     if log_format {
         log_line(&format!("dunlin: {}: {}", file_list(&run.train), told(&train, &notes)));
     }
-    let all = train.shape.clone();
+    let full_shape = train.shape.clone();
     let ((train, blocks), validation) = match run.held_out() {
         None => ((train, blocks), None),
         Some(split) => hold_out_on_disk((train, blocks), split, &scratch)
             .map(|(remaining, held_out)| (remaining, Some(held_out)))?,
     };
     if log_format {
-        log_validation_size(&all, &train.shape);
+        log_validation_size(&full_shape, &train.shape);
     }
     let test = match &run.test {
         None => None,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// The leader's input files with their checksums.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Inputs(BTreeMap<String, String>);
+pub(super) struct Inputs(pub(super) BTreeMap<String, String>);
 
 impl Inputs {
     /// Checksums the files of `run`, calling `progress` before each.
@@ -42,7 +42,8 @@ impl Inputs {
         Ok(())
     }
 
-    /// Fails if a local test file differs from the leader's. The fingerprint of the parsed data covers only training files.
+    /// Fails if a local test file differs from the leader's. The fingerprint of the parsed data covers only
+    /// training files.
     pub(super) fn check_test_files(&self, run: &Run) -> Result<()> {
         for file in run.test.iter().flat_map(|source| local_files(source)) {
             if self.0.get(&*file.to_string_lossy()) != Some(&checksum_of_input(&file)?) {
@@ -60,7 +61,8 @@ pub(super) fn mismatch(kind: &str, source: &str) -> Error {
     ))
 }
 
-/// Returns the checksum of a regular file, and an empty string for anything else: a pipe can be read only once.
+/// Returns the checksum of a regular file, and an empty string for anything else: a pipe can be read only
+/// once.
 pub(super) fn checksum_of_input(path: &Path) -> Result<String> {
     if path.is_file() { checksum_of_file(path) } else { Ok(String::new()) }
 }

@@ -62,10 +62,10 @@ impl ProgressPrinter {
             Event::Checkpoint { folder, seconds, .. } => {
                 self.line(&format!("checkpoint {folder} in {seconds:.2} s"))
             }
-            Event::Rehosted { worker, slower, had, lanes, cuts, .. } => {
+            Event::Rehosted { worker, slower, had: previous_lanes, lanes, cuts, .. } => {
                 self.line(&format!(
                     "rebalanced lanes: {}",
-                    lane_migration(*worker, *slower, *had, *lanes, cuts)
+                    lane_migration(*worker, *slower, *previous_lanes, *lanes, cuts)
                 ));
             }
             Event::Remark { text } => self.line(text),

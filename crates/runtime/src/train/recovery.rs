@@ -56,13 +56,15 @@ impl RetryBudget {
             );
             return Some((resumed(), cluster.clone()));
         }
-        let Error::Lost(lost) = error else { return None };
+        let Error::Lost(failure) = error else { return None };
         // A recorded visit order would lack the visits before the failure.
-        if lost.status != RankFailure::GONE || INTERRUPTED.load(Ordering::Relaxed) || run.log_order.is_some()
+        if failure.status != RankFailure::GONE
+            || INTERRUPTED.load(Ordering::Relaxed)
+            || run.log_order.is_some()
         {
             return None;
         }
-        let next = cluster.without(lost.rank)?;
+        let next = cluster.without(failure.rank)?;
         let last = (run.checkpoint_dir().and_then(checkpoint::last), clock);
         if last != self.last {
             (self.count, self.last) = (0, last.clone());
@@ -76,18 +78,18 @@ impl RetryBudget {
             log_line(&format!("dunlin: {text}"));
             return None;
         }
-        let with = match next {
+        let workers = match next {
             Cluster::Hosts(_) => "with the surviving workers",
             _ => "with a replacement process",
         };
-        let from = match (run.checkpoint_dir(), &last.0) {
+        let starting_point = match (run.checkpoint_dir(), &last.0) {
             _ if clock.is_some() => "from the current state".into(),
             (Some(_), Some(last)) => format!("from checkpoint {last}"),
             (Some(out), None) if out.exists() => "from the start, because there is no checkpoint yet".into(),
             (Some(_), None) => "from the latest checkpoint".into(), // only rank 0 can see it
             (None, _) => "from the start".into(),
         };
-        log_line(&format!("dunlin: {lost}; recovering {with}, {from}"));
+        log_line(&format!("dunlin: {failure}; recovering {workers}, {starting_point}"));
         Some((resumed(), next))
     }
 }

@@ -13,7 +13,7 @@ pub(crate) struct Signature(BTreeMap<String, String>);
 
 impl Signature {
     /// Returns the signature of the flags, without reading any file.
-    pub(super) fn of_flags(run: &Run) -> Signature {
+    pub(super) fn from_flags(run: &Run) -> Signature {
         let mut signature = Signature(BTreeMap::new());
         // Files are compared by content, since their paths may differ between hosts.
         let generated = |source: &String| {
@@ -49,10 +49,10 @@ impl Signature {
         signature
     }
 
-    /// Returns the signature of the flags, the run directory and the input files. Missing inputs are omitted, because the
-    /// leader stages them.
+    /// Returns the signature of the flags, the run directory and the input files. Missing inputs are omitted,
+    /// because the leader stages them.
     pub(crate) fn with_data(run: &Run) -> Signature {
-        let mut signature = Signature::of_flags(run);
+        let mut signature = Signature::from_flags(run);
         // Hosts may mount the shared disk at different paths.
         let directory = run.out.as_ref().map(|out| out.file_name().unwrap_or_default().to_string_lossy());
         signature.insert("--out", &json!(directory));

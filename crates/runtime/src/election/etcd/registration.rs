@@ -1,19 +1,21 @@
 //! The signature of the active run in etcd.
 //!
-//! Any worker can be elected leader, including a standby that has never joined, and it then trains with its own flags and files.
-//! A process must therefore match the stored signature before it takes part in elections. All processes renew the same lease, so
-//! the signature survives any leader and expires shortly after the last process exits.
+//! Any worker can be elected leader, including a standby that has never joined, and it then trains with its
+//! own flags and files. A process must therefore match the stored signature before it takes part in
+//! elections. All processes renew the same lease, so the signature survives any leader and expires shortly
+//! after the last process exits.
 
-use super::{Coordinator, Entry, EtcdKey, LEASE_SECONDS};
-use crate::signals;
+use super::{Coordinator, Entry, EtcdKey};
+use crate::control::RunControl;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result, comm};
 use serde_json::json;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-/// Seconds to wait for a different signature to expire, since it may belong to a run that has just ended.
-const EXPIRY_TIMEOUT: f64 = LEASE_SECONDS as f64 + 2.0;
+/// The time beyond one lease to wait for a different signature to expire, in seconds. That signature may
+/// belong to a run that has just ended.
+const EXPIRY_MARGIN: f64 = 2.0;
 
 /// A guard that keeps the signature alive.
 pub(crate) struct Registration {
@@ -21,24 +23,30 @@ pub(crate) struct Registration {
 }
 
 impl Coordinator {
-    /// Stores `signature` if no run is active, and otherwise validates the active run's signature with `check`.
+    /// Stores `signature` if no run is active, and otherwise validates the active run's signature with
+    /// `check`.
     ///
     /// # Errors
-    /// The error of `check`; an interrupt; a launch error if etcd is unavailable for `timeout`.
+    /// Returns the error of `check`, [`Error::Interrupted`] after a stop request, or a launch error if etcd
+    /// is unavailable for `timeout`.
     pub(crate) fn register(
         &self,
         signature: &str,
         timeout: Duration,
+        control: &RunControl,
         check: impl Fn(&str) -> Result<()>,
     ) -> Result<Registration> {
-        let key = self.key("dunlin-signature");
+        let timeouts = control.timeouts;
+        let key = self.key("dunlin-signature", &timeouts);
         let (clock, mut first_mismatch) = (Clock::start(), None);
         let accepted = loop {
             let now = clock.now().seconds();
             match get_or_insert(&key, signature) {
                 Ok(entry) => match check(&entry.value) {
                     Ok(()) => break entry.value,
-                    Err(error) if now - *first_mismatch.get_or_insert(now) > EXPIRY_TIMEOUT => {
+                    Err(error)
+                        if now - *first_mismatch.get_or_insert(now) > timeouts.lease + EXPIRY_MARGIN =>
+                    {
                         return Err(error);
                     }
                     Err(_) => {}
@@ -50,7 +58,7 @@ impl Coordinator {
                 }
                 Err(error) => key.log_outage(&error, "retrying"),
             }
-            if signals::stop_requested() {
+            if control.stop_requested() {
                 return Err(Error::Interrupted("interrupted while waiting for etcd".into()));
             }
             sleep(Duration::from_millis(200));
@@ -64,7 +72,7 @@ impl Coordinator {
                 {
                     let _ = key.request("lease/keepalive", &json!({"ID": entry.lease}));
                 }
-                if stopped.recv_timeout(Duration::from_secs(LEASE_SECONDS) / 3)
+                if stopped.recv_timeout(Duration::from_secs_f64(timeouts.lease_renewal))
                     != Err(RecvTimeoutError::Timeout)
                 {
                     return;

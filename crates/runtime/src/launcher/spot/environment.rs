@@ -73,9 +73,9 @@ impl SpotLauncher {
         }
         if ["--workers", "--max-workers"].iter().all(|flag| flag_value(&command, flag).is_none()) {
             // If other machines can join, allow one worker per lane.
-            let is_open = self.listen.is_some() || self.join.is_some() || self.coordinator.is_some();
-            let lanes = flag_value(&command, "--lanes").filter(|_| is_open);
-            if is_open && lanes.is_none() {
+            let accepts_joins = self.listen.is_some() || self.join.is_some() || self.coordinator.is_some();
+            let lanes = flag_value(&command, "--lanes").filter(|_| accepts_joins);
+            if accepts_joins && lanes.is_none() {
                 let limit = plural(max_workers, "worker");
                 log_line(&format!(
                     "dunlin: the run is limited to {limit} in total; pass --lanes to `train` with the \
@@ -91,7 +91,8 @@ impl SpotLauncher {
         Ok(command)
     }
 
-    /// Returns the environment for processes that rendezvous at `rendezvous`, with `initial_workers` initial workers.
+    /// Returns the environment for processes that rendezvous at `rendezvous`, with `initial_workers` initial
+    /// workers.
     pub(super) fn variables(
         &self,
         rendezvous: &str,
@@ -103,7 +104,7 @@ impl SpotLauncher {
             ("DUNLIN_SPOT_WORKERS", initial_workers.to_string()),
             ("DUNLIN_SPOT_NOTICE", relay.notice().display().to_string()),
             ("DUNLIN_SPOT_EVENTS", relay.events().display().to_string()),
-            ("DUNLIN_SPOT_TERMS", json!(self.terms()?).to_string()),
+            ("DUNLIN_SPOT_TERMS", json!(self.spot_options()?).to_string()),
             ("DUNLIN_TOKEN", self.token()?),
         ];
         variables.extend(
@@ -120,7 +121,7 @@ impl SpotLauncher {
         Ok(variables)
     }
 
-    fn terms(&self) -> Result<SpotOptions> {
+    fn spot_options(&self) -> Result<SpotOptions> {
         if let Some(price) = self.on_demand_price.filter(|price| !(0.0..=1e6).contains(price)) {
             return Err(Error::Usage(format!(
                 "invalid value '{price}' for --on-demand-price: expected 0 to 1000000 dollars per hour"

@@ -3,7 +3,7 @@
 use crate::console::log_line;
 use crate::hooks::run_hook;
 use dunlin::Result;
-use dunlin::util::temp_dir::TempDir;
+use dunlin_os::temp_dir::TempDir;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
@@ -13,6 +13,8 @@ use std::path::PathBuf;
 pub(super) struct EventRelay {
     directory: TempDir,
     hook: Option<String>,
+    /// The time after which the hook is killed, in seconds.
+    hook_timeout: f64,
     /// The leader's event file, once it exists.
     events: Option<File>,
     /// The incomplete last line read from the event file.
@@ -20,8 +22,14 @@ pub(super) struct EventRelay {
 }
 
 impl EventRelay {
-    pub(super) fn new(hook: Option<String>) -> Result<EventRelay> {
-        Ok(EventRelay { directory: TempDir::new("spot")?, hook, events: None, partial_line: Vec::new() })
+    pub(super) fn new(hook: Option<String>, hook_timeout: f64) -> Result<EventRelay> {
+        Ok(EventRelay {
+            directory: TempDir::new("spot")?,
+            hook,
+            hook_timeout,
+            events: None,
+            partial_line: Vec::new(),
+        })
     }
 
     /// Returns the path of the file to which the leader appends events.
@@ -48,7 +56,7 @@ impl EventRelay {
     /// Passes an event to the hook without logging it.
     pub(super) fn forward(&self, event: &Value) {
         if let Some(hook) = &self.hook {
-            run_hook(hook, event);
+            run_hook(hook, event, self.hook_timeout);
         }
     }
 

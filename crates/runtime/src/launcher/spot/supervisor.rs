@@ -20,8 +20,8 @@ use std::time::Duration;
 const MAX_RESTARTS: usize = 20;
 /// The number of seconds without a restart after which the count is reset.
 const RESTART_RESET_SECONDS: f64 = 600.0;
-/// The time that workers have to exit after the leader has exited, in seconds.
-const SHUTDOWN_GRACE: f64 = 10.0;
+/// The time to wait for the first worker to listen, in seconds.
+const LEADER_START_TIMEOUT: f64 = 10.0;
 /// The exit code of a run that lost rank 0, or state that only one machine held.
 const EXIT_RANK_FAILED: i32 = 4;
 
@@ -47,16 +47,16 @@ pub(super) struct Supervisor {
     /// Whether the command is `dunlin train`, in which one of the workers is the leader.
     is_built_in_model: bool,
     /// The process ID of that worker, once a local worker has reported that it is the leader.
-    rank_0: Option<u32>,
+    leader_pid: Option<u32>,
     is_leader: bool,
     /// Whether another machine can take over as the leader.
     has_failover: bool,
     /// Whether the local leader should exit once the local workers have.
     resigning: bool,
     /// Whether all steps are done and the program is running its post-training code.
-    has_trained: bool,
+    training_finished: bool,
     /// Whether other machines can join.
-    is_open: bool,
+    accepts_joins: bool,
     /// The GPUs to assign, one per worker.
     gpus: Vec<String>,
     /// The number of workers that finished normally.
@@ -70,6 +70,8 @@ pub(super) struct Supervisor {
     rendezvous: String,
     /// The exit code of the run and the time when it was determined.
     code: Option<(i32, f64)>,
+    /// The time that the remaining processes then have to exit, in seconds.
+    exit_grace: f64,
 }
 
 impl Supervisor {
@@ -80,6 +82,7 @@ impl Supervisor {
         rendezvous: String,
         (initial, maximum): (usize, usize),
         relay: &EventRelay,
+        exit_grace: f64,
     ) -> Result<Supervisor> {
         let (is_built_in_model, has_failover) =
             (launcher.is_built_in_model(), launcher.coordinator.is_some());
@@ -102,12 +105,12 @@ impl Supervisor {
             variables,
             notice: relay.notice(),
             is_built_in_model,
-            rank_0: None,
+            leader_pid: None,
             is_leader: launcher.join.is_none() && !has_failover,
             has_failover,
             resigning: false,
-            has_trained: false,
-            is_open: launcher.listen.is_some() || has_failover,
+            training_finished: false,
+            accepts_joins: launcher.listen.is_some() || has_failover,
             gpus: gpus(),
             finished: 0,
             leader: None,
@@ -116,6 +119,7 @@ impl Supervisor {
             last_restart: 0.0,
             rendezvous,
             code: None,
+            exit_grace,
         };
         if supervisor.is_leader && !is_built_in_model {
             supervisor.leader = Some(supervisor.start("lead", 0)?);
@@ -181,7 +185,7 @@ impl Supervisor {
     /// Waits until the first worker is listening, so that no other worker becomes the leader.
     fn wait_for_leader(&self) {
         let clock = Clock::start();
-        while clock.now().seconds() < SHUTDOWN_GRACE && TcpStream::connect(&self.rendezvous).is_err() {
+        while clock.now().seconds() < LEADER_START_TIMEOUT && TcpStream::connect(&self.rendezvous).is_err() {
             sleep(Duration::from_millis(10));
         }
     }
@@ -193,9 +197,9 @@ impl Supervisor {
 
     /// Processes an event from the local leader.
     pub(super) fn handle_event(&mut self, event: &Value) {
-        self.has_trained |= event["reason"] == "steps";
+        self.training_finished |= event["reason"] == "steps";
         if let Some(worker) = self.workers.iter().find(|worker| event["process"] == worker.child.id()) {
-            self.rank_0 = Some(worker.child.id());
+            self.leader_pid = Some(worker.child.id());
         }
     }
 
@@ -203,7 +207,7 @@ impl Supervisor {
     /// leader, or else the first worker.
     fn is_primary(&self, worker: &Worker) -> bool {
         self.is_built_in_model
-            && self.rank_0.map_or(worker.local_rank == 0, |process| process == worker.child.id())
+            && self.leader_pid.map_or(worker.local_rank == 0, |process| process == worker.child.id())
     }
 
     /// Simulates the preemption of a random worker, which is killed `grace` seconds after a notice, or
@@ -229,7 +233,7 @@ impl Supervisor {
     pub(super) fn drain(&mut self, within: Option<f64>) -> Result<()> {
         let notice = json!({"within": within}).to_string();
         std::fs::write(&self.notice, notice).map_err(Error::io("cannot write the preemption notice"))?;
-        if self.has_trained {
+        if self.training_finished {
             return Ok(()); // the remaining time is needed to save the result
         }
         self.resigning = self.has_failover;
@@ -253,7 +257,7 @@ impl Supervisor {
 
     /// Stops the run after the current step, or leaves it if the leader is on another machine.
     pub(super) fn stop(&mut self) {
-        log_line(match self.is_leader || self.rank_0.is_some() {
+        log_line(match self.is_leader || self.leader_pid.is_some() {
             true => "dunlin: stopping after this step; progress is saved if there is a run directory",
             false => "dunlin: leaving the run, which will continue",
         });
@@ -279,7 +283,7 @@ impl Supervisor {
         if now - self.last_restart > RESTART_RESET_SECONDS {
             self.restarts = 0;
         }
-        if self.workers.is_empty() && std::mem::take(&mut self.resigning) && !self.has_trained {
+        if self.workers.is_empty() && std::mem::take(&mut self.resigning) && !self.training_finished {
             self.signal_all(Signal::TERM);
         }
         self.poll_leader(now, leaving)?;
@@ -296,7 +300,7 @@ impl Supervisor {
                      it independently",
                 );
             }
-            if code == 0 && !self.is_leader && self.rank_0.is_none() && !leaving {
+            if code == 0 && !self.is_leader && self.leader_pid.is_none() && !leaving {
                 log_line(
                     "dunlin: this machine has no more work; see the leader's output for the status of \
                      the run",
@@ -304,7 +308,7 @@ impl Supervisor {
             }
             return Ok(RunStatus::Exited(code));
         }
-        if now - since > SHUTDOWN_GRACE {
+        if now - since > self.exit_grace {
             self.signal_all(Signal::KILL);
         }
         Ok(RunStatus::Running)
@@ -345,26 +349,26 @@ impl Supervisor {
                 running.push(worker);
                 continue;
             };
-            let is_first = self.is_primary(&worker);
-            if worker.kill_at.is_some() || (status.success() && !(is_first && self.is_leader)) {
+            let is_primary = self.is_primary(&worker);
+            if worker.kill_at.is_some() || (status.success() && !(is_primary && self.is_leader)) {
                 self.finished += usize::from(worker.kill_at.is_none());
                 continue; // an injected failure, or a normal exit
             }
             let can_resume = !self.is_built_in_model
-                || !is_first
+                || !is_primary
                 || self.command.iter().any(|argument| argument == "--resume");
             let can_restart = !leaving && self.restarts < MAX_RESTARTS && self.code.is_none() && can_resume;
-            let is_orphan = self.is_built_in_model
+            let lost_leader = self.is_built_in_model
                 && exit_code(status) == EXIT_RANK_FAILED
-                && self.rank_0 != Some(worker.child.id());
-            if (status.signal().is_some() || is_orphan) && can_restart {
+                && self.leader_pid != Some(worker.child.id());
+            if (status.signal().is_some() || lost_leader) && can_restart {
                 // All workers exit when rank 0 fails, which counts as one failure.
                 (self.restarts, self.last_restart) =
-                    (self.restarts + usize::from(is_first || !is_orphan), now);
-                self.rank_0.take_if(|_| is_first);
+                    (self.restarts + usize::from(is_primary || !lost_leader), now);
+                self.leader_pid.take_if(|_| is_primary);
                 killed += 1;
                 log_line(&format!("dunlin: a worker exited ({status}); starting a replacement"));
-            } else if self.is_built_in_model && !is_first {
+            } else if self.is_built_in_model && !is_primary {
                 failed = Some(exit_code(status)); // it may only have timed out on standby
             } else if self.leader.is_none() {
                 self.code.get_or_insert((exit_code(status), now));
@@ -373,7 +377,7 @@ impl Supervisor {
             }
         }
         self.workers = running;
-        if let (Some(code), true, false) = (failed, self.workers.is_empty(), self.is_open) {
+        if let (Some(code), true, false) = (failed, self.workers.is_empty(), self.accepts_joins) {
             self.code.get_or_insert((code, now));
             self.leader.iter().for_each(|leader| signal_child(leader, Signal::TERM));
         }

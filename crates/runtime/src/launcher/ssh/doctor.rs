@@ -36,9 +36,9 @@ impl RemoteCluster {
     /// # Errors
     /// Returns an error if the probes cannot be started. An unreachable host is a problem in the report.
     pub fn diagnose(&self) -> Result<(String, usize)> {
-        let machines = RemoteHost::all(&self.options, &self.members);
-        log_line(&format!("dunlin: checking {}", plural(machines.len(), "machine")));
-        Ok(probe_hosts(&self.members, &machines, &self.options)?.report(&self.members))
+        let hosts = RemoteHost::from_members(&self.options, &self.members);
+        log_line(&format!("dunlin: checking {}", plural(hosts.len(), "machine")));
+        Ok(probe_hosts(&self.members, &hosts, &self.options)?.report(&self.members))
     }
 }
 
@@ -85,7 +85,7 @@ impl Probe {
 }
 
 /// Runs a probe on every host, which reports its resources and then measures its links.
-fn probe_hosts(members: &[Member], machines: &[RemoteHost], options: &RemoteOptions) -> Result<Findings> {
+fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions) -> Result<Findings> {
     let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
     let rendezvous_files = RendezvousFiles::write(members, options)?;
     let deployment = Deployment {
@@ -95,21 +95,21 @@ fn probe_hosts(members: &[Member], machines: &[RemoteHost], options: &RemoteOpti
         data: Vec::new(),
         rendezvous_files: rendezvous_files.directory.clone(),
         arguments: String::new(),
-        run: rendezvous_files.run.clone(),
+        work_dir: rendezvous_files.work_dir.clone(),
     };
     let mut findings = Findings::default();
-    let installed = RemoteHost::on_all(machines, |machine| machine.install(&deployment));
+    let installed = RemoteHost::in_parallel(hosts, |host| host.install(&deployment));
     let mut probes = Vec::new();
-    for (machine, installed) in machines.iter().zip(&installed) {
+    for (host, installed) in hosts.iter().zip(&installed) {
         if let Err(error) = installed {
-            findings.unreachable.insert(machine.login.clone(), error.to_string());
+            findings.unreachable.insert(host.login.clone(), error.to_string());
             continue;
         }
-        for rank in &machine.ranks {
+        for rank in &host.ranks {
             probes.push(Probe::new(
                 *rank,
-                &machine.login,
-                machine.spawn_program(&deployment, &format!("doctor --probe {rank}"))?,
+                &host.login,
+                host.spawn_program(&deployment, &format!("doctor --probe {rank}"))?,
             ));
         }
     }
@@ -123,8 +123,8 @@ fn probe_hosts(members: &[Member], machines: &[RemoteHost], options: &RemoteOpti
         let _ = child.kill(); // fails only if it has exited
         let _ = child.wait();
     }
-    let installed = machines.iter().zip(&installed).filter(|(_, installed)| installed.is_ok());
-    installed.for_each(|(machine, _)| machine.clean(&deployment.run));
+    let installed = hosts.iter().zip(&installed).filter(|(_, installed)| installed.is_ok());
+    installed.for_each(|(host, _)| host.clean(&deployment.work_dir));
     Ok(findings)
 }
 
@@ -192,9 +192,9 @@ impl Findings {
                 ));
             }
         }
-        let (speeds, delays) =
+        let (bandwidths, latencies) =
             (working.iter().map(|(_, link)| link.bandwidth), working.iter().map(|(_, link)| link.latency));
-        if let (Some(bandwidth), Some(latency)) = (median(speeds), median(delays)) {
+        if let (Some(bandwidth), Some(latency)) = (median(bandwidths), median(latencies)) {
             let summary = format!("{}, {:.2} ms round trip", mbits(bandwidth), latency * 1e3);
             let _ = writeln!(text, "\nmedian link: {summary}");
             for rank in self.hosts.keys() {

@@ -1,6 +1,7 @@
 //! Downloads a run directory from a remote host.
 //!
-//! Files arrive in a staging directory and are then renamed into place, so a broken transfer never damages an earlier download.
+//! Files arrive in a staging directory and are then renamed into place, so a broken transfer never damages an
+//! earlier download.
 
 use super::host::RemoteHost;
 use super::shell::{quote, script_output};
@@ -14,19 +15,20 @@ use std::process::{Command, Stdio};
 /// Prints the CRC, size and name of every file below the working directory.
 const LIST_CHECKSUMS: &str = "find . -type f -exec cksum {} +";
 
-/// Downloads the directory `remote` into `out`, verifies every file and flushes it to disk. Returns false if `remote` does not exist.
+/// Downloads the directory `remote` into `out`, verifies every file and flushes it to disk. Returns false if
+/// `remote` does not exist.
 ///
 /// # Errors
 /// If the transfer or the verification fails. The caller must then keep the remote directory.
-pub(super) fn verified(machine: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
+pub(super) fn verified(host: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
     let directory = quote(remote);
     let script =
         format!("if test -e {directory}; then cd {directory} && {LIST_CHECKSUMS}; else echo absent; fi");
-    let expected = machine.run(&script, Stdio::null())?;
+    let expected = host.run(&script, Stdio::null())?;
     if expected.lines().next() == Some("absent") {
         return Ok(false);
     }
-    let staging = Staging::download(machine, remote, out)?;
+    let staging = Staging::download(host, remote, out)?;
     let actual = Command::new("sh").args(["-c", LIST_CHECKSUMS]).current_dir(&staging.0).output();
     let actual = actual.map_err(Error::io("computing checksums of the download"))?;
     let actual = String::from_utf8_lossy(&actual.stdout);
@@ -42,11 +44,11 @@ pub(super) fn verified(machine: &RemoteHost, remote: &str, out: &Path) -> Result
 /// Downloads the directory of a running job if its latest checkpoint is not in `out` yet.
 ///
 /// The files change during the transfer and cannot be verified here. Checkpoints carry their own checksums.
-pub(super) fn latest_checkpoint(machine: &RemoteHost, remote: &str, out: &Path) -> Result<()> {
-    let listing = machine.run(&format!("ls {}/checkpoints", quote(remote)), Stdio::null())?;
+pub(super) fn latest_checkpoint(host: &RemoteHost, remote: &str, out: &Path) -> Result<()> {
+    let listing = host.run(&format!("ls {}/checkpoints", quote(remote)), Stdio::null())?;
     match listing.lines().rfind(|name| name.starts_with("epochs-")) {
         Some(latest) if !out.join("checkpoints").join(latest).exists() => {
-            Staging::download(machine, remote, out)?.commit(out)
+            Staging::download(host, remote, out)?.commit(out)
         }
         _ => Ok(()),
     }
@@ -61,15 +63,16 @@ fn checksums(listing: &str) -> BTreeSet<(&str, &str)> {
         .collect()
 }
 
-/// A directory that holds a download until it is committed. It is inside the destination because renames cannot cross file systems.
+/// A directory that holds a download until it is committed. It is inside the destination because renames
+/// cannot cross file systems.
 struct Staging(PathBuf);
 
 impl Staging {
-    fn download(machine: &RemoteHost, remote: &str, out: &Path) -> Result<Staging> {
+    fn download(host: &RemoteHost, remote: &str, out: &Path) -> Result<Staging> {
         let staging = Staging(out.join(".download.tmp"));
         let _ = fs::remove_dir_all(&staging.0); // exists only if an earlier launcher was killed
         fs::create_dir_all(&staging.0).map_err(Error::io(format!("cannot create {}", out.display())))?;
-        let mut sender = machine.spawn_piped(&format!("tar -C {} -cf - .", quote(remote)))?;
+        let mut sender = host.spawn_piped(&format!("tar -C {} -cf - .", quote(remote)))?;
         let extracted = sender.stdout.take().map(|stdout| extract(script_output(stdout)?, &staging.0));
         let _ = sender.kill(); // fails only if it has exited
         let _ = sender.wait();
@@ -88,7 +91,8 @@ impl Drop for Staging {
     }
 }
 
-/// Extracts a tar archive into `directory`. With `-o`, the files belong to the local user, even if that is root.
+/// Extracts a tar archive into `directory`. With `-o`, the files belong to the local user, even if that is
+/// root.
 fn extract(mut archive: impl std::io::Read, directory: &Path) -> std::io::Result<()> {
     let mut tar =
         Command::new("tar").arg("-C").arg(directory).args(["-xof", "-"]).stdin(Stdio::piped()).spawn()?;

@@ -1,4 +1,5 @@
-//! A remote host: installs the executable and the input files, and starts ranks that stop when the launcher does.
+//! A remote host: installs the executable and the input files, and starts ranks that stop when the launcher
+//! does.
 
 use super::shell::{Ssh, quote};
 use dunlin::util::humanize::format_bytes;
@@ -48,7 +49,7 @@ pub(crate) struct Deployment {
     /// The shell-quoted arguments for the executable.
     pub(crate) arguments: String,
     /// The working directory on the hosts.
-    pub(crate) run: String,
+    pub(crate) work_dir: String,
 }
 
 impl Deployment {
@@ -79,31 +80,31 @@ pub(crate) struct RemoteHost {
 
 impl RemoteHost {
     /// Groups `members` by host.
-    pub(crate) fn all(options: &RemoteOptions, members: &[Member]) -> Vec<RemoteHost> {
-        let mut machines: Vec<RemoteHost> = Vec::new();
+    pub(crate) fn from_members(options: &RemoteOptions, members: &[Member]) -> Vec<RemoteHost> {
+        let mut hosts: Vec<RemoteHost> = Vec::new();
         for (rank, Member { login, .. }) in members.iter().enumerate() {
-            match machines.iter_mut().find(|machine| machine.login == *login) {
-                Some(machine) => machine.ranks.push(rank),
-                None => machines.push(RemoteHost {
+            match hosts.iter_mut().find(|host| host.login == *login) {
+                Some(host) => host.ranks.push(rank),
+                None => hosts.push(RemoteHost {
                     options: options.clone(),
                     login: login.clone(),
                     ranks: vec![rank],
                 }),
             }
         }
-        machines
+        hosts
     }
 
-    /// Runs `work` on all `machines` in parallel and returns the results in order.
-    pub(crate) fn on_all<T: Send>(
-        machines: &[RemoteHost],
+    /// Runs `work` on all `hosts` in parallel and returns the results in order.
+    pub(crate) fn in_parallel<T: Send>(
+        hosts: &[RemoteHost],
         work: impl Fn(&RemoteHost) -> Result<T> + Sync,
     ) -> Vec<Result<T>> {
         std::thread::scope(|scope| {
             let work = &work;
-            let all: Vec<_> = machines.iter().map(|machine| scope.spawn(move || work(machine))).collect();
+            let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(move || work(host))).collect();
             let panicked = |_| Err(Error::Usage("a thread that communicates with a host panicked".into()));
-            all.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).collect()
+            threads.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).collect()
         })
     }
 
@@ -112,7 +113,8 @@ impl RemoteHost {
         self.options.ssh.run(&self.login, script, input)
     }
 
-    /// Starts `script` on the host with piped standard input and output. Read the output through [`super::shell::script_output`].
+    /// Starts `script` on the host with piped standard input and output. Read the output through
+    /// [`super::shell::script_output`].
     pub(super) fn spawn_piped(&self, script: &str) -> Result<Child> {
         let mut command = self.options.ssh.command(&self.login, script);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -157,13 +159,13 @@ impl RemoteHost {
 
     /// Uploads the executable and the input files, unless the host already has them.
     pub(crate) fn install(&self, deployment: &Deployment) -> Result<()> {
-        let (run, rendezvous_files, set_program) =
-            (quote(&deployment.run), &deployment.rendezvous_files, self.set_program(deployment));
+        let (work_dir, rendezvous_files, set_program) =
+            (quote(&deployment.work_dir), &deployment.rendezvous_files, self.set_program(deployment));
         // In a shared directory, another user could have created a file with the executable's name.
         let has_program = r#"test -O "$program" && "$program" --version >/dev/null 2>&1"#;
         let list_missing = format!(
-            "umask 077; mkdir -p {run} || exit; {set_program}; {has_program} || echo program; \
-             test -f {run}/token.txt || echo files"
+            "umask 077; mkdir -p {work_dir} || exit; {set_program}; {has_program} || echo program; \
+             test -f {work_dir}/token.txt || echo files"
         );
         let missing = self.run(&list_missing, Stdio::null())?;
         let lacks = |what: &str| missing.lines().any(|line| line == what);
@@ -173,22 +175,22 @@ impl RemoteHost {
         if !lacks("files") {
             return Ok(());
         }
-        let mut pack = Command::new("tar");
+        let mut tar = Command::new("tar");
         // The token is archived last, so its presence shows that the upload is complete.
         let data = if self.ranks.contains(&0) { &deployment.data[..] } else { &[] };
         // -h uploads the targets of symbolic links.
-        pack.arg("-chf")
+        tar.arg("-chf")
             .arg("-")
             .args(&deployment.files)
             .args(data)
             .arg("-C")
             .arg(rendezvous_files)
             .args(["hosts.txt", "token.txt"]);
-        let pack = pack.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        let mut pack = pack.map_err(Error::io("cannot start tar"))?;
-        let files = pack.stdout.take().map_or_else(Stdio::null, Stdio::from);
-        let unpacked = self.run(&format!("tar -C {run} -xf -"), files);
-        let packed = pack.wait().map_err(Error::io("cannot wait for tar"))?;
+        let tar = tar.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+        let mut tar = tar.map_err(Error::io("cannot start tar"))?;
+        let files = tar.stdout.take().map_or_else(Stdio::null, Stdio::from);
+        let unpacked = self.run(&format!("tar -C {work_dir} -xf -"), files);
+        let packed = tar.wait().map_err(Error::io("cannot wait for tar"))?;
         unpacked?;
         match packed.success() {
             true => Ok(()),
@@ -200,10 +202,10 @@ impl RemoteHost {
     /// happens if the launcher dies. The login runs in its own process group, so that Ctrl-C reaches only the
     /// launcher, which stops the ranks gracefully.
     pub(crate) fn start(&self, rank: usize, deployment: &Deployment) -> Result<Child> {
-        let (run, arguments, set_program) =
-            (quote(&deployment.run), &deployment.arguments, self.set_program(deployment));
+        let (work_dir, arguments, set_program) =
+            (quote(&deployment.work_dir), &deployment.arguments, self.set_program(deployment));
         let script = format!(
-            "{set_program}; cd {run} && exec 3<&0 && {{ \"$program\" {arguments} --cluster hosts:hosts.txt --rank {rank} \
+            "{set_program}; cd {work_dir} && exec 3<&0 && {{ \"$program\" {arguments} --cluster hosts:hosts.txt --rank {rank} \
              --token-file token.txt </dev/null 3<&- & p=$!; {{ cat <&3; kill -TERM $p; }} >/dev/null 2>&1 & wait $p; }}"
         );
         let mut command = self.options.ssh.command(&self.login, &script);
@@ -217,8 +219,8 @@ impl RemoteHost {
     /// Starts the executable with `arguments` in the remote working directory, with piped standard input and
     /// output.
     pub(crate) fn spawn_program(&self, deployment: &Deployment, arguments: &str) -> Result<Child> {
-        let (run, set_program) = (quote(&deployment.run), self.set_program(deployment));
-        self.spawn_piped(&format!(r#"{set_program}; cd {run} && exec "$program" {arguments}"#))
+        let (work_dir, set_program) = (quote(&deployment.work_dir), self.set_program(deployment));
+        self.spawn_piped(&format!(r#"{set_program}; cd {work_dir} && exec "$program" {arguments}"#))
     }
 
     /// Returns whether the host accepts a login.
@@ -227,7 +229,7 @@ impl RemoteHost {
     }
 
     /// Deletes the remote working directory. It remains on a host that is unreachable.
-    pub(crate) fn clean(&self, run: &str) {
-        let _ = self.run(&format!("rm -rf {}", quote(run)), Stdio::null());
+    pub(crate) fn clean(&self, work_dir: &str) {
+        let _ = self.run(&format!("rm -rf {}", quote(work_dir)), Stdio::null());
     }
 }

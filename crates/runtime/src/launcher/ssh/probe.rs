@@ -18,7 +18,8 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of latency measurements.
 const PINGS: usize = 10;
-/// The size of the first bandwidth test in bytes. The second is sized to take about [`SECOND_TEST_SECONDS`] seconds.
+/// The size of the first bandwidth test in bytes. The second is sized to take about [`SECOND_TEST_SECONDS`]
+/// seconds.
 const FIRST_TEST_BYTES: f64 = 262_144.0;
 const SECOND_TEST_SECONDS: f64 = 0.2;
 /// The size limit for a message, in bytes.
@@ -66,16 +67,17 @@ pub(super) struct LinkInfo {
 /// Returns [`Error::Io`] if the files cannot be read or standard output is closed.
 pub fn run_probe(rank: usize) -> Result<()> {
     let read = |name: &str| std::fs::read_to_string(name).map_err(Error::io(format!("cannot read {name}")));
-    let (list, token) = (Hosts::parse("hosts.txt", &read("hosts.txt")?)?, read("token.txt")?);
-    let own = list.get(rank).cloned().unwrap_or_default();
-    let listen_error = match (Hosts { rank: Some(0), insecure: true, ..Hosts::dynamic(own, 1) }).listen() {
-        Ok(listener) => {
-            let token = token.clone();
-            std::thread::spawn(move || serve(&listener, &token));
-            None
-        }
-        Err(error) => Some(error.to_string()),
-    };
+    let (addresses, token) = (Hosts::parse("hosts.txt", &read("hosts.txt")?)?, read("token.txt")?);
+    let local_address = addresses.get(rank).cloned().unwrap_or_default();
+    let listen_error =
+        match (Hosts { rank: Some(0), insecure: true, ..Hosts::dynamic(local_address, 1) }).listen() {
+            Ok(listener) => {
+                let token = token.clone();
+                std::thread::spawn(move || serve(&listener, &token));
+                None
+            }
+            Err(error) => Some(error.to_string()),
+        };
     let disk = rustix::fs::statvfs(".").map_or(0.0, |disk| disk.f_bavail as f64 * disk.f_frsize as f64);
     let info = HostInfo {
         cores: std::thread::available_parallelism().map_or(1, usize::from),
@@ -91,8 +93,8 @@ pub fn run_probe(rank: usize) -> Result<()> {
     let others: Vec<usize> = line.split_whitespace().filter_map(|token| token.parse().ok()).collect();
     // Each rank starts with its successor, so that few probes measure the same peer at once.
     let (before, after): (Vec<usize>, Vec<usize>) = others.into_iter().partition(|other| *other <= rank);
-    let peers = after.into_iter().chain(before).filter(|other| *other != rank && *other < list.len());
-    let links: Vec<LinkInfo> = peers.map(|to| probe_link(to, &list[to], &token)).collect();
+    let peers = after.into_iter().chain(before).filter(|other| *other != rank && *other < addresses.len());
+    let links: Vec<LinkInfo> = peers.map(|to| probe_link(to, &addresses[to], &token)).collect();
     print_json(&links)?;
     lines.for_each(drop);
     Ok(())

@@ -1,4 +1,5 @@
-//! Runs POSIX shell scripts on remote hosts, whatever the login shell is and whatever its startup files print.
+//! Runs POSIX shell scripts on remote hosts, whatever the login shell is and whatever its startup files
+//! print.
 
 use dunlin::{Error, Result};
 use std::io::{BufRead, BufReader, Read};
@@ -30,7 +31,8 @@ impl Ssh {
         Ok(Ssh { program: words.next().unwrap_or_else(|| "ssh".into()), arguments: words.collect() })
     }
 
-    /// Returns the command that runs `script` with `sh` on `login`. Read its standard output through [`script_output`].
+    /// Returns the command that runs `script` with `sh` on `login`. Read its standard output through
+    /// [`script_output`].
     pub(super) fn command(&self, login: &str, script: &str) -> Command {
         let script = escape(&format!("echo; echo {OUTPUT_MARKER}; {script}"));
         let mut command = Command::new(&self.program);
@@ -63,7 +65,8 @@ impl Ssh {
         }))
     }
 
-    /// Returns the `HostName` that the SSH configuration gives `login`, or `None` if the login command is not OpenSSH.
+    /// Returns the `HostName` that the SSH configuration gives `login`, or `None` if the login command is not
+    /// OpenSSH.
     pub(super) fn configured_hostname(&self, login: &str) -> Option<String> {
         self.words().find(|word| Path::new(word).ends_with("ssh"))?;
         let output = Command::new(&self.program).args(&self.arguments).args(["-G", login]).output().ok()?;
@@ -106,7 +109,8 @@ pub(super) fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
 }
 
-/// Encodes `script` for `printf %b`, leaving only characters that sh, tcsh and fish all take literally inside single quotes.
+/// Encodes `script` for `printf %b`, leaving only characters that sh, tcsh and fish all take literally inside
+/// single quotes.
 fn escape(script: &str) -> String {
     let escaped = |byte: u8| match byte {
         b' '..=b'~' if !b"'\\!".contains(&byte) => char::from(byte).to_string(),

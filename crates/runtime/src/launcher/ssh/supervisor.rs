@@ -5,6 +5,7 @@ use super::host::{Deployment, Member, RemoteHost, RemoteOptions};
 use super::shell::script_output;
 use crate::console::log_line;
 use crate::signals;
+use crate::timeouts::Timeouts;
 use dunlin::comm::rendezvous::processes::random_token;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::train::INTERRUPTED;
@@ -17,15 +18,12 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The time that the other ranks have to exit after rank 0, in seconds.
-const SHUTDOWN_GRACE: f64 = 5.0;
-/// The delay before each successive restart of a failed rank, in seconds.
-const RESTART_BACKOFF: [f64; 3] = [5.0, 50.0, 500.0];
+/// The delay before each successive restart of a failed rank, as a multiple of [`Timeouts::restart_backoff`].
+const BACKOFF_FACTORS: [f64; 3] = [1.0, 10.0, 100.0];
 /// The exit code for a failed rank.
 pub(crate) const EXIT_RANK_FAILED: i32 = 4;
-/// The initial and the maximum interval between checkpoint downloads, in seconds. The interval doubles each
-/// time.
-const DOWNLOAD_INTERVALS: [f64; 2] = [5.0, 60.0];
+/// The maximum interval between checkpoint downloads, in seconds. The interval doubles until it reaches this.
+const MAX_DOWNLOAD_INTERVAL: f64 = 60.0;
 
 /// The result of one attempt to train on remote hosts.
 pub(crate) enum AttemptResult {
@@ -39,16 +37,17 @@ pub(crate) enum AttemptResult {
 pub(crate) struct RendezvousFiles {
     pub(crate) directory: PathBuf,
     /// The working directory on the hosts.
-    pub(crate) run: String,
+    pub(crate) work_dir: String,
 }
 
 impl RendezvousFiles {
     pub(crate) fn write(members: &[Member], options: &RemoteOptions) -> Result<RendezvousFiles> {
         let token = random_token()?;
         let name = &token[..12];
+        // Unlike a `TempDir`, this directory has an unpredictable name, so no other user can create it first.
         let directory = std::env::temp_dir().join(format!("dunlin-run-{name}"));
         let rendezvous_files =
-            RendezvousFiles { directory, run: format!("{}/run-{name}", options.remote_dir) };
+            RendezvousFiles { directory, work_dir: format!("{}/run-{name}", options.remote_dir) };
         let write = |name: &str, text: &str| {
             use std::os::unix::fs::OpenOptionsExt;
             let path = rendezvous_files.directory.join(name);
@@ -70,39 +69,42 @@ impl Drop for RendezvousFiles {
     }
 }
 
-/// Trains on `machines` and downloads the remote run directory `remote_out` into `out`.
+/// Trains on `hosts` and downloads the remote run directory `remote_out` into `out`.
 pub(crate) fn train(
-    machines: &[RemoteHost],
+    hosts: &[RemoteHost],
     deployment: &Arc<Deployment>,
     (out, remote_out): (Option<&Path>, &str),
+    timeouts: &Timeouts,
 ) -> Result<AttemptResult> {
     signals::install_in_launcher();
     let installed: Result<()> =
-        RemoteHost::on_all(machines, |machine| machine.install(deployment)).into_iter().collect();
-    let clean = |machines: &[RemoteHost]| machines.iter().for_each(|machine| machine.clean(&deployment.run));
+        RemoteHost::in_parallel(hosts, |host| host.install(deployment)).into_iter().collect();
+    let clean = |hosts: &[RemoteHost]| hosts.iter().for_each(|host| host.clean(&deployment.work_dir));
     if INTERRUPTED.load(Ordering::Relaxed) {
-        clean(machines);
+        clean(hosts);
         return Err(Error::Interrupted("interrupted during the upload; training had not started".into()));
     }
-    installed.inspect_err(|_| clean(machines))?;
+    installed.inspect_err(|_| clean(hosts))?;
     let status = supervise(
-        machines,
+        hosts,
         deployment,
-        out.map(|out| CheckpointSync::new(&machines[0], &deployment.run, remote_out, out)),
+        out.map(|out| {
+            CheckpointSync::new(&hosts[0], &deployment.work_dir, remote_out, out, timeouts.download_interval)
+        }),
+        timeouts,
     );
-    let login = &machines[0].login;
-    let remote_path = format!("{}/{remote_out}", deployment.run);
+    let login = &hosts[0].login;
+    let remote_path = format!("{}/{remote_out}", deployment.work_dir);
     let succeeded = status.as_ref().is_ok_and(ExitStatus::success);
-    let downloaded =
-        out.map_or(Ok(false), |out| match download::verified(&machines[0], &remote_path, out)? {
-            false if succeeded => {
-                Err(Error::Usage("training finished, but the run directory was not found".into()))
-            }
-            exists => Ok(exists),
-        });
+    let downloaded = out.map_or(Ok(false), |out| match download::verified(&hosts[0], &remote_path, out)? {
+        false if succeeded => {
+            Err(Error::Usage("training finished, but the run directory was not found".into()))
+        }
+        exists => Ok(exists),
+    });
     // After a failed download nothing is deleted on any host: they may share a home directory.
     if downloaded.is_ok() {
-        clean(machines);
+        clean(hosts);
     }
     let code = status?.code().filter(|code| (0..128).contains(code));
     let with_remote_path =
@@ -123,30 +125,32 @@ pub(crate) fn train(
 
 /// A periodic download of the checkpoints of rank 0, which limits the progress lost if its host fails.
 struct CheckpointSync {
-    machine: RemoteHost,
+    host: RemoteHost,
     remote_out: String,
     out: PathBuf,
-    /// The time of the next download and the current interval, in seconds.
-    due: [f64; 2],
+    /// The time of the next download, in seconds.
+    next_download: f64,
+    /// The current interval between downloads, in seconds.
+    interval: f64,
     thread: Option<JoinHandle<()>>,
 }
 
 impl CheckpointSync {
-    fn new(machine: &RemoteHost, run: &str, remote_out: &str, out: &Path) -> CheckpointSync {
-        let (machine, remote_out, out) = (machine.clone(), format!("{run}/{remote_out}"), out.into());
-        CheckpointSync { machine, remote_out, out, due: [DOWNLOAD_INTERVALS[0]; 2], thread: None }
+    fn new(host: &RemoteHost, work_dir: &str, remote_out: &str, out: &Path, interval: f64) -> CheckpointSync {
+        let (host, remote_out, out) = (host.clone(), format!("{work_dir}/{remote_out}"), out.into());
+        CheckpointSync { host, remote_out, out, next_download: interval, interval, thread: None }
     }
 
     fn poll(&mut self, now: f64) {
-        if now < self.due[0] || self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
+        if now < self.next_download || self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
         }
-        let wait = (2.0 * self.due[1]).min(DOWNLOAD_INTERVALS[1]);
-        self.due = [now + wait, wait];
-        let (machine, remote_out, out) = (self.machine.clone(), self.remote_out.clone(), self.out.clone());
+        self.interval = (2.0 * self.interval).min(MAX_DOWNLOAD_INTERVAL);
+        self.next_download = now + self.interval;
+        let (host, remote_out, out) = (self.host.clone(), self.remote_out.clone(), self.out.clone());
         // An incomplete download is discarded and retried at the next interval.
         self.thread =
-            Some(std::thread::spawn(move || drop(download::latest_checkpoint(&machine, &remote_out, &out))));
+            Some(std::thread::spawn(move || drop(download::latest_checkpoint(&host, &remote_out, &out))));
     }
 }
 
@@ -159,7 +163,7 @@ impl Drop for CheckpointSync {
 /// A rank other than rank 0.
 struct Rank<'a> {
     number: usize,
-    machine: &'a RemoteHost,
+    host: &'a RemoteHost,
     state: State,
     /// The number of restarts so far.
     restarts: usize,
@@ -175,8 +179,8 @@ enum State {
 
 impl Rank<'_> {
     /// Checks the rank at time `now`, and restarts it if it has failed and its backoff has elapsed.
-    fn supervise(&mut self, deployment: &Arc<Deployment>, now: f64) -> Result<()> {
-        let wait = RESTART_BACKOFF.get(self.restarts).copied();
+    fn supervise(&mut self, deployment: &Arc<Deployment>, now: f64, timeouts: &Timeouts) -> Result<()> {
+        let wait = BACKOFF_FACTORS.get(self.restarts).map(|factor| factor * timeouts.restart_backoff);
         let next = match &mut self.state {
             State::Running(child) => match try_wait(child)? {
                 Some(status) if !status.success() => State::Failed(now),
@@ -184,10 +188,9 @@ impl Rank<'_> {
             },
             State::Failed(since) if wait.is_some_and(|wait| now - *since >= wait) => {
                 self.restarts += 1;
-                let (machine, deployment, number) = (self.machine.clone(), deployment.clone(), self.number);
-                log_line(&format!("dunlin: restarting rank {number} at {}", machine.login));
-                let start =
-                    move || machine.install(&deployment).and_then(|()| machine.start(number, &deployment));
+                let (host, deployment, number) = (self.host.clone(), deployment.clone(), self.number);
+                log_line(&format!("dunlin: restarting rank {number} at {}", host.login));
+                let start = move || host.install(&deployment).and_then(|()| host.start(number, &deployment));
                 State::Restarting(std::thread::spawn(start))
             }
             State::Restarting(thread) if thread.is_finished() => {
@@ -227,17 +230,18 @@ impl Rank<'_> {
 /// Starts all ranks and returns the exit status of rank 0, forwarding any interrupt. If `sync` is given,
 /// also downloads checkpoints and restarts failed ranks.
 fn supervise(
-    machines: &[RemoteHost],
+    hosts: &[RemoteHost],
     deployment: &Arc<Deployment>,
     mut sync: Option<CheckpointSync>,
+    timeouts: &Timeouts,
 ) -> Result<ExitStatus> {
-    let mut leader = machines[0].start(0, deployment)?;
+    let mut leader = hosts[0].start(0, deployment)?;
     let forwarder = leader.stdout.take().map(|stdout| std::thread::spawn(move || forward_output(stdout)));
     let mut ranks = Vec::new();
-    for machine in machines {
-        for number in machine.ranks.iter().copied().filter(|rank| *rank > 0) {
-            let state = State::Running(machine.start(number, deployment)?);
-            ranks.push(Rank { number, machine, state, restarts: 0 });
+    for host in hosts {
+        for number in host.ranks.iter().copied().filter(|rank| *rank > 0) {
+            let state = State::Running(host.start(number, deployment)?);
+            ranks.push(Rank { number, host, state, restarts: 0 });
         }
     }
     let clock = Clock::start();
@@ -254,13 +258,13 @@ fn supervise(
         let now = clock.now().seconds();
         if let (Some(sync), false) = (&mut sync, is_stopped) {
             sync.poll(now);
-            ranks.iter_mut().try_for_each(|rank| rank.supervise(deployment, now))?;
+            ranks.iter_mut().try_for_each(|rank| rank.supervise(deployment, now, timeouts))?;
         }
         sleep(Duration::from_millis(20));
     };
     let end = clock.now().seconds();
     let is_running = |child: &mut Child| matches!(try_wait(child), Ok(None));
-    while clock.now().seconds() - end < SHUTDOWN_GRACE
+    while clock.now().seconds() - end < timeouts.remote_exit_grace
         && ranks.iter_mut().filter_map(Rank::child).any(is_running)
     {
         sleep(Duration::from_millis(20));
@@ -270,14 +274,15 @@ fn supervise(
         let _ = child.wait();
     }
     // A background process of the login may hold the pipe open, so this wait is bounded.
-    let deadline = clock.now().seconds() + SHUTDOWN_GRACE;
+    let deadline = clock.now().seconds() + timeouts.remote_exit_grace;
     while forwarder.as_ref().is_some_and(|thread| !thread.is_finished()) && clock.now().seconds() < deadline {
         sleep(Duration::from_millis(5));
     }
     Ok(status)
 }
 
-/// Copies the output of rank 0 to standard output. Login messages are skipped, because they would corrupt `--json` and `--events`.
+/// Copies the output of rank 0 to standard output. Login messages are skipped, because they would corrupt
+/// `--json` and `--events`.
 fn forward_output(stdout: ChildStdout) -> std::io::Result<()> {
     script_output(stdout)?.lines().try_for_each(|line| writeln!(std::io::stdout(), "{}", line?))
 }
