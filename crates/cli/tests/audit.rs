@@ -27,8 +27,8 @@ fn started_event(step: u64) -> Event {
     }
 }
 
-fn joined_event(worker: u64, host: &str, stays: bool) -> Event {
-    Event::Came { worker, host: host.into(), zone: Some("east".into()), stays }
+fn joined_event(worker: u64, host: &str, on_demand: bool) -> Event {
+    Event::Came { worker, host: host.into(), zone: Some("east".into()), stays: on_demand }
 }
 
 fn layout(step: u64, workers: &[u64], lost_seconds: [f64; 2], why: &str) -> Event {
@@ -55,15 +55,15 @@ fn step(step: u64) -> Event {
 }
 
 /// Writes a ledger to `run`. Each event is paired with the seconds since the previous one.
-fn write(dir: &TestDir, events: Vec<(f64, Event)>) {
+fn write_ledger(dir: &TestDir, events: Vec<(f64, Event)>) {
     let run = dir.path("run");
     let mut ledger = Ledger::open(&run).unwrap();
-    let after: Vec<f64> = events.iter().map(|event| event.0).collect();
+    let delays: Vec<f64> = events.iter().map(|event| event.0).collect();
     events.into_iter().for_each(|event| ledger.write(event.1).unwrap());
-    let (mut at, mut text) = (1.8e9, String::new());
-    for (mut line, seconds) in ledger::read(&run).unwrap().unwrap().lines.into_iter().zip(after) {
-        at += seconds;
-        line.at = at;
+    let (mut timestamp, mut text) = (1.8e9, String::new());
+    for (mut line, seconds) in ledger::read(&run).unwrap().unwrap().lines.into_iter().zip(delays) {
+        timestamp += seconds;
+        line.at = timestamp;
         text += &(serde_json::to_string(&line).unwrap() + "\n");
     }
     std::fs::write(run.join(ledger::FILE), text).unwrap();
@@ -97,7 +97,7 @@ fn object(text: &str) -> Value {
 #[test]
 fn audit_verifies_samples_and_reports_time_and_cost() {
     let dir = TestDir::new();
-    write(&dir, history("heron", "preempted"));
+    write_ledger(&dir, history("heron", "preempted"));
     let bare = dunlin(&dir, "audit run").assert_exit(0);
     assert_contains(
         &bare.out,
@@ -125,14 +125,14 @@ fn audit_verifies_samples_and_reports_time_and_cost() {
     let json = object(&dunlin(&dir, "audit run --json").assert_exit(0).out);
     // Machines 1 and 3 were present for all 230 s, and machine 2 for 125 s.
     let seconds = &json["machine_seconds"];
-    let near = |name: &str, expected: f64| {
+    let assert_seconds = |name: &str, expected: f64| {
         let found = seconds[name].as_f64().unwrap();
         assert!((found - expected).abs() < 1e-3, "{name}: found {found}, expected {expected}");
     };
-    near("useful", 400.0);
-    near("repeated", 10.0);
-    near("migrating", 50.0);
-    near("waiting", 125.0);
+    assert_seconds("useful", 400.0);
+    assert_seconds("repeated", 10.0);
+    assert_seconds("migrating", 50.0);
+    assert_seconds("waiting", 125.0);
     assert_eq!((&json["proof"]["result"], &json["proof"]["epochs"]), (&"holds".into(), &2.into()), "{json}");
     assert_eq!(json["decisions"][0]["why"], "nothing is quicker", "{json}");
     let dollars = |json: &Value, name: &str| json["dollars"][name].as_f64().unwrap() * 3600.0;
@@ -152,7 +152,7 @@ fn audit_verifies_samples_and_reports_time_and_cost() {
 #[test]
 fn tampered_ledger_fails_verification() {
     let dir = TestDir::new();
-    write(&dir, history("heron", "preempted"));
+    write_ledger(&dir, history("heron", "preempted"));
     let original = dir.text("run/ledger.jsonl");
     let lines: Vec<&str> = original.lines().collect();
     let is_step = |line: &str, number: u64| line.contains(&format!("\"event\":\"step\",\"step\":{number},"));
@@ -182,7 +182,7 @@ fn unfinished_run_is_audited_up_to_its_last_step() {
     let dir = TestDir::new();
     let mut events = history("heron", "preempted");
     events.truncate(14);
-    write(&dir, events);
+    write_ledger(&dir, events);
     let text = dir.text("run/ledger.jsonl");
     dir.write("run/ledger.jsonl", &text[..text.len() - 30]);
     let report = dunlin(&dir, "audit run").assert_exit(0);
@@ -225,8 +225,8 @@ fn missing_or_invalid_ledger_is_rejected() {
 #[test]
 fn html_report_shows_every_machine_and_escapes_user_text() {
     let dir = TestDir::new();
-    let evil = "</title><script>alert(1)</script>";
-    write(&dir, history(evil, evil));
+    let markup = "</title><script>alert(1)</script>";
+    write_ledger(&dir, history(markup, markup));
     let shown = dunlin(&dir, "show run --html").assert_exit(0);
     assert_eq!(shown.out.lines().last(), Some("wrote run/report.html"), "{shown}");
     let page = dir.text("run/report.html");
@@ -244,7 +244,7 @@ fn html_report_shows_every_machine_and_escapes_user_text() {
     assert!(!page.contains("<script>alert") && !page.contains("NaN"), "{page}");
     assert_eq!(page.matches("</script").count(), 2);
     let json = object(&dunlin(&dir, "show run --json").assert_exit(0).out);
-    assert_eq!((&json["ended"], &json["machines"][1]["host"]), (&"steps".into(), &evil.into()), "{json}");
+    assert_eq!((&json["ended"], &json["machines"][1]["host"]), (&"steps".into(), &markup.into()), "{json}");
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn show_includes_the_ledger_of_a_builtin_model() {
     dunlin(&dir, "train softmax --train sample:digits --epochs 2 --quiet --out run").assert_exit(0);
     let before = dunlin(&dir, "show run --html").assert_exit(0);
     assert!(!dir.text("run/report.html").contains("Machine activity"));
-    write(
+    write_ledger(
         &dir,
         vec![
             (0.0, joined_event(1, "heron", false)),

@@ -2,12 +2,12 @@
 //! offending value and the valid values.
 
 mod output;
+#[cfg(target_os = "linux")] // other systems do not enforce `ulimit -v`
 mod oversized;
 mod sources;
 
 use crate::common::TestDir;
 use std::io::Write;
-use std::process::{Command, Stdio};
 
 const GOOD_ROWS: &str = "1 1:0.5 3:1\n-1 2:1\n1 1:1\n-1 2:0.5 3:0.25\n";
 const GOOD_RATINGS: &str = "u1\ti1\t3\nu1\ti2\t4\nu2\ti1\t5\nu2\ti2\t1\n";
@@ -96,7 +96,8 @@ fn corrupt_missing_and_mismatched_files_are_rejected() {
     let checksum = damaged.len() - 8;
     damaged[checksum] ^= 0x55;
     assert_rejected("softmax", "a.svm.gz", &damaged, &["a.svm.gz", "damaged"]);
-    let garbage: Vec<u8> = (0..9999u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+    let garbage: Vec<u8> =
+        (0..9999u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     assert_rejected("softmax", "garbage", &garbage, &["garbage", "unsupported binary file"]);
     assert_rejected("softmax", "garbage.svm", &garbage, &["garbage.svm"]);
     assert_rejected(
@@ -321,19 +322,10 @@ fn unwritable_outputs_are_rejected_before_training() {
     let dir = TestDir::new();
     dir.write("r.tsv", GOOD_RATINGS);
     let assert_rejected = |line: &str, parts: &[&str]| drop(dir.run_line(line).assert_rejected(parts));
-    assert_rejected(
-        "train mf --train r.tsv --out /proc/x",
-        &["--out /proc/x", "cannot create the directory"],
-    );
     assert_rejected("train mf --train r.tsv --out r.tsv", &["--out r.tsv", "this is a file"]);
     assert_rejected(
         "train mf --train r.tsv --out r.tsv/o",
         &["--out r.tsv/o", "cannot create the directory"],
-    );
-    assert_rejected("train mf --train r.tsv --out /proc", &["--out /proc", "the directory is not writable"]);
-    assert_rejected(
-        "compare mf --train r.tsv --out /proc/x",
-        &["--out /proc/x", "cannot create the directory"],
     );
     assert_rejected(
         "compare mf --train r.tsv --html no/page.html",
@@ -343,6 +335,24 @@ fn unwritable_outputs_are_rejected_before_training() {
     // The directories created by the writability check are removed.
     dir.run_line("train mf --train none.tsv --out a/b/c").assert_rejected(&["none.tsv"]);
     assert!(!dir.path("a").exists());
+}
+
+/// Not even root can write to /proc.
+#[cfg(target_os = "linux")]
+#[test]
+fn read_only_directories_are_rejected_before_training() {
+    let dir = TestDir::new();
+    dir.write("r.tsv", GOOD_RATINGS);
+    let assert_rejected = |line: &str, parts: &[&str]| drop(dir.run_line(line).assert_rejected(parts));
+    assert_rejected(
+        "train mf --train r.tsv --out /proc/x",
+        &["--out /proc/x", "cannot create the directory"],
+    );
+    assert_rejected("train mf --train r.tsv --out /proc", &["--out /proc", "the directory is not writable"]);
+    assert_rejected(
+        "compare mf --train r.tsv --out /proc/x",
+        &["--out /proc/x", "cannot create the directory"],
+    );
 }
 
 #[test]

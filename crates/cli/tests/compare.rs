@@ -138,11 +138,11 @@ fn backup_workers_avoid_waiting_for_stragglers() {
     assert_eq!(number(&all, "/report/left_out"), 0.0);
     let [all, backup] = [&all, &backup].map(|run| number(run, "/metrics/train_accuracy"));
     assert!(backup > all - 0.05, "accuracy {backup} with backup workers, {all} without");
-    for (wrong, why) in [
+    for (invalid, reason) in [
         ("--workers 2", "the backup count must be less than the number of workers"),
         ("--workers 4 --lanes 4", "each worker needs at least two"),
     ] {
-        let line = format!("train mlp --train sample:digits --strategy allreduce:backup=2 {wrong}");
-        dir.run_line(&line).assert_exit(2).assert_error(&[why]);
+        let line = format!("train mlp --train sample:digits --strategy allreduce:backup=2 {invalid}");
+        dir.run_line(&line).assert_exit(2).assert_error(&[reason]);
     }
 }

@@ -10,10 +10,10 @@ fn assert_deterministic(line: &str, strategies: &[&str]) {
     let dir = TestDir::new();
     let model = |out: &str, arguments: &str| {
         dunlin(&dir, &format!("train {arguments} --quiet --out {out}")).assert_exit(0);
-        std::fs::read(dir.path(&format!("{out}/model.safetensors"))).unwrap()
+        dir.model(out)
     };
-    let train = |strategy: &str, out: &str, more: &str| {
-        model(out, &format!("{line} --lanes 3 --strategy {strategy} {more}"))
+    let train = |strategy: &str, out: &str, extra_flags: &str| {
+        model(out, &format!("{line} --lanes 3 --strategy {strategy} {extra_flags}"))
     };
     let first = train(strategies[0], "one", "--epochs 4 --workers 1");
     let clusters =

@@ -12,7 +12,8 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
 }
 
-/// Returns the text of the Markdown files at the top level and anywhere under `docs/`, keyed by relative path.
+/// Returns the text of the Markdown files at the top level and anywhere under `docs/`, keyed by relative
+/// path.
 fn pages() -> BTreeMap<PathBuf, String> {
     let root = root();
     let mut pages = BTreeMap::new();

@@ -13,34 +13,47 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Starts a three-worker run that does not finish by itself.
-fn endless(dir: &TestDir, cluster: &str, more: &str) -> RunningProcess {
-    let run =
-        "train mf --train synth:mf?n=3000&users=200&items=50 --workers 3 --set rate=0.001 --epochs 1000000";
-    let every = if more.contains("--eval-every") { "" } else { "--eval-every 1" };
-    let elastic = if cluster == "processes" { "--elastic off" } else { "" };
-    let clocks = if more.contains("rotation") { "" } else { "--clocks-per-epoch 2" };
-    dir.start_line(&format!("{run} {every} {clocks} --slow random:1:20 --cluster {cluster} {elastic} {more}"))
+fn start_endless(dir: &TestDir, cluster: &str, extra_flags: &str) -> RunningProcess {
+    dir.start_line(&endless_command(cluster, extra_flags))
 }
 
-/// Starts an endless run, calls `act` with its children (ranks 1 and 2) once it is training, and waits for
+fn endless_command(cluster: &str, extra_flags: &str) -> String {
+    let run =
+        "train mf --train synth:mf?n=3000&users=200&items=50 --workers 3 --set rate=0.001 --epochs 1000000";
+    let every = if extra_flags.contains("--eval-every") { "" } else { "--eval-every 1" };
+    let elastic = if cluster == "processes" { "--elastic off" } else { "" };
+    let clocks = if extra_flags.contains("rotation") { "" } else { "--clocks-per-epoch 2" };
+    format!("{run} {every} {clocks} --slow random:1:20 --cluster {cluster} {elastic} {extra_flags}")
+}
+
+/// Starts an endless run, calls `inject` with its children (ranks 1 and 2) once it is training, and waits for
 /// all processes to exit.
-fn inject_fault(more: &str, act: impl FnOnce(&RunningProcess, &[Pid])) -> ProcessOutput {
+fn inject_fault(extra_flags: &str, inject: impl FnOnce(&mut RunningProcess, &[Pid])) -> ProcessOutput {
     let dir = TestDir::new();
-    let mut running = endless(&dir, "processes", more);
+    let mut running = start_endless(&dir, "processes", extra_flags);
     running.wait_for_stderr("epoch    3 ");
     let children = running.wait_for_children(2);
-    act(&running, &children);
+    inject(&mut running, &children);
     let output = running.wait();
     assert_exited(&children);
     output
 }
 
+/// Waits until the run logs an epoch after 1.5 seconds of training. By then every rank has reported its
+/// status in a heartbeat, which is sent twice per second.
+fn wait_for_heartbeats(running: &mut RunningProcess) {
+    running.wait_for("1.5 seconds of training", |running| {
+        let seconds =
+            |line: &str| line.strip_prefix("epoch ")?.split_whitespace().nth(1)?.parse::<f64>().ok();
+        running.stderr().lines().filter_map(seconds).find(|seconds| *seconds >= 1.5)
+    });
+}
+
 #[test]
 fn a_killed_rank_is_named() {
     for (rank, strategy) in [(1, "bsp"), (2, "ssp:2"), (1, "essp:1"), (2, "allreduce")] {
-        let output = inject_fault(&format!("--strategy {strategy}"), |_, children| {
-            // A rank's status is sent with its heartbeats, twice per second.
-            sleep(Duration::from_millis(1500));
+        let output = inject_fault(&format!("--strategy {strategy}"), |running, children| {
+            wait_for_heartbeats(running);
             kill_process(children[rank - 1], Signal::KILL).unwrap();
         });
         let named = format!("rank {rank} failed: its connection closed");
@@ -52,8 +65,8 @@ fn a_killed_rank_is_named() {
 
 #[test]
 fn a_rank_killed_under_rotation_is_named_with_its_row_block() {
-    let output = inject_fault("--strategy rotation --lanes 6", |_, children| {
-        sleep(Duration::from_millis(1500)); // wait for a heartbeat with the status
+    let output = inject_fault("--strategy rotation --lanes 6", |running, children| {
+        wait_for_heartbeats(running);
         kill_process(children[0], Signal::KILL).unwrap();
     });
     let output = output.assert_exit(4).assert_error(&[
@@ -69,9 +82,9 @@ fn a_rank_killed_under_rotation_is_named_with_its_row_block() {
 fn rank_killed_during_startup_is_named() {
     for milliseconds in [0, 3, 10, 30, 100] {
         let dir = TestDir::new();
-        let mut running = endless(&dir, "processes", "--quiet");
+        let mut running = start_endless(&dir, "processes", "--quiet");
         let children = running.wait_for_children(2);
-        sleep(Duration::from_millis(milliseconds));
+        sleep(Duration::from_millis(milliseconds)); // varies the moment of the fault
         kill_process(children[0], Signal::KILL).unwrap();
         running.wait().assert_exit(4).assert_error(&["rank 1 failed"]);
         assert_exited(&children);
@@ -82,9 +95,9 @@ fn rank_killed_during_startup_is_named() {
 fn launcher_killed_during_startup_leaves_no_orphans() {
     for milliseconds in [0, 3, 10, 30] {
         let dir = TestDir::new();
-        let mut running = endless(&dir, "processes", "--quiet");
+        let mut running = start_endless(&dir, "processes", "--quiet");
         let children = running.wait_for_children(2);
-        sleep(Duration::from_millis(milliseconds));
+        sleep(Duration::from_millis(milliseconds)); // varies the moment of the fault
         running.signal(Signal::KILL);
         assert_eq!(running.wait().code, None);
         assert_exited(&children);
@@ -116,7 +129,7 @@ fn ctrl_c_once_checkpoints_and_exits() {
         ("c", "threads", "allreduce"),
         ("d", "processes", "rotation"),
     ] {
-        let mut running = endless(&dir, cluster, &format!("--strategy {strategy} --out {out}"));
+        let mut running = start_endless(&dir, cluster, &format!("--strategy {strategy} --out {out}"));
         running.wait_for_stderr("epoch    2 ");
         running.signal_group(Signal::INT); // like a terminal, signal the children too
         let output = running.wait().assert_exit(3);
@@ -135,12 +148,12 @@ fn ctrl_c_once_checkpoints_and_exits() {
 fn ctrl_c_twice_aborts() {
     let dir = TestDir::new();
     // Use long clocks, so that the second signal arrives before the run has stopped.
-    let mut running = endless(&dir, "processes", "--eval-every 1000000 --slow random:1:60000");
+    let line = endless_command("processes", "--eval-every 1000000 --slow random:1:60000");
+    let mut running = dir.start_with_timeouts(&line, "abort_delay=0.000001");
     running.wait_for_stderr("training mf");
     let children = running.wait_for_children(2);
     running.signal_group(Signal::INT);
     running.wait_for_stderr("again to abort");
-    sleep(Duration::from_millis(1100)); // signals within a second count as one
     running.signal_group(Signal::INT);
     let output = running.wait().assert_exit(1);
     assert!(output.err.contains("dunlin: aborted"), "{output}");
@@ -149,7 +162,7 @@ fn ctrl_c_twice_aborts() {
 
 /// Returns ratings by two groups of users for disjoint items. The second group, which the last lanes own, has
 /// ratings so large that every step overshoots.
-fn uneven() -> String {
+fn diverging_ratings() -> String {
     let mut text = String::new();
     for user in 0..60 {
         for item in 0..8 {
@@ -166,7 +179,7 @@ fn uneven() -> String {
 #[test]
 fn divergence_on_another_rank_sets_the_exit_code() {
     let dir = TestDir::new();
-    dir.write("uneven.tsv", uneven());
+    dir.write("uneven.tsv", diverging_ratings());
     for cluster in ["threads", "processes", "sim"] {
         for strategy in ["bsp", "allreduce", "asp"] {
             let line = format!(
@@ -194,8 +207,8 @@ fn diverged_run_keeps_its_last_checkpoint() {
             "the checkpoint of epoch",
             "is kept",
         ]);
-        let kept = std::fs::read_dir(dir.path(cluster).join("checkpoints")).unwrap().count();
-        assert!(kept >= 1, "{output}");
+        let checkpoints = std::fs::read_dir(dir.path(cluster).join("checkpoints")).unwrap().count();
+        assert!(checkpoints >= 1, "{output}");
         assert!(
             dir.text(&format!("{cluster}/events.jsonl")).contains("\"event\":\"checkpoint\""),
             "{output}"
@@ -240,10 +253,11 @@ fn full_disk_preserves_earlier_checkpoints() {
     let line =
         "train mf --train synth:mf?n=2000&users=200&items=50 --lanes 2 --out disk/o --checkpoint-epochs 1";
     dir.run_line(&format!("{line} --epochs 2")).assert_exit(0);
-    for more in ["", "--workers 2 --cluster processes"] {
+    for extra_flags in ["", "--workers 2 --cluster processes"] {
         let filler = dir.path("disk/filler");
         assert!(std::fs::write(&filler, vec![1; 2 << 20]).is_err(), "the disk must be full");
-        let output = dir.run_line(&format!("{line} {more} --resume --epochs 4 --quiet")).assert_exit(1);
+        let output =
+            dir.run_line(&format!("{line} {extra_flags} --resume --epochs 4 --quiet")).assert_exit(1);
         let output = output.assert_error(&["cannot", "disk/o/checkpoints", "No space left on device"]);
         let others = output.err.lines().filter(|line| !line.contains("warning: cannot write")).count();
         assert_eq!(others, 1, "{output}");
@@ -261,9 +275,9 @@ fn read_only_disk_is_rejected() {
     let dir = TestDir::new();
     let Some(disk) = Disk::mount(&dir.path("disk"), "1m") else { return };
     disk.remount("ro");
-    for more in ["", "--workers 2 --cluster processes"] {
+    for extra_flags in ["", "--workers 2 --cluster processes"] {
         let output = dir
-            .run_line(&format!("train mf --train synth:mf?n=500 --out disk/o --quiet {more}"))
+            .run_line(&format!("train mf --train synth:mf?n=500 --out disk/o --quiet {extra_flags}"))
             .assert_exit(2);
         let output = output.assert_error(&["--out disk/o: cannot create the directory", "Read-only"]);
         assert_eq!(output.err.lines().count(), 1, "{output}");
@@ -273,9 +287,9 @@ fn read_only_disk_is_rejected() {
 #[test]
 fn deleting_the_run_directory_fails_the_run() {
     let dir = TestDir::new();
-    for (out, more) in [("a", "--checkpoint-epochs 1"), ("b", "")] {
+    for (out, extra_flags) in [("a", "--checkpoint-epochs 1"), ("b", "")] {
         for cluster in ["threads", "processes"] {
-            let mut running = endless(&dir, cluster, &format!("{more} --out {out}"));
+            let mut running = start_endless(&dir, cluster, &format!("{extra_flags} --out {out}"));
             running.wait_for_stderr("epoch    2 ");
             // Renaming is atomic, whereas deleting could race with a checkpoint write.
             std::fs::rename(dir.path(out), dir.path(&format!("{out}-{cluster}"))).unwrap();
@@ -310,8 +324,8 @@ fn ctrl_c_interrupts_the_rendezvous() {
     dir.write("hosts.txt", addresses(2).join("\n"));
     for rank in 0..2 {
         let line = format!("train mf --train synth:mf?n=3000 --cluster hosts:hosts.txt --rank {rank}");
-        let running = dir.start_line(&line);
-        sleep(Duration::from_millis(2000)); // let it reach the rendezvous
+        let mut running = dir.start_with_timeouts(&line, "rendezvous_log_delay=0.01");
+        running.wait_for_stderr("waiting for the other hosts to join");
         running.signal(Signal::INT);
         running.wait().assert_exit(3).assert_error(&["interrupted during the rendezvous"]);
     }
@@ -320,7 +334,7 @@ fn ctrl_c_interrupts_the_rendezvous() {
 #[test]
 fn divergence_is_reported_on_all_hosts() {
     let dir = TestDir::new();
-    dir.write("uneven.tsv", uneven()).write("hosts.txt", addresses(2).join("\n"));
+    dir.write("uneven.tsv", diverging_ratings()).write("hosts.txt", addresses(2).join("\n"));
     let line = "train mf --train uneven.tsv --set unit=1 --quiet --cluster hosts:hosts.txt";
     let other = dir.start_line(&format!("{line} --rank 1"));
     dir.run_line(&format!("{line} --rank 0")).assert_exit(5).assert_error(&["lower rate"]);
@@ -332,7 +346,7 @@ fn data_missing_on_rank_0_fails_all_hosts() {
     let (dir, other) = (TestDir::new(), TestDir::new());
     let addresses = addresses(2).join("\n");
     dir.write("hosts.txt", &addresses);
-    other.write("hosts.txt", &addresses).write("uneven.tsv", uneven()); // only rank 0's data counts
+    other.write("hosts.txt", &addresses).write("uneven.tsv", diverging_ratings()); // only rank 0's data counts
     let line = "train mf --train uneven.tsv --set unit=1 --quiet --cluster hosts:hosts.txt";
     let rank_1 = other.start_line(&format!("{line} --rank 1"));
     let output =

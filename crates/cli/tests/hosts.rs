@@ -1,9 +1,8 @@
 //! Tests of hosts without a shared disk. Each simulated host has its own directory.
 
-use crate::common::TestDir;
-use dunlin::comm::time::sleep;
+use crate::common::{TIMEOUT_SECONDS, TestDir, addresses};
+use dunlin::comm::time::{Clock, sleep};
 use rustix::process::{Pid, Signal, kill_process};
-use std::net::TcpListener;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
@@ -16,8 +15,7 @@ fn hosts() -> TestDir {
 
 fn hosts_named<const N: usize>(names: [&str; N]) -> TestDir {
     let dir = TestDir::new();
-    let listeners = names.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-    let list = listeners.map(|listener| listener.local_addr().unwrap().to_string()).join("\n");
+    let list = addresses(N).join("\n");
     let mut rng = dunlin::rng::stream(7, "hosts", &[]);
     let ratings: String =
         (0..3000).map(|_| format!("{}\t{}\t{}\n", rng.below(200), rng.below(50), 1 + rng.below(5))).collect();
@@ -28,9 +26,9 @@ fn hosts_named<const N: usize>(names: [&str; N]) -> TestDir {
     dir
 }
 
-fn start(dir: &TestDir, rank: usize, more: &str) -> Child {
+fn start(dir: &TestDir, rank: usize, extra_flags: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_dunlin"))
-        .args(format!("{RUN} --cluster hosts:hosts.txt --rank {rank} {more}").split_whitespace())
+        .args(format!("{RUN} --cluster hosts:hosts.txt --rank {rank} {extra_flags}").split_whitespace())
         .current_dir(dir.path(["a", "b", "c"][rank]))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -53,26 +51,28 @@ fn rank_0_saves_and_resumes_the_run() {
     let dir = hosts();
     let ranks = [0, 1].map(|rank| start(&dir, rank, "--epochs 100000 --slow random:1:20 --out o"));
     let events = dir.path("a/o/events.jsonl");
+    let clock = Clock::start();
     while !std::fs::read_to_string(&events).unwrap_or_default().contains("\"epochs\":3,") {
+        assert!(clock.now().seconds() < TIMEOUT_SECONDS, "timed out waiting for epoch 3");
         sleep(Duration::from_millis(5));
     }
     kill_process(Pid::from_child(&ranks[1]), Signal::TERM).unwrap(); // signaling any rank stops all
-    let ended = wait_all(ranks);
+    let outputs = wait_all(ranks);
     assert_eq!(
-        [&ended[0], &ended[1]].map(|rank| rank.status.code()),
+        [&outputs[0], &outputs[1]].map(|rank| rank.status.code()),
         [Some(3); 2],
         "{}",
-        stderr_of(&ended[0])
+        stderr_of(&outputs[0])
     );
     assert!(!dir.path("b/o").exists(), "only rank 0 may write a run directory");
     let name = std::fs::read_dir(dir.path("a/o/checkpoints")).unwrap().next().unwrap().unwrap().file_name();
     let done: usize = name.to_string_lossy()[7..13].parse().unwrap();
     let line = format!("--epochs {} --json", done + 2);
-    let ended = wait_all([0, 1].map(|rank| start(&dir, rank, &format!("{line} --out o --resume"))));
-    assert!(ended[0].status.success(), "{}", stderr_of(&ended[0]));
+    let outputs = wait_all([0, 1].map(|rank| start(&dir, rank, &format!("{line} --out o --resume"))));
+    assert!(outputs[0].status.success(), "{}", stderr_of(&outputs[0]));
     let events = dir.text("a/o/events.jsonl");
     assert!(events.contains(&format!("\"resumed_epochs\":{done}")), "{events}");
-    let object: serde_json::Value = serde_json::from_slice(&ended[0].stdout).unwrap();
+    let object: serde_json::Value = serde_json::from_slice(&outputs[0].stdout).unwrap();
     std::fs::copy(dir.path("a/ratings.tsv"), dir.path("ratings.tsv")).unwrap();
     let reference = dir.run_line(&format!("{RUN} {line}")).assert_exit(0).json();
     assert_eq!(object["metrics"], reference["metrics"], "the metrics must be identical");
@@ -85,18 +85,18 @@ fn data_on_rank_0_is_staged_to_other_hosts() {
     dir.write("a/test/more.tsv", "1\t1\t5\n2\t3\t1\n");
     ["b", "c"].into_iter().for_each(|host| std::fs::remove_file(dir.path(host).join("ratings.tsv")).unwrap());
     let line = "--epochs 3 --test test/*.tsv";
-    let ended = wait_all([0, 1, 2].map(|rank| start(&dir, rank, &format!("{line} --json"))));
-    assert!(ended.iter().all(|rank| rank.status.success()), "{}", stderr_of(&ended[1]));
-    let object: serde_json::Value = serde_json::from_slice(&ended[0].stdout).unwrap();
+    let outputs = wait_all([0, 1, 2].map(|rank| start(&dir, rank, &format!("{line} --json"))));
+    assert!(outputs.iter().all(|rank| rank.status.success()), "{}", stderr_of(&outputs[1]));
+    let object: serde_json::Value = serde_json::from_slice(&outputs[0].stdout).unwrap();
     std::fs::copy(dir.path("a/ratings.tsv"), dir.path("ratings.tsv")).unwrap();
     dir.write("test/more.tsv", dir.text("a/test/more.tsv"));
     let reference = dir.run_line(&format!("{RUN} {line} --json")).assert_exit(0).json();
     assert_eq!(object["metrics"], reference["metrics"], "the metrics must be identical");
-    let ended = wait_all([0, 1, 2].map(|rank| start(&dir, rank, line)));
+    let outputs = wait_all([0, 1, 2].map(|rank| start(&dir, rank, line)));
     assert!(
-        stderr_of(&ended[0]).contains("of data to 2 ranks that lack the files"),
+        stderr_of(&outputs[0]).contains("of data to 2 ranks that lack the files"),
         "{}",
-        stderr_of(&ended[0])
+        stderr_of(&outputs[0])
     );
 }
 
@@ -105,13 +105,13 @@ fn mismatched_data_is_rejected_with_the_host_name() {
     let dir = hosts();
     let ratings = dir.text("b/ratings.tsv") + "1\t1\t1\n";
     dir.write("b/ratings.tsv", ratings);
-    let ended = wait_all([0, 1].map(|rank| start(&dir, rank, "--epochs 2")));
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    for rank in &ended {
+    let outputs = wait_all([0, 1].map(|rank| start(&dir, rank, "--epochs 2")));
+    let host = dunlin_os::process::host_name();
+    for rank in &outputs {
         let stderr = stderr_of(rank);
         assert_eq!(rank.status.code(), Some(2), "{stderr}");
         assert!(
-            stderr.contains(&format!("rank 1 on the host {}", host.trim())) && stderr.contains("same copy"),
+            stderr.contains(&format!("rank 1 on the host {host}")) && stderr.contains("same copy"),
             "{stderr}"
         );
     }

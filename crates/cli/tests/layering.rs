@@ -1,4 +1,5 @@
-//! Checks the dependency order of crates and modules, and the rules of ARCHITECTURE.md that a text search can verify.
+//! Checks the dependency order of crates and modules, and the rules of ARCHITECTURE.md that a text search can
+//! verify.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -68,21 +69,21 @@ fn segments_after<'a>(prefix: &str, text: &'a str) -> Vec<&'a str> {
     for (at, _) in text.match_indices(prefix) {
         let rest = &text[at + prefix.len()..];
         let is_name = |c: char| c.is_alphanumeric() || c == '_';
-        let word = |text: &'_ str| text.find(|c| !is_name(c)).unwrap_or(text.len());
+        let name_length = |text: &'_ str| text.find(|c| !is_name(c)).unwrap_or(text.len());
         let Some(list) = rest.strip_prefix('{') else {
-            found.push(&rest[..word(rest)]);
+            found.push(&rest[..name_length(rest)]);
             continue;
         };
-        let (mut depth, mut starts) = (0, true);
-        for (place, c) in list.char_indices() {
+        let (mut depth, mut at_segment_start) = (0, true);
+        for (offset, c) in list.char_indices() {
             match c {
                 '}' if depth == 0 => break,
                 '{' => depth += 1,
                 '}' => depth -= 1,
-                ',' if depth == 0 => starts = true,
-                c if starts && is_name(c) => {
-                    found.push(&list[place..place + word(&list[place..])]);
-                    starts = false;
+                ',' if depth == 0 => at_segment_start = true,
+                c if at_segment_start && is_name(c) => {
+                    found.push(&list[offset..offset + name_length(&list[offset..])]);
+                    at_segment_start = false;
                 }
                 _ => {}
             }
@@ -91,7 +92,8 @@ fn segments_after<'a>(prefix: &str, text: &'a str) -> Vec<&'a str> {
     found
 }
 
-/// Returns the dependencies of each top-level module. A re-export in `lib.rs` counts as the module that defines it.
+/// Returns the dependencies of each top-level module. A re-export in `lib.rs` counts as the module that
+/// defines it.
 fn uses_between_modules(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let module = |path: &Path| {
         let first = path.strip_prefix(source).unwrap().components().next().unwrap().as_os_str();
@@ -109,16 +111,16 @@ fn uses_between_modules(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
         .collect();
     let names: BTreeSet<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
     let library = files.iter().find(|(name, _)| name == "lib" || name == "main").unwrap();
-    let mut home = BTreeMap::new();
+    let mut defining_module = BTreeMap::new();
     for line in library.1.split(';').filter_map(|line| line.trim().strip_prefix("pub use ")) {
         let Some((from, what)) = line.split_once("::") else { continue };
-        home.extend(what.split(|c: char| !c.is_alphanumeric()).map(|name| (name, from)));
+        defining_module.extend(what.split(|c: char| !c.is_alphanumeric()).map(|name| (name, from)));
     }
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (name, text) in files.iter().filter(|(name, _)| *name != library.0) {
         let used = segments_after("crate::", text).into_iter().filter_map(|word| match names.get(word) {
             Some(module) => Some(*module),
-            None => home.get(word).copied().filter(|module| names.contains(module)),
+            None => defining_module.get(word).copied().filter(|module| names.contains(module)),
         });
         uses.entry(name.clone()).or_default().extend(used.filter(|other| other != name).map(String::from));
     }
@@ -131,8 +133,10 @@ fn modules_have_no_dependency_cycles() {
         let uses = uses_between_modules(&root().join("crates").join(&name).join("src"));
         let mut remaining = uses.clone();
         // Remove modules in topological order.
-        while let Some(next) =
-            remaining.keys().find(|of| !uses[*of].iter().any(|used| remaining.contains_key(used))).cloned()
+        while let Some(next) = remaining
+            .keys()
+            .find(|module| !uses[*module].iter().any(|used| remaining.contains_key(used)))
+            .cloned()
         {
             remaining.remove(&next);
         }
@@ -176,11 +180,11 @@ fn clocks_and_randomness_are_confined_to_one_module_each() {
     let all = sources(&root().join("crates"));
     for (path, text) in all.iter().filter(|(path, _)| path.components().any(|part| part.as_os_str() == "src"))
     {
-        for (word, places) in rules {
+        for (word, allowed_files) in rules {
             let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
             let is_use = |line: &str, at: usize| !line[..at].ends_with(char::is_alphanumeric);
             let found = code.filter(|line| line.match_indices(word).any(|(at, _)| is_use(line, at))).count();
-            let allowed = places.iter().any(|place| path.ends_with(place));
+            let allowed = allowed_files.iter().any(|file| path.ends_with(file));
             assert!(found == 0 || allowed, "{} contains {word}", path.display());
             seen += found;
         }

@@ -2,7 +2,6 @@
 //! scratch files remain.
 
 use crate::common::TestDir;
-use std::fs::OpenOptions;
 
 const SOFTMAX: &str = "softmax --train synth:softmax?n=3000&columns=200&nonzeros=10&classes=4 --test synth:softmax?n=300&columns=200&nonzeros=10&classes=4&part=test";
 const MF: &str =
@@ -23,29 +22,24 @@ fn on_disk_data_gives_identical_results() {
     ];
     for (run, flags) in cases {
         let dir = TestDir::new();
-        dir.run_line(&format!("train {run} {flags} --epochs 3 --out here")).assert_exit(0);
-        let output = dir.run_line(&format!("train {run} {flags} --epochs 3 --out there --memory 1GB"));
+        dir.run_line(&format!("train {run} {flags} --epochs 3 --out memory")).assert_exit(0);
+        let output = dir.run_line(&format!("train {run} {flags} --epochs 3 --out disk --memory 1GB"));
         let text = output.assert_exit(0).to_string();
         assert!(text.contains("estimated memory per worker"), "{text}");
         // A partitioned model is written row by row with its own header layout, so compare the parsed
         // headers.
         let model = |out: &str| {
-            let bytes = std::fs::read(dir.path(&format!("{out}/model.safetensors"))).unwrap();
+            let bytes = dir.model(out);
             let (length, rest) = bytes.split_first_chunk::<8>().unwrap();
             let (header, numbers) = rest.split_at(u64::from_le_bytes(*length) as usize);
             let header: serde_json::Value = serde_json::from_slice(header).unwrap();
             (header, numbers.to_vec())
         };
-        assert!(model("here") == model("there"), "{run} {flags}: models differ");
-        let metrics = |out: &str| {
-            let events = dir.text(&format!("{out}/events.jsonl"));
-            let metrics =
-                |line: &str| Some(line.split_once("\"metrics\":{")?.1.split('}').next()?.to_string());
-            events.lines().filter_map(metrics).collect::<Vec<_>>()
-        };
-        assert_eq!(metrics("here"), metrics("there"), "{run} {flags}");
-        assert!(metrics("here").len() >= 3, "{run} {flags}");
-        let leftovers = std::fs::read_dir(dir.path("there")).unwrap().flatten();
+        assert!(model("memory") == model("disk"), "{run} {flags}: models differ");
+        let metrics = |out: &str| dir.logged_metrics(out);
+        assert_eq!(metrics("memory"), metrics("disk"), "{run} {flags}");
+        assert!(metrics("memory").len() >= 3, "{run} {flags}");
+        let leftovers = std::fs::read_dir(dir.path("disk")).unwrap().flatten();
         let leftovers: Vec<_> =
             leftovers.filter(|entry| entry.file_name().to_string_lossy().starts_with('.')).collect();
         assert!(leftovers.is_empty(), "{leftovers:?}");
@@ -65,6 +59,7 @@ fn small_or_invalid_budget_is_rejected() {
 }
 
 /// The scratch file is unlinked, but remains accessible through /proc.
+#[cfg(target_os = "linux")]
 #[test]
 fn truncated_scratch_file_is_reported() {
     let dir = TestDir::new();
@@ -76,7 +71,7 @@ fn truncated_scratch_file_is_reported() {
     for entry in open {
         let target = std::fs::read_link(entry.path()).unwrap_or_default();
         if target.to_string_lossy().contains(".dunlin-blocks") {
-            OpenOptions::new().write(true).open(entry.path()).unwrap().set_len(1000).unwrap();
+            std::fs::File::options().write(true).open(entry.path()).unwrap().set_len(1000).unwrap();
             truncated += 1;
         }
     }

@@ -8,12 +8,8 @@ const MODELS: [&str; 3] = [
     "ds-softmax --train synth:softmax?n=900&columns=40&nonzeros=8&classes=24",
 ];
 
-fn line(model: &str, more: &str) -> String {
-    format!("train {model} --strategy rotation --lanes 12 --epochs 6 {more}")
-}
-
-fn model(dir: &TestDir, out: &str) -> Vec<u8> {
-    std::fs::read(dir.path(out).join("model.safetensors")).unwrap()
+fn command(model: &str, extra_flags: &str) -> String {
+    format!("train {model} --strategy rotation --lanes 12 --epochs 6 {extra_flags}")
 }
 
 #[test]
@@ -21,19 +17,19 @@ fn migration_from_a_simulated_straggler_preserves_the_model() {
     for name in MODELS {
         let dir = TestDir::new();
         let simulated = "--cluster sim:3 --slow 1:3 --compute-ns 100000";
-        let moved = dir
-            .run_line(&line(name, &format!("{simulated} --out moved --checkpoint-epochs 4")))
+        let migrated = dir
+            .run_line(&command(name, &format!("{simulated} --out migrated --checkpoint-epochs 4")))
             .assert_exit(0);
-        assert!(moved.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{moved}");
-        let stayed =
-            dir.run_line(&line(name, &format!("{simulated} --rehost off --out stayed"))).assert_exit(0);
-        assert!(!stayed.err.contains("rebalanced"), "{stayed}");
-        assert!(model(&dir, "moved") == model(&dir, "stayed"), "{name}");
+        assert!(migrated.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{migrated}");
+        let fixed =
+            dir.run_line(&command(name, &format!("{simulated} --rehost off --out fixed"))).assert_exit(0);
+        assert!(!fixed.err.contains("rebalanced"), "{fixed}");
+        assert!(dir.model("migrated") == dir.model("fixed"), "{name}");
         // Resume on a different number of workers from a checkpoint written after the migration.
-        std::fs::remove_dir_all(dir.path("moved/checkpoints/epochs-000006")).unwrap();
-        let resumed = dir.run_line(&line(name, "--workers 2 --out moved --resume")).assert_exit(0);
+        std::fs::remove_dir_all(dir.path("migrated/checkpoints/epochs-000006")).unwrap();
+        let resumed = dir.run_line(&command(name, "--workers 2 --out migrated --resume")).assert_exit(0);
         assert!(resumed.err.contains("resuming after epoch 4"), "{resumed}");
-        assert!(model(&dir, "moved") == model(&dir, "stayed"), "{name}");
+        assert!(dir.model("migrated") == dir.model("fixed"), "{name}");
     }
 }
 
@@ -42,11 +38,11 @@ fn lanes_migrate_between_processes() {
     let dir = TestDir::new();
     let name = MODELS[0].replace("n=6000", "n=120000");
     let processes = "--cluster processes --workers 3 --slow 0:100 --out processes";
-    let moved = dir.run_line(&line(&name, processes)).assert_exit(0);
-    assert!(moved.err.contains("rebalanced lanes: worker "), "{moved}");
-    assert!(dir.text("processes/events.jsonl").contains("\"event\":\"rehosted\""), "{moved}");
-    dir.run_line(&line(&name, "--out one")).assert_exit(0);
-    assert!(model(&dir, "processes") == model(&dir, "one"));
+    let migrated = dir.run_line(&command(&name, processes)).assert_exit(0);
+    assert!(migrated.err.contains("rebalanced lanes: worker "), "{migrated}");
+    assert!(dir.text("processes/events.jsonl").contains("\"event\":\"rehosted\""), "{migrated}");
+    dir.run_line(&command(&name, "--out one")).assert_exit(0);
+    assert!(dir.model("processes") == dir.model("one"));
 }
 
 /// Covers ratings, documents and labeled rows, each with test data and stored on disk.
@@ -60,24 +56,17 @@ fn migration_under_a_memory_limit_preserves_the_model() {
     for (name, test) in MODELS.into_iter().zip(tests) {
         let dir = TestDir::new();
         let simulated = format!("{test} --cluster sim:3 --slow 1:3 --compute-ns 100000 --memory 1GB");
-        let moved = dir
-            .run_line(&line(name, &format!("{simulated} --out moved --checkpoint-epochs 4")))
+        let migrated = dir
+            .run_line(&command(name, &format!("{simulated} --out migrated --checkpoint-epochs 4")))
             .assert_exit(0);
-        assert!(moved.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{moved}");
-        let stayed =
-            dir.run_line(&line(name, &format!("{simulated} --rehost off --out stayed"))).assert_exit(0);
-        assert!(!stayed.err.contains("rebalanced"), "{stayed}");
-        assert!(model(&dir, "moved") == model(&dir, "stayed"), "{name}");
-        assert_eq!(metrics(&dir, "moved"), metrics(&dir, "stayed"), "{name}");
-        assert!(scratch_files(&dir, "moved").is_empty(), "{name}");
+        assert!(migrated.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{migrated}");
+        let fixed =
+            dir.run_line(&command(name, &format!("{simulated} --rehost off --out fixed"))).assert_exit(0);
+        assert!(!fixed.err.contains("rebalanced"), "{fixed}");
+        assert!(dir.model("migrated") == dir.model("fixed"), "{name}");
+        assert_eq!(dir.logged_metrics("migrated"), dir.logged_metrics("fixed"), "{name}");
+        assert!(scratch_files(&dir, "migrated").is_empty(), "{name}");
     }
-}
-
-/// Returns the metrics of all evaluations.
-fn metrics(dir: &TestDir, out: &str) -> Vec<String> {
-    let events = dir.text(&format!("{out}/events.jsonl"));
-    let metrics = |line: &str| Some(line.split_once("\"metrics\":{")?.1.split('}').next()?.to_string());
-    events.lines().filter_map(metrics).collect()
 }
 
 fn scratch_files(dir: &TestDir, out: &str) -> Vec<String> {
@@ -93,23 +82,33 @@ fn scratch_files(dir: &TestDir, out: &str) -> Vec<String> {
 fn memory_budget_allows_or_prevents_migration() {
     let dir = TestDir::new();
     let name = "ds-softmax --train synth:softmax?n=1200&columns=14000&nonzeros=8&classes=240 --seed 3";
-    let more = "--cluster processes --workers 3 --slow 1:12";
-    let free = dir.run_line(&line(name, &format!("{more} --out free"))).assert_exit(0);
-    assert!(free.err.contains("rebalanced lanes: worker 1 is "), "{free}");
-    let roomy = dir.run_line(&line(name, &format!("{more} --memory 1GB --out roomy"))).assert_exit(0);
-    assert!(roomy.err.contains("rebalanced lanes: worker 1 is "), "{roomy}");
-    let estimate = roomy.err.split("estimated memory per worker: ").nth(1).unwrap();
+    let extra_flags = "--cluster processes --workers 3 --slow 1:12";
+    let unlimited = dir.run_line(&command(name, &format!("{extra_flags} --out unlimited"))).assert_exit(0);
+    assert!(unlimited.err.contains("rebalanced lanes: worker 1 is "), "{unlimited}");
+    let large_budget = dir
+        .run_line(&command(name, &format!("{extra_flags} --memory 1GB --out large_budget")))
+        .assert_exit(0);
+    assert!(large_budget.err.contains("rebalanced lanes: worker 1 is "), "{large_budget}");
+    let estimate = large_budget.err.split("estimated memory per worker: ").nth(1).unwrap();
     let needed: f64 = estimate.split(' ').next().unwrap().parse().unwrap();
     // This budget fits a worker's current lanes but no additional lane.
     let budget = needed + 1.0;
-    let tight = dir.run_line(&line(name, &format!("{more} --memory {budget}MB --out tight"))).assert_exit(0);
-    assert!(!tight.err.contains("rebalanced"), "{tight}");
-    let warnings = tight.err.matches("no other worker has room for enough of its lanes").count();
-    assert_eq!(warnings, 1, "{tight}");
-    let (roomy, tight) = (metrics(&dir, "roomy"), metrics(&dir, "tight"));
-    assert!(roomy.len() > 6 && roomy == tight && roomy == metrics(&dir, "free"), "{roomy:?} and {tight:?}");
-    assert!(model(&dir, "roomy") == model(&dir, "tight"));
-    let events = dir.text("tight/events.jsonl");
+    let small_budget = dir
+        .run_line(&command(name, &format!("{extra_flags} --memory {budget}MB --out small_budget")))
+        .assert_exit(0);
+    assert!(!small_budget.err.contains("rebalanced"), "{small_budget}");
+    let warnings = small_budget.err.matches("no other worker has room for enough of its lanes").count();
+    assert_eq!(warnings, 1, "{small_budget}");
+    let (large_budget, small_budget) =
+        (dir.logged_metrics("large_budget"), dir.logged_metrics("small_budget"));
+    assert!(
+        large_budget.len() > 6
+            && large_budget == small_budget
+            && large_budget == dir.logged_metrics("unlimited"),
+        "{large_budget:?} and {small_budget:?}"
+    );
+    assert!(dir.model("large_budget") == dir.model("small_budget"));
+    let events = dir.text("small_budget/events.jsonl");
     let ended = events.lines().find(|line| line.contains("\"ended\"")).unwrap();
     let ended: serde_json::Value = serde_json::from_str(ended).unwrap();
     let peaks = ended["outcome"]["peak_rss_mb_per_process"].as_array().unwrap();
@@ -119,7 +118,7 @@ fn memory_budget_allows_or_prevents_migration() {
 #[test]
 fn invalid_rehost_value_is_rejected() {
     let dir = TestDir::new();
-    dir.run_line(&line(MODELS[0], "--rehost yes"))
+    dir.run_line(&command(MODELS[0], "--rehost yes"))
         .assert_exit(2)
         .assert_error(&["'yes' for --rehost: expected auto or off"]);
 }

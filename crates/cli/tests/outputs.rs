@@ -228,8 +228,9 @@ fn images(count: u32) -> (Vec<u8>, Vec<u8>) {
     let (mut pixels, mut labels) = (head(3, &[count, 16, 18]), head(1, &[count]));
     for item in 0..count {
         let side = item % 2;
-        let is_bright = |at: u32| at / 18 > item % 5 && at / 18 < 12 && (at % 18 < 8) == (side == 0);
-        pixels.extend((0..16 * 18).map(|at| if is_bright(at) { 200 } else { 3 * (at % 7) as u8 }));
+        let is_bright =
+            |index: u32| index / 18 > item % 5 && index / 18 < 12 && (index % 18 < 8) == (side == 0);
+        pixels.extend((0..16 * 18).map(|index| if is_bright(index) { 200 } else { 3 * (index % 7) as u8 }));
         labels.push(side as u8);
     }
     (pixels, labels)
@@ -247,8 +248,9 @@ fn images_are_learned_and_new_ones_need_no_labels() {
     ] {
         std::fs::write(dir.path(name), bytes).unwrap();
     }
-    let wrong = dunlin(&dir, "train lenet --train train-images-idx3-ubyte --set image=18x18").assert_exit(2);
-    assert!(wrong.err.contains("does not match rows of 288 values"), "{wrong}");
+    let invalid =
+        dunlin(&dir, "train lenet --train train-images-idx3-ubyte --set image=18x18").assert_exit(2);
+    assert!(invalid.err.contains("does not match rows of 288 values"), "{invalid}");
     let train = "train lenet --train train-images-idx3-ubyte --set image=16x18 --epochs 3 --out run --quiet";
     dunlin(&dir, train).assert_exit(0);
     let output = dunlin(&dir, "predict run new/some-images-idx3-ubyte --labels").assert_exit(0);
@@ -270,12 +272,12 @@ fn plan_estimates_epoch_time_on_simulated_clusters() {
     let number = |row: usize, name: &str| rows[row][name].as_f64().unwrap();
     assert!((0..3).all(|row| number(row, "epoch_seconds") > 0.0 && number(row, "cost") > 0.0), "{plan}");
     assert!(number(1, "waiting") > number(2, "waiting"), "gossip must wait less than allreduce: {plan}");
-    for (wrong, message) in [
+    for (invalid, message) in [
         ("plan mlp --train sample:digits --net fast", "--net"),
         ("plan mlp --train sample:digits --ranks 1", "expected 2 to 1000"),
         ("plan mlp --train sample:digits --workers 2", "in the simulator"),
     ] {
-        let rejected = dunlin(&dir, wrong).assert_exit(2);
+        let rejected = dunlin(&dir, invalid).assert_exit(2);
         assert!(rejected.err.contains(message), "{rejected}");
     }
 }

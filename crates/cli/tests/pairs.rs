@@ -11,9 +11,9 @@ fn digits() -> TestDir {
     let text = dir.text("d.svm");
     let labels: Vec<&str> = text.lines().map(|line| line.split(' ').next().unwrap()).collect();
     let mut pairs = String::from("# row row mark\n");
-    for at in 0..600 {
-        let (row, similar) = (at * 5 % labels.len(), at % 3 == 0);
-        let later = (1..labels.len()).map(|step| (row + 7 * at + step) % labels.len());
+    for index in 0..600 {
+        let (row, similar) = (index * 5 % labels.len(), index % 3 == 0);
+        let later = (1..labels.len()).map(|step| (row + 7 * index + step) % labels.len());
         let other =
             later.into_iter().find(|other| *other != row && (labels[*other] == labels[row]) == similar);
         pairs += &format!("{row} {} {}\n", other.unwrap(), if similar { "1" } else { "-1" });
@@ -36,12 +36,11 @@ fn pairs_file_gives_identical_results_on_any_number_of_workers() {
         "train dml --train d.svm --test sample:digits-test --epochs 4 --lanes 3 --json --set pairs_file=";
     let one = dir.run_line(&format!("{train}p.txt --out one")).assert_exit(0);
     assert!(metric(&one, "heldout_pair_accuracy") > 0.6 && metric(&one, "test_pair_accuracy") > 0.6, "{one}");
-    let model = |out: &str| std::fs::read(dir.path(out).join("model.safetensors")).unwrap();
     let others = ["p.gz --workers 2", "p.txt --workers 3", "p.txt --workers 2 --cluster processes"];
-    for (at, flags) in others.into_iter().enumerate() {
-        let output = dir.run_line(&format!("{train}{flags} --out {at}")).assert_exit(0);
+    for (index, flags) in others.into_iter().enumerate() {
+        let output = dir.run_line(&format!("{train}{flags} --out {index}")).assert_exit(0);
         assert_eq!(output.json()["metrics"], one.json()["metrics"], "{flags}");
-        assert!(model(&at.to_string()) == model("one"), "{flags}");
+        assert!(dir.model(&index.to_string()) == dir.model("one"), "{flags}");
     }
     // Predictions map each row through L, and metric.tsv holds LᵀL.
     let output = dir.run_line("predict one d.svm").assert_exit(0);
@@ -56,8 +55,8 @@ fn test_metrics_do_not_depend_on_blocks() {
     for name in ["test_pair_loss", "test_pair_accuracy"] {
         for blocks in ["", "--blocks 1", "--blocks 41"] {
             let again = dir.run_line(&format!("eval run sample:digits-test --json {blocks}")).assert_exit(0);
-            let (then, now) = (metric(&output, name), metric(&again, name));
-            assert!((now / then - 1.0).abs() < 1e-9, "{name} {blocks}: {then} {now}");
+            let (trained, evaluated) = (metric(&output, name), metric(&again, name));
+            assert!((evaluated / trained - 1.0).abs() < 1e-9, "{name} {blocks}: {trained} {evaluated}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of preemption notices, which `dunlin doctor` simulates on loopback.
 
-use crate::common::{TestDir, dunlin};
+use crate::common::{TIMEOUTS_VARIABLE, TestDir, dunlin};
 use std::process::{Command, Stdio};
 
 #[test]
@@ -21,7 +21,7 @@ fn doctor_reports_ignored_sigterm() {
     let program = env!("CARGO_BIN_EXE_dunlin");
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("trap '' TERM; exec {program} doctor --notice gcp")]).stdin(Stdio::null());
-    let output = shell.output().unwrap();
+    let output = shell.env(TIMEOUTS_VARIABLE, "simulated_shutdown=0.1").output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(2) && stderr.contains("SIGTERM is ignored"), "{stderr}");
 }

@@ -4,18 +4,16 @@
 mod large_models;
 
 use crate::common::{RunningProcess, TestDir, addresses};
-use dunlin::comm::time::sleep;
 use rustix::process::{Signal, kill_process};
-use std::time::Duration;
 
 const RUN: &str =
     "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 6 --set rate=0.001 --epochs 24";
 const SLOW: &str = "--slow random:1:10 --checkpoint-epochs 1";
 
 /// Returns the model of a run without failures.
-fn undisturbed(dir: &TestDir, strategy: &str) -> Vec<u8> {
+fn reference_model(dir: &TestDir, strategy: &str) -> Vec<u8> {
     dir.run_line(&format!("{RUN} --strategy {strategy} --quiet --out {strategy}")).assert_exit(0);
-    std::fs::read(dir.path(strategy).join("model.safetensors")).unwrap()
+    dir.model(strategy)
 }
 
 /// Kills the process of `rank` once the run has logged `epoch`.
@@ -25,18 +23,29 @@ fn kill(running: &mut RunningProcess, epoch: usize, rank: usize) {
     kill_process(children[rank - 1], Signal::KILL).unwrap();
 }
 
+/// Returns the part of an event log that belongs to the given `attempt`, counting from 1, once it has
+/// started.
+fn events_of_attempt(events: &str, attempt: usize) -> Option<&str> {
+    events.split("\"event\":\"started\"").nth(attempt)
+}
+
+/// Returns whether the given `attempt` has evaluated the model.
+fn has_evaluated(events: &str, attempt: usize) -> bool {
+    events_of_attempt(events, attempt).is_some_and(|events| events.contains("\"event\":\"evaluated\""))
+}
+
 #[test]
 fn killed_worker_is_replaced() {
     let dir = TestDir::new();
     for strategy in ["bsp", "allreduce", "rotation"] {
-        let model = undisturbed(&dir, strategy);
+        let model = reference_model(&dir, strategy);
         let line = format!("{RUN} {SLOW} --strategy {strategy} --workers 3 --cluster processes --out killed");
         let mut running = dir.start_line(&line);
         [(4, 1), (11, 2), (18, 1)].into_iter().for_each(|(epoch, rank)| kill(&mut running, epoch, rank));
         let output = running.wait().assert_exit(0);
         let message = "recovering with a replacement process, from checkpoint epochs-0000";
         assert_eq!(output.err.matches(message).count(), 3, "{output}");
-        assert_eq!(std::fs::read(dir.path("killed/model.safetensors")).unwrap(), model, "{output}");
+        assert_eq!(dir.model("killed"), model, "{output}");
         let shown = dir.run_line("show killed").assert_exit(0);
         assert_eq!(shown.out.matches("recovered from").count(), 3, "{shown}");
         std::fs::remove_dir_all(dir.path("killed")).unwrap();
@@ -70,8 +79,11 @@ fn neural_network_lanes_recover_from_their_current_state() {
         let line = format!("{run} --slow random:1:6 --strategy {strategy} --workers 3 --cluster processes");
         let mut running = dir.start_line(&format!("{line} --eval-every 1 --out killed --json"));
         for count in 1..=2 {
+            running.wait_for("an evaluation", |_| {
+                let events = std::fs::read_to_string(dir.path("killed/events.jsonl")).ok()?;
+                has_evaluated(&events, count).then_some(())
+            });
             let children = running.wait_for_children(2);
-            sleep(Duration::from_millis(400));
             kill_process(children[count - 1], Signal::KILL).unwrap();
             running.wait_for("the recovery message", |running| {
                 (running.stderr().matches("; recovering ").count() == count).then_some(())
@@ -83,11 +95,10 @@ fn neural_network_lanes_recover_from_their_current_state() {
             2,
             "{strategy}: {output}"
         );
-        let model = |name: &str| std::fs::read(dir.path(name).join("model.safetensors")).unwrap();
-        assert!(strategy != "allreduce" || model("killed") == model("alone"), "{output}");
+        assert!(strategy != "allreduce" || dir.model("killed") == dir.model("alone"), "{output}");
         let accuracy = |run: &serde_json::Value| run["metrics"]["train_accuracy"].as_f64().unwrap();
-        let both = (accuracy(&output.json()), accuracy(&reference));
-        assert!(both.0 > both.1 - 0.05, "{strategy}: {both:?}");
+        let accuracies = (accuracy(&output.json()), accuracy(&reference));
+        assert!(accuracies.0 > accuracies.1 - 0.05, "{strategy}: {accuracies:?}");
         ["alone", "killed"].into_iter().for_each(|name| std::fs::remove_dir_all(dir.path(name)).unwrap());
     }
 }
@@ -95,22 +106,24 @@ fn neural_network_lanes_recover_from_their_current_state() {
 #[test]
 fn recovery_works_without_a_run_directory() {
     let dir = TestDir::new();
-    let line = format!("{RUN} --slow random:1:10 --strategy bsp --workers 3 --cluster processes --json");
+    let line = format!("{RUN} --slow random:1:10 --strategy bsp --workers 3 --cluster processes --events");
     let mut running = dir.start_line(&line);
+    running.wait_for("an evaluation", |running| has_evaluated(&running.stdout(), 1).then_some(()));
     let children = running.wait_for_children(2);
-    sleep(Duration::from_millis(300));
     kill_process(children[1], Signal::KILL).unwrap();
     let output = running.wait().assert_exit(0);
     assert!(output.err.contains("from the start, because there is no checkpoint yet"), "{output}");
     let reference = dir.run_line(&format!("{RUN} --strategy bsp --json")).assert_exit(0).json();
-    assert_eq!(output.json()["metrics"], reference["metrics"]);
+    let ended = output.out.lines().find(|line| line.contains("\"event\":\"ended\"")).unwrap();
+    let ended: serde_json::Value = serde_json::from_str(ended).unwrap();
+    assert_eq!(ended["outcome"]["metrics"], reference["metrics"]);
 }
 
 /// Two of four hosts fail at the same time, and one rejoins.
 #[test]
 fn hosts_fail_and_rejoin() {
     let dir = TestDir::new();
-    let model = undisturbed(&dir, "rotation");
+    let model = reference_model(&dir, "rotation");
     dir.write("hosts.txt", addresses(4).join("\n"));
     let slow = "--slow random:1:40 --checkpoint-epochs 1";
     let line = format!("{RUN} {slow} --strategy rotation --cluster hosts:hosts.txt --out left");
@@ -129,17 +142,19 @@ fn hosts_fail_and_rejoin() {
         "{other}"
     );
     assert!(first.err.contains("cluster membership changed"), "{first}");
-    assert_eq!(std::fs::read(dir.path("left/model.safetensors")).unwrap(), model, "{first}");
+    assert_eq!(dir.model("left"), model, "{first}");
 }
 
 #[test]
 fn repeated_worker_failures_abort_the_run() {
     let dir = TestDir::new();
-    let line = format!("{RUN} --slow random:1:50 --strategy bsp --workers 3 --cluster processes --quiet");
+    let line =
+        format!("{RUN} --slow random:1:50 --strategy bsp --workers 3 --cluster processes --quiet --events");
     let mut running = dir.start_line(&line);
     for count in 1..=6 {
+        running
+            .wait_for("training to start", |running| events_of_attempt(&running.stdout(), count).map(drop));
         let children = running.wait_for_children(2);
-        sleep(Duration::from_millis(200));
         kill_process(children[0], Signal::KILL).unwrap();
         if count <= 5 {
             running.wait_for("the recovery message", |running| {

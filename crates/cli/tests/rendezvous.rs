@@ -3,10 +3,9 @@
 mod admission;
 mod failover;
 
+use crate::common::etcd::Etcd;
 use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses};
 use rustix::process::{Signal, test_kill_process};
-use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 6 --set rate=0.001 --epochs 24 --strategy rotation";
 
@@ -32,20 +31,22 @@ fn launcher_supervises_arbitrary_commands() {
     let mut lines: Vec<&str> = output.out.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["0 of 3 at 127.0.0.1", "1 of 3 at 127.0.0.1", "2 of 3 at 127.0.0.1"]);
-    // No rank is stopped while enough ranks remain.
-    let script = "test $RANK = 0 || exit 3; sleep 0.3";
+    // No rank is stopped while enough ranks remain. Rank 0 waits until the launcher has logged both failures.
+    let script = "test $RANK = 0 || exit 3
+        until test $(cat .*.err | grep -c 'status: 3') = 2; do sleep 0.05; done";
     let output = dir.run(&["run", "-n", "3", "--least", "1", "--", "sh", "-c", script]).assert_exit(0);
     assert_eq!(
         output.err.matches("exited (exit status: 3); the other ranks continue").count(),
         2,
         "{output}"
     );
+    let script = "test $RANK = 0 || exit 3; exec sleep 100";
     dir.run(&["run", "-n", "3", "--least", "2", "--", "sh", "-c", script]).assert_exit(3);
     // With --replace, a killed rank is replaced, but a rank that exits with an error is not.
     let script = "if test $RANK = 1; then
-            if test -e again; then touch over; exit 4; fi; touch again; kill -9 $$
+            if test -e again; then exit 4; fi; touch again; kill -9 $$
         fi
-        until test -e over; do sleep 0.05; done; sleep 0.3";
+        until grep -q 'status: 4' .*.err; do sleep 0.05; done";
     let output =
         dir.run(&["run", "-n", "3", "--least", "1", "--replace", "--", "sh", "-c", script]).assert_exit(0);
     assert_eq!(output.err.matches("starting a replacement").count(), 1, "{output}");
@@ -73,28 +74,27 @@ fn hosts_join_and_a_standby_replaces_a_failed_host() {
     let address = &addresses(1)[0];
     let slow = "--slow random:1:40 --checkpoint-epochs 1";
     let line = format!("{RUN} {slow} --cluster join:{address} --workers 3 --min-workers 2 --out joined");
-    let mut first = dir.start_line(&line);
+    let mut first = dir.start_with_timeouts(&line, "rendezvous_log_delay=0.01");
     first.wait_for_stderr("waiting for the other hosts to join: 1 of 3 ranks connected");
     let second = dir.start_line(&line);
     first.wait_for_stderr(" 2 workers");
     let third = dir.start_line(&line);
     first.wait_for_stderr(" 3 workers");
-    let mut spare = dir.start_line(&line);
-    spare.wait_for_stderr("the cluster is full; waiting on standby");
+    let mut standby = dir.start_with_timeouts(&line, "rendezvous_log_delay=0.01");
+    standby.wait_for_stderr("the cluster is full; waiting on standby");
     second.signal(Signal::KILL);
-    first.wait_for("the spare to join", |first| {
+    first.wait_for("the standby to join", |first| {
         (first.stderr().matches(" 3 workers").count() == 2).then_some(())
     });
-    spare.signal(Signal::TERM);
-    let spare = spare.wait().assert_exit(0);
-    assert!(spare.err.contains("this rank has left the run, which continues"), "{spare}");
+    standby.signal(Signal::TERM);
+    let standby = standby.wait().assert_exit(0);
+    assert!(standby.err.contains("this rank has left the run, which continues"), "{standby}");
     let [first, third] = [first, third].map(|host| host.wait().assert_exit(0));
     assert!(
         first.err.contains("cluster membership changed") && third.err.contains("rank 0 has"),
         "{first}\n{third}"
     );
-    let model = |run: &str| std::fs::read(dir.path(run).join("model.safetensors")).unwrap();
-    assert!(model("alone") == model("joined"), "the models differ: {first}");
+    assert!(dir.model("alone") == dir.model("joined"), "the models differ: {first}");
 }
 
 #[test]
@@ -114,78 +114,26 @@ fn invalid_join_options_are_explained() {
     output.assert_exit(1).assert_error(&["require TLS with a shared secret; pass --token-file"]);
 }
 
-/// Serializes the etcd tests. Their workers all use the same ports, so one could answer in place of another
-/// test's failed worker.
-static PORTS: Mutex<()> = Mutex::new(());
-
-/// An etcd cluster, killed on drop.
-pub(crate) struct Etcd {
-    nodes: Vec<Child>,
-    _ports: MutexGuard<'static, ()>,
-}
-
-impl Etcd {
-    /// Starts three nodes in `dir` and returns them with their client addresses, or `None` if etcd is not
-    /// installed.
-    pub(crate) fn start(dir: &TestDir) -> Option<(Etcd, String)> {
-        let ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
-        let all = addresses(6);
-        let (clients, peers) = all.split_at(3);
-        let url = |address: &String| format!("http://{address}");
-        let cluster =
-            (0..3).map(|node| format!("node{node}={}", url(&peers[node]))).collect::<Vec<_>>().join(",");
-        let start = |node: usize| {
-            let (client, peer) = (url(&clients[node]), url(&peers[node]));
-            Command::new("etcd")
-                .args(["--name", &format!("node{node}"), "--data-dir"])
-                .arg(dir.path(&format!("etcd{node}")))
-                .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-                .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-                .args([
-                    "--initial-cluster",
-                    &cluster,
-                    "--heartbeat-interval",
-                    "50",
-                    "--election-timeout",
-                    "500",
-                ])
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-        };
-        let nodes: Vec<Child> = (0..3).map_while(|node| start(node).ok()).collect();
-        (nodes.len() == 3).then(|| (Etcd { nodes, _ports: ports }, clients.join(",")))
-    }
-
-    fn kill(&mut self, node: usize) {
-        let _ = self.nodes[node].kill(); // fails only if it has already exited
-        self.nodes[node].wait().unwrap();
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        (0..self.nodes.len()).for_each(|node| self.kill(node));
-    }
-}
-
 #[test]
 fn leader_fails_over_with_etcd() {
     let dir = TestDir::new();
-    let Some((mut etcd, nodes)) = Etcd::start(&dir) else {
+    let Some(mut etcd) = Etcd::start(&dir) else {
         eprintln!("SKIPPED: leader failover: etcd is not installed (Debian: etcd-server)");
         return;
     };
     dir.run_line(&format!("{RUN} --quiet --out alone")).assert_exit(0);
     let line = format!(
-        "{RUN} --slow random:1:40 --checkpoint-epochs 1 --cluster join --coordinator etcd://{nodes}/test --workers 3 --out shared"
+        "{RUN} --slow random:1:40 --checkpoint-epochs 1 --cluster join --coordinator {}/test --workers 3 --out shared",
+        etcd.url()
     );
-    let mut hosts: Vec<RunningProcess> = (0..3).map(|_| dir.start_line(&line)).collect();
+    let mut hosts: Vec<RunningProcess> = (0..3).map(|_| etcd.start_client(&dir, &line, "")).collect();
     // Only rank 0 logs epochs.
-    let first =
-        hosts[0].wait_for("training to start", |_| hosts_that_logged(&dir, "epoch    3 ").first().copied());
+    let (first, others) = hosts.split_first_mut().unwrap();
+    let leader = first.wait_for("training to start", |first| {
+        std::iter::once(first).chain(&*others).position(|host| host.stderr().contains("epoch    3 "))
+    });
     etcd.kill(0);
-    hosts.remove(first).signal(Signal::KILL);
+    hosts.remove(leader).signal(Signal::KILL);
     let ended: Vec<ProcessOutput> = hosts.into_iter().map(|host| host.wait().assert_exit(0)).collect();
     let count_logged = |text: &str| ended.iter().filter(|output| output.err.contains(text)).count();
     assert_eq!(count_logged("rank 0 failed"), 2, "{}\n{}", ended[0], ended[1]);
@@ -196,17 +144,5 @@ fn leader_fails_over_with_etcd() {
         ended[0],
         ended[1]
     );
-    let model = |run: &str| std::fs::read(dir.path(run).join("model.safetensors")).unwrap();
-    assert!(model("alone") == model("shared"), "the models differ");
-}
-
-/// Returns the indices, in start order, of the processes in `dir` that have logged `text`.
-fn hosts_that_logged(dir: &TestDir, text: &str) -> Vec<usize> {
-    let names = std::fs::read_dir(dir.root()).unwrap().flatten().map(|entry| entry.file_name());
-    let mut names: Vec<String> = names.filter_map(|name| name.into_string().ok()).collect();
-    names.retain(|name| name.ends_with(".err"));
-    names.sort_by_key(|name| name[1..name.len() - 4].parse::<usize>().unwrap_or(0));
-    // Skip the reference run, which started first.
-    let logged = names.iter().skip(1).map(|name| dir.text(name).contains(text));
-    logged.enumerate().filter(|(_, logged)| *logged).map(|(index, _)| index).collect()
+    assert!(dir.model("alone") == dir.model("shared"), "the models differ");
 }

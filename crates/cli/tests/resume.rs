@@ -1,8 +1,6 @@
 //! Tests of resuming from a checkpoint. Under synchronous strategies, the result must be bitwise identical to
 //! an uninterrupted run, on any number of workers.
 
-mod stops;
-
 use crate::common::{ProcessOutput, TestDir};
 use rustix::process::Signal;
 
@@ -15,7 +13,7 @@ const SLOW: &str = "--slow random:1:200 --checkpoint-epochs 1";
 fn result(dir: &TestDir, out: &str, output: &ProcessOutput) -> (String, Vec<u8>) {
     let metrics = output.json()["metrics"].to_string();
     assert!(!metrics.contains("null"), "the metrics must be finite: {output}");
-    (metrics, std::fs::read(dir.path(out).join("model.safetensors")).unwrap())
+    (metrics, dir.model(out))
 }
 
 /// Starts `line` and kills it once the checkpoint of `epoch` exists.
@@ -38,8 +36,8 @@ fn copy(dir: &TestDir, from: &str, to: &str) {
 fn assert_resume_is_identical(line: &str, killed: &str, resumed: &[&str]) {
     let dir = TestDir::new();
     let line = format!("{line} --lanes 3 --epochs 6 --json");
-    let uninterrupted = dir.run_line(&format!("{line} --out whole")).assert_exit(0);
-    let expected = result(&dir, "whole", &uninterrupted);
+    let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
+    let expected = result(&dir, "reference", &uninterrupted);
     kill_after(&dir, &format!("{line} {SLOW} {killed}"), "killed", 2);
     for (number, cluster_flags) in resumed.iter().enumerate() {
         let out = format!("resumed-{number}");
@@ -85,17 +83,17 @@ fn checkpoints_convert_between_rotation_and_bsp() {
     );
     for (first, second) in [("rotation", "bsp"), ("bsp", "rotation")] {
         let out = format!("{first}-{second}");
-        let at = |epochs: usize, strategy: &str, more: &str| {
-            let line = format!("{line} --epochs {epochs} --strategy {strategy} --out {out} {more}");
+        let train_to = |epochs: usize, strategy: &str, extra_flags: &str| {
+            let line = format!("{line} --epochs {epochs} --strategy {strategy} --out {out} {extra_flags}");
             result(&dir, &out, &dir.run_line(&line).assert_exit(0))
         };
         let rmse = |(metrics, _): &(String, Vec<u8>)| {
             let metrics: serde_json::Value = serde_json::from_str(metrics).unwrap();
             metrics["train_rmse"].as_f64().unwrap()
         };
-        let (before, after) = (at(3, first, ""), at(3, second, "--resume"));
+        let (before, after) = (train_to(3, first, ""), train_to(3, second, "--resume"));
         assert!(before.1 == after.1, "{out}: resuming must not change the model of epoch 3");
-        let continued = at(6, second, "--resume");
+        let continued = train_to(6, second, "--resume");
         assert!(rmse(&continued) < rmse(&after), "{out}: {} then {}", after.0, continued.0);
     }
 }
@@ -114,9 +112,9 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
         ("dual", softmax, "train_objective", 1.0, 100),
         ("paper", &format!("{softmax} --set solver=stochastic"), "train_objective", 1.0, 30),
     ] {
-        let run = |out: &str, epochs: usize, strategy: &str, more: &str| {
+        let run = |out: &str, epochs: usize, strategy: &str, extra_flags: &str| {
             let line = format!(
-                "{model} --lanes 3 --checkpoint-epochs 1 --json --epochs {epochs} --strategy {strategy} --out {out} {more}"
+                "{model} --lanes 3 --checkpoint-epochs 1 --json --epochs {epochs} --strategy {strategy} --out {out} {extra_flags}"
             );
             let output = dir.run_line(&line).assert_exit(0);
             (result(&dir, out, &output), output.json())
@@ -126,16 +124,19 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
             strategies.map(|strategy| run(&format!("{name}-{strategy}"), epochs, strategy, "").1);
         for (first, second) in [(strategies[0], strategies[1]), (strategies[1], strategies[0])] {
             let out = format!("{name}-{first}-{second}");
-            let (before, then) = run(&out, 3, first, "");
-            let (after, now) = run(&out, 3, second, "--workers 2 --resume");
+            let (before, json_before) = run(&out, 3, first, "");
+            let (after, json_after) = run(&out, 3, second, "--workers 2 --resume");
             assert!(before.1 == after.1, "{out}: resuming must not change the model of epoch 3");
-            assert_eq!(then["row_blocks"], now["row_blocks"], "{out}");
+            assert_eq!(json_before["row_blocks"], json_after["row_blocks"], "{out}");
             // The sums over lanes are taken in a different order.
-            assert!((value(&then) / value(&now) - 1.0).abs() < 1e-6, "{out}: {then} and {now}");
+            assert!(
+                (value(&json_before) / value(&json_after) - 1.0).abs() < 1e-6,
+                "{out}: {json_before} and {json_after}"
+            );
             let (_, continued) = run(&out, epochs, second, "--workers 3 --cluster processes --resume");
             let worst = uninterrupted.iter().map(&value).fold(floor, f64::max);
             assert!(value(&continued) < 1.02 * worst, "{out}: {} and {worst}", value(&continued));
-            assert!(value(&continued) < value(&now), "{out}: {continued}");
+            assert!(value(&continued) < value(&json_after), "{out}: {continued}");
             assert_eq!(continued["reason"], uninterrupted[0]["reason"], "{out}: {continued}");
         }
     }
@@ -149,8 +150,8 @@ fn rank_failure_under_rotation_loses_at_most_one_lap() {
         "{} --strategy rotation --lanes 4 --epochs 6 --json",
         MF.replace("--clocks-per-epoch 2 ", "")
     );
-    let uninterrupted = dir.run_line(&format!("{line} --out whole")).assert_exit(0);
-    let expected = result(&dir, "whole", &uninterrupted);
+    let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
+    let expected = result(&dir, "reference", &uninterrupted);
     let mut running =
         dir.start_line(&format!("{line} {SLOW} --workers 2 --cluster processes --elastic off --out lost"));
     let children = running.wait_for_children(1);
@@ -180,7 +181,9 @@ fn objectives(dir: &TestDir, out: &str) -> Vec<(u64, f64)> {
     let events = text.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let evaluated = events.filter(|event| event["event"] == "evaluated");
     evaluated
-        .map(|e| (e["epochs"].as_u64().unwrap(), e["metrics"]["train_objective"].as_f64().unwrap()))
+        .map(|event| {
+            (event["epochs"].as_u64().unwrap(), event["metrics"]["train_objective"].as_f64().unwrap())
+        })
         .collect()
 }
 
@@ -212,14 +215,14 @@ fn damage(dir: &TestDir, file: &str) {
 fn corrupt_checkpoint_is_skipped() {
     let dir = TestDir::new();
     let line = format!("{MF} --lanes 2 --json");
-    let uninterrupted = dir.run_line(&format!("{line} --epochs 6 --out whole")).assert_exit(0);
+    let uninterrupted = dir.run_line(&format!("{line} --epochs 6 --out reference")).assert_exit(0);
     dir.run_line(&format!("{line} --epochs 4 --checkpoint-epochs 1 --out o")).assert_exit(0);
     damage(&dir, "o/checkpoints/epochs-000004/lane-0001.bin");
     copy(&dir, "o", "p");
     let output = dir
         .run_line(&format!("{line} --epochs 6 --out o --resume --workers 2 --cluster processes"))
         .assert_exit(0);
-    assert!(result(&dir, "o", &output) == result(&dir, "whole", &uninterrupted), "{output}");
+    assert!(result(&dir, "o", &output) == result(&dir, "reference", &uninterrupted), "{output}");
     let is_warning = |line: &&str| line.starts_with("dunlin: warning: ") && line.contains("checkpoint");
     let warnings: Vec<&str> = output.err.lines().filter(is_warning).collect();
     assert_eq!(warnings.len(), 1, "{output}");
@@ -227,8 +230,9 @@ fn corrupt_checkpoint_is_skipped() {
         assert!(warnings[0].contains(part), "{part}: {output}");
     }
     damage(&dir, "p/checkpoints/epochs-000003/tables.safetensors");
-    for more in ["", "--workers 2 --cluster processes"] {
-        let output = dir.run_line(&format!("{line} --epochs 6 --out p --resume {more}")).assert_exit(1);
+    for extra_flags in ["", "--workers 2 --cluster processes"] {
+        let output =
+            dir.run_line(&format!("{line} --epochs 6 --out p --resume {extra_flags}")).assert_exit(1);
         let output = output.assert_error(&[
             "epochs-000004/lane-0001.bin",
             "epochs-000003/tables.safetensors",
@@ -295,8 +299,10 @@ fn unknown_checkpoint_format_is_rejected() {
     dir.run_line(&format!("{line} --epochs 3 --resume"))
         .assert_rejected(&["an unknown version", "version 1 of the format"]);
     // Imitate another release, from before manifests had a checksum.
-    let ours = format!("\"program\": \"{}\"", env!("CARGO_PKG_VERSION"));
-    let old = manifest.replace("\"version\": 5", "\"version\": 4").replace(&ours, "\"program\": \"0.0.7\"");
+    let current_release = format!("\"program\": \"{}\"", env!("CARGO_PKG_VERSION"));
+    let old = manifest
+        .replace("\"version\": 5", "\"version\": 4")
+        .replace(&current_release, "\"program\": \"0.0.7\"");
     std::fs::write(&path, old).unwrap();
     let output = dir.run_line(&format!("{line} --epochs 3 --resume")).assert_exit(0);
     assert!(output.err.contains("resuming after epoch 2"), "{output}");
@@ -324,8 +330,8 @@ fn resume_keeps_the_saved_epochs_unless_overridden() {
     let dir = TestDir::new();
     let line = format!("{MF} --lanes 2 --checkpoint-epochs 1 --out o --json");
     dir.run_line(&format!("{line} --epochs 4")).assert_exit(0);
-    for gone in ["checkpoints/epochs-000003", "checkpoints/epochs-000004"] {
-        let _ = std::fs::remove_dir_all(dir.path(&format!("o/{gone}")));
+    for checkpoint in ["checkpoints/epochs-000003", "checkpoints/epochs-000004"] {
+        let _ = std::fs::remove_dir_all(dir.path(&format!("o/{checkpoint}")));
     }
     std::fs::remove_file(dir.path("o/model.json")).unwrap(); // otherwise the run counts as finished
     assert_eq!(dir.run_line(&format!("{line} --resume")).assert_exit(0).json()["epochs"], 4);
@@ -339,7 +345,7 @@ fn resume_keeps_the_saved_epochs_unless_overridden() {
 fn resume_without_a_checkpoint_starts_from_scratch() {
     let dir = TestDir::new();
     let line = format!("{MF} --lanes 2 --epochs 2 --json --resume");
-    let uninterrupted = dir.run_line(&format!("{line} --out whole")).assert_exit(0);
+    let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
     let mut killed = dir.start_line(&format!("{line} --slow random:1:200 --workers 2 --out o"));
     let events = dir.path("o/events.jsonl");
     killed
@@ -348,8 +354,8 @@ fn resume_without_a_checkpoint_starts_from_scratch() {
     killed.wait_for("its run.json", |_| metadata.exists().then_some(()));
     killed.signal(Signal::KILL);
     assert_eq!(killed.wait().code, None, "the run must still be running when killed");
-    let other = dir.path("o/model.safetensors").exists();
-    assert!(!other, "the killed run must not have saved a model");
+    let has_model = dir.path("o/model.safetensors").exists();
+    assert!(!has_model, "the killed run must not have saved a model");
     for (change, parts) in [
         (line.replace("--lanes 2", "--lanes 3"), ["--lanes", "3", "o/run.json has 2"]),
         (format!("{line} --set rank=8"), ["the settings", "\"rank\":8", "o/run.json has"]),
@@ -359,7 +365,7 @@ fn resume_without_a_checkpoint_starts_from_scratch() {
         dir.run_line(&format!("{change} --out o")).assert_rejected(&parts);
     }
     let output = dir.run_line(&format!("{line} --out o")).assert_exit(0);
-    assert!(result(&dir, "o", &output) == result(&dir, "whole", &uninterrupted), "{output}");
+    assert!(result(&dir, "o", &output) == result(&dir, "reference", &uninterrupted), "{output}");
 }
 
 #[test]
@@ -372,9 +378,9 @@ fn finished_run_without_a_checkpoint_is_not_restarted() {
         names.map(|name| std::fs::read(dir.path("o").join(name)).unwrap())
     };
     let before = files();
-    for more in ["", "--checkpoint-epochs 1", "--workers 2 --cluster processes"] {
+    for extra_flags in ["", "--checkpoint-epochs 1", "--workers 2 --cluster processes"] {
         let parts = ["--resume", "in o has finished", "saved its model", "--out", "--checkpoint-epochs"];
-        dir.run_line(&format!("{line} --resume {more}")).assert_rejected(&parts);
+        dir.run_line(&format!("{line} --resume {extra_flags}")).assert_rejected(&parts);
     }
     dir.run_line(&format!("{LDA} --out o --resume")).assert_rejected(&[
         "the model",
@@ -383,4 +389,131 @@ fn finished_run_without_a_checkpoint_is_not_restarted() {
     ]);
     dir.run_line(&format!("{line} --resume --seed 7")).assert_rejected(&["--seed", "7", "o/run.json has 1"]);
     assert!(files() == before, "a rejected run must change nothing");
+}
+
+/// All lanes stop at the end of a lap, which is one epoch.
+#[test]
+fn rotation_stops_at_the_end_of_a_lap() {
+    let dir = TestDir::new();
+    let line = format!(
+        "{} --strategy rotation --lanes 5 --epochs 12 --eval-every 12 --json",
+        MF.replace("--clocks-per-epoch 2 ", "")
+    );
+    let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
+    let expected = result(&dir, "reference", &uninterrupted);
+    for (number, cluster_flags) in ["--workers 3 --cluster processes", "--workers 2"].into_iter().enumerate()
+    {
+        let stopped = format!("stopped-{number}");
+        let mut running =
+            dir.start_line(&format!("{line} --slow random:1:60 {cluster_flags} --out {stopped}"));
+        let events = dir.path(&stopped).join("events.jsonl");
+        running.wait_for("progress", |_| {
+            std::fs::read_to_string(&events).ok()?.contains("\"progress\"").then_some(())
+        });
+        running.signal_group(Signal::INT);
+        running.wait().assert_exit(3).assert_error(&["interrupted after epoch"]);
+        let name = only_checkpoint(&dir, &stopped);
+        assert!(!name.contains('+') && *name < *"epochs-000012", "{cluster_flags}: {name}");
+        let output = dir.run_line(&format!("{line} --workers 4 --out {stopped} --resume")).assert_exit(0);
+        assert!(result(&dir, &stopped, &output) == expected, "{cluster_flags}: {output}");
+    }
+}
+
+#[test]
+fn run_stopped_within_an_epoch_resumes_identically() {
+    let dir = TestDir::new();
+    let model = "train mf --train synth:mf?n=3000&users=200&items=50 --set rate=0.01 --lanes 3 --blocks 192 \
+                 --clocks-per-epoch 64 --epochs 3 --json";
+    for (strategy, cluster_flags) in [
+        ("bsp", "--workers 3 --cluster processes"),
+        ("bsp", "--workers 2"),
+        ("allreduce", "--workers 3 --cluster processes"),
+        ("allreduce", "--workers 2"),
+        ("bsp", "--workers 2 --servers 1 --cluster processes"),
+    ] {
+        let (line, number) =
+            (format!("{model} --strategy {strategy}"), dir.path("").read_dir().unwrap().count());
+        let (uninterrupted, stopped) = (format!("reference-{number}"), format!("stopped-{number}"));
+        let output = dir.run_line(&format!("{line} --out {uninterrupted}")).assert_exit(0);
+        let expected = result(&dir, &uninterrupted, &output);
+        // An epoch takes over a second here and the signal arrives at its start, so the run stops within the
+        // epoch.
+        let mut running =
+            dir.start_line(&format!("{line} --slow random:1:40 {cluster_flags} --out {stopped}"));
+        let events = dir.path(&stopped).join("events.jsonl");
+        running.wait_for("progress", |_| {
+            std::fs::read_to_string(&events).ok()?.contains("\"progress\"").then_some(())
+        });
+        running.signal_group(Signal::INT);
+        running.wait().assert_exit(3).assert_error(&["interrupted after epoch 0"]);
+        let name = only_checkpoint(&dir, &stopped);
+        assert!(name.starts_with("epochs-000000+"), "{strategy} {cluster_flags}: {name}");
+        let other = line.replace("--clocks-per-epoch 64", "--clocks-per-epoch 32");
+        dir.run_line(&format!("{other} --out {stopped} --resume"))
+            .assert_rejected(&["--clocks-per-epoch 64", &name]);
+        let output = dir.run_line(&format!("{line} --workers 2 --out {stopped} --resume")).assert_exit(0);
+        assert!(result(&dir, &stopped, &output) == expected, "{strategy} {cluster_flags}: {output}");
+    }
+}
+
+#[test]
+fn time_limit_stops_every_strategy_within_an_epoch() {
+    let dir = TestDir::new();
+    let strategies = ["bsp", "essp:1", "allreduce", "ssp:2", "asp"];
+    for (number, strategy) in strategies.into_iter().enumerate().take(dunlin::rng::cases(2, 5)) {
+        for (cluster, slow) in [("processes", "--slow random:1:20"), ("sim", "--compute-ns 100000")] {
+            let out = format!("{cluster}-{number}");
+            let line = format!(
+                "train mf --train synth:mf?n=3000&users=200&items=50 --set rate=0.01 --workers 3 --blocks 96 \
+                 --clocks-per-epoch 32 --epochs 9 --eval-every 9 --strategy {strategy} --cluster {cluster} {slow}"
+            );
+            let output = dir
+                .run_line(&format!("{line} --seconds 0.2 --checkpoint-epochs 1 --out {out} --json"))
+                .assert_exit(0);
+            let object = output.json();
+            assert_eq!(object["reason"], "seconds", "{output}");
+            let done = object["epochs"].as_u64().unwrap() * 32 + object["clock"].as_u64().unwrap();
+            assert!(done > 0 && done < 9 * 32, "{output}");
+            assert!(object["metrics"]["train_objective"].as_f64().unwrap().is_finite(), "{output}");
+            let output = dir.run_line(&format!("{line} --out {out} --resume --json")).assert_exit(0);
+            assert_eq!(
+                (&output.json()["reason"], &output.json()["epochs"]),
+                (&"epochs".into(), &9.into()),
+                "{output}"
+            );
+        }
+    }
+}
+
+#[test]
+fn kill_at_any_moment_leaves_a_valid_checkpoint() {
+    let dir = TestDir::new();
+    // With multi-megabyte tables and a checkpoint after each short epoch, most kills interrupt a checkpoint
+    // write.
+    let line = "train mf --train synth:mf?n=6000&users=3000&items=40000 --set rank=32 --set rate=0.01 --lanes 2 \
+                --epochs 60 --json";
+    let output = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
+    let expected = result(&dir, "reference", &output);
+    let mut unfinished = 0;
+    for (number, milliseconds) in [0, 7, 19, 31, 53, 80].into_iter().enumerate() {
+        let out = format!("killed-{number}");
+        let cluster_flags = ["--workers 2", "--workers 2 --cluster processes"][number % 2];
+        let mut running =
+            dir.start_line(&format!("{line} {cluster_flags} --checkpoint-epochs 1 --out {out}"));
+        let first = dir.path(&out).join("checkpoints/epochs-000001");
+        running.wait_for("a checkpoint", |_| first.exists().then_some(()));
+        dunlin::comm::time::sleep(std::time::Duration::from_millis(milliseconds)); // varies the moment of the kill
+        running.signal(Signal::KILL);
+        assert_eq!(running.wait().code, None, "the run must still be running when killed");
+        let entries = std::fs::read_dir(dir.path(&out).join("checkpoints")).unwrap().flatten();
+        unfinished += entries.filter(|entry| entry.file_name().to_string_lossy().starts_with('.')).count();
+        let output = dir.run_line(&format!("{line} --workers 2 --out {out} --resume")).assert_exit(0);
+        assert!(
+            !output.err.contains("older checkpoint"),
+            "every visible checkpoint must be complete: {output}"
+        );
+        assert!(!dir.text(&format!("{out}/events.jsonl")).contains("\"resumed_epochs\":60"), "{output}");
+        assert!(result(&dir, &out, &output) == expected, "{milliseconds} ms: {output}");
+    }
+    assert!(unfinished > 0, "no kill interrupted a checkpoint write");
 }

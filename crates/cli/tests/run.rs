@@ -3,10 +3,8 @@
 
 mod logins;
 
-use crate::common::{RunningProcess, TestDir, addresses};
-use dunlin::comm::time::sleep;
+use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, processes};
 use rustix::process::{Pid, Signal, kill_process};
-use std::time::Duration;
 
 /// A replacement for `ssh` that maps the host NAME to the directory home-NAME.
 const LOGIN: &str = "test \"$1\" != gone && test ! -e \"down-$1\" || { echo 'no route to host' >&2; exit 255; }\n\
@@ -21,7 +19,7 @@ fn test_dir() -> TestDir {
     let hosts =
         format!("localhost:{}\nme@localhost:{}  # another\nlocalhost:{}\n", ports[0], ports[1], ports[2]);
     let ratings: String =
-        (0..900).map(|at| format!("u{}\ti{}\t{}\n", at % 90, at % 31, 1 + at % 5)).collect();
+        (0..900).map(|index| format!("u{}\ti{}\t{}\n", index % 90, index % 31, 1 + index % 5)).collect();
     dir.write("login.sh", LOGIN).write("hosts.txt", hosts).write("r.tsv", ratings);
     dir
 }
@@ -37,8 +35,7 @@ fn remote_run_is_downloaded_and_cleaned_up() {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let output = dir.run(&arguments).assert_exit(0);
     assert!(output.err.contains("to 2 machines") && output.out.contains("train_rmse"), "{output}");
-    let model = |out: &str| std::fs::read(dir.path(out).join("model.safetensors")).unwrap();
-    assert_eq!(model("here"), model("there"), "{output}");
+    assert_eq!(dir.model("here"), dir.model("there"), "{output}");
     for home in ["home-localhost", "home-me@localhost"] {
         let remaining = std::fs::read_dir(dir.path(home).join(".cache/dunlin")).unwrap().flatten();
         let remaining: Vec<String> =
@@ -52,8 +49,15 @@ fn remote_run_is_downloaded_and_cleaned_up() {
 
 /// Starts the `train` command on the hosts of `dir`.
 fn start_remote(dir: &TestDir, train: &str) -> RunningProcess {
+    start_remote_with_timeouts(dir, train, "")
+}
+
+fn start_remote_with_timeouts(dir: &TestDir, train: &str, timeouts: &str) -> RunningProcess {
     let start = ["run", "--hosts", "hosts.txt", "--ssh", "sh login.sh", "--"];
-    dir.start(&[&start[..], &train.split(' ').collect::<Vec<_>>()].concat())
+    dir.start_with_env(
+        &[&start[..], &train.split(' ').collect::<Vec<_>>()].concat(),
+        &[(TIMEOUTS_VARIABLE, timeouts)],
+    )
 }
 
 const LONG: &str = "train mf --train r.tsv --epochs 1000000 --slow random:1:5 --out there";
@@ -63,7 +67,7 @@ fn interrupt_saves_the_remote_run_after_a_worker_failure() {
     let dir = test_dir();
     let mut running = start_remote(&dir, &LONG.replace("--out", "--resume --out"));
     running.wait_for_stderr("epoch    3 ");
-    kill_process(find(&dir, 2), Signal::KILL).unwrap();
+    kill_process(find_rank(&dir, 2), Signal::KILL).unwrap();
     running.wait_for_stderr("hosts:hosts.txt 2 workers");
     running.signal(Signal::INT);
     let output = running.wait().assert_exit(3).assert_error(&["interrupted after epoch", "--resume"]);
@@ -77,7 +81,7 @@ fn leader_failure_ends_the_run_with_elastic_off() {
     let dir = test_dir();
     let mut running = start_remote(&dir, &format!("{LONG} --checkpoint-epochs 1 --elastic off"));
     running.wait_for_stderr("epoch    3 ");
-    kill_process(find(&dir, 0), Signal::KILL).unwrap();
+    kill_process(find_rank(&dir, 0), Signal::KILL).unwrap();
     running
         .wait()
         .assert_exit(4)
@@ -93,11 +97,12 @@ fn surviving_hosts_resume_after_the_leader_host_fails() {
     let hosts = dir.text("hosts.txt").lines().rev().collect::<Vec<_>>().join("\n");
     let hosts = hosts.replacen("localhost", "other@localhost", 1);
     dir.write("hosts.txt", hosts);
-    let mut running = start_remote(&dir, &format!("{LONG} --checkpoint-epochs 1"));
-    running.wait_for("a downloaded checkpoint", |_| dir.path("there/checkpoints").is_dir().then_some(()));
-    sleep(Duration::from_millis(500)); // let the download finish
+    let mut running =
+        start_remote_with_timeouts(&dir, &format!("{LONG} --checkpoint-epochs 1"), "download_interval=0.5");
+    running.wait_for("a downloaded checkpoint", |_| dunlin::checkpoint::last(&dir.path("there")));
+    running.wait_for("the download to finish", |_| (!dir.path("there/.download.tmp").exists()).then_some(()));
     dir.write("down-other@localhost", "");
-    kill_process(find(&dir, 0), Signal::KILL).unwrap();
+    kill_process(find_rank(&dir, 0), Signal::KILL).unwrap();
     running.wait_for_stderr("rank 0 at other@localhost failed; resuming from checkpoint epochs-");
     running.wait_for_stderr("hosts:hosts.txt 2 workers");
     running.signal(Signal::INT);
@@ -105,17 +110,15 @@ fn surviving_hosts_resume_after_the_leader_host_fails() {
 }
 
 /// Returns the process ID of `rank` on the hosts of `dir`.
-fn find(dir: &TestDir, rank: usize) -> Pid {
-    let expected = format!("--rank\0{rank}\0");
-    let root_path = dir.root().to_string_lossy().into_owned();
-    let numbers = std::fs::read_dir("/proc").unwrap().flatten();
-    let mut numbers = numbers.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    let is_rank = |number: &i32| {
-        let line = std::fs::read_to_string(format!("/proc/{number}/cmdline")).unwrap_or_default();
-        let at = std::fs::read_link(format!("/proc/{number}/cwd")).unwrap_or_default();
-        line.contains(&expected) && at.to_string_lossy().starts_with(&root_path)
+fn find_rank(dir: &TestDir, rank: usize) -> Pid {
+    let (flag, dir_name) = (format!(" --rank {rank} "), dir.root().file_name().unwrap().to_string_lossy());
+    let is_rank = |process: &processes::Process| {
+        // The login shells have the same arguments, but only the uploaded executable is inside `dir`.
+        let line = process.command_line();
+        line.split(' ').next().is_some_and(|program| program.contains(&format!("/{dir_name}/")))
+            && line.contains(&flag)
     };
-    numbers.find(is_rank).and_then(Pid::from_raw).unwrap()
+    processes::all().into_iter().find(is_rank).unwrap().pid
 }
 
 #[test]
@@ -123,8 +126,8 @@ fn failed_rank_is_restarted_on_a_fresh_host() {
     let dir = test_dir();
     let mut running = start_remote(&dir, LONG);
     running.wait_for_stderr("epoch    3 ");
-    kill_process(find(&dir, 1), Signal::KILL).unwrap();
-    // simulate a fresh host with the same name
+    kill_process(find_rank(&dir, 1), Signal::KILL).unwrap();
+    // Simulate a fresh host with the same name.
     std::fs::remove_dir_all(dir.path("home-me@localhost/.cache")).unwrap();
     running.wait_for_stderr("hosts:hosts.txt 2 workers");
     running.wait_for_stderr("cluster membership changed");
@@ -139,9 +142,9 @@ fn failed_rank_is_restarted_on_a_fresh_host() {
 fn invalid_remote_runs_are_rejected_before_starting() {
     let dir = test_dir();
     dir.write("gone.txt", "localhost\ngone\n");
-    let run = |hosts: &str, words: &str| {
-        let words: Vec<&str> = words.split(' ').collect();
-        dir.run(&[&["run", "--hosts", hosts, "--ssh", "sh login.sh", "--"][..], &words].concat())
+    let run = |hosts: &str, arguments: &str| {
+        let arguments: Vec<&str> = arguments.split(' ').collect();
+        dir.run(&[&["run", "--hosts", hosts, "--ssh", "sh login.sh", "--"][..], &arguments].concat())
             .assert_exit(2)
     };
     run("gone.txt", "train mf --train r.tsv").assert_error(&["gone: no route to host"]);
@@ -163,8 +166,8 @@ fn doctor_reports_host_problems() {
 
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
-    dir.write("ill.txt", format!("{}gone\nme@localhost:{port}\n", dir.text("hosts.txt")));
-    let output = doctor("ill.txt").assert_exit(2).assert_error(&["2 problems with these machines"]);
+    dir.write("faulty.txt", format!("{}gone\nme@localhost:{port}\n", dir.text("hosts.txt")));
+    let output = doctor("faulty.txt").assert_exit(2).assert_error(&["2 problems with these machines"]);
     assert!(output.out.contains("- gone: no route to host"), "{output}");
     assert!(
         output.out.contains(&format!("cannot listen at 127.0.0.1:{port}: another program uses")),

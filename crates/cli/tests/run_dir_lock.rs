@@ -8,11 +8,11 @@ const MF: &str =
 const SLOW: &str = "--slow random:1:200 --epochs 400";
 
 /// Starts a long run and waits until it has written `run.json`.
-fn slow_run(dir: &TestDir, more: &str) -> RunningProcess {
+fn slow_run(dir: &TestDir, extra_flags: &str) -> RunningProcess {
     let events = dir.path("o/events.jsonl");
     let starts = || std::fs::read_to_string(&events).unwrap_or_default().matches("\"started\"").count();
     let before = starts();
-    let mut running = dir.start_line(&format!("{MF} {SLOW} --workers 2 --out o {more}"));
+    let mut running = dir.start_line(&format!("{MF} {SLOW} --workers 2 --out o {extra_flags}"));
     let metadata = dir.path("o/run.json");
     running.wait_for("its run.json", |_| (starts() > before && metadata.exists()).then_some(()));
     running
@@ -24,8 +24,8 @@ fn run_directory_is_locked_until_its_writer_exits() {
     for (cluster_flags, killed) in [("", false), ("--cluster processes", true)] {
         let running = slow_run(&dir, &format!("{cluster_flags} --resume --checkpoint-epochs 1"));
         let before = dir.text("o/run.json");
-        for more in ["", "--resume", "--resume --workers 2 --cluster processes"] {
-            let second = dir.run_line(&format!("{MF} --quiet --epochs 400 --out o {more}"));
+        for extra_flags in ["", "--resume", "--resume --workers 2 --cluster processes"] {
+            let second = dir.run_line(&format!("{MF} --quiet --epochs 400 --out o {extra_flags}"));
             second.assert_rejected(&["o: another run is writing here", "--out"]);
         }
         assert_eq!(dir.text("o/run.json"), before, "a rejected run must change nothing");
@@ -143,9 +143,9 @@ fn unwritable_or_invalid_visit_log_is_rejected_before_training() {
 #[test]
 fn corrupt_model_is_detected() {
     let dir = TestDir::new();
-    for (out, more) in [("o", ""), ("spread", "--strategy rotation --memory 200MB")] {
+    for (out, extra_flags) in [("o", ""), ("spread", "--strategy rotation --memory 200MB")] {
         let line = MF.replace("--clocks-per-epoch 2 ", "");
-        dir.run_line(&format!("{line} --epochs 1 --out {out} {more}")).assert_exit(0);
+        dir.run_line(&format!("{line} --epochs 1 --out {out} {extra_flags}")).assert_exit(0);
         let eval = || dir.run_line(&format!("eval {out} synth:mf?n=300&users=200&items=50"));
         let intact = eval().assert_exit(0);
         let path = dir.path(&format!("{out}/model.safetensors"));

@@ -70,8 +70,8 @@ fn truncated_event_log_is_shown_with_warnings() {
     let mut lines: Vec<&str> = events.lines().filter(|line| !line.contains("\"ended\"")).collect();
     lines.insert(1, "no event, but \u{1b}[31m a line");
     let last = lines.pop().unwrap();
-    let torn = format!("{}\n{}", lines.join("\n"), &last[..last.len() / 2]);
-    std::fs::write(dir.path("run/events.jsonl"), torn).unwrap();
+    let truncated = format!("{}\n{}", lines.join("\n"), &last[..last.len() / 2]);
+    std::fs::write(dir.path("run/events.jsonl"), truncated).unwrap();
     let shown = dunlin(&dir, "show run --html").assert_exit(0);
     assert_contains(&shown.out, "state                        no end recorded: still running or killed");
     assert_contains(&shown.out, "skipped 1 invalid line, starting at line 2");
@@ -148,9 +148,10 @@ fn html_report_has_every_curve_and_is_self_contained() {
 #[test]
 fn html_report_escapes_markup() {
     let dir = trained();
-    let evil = "<script>alert('digits')</script>";
-    let events =
-        dir.text("run/events.jsonl").replace("\"train\":\"sample:digits\"", &format!("\"train\":\"{evil}\""));
+    let markup = "<script>alert('digits')</script>";
+    let events = dir
+        .text("run/events.jsonl")
+        .replace("\"train\":\"sample:digits\"", &format!("\"train\":\"{markup}\""));
     let events = events.replace("test_log_loss", "</script><img>");
     std::fs::create_dir(dir.path("<script>alert(1)<")).unwrap();
     std::fs::write(dir.path("<script>alert(1)</events.jsonl"), events).unwrap();

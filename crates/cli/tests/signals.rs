@@ -10,8 +10,8 @@ use std::time::Duration;
 const RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --set rate=0.001 --epochs 1000000";
 
 /// Starts a run in `out` and waits for its second epoch.
-fn start_training(dir: &TestDir, out: &str, more: &str) -> RunningProcess {
-    let mut running = dir.start_line(&format!("{RUN} --slow random:1:20 --out {out} {more}"));
+fn start_training(dir: &TestDir, out: &str, extra_flags: &str) -> RunningProcess {
+    let mut running = dir.start_line(&format!("{RUN} --slow random:1:20 --out {out} {extra_flags}"));
     running.wait_for_stderr("epoch    2 ");
     running
 }
@@ -32,9 +32,9 @@ fn back_to_back_signals_count_as_one_request() {
     let dir = TestDir::new();
     let pairs = [[Signal::TERM, Signal::TERM], [Signal::TERM, Signal::HUP], [Signal::INT, Signal::INT]];
     for (number, pair) in pairs.into_iter().enumerate() {
-        for more in ["--workers 2 --lanes 2", "--workers 2 --cluster processes"] {
-            let out = format!("o{number}-{}", more.len());
-            let running = start_training(&dir, &out, more);
+        for extra_flags in ["--workers 2 --lanes 2", "--workers 2 --cluster processes"] {
+            let out = format!("o{number}-{}", extra_flags.len());
+            let running = start_training(&dir, &out, extra_flags);
             running.signal(pair[0]);
             running.signal_group(pair[1]); // `timeout` signals both the process and its group
             running.wait().assert_exit(3).assert_error(&["interrupted after epoch", "--resume"]);
@@ -68,8 +68,8 @@ fn a_signal_that_was_ignored_at_the_start_stays_ignored() {
     wait(3);
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, Signal::HUP).unwrap();
-    let then = dir.text("log").matches("epoch ").count();
-    wait(then + 20);
+    let epochs_before = dir.text("log").matches("epoch ").count();
+    wait(epochs_before + 20);
     rustix::process::kill_process(pid, Signal::TERM).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(3), "{}", dir.text("log"));
 }
@@ -77,9 +77,12 @@ fn a_signal_that_was_ignored_at_the_start_stays_ignored() {
 #[test]
 fn closed_stderr_does_not_stop_the_run() {
     let dir = TestDir::new();
-    for more in ["", "--workers 2 --cluster processes"] {
+    for extra_flags in ["", "--workers 2 --cluster processes"] {
         let mut child = Command::new(env!("CARGO_BIN_EXE_dunlin"))
-            .args(format!("train mf --train synth:mf?n=3000 --epochs 3 --json {more}").split_whitespace())
+            .args(
+                format!("train mf --train synth:mf?n=3000 --epochs 3 --json {extra_flags}")
+                    .split_whitespace(),
+            )
             .current_dir(dir.root())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -96,11 +99,13 @@ fn closed_stderr_does_not_stop_the_run() {
 #[test]
 fn long_clock_is_abandoned_on_interrupt() {
     let dir = TestDir::new();
-    for more in ["", "--workers 2 --cluster processes"] {
-        let out = format!("o{}", more.len());
+    for extra_flags in ["", "--workers 2 --cluster processes"] {
+        let out = format!("o{}", extra_flags.len());
         let line = "train mf --train synth:mf?n=3000 --set rate=0.01 --lanes 2 --epochs 2";
-        let mut running =
-            dir.start_line(&format!("{line} --slow random:1:60000 --seed 5 --out {out} {more}"));
+        let mut running = dir.start_with_timeouts(
+            &format!("{line} --slow random:1:60000 --seed 5 --out {out} {extra_flags}"),
+            "stop_grace=3",
+        );
         running.wait_for_stderr("training mf");
         let clock = Clock::start();
         running.signal(Signal::TERM);

@@ -19,9 +19,9 @@ fn policy<'o>(object: &'o Value, name: &str) -> &'o Value {
 fn prices_affect_only_the_cost() {
     let dir = test_dir();
     dir.write("same.csv", "seconds,zone,dollars_per_hour\n0,z,0.918\n");
-    let replay = |more: &str| {
+    let replay = |extra_flags: &str| {
         let command = format!(
-            "spot replay sample:p3 --model bert --minutes 60 --policies reactive,ideal --json {more}"
+            "spot replay sample:p3 --model bert --minutes 60 --policies reactive,ideal --json {extra_flags}"
         );
         dunlin(&dir, &command).assert_exit(0).json()
     };
@@ -59,20 +59,23 @@ fn machines_are_billed_by_zone() {
 #[test]
 fn cost_and_deadline_objectives_add_columns() {
     let dir = test_dir();
-    let replay = |more: &str| {
+    let replay = |extra_flags: &str| {
         dunlin(
             &dir,
-            &format!("spot replay sample:p3 --model bert --minutes 60 --policies dunlin,ideal {more}"),
+            &format!("spot replay sample:p3 --model bert --minutes 60 --policies dunlin,ideal {extra_flags}"),
         )
         .assert_exit(0)
     };
-    let million = |more: &str| {
-        policy(&replay(&format!("--json {more}")).json(), "dunlin")["dollars_per_million_samples"]
+    let cost_per_million = |extra_flags: &str| {
+        policy(&replay(&format!("--json {extra_flags}")).json(), "dunlin")["dollars_per_million_samples"]
             .as_f64()
             .unwrap()
     };
-    assert!(million("--objective dollars") < million("--objective dollars:20"));
-    assert!(million("--objective dollars:20 --prices spike.csv") < million("--prices spike.csv"));
+    assert!(cost_per_million("--objective dollars") < cost_per_million("--objective dollars:20"));
+    assert!(
+        cost_per_million("--objective dollars:20 --prices spike.csv")
+            < cost_per_million("--prices spike.csv")
+    );
     let table = replay("--objective dollars").out;
     for part in [" · dollars · notice none", "released         $", "releases unused machines"] {
         assert_contains(&table, part);
@@ -111,8 +114,9 @@ fn every_policy_supports_multi_gpu_machines() {
             assert!(policy["samples_per_second"].as_f64().unwrap() > 0.0, "{model}: {policy}");
         }
     }
-    let one =
-        |more: &str| dunlin(&dir, &format!("spot replay eight.csv --model bert {more}")).assert_exit(0).out;
+    let one = |extra_flags: &str| {
+        dunlin(&dir, &format!("spot replay eight.csv --model bert {extra_flags}")).assert_exit(0).out
+    };
     assert_eq!(one(""), one("--gpus 1 --objective samples"));
     let plan = dunlin(&dir, "spot plan --history 8,8,7 --model gpt-1.5b --gpus 4").assert_exit(0);
     assert_contains(&plan.out, "7 machines of 4 GPUs: 4x8 on GPUs");
@@ -150,8 +154,8 @@ fn invalid_input_is_rejected_in_one_line() {
         ("--gpus 0", &["0 GPUs per machine", "1 to 64"]),
         ("--gpus 65", &["65 GPUs per machine", "1 to 64"]),
     ];
-    for (more, parts) in settings {
-        dunlin(&dir, &format!("spot replay sample:p3 --model bert --minutes 60 {more}"))
+    for (extra_flags, parts) in settings {
+        dunlin(&dir, &format!("spot replay sample:p3 --model bert --minutes 60 {extra_flags}"))
             .assert_rejected(parts);
     }
 }

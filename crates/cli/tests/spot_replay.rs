@@ -123,8 +123,8 @@ fn on_demand_machines_and_boot_time_affect_the_replay() {
         dunlin(&dir, &command).assert_exit(0).json()
     };
     let rate = |object: &serde_json::Value| object["policies"][0]["samples_per_second"].as_f64().unwrap();
-    let (plain, more, slow) = (replay(""), replay("--on-demand 4"), replay("--boot 180"));
-    assert!(rate(&more) > rate(&plain) && rate(&slow) < rate(&plain), "{plain} {more} {slow}");
+    let (plain, on_demand, slow) = (replay(""), replay("--on-demand 4"), replay("--boot 180"));
+    assert!(rate(&on_demand) > rate(&plain) && rate(&slow) < rate(&plain), "{plain} {on_demand} {slow}");
     assert!(plain["earned"].is_null(), "the ablation must be skipped when only two policies are requested");
     let table =
         dunlin(&dir, "spot replay p3.csv --model bert --minutes 9 --on-demand 4 --boot 60").assert_exit(0);
@@ -135,8 +135,9 @@ fn on_demand_machines_and_boot_time_affect_the_replay() {
 #[test]
 fn intervals_without_machines_are_idle() {
     let dir = TestDir::new();
-    let counts =
-        |from: u32, to: u32, count: u32| (from..to).map(|at| format!("{at},{count}\n")).collect::<String>();
+    let counts = |from: u32, to: u32, count: u32| {
+        (from..to).map(|index| format!("{index},{count}\n")).collect::<String>()
+    };
     dir.write("gone.csv", counts(0, 10, 20) + &counts(10, 70, 0) + &counts(70, 90, 20));
     dir.write("never.csv", counts(0, 9, 0));
     let object = dunlin(&dir, "spot replay gone.csv --model bert --json").assert_exit(0).json();

@@ -1,8 +1,8 @@
 //! Tests of `dunlin spot run` with built-in models. Neural networks need PyTorch and are tested in
 //! `python/tests`.
 
+use crate::common::etcd::Etcd;
 use crate::common::{RunningProcess, TestDir, addresses, assert_contains};
-use crate::rendezvous::Etcd;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
@@ -20,8 +20,8 @@ fn new_workers_wait_until_they_improve_the_lane_balance() {
     let join = || dir.start_line(&format!("spot run --join {address} --workers 1 -- {RUN}"));
     // With three workers, one would still have two of the four lanes.
     let third = join();
-    let stays = r#""decided","machines":3,"from":"2x1","to":"2x1""#;
-    first.wait_for("a decision", |_| dir.text("run/ledger.jsonl").contains(stays).then_some(()));
+    let unchanged = r#""decided","machines":3,"from":"2x1","to":"2x1""#;
+    first.wait_for("a decision", |_| dir.text("run/ledger.jsonl").contains(unchanged).then_some(()));
     let fourth = join();
     first.wait_for_stderr(" 4 workers");
     first.signal(Signal::TERM);
@@ -40,7 +40,7 @@ const SHORT: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes
 const SLOW_FLAGS: &str = "--slow random:1:40 --checkpoint-epochs 1 --out run";
 
 /// Returns the ledger entries of the given `kind` written so far.
-fn lines(dir: &TestDir, kind: &str) -> Vec<Value> {
+fn ledger_entries(dir: &TestDir, kind: &str) -> Vec<Value> {
     let text = std::fs::read_to_string(dir.path("run/ledger.jsonl")).unwrap_or_default();
     text.lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())
@@ -50,8 +50,7 @@ fn lines(dir: &TestDir, kind: &str) -> Vec<Value> {
 
 fn assert_matches_single_process(dir: &TestDir) {
     dir.run_line(&format!("{SHORT} --quiet --out alone")).assert_exit(0);
-    let model = |run: &str| std::fs::read(dir.path(run).join("model.safetensors")).unwrap();
-    assert!(model("alone") == model("run"), "the models differ");
+    assert!(dir.model("alone") == dir.model("run"), "the models differ");
     dir.run_line("audit run --replay").assert_exit(0);
 }
 
@@ -62,34 +61,36 @@ fn killed_leader_is_restarted() {
     run.wait_for_stderr("epoch    3 ");
     kill_process(run.wait_for_children(3)[0], Signal::KILL).unwrap();
     assert_contains(&run.wait().assert_exit(0).err, "resuming after epoch");
-    assert_contains(&lines(&dir, "remark").pop().unwrap().to_string(), "after the deadline");
-    assert_eq!(lines(&dir, "gone")[0]["worker"], 1);
-    assert_eq!(lines(&dir, "ended")[0]["reason"], "whoever led was lost");
+    assert_contains(&ledger_entries(&dir, "remark").pop().unwrap().to_string(), "after the deadline");
+    assert_eq!(ledger_entries(&dir, "gone")[0]["worker"], 1);
+    assert_eq!(ledger_entries(&dir, "ended")[0]["reason"], "whoever led was lost");
     assert_matches_single_process(&dir);
 }
 
 #[test]
 fn leader_fails_over_after_preemption_and_after_a_kill() {
     let dir = TestDir::new();
-    let Some((_etcd, nodes)) = Etcd::start(&dir) else {
+    let Some(etcd) = Etcd::start(&dir) else {
         return eprintln!("SKIPPED: leader failover: etcd is not installed (Debian: etcd-server)");
     };
     let line =
-        format!("spot run -n 1 --coordinator etcd://{nodes}/test -- {SHORT} {SLOW_FLAGS} --min-workers 2");
-    let mut machines: Vec<RunningProcess> = (0..4).map(|_| dir.start_line(&line)).collect();
+        format!("spot run -n 1 --coordinator {}/test -- {SHORT} {SLOW_FLAGS} --min-workers 2", etcd.url());
+    let mut machines: Vec<RunningProcess> = (0..4).map(|_| etcd.start_client(&dir, &line, "")).collect();
     let mut leader = || {
         let (first, others) = machines.split_first_mut().unwrap();
         let leads = |machine: &RunningProcess| machine.stderr().matches("\nepoch ").count() > 2;
-        let at = first.wait_for("a leader", |first| std::iter::once(first).chain(&*others).position(leads));
-        machines.remove(at)
+        let index =
+            first.wait_for("a leader", |first| std::iter::once(first).chain(&*others).position(leads));
+        machines.remove(index)
     };
-    let noticed = leader();
-    noticed.signal(Signal::TERM);
-    noticed.wait().assert_exit(0);
+    let preempted = leader();
+    preempted.signal(Signal::TERM);
+    preempted.wait().assert_exit(0);
     leader().signal_group(Signal::KILL);
     assert_contains(&leader().wait().assert_exit(0).err, "epoch   60 ");
     machines.remove(0).wait().assert_exit(0);
-    let reasons: Vec<Value> = lines(&dir, "ended").iter().map(|line| line["reason"].clone()).collect();
+    let reasons: Vec<Value> =
+        ledger_entries(&dir, "ended").iter().map(|line| line["reason"].clone()).collect();
     assert_eq!(reasons, ["the lead is handed over", "whoever led was lost", "epochs"]);
     assert_matches_single_process(&dir);
 }
@@ -97,16 +98,18 @@ fn leader_fails_over_after_preemption_and_after_a_kill() {
 #[test]
 fn new_workers_discover_leader_restarted_at_same_address() {
     let dir = TestDir::new();
-    let Some((_etcd, nodes)) = Etcd::start(&dir) else {
+    let Some(etcd) = Etcd::start(&dir) else {
         return eprintln!("SKIPPED: leader restart: etcd is not installed (Debian: etcd-server)");
     };
-    let line = format!("spot run -n 1 --coordinator etcd://{nodes} -- {RUN}");
-    let mut first = dir.start_line(&line);
+    let line = format!("spot run -n 1 --coordinator {} -- {RUN}", etcd.url());
+    let mut first = etcd.start_client(&dir, &line, "settle=0.5");
     first.wait_for_stderr("\nepoch ");
+    // A run without an explicit name is identified by its command.
+    let name = RUN.split_whitespace().collect::<Vec<_>>().join(" ");
+    let lease = first.wait_for("the leader's lease", |_| etcd.leader_lease(&name));
     kill_process(first.wait_for_children(1)[0], Signal::KILL).unwrap();
-    // Wait for the killed leader's lease to expire.
-    dunlin::comm::time::sleep(std::time::Duration::from_secs(7));
-    let _second = dir.start_line(&line);
+    first.wait_for("the killed leader's lease to expire", |_| etcd.has_expired(&lease).then_some(()));
+    let _second = etcd.start_client(&dir, &line, "");
     first.wait_for_stderr(" 2 workers");
 }
 
@@ -119,16 +122,19 @@ fn expensive_machine_is_released_and_billed_at_its_price() {
     let mut cheap = dir.start_line(&format!("spot run -n 1 --listen {address} {price_flags} -- {train}"));
     cheap.wait_for("the leader", |_| std::net::TcpStream::connect(address).ok());
     let expensive =
-        dir.start_line(&format!("spot run -n 1 --join {address} --stays --name i-0dear -- {train}"));
-    cheap.wait_for_stderr("machine 2 (i-0dear) is not needed: shut it down to save $36.000 per hour");
+        dir.start_line(&format!("spot run -n 1 --join {address} --stays --name i-0abc -- {train}"));
+    cheap.wait_for_stderr("machine 2 (i-0abc) is not needed: shut it down to save $36.000 per hour");
     expensive.signal(Signal::TERM);
-    assert_eq!(cheap.wait_for("the machine to leave", |_| lines(&dir, "gone").pop())["handed_over"], true);
+    assert_eq!(
+        cheap.wait_for("the machine to leave", |_| ledger_entries(&dir, "gone").pop())["handed_over"],
+        true
+    );
     cheap.signal(Signal::TERM);
     cheap.wait().assert_exit(3);
     let audit = dir.run_line("audit run --replay --json").assert_exit(0).json();
     let number = |value: &Value| value.as_f64().unwrap();
-    for (at, kind, price) in [(0, "spot", 1e-4), (1, "on_demand", 1e-2)] {
-        let seconds = number(&audit["machines"][at]["to"]) - number(&audit["machines"][at]["from"]);
+    for (index, kind, price) in [(0, "spot", 1e-4), (1, "on_demand", 1e-2)] {
+        let seconds = number(&audit["machines"][index]["to"]) - number(&audit["machines"][index]["from"]);
         assert!((number(&audit["dollars"][kind]) / seconds / price - 1.0).abs() < 1e-6, "{audit}");
     }
 }

@@ -51,8 +51,9 @@ fn forecasts_are_scored_in_text_json_and_on_a_page() {
     let json = dunlin(&dir, "spot trace p3.csv --forecasts --json").assert_exit(0).json();
     let scores = json["forecasts"].as_array().unwrap();
     assert_eq!(scores.len(), 16);
-    let ours = scores.iter().find(|score| score["forecaster"] == "hazard" && score["horizon"] == 12).unwrap();
-    assert!(ours["mean_crps"].as_f64().unwrap() < 2.0, "{ours}");
+    let hazard =
+        scores.iter().find(|score| score["forecaster"] == "hazard" && score["horizon"] == 12).unwrap();
+    assert!(hazard["mean_crps"].as_f64().unwrap() < 2.0, "{hazard}");
 }
 
 #[test]

@@ -112,8 +112,9 @@ fn detected_format_is_included_in_json() {
 fn time_origin_does_not_affect_linear_models() {
     let dir = TestDir::new();
     let rows = |start: usize| -> String {
-        let row =
-            |at: usize| format!("{},{},{}\n", start + 45 * at, at * at % 17, usize::from(at * 7 % 80 > 33));
+        let row = |index: usize| {
+            format!("{},{},{}\n", start + 45 * index, index * index % 17, usize::from(index * 7 % 80 > 33))
+        };
         (0..80).map(row).collect()
     };
     dir.write("since.csv", format!("time,size,late\n{}", rows(1_766_188_800)));

@@ -13,7 +13,7 @@ const MF: &str =
 fn result(dir: &TestDir, out: &str, output: &ProcessOutput) -> (Value, Vec<u8>) {
     let object = output.json();
     let parts = ["reason", "epochs", "kept", "metrics", "validation"].map(|key| object[key].clone());
-    (parts.to_vec().into(), std::fs::read(dir.path(out).join("model.safetensors")).unwrap())
+    (parts.to_vec().into(), dir.model(out))
 }
 
 #[test]
@@ -23,12 +23,12 @@ fn a_split_is_the_same_on_any_number_of_workers_in_memory_and_on_disk() {
     let documents = "train lda --train sample:documents --test sample:documents-test --set topics=8 --lanes 4 --validation 0.1";
     let ratings = format!("{MF} --test sample:ratings-test");
     for (name, line) in [("softmax", softmax), ("lda", documents), ("mf", &ratings)] {
-        let run = |suffix: &str, more: &str| {
+        let run = |suffix: &str, extra_flags: &str| {
             let out = format!("{name}-{suffix}");
             result(
                 &dir,
                 &out,
-                &dir.run_line(&format!("{line} --epochs 3 --json --out {out} {more}")).assert_exit(0),
+                &dir.run_line(&format!("{line} --epochs 3 --json --out {out} {extra_flags}")).assert_exit(0),
             )
         };
         let one = run("one", "--workers 1");
@@ -48,10 +48,10 @@ fn a_split_is_the_same_on_any_number_of_workers_in_memory_and_on_disk() {
         &dir.run_line(&format!("{ratings} --epochs 3 --json --out again")).assert_exit(0),
     )
     .0;
-    let now = dir.run_line("eval mf-one sample:ratings-test --json").assert_exit(0).json();
-    let [reported, now] =
-        [&reported[3], &now["metrics"]].map(|metrics| metrics["test_rmse"].as_f64().unwrap());
-    assert!((reported / now - 1.0).abs() < 1e-6, "{reported}, {now}");
+    let evaluated = dir.run_line("eval mf-one sample:ratings-test --json").assert_exit(0).json();
+    let [reported, evaluated] =
+        [&reported[3], &evaluated["metrics"]].map(|metrics| metrics["test_rmse"].as_f64().unwrap());
+    assert!((reported / evaluated - 1.0).abs() < 1e-6, "{reported}, {evaluated}");
 }
 
 /// A run that stops at or after its best epoch and is resumed must end at the same epoch, with the same best
@@ -60,31 +60,31 @@ fn a_split_is_the_same_on_any_number_of_workers_in_memory_and_on_disk() {
 fn early_stopping_state_survives_a_resume() {
     let dir = TestDir::new();
     let line = format!("{MF} --patience 3 --json");
-    let output = dir.run_line(&format!("{line} --epochs 200 --out whole")).assert_exit(0);
-    let uninterrupted = result(&dir, "whole", &output);
+    let output = dir.run_line(&format!("{line} --epochs 200 --out reference")).assert_exit(0);
+    let uninterrupted = result(&dir, "reference", &output);
     let (best, end) = (uninterrupted.0[2]["epochs"].as_u64().unwrap(), uninterrupted.0[1].as_u64().unwrap());
     assert_eq!((uninterrupted.0[0].as_str(), end), (Some("patience"), best + 3), "{output}");
     // The first policy checkpoints after the evaluation, and the second before it.
-    for (number, saves) in ["--checkpoint-epochs 1", "--checkpoint-seconds 0.000001"].iter().enumerate() {
+    for (number, policy) in ["--checkpoint-epochs 1", "--checkpoint-seconds 0.000001"].iter().enumerate() {
         for stop in [best, best + 1] {
             let out = format!("part-{number}-{stop}");
-            dir.run_line(&format!("{line} {saves} --epochs {stop} --out {out}")).assert_exit(0);
+            dir.run_line(&format!("{line} {policy} --epochs {stop} --out {out}")).assert_exit(0);
             let resume =
                 format!("train --out {out} --resume --epochs 200 --workers 2 --cluster processes --json");
             let output = dir.run_line(&resume).assert_exit(0);
             assert!(
                 result(&dir, &out, &output) == uninterrupted,
-                "{saves}, {stop}: {}\n{output}",
+                "{policy}, {stop}: {}\n{output}",
                 uninterrupted.0
             );
             // Resuming again changes nothing, whereas a higher patience trains longer.
             let again = dir.run_line(&resume).assert_exit(0);
             assert!(result(&dir, &out, &again) == uninterrupted, "{again}");
-            let more = dir.run_line(&format!("{resume} --patience 5")).assert_exit(0).json();
-            assert_eq!((&more["epochs"], &more["kept"]), (&Value::from(best + 5), &uninterrupted.0[2]));
+            let longer = dir.run_line(&format!("{resume} --patience 5")).assert_exit(0).json();
+            assert_eq!((&longer["epochs"], &longer["kept"]), (&Value::from(best + 5), &uninterrupted.0[2]));
         }
     }
-    let shown = dir.run_line("show whole").assert_exit(0);
+    let shown = dir.run_line("show reference").assert_exit(0);
     assert!(shown.out.contains("ended by --patience 3"), "{shown}");
     assert!(shown.out.contains(&format!("from epoch {best}, the best by validation_rmse")), "{shown}");
 }
@@ -106,7 +106,7 @@ fn best_model_survives_a_worker_failure() {
     let output = running.wait().assert_exit(0);
     assert!(output.err.contains("with a replacement process, from the current state"), "{output}");
     assert!(output.out.contains(&format!("from epoch {best}, the best by validation_log_loss")), "{output}");
-    assert!(std::fs::read(dir.path("killed/model.safetensors")).unwrap() == reference.1, "{output}");
+    assert!(dir.model("killed") == reference.1, "{output}");
 }
 
 #[test]

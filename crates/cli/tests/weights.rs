@@ -3,12 +3,12 @@
 use crate::common::{TestDir, assert_contains};
 
 /// Writes a table with a weight column, and an equivalent table in which each row is repeated by its weight.
-fn write(dir: &TestDir) {
+fn write_tables(dir: &TestDir) {
     let (mut weighted, mut copies) =
         (String::from("bill,wing,seen,species\n"), String::from("bill,wing,species\n"));
-    for at in 0..240 {
-        let (bill, wing, seen) = (20 + at * 7 % 13, 100 + at * 11 % 29, at % 4);
-        let species = if bill * 3 + wing * 2 + at * 5 % 9 > 312 { "knot" } else { "dunlin" };
+    for index in 0..240 {
+        let (bill, wing, seen) = (20 + index * 7 % 13, 100 + index * 11 % 29, index % 4);
+        let species = if bill * 3 + wing * 2 + index * 5 % 9 > 312 { "knot" } else { "dunlin" };
         weighted += &format!("{bill},{wing},{seen},{species}\n");
         copies += &format!("{bill},{wing},{species}\n").repeat(seen);
     }
@@ -18,7 +18,7 @@ fn write(dir: &TestDir) {
 #[test]
 fn weights_equal_repeated_rows_in_memory_on_disk_and_on_processes() {
     let dir = TestDir::new();
-    write(&dir);
+    write_tables(&dir);
     let tolerance = "--set tolerance=1e-6";
     dir.run_line(&format!("train logistic --train copies.csv --test copies.csv {tolerance} --out copies"))
         .assert_exit(0);
@@ -49,15 +49,14 @@ fn weights_equal_repeated_rows_in_memory_on_disk_and_on_processes() {
         }
         assert!(dir.text(&format!("{out}/weights.tsv")).contains("\twing\t"));
     }
-    let models = ["threads", "memory", "processes"]
-        .map(|out| std::fs::read(dir.path(&format!("{out}/model.safetensors"))).unwrap());
+    let models = ["threads", "memory", "processes"].map(|out| dir.model(out));
     assert!(models[0] == models[1] && models[0] == models[2], "the models must be identical");
 }
 
 #[test]
 fn unsupported_or_invalid_weights_are_rejected() {
     let dir = TestDir::new();
-    write(&dir);
+    write_tables(&dir);
     let assert_rejected = |run: &str, parts: &[&str]| {
         dir.run_line(run).assert_exit(2).assert_error(parts);
     };

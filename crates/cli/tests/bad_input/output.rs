@@ -1,7 +1,9 @@
 //! Tests of standard output that is full or closed.
 
-use super::*;
+use crate::common::TestDir;
+use std::process::{Command, Stdio};
 
+#[cfg(target_os = "linux")] // needs /dev/full
 #[test]
 fn full_stdout_is_an_error() {
     let full = || std::fs::File::options().write(true).open("/dev/full").unwrap();
@@ -16,8 +18,8 @@ fn full_stdout_is_an_error() {
     }
 }
 
-/// Pipes the CLI's output through `head -1`, including standard error if `merge_stderr` is set. Returns that line,
-/// the exit code and standard error.
+/// Pipes the CLI's output through `head -1`, including standard error if `merge_stderr` is set. Returns that
+/// line, the exit code and standard error.
 fn first_line_of(dir: &TestDir, line: &str, merge_stderr: bool) -> (String, Option<i32>, String) {
     let mut command = Command::new("sh");
     let redirect = if merge_stderr { "2>&1" } else { "2>err" };

@@ -7,7 +7,11 @@
     reason = "each test module uses only some of the helpers"
 )]
 
+pub mod etcd;
+pub mod processes;
+
 use dunlin::comm::time::{Clock, sleep};
+use dunlin_os::temp_dir::TempDir;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_default;
@@ -23,30 +27,43 @@ use std::time::Duration;
 /// The timeout of every wait, in seconds. It is generous to allow for heavily loaded machines.
 pub const TIMEOUT_SECONDS: f64 = 120.0;
 
+/// The environment variable that overrides the timeouts of the runtime.
+pub const TIMEOUTS_VARIABLE: &str = "DUNLIN_TEST_TIMEOUTS";
+
+/// The number of processes started so far, which names their output files.
 static COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// A temporary working directory for one test, removed on drop.
-pub struct TestDir(PathBuf);
+pub struct TestDir(TempDir);
 
 impl TestDir {
     pub fn new() -> TestDir {
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("dunlin-cli-{}-{number}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        TestDir(path)
+        TestDir(TempDir::new("cli").unwrap())
     }
 
     pub fn root(&self) -> &Path {
-        &self.0
+        self.0.path()
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.0.join(name)
+        self.root().join(name)
     }
 
     pub fn text(&self, name: &str) -> String {
         let path = self.path(name);
         std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    }
+
+    /// Returns the bytes of the model in the run directory `out`.
+    pub fn model(&self, out: &str) -> Vec<u8> {
+        let path = self.path(out).join("model.safetensors");
+        std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    }
+
+    /// Returns the metrics of every evaluation in the run directory `out`, as they were logged.
+    pub fn logged_metrics(&self, out: &str) -> Vec<String> {
+        let metrics = |line: &str| Some(line.split_once("\"metrics\":{")?.1.split('}').next()?.to_string());
+        self.text(&format!("{out}/events.jsonl")).lines().filter_map(metrics).collect()
     }
 
     /// Writes a file.
@@ -70,14 +87,27 @@ impl TestDir {
         self.start(&line.split_whitespace().collect::<Vec<_>>())
     }
 
+    /// Starts the CLI like [`TestDir::start_line`], with overridden `timeouts` such as `settle=0.5`.
+    ///
+    /// Shorten only waits that the test must sit out, never a timeout whose expiry would fail it.
+    pub fn start_with_timeouts(&self, line: &str, timeouts: &str) -> RunningProcess {
+        self.start_with_env(&line.split_whitespace().collect::<Vec<_>>(), &[(TIMEOUTS_VARIABLE, timeouts)])
+    }
+
     /// Starts the CLI in this directory, in a new process group.
     pub fn start(&self, arguments: &[&str]) -> RunningProcess {
+        self.start_with_env(arguments, &[])
+    }
+
+    /// Starts the CLI with additional environment `variables`.
+    pub fn start_with_env(&self, arguments: &[&str], variables: &[(&str, &str)]) -> RunningProcess {
         reset_inherited_signals();
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let (out, err) = (self.path(&format!(".{number}.out")), self.path(&format!(".{number}.err")));
         let child = Command::new(env!("CARGO_BIN_EXE_dunlin"))
             .args(arguments)
-            .current_dir(&self.0)
+            .envs(variables.iter().copied())
+            .current_dir(self.root())
             .stdin(Stdio::null())
             .stdout(File::create(&out).unwrap())
             .stderr(File::create(&err).unwrap())
@@ -100,12 +130,6 @@ fn reset_inherited_signals() {
     });
 }
 
-impl Drop for TestDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0); // a leftover directory is harmless
-    }
-}
-
 /// A running CLI process, killed on drop.
 pub struct RunningProcess {
     child: Child,
@@ -117,6 +141,11 @@ pub struct RunningProcess {
 impl RunningProcess {
     pub fn pid(&self) -> Pid {
         Pid::from_child(&self.child)
+    }
+
+    /// Returns the standard output so far.
+    pub fn stdout(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(&self.out).unwrap()).into_owned()
     }
 
     /// Returns the standard error output so far.
@@ -152,7 +181,7 @@ impl RunningProcess {
     /// Waits until the process has `count` children, and returns them in start order.
     pub fn wait_for_children(&mut self, count: usize) -> Vec<Pid> {
         self.wait_for("its children", |running| {
-            let children = children_of(running.pid());
+            let children = processes::children_of(running.pid());
             (children.len() == count).then_some(children)
         })
     }
@@ -179,7 +208,7 @@ impl RunningProcess {
             }
             sleep(Duration::from_millis(5));
         };
-        let out = String::from_utf8_lossy(&std::fs::read(&self.out).unwrap()).into_owned();
+        let out = self.stdout();
         ProcessOutput { code, out, err: self.stderr(), command: std::mem::take(&mut self.command) }
     }
 }
@@ -197,35 +226,13 @@ pub fn addresses(count: usize) -> Vec<String> {
     listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect()
 }
 
-/// Returns the child processes of `parent`, sorted by process ID.
-pub fn children_of(parent: Pid) -> Vec<Pid> {
-    let parent = parent.as_raw_nonzero().to_string();
-    let numbers = std::fs::read_dir("/proc").unwrap().flatten();
-    let numbers = numbers.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    let mut found: Vec<i32> = numbers
-        .filter(|number| {
-            let stat = std::fs::read_to_string(format!("/proc/{number}/stat")).unwrap_or_default();
-            let fields = stat.rsplit_once(')').map(|(_, rest)| rest.to_string()).unwrap_or_default();
-            fields.split_whitespace().nth(1) == Some(&parent)
-        })
-        .collect();
-    found.sort_unstable();
-    found.into_iter().filter_map(Pid::from_raw).collect()
-}
-
 /// Asserts that all `pids` exit within 20 seconds.
 pub fn assert_exited(pids: &[Pid]) {
     let clock = Clock::start();
-    while let Some(pid) = pids.iter().find(|pid| is_alive(**pid)) {
+    while let Some(pid) = processes::find_running(pids) {
         assert!(clock.now().seconds() < 20.0, "process {pid:?} is still running");
         sleep(Duration::from_millis(10));
     }
-}
-
-/// Returns whether the process is running. A zombie counts as exited.
-fn is_alive(pid: Pid) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
-    stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with(['Z', 'X']))
 }
 
 /// The exit code and output of a finished process.

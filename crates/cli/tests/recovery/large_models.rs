@@ -1,4 +1,5 @@
-//! Models larger than a frame's head, trained on processes. The reference is a single process, which sends no frames.
+//! Tests of models that exceed the size limit of a message header, trained on processes. The reference is a
+//! single process, which sends no messages.
 
 use crate::common::{TestDir, assert_contains};
 use dunlin::comm::Cluster;
@@ -11,18 +12,18 @@ use std::time::Duration;
 
 /// Returns the saved model and frees its run directory.
 fn take_model(dir: &TestDir) -> Vec<u8> {
-    let model = std::fs::read(dir.path("run/model.safetensors")).unwrap();
+    let model = dir.model("run");
     std::fs::remove_dir_all(dir.path("run")).unwrap();
     model
 }
 
-fn checkpoints_resumes_and_saves(arguments: &str) {
+fn assert_checkpoints_resumes_and_saves(arguments: &str) {
     let dir = TestDir::new();
     // The generators have no non-negative features, which nmf needs.
     let row = |row: usize| {
-        String::from_iter((1..=300).map(|at| format!(" {}:{}", 100 * at - row, 1 + at * row % 7)))
+        String::from_iter((1..=300).map(|index| format!(" {}:{}", 100 * index - row, 1 + index * row % 7)))
     };
-    dir.write("counts.svm", String::from_iter((0..100).map(|at| format!("0{}\n", row(at)))));
+    dir.write("counts.svm", String::from_iter((0..100).map(|index| format!("0{}\n", row(index)))));
     let train = format!("train {arguments} --lanes 2 --out run --quiet");
     dir.run_line(&format!("{train} --epochs 2")).assert_exit(0);
     let expected = take_model(&dir);
@@ -42,7 +43,7 @@ macro_rules! large_models {
     ($($name:ident: $arguments:literal;)*) => {
         $(#[test]
         fn $name() {
-            checkpoints_resumes_and_saves(&format!($arguments));
+            assert_checkpoints_resumes_and_saves(&format!($arguments));
         })*
     };
 }
@@ -70,7 +71,7 @@ large_models! {
 #[test]
 fn epinions_survives_a_killed_worker() {
     let mut candidates =
-        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|up| up.join("shared/data/epinions"));
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|parent| parent.join("shared/data/epinions"));
     let Some(data) = candidates.find(|path| path.is_dir()) else {
         return eprintln!("SKIPPED: Epinions on processes: ../shared/data/epinions is absent");
     };

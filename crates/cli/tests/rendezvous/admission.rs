@@ -23,8 +23,7 @@ pub(super) fn assert_undisturbed(dir: &TestDir, train: &str) {
     let epochs = checkpoint["epochs-".len()..][..6].parse::<usize>().unwrap() + 1;
     dir.run_line(&format!("{train} --epochs {epochs} --out run --resume --cluster threads")).assert_exit(0);
     dir.run_line(&format!("{train} --epochs {epochs} --out reference")).assert_exit(0);
-    let model = |run: &str| std::fs::read(dir.path(run).join("model.safetensors")).unwrap();
-    assert!(model("run") == model("reference"), "the models differ");
+    assert!(dir.model("run") == dir.model("reference"), "the models differ");
 }
 
 const PARTS: [(&str, u64); 2] = [("data/0.tsv", 0), ("data/1.tsv", 1)];
@@ -85,7 +84,7 @@ fn only_the_stale_joiner_is_rejected() {
     let line = format!(
         "{train} --epochs 999999 --slow random:1:10 --cluster join:{address} --workers 3 --min-workers 2 --out run"
     );
-    let mut leader = dir.start_line(&line);
+    let mut leader = dir.start_with_timeouts(&line, "settle=1");
     leader.wait_for("its listener", |_| TcpStream::connect(address).ok());
     let worker = dir.start_line(&line);
     leader.wait_for_stderr("\nepoch ");

@@ -1,4 +1,4 @@
-//! Logins as real hosts have them: startup messages, other shells, aliases, and transfers that fail.
+//! Tests of realistic SSH logins: startup messages, other shells, aliases, and transfers that fail.
 
 use super::{LOGIN, start_remote, test_dir};
 use crate::common::{ProcessOutput, TestDir, addresses};
@@ -19,8 +19,7 @@ fn assert_model(dir: &TestDir, out: &str) {
     if !dir.path("local").exists() {
         dir.run_line(&format!("{TRAIN} --quiet --out local")).assert_exit(0);
     }
-    let model = |out: &str| std::fs::read(dir.path(out).join("model.safetensors")).unwrap();
-    assert!(model("local") == model(out), "{out} differs from the local model");
+    assert!(dir.model("local") == dir.model(out), "{out} differs from the local model");
 }
 
 fn write_executable(dir: &TestDir, name: &str, script: &str) {
@@ -64,9 +63,9 @@ fn a_damaged_download_keeps_the_remote_model() {
             .assert_exit(2)
             .assert_error(&["remote files were kept at localhost:"]);
         assert!(!dir.path("out/model.safetensors").exists());
-        let kept =
+        let remote_dir =
             entries(&dir, "home-localhost/.cache/dunlin").into_iter().find(|path| path.is_dir()).unwrap();
-        assert_model(&dir, kept.join("out").to_str().unwrap());
+        assert_model(&dir, remote_dir.join("out").to_str().unwrap());
     }
 }
 
@@ -108,7 +107,7 @@ fn any_login_shell_receives_arguments_unchanged() {
 #[test]
 fn aliases_and_separate_addresses_are_resolved() {
     let dir = test_dir();
-    // No name server is asked: the hosts know no alias.
+    // Replace `getent`, so that the hosts resolve no alias and no name server is queried.
     write_executable(&dir, "getent", "exit 2");
     let login = format!("test $1 = -G && exec echo 'hostname 127.0.0.1'\nPATH=$PWD/bin:$PATH\n{LOGIN}");
     write_executable(&dir, "ssh", &login);
@@ -123,7 +122,7 @@ fn aliases_and_separate_addresses_are_resolved() {
 }
 
 #[test]
-fn linked_data_train_with_an_installed_program_in_another_directory() {
+fn symlinked_data_works_with_a_custom_remote_dir_and_program() {
     let dir = test_dir();
     std::fs::rename(dir.path("r.tsv"), dir.path("target.tsv")).unwrap();
     symlink("target.tsv", dir.path("r.tsv")).unwrap();

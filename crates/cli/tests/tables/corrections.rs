@@ -3,7 +3,8 @@
 use crate::common::{TestDir, assert_contains, dunlin};
 use serde_json::{Value, json};
 
-/// Runs `arguments`, then runs the corrected command in a shell. Returns the error and the output of the second attempt.
+/// Runs `arguments`, then runs the corrected command in a shell. Returns the error and the output of the
+/// second attempt.
 #[track_caller]
 fn second_attempt(dir: &TestDir, arguments: &str) -> (String, Value) {
     let error = dunlin(dir, &format!("{arguments} --json")).assert_exit(2).last_line().to_string();
@@ -16,15 +17,17 @@ fn second_attempt(dir: &TestDir, arguments: &str) -> (String, Value) {
 
 #[test]
 fn one_error_covers_the_whole_table() {
-    let row = |at: usize| {
-        let except = |row: usize, odd: &str, usual: String| if at == row { odd.into() } else { usual };
-        let (age, power) =
-            (except(400, "?", (20 + at % 37).to_string()), except(450, "unknown", format!("{}.5", at % 41)));
-        let (pool, late) = (except(500, "good", "NA".into()), except(550, "", (at % 2).to_string()));
+    let row = |index: usize| {
+        let except = |row: usize, odd: &str, usual: String| if index == row { odd.into() } else { usual };
+        let (age, power) = (
+            except(400, "?", (20 + index % 37).to_string()),
+            except(450, "unknown", format!("{}.5", index % 41)),
+        );
+        let (pool, late) = (except(500, "good", "NA".into()), except(550, "", (index % 2).to_string()));
         format!(
-            "{at},\"Lee, {at}\",2024-05-{},{},{age},{power},{pool},7,{late}\n",
-            1 + at % 28,
-            ["north", "south"][at % 2]
+            "{index},\"Lee, {index}\",2024-05-{},{},{age},{power},{pool},7,{late}\n",
+            1 + index % 28,
+            ["north", "south"][index % 2]
         )
     };
     let dir = TestDir::new();

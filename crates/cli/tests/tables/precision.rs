@@ -9,7 +9,8 @@ fn an_offset_changes_no_prediction_in_any_format() {
     let dir = TestDir::new();
     let predictions = |start: usize, format: &str| {
         // The first rows do not show that the column needs an origin.
-        let rows = || (0..300usize).map(|at| (usize::from(at > 275), start + at.saturating_sub(250)));
+        let rows =
+            || (0..300usize).map(|index| (usize::from(index > 275), start + index.saturating_sub(250)));
         dir.write("a.svm", rows().map(|(label, time)| format!("{label} 1:{time}\n")).collect::<String>());
         dir.write("a.csv", rows().map(|(label, time)| format!("{time},{label}\n")).collect::<String>());
         dunlin(&dir, &format!("train logistic --train a.{format} --out {format}{start}")).assert_exit(0);
@@ -24,7 +25,9 @@ fn an_offset_changes_no_prediction_in_any_format() {
 fn models_without_an_intercept_reject_a_destroyed_column() {
     let dir = TestDir::new();
     let table = |step: usize| {
-        (0..40).map(|at| format!("{},{},{}\n", UNIX_TIME + step * at, at % 3, at % 2)).collect::<String>()
+        (0..40)
+            .map(|index| format!("{},{},{}\n", UNIX_TIME + step * index, index % 3, index % 2))
+            .collect::<String>()
     };
     dir.write("seconds.csv", format!("time,x,label\n{}", table(1))).write("days.csv", table(86_401));
     for model in ["nmf", "sparse-coding", "softmax --set bias=false"] {

@@ -158,9 +158,9 @@ fn formatted_numbers_are_parsed_in_one_unit() {
 
 #[test]
 fn types_are_inferred_from_the_whole_table() {
-    let row = |at: usize| {
-        let (pool, code) = (if at == 1150 { "good" } else { "" }, ["12", "34", "QX 1"][at % 3]);
-        format!("k{at},shop{},{pool},{code},{},{}\n", at % 300, at % 4, at % 2)
+    let row = |index: usize| {
+        let (pool, code) = (if index == 1150 { "good" } else { "" }, ["12", "34", "QX 1"][index % 3]);
+        format!("k{index},shop{},{pool},{code},{},{}\n", index % 300, index % 4, index % 2)
     };
     let table = format!("key,shop,pool,code,zip,label\n{}", (0..1200).map(row).collect::<String>());
     let flags = "--categorical auto,zip --missing mean";
@@ -171,7 +171,8 @@ fn types_are_inferred_from_the_whole_table() {
     assert_eq!(predict(&dir, &table, "").lines().count(), 1200);
 }
 
-/// Commit 83c3f0b wrote the fixture, with `NA` as a class and `1` and `1.0` as two categories, and gave the expected objective.
+/// Commit 83c3f0b wrote the fixture, with `NA` as a class and `1` and `1.0` as two categories, and gave the
+/// expected objective.
 #[test]
 fn a_run_from_before_schemas_resumes_with_its_own_classes() {
     let dir = TestDir::new();
