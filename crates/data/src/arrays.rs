@@ -10,17 +10,17 @@ mod sparse;
 mod tests;
 mod triples;
 
-pub use labels::{Labels, Weighted};
+pub use labels::{Labels, WeightedLabels};
 pub use sparse::Csr;
 
-use super::partition::cut_rows;
+use super::partition::partition_rows;
 use super::{Block, Contents, Data, Kind, Layout, Names, ReadOptions, Shape};
 use dunlin_error::{Error, Result};
 use labels::RowLabels;
 use std::ops::Range;
 
 /// The metadata of the rows before they are partitioned into blocks.
-struct Rows<'a> {
+struct RowsMetadata<'a> {
     row_labels: RowLabels,
     count: usize,
     columns: usize,
@@ -29,16 +29,16 @@ struct Rows<'a> {
     lengths: Vec<u32>,
     names: Names,
     options: &'a ReadOptions,
-    like: Option<&'a Data>,
+    reference: Option<&'a Data>,
 }
 
-impl Rows<'_> {
-    /// Partitions the rows into blocks. `make` builds the contents for a range of rows: dense for `None`,
+impl RowsMetadata<'_> {
+    /// Partitions the rows into blocks. `build_contents` builds the contents for a range of rows: dense for `None`,
     /// otherwise sparse with the given number of entries. `locate` returns the row and column of a stored
     /// value.
-    fn cut(
+    fn into_data(
         self,
-        make: impl Fn(Range<usize>, Option<usize>) -> Contents,
+        build_contents: impl Fn(Range<usize>, Option<usize>) -> Contents,
         locate: impl Fn(&Contents, usize) -> (usize, usize),
     ) -> Result<Data> {
         let (rows, columns, options) = (self.count, self.columns, self.options);
@@ -46,9 +46,9 @@ impl Rows<'_> {
         let dense = self.is_dense(entries);
         let weight = |row: usize| if dense { columns as u64 } else { u64::from(self.lengths[row]) };
         let (mut blocks, mut squares) = (Vec::new(), 0.0);
-        for (range, id) in cut_rows(rows, weight, options.blocks).into_iter().zip(0..) {
+        for (range, id) in partition_rows(rows, weight, options.blocks).into_iter().zip(0..) {
             let entries = || self.lengths[range.clone()].iter().map(|length| *length as usize).sum();
-            let mut contents = make(range.clone(), (!dense).then(entries));
+            let mut contents = build_contents(range.clone(), (!dense).then(entries));
             let values = values(&contents);
             let sum = sum_of_squares(values);
             let is_invalid = |value: &f32| !value.is_finite() || (options.non_negative && *value < 0.0);
@@ -66,17 +66,17 @@ impl Rows<'_> {
             self.row_labels.copy_to(&mut contents, range.clone());
             blocks.push(Block { id, first_row: range.start, end_row: range.end, contents });
         }
-        let like = self.like.map(|like| (like.shape.clone(), like.names.clone()));
-        let (shape, names) = like.unwrap_or_else(|| {
+        let reference = self.reference.map(|reference| (reference.shape.clone(), reference.names.clone()));
+        let (shape, names) = reference.unwrap_or_else(|| {
             let shape = Shape {
                 kind: Kind::Labelled,
                 rows,
                 columns,
                 entries: if dense { rows * columns } else { entries as usize },
                 samples: rows,
-                mean_target: self.row_labels.range.mean,
-                min_target: self.row_labels.range.min,
-                max_target: self.row_labels.range.max,
+                mean_target: self.row_labels.target_stats.mean,
+                min_target: self.row_labels.target_stats.min,
+                max_target: self.row_labels.target_stats.max,
                 mean_square: squares / rows as f64,
                 total_weight: self.row_labels.total_weight(),
                 classes: self.row_labels.labels,
@@ -92,7 +92,7 @@ impl Rows<'_> {
     /// the training rows.
     fn is_dense(&self, entries: u64) -> bool {
         let (entries, cells) = (entries as f64, self.count as f64 * self.columns as f64);
-        match (self.like.and_then(|like| like.blocks.first()), self.options.layout) {
+        match (self.reference.and_then(|reference| reference.blocks.first()), self.options.layout) {
             (Some(block), _) => block.contents.is_dense() && cells <= 16.0 * entries + 1e7,
             (None, Layout::Auto) => entries >= 0.4 * cells,
             (None, Layout::Sparse) => false,
@@ -132,8 +132,8 @@ fn invalid_value(row: usize, column: usize, value: f32) -> Error {
 ///
 /// # Errors
 /// Returns [`Error::Data`] if it is empty, is too large, or has a different number of columns than the
-/// training data `like`.
-fn check_sizes(rows: usize, columns: usize, like: Option<&Data>) -> Result<()> {
+/// training data `reference`.
+fn check_sizes(rows: usize, columns: usize, reference: Option<&Data>) -> Result<()> {
     if rows == 0 || columns == 0 {
         return Err(Error::Data(format!(
             "the array has {rows} rows of {columns} columns; at least one row and one column are required"
@@ -146,7 +146,7 @@ fn check_sizes(rows: usize, columns: usize, like: Option<&Data>) -> Result<()> {
             i32::MAX
         )));
     }
-    match like.map(|like| like.shape.columns).filter(|expected| *expected != columns) {
+    match reference.map(|reference| reference.shape.columns).filter(|expected| *expected != columns) {
         None => Ok(()),
         Some(expected) => Err(Error::Data(format!("{columns} columns; the training data have {expected}"))),
     }

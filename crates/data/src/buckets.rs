@@ -1,27 +1,27 @@
-//! Disk-backed buckets, for distributing more records than fit in memory. Each bucket returns its numbers in
-//! insertion order.
+//! Disk-backed buckets, for distributing more records than fit in memory. Records are sequences of `u32`
+//! values, and each bucket returns them in insertion order.
 
-use super::scratch::{Piece, Scratch, ScratchFile};
+use super::scratch::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::Result;
 use std::sync::Arc;
 
-/// The total capacity of all bucket buffers, in numbers (8 MB).
+/// The total capacity of all bucket buffers, in elements (8 MB).
 const TOTAL_BUFFER_LEN: usize = 2 << 20;
 
-/// Lists of numbers that overflow into a shared scratch file.
+/// Lists of `u32` values that overflow into a shared scratch file.
 #[derive(Debug)]
 pub(crate) struct Buckets {
     file: Arc<ScratchFile>,
     buckets: Vec<Bucket>,
-    /// The capacity of each bucket's buffer, in numbers. A full buffer is written to the file.
+    /// The capacity of each bucket's buffer, in elements. A full buffer is written to the file.
     buffer_len: usize,
 }
 
 #[derive(Debug, Default)]
 struct Bucket {
     buffer: Vec<u32>,
-    chunks: Vec<(Piece, usize)>,
+    chunks: Vec<(ChunkLocation, usize)>,
 }
 
 impl Buckets {
@@ -32,24 +32,24 @@ impl Buckets {
         Ok(Buckets { file: scratch.unaligned_file("buckets")?, buckets, buffer_len })
     }
 
-    /// Appends numbers to a bucket.
+    /// Appends values to a bucket.
     ///
     /// # Errors
     /// Returns [`dunlin_error::Error::Io`] if the scratch file cannot be written.
-    pub(crate) fn push(&mut self, bucket: usize, numbers: &[u32]) -> Result<()> {
+    pub(crate) fn push(&mut self, bucket: usize, values: &[u32]) -> Result<()> {
         let Bucket { buffer, chunks } = &mut self.buckets[bucket];
-        if buffer.len() + numbers.len() > self.buffer_len && !buffer.is_empty() {
+        if buffer.len() + values.len() > self.buffer_len && !buffer.is_empty() {
             chunks.push((self.file.append(&[cast_slice(buffer)])?, buffer.len()));
             buffer.clear();
         }
-        if numbers.len() > self.buffer_len {
-            chunks.push((self.file.append(&[cast_slice(numbers)])?, numbers.len()));
+        if values.len() > self.buffer_len {
+            chunks.push((self.file.append(&[cast_slice(values)])?, values.len()));
             return Ok(());
         }
         if buffer.capacity() == 0 {
             buffer.reserve_exact(self.buffer_len);
         }
-        buffer.extend_from_slice(numbers);
+        buffer.extend_from_slice(values);
         Ok(())
     }
 
@@ -85,9 +85,9 @@ mod tests {
         for number in 0..20_000u32 {
             let bucket = rng.below(299);
             let length = if rng.below(500) == 0 { 40_000 } else { rng.below(40) };
-            let numbers: Vec<u32> = (0..length as u32).map(|at| number * 7 + at).collect();
-            buckets.push(bucket, &numbers).unwrap();
-            expected[bucket].extend(numbers);
+            let values: Vec<u32> = (0..length as u32).map(|at| number * 7 + at).collect();
+            buckets.push(bucket, &values).unwrap();
+            expected[bucket].extend(values);
         }
         let mut out = Vec::new();
         for (bucket, expected) in expected.iter().enumerate() {

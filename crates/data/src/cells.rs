@@ -7,7 +7,7 @@ use std::ops::Range;
 
 /// Partitions `columns` columns into `count` contiguous ranges with about the same number of entries. A range
 /// may be empty. `blocks` must be all blocks of the dataset, so that every rank computes the same ranges.
-pub fn cut_columns<'a>(
+pub fn partition_columns<'a>(
     blocks: impl Iterator<Item = &'a Block>,
     columns: usize,
     count: usize,
@@ -17,7 +17,7 @@ pub fn cut_columns<'a>(
     counts.cut(count)
 }
 
-/// The number of entries in each column: an incremental form of [`cut_columns`].
+/// The number of entries in each column: an incremental form of [`partition_columns`].
 #[derive(Clone, Debug)]
 pub struct ColumnCounts {
     entries: Vec<u64>,
@@ -44,17 +44,18 @@ impl ColumnCounts {
         }
     }
 
-    /// Partitions the columns into `count` ranges, as [`cut_columns`] does.
+    /// Partitions the columns into `count` ranges, as [`partition_columns`] does.
+    #[doc(alias = "partition")]
     pub fn cut(&self, count: usize) -> Vec<Range<usize>> {
         // An empty column has a small weight too, because its table row must still be stored and sent.
         let weight = |entries: &u64| 8 * entries + 1;
         let (entries, columns) = (&self.entries, self.entries.len());
         let total: u64 = entries.iter().map(weight).sum();
-        let (mut ranges, mut start, mut done) = (Vec::with_capacity(count), 0, 0);
+        let (mut ranges, mut start, mut cumulative) = (Vec::with_capacity(count), 0, 0);
         for part in 1..=count as u64 {
             let mut end = start;
-            while end < columns && (done < total * part / count as u64 || part == count as u64) {
-                done += weight(&entries[end]);
+            while end < columns && (cumulative < total * part / count as u64 || part == count as u64) {
+                cumulative += weight(&entries[end]);
                 end += 1;
             }
             ranges.push(start..end);
@@ -69,7 +70,7 @@ impl ColumnCounts {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if a block has no feature rows, or if dense and sparse blocks are mixed.
-pub fn join_columns(blocks: &[&Block], range: Range<usize>, id: u32) -> Result<Block> {
+pub fn extract_columns(blocks: &[&Block], range: Range<usize>, id: u32) -> Result<Block> {
     let first_row = blocks.first().map_or(0, |block| block.first_row);
     let end_row = blocks.last().map_or(0, |block| block.end_row);
     let is_dense = blocks.first().is_some_and(|block| block.contents.is_dense());
@@ -120,11 +121,11 @@ impl Block {
     /// Returns [`Error::Usage`] for dense rows and for pairs.
     pub fn cells(self, ranges: &[Range<usize>]) -> Result<Vec<Block>> {
         let Block { id, first_row, end_row, contents } = self;
-        let cut: Vec<Contents> = match contents {
+        let per_range: Vec<Contents> = match contents {
             Contents::Ratings(ratings) => {
                 let mut cells = vec![Ratings::default(); ranges.len()];
                 for ((user, item), rating) in ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings) {
-                    if let Some(cell) = cells.get_mut(cell_of(ranges, *item)) {
+                    if let Some(cell) = cells.get_mut(cell_index(ranges, *item)) {
                         cell.users.push(*user);
                         cell.items.push(*item);
                         cell.ratings.push(*rating);
@@ -169,12 +170,12 @@ impl Block {
                 ));
             }
         };
-        Ok(cut.into_iter().map(|contents| Block { id, first_row, end_row, contents }).collect())
+        Ok(per_range.into_iter().map(|contents| Block { id, first_row, end_row, contents }).collect())
     }
 }
 
 /// Returns the index of the range that contains `column`. Unknown columns in test data map to the last range.
-fn cell_of(ranges: &[Range<usize>], column: u32) -> usize {
+fn cell_index(ranges: &[Range<usize>], column: u32) -> usize {
     let cell = ranges.partition_point(|range| range.end <= column as usize);
     cell.min(ranges.len().saturating_sub(1))
 }
@@ -189,7 +190,7 @@ fn distribute<C>(
 ) {
     let entries = bounds[0] as usize..bounds[1] as usize;
     for (at, column) in entries.clone().zip(&columns[entries]) {
-        if let Some(cell) = cells.get_mut(cell_of(ranges, *column)) {
+        if let Some(cell) = cells.get_mut(cell_index(ranges, *column)) {
             append(cell, at);
         }
     }
@@ -222,7 +223,7 @@ mod tests {
         };
         for is_dense in [true, false] {
             let blocks = [block(0, 0..2, is_dense), block(1, 2..3, is_dense)];
-            let joined = join_columns(&blocks.iter().collect::<Vec<_>>(), 1..3, 7).expect("rows");
+            let joined = extract_columns(&blocks.iter().collect::<Vec<_>>(), 1..3, 7).expect("rows");
             assert_eq!((joined.id, joined.first_row, joined.end_row), (7, 0, 3));
             match joined.contents {
                 Contents::Dense(rows) => {
@@ -237,6 +238,6 @@ mod tests {
             }
         }
         let mixed = [block(0, 0..2, true), block(1, 2..3, false)];
-        assert!(join_columns(&mixed.iter().collect::<Vec<_>>(), 0..2, 0).is_err());
+        assert!(extract_columns(&mixed.iter().collect::<Vec<_>>(), 0..2, 0).is_err());
     }
 }

@@ -19,7 +19,11 @@ pub(crate) type Opened = (Box<dyn Read>, ReadOptions);
 /// # Errors
 /// Returns [`Error::Data`] if the file is corrupt, has no readable columns, or this build lacks the `parquet`
 /// feature.
-pub(crate) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>) -> Result<Option<Opened>> {
+pub(crate) fn open(
+    files: &[String],
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<Option<Opened>> {
     let mut magic = [0; 6];
     let Some(first) = files.first().filter(|file| std::path::Path::new(file).is_file()) else {
         return Ok(None);
@@ -33,10 +37,10 @@ pub(crate) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>)
         return Ok(None);
     }
     #[cfg(feature = "parquet")]
-    return text::open(files, options, like).map(Some);
+    return text::open(files, options, reference).map(Some);
     #[cfg(not(feature = "parquet"))]
     {
-        let _ = (options, like);
+        let _ = (options, reference);
         let name = if is_parquet { "a Parquet" } else { "an Arrow" };
         Err(Error::Data(format!(
             "{first}: cannot read {name} file, because this build lacks the parquet feature; reinstall \

@@ -1,17 +1,18 @@
 //! The reader for comma-separated values and similar tables.
 //!
-//! `layout` finds the separator and the header, `profile` collects statistics of the columns, `columns` turns them into a plan, and
-//! `table` parses the rows by that plan. The plan is made from the first rows. If a later value contradicts it, the whole table is
-//! profiled and either read again with a better plan or rejected by `diagnosis`, which lists everything that it needs.
+//! `layout` finds the separator and the header, `profile` collects statistics of the columns, `columns` turns
+//! them into a plan, and `parser` parses the rows by that plan. The plan is made from the first rows. If a
+//! later value contradicts it, the whole table is profiled and either read again with a better plan or
+//! rejected by `diagnosis`, which lists all the options that are needed.
 
 mod columns;
 mod diagnosis;
 mod labels;
 mod layout;
 pub(crate) mod numbers;
+mod parser;
 mod profile;
 mod scale_check;
-mod table;
 #[cfg(test)]
 mod tests;
 mod vocabulary;
@@ -21,12 +22,12 @@ use super::reader::{Loaded, Reader, Replay};
 use super::{Fix, ReadOptions};
 use columns::{Columns, Plan};
 use dunlin_error::{Error, Result};
-use dunlin_text::{Cutter, Hints, Separator, Unclear, number, rows, sniff};
+use dunlin_text::{AmbiguousDialect, FieldSplitter, Hints, Separator, parse_number, rows, sniff};
 pub(crate) use labels::is_missing_class;
 use layout::Layout;
 pub(crate) use layout::{has_training_header, include_leading_rows};
+use parser::RowParser;
 use profile::{MAX_TRACKED_VALUES, Profile};
-use table::Table;
 
 /// The number of rows that the first plan is made from.
 const SAMPLE_ROWS: usize = 200;
@@ -34,10 +35,10 @@ const SAMPLE_ROWS: usize = 200;
 /// Returns whether the first lines of a file form a table that contains numbers.
 pub(crate) fn looks_like(lines: &[&[u8]]) -> bool {
     let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
-    sniff(&text, &Hints::default()).map_or(true, |form| {
+    sniff(&text, &Hints::default()).map_or(true, |dialect| {
         let has_number =
-            |fields: &[String]| fields.iter().any(|field| number(field, form.decimals).is_some());
-        form.width > 1 && rows(&text, &form).flatten().any(|row| has_number(&row.fields))
+            |fields: &[String]| fields.iter().any(|field| parse_number(field, dialect.decimals).is_some());
+        dialect.width > 1 && rows(&text, &dialect).flatten().any(|row| has_number(&row.fields))
     })
 }
 
@@ -50,12 +51,12 @@ pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
     let head = input.first_lines()?;
     let layout = match Layout::detect(&head, reader) {
         Ok(layout) => layout,
-        Err(unclear) => return Err(ask_about_header(&unclear, input, replay, reader)),
+        Err(ambiguity) => return Err(ambiguous_header_error(&ambiguity, input, replay, reader)),
     };
     let mut sample: Vec<_> =
-        rows(&head, &layout.form).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
+        rows(&head, &layout.dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
     sample.retain(|row| layout.extra_line(row.fields.iter().map(String::as_bytes)).is_none());
-    let columns = Columns::new(input.name(), &layout.form, &sample, reader);
+    let columns = Columns::new(input.name(), &layout.dialect, &sample, reader);
     let scan = |max_rows| Profile::scan(replay, &layout, max_rows).unwrap_or_else(|| columns.sample.clone());
     let mut plan = columns.plan(&columns.sample)?;
     if plan.needs_larger_sample {
@@ -66,14 +67,14 @@ pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
     loop {
         columns.check_features(&plan)?;
         match parse(input, &layout, &plan, reader)? {
-            Ok(table) => {
+            Ok(parser) => {
                 if !can_retry
                     || moved_origins
-                    || !table.precision.move_origins(&mut plan.names.origins, reader.options)
+                    || !parser.precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    return table.finish(input, &layout);
+                    return parser.finish(input, &layout);
                 }
-                plan.names.origins.resize(plan.numbers, 0.0);
+                plan.names.origins.resize(plan.numeric_count, 0.0);
                 moved_origins = true;
             }
             Err(problem) => {
@@ -89,9 +90,15 @@ pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
     }
 }
 
-/// Returns the error for a first line that may be a header or a row, with everything else that the table needs if it is a header.
-fn ask_about_header(unclear: &Unclear, input: &mut Input, replay: &Replay, reader: Reader) -> Error {
-    let question = input.file_error(unclear);
+/// Returns the error for a first line that may be a header or a row. It includes the other options that are
+/// needed if the line is a header.
+fn ambiguous_header_error(
+    ambiguity: &AmbiguousDialect,
+    input: &mut Input,
+    replay: &Replay,
+    reader: Reader,
+) -> Error {
+    let question = input.file_error(ambiguity);
     if reader.options.header.is_some() {
         return question;
     }
@@ -113,34 +120,34 @@ fn parse<'a>(
     layout: &Layout,
     plan: &Plan,
     reader: Reader<'a>,
-) -> Result<std::result::Result<Table<'a>, String>> {
+) -> Result<std::result::Result<RowParser<'a>, String>> {
     if let Some(question) = plan.questions().next() {
         return Ok(Err(input.file_error(question).to_string()));
     }
-    let separator = layout.form.separator;
-    let mut table = Table::new(plan.clone(), &layout.form, reader);
-    let mut cutter = Cutter::new(separator);
+    let separator = layout.dialect.separator;
+    let mut parser = RowParser::new(plan.clone(), &layout.dialect, reader);
+    let mut splitter = FieldSplitter::new(separator);
     layout.skip_header(input)?;
-    let parsed = input.each_row_line(|line| {
-        table.next_line();
+    let parsed = input.for_each_row_line(|line| {
+        parser.next_line();
         match separator {
-            _ if !cutter.is_open() && line.iter().all(|byte| *byte == b' ') => table.blank_line()?,
-            Separator::Byte(byte) if !cutter.is_open() && memchr::memchr(b'"', line).is_none() => {
+            _ if !splitter.is_open() && line.iter().all(|byte| *byte == b' ') => parser.blank_line()?,
+            Separator::Byte(byte) if !splitter.is_open() && memchr::memchr(b'"', line).is_none() => {
                 let fields = line.split(|other| *other == byte).map(<[u8]>::trim_ascii);
-                table.add_line(layout, fields, |table| table.plain_row(line, byte))?;
+                parser.add_line(layout, fields, |parser| parser.parse_unquoted_row(line, byte))?;
             }
-            _ if cutter.add(line)? => {
-                table.add_line(layout, cutter.fields(), |table| table.row(cutter.fields()))?
+            _ if splitter.add(line)? => {
+                parser.add_line(layout, splitter.fields(), |parser| parser.parse_row(splitter.fields()))?
             }
             _ => {}
         }
-        Ok(cutter.is_open())
+        Ok(splitter.is_open())
     });
-    match (parsed, table.bad_value.take()) {
-        (Ok(()), _) => Ok(Ok(table)),
-        (Err(_), Some(bad)) => {
-            let line = input.line().saturating_sub(bad.lines_back).max(1);
-            Ok(Err(input.error_at(line, bad.message).to_string()))
+    match (parsed, parser.bad_value.take()) {
+        (Ok(()), _) => Ok(Ok(parser)),
+        (Err(_), Some(bad_value)) => {
+            let line = input.line().saturating_sub(bad_value.lines_back).max(1);
+            Ok(Err(input.error_at(line, bad_value.message).to_string()))
         }
         (Err(error), None) => Err(error),
     }

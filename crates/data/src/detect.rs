@@ -1,7 +1,7 @@
 //! Format detection from a file's name and first lines.
 
 use super::input::{Input, base_name};
-use super::parse::words;
+use super::parse::tokens;
 use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
 use dunlin_error::Result;
 use dunlin_text::{Hints, Separator, rows, sniff};
@@ -45,7 +45,7 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
     detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
-        let shown = lines.first().map(|line| super::parse::show(line)).unwrap_or_default();
+        let shown = lines.first().map(|line| super::parse::excerpt(line)).unwrap_or_default();
         input.file_error(format!(
             "cannot detect the format from the first line {shown:?}; specify one of {names}"
         ))
@@ -58,14 +58,14 @@ fn first_lines(head: &[u8]) -> Vec<&[u8]> {
     if lines.len() > 1 {
         lines.pop();
     }
-    lines.retain(|line| words(line).next().is_some_and(|word| !word.starts_with(b"#")));
+    lines.retain(|line| tokens(line).next().is_some_and(|token| !token.starts_with(b"#")));
     lines.truncate(50);
     lines
 }
 
 fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format> {
-    let all_integers = |line: &[u8]| words(line).all(|word| super::parse::whole(word).is_some());
-    let count = |line: &[u8]| words(line).count();
+    let all_integers = |line: &[u8]| tokens(line).all(|token| super::parse::parse_integer(token).is_some());
+    let count = |line: &[u8]| tokens(line).count();
     if lines.iter().take(3).all(|line| all_integers(line) && count(line) == 1)
         && lines.get(3).is_none_or(|line| all_integers(line) && count(line) == 3)
         && lines.len() >= 3
@@ -75,7 +75,7 @@ fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Optio
     if is_svmlight(lines) {
         return Some(Format::Svmlight);
     }
-    let looks_like_ratings = match ratings::likeness(lines) {
+    let looks_like_ratings = match ratings::classify(lines) {
         ratings::RatingsEvidence::Named => true,
         ratings::RatingsEvidence::Plain => !is_csv || kind == Some(Kind::Ratings),
         ratings::RatingsEvidence::Other => false,
@@ -90,37 +90,37 @@ fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Optio
 fn is_svmlight(lines: &[&[u8]]) -> bool {
     // A row without features is only a label, and is no evidence either way.
     let is_bare_label =
-        |line: &[u8]| words(line).count() == 1 && !line.iter().any(|byte| b",;|".contains(byte));
+        |line: &[u8]| tokens(line).count() == 1 && !line.iter().any(|byte| b",;|".contains(byte));
     let matches: Vec<bool> =
-        lines.iter().filter(|line| !is_bare_label(line)).map(|line| is_pairs(line)).collect();
+        lines.iter().filter(|line| !is_bare_label(line)).map(|line| is_svmlight_row(line)).collect();
     matches.first() == Some(&true) && 2 * matches.iter().filter(|is_row| **is_row).count() >= matches.len()
 }
 
 /// Returns true for several rows with the same number of delimited fields, even if none of them is numeric.
 fn is_delimited(lines: &[&[u8]]) -> bool {
     let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
-    sniff(&text, &Hints::default()).is_ok_and(|form| {
-        let widths: Vec<usize> = rows(&text, &form).flatten().map(|row| row.fields.len()).collect();
-        let is_uniform = widths.len() > 2 && widths.iter().all(|width| *width == form.width);
-        matches!(form.separator, Separator::Byte(_)) && form.width > 1 && is_uniform
+    sniff(&text, &Hints::default()).is_ok_and(|dialect| {
+        let widths: Vec<usize> = rows(&text, &dialect).flatten().map(|row| row.fields.len()).collect();
+        let is_uniform = widths.len() > 2 && widths.iter().all(|width| *width == dialect.width);
+        matches!(dialect.separator, Separator::Byte(_)) && dialect.width > 1 && is_uniform
     })
 }
 
 /// Returns true for a label followed mostly by `index:value` pairs. Times of day in a table, such as `10:00:00` or `10:00,7`, are
 /// not pairs.
-fn is_pairs(line: &[u8]) -> bool {
-    let is_pair = |word: &&[u8]| {
-        let value = super::parse::digits(word, 0).and_then(|(_, end)| word[end..].strip_prefix(b":"));
+fn is_svmlight_row(line: &[u8]) -> bool {
+    let is_pair = |token: &&[u8]| {
+        let value = super::parse::parse_digits(token, 0).and_then(|(_, end)| token[end..].strip_prefix(b":"));
         value.is_some_and(|value| !value.iter().any(|byte| b":,;|\"".contains(byte)))
     };
     let is_label = |part: &[u8]| match part.first() {
-        Some(b'0'..=b'9') => super::parse::number(part, 0).is_some_and(|(_, end)| end == part.len()),
+        Some(b'0'..=b'9') => super::parse::parse_float(part, 0).is_some_and(|(_, end)| end == part.len()),
         Some(_) => !part.iter().any(|byte| b"\";|".contains(byte)),
         None => false,
     };
-    let mut words =
-        words(line).take_while(|word| !word.starts_with(b"#")).filter(|word| !word.starts_with(b"qid:"));
-    let first = words.next().unwrap_or_default();
-    let (pairs, others): (Vec<_>, Vec<_>) = words.partition(is_pair);
+    let mut tokens =
+        tokens(line).take_while(|token| !token.starts_with(b"#")).filter(|token| !token.starts_with(b"qid:"));
+    let first = tokens.next().unwrap_or_default();
+    let (pairs, others): (Vec<_>, Vec<_>) = tokens.partition(is_pair);
     (is_pair(&first) || first.split(|byte| *byte == b',').all(is_label)) && pairs.len() > others.len()
 }

@@ -6,8 +6,10 @@
 
 use super::input::{Input, base_name, find_maybe_compressed};
 use super::labelled::offsets;
-use super::parse::{Parsed, digits, is_blank, show, skip_blanks, whole, with_separators, words};
-use super::partition::{ChunkQueue, cut};
+use super::parse::{
+    Parsed, excerpt, is_blank, parse_digits, parse_integer, skip_blanks, tokens, with_separators,
+};
+use super::partition::{ChunkQueue, partition_by_weight};
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
 use dunlin_error::{Error, Result};
 use std::collections::HashMap;
@@ -89,13 +91,13 @@ impl DocumentsBuilder {
         columns: usize,
         vocabulary: Vec<String>,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<Data> {
         if self.lengths.is_empty() {
             return Err(Error::Data(format!("{source}: no documents")));
         }
         let (entries, samples): (u64, u64) = (self.lengths.iter().sum(), self.tokens.iter().sum());
-        if entries == 0 && like.is_none() {
+        if entries == 0 && reference.is_none() {
             return Err(Error::Data(format!("{source}: all documents are empty")));
         }
         let shape = Shape {
@@ -118,10 +120,11 @@ impl DocumentsBuilder {
             let (words, counts) = (self.words.take(count)?, self.counts.take(count)?);
             let contents = Contents::Documents(Documents { offsets, words, counts });
             let block = Block { id: id as u32, first_row: range.start, end_row: range.end, contents };
-            blocks.push(options.keep(block)?);
+            blocks.push(options.store_block(block)?);
         }
         let names = Names { columns: vocabulary, first_column: 1, ..Names::default() };
-        let (shape, names) = like.map_or((shape, names), |like| (like.shape.clone(), like.names.clone()));
+        let (shape, names) =
+            reference.map_or((shape, names), |reference| (reference.shape.clone(), reference.names.clone()));
         Ok(Data { shape, names, blocks })
     }
 }
@@ -137,16 +140,20 @@ struct Header {
 ///
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
-pub(crate) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let first = header(input)?;
-    let (file, names) = (input.name().to_string(), vocabulary(input.name(), options, first.words)?);
-    let columns = word_map(first.words, &names, like);
+pub(crate) fn read(
+    input: &mut Input,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    let first = read_header(input)?;
+    let (file, names) = (input.name().to_string(), read_vocabulary(input.name(), options, first.words)?);
+    let columns = word_map(first.words, &names, reference);
     let mut state =
         ReadState { builder: DocumentsBuilder::new(options), notes: Notes::default(), entries: 0, tokens: 0 };
-    state.file(input, &first, &columns, names.is_empty())?;
+    state.read_file(input, &first, &columns, names.is_empty())?;
     while input.next_file()? {
-        let next = header(input)?;
-        let others = vocabulary(input.name(), options, next.words)?;
+        let next = read_header(input)?;
+        let others = read_vocabulary(input.name(), options, next.words)?;
         if next.words != first.words || !others.is_empty() && others != names {
             let words = with_separators(next.words);
             return Err(input.file_error(format!(
@@ -154,9 +161,9 @@ pub(crate) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>
                  must have the same vocabulary"
             )));
         }
-        state.file(input, &next, &columns, names.is_empty())?;
+        state.read_file(input, &next, &columns, names.is_empty())?;
     }
-    let data = state.builder.finish(input.name(), first.words as usize, names, options, like)?;
+    let data = state.builder.finish(input.name(), first.words as usize, names, options, reference)?;
     Ok((data, state.notes))
 }
 
@@ -170,19 +177,20 @@ struct ReadState {
 
 impl ReadState {
     /// Reads the entries that follow a file's header.
-    fn file(
+    fn read_file(
         &mut self,
         input: &mut Input,
         header: &Header,
         columns: &WordMap,
-        is_unnamed: bool,
+        lacks_vocabulary: bool,
     ) -> Result<()> {
-        let (before, earlier) = (self.builder.lengths.len() as u64, self.entries);
+        let (earlier_documents, earlier_entries) = (self.builder.lengths.len() as u64, self.entries);
         let ReadState { builder, notes, entries, tokens } = self;
-        input.each_line(|line| {
-            let Some((document, word, count)) = entry(line, header)? else { return Ok(()) };
+        input.for_each_line(|line| {
+            let Some((document, word, count)) = parse_entry(line, header)? else { return Ok(()) };
             *entries += 1;
-            let (current, found) = (builder.lengths.len() as u64 - before + 1, *entries - earlier);
+            let (current, found) =
+                (builder.lengths.len() as u64 - earlier_documents + 1, *entries - earlier_entries);
             if document < current {
                 return Err(format!(
                     "document {document} after {current}; documents must be in ascending order"
@@ -196,7 +204,7 @@ impl ReadState {
                 ));
             }
             for _ in current..document {
-                end(builder, before)?;
+                end_document(builder, earlier_documents)?;
             }
             match columns.column(word) {
                 Some(column) => builder.word(column, count),
@@ -204,16 +212,16 @@ impl ReadState {
             }
             Ok(())
         })?;
-        let found = self.entries - earlier;
+        let found = self.entries - earlier_entries;
         if found != header.entries {
             let (declared, found) = (with_separators(header.entries), with_separators(found));
             return Err(input.file_error(format!(
                 "{found} entries, but line 3 declares {declared}; is the file complete?"
             )));
         }
-        check_declared_sizes(header, found, is_unnamed).map_err(|message| input.file_error(message))?;
-        for _ in self.builder.lengths.len() as u64 - before..header.documents {
-            end(&mut self.builder, before).map_err(|message| input.fault(message))?;
+        check_declared_sizes(header, found, lacks_vocabulary).map_err(|message| input.file_error(message))?;
+        for _ in self.builder.lengths.len() as u64 - earlier_documents..header.documents {
+            end(&mut self.builder, earlier_documents).map_err(|message| input.error(message))?;
         }
         Ok(())
     }
@@ -241,10 +249,10 @@ fn too_many_tokens(tokens: u64, entries: u64) -> String {
 
 /// Rejects a header that declares implausibly many documents, or words without a vocabulary, for `entries`
 /// entries.
-fn check_declared_sizes(header: &Header, entries: u64, is_unnamed: bool) -> Parsed<()> {
-    let sizes = [(1, "documents", header.documents, true), (2, "words", header.words, is_unnamed)];
-    for (line, what, declared, counts) in sizes {
-        if counts && declared > max_rows(entries) {
+fn check_declared_sizes(header: &Header, entries: u64, lacks_vocabulary: bool) -> Parsed<()> {
+    let sizes = [(1, "documents", header.documents, true), (2, "words", header.words, lacks_vocabulary)];
+    for (line, what, declared, is_limited) in sizes {
+        if is_limited && declared > max_rows(entries) {
             let (declared, max, entries) =
                 (with_separators(declared), with_separators(max_rows(entries)), with_separators(entries));
             return Err(format!(
@@ -255,26 +263,26 @@ fn check_declared_sizes(header: &Header, entries: u64, is_unnamed: bool) -> Pars
     Ok(())
 }
 
-/// Finishes a document. `before` is the number of documents in earlier files.
-fn end(builder: &mut DocumentsBuilder, before: u64) -> Parsed<()> {
-    let document = builder.lengths.len() as u64 - before + 1;
+/// Finishes a document. `earlier_documents` is the number of documents in earlier files.
+fn end_document(builder: &mut DocumentsBuilder, earlier_documents: u64) -> Parsed<()> {
+    let document = builder.lengths.len() as u64 - earlier_documents + 1;
     builder
         .end_document()
         .map_err(|word| format!("word {} occurs twice in document {document}", u64::from(word) + 1))
 }
 
-fn header(input: &mut Input) -> Result<Header> {
+fn read_header(input: &mut Input) -> Result<Header> {
     let mut values = [0; 3];
     for (value, what) in values.iter_mut().zip(["documents", "words", "entries"]) {
         let Some(line) = input.next_line()? else {
-            return Err(input.fault(format!("unexpected end of file; expected the number of {what}")));
+            return Err(input.error(format!("unexpected end of file; expected the number of {what}")));
         };
-        let (only, shown) = (parse_single_integer(line), show(line));
+        let (parsed, shown) = (parse_single_integer(line), excerpt(line));
         *value =
-            only.ok_or_else(|| input.fault(format!("expected the number of {what}, found {shown:?}")))?;
+            parsed.ok_or_else(|| input.error(format!("expected the number of {what}, found {shown:?}")))?;
         let max = if what == "entries" { u64::MAX } else { MAX_DIMENSION };
         if *value > max {
-            return Err(input.fault(format!("{value} {what}; the maximum is {max}")));
+            return Err(input.error(format!("{value} {what}; the maximum is {max}")));
         }
     }
     let [documents, words, entries] = values;
@@ -283,22 +291,23 @@ fn header(input: &mut Input) -> Result<Header> {
             "{entries} entries; {documents} documents of {words} words have at most {}",
             documents * words
         );
-        return Err(input.fault(message));
+        return Err(input.error(message));
     }
     Ok(Header { documents, words, entries })
 }
 
 /// Parses a line that consists of one non-negative integer.
 fn parse_single_integer(line: &[u8]) -> Option<u64> {
-    let mut fields = words(line);
-    fields.next().and_then(whole).filter(|_| fields.next().is_none())
+    let mut fields = tokens(line);
+    fields.next().and_then(parse_integer).filter(|_| fields.next().is_none())
 }
 
 /// Parses a line of three non-negative integers separated by whitespace.
 #[inline(always)]
 fn parse_three_integers(line: &[u8]) -> Option<(u64, u64, u64)> {
     let next = |at: usize| {
-        digits(line, skip_blanks(line, at)).filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
+        parse_digits(line, skip_blanks(line, at))
+            .filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
     };
     let (first, at) = next(0)?;
     let (second, at) = next(at)?;
@@ -308,12 +317,15 @@ fn parse_three_integers(line: &[u8]) -> Option<(u64, u64, u64)> {
 
 /// Parses an entry into its one-based document and word IDs and its count. Returns `None` for a blank line.
 #[inline(always)]
-fn entry(line: &[u8], header: &Header) -> Parsed<Option<(u64, u64, u32)>> {
+fn parse_entry(line: &[u8], header: &Header) -> Parsed<Option<(u64, u64, u32)>> {
     if skip_blanks(line, 0) == line.len() {
         return Ok(None);
     }
     let Some((document, word, count)) = parse_three_integers(line) else {
-        return Err(format!("invalid line {:?}; expected three integers: document word count", show(line)));
+        return Err(format!(
+            "invalid line {:?}; expected three integers: document word count",
+            excerpt(line)
+        ));
     };
     if document == 0 || document > header.documents {
         return Err(format!(
@@ -348,11 +360,11 @@ impl WordMap {
     }
 }
 
-fn word_map(words: u64, vocabulary: &[String], like: Option<&Data>) -> WordMap {
-    let Some(like) = like else { return WordMap::Identity(words) };
-    let known = &like.names.columns;
+fn word_map(words: u64, vocabulary: &[String], reference: Option<&Data>) -> WordMap {
+    let Some(reference) = reference else { return WordMap::Identity(words) };
+    let known = &reference.names.columns;
     if vocabulary.is_empty() || known.is_empty() || vocabulary == known {
-        return WordMap::Identity(like.shape.columns as u64);
+        return WordMap::Identity(reference.shape.columns as u64);
     }
     let positions: HashMap<&str, u32> = known.iter().map(String::as_str).zip(0..).collect();
     WordMap::ByName(vocabulary.iter().map(|word| positions.get(word.as_str()).copied()).collect())
@@ -360,14 +372,14 @@ fn word_map(words: u64, vocabulary: &[String], like: Option<&Data>) -> WordMap {
 
 /// Reads the vocabulary that the options name or that is next to `source`. Returns an empty list if there is
 /// none.
-pub(crate) fn vocabulary(source: &str, options: &ReadOptions, words: u64) -> Result<Vec<String>> {
+pub(crate) fn read_vocabulary(source: &str, options: &ReadOptions, words: u64) -> Result<Vec<String>> {
     let Some(path) = options.vocabulary.clone().or_else(|| find_vocabulary(source)) else {
         return Ok(Vec::new());
     };
     let mut input = Input::open(&path.to_string_lossy())?;
     let mut list = Vec::new();
-    input.each_line(|line| {
-        let word = std::str::from_utf8(line).map_err(|_| format!("{:?} is not UTF-8 text", show(line)))?;
+    input.for_each_line(|line| {
+        let word = std::str::from_utf8(line).map_err(|_| format!("{:?} is not UTF-8 text", excerpt(line)))?;
         list.push(word.trim().to_string());
         Ok(())
     })?;
@@ -401,10 +413,10 @@ pub(crate) fn find_vocabulary(source: &str) -> Option<PathBuf> {
 /// # Errors
 /// Returns [`Error::Usage`] if the data are not documents, or [`Error::Io`] if writing fails.
 pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
-    let failed = |error| Error::io("writing documents")(error);
+    let io_error = |error| Error::io("writing documents")(error);
     let rows: usize = data.blocks.iter().map(Block::rows).sum();
     let entries: usize = data.blocks.iter().map(Block::entries).sum();
-    write!(out, "{rows}\n{}\n{entries}\n", data.shape.columns).map_err(failed)?;
+    write!(out, "{rows}\n{}\n{entries}\n", data.shape.columns).map_err(io_error)?;
     for block in &data.blocks {
         let Contents::Documents(documents) = &block.contents else {
             return Err(Error::Usage("only documents can be written as docword".into()));
@@ -412,7 +424,7 @@ pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
         for row in 0..block.rows() {
             for at in documents.offsets[row] as usize..documents.offsets[row + 1] as usize {
                 let (word, count) = (u64::from(documents.words[at]) + 1, documents.counts[at]);
-                writeln!(out, "{} {word} {count}", block.first_row + row + 1).map_err(failed)?;
+                writeln!(out, "{} {word} {count}", block.first_row + row + 1).map_err(io_error)?;
             }
         }
     }

@@ -43,9 +43,9 @@ impl UsedIds {
     }
 }
 
-/// Returns the column index of a feature ID, given the `used_ids` IDs from [`FIRST_REMAPPED`] on. Returns `None` for a
-/// large ID that is not listed.
-pub(crate) fn place(used_ids: &[u32], column: u32) -> Option<u32> {
+/// Returns the column index of a feature ID. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on that occur.
+/// Returns `None` for a large ID that is not listed.
+pub(crate) fn column_index(used_ids: &[u32], column: u32) -> Option<u32> {
     if column < FIRST_REMAPPED {
         return Some(column);
     }
@@ -54,7 +54,7 @@ pub(crate) fn place(used_ids: &[u32], column: u32) -> Option<u32> {
 
 /// Returns the feature ID of a column index. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on, and is empty if IDs
 /// are not remapped.
-pub(crate) fn number(used_ids: &[u32], index: usize) -> usize {
+pub(crate) fn feature_id(used_ids: &[u32], index: usize) -> usize {
     let at = index.checked_sub(FIRST_REMAPPED as usize).and_then(|at| used_ids.get(at));
-    at.map_or(index, |number| *number as usize)
+    at.map_or(index, |id| *id as usize)
 }

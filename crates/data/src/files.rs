@@ -10,12 +10,12 @@ use std::path::{Component, Path, PathBuf};
 ///
 /// # Errors
 /// Returns [`dunlin_error::Error::Data`] if a file is missing or cannot be opened.
-pub fn files_of(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
+pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
     let is_virtual =
         |source: &str| source == "-" || source.starts_with("synth:") || source.starts_with("sample:");
     let named = match is_virtual(source) {
         true => Vec::new(), // A generator's query string may look like a glob pattern.
-        false => multi_file::files(source)?.unwrap_or_else(|| vec![source.to_string()]),
+        false => multi_file::expand(source)?.unwrap_or_else(|| vec![source.to_string()]),
     };
     let mut files = Vec::new();
     for name in named.iter().filter(|name| !is_virtual(name)) {
@@ -34,7 +34,7 @@ pub fn files_of(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
 
 /// Returns the relative path at which `tar` would extract `path`, without its root and anything up to the
 /// last `..`.
-pub fn below(path: &Path) -> PathBuf {
+pub fn to_relative_path(path: &Path) -> PathBuf {
     let parts: Vec<Component> = path.components().collect();
     let start = parts.iter().rposition(|part| !matches!(part, Component::Normal(_) | Component::CurDir));
     parts[start.map_or(0, |at| at + 1)..].iter().collect()
@@ -52,16 +52,17 @@ mod tests {
             ["a.csv", "b.csv", "docword.x.txt", "vocab.x.txt", "t-images-idx3-ubyte", "t-labels-idx1-ubyte"];
         names.iter().for_each(|name| std::fs::write(directory.join(name), "1\n").unwrap());
         let found = |source: &str| -> Vec<String> {
-            let files = files_of(&directory.join(source).to_string_lossy(), &ReadOptions::default()).unwrap();
+            let files =
+                source_files(&directory.join(source).to_string_lossy(), &ReadOptions::default()).unwrap();
             files.iter().map(|file| file.file_name().unwrap().to_string_lossy().into_owned()).collect()
         };
         assert_eq!(found("*.csv"), ["a.csv", "b.csv"]);
         assert_eq!(found("docword.x.txt"), ["docword.x.txt", "vocab.x.txt"]);
         assert_eq!(found("t-images-idx3-ubyte"), ["t-images-idx3-ubyte", "t-labels-idx1-ubyte"]);
         for builtin in ["sample:digits", "synth:mf?n=30&users=5"] {
-            assert!(files_of(builtin, &ReadOptions::default()).unwrap().is_empty());
+            assert!(source_files(builtin, &ReadOptions::default()).unwrap().is_empty());
         }
-        assert!(files_of("not-there.csv", &ReadOptions::default()).is_err());
+        assert!(source_files("not-there.csv", &ReadOptions::default()).is_err());
         std::fs::remove_dir_all(&directory).unwrap();
     }
 }

@@ -8,7 +8,9 @@
 
 use super::labelled::sum_of_squares;
 use super::shuffle::gather;
-use super::{Block, Contents, Data, Documents, Kind, Ratings, ReadOptions, Scratch, Shape, Store, pair};
+use super::{
+    Block, BlockStore, Contents, Data, Documents, Kind, Ratings, ReadOptions, Scratch, Shape, pair_rows,
+};
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
 
@@ -32,7 +34,7 @@ pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(D
     data.blocks.iter().for_each(|block| sampler.count(block));
     sampler.apportion();
     let Data { shape, names, blocks } = data;
-    let (mut parts, mut training, mut validation) = (<[Part; 2]>::default(), Vec::new(), Vec::new());
+    let (mut parts, mut training, mut validation) = (<[SplitStats; 2]>::default(), Vec::new(), Vec::new());
     for block in blocks {
         let [training_rows, validation_rows] = sampler.split(&block)?;
         training.extend(parts[0].next(&block, &training_rows));
@@ -40,7 +42,7 @@ pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(D
     }
     let shape = training_shape(parts, shape, config)?;
     let validation = Data { shape: shape.clone(), names: names.clone(), blocks: validation };
-    let validation = pair(validation, "--validation", &options.pairing, options.blocks, true)?;
+    let validation = pair_rows(validation, "--validation", &options.pairing, options.blocks, true)?;
     Ok((Data { shape, names, blocks: training }, validation))
 }
 
@@ -49,11 +51,11 @@ pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(D
 /// # Errors
 /// Returns the errors of [`hold_out`], and [`Error::Io`] or [`Error::Damaged`] if a scratch file fails.
 pub fn hold_out_on_disk(
-    (outline, store): (Data, Store),
+    (metadata, store): (Data, BlockStore),
     config: HoldOut,
     scratch: &Scratch,
-) -> Result<((Data, Store), Store)> {
-    let (mut sampler, mut spare) = (Sampler::new(&outline.shape, config)?, None);
+) -> Result<((Data, BlockStore), BlockStore)> {
+    let (mut sampler, mut spare) = (Sampler::new(&metadata.shape, config)?, None);
     for at in 0..store.len() {
         let block = store.load(at, spare.take())?;
         sampler.count(&block);
@@ -61,7 +63,7 @@ pub fn hold_out_on_disk(
     }
     sampler.apportion();
     let (mut parts, mut training, mut validation) =
-        (<[Part; 2]>::default(), Store::new(scratch)?, Store::new(scratch)?);
+        (<[SplitStats; 2]>::default(), BlockStore::new(scratch)?, BlockStore::new(scratch)?);
     for at in 0..store.len() {
         let block = store.load(at, spare.take())?;
         let [training_rows, validation_rows] = sampler.split(&block)?;
@@ -69,9 +71,9 @@ pub fn hold_out_on_disk(
         parts[1].next(&block, &validation_rows).map_or(Ok(()), |block| validation.push(&block))?;
         spare = Some(block.contents);
     }
-    let shape = training_shape(parts, outline.shape, config)?;
+    let shape = training_shape(parts, metadata.shape, config)?;
     let blocks = (0..training.len()).map(|at| training.stub(at).clone()).collect();
-    Ok(((Data { shape, names: outline.names, blocks }, training), validation))
+    Ok(((Data { shape, names: metadata.names, blocks }, training), validation))
 }
 
 /// Returns the plural noun for the samples of this kind of data.
@@ -95,7 +97,7 @@ fn samples(block: &Block) -> usize {
 struct Sampler {
     rng: Stream,
     /// The total number of samples to select.
-    wanted: usize,
+    quota: usize,
     /// For each class, the number of samples not yet visited and how many of them to select. Data without
     /// classes have a single entry.
     strata: Vec<[usize; 2]>,
@@ -110,16 +112,16 @@ impl Sampler {
             Kind::Labelled => (shape.rows, [shape.classes.len().max(1), 0]),
             Kind::Documents => (shape.rows, [0, 0]),
         };
-        let wanted = (share * total as f64).round() as usize;
+        let quota = (share * total as f64).round() as usize;
         let min_training = if shape.kind == Kind::Labelled { groups[0] } else { 1 };
-        if wanted == 0 || wanted + min_training > total {
+        if quota == 0 || quota + min_training > total {
             let (noun, classes) = (sample_noun(shape.kind), shape.classes.len());
-            let problem = match wanted {
+            let problem = match quota {
                 0 => "nothing would be held out".to_string(),
                 _ if classes > 1 => {
                     format!(
                         "only {} would be left to train on, for {classes} classes",
-                        total - wanted.min(total)
+                        total - quota.min(total)
                     )
                 }
                 _ => "nothing would be left to train on".to_string(),
@@ -138,7 +140,7 @@ impl Sampler {
         let rng = stream(seed, "validation", &[total as u64]);
         Ok(Sampler {
             rng,
-            wanted,
+            quota,
             strata: vec![[0; 2]; shape.classes.len().max(1)],
             group_sizes: groups.map(|groups| vec![0; groups]),
         })
@@ -171,14 +173,14 @@ impl Sampler {
     /// Apportions the samples to select among the classes by the largest remainder method. Call this after
     /// counting all blocks.
     fn apportion(&mut self) {
-        let all = self.strata.iter().map(|[count, _]| count).sum::<usize>().max(1);
+        let total = self.strata.iter().map(|[count, _]| count).sum::<usize>().max(1);
         let mut remainders: Vec<(usize, usize)> = Vec::new();
-        for (class, [count, wanted]) in self.strata.iter_mut().enumerate() {
-            let exact = *count as u128 * self.wanted as u128;
-            *wanted = (exact / all as u128) as usize;
-            remainders.push(((exact % all as u128) as usize, class));
+        for (class, [count, quota]) in self.strata.iter_mut().enumerate() {
+            let exact = *count as u128 * self.quota as u128;
+            *quota = (exact / total as u128) as usize;
+            remainders.push(((exact % total as u128) as usize, class));
         }
-        let shortfall = self.wanted - self.strata.iter().map(|[_, wanted]| wanted).sum::<usize>();
+        let shortfall = self.quota - self.strata.iter().map(|[_, quota]| quota).sum::<usize>();
         remainders.sort_by_key(|(remainder, class)| (std::cmp::Reverse(*remainder), *class));
         remainders.iter().take(shortfall).for_each(|(_, class)| self.strata[*class][1] += 1);
     }
@@ -195,10 +197,10 @@ impl Sampler {
         let mut positions = [Vec::new(), Vec::new()];
         for at in 0..samples(block) {
             let class = self.class(block, at);
-            let [remaining, wanted] = &mut self.strata[class];
-            let is_drawn = self.rng.unit() * (*remaining as f64) < *wanted as f64;
+            let [remaining, quota] = &mut self.strata[class];
+            let is_drawn = self.rng.unit() * (*remaining as f64) < *quota as f64;
             *remaining -= 1;
-            *wanted -= usize::from(is_drawn);
+            *quota -= usize::from(is_drawn);
             let mut group_sizes = self.group_sizes(block, at);
             let is_held = is_drawn && group_sizes.iter().flatten().all(|size| **size > 1);
             if is_held {
@@ -212,7 +214,7 @@ impl Sampler {
 
 /// The running statistics of the training part or the validation part.
 #[derive(Default)]
-struct Part {
+struct SplitStats {
     blocks: u32,
     rows: usize,
     entries: usize,
@@ -224,7 +226,7 @@ struct Part {
     weight: f64,
 }
 
-impl Part {
+impl SplitStats {
     /// Builds the next block from the samples of `block` at `positions`. Ratings stay in the block of their
     /// user. Other rows are renumbered, and an empty selection yields no block.
     fn next(&mut self, block: &Block, positions: &[usize]) -> Option<Block> {
@@ -237,7 +239,7 @@ impl Part {
         (self.blocks, self.rows) = (id + 1, end_row);
         self.entries += next.entries();
         self.samples += next.samples();
-        let (numbers, values) = match &next.contents {
+        let (targets_or_ratings, values) = match &next.contents {
             Contents::Ratings(ratings) => (&ratings.ratings[..], &ratings.ratings[..]),
             Contents::Sparse(rows) => (&rows.targets[..], &rows.values[..]),
             Contents::Dense(rows) => (&rows.targets[..], &rows.values[..]),
@@ -245,12 +247,12 @@ impl Part {
         };
         self.squares += sum_of_squares(values);
         self.weight += next.weights().iter().map(|weight| f64::from(*weight)).sum::<f64>();
-        for number in numbers {
+        for target in targets_or_ratings {
             let (count, sum, min, max) = match self.targets {
-                (0, ..) => (0, 0.0, *number, *number),
+                (0, ..) => (0, 0.0, *target, *target),
                 targets => targets,
             };
-            self.targets = (count + 1, sum + f64::from(*number), min.min(*number), max.max(*number));
+            self.targets = (count + 1, sum + f64::from(*target), min.min(*target), max.max(*target));
         }
         Some(next)
     }
@@ -258,24 +260,24 @@ impl Part {
 
 /// Returns the shape of the training part after all blocks have been split. `shape` is that of the original
 /// data.
-fn training_shape([rest, validation]: [Part; 2], shape: Shape, config: HoldOut) -> Result<Shape> {
+fn training_shape([training, validation]: [SplitStats; 2], shape: Shape, config: HoldOut) -> Result<Shape> {
     if validation.samples == 0 {
-        let (share, what) = (config.share, sample_noun(shape.kind));
+        let (share, noun) = (config.share, sample_noun(shape.kind));
         return Err(Error::Usage(format!(
-            "--validation {share}: none of the {what} can be held out, because each is the only one of \
+            "--validation {share}: none of the {noun} can be held out, because each is the only one of \
              its class, user or item"
         )));
     }
-    let (count, sum, min_target, max_target) = rest.targets;
+    let (count, sum, min_target, max_target) = training.targets;
     Ok(Shape {
-        rows: rest.rows,
-        entries: rest.entries,
-        samples: rest.samples,
+        rows: training.rows,
+        entries: training.entries,
+        samples: training.samples,
         mean_target: sum / count.max(1) as f64,
         min_target,
         max_target,
-        mean_square: rest.squares / rest.samples.max(1) as f64,
-        total_weight: rest.weight,
+        mean_square: training.squares / training.samples.max(1) as f64,
+        total_weight: training.weight,
         ..shape
     })
 }

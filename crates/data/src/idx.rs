@@ -11,7 +11,7 @@
 //! per item.
 
 use super::input::{Input, base_name, find_maybe_compressed};
-use super::labelled::{Labels, Rows};
+use super::labelled::{LabelIndex, RowBuilder};
 use super::{Data, Names, Notes, ReadOptions, UNKNOWN};
 use dunlin_error::{Error, Result};
 use std::path::{Path, PathBuf};
@@ -55,8 +55,8 @@ impl Element {
     }
 
     /// Calls `visit` with the position and value of each element of `item`.
-    fn each(self, item: &[u8], visit: impl FnMut(usize, f64)) {
-        fn all<const N: usize>(
+    fn for_each_value(self, item: &[u8], visit: impl FnMut(usize, f64)) {
+        fn decode_all<const N: usize>(
             item: &[u8],
             decode: impl Fn([u8; N]) -> f64,
             mut visit: impl FnMut(usize, f64),
@@ -64,12 +64,12 @@ impl Element {
             item.as_chunks::<N>().0.iter().enumerate().for_each(|(at, bytes)| visit(at, decode(*bytes)));
         }
         match self {
-            Element::Byte => all(item, |[byte]| f64::from(byte), visit),
-            Element::SignedByte => all(item, |bytes| f64::from(i8::from_be_bytes(bytes)), visit),
-            Element::Short => all(item, |bytes| f64::from(i16::from_be_bytes(bytes)), visit),
-            Element::Int => all(item, |bytes| f64::from(i32::from_be_bytes(bytes)), visit),
-            Element::Float => all(item, |bytes| f64::from(f32::from_be_bytes(bytes)), visit),
-            Element::Double => all(item, f64::from_be_bytes, visit),
+            Element::Byte => decode_all(item, |[byte]| f64::from(byte), visit),
+            Element::SignedByte => decode_all(item, |bytes| f64::from(i8::from_be_bytes(bytes)), visit),
+            Element::Short => decode_all(item, |bytes| f64::from(i16::from_be_bytes(bytes)), visit),
+            Element::Int => decode_all(item, |bytes| f64::from(i32::from_be_bytes(bytes)), visit),
+            Element::Float => decode_all(item, |bytes| f64::from(f32::from_be_bytes(bytes)), visit),
+            Element::Double => decode_all(item, f64::from_be_bytes, visit),
         }
     }
 }
@@ -119,22 +119,26 @@ pub(crate) fn find_labels(images: &str) -> Option<PathBuf> {
     files.filter(is_labels_file).min()
 }
 
-/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `like` is
+/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `reference` is
 /// given.
 ///
 /// # Errors
 /// Returns [`Error::Data`] if the dimensions do not match, or if a file is missing or truncated.
-pub(crate) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+pub(crate) fn read(
+    input: &mut Input,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
     let Some(path) = find_labels(input.name()) else {
-        if like.is_some() {
-            return read_pair(input, None, options, like);
+        if reference.is_some() {
+            return read_pair(input, None, options, reference);
         }
         let expected =
             "expected a file in the same directory with labels-idx1 in place of images-idx3 in its name";
         return Err(input.file_error(format!("no labels for these images; {expected}")));
     };
     let mut labels = Input::open(&path.to_string_lossy())?;
-    read_pair(input, Some(&mut labels), options, like)
+    read_pair(input, Some(&mut labels), options, reference)
 }
 
 /// A reader for the labels file.
@@ -166,7 +170,7 @@ impl<'a> LabelReader<'a> {
         read_item(self.input, &mut self.label, at, count)?;
         let element = self.header.element;
         let mut first = 0.0;
-        element.each(&self.label[..element.bytes()], |_, value| first = value);
+        element.for_each_value(&self.label[..element.bytes()], |_, value| first = value);
         Ok(first)
     }
 }
@@ -193,25 +197,25 @@ pub(crate) fn read_pair(
     images: &mut Input,
     labels: Option<&mut Input>,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let header = read_header(images)?;
     let (count, width) = (header.count, header.width);
     let mut labels = labels.map(|input| LabelReader::open(input, images, count)).transpose()?;
-    if let Some(like) = like
-        && like.shape.columns as u64 != width
+    if let Some(reference) = reference
+        && reference.shape.columns as u64 != width
     {
-        let trained = like.shape.columns;
+        let trained = reference.shape.columns;
         return Err(images.file_error(format!("images of {width} pixels; the training data have {trained}")));
     }
-    let (mut rows, mut known) = (Rows::new(options, like), Labels::default());
-    rows.at_least(width as usize);
+    let (mut rows, mut label_index) = (RowBuilder::new(options, reference), LabelIndex::default());
+    rows.ensure_columns(width as usize);
     let scale = if header.element == Element::Byte { 255.0 } else { 1.0 };
     let mut image = vec![0u8; width as usize * header.element.bytes()];
     for at in 0..count {
         read_item(images, &mut image, at, count)?;
         let mut invalid = None;
-        header.element.each(&image, |column, value| {
+        header.element.for_each_value(&image, |column, value| {
             let value = value as f32 / scale;
             if !value.is_finite() {
                 invalid = Some((column, value));
@@ -225,11 +229,13 @@ pub(crate) fn read_pair(
         }
         let label = labels.as_mut().map(|labels| labels.next(at, count)).transpose()?;
         match (label, &labels) {
-            (None, _) if options.targets => rows.end_row_with(0.0),
+            (None, _) if options.targets => rows.end_row_with_target(0.0),
             (None, _) => rows.end_row(UNKNOWN),
-            (Some(label), _) if options.targets && (label as f32).is_finite() => rows.end_row_with(label),
+            (Some(label), _) if options.targets && (label as f32).is_finite() => {
+                rows.end_row_with_target(label)
+            }
             (Some(label), _) if label.fract() == 0.0 && label.abs() < 1e15 => {
-                rows.end_row(known.position(label as i64));
+                rows.end_row(label_index.position(label as i64));
             }
             (Some(label), labels) => {
                 let message =
@@ -242,7 +248,7 @@ pub(crate) fn read_pair(
     check_end(images, count)?;
     let unlabelled = if labels.is_some() { 0 } else { count };
     labels.map_or(Ok(()), |labels| check_end(labels.input, count))?;
-    let (data, notes) = rows.finish(images.name(), &known, Names::default(), options, like)?;
+    let (data, notes) = rows.finish(images.name(), &label_index, Names::default(), options, reference)?;
     Ok((data, Notes { unlabelled, unknown_rows: notes.unknown_rows.saturating_sub(unlabelled), ..notes }))
 }
 

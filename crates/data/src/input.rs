@@ -7,7 +7,7 @@ use super::multi_file::{RemainingFiles, skip_header};
 use super::parse::Parsed;
 use crate::location::require_local;
 use dunlin_error::{Error, Result};
-use dunlin_text::{Decoded, Encoding, Form, Found, Hints, NotText, unpack};
+use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 use memory_guard::MemoryGuard;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
@@ -26,8 +26,8 @@ const SNIFF_BYTES_PER_FIELD: usize = 128;
 /// A source of bytes with a name for messages and a line counter.
 pub(crate) struct Input {
     name: String,
-    reader: Decoded,
-    packing: &'static str,
+    reader: DecodingReader,
+    compression: &'static str,
     buffer: Vec<u8>,
     start: usize,
     end: usize,
@@ -38,7 +38,7 @@ pub(crate) struct Input {
     /// Created at the first check, so that small files cost no system calls.
     memory: Option<MemoryGuard>,
     /// Bytes read since the last check.
-    unchecked: usize,
+    unchecked_bytes: usize,
 }
 
 impl Input {
@@ -86,14 +86,14 @@ impl Input {
     pub(crate) fn new_as(name: &str, reader: Box<dyn Read>, encoding: Option<&str>) -> Result<Input> {
         let requested = encoding.map(Encoding::from_name).transpose();
         let requested = requested.map_err(|message| Error::Usage(format!("--encoding: {message}")))?;
-        let unpacked = unpack(reader).map_err(Error::io(name))?;
-        let reader =
-            Decoded::new(unpacked.reader, requested).map_err(|error| fault(name, unpacked.packing, error))?;
-        let (name, packing) = (name.to_string(), unpacked.packing);
+        let decompressed = decompress(reader).map_err(Error::io(name))?;
+        let reader = DecodingReader::new(decompressed.reader, requested)
+            .map_err(|error| explain_io_error(name, decompressed.packing, error))?;
+        let (name, compression) = (name.to_string(), decompressed.packing);
         Ok(Input {
             name,
             reader,
-            packing,
+            compression,
             buffer: Vec::new(),
             start: 0,
             end: 0,
@@ -101,12 +101,12 @@ impl Input {
             ended: false,
             remaining: None,
             memory: None,
-            unchecked: 0,
+            unchecked_bytes: 0,
         })
     }
 
     /// Returns the detected encoding and line endings.
-    pub(crate) fn found(&self) -> Found {
+    pub(crate) fn detected_encoding(&self) -> DetectedEncoding {
         self.reader.found()
     }
 
@@ -148,7 +148,7 @@ impl Input {
     pub(crate) fn open_all(title: &str, files: Vec<String>, encoding: Option<&str>) -> Result<Input> {
         let (title, encoding) = (title.replace('\n', ", "), encoding.map(String::from));
         let mut remaining =
-            RemainingFiles { title, files: files.into(), encoding, is_joined: false, first: None };
+            RemainingFiles { title, files: files.into(), encoding, is_concatenated: false, first: None };
         let first = remaining.files.pop_front().unwrap_or_default();
         let input = Input::open_as(&first, remaining.encoding.as_deref())?;
         Ok(Input { remaining: Some(Box::new(remaining)), ..input })
@@ -156,11 +156,11 @@ impl Input {
 
     /// Makes [`Input::next_line`] continue into the following files. For a table, `table` is the layout of
     /// the first file, which the others must match.
-    pub(crate) fn join(&mut self, table: Option<(&Form, Hints)>) {
+    pub(crate) fn concatenate_files(&mut self, table: Option<(&Dialect, Hints)>) {
         let name = self.name.clone();
         if let Some(remaining) = &mut self.remaining {
-            remaining.is_joined = true;
-            remaining.first = table.map(|(form, hints)| (form.clone(), hints, name));
+            remaining.is_concatenated = true;
+            remaining.first = table.map(|(dialect, hints)| (dialect.clone(), hints, name));
         }
     }
 
@@ -179,7 +179,12 @@ impl Input {
         if let Some(first) = &remaining.first {
             skip_header(&mut next, first)?;
         }
-        *self = Input { remaining: Some(remaining), memory: self.memory, unchecked: self.unchecked, ..next };
+        *self = Input {
+            remaining: Some(remaining),
+            memory: self.memory,
+            unchecked_bytes: self.unchecked_bytes,
+            ..next
+        };
         Ok(true)
     }
 
@@ -213,7 +218,7 @@ impl Input {
                 Ok(true) => {}
                 Ok(false) => break,
                 // The error recurs when its line is read, and is then reported with the line number.
-                Err(Error::Data(_)) if self.end > self.start && self.packing.is_empty() => break,
+                Err(Error::Data(_)) if self.end > self.start && self.compression.is_empty() => break,
                 Err(error) => return Err(error),
             }
         }
@@ -238,7 +243,7 @@ impl Input {
             }
             if !self.fill()? {
                 if searched == 0 {
-                    if !self.remaining.as_ref().is_some_and(|remaining| remaining.is_joined)
+                    if !self.remaining.as_ref().is_some_and(|remaining| remaining.is_concatenated)
                         || !self.next_file()?
                     {
                         return Ok(None);
@@ -259,24 +264,24 @@ impl Input {
     ///
     /// # Errors
     /// Returns the errors of [`Input::next_line`] and those of `visit`, with the file and line added.
-    pub(crate) fn each_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<()>) -> Result<()> {
-        self.each_row_line(|line| visit(line).map(|()| false))
+    pub(crate) fn for_each_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<()>) -> Result<()> {
+        self.for_each_row_line(|line| visit(line).map(|()| false))
     }
 
     /// Calls `visit` with each remaining line of a table. It returns whether a quoted field continues on the
     /// next line.
     ///
     /// # Errors
-    /// Returns the errors of [`Input::each_line`]. An unterminated quote is reported at the line where it
+    /// Returns the errors of [`Input::for_each_line`]. An unterminated quote is reported at the line where it
     /// opens.
-    pub(crate) fn each_row_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<bool>) -> Result<()> {
+    pub(crate) fn for_each_row_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<bool>) -> Result<()> {
         let mut opened_at = 0;
         while let Some(line) = self.next_line()? {
             match visit(line) {
                 Ok(false) => opened_at = 0,
                 Ok(true) if opened_at > 0 => {}
                 Ok(true) => opened_at = self.line(),
-                Err(message) => return Err(self.fault(message)),
+                Err(message) => return Err(self.error(message)),
             }
         }
         match opened_at {
@@ -301,7 +306,7 @@ impl Input {
 
     /// Creates an error at the last line read.
     #[cold]
-    pub(crate) fn fault(&self, message: impl std::fmt::Display) -> Error {
+    pub(crate) fn error(&self, message: impl std::fmt::Display) -> Error {
         self.error_at(self.line, message)
     }
 
@@ -327,13 +332,15 @@ impl Input {
             self.buffer.reserve_exact(growth);
             self.buffer.resize(length, 0);
         }
-        if self.unchecked >= MEMORY_CHECK_INTERVAL {
+        if self.unchecked_bytes >= MEMORY_CHECK_INTERVAL {
             self.check_memory(0)?;
         }
         loop {
             match self.reader.read(&mut self.buffer[self.end..]) {
                 Ok(0) => self.ended = true,
-                Ok(count) => (self.end, self.unchecked) = (self.end + count, self.unchecked + count),
+                Ok(count) => {
+                    (self.end, self.unchecked_bytes) = (self.end + count, self.unchecked_bytes + count)
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => return Err(self.read_error(error)),
             }
@@ -345,7 +352,7 @@ impl Input {
     fn check_memory(&mut self, extra: usize) -> Result<()> {
         let checked = self.memory.get_or_insert_with(MemoryGuard::new).check(self.buffer.len(), extra);
         checked.map_err(|message| self.error_at(self.line.max(1), message))?;
-        self.unchecked = 0;
+        self.unchecked_bytes = 0;
         Ok(())
     }
 
@@ -367,22 +374,22 @@ impl Input {
     fn read_error(&self, error: std::io::Error) -> Error {
         let location =
             if self.line == 0 { self.name.clone() } else { format!("{}:{}", self.name, self.line) };
-        fault(&location, self.packing, error)
+        explain_io_error(&location, self.compression, error)
     }
 }
 
 /// Converts an I/O error into an error that explains decoding and decompression failures to the user.
 #[cold]
-fn fault(location: &str, packing: &str, error: std::io::Error) -> Error {
-    if let Some(not_text) = error.get_ref().and_then(|cause| cause.downcast_ref::<NotText>()) {
-        return Error::Data(format!("{location}: {not_text}"));
+fn explain_io_error(location: &str, compression: &str, error: std::io::Error) -> Error {
+    if let Some(decode_error) = error.get_ref().and_then(|cause| cause.downcast_ref::<DecodeError>()) {
+        return Error::Data(format!("{location}: {decode_error}"));
     }
     match error.kind() {
-        ErrorKind::UnexpectedEof if !packing.is_empty() => Error::Data(format!(
-            "{location}: the {packing} file is truncated, or is followed by data that is not {packing}"
+        ErrorKind::UnexpectedEof if !compression.is_empty() => Error::Data(format!(
+            "{location}: the {compression} file is truncated, or is followed by data that is not {compression}"
         )),
-        ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::Other if !packing.is_empty() => {
-            Error::Data(format!("{location}: the {packing} file is damaged ({error})"))
+        ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::Other if !compression.is_empty() => {
+            Error::Data(format!("{location}: the {compression} file is damaged ({error})"))
         }
         ErrorKind::InvalidData => Error::Data(error.to_string()),
         _ => Error::Io { what: location.into(), source: error },
@@ -413,21 +420,21 @@ fn missing_file_message(path: &Path) -> String {
     if !directory.is_dir() {
         return format!("{shown}: no such file; the directory {} does not exist", directory.display());
     }
-    let wanted = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let query = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let names = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let names: Vec<String> = names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    match near(&wanted, names.iter().map(String::as_str)).as_slice() {
+    match similar_names(&query, names.iter().map(String::as_str)).as_slice() {
         [] => format!("{shown}: no such file"),
         similar => format!("{shown}: no such file; did you mean {}?", similar.join(", ")),
     }
 }
 
-/// Returns up to three of `names` that resemble `wanted`, most similar first.
-pub(crate) fn near<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+/// Returns up to three of `names` that resemble `query`, most similar first.
+pub(crate) fn similar_names<'a>(query: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let mut scored: Vec<(f64, &str)> = names
         .map(|name| {
-            let is_prefix = !wanted.is_empty() && name.starts_with(wanted);
-            (if is_prefix { 1.0 } else { strsim::jaro_winkler(wanted, name) }, name)
+            let is_prefix = !query.is_empty() && name.starts_with(query);
+            (if is_prefix { 1.0 } else { strsim::jaro_winkler(query, name) }, name)
         })
         .filter(|(score, _)| *score > 0.8)
         .collect();

@@ -7,13 +7,13 @@ mod weights;
 
 use super::feature_remap;
 use super::parse::with_separators;
-use super::partition::{ChunkQueue, cut_rows};
+use super::partition::{ChunkQueue, partition_rows};
 use super::{
     Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Shape, SparseRows, UNKNOWN,
 };
 use dunlin_error::{Error, Result};
 pub use labels::LabelKind;
-pub(crate) use labels::{Labels, Targets, number_classes};
+pub(crate) use labels::{LabelIndex, TargetStats, index_classes};
 pub(crate) use target_origin::shift_targets;
 pub use weights::ClassWeights;
 
@@ -23,9 +23,9 @@ pub(crate) const LAST_COLUMN: u64 = i32::MAX as u64 - 1;
 /// The maximum number of values when the dense layout is requested explicitly (16 GiB).
 const MAX_DENSE_VALUES: f64 = (1u64 << 32) as f64;
 
-/// A builder for blocks of feature rows. Call [`Rows::entry`] for each entry, then [`Rows::end_row`].
+/// A builder for blocks of feature rows. Call [`RowBuilder::entry`] for each entry, then [`RowBuilder::end_row`].
 #[derive(Debug, Default)]
-pub(crate) struct Rows {
+pub(crate) struct RowBuilder {
     lengths: Vec<u32>,
     columns: ChunkQueue<u32>,
     values: ChunkQueue<f32>,
@@ -41,22 +41,22 @@ pub(crate) struct Rows {
     width: usize,
     /// The feature IDs from [`feature_remap::FIRST_REMAPPED`] on that occur in these rows. `training_ids` lists those of the
     /// training data.
-    far: feature_remap::UsedIds,
+    large_ids: feature_remap::UsedIds,
     training_ids: Vec<u32>,
     /// Entries in this and later columns are dropped, and counted in `dropped`.
-    limit: usize,
+    column_limit: usize,
     dropped: u64,
     /// The value to impute in each column. Empty if no value is missing.
     means: Vec<f32>,
 }
 
-impl Rows {
-    /// Creates an empty builder. If `like` is given, columns that it lacks are dropped.
-    pub(crate) fn new(options: &ReadOptions, like: Option<&Data>) -> Rows {
+impl RowBuilder {
+    /// Creates an empty builder. If `reference` is given, columns that it lacks are dropped.
+    pub(crate) fn new(options: &ReadOptions, reference: Option<&Data>) -> RowBuilder {
         let (columns, values) = (ChunkQueue::new(options.scratch()), ChunkQueue::new(options.scratch()));
-        let limit = like.map_or(usize::MAX, |like| like.shape.columns);
-        let training_ids = like.map_or(Vec::new(), |like| like.names.far_columns.clone());
-        Rows { columns, values, limit, training_ids, ..Rows::default() }
+        let column_limit = reference.map_or(usize::MAX, |reference| reference.shape.columns);
+        let training_ids = reference.map_or(Vec::new(), |reference| reference.names.far_columns.clone());
+        RowBuilder { columns, values, column_limit, training_ids, ..RowBuilder::default() }
     }
 
     /// Adds an entry to the current row. Columns must ascend. A zero is not stored but still extends the
@@ -64,29 +64,29 @@ impl Rows {
     #[inline(always)]
     pub(crate) fn entry(&mut self, column: u32, value: f32) {
         match column < feature_remap::FIRST_REMAPPED {
-            true => self.place(column, value),
+            true => self.push_entry(column, value),
             false => self.large_id_entry(column, value),
         }
     }
 
     fn large_id_entry(&mut self, column: u32, value: f32) {
         if !self.training_ids.is_empty() {
-            match feature_remap::place(&self.training_ids, column) {
-                Some(place) => self.place(place, value),
+            match feature_remap::column_index(&self.training_ids, column) {
+                Some(index) => self.push_entry(index, value),
                 None => self.dropped += 1,
             }
             return;
         }
         if value != 0.0 {
-            self.far.insert(column);
+            self.large_ids.insert(column);
         }
-        self.place(column, value);
+        self.push_entry(column, value);
     }
 
     #[inline(always)]
-    fn place(&mut self, column: u32, value: f32) {
+    fn push_entry(&mut self, column: u32, value: f32) {
         if column as usize >= self.width {
-            if column as usize >= self.limit {
+            if column as usize >= self.column_limit {
                 self.dropped += 1;
                 return;
             }
@@ -110,29 +110,29 @@ impl Rows {
 
     /// Finishes the current row with a regression target.
     #[inline(always)]
-    pub(crate) fn end_row_with(&mut self, target: impl Into<f64>) {
+    pub(crate) fn end_row_with_target(&mut self, target: impl Into<f64>) {
         self.end_row(0);
         self.targets.push(target.into());
     }
 
     /// Sets the weight of the row that was just finished. Either all rows or none must have a weight.
-    pub(crate) fn weigh(&mut self, weight: f32) {
+    pub(crate) fn set_weight(&mut self, weight: f32) {
         self.weights.push(weight);
     }
 
     /// Ensures that there are at least `columns` columns, even if the last ones are all zero.
-    pub(crate) fn at_least(&mut self, columns: usize) {
-        self.width = self.width.max(columns.min(self.limit));
+    pub(crate) fn ensure_columns(&mut self, columns: usize) {
+        self.width = self.width.max(columns.min(self.column_limit));
     }
 
     /// Sets the value that replaces NaN entries in each column.
-    pub(crate) fn fill(&mut self, means: &[f32]) {
+    pub(crate) fn set_imputed_values(&mut self, means: &[f32]) {
         self.means = means.to_vec();
     }
 
-    /// Converts the labels to regression targets. `numbers` holds the value of each distinct label.
-    pub(crate) fn set_targets(&mut self, numbers: &[impl Into<f64> + Copy]) {
-        self.targets = self.labels.iter().map(|label| numbers[*label as usize].into()).collect();
+    /// Converts the labels to regression targets. `class_indices` holds the value of each distinct label.
+    pub(crate) fn set_targets(&mut self, class_indices: &[impl Into<f64> + Copy]) {
+        self.targets = self.labels.iter().map(|label| class_indices[*label as usize].into()).collect();
         self.labels.fill(0);
     }
 
@@ -149,10 +149,10 @@ impl Rows {
     pub(crate) fn finish(
         mut self,
         source: &str,
-        labels: &Labels,
+        labels: &LabelIndex,
         mut names: Names,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<(Data, Notes)> {
         if self.labels.is_empty() {
             return Err(Error::Data(format!("{source}: no rows; the file is empty")));
@@ -162,13 +162,13 @@ impl Rows {
             self.targets = self.labels.iter().map(|label| labels.values[*label as usize] as f64).collect();
         }
         let class_labels = if options.targets { &[][..] } else { &labels.values };
-        let (classes, numbers) = number_classes(class_labels, like);
-        let unknown = class_labels.iter().zip(&numbers).filter(|(_, class)| **class == UNKNOWN);
+        let (classes, class_indices) = index_classes(class_labels, reference);
+        let unknown = class_labels.iter().zip(&class_indices).filter(|(_, class)| **class == UNKNOWN);
         let unknown_labels = unknown.map(|(label, _)| label.to_string()).take(10).collect();
-        self.check(source, &names, &classes, options, like)?;
+        self.validate(source, &names, &classes, options, reference)?;
         let original_width = self.width;
-        if like.is_none() && names.columns.is_empty() {
-            names.far_columns = self.far.ids_if_sparse(original_width);
+        if reference.is_none() && names.columns.is_empty() {
+            names.far_columns = self.large_ids.ids_if_sparse(original_width);
         }
         if !names.far_columns.is_empty() {
             self.width = feature_remap::FIRST_REMAPPED as usize + names.far_columns.len();
@@ -179,28 +179,29 @@ impl Rows {
         for label in &mut self.labels {
             // New rows may have no label, and rows with targets have no class.
             let fallback = if *label == UNKNOWN { UNKNOWN } else { 0 };
-            *label = numbers.get(*label as usize).copied().unwrap_or(fallback);
+            *label = class_indices.get(*label as usize).copied().unwrap_or(fallback);
         }
-        if like.is_none() {
+        if reference.is_none() {
             let class =
                 |(at, label): (usize, &i64)| names.classes.get(at).cloned().unwrap_or(label.to_string());
             let class_names: Vec<String> = classes.iter().enumerate().map(class).collect();
-            options.class_weight.weigh(&mut self.weights, &self.labels, &class_names)?;
+            options.class_weight.apply(&mut self.weights, &self.labels, &class_names)?;
         }
-        notes.understood.remarks = self.remarks(original_width, classes.len(), options, like);
+        notes.understood.remarks = self.remarks(original_width, classes.len(), options, reference);
         notes.unknown_rows = self.labels.iter().filter(|class| **class == UNKNOWN).count() as u64;
-        let width = like.map_or(self.width, |like| like.shape.columns);
-        let dense = self.is_dense(width, options.layout, like);
+        let width = reference.map_or(self.width, |reference| reference.shape.columns);
+        let dense = self.is_dense(width, options.layout, reference);
         if dense && options.layout == Layout::Dense {
             self.check_dense_size(source, width)?;
         }
         let (rows, entries) = (self.len(), if dense { self.len() * width } else { self.entries as usize });
         let total_weight = self.weights.iter().map(|weight| f64::from(*weight)).sum();
-        let (origin, shifted) = shift_targets(&std::mem::take(&mut self.targets), options, like);
+        let (origin, shifted) = shift_targets(&std::mem::take(&mut self.targets), options, reference);
         names.set_target_origin(width, origin);
-        let (targets, known) = (Targets::of(&shifted), like.map_or(&names, |like| &like.names));
-        notes.understood.remarks.extend(targets.precision_warning().filter(|_| like.is_none()));
-        let (blocks, squares) = self.blocks(source, (width, dense), &shifted, known, options)?;
+        let (targets, known) =
+            (TargetStats::new(&shifted), reference.map_or(&names, |reference| &reference.names));
+        notes.understood.remarks.extend(targets.precision_warning().filter(|_| reference.is_none()));
+        let (blocks, squares) = self.into_blocks(source, (width, dense), &shifted, known, options)?;
         let shape = Shape {
             kind: Kind::Labelled,
             rows,
@@ -214,7 +215,8 @@ impl Rows {
             mean_square: squares / rows as f64,
             total_weight,
         };
-        let (shape, names) = like.map_or((shape, names), |like| (like.shape.clone(), like.names.clone()));
+        let (shape, names) =
+            reference.map_or((shape, names), |reference| (reference.shape.clone(), reference.names.clone()));
         Ok((Data { shape, names, blocks }, notes))
     }
 
@@ -236,28 +238,28 @@ impl Rows {
     ///
     /// # Errors
     /// Returns [`Error::Data`] if a model with these `options` cannot be trained on them.
-    fn check(
+    fn validate(
         &self,
         source: &str,
         names: &Names,
         classes: &[i64],
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<()> {
-        if options.wants_classes() && !self.targets.is_empty() {
+        if options.needs_class_labels() && !self.targets.is_empty() {
             return Err(Error::Data(format!(
                 "{source}: the rows have regression targets, but the model requires classes (for \
                  regression, use lasso, or mlp with --set task=regression)"
             )));
         }
-        if like.is_none() && options.wants_classes() && classes.len() < 2 {
+        if reference.is_none() && options.needs_class_labels() && classes.len() < 2 {
             let rows = with_separators(self.len() as u64);
             let label = names.classes.first().cloned().unwrap_or_else(|| classes[0].to_string());
             return Err(Error::Data(format!(
                 "{source}: all {rows} rows have the label {label}; there must be at least two classes"
             )));
         }
-        if like.is_none() && self.width == 0 {
+        if reference.is_none() && self.width == 0 {
             return Err(Error::Data(format!("{source}: no row has a feature")));
         }
         Ok(())
@@ -270,10 +272,10 @@ impl Rows {
         original_width: usize,
         classes: usize,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Vec<String> {
         let mut remarks = Vec::new();
-        if like.is_none() && options.wants_classes() && classes >= 50 && 2 * classes > self.len() {
+        if reference.is_none() && options.needs_class_labels() && classes >= 50 && 2 * classes > self.len() {
             let remark = "most rows have a unique label; if the label is a number to predict, use lasso";
             remarks.push(remark.into());
         }
@@ -290,10 +292,10 @@ impl Rows {
 
     /// Chooses the layout. Test rows follow the training rows unless a dense copy would be far larger than a
     /// sparse one.
-    fn is_dense(&self, width: usize, layout: Layout, like: Option<&Data>) -> bool {
+    fn is_dense(&self, width: usize, layout: Layout, reference: Option<&Data>) -> bool {
         let cells = self.len() as f64 * width as f64;
         let entries = self.entries as f64;
-        match (like.and_then(|like| like.blocks.first()), layout) {
+        match (reference.and_then(|reference| reference.blocks.first()), layout) {
             (Some(block), _) => block.contents.is_dense() && cells <= 16.0 * entries + 1e7,
             (None, Layout::Auto) => entries >= 0.4 * cells,
             (None, Layout::Sparse) => false,
@@ -302,7 +304,7 @@ impl Rows {
     }
 
     /// Returns the blocks and the sum of their squared values.
-    fn blocks(
+    fn into_blocks(
         mut self,
         source: &str,
         (width, dense): (usize, bool),
@@ -311,8 +313,8 @@ impl Rows {
         options: &ReadOptions,
     ) -> Result<(Vec<Block>, f64)> {
         let weight = |row: usize| if dense { width as u64 } else { u64::from(self.lengths[row]) };
-        let ranges = cut_rows(self.labels.len(), weight, options.blocks);
-        let mut list = Vec::with_capacity(ranges.len());
+        let ranges = partition_rows(self.labels.len(), weight, options.blocks);
+        let mut blocks = Vec::with_capacity(ranges.len());
         let mut squares = 0.0;
         for (id, range) in ranges.into_iter().enumerate() {
             let classes = self.labels[range.clone()].to_vec();
@@ -321,7 +323,7 @@ impl Rows {
             let (mut columns, mut values) = (self.columns.take(count)?, self.values.take(count)?);
             if self.training_ids.is_empty() && !names.far_columns.is_empty() {
                 for column in &mut columns {
-                    *column = feature_remap::place(&names.far_columns, *column).unwrap_or(*column);
+                    *column = feature_remap::column_index(&names.far_columns, *column).unwrap_or(*column);
                 }
             }
             for (value, column) in values.iter_mut().zip(&columns).filter(|_| !self.means.is_empty()) {
@@ -346,9 +348,9 @@ impl Rows {
             let contents =
                 if dense { Contents::Dense(to_dense(sparse, width)) } else { Contents::Sparse(sparse) };
             let block = Block { id: id as u32, first_row: range.start, end_row: range.end, contents };
-            list.push(options.keep(block)?);
+            blocks.push(options.store_block(block)?);
         }
-        Ok((list, squares))
+        Ok((blocks, squares))
     }
 }
 
@@ -361,7 +363,7 @@ pub(crate) fn sum_of_squares(values: &[f32]) -> f64 {
     sums.iter().sum()
 }
 
-/// Converts row lengths to CSR offsets. [`cut_rows`] ensures that a block's offsets fit in a `u32`.
+/// Converts row lengths to CSR offsets. [`partition_rows`] ensures that a block's offsets fit in a `u32`.
 pub(crate) fn offsets(lengths: impl ExactSizeIterator<Item = u64>) -> Vec<u32> {
     let mut at = 0u64;
     let mut offsets = Vec::with_capacity(lengths.len() + 1);

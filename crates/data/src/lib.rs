@@ -2,20 +2,23 @@
 //!
 //! A [`Reader`] turns a source into [`Data`], a fixed list of blocks whose IDs do not depend on the number of
 //! workers. Rows (users, documents) are partitioned so that all blocks have about the same number of entries,
-//! and each lane is assigned a contiguous range of blocks. A block is the unit of work, of random streams and
-//! of local state.
+//! and each lane (logical worker) is assigned a contiguous range of blocks. A block is the unit of work, of
+//! random streams and of local state.
 //!
-//! Class weights are multiplied into the row weights while reading, so models see only row weights.
+//! Test data are read with the training data as their *reference*, which fixes the mapping of features,
+//! classes, users and items to indices. Class weights are multiplied into the row weights while reading, so
+//! models see only row weights.
 //!
 //! # Code map
 //!
-//! - Entry points: `reader` for files and streams, `arrays` for data in memory.
+//! - Entry points: `reader` for files and streams, `arrays` for data in memory, and `writer`.
 //! - Formats: `csv`, `columnar`, `svmlight`, `ratings`, `docword`, `idx`, `matrix_market`, `pair_file` and
 //!   `synth`.
 //! - Input: `input` (files and decompression), `multi_file`, `detect` (format detection) and `parse` (numbers
 //!   and tokens).
-//! - Building blocks of rows: `labelled`, `pairs`, `partition`, `shuffle` and `holdout`.
-//! - Data larger than memory: `spill`, `store` (blocks on disk), `scratch` (bytes on disk) and `buckets`.
+//! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
+//!   `holdout`.
+//! - Data larger than memory: `spill`, `block_store`, `scratch_file` and `disk_buckets`.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +26,7 @@ mod arrays;
 mod buckets;
 mod cells;
 mod columnar;
+mod compat;
 mod csv;
 mod detect;
 mod docword;
@@ -60,27 +64,28 @@ mod tests;
 mod tsv;
 mod validate;
 
-pub use arrays::{Csr, Labels, Weighted};
-pub use cells::{ColumnCounts, cut_columns, join_columns};
-pub use files::{below, files_of};
+pub use arrays::{Csr, Labels, WeightedLabels};
+pub use cells::{ColumnCounts, extract_columns, partition_columns};
+pub use compat::*;
+pub use files::{source_files, to_relative_path};
 pub use fix::Fix;
 pub use holdout::{HoldOut, hold_out, hold_out_on_disk};
 pub use labelled::{ClassWeights, LabelKind};
-pub use options::{Format, Layout, Missing, Notes, ReadOptions, Units};
-pub use pairs::{ByClass, PairList, Pairing, RowPairs, pair};
-pub use partition::cut;
-pub use read::{read, read_from, read_idx, read_noting, write};
+pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
+pub use pairs::{ClassIndex, PairList, Pairing, RowPairs, pair_rows};
+pub use partition::partition_by_weight;
+pub use read::{read, read_from, read_idx, read_with_notes, write};
 pub use reader::{Loaded, Reader};
 pub use rows::Rows;
 pub use sample::SAMPLES;
 pub use schema::Schema;
-pub use scratch::{Piece, Scratch, ScratchFile};
+pub use scratch::{ChunkLocation, Scratch, ScratchFile};
 #[doc(hidden)]
 pub use shuffle::for_each_shuffled;
-pub use shuffle::{mix, mix_on_disk};
-pub use spill::{Shelf, read_to_disk};
-pub use store::Store;
-pub use summary::{Summary, Understood, summary, told};
+pub use shuffle::{shuffle_on_disk, shuffle_rows};
+pub use spill::{SpillTarget, read_to_disk};
+pub use store::BlockStore;
+pub use summary::{DetectedFormat, Summary, describe_data, summary};
 pub use synth::generators;
 pub use tsv::tsv_cell;
 
@@ -341,6 +346,7 @@ pub struct Names {
     /// The original zero-based IDs of the features from 65,536 on, if so few of these IDs occur that the
     /// unused ones were removed.
     #[serde(default)]
+    #[doc(alias = "large_feature_ids")]
     pub far_columns: Vec<u32>,
     /// The name of the label column, if it has one.
     #[serde(default)]
@@ -384,9 +390,8 @@ impl Names {
     /// Returns the unescaped name of a column, or its number in the file.
     pub fn column_name(&self, column: usize) -> String {
         match self.columns.is_empty() {
-            true => {
-                (feature_remap::number(&self.far_columns, column) + self.first_column as usize).to_string()
-            }
+            true => (feature_remap::feature_id(&self.far_columns, column) + self.first_column as usize)
+                .to_string(),
             false => name_or_index(&self.columns, column),
         }
     }

@@ -17,13 +17,15 @@ mod header;
 
 use super::docword::{self, DocumentsBuilder, max_rows};
 use super::input::Input;
-use super::labelled::{Labels, Rows};
-use super::parse::{Parsed, digits, is_blank, real, show, skip_blanks, with_separators, words};
+use super::labelled::{LabelIndex, RowBuilder};
+use super::parse::{
+    Parsed, excerpt, is_blank, parse_digits, parse_real, skip_blanks, tokens, with_separators,
+};
 use super::precision::PrecisionCheck;
 use super::ratings::RatingsBuilder;
 use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
-use header::{Banner, Sizes, Symmetry, header};
+use header::{Banner, Sizes, Symmetry, read_header};
 
 /// The case-insensitive prefix of a MatrixMarket file.
 const BANNER: &[u8] = b"%%MatrixMarket";
@@ -47,16 +49,16 @@ struct Entries {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
 pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
-    let Reader { options, like, .. } = reader;
-    let kind = options.kind.or(like.map(|like| like.shape.kind)).unwrap_or(Kind::Labelled);
+    let Reader { options, reference, .. } = reader;
+    let kind = options.kind.or(reference.map(|reference| reference.shape.kind)).unwrap_or(Kind::Labelled);
     let needs_classes =
         options.kind == Some(Kind::Labelled) && !options.any_labels && options.pairing == Pairing::None;
-    if needs_classes && like.is_none() {
+    if needs_classes && reference.is_none() {
         return Err(input.file_error(
             "a MatrixMarket file has no labels, but this model requires class labels; use svmlight or csv",
         ));
     }
-    let (banner, sizes) = header(input)?;
+    let (banner, sizes) = read_header(input)?;
     let listed = if banner.is_array {
         read_array(input, banner, sizes)?
     } else {
@@ -64,35 +66,38 @@ pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
     };
     let matrix = Matrix { source: input.name(), banner, sizes, listed };
     matrix.check_declared_sizes()?;
-    let names = docword::vocabulary(input.name(), options, sizes.columns)?;
+    let names = docword::read_vocabulary(input.name(), options, sizes.columns)?;
     match kind {
         Kind::Labelled => matrix.into_rows(names, reader),
-        Kind::Ratings => matrix.into_ratings(options, like),
-        Kind::Documents => matrix.into_documents(names, options, like),
+        Kind::Ratings => matrix.into_ratings(options, reference),
+        Kind::Documents => matrix.into_documents(names, options, reference),
     }
 }
 
 /// Parses a value and checks it against the field type in the banner.
 #[inline(always)]
-fn value(word: &[u8], banner: Banner) -> Parsed<f64> {
-    let value = real(word, "value")?;
+fn parse_value(token: &[u8], banner: Banner) -> Parsed<f64> {
+    let value = parse_real(token, "value")?;
     if banner.is_integer && value.fract() != 0.0 {
-        return Err(format!("value {} is not an integer, but the banner declares integer", show(word)));
+        return Err(format!("value {} is not an integer, but the banner declares integer", excerpt(token)));
     }
     if banner.is_unsigned && value < 0.0 {
-        return Err(format!("value {} is negative, but the banner declares unsigned-integer", show(word)));
+        return Err(format!(
+            "value {} is negative, but the banner declares unsigned-integer",
+            excerpt(token)
+        ));
     }
     Ok(value)
 }
 
 /// Calls `visit` with each non-blank line, and checks the number of entries against the size line.
-fn each_entry(
+fn read_entries(
     input: &mut Input,
     sizes: Sizes,
     mut visit: impl FnMut(&[u8], &mut Entries) -> Parsed<()>,
 ) -> Result<Entries> {
     let (mut listed, mut blanks) = (Entries::default(), 0);
-    input.each_line(|line| {
+    input.for_each_line(|line| {
         let found = listed.values.len();
         if skip_blanks(line, 0) == line.len() {
             blanks += 1;
@@ -119,27 +124,30 @@ fn each_entry(
 
 fn read_coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries> {
     let index = |line: &[u8], at: usize, max: u64, what: &str| -> Parsed<(u32, usize)> {
-        let Some((index, end)) = digits(line, skip_blanks(line, at))
+        let Some((index, end)) = parse_digits(line, skip_blanks(line, at))
             .filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
         else {
-            let form = if banner.is_pattern { "row column" } else { "row column value" };
-            return Err(format!("invalid line {:?}; expected {form}, with indices from 1", show(line)));
+            let syntax = if banner.is_pattern { "row column" } else { "row column value" };
+            return Err(format!("invalid line {:?}; expected {syntax}, with indices from 1", excerpt(line)));
         };
         if index == 0 || index > max {
             return Err(format!("{what} {index} is out of range; expected 1 to {max} (line {})", sizes.line));
         }
         Ok((index as u32 - 1, end))
     };
-    each_entry(input, sizes, |line, listed| {
+    read_entries(input, sizes, |line, listed| {
         let (row, at) = index(line, 0, sizes.rows, "row")?;
         let (column, at) = index(line, at, sizes.columns, "column")?;
-        let mut rest = words(&line[at..]);
+        let mut rest = tokens(&line[at..]);
         let value = match banner.is_pattern {
             true => 1.0,
-            false => value(rest.next().unwrap_or(b""), banner)?,
+            false => parse_value(rest.next().unwrap_or(b""), banner)?,
         };
         if let Some(extra) = rest.next() {
-            return Err(format!("unexpected {:?} after the entry; expected one entry per line", show(extra)));
+            return Err(format!(
+                "unexpected {:?} after the entry; expected one entry per line",
+                excerpt(extra)
+            ));
         }
         if banner.symmetry == Symmetry::Skew && row == column {
             return Err(format!(
@@ -164,11 +172,11 @@ fn read_array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries
         Symmetry::Skew => column + 1,
     };
     let (mut row, mut column) = (first(0), 0);
-    each_entry(input, sizes, |line, listed| {
-        let mut fields = words(line);
-        let value = value(fields.next().unwrap_or(b""), banner)?;
+    read_entries(input, sizes, |line, listed| {
+        let mut fields = tokens(line);
+        let value = parse_value(fields.next().unwrap_or(b""), banner)?;
         if fields.next().is_some() {
-            return Err(format!("invalid line {:?}; an array has one value per line", show(line)));
+            return Err(format!("invalid line {:?}; an array has one value per line", excerpt(line)));
         }
         listed.rows.push(row as u32);
         listed.columns.push(column as u32);
@@ -208,16 +216,16 @@ impl Matrix<'_> {
         Ok(())
     }
 
-    /// Calls `each` with the row, column and value of every entry, including the mirrored triangle of a
+    /// Calls `visit` with the row, column and value of every entry, including the mirrored triangle of a
     /// symmetric matrix.
-    fn entries(&self, mut each: impl FnMut(u32, u32, f64)) {
+    fn for_each_entry(&self, mut visit: impl FnMut(u32, u32, f64)) {
         let listed = &self.listed;
         let positions = listed.rows.iter().zip(&listed.columns);
         for ((row, column), value) in positions.zip(&listed.values) {
-            each(*row, *column, *value);
+            visit(*row, *column, *value);
             match self.banner.symmetry {
-                Symmetry::Symmetric if row != column => each(*column, *row, *value),
-                Symmetry::Skew => each(*column, *row, -value),
+                Symmetry::Symmetric if row != column => visit(*column, *row, *value),
+                Symmetry::Skew => visit(*column, *row, -value),
                 _ => {}
             }
         }
@@ -225,14 +233,14 @@ impl Matrix<'_> {
 
     /// Calls `visit` with the entries of each row, ordered by column. It uses a counting sort by row, then
     /// sorts each row.
-    fn rows(&self, mut visit: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
+    fn for_each_row(&self, mut visit: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
         let rows = self.sizes.rows as usize;
         let mut starts = vec![0usize; rows + 1];
-        self.entries(|row, _, _| starts[row as usize + 1] += 1);
+        self.for_each_entry(|row, _, _| starts[row as usize + 1] += 1);
         (0..rows).for_each(|row| starts[row + 1] += starts[row]);
         let mut next = starts.clone();
         let mut sorted = vec![(0u32, 0.0f64); starts[rows]];
-        self.entries(|row, column, value| {
+        self.for_each_entry(|row, column, value| {
             let to = &mut next[row as usize];
             sorted[*to] = (column, value);
             *to += 1;
@@ -276,13 +284,13 @@ impl Matrix<'_> {
     }
 
     fn into_rows(self, names: Vec<String>, reader: Reader) -> Result<(Data, Notes)> {
-        let Reader { options, like, .. } = reader;
+        let Reader { options, reference, .. } = reader;
         let mut precision = PrecisionCheck::new([]);
-        let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
+        let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
         let placeholder_label = labels.position(0);
-        rows.at_least(self.sizes.columns as usize);
-        self.rows(|row, entries| {
-            if like.is_none() && !reader.legacy_rules {
+        rows.ensure_columns(self.sizes.columns as usize);
+        self.for_each_row(|row, entries| {
+            if reference.is_none() && !reader.legacy_rules {
                 precision.add_sparse(row, entries);
             }
             entries.iter().for_each(|(column, value)| rows.entry(*column, *value as f32));
@@ -294,37 +302,37 @@ impl Matrix<'_> {
         // Unnamed columns keep their one-based index from the file.
         let names = Names { columns: names, first_column: 1, ..Names::default() };
         let warning = precision.finish(source, options, |column| names.column_name(column))?;
-        let (data, mut notes) = rows.finish(source, &labels, names, options, like)?;
+        let (data, mut notes) = rows.finish(source, &labels, names, options, reference)?;
         notes.understood.remarks.extend(warning);
         Ok((data, notes))
     }
 
-    fn into_ratings(self, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-        let mut gatherer = RatingsBuilder::new(options, like);
-        self.rows(|row, entries| {
+    fn into_ratings(self, options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
+        let mut builder = RatingsBuilder::new(options, reference);
+        self.for_each_row(|row, entries| {
             let user = (row + 1).to_string();
             for (column, value) in entries {
                 let item = (u64::from(*column) + 1).to_string();
-                let added = gatherer.add(user.as_bytes(), item.as_bytes(), *value as f32);
+                let added = builder.add(user.as_bytes(), item.as_bytes(), *value as f32);
                 added.map_err(|message| Error::Data(format!("{}: {message}", self.source)))?;
             }
             Ok(())
         })?;
         let source = self.source;
         drop(self.listed);
-        gatherer.finish(source, options, like)
+        builder.finish(source, options, reference)
     }
 
     fn into_documents(
         self,
         names: Vec<String>,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        let columns = like.map_or(self.sizes.columns as usize, |like| like.shape.columns);
+        let columns = reference.map_or(self.sizes.columns as usize, |reference| reference.shape.columns);
         let (mut builder, mut notes, mut found, mut tokens) =
             (DocumentsBuilder::default(), Notes::default(), 0, 0);
-        self.rows(|row, entries| {
+        self.for_each_row(|row, entries| {
             let row_error =
                 |message: String| Error::Data(format!("{}: row {}: {message}", self.source, row + 1));
             for (column, value) in entries
@@ -341,15 +349,15 @@ impl Matrix<'_> {
                 (found, tokens) = (found + 1, tokens + value as u64);
                 docword::check_tokens(tokens, found).map_err(row_error)?;
                 match (*column as usize) < columns {
-                    true => builder.word(*column, value as u32),
+                    true => builder.token(*column, value as u32),
                     false => notes.dropped_entries += 1,
                 }
             }
-            builder.end_document().map_err(|word| row_error(format!("word {word} occurs twice")))
+            builder.end_document().map_err(|token| row_error(format!("word {token} occurs twice")))
         })?;
         let (source, width) = (self.source, self.sizes.columns as usize);
         drop(self.listed);
-        Ok((builder.finish(source, width, names, options, like)?, notes))
+        Ok((builder.finish(source, width, names, options, reference)?, notes))
     }
 }
 

@@ -6,7 +6,7 @@
 use super::input::Input;
 use crate::location::require_local;
 use dunlin_error::{Error, Result};
-use dunlin_text::{Form, Hints, sniff};
+use dunlin_text::{Dialect, Hints, sniff};
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 
@@ -21,9 +21,9 @@ pub(crate) struct RemainingFiles {
     pub(crate) files: VecDeque<String>,
     pub(crate) encoding: Option<String>,
     /// Whether reading lines continues into the next file automatically.
-    pub(crate) is_joined: bool,
+    pub(crate) is_concatenated: bool,
     /// The layout, detection hints and name of the first file, for formats that may have a header.
-    pub(crate) first: Option<(Form, Hints, String)>,
+    pub(crate) first: Option<(Dialect, Hints, String)>,
 }
 
 /// Expands `source` into an ordered list of files. Returns `None` if it is a plain path, whether or not it
@@ -31,13 +31,13 @@ pub(crate) struct RemainingFiles {
 ///
 /// # Errors
 /// Returns [`Error::Data`] if a pattern or directory yields no files or too many.
-pub(crate) fn files(source: &str) -> Result<Option<Vec<String>>> {
+pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
     if source.contains('\n') {
         let mut all = Vec::new();
-        for one in source.lines() {
-            match files(one)? {
+        for line in source.lines() {
+            match expand(line)? {
                 Some(expanded) => all.extend(expanded),
-                None => all.push(one.to_string()),
+                None => all.push(line.to_string()),
             }
         }
         return Ok(Some(all));
@@ -61,7 +61,7 @@ pub(crate) fn files(source: &str) -> Result<Option<Vec<String>>> {
 /// Lists the data files of a directory.
 fn list_directory(directory: &Path) -> Result<Vec<String>> {
     let shown = directory.display().to_string();
-    let found = only_files(&shown, entries(directory)?)?;
+    let found = regular_files(&shown, entries(directory)?)?;
     if found.is_empty() {
         return Err(Error::Data(format!("{shown} is a directory without data files")));
     }
@@ -75,7 +75,7 @@ fn expand_glob(pattern: &str) -> Result<Vec<String>> {
     // A recursive pattern matches directories together with their contents.
     let parents: HashSet<PathBuf> = paths.iter().filter_map(|path| Some(path.parent()?.into())).collect();
     paths.retain(|path| !parents.contains(path));
-    let found = only_files(pattern, paths)?;
+    let found = regular_files(pattern, paths)?;
     if found.is_empty() {
         return Err(Error::Data(format!("{pattern}: no files match this pattern")));
     }
@@ -104,7 +104,7 @@ fn is_metadata(path: &Path) -> bool {
 /// # Errors
 /// Returns [`Error::Data`] for an entry whose data would be skipped: a subdirectory or a broken symbolic
 /// link.
-fn only_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
+fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
     paths.sort();
     let mut files = Vec::new();
     for path in paths {
@@ -160,45 +160,46 @@ fn natural_sort_key(name: &str) -> String {
 ///
 /// # Errors
 /// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
-pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Form, Hints, String)) -> Result<()> {
+pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Dialect, Hints, String)) -> Result<()> {
     let head = next.first_lines()?;
     if head.trim().is_empty() {
         return Ok(());
     }
-    let form = sniff(&head, hints).map_err(|error| next.file_error(error))?;
-    let mismatch = |what: String| {
-        Err(next.file_error(format!("{what}; all files of a dataset must have the same columns")))
+    let dialect = sniff(&head, hints).map_err(|error| next.file_error(error))?;
+    let mismatch = |problem: String| {
+        Err(next.file_error(format!("{problem}; all files of a dataset must have the same columns")))
     };
-    if form.width != first.width {
-        let new =
-            |one: &Form, other: &Form| one.names.iter().find(|name| !other.names.contains(name)).cloned();
-        let detail = match (new(first, &form), new(&form, first)) {
-            (Some(name), _) if !form.names.is_empty() => format!(" ({name:?} is missing)"),
+    if dialect.width != first.width {
+        let extra_name = |one: &Dialect, other: &Dialect| {
+            one.names.iter().find(|name| !other.names.contains(name)).cloned()
+        };
+        let detail = match (extra_name(first, &dialect), extra_name(&dialect, first)) {
+            (Some(name), _) if !dialect.names.is_empty() => format!(" ({name:?} is missing)"),
             (None, Some(name)) if !first.names.is_empty() => format!(" (without {name:?})"),
             _ => String::new(),
         };
-        return mismatch(format!("{} columns, but {file} has {}{detail}", form.width, first.width));
+        return mismatch(format!("{} columns, but {file} has {}{detail}", dialect.width, first.width));
     }
-    if form.separator != first.separator {
+    if dialect.separator != first.separator {
         return mismatch(format!(
             "separated by {}, but {file} is separated by {}",
-            form.separator, first.separator
+            dialect.separator, first.separator
         ));
     }
     // If a file was split into parts, only the first part has a header.
-    if !form.names.is_empty() && form.names != first.names {
-        let positions = 0..form.names.len().max(first.names.len());
-        let name = |form: &Form, at: usize| form.names.get(at).cloned().unwrap_or_default();
-        let at = positions.into_iter().find(|at| name(&form, *at) != name(first, *at)).unwrap_or(0);
+    if !dialect.names.is_empty() && dialect.names != first.names {
+        let positions = 0..dialect.names.len().max(first.names.len());
+        let name = |dialect: &Dialect, at: usize| dialect.names.get(at).cloned().unwrap_or_default();
+        let at = positions.into_iter().find(|at| name(&dialect, *at) != name(first, *at)).unwrap_or(0);
         return mismatch(match first.names.is_empty() {
             true => {
-                format!("this file has a header ({}), but {file} does not", form.names.join(", "))
+                format!("this file has a header ({}), but {file} does not", dialect.names.join(", "))
             }
             false => {
                 format!(
                     "column {} is {:?}, but it is {:?} in {file}",
                     at + 1,
-                    name(&form, at),
+                    name(&dialect, at),
                     name(first, at)
                 )
             }
@@ -206,7 +207,7 @@ pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Form, Hints,
     }
     // Empty rows below the header need predictions too.
     let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
-    let above: Vec<&str> = head.lines().take(form.first_line - 1).collect();
+    let above: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     next.skip(above.len() - above.iter().rev().take_while(is_empty).count())
 }
 

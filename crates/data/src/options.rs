@@ -1,7 +1,7 @@
 //! Options for reading data, and the notes that reading produces.
 
-use super::parse::counted;
-use super::{ClassWeights, Kind, Pairing, Shelf, Understood};
+use super::parse::count_with_noun;
+use super::{ClassWeights, DetectedFormat, Kind, Pairing, SpillTarget};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Hints};
 use serde::{Deserialize, Serialize};
@@ -83,6 +83,7 @@ pub enum Layout {
 pub enum Missing {
     /// Rejects the file, reporting the row and column.
     #[default]
+    #[doc(alias = "Reject")]
     Refuse,
     /// Imputes the column's mean in the training data. Rows without a label or weight are dropped.
     Mean,
@@ -140,15 +141,17 @@ pub struct ReadOptions {
     pub layout: Layout,
     /// Whether the model ignores labels, so that they may all be equal. Defaults to false.
     #[serde(default)]
+    #[doc(alias = "ignores_labels")]
     pub any_labels: bool,
     /// Whether the model is invariant to shifting a column. If so, an offset is subtracted from columns that
     /// are far from zero ([`super::Names::origins`]). Defaults to false.
     #[serde(default)]
+    #[doc(alias = "shift_invariant")]
     pub from_origins: bool,
     /// The model's sensitivity to feature scales. The reader warns if the scales would dominate the result.
-    /// Defaults to [`Units::NoMatter`].
+    /// Defaults to [`ScaleSensitivity::NoMatter`].
     #[serde(default)]
-    pub units: Units,
+    pub units: ScaleSensitivity,
     /// Whether the model rejects negative values. Defaults to false.
     #[serde(default)]
     pub non_negative: bool,
@@ -166,16 +169,17 @@ pub struct ReadOptions {
     /// The destination for blocks that are spilled to disk. Set by [`super::read_to_disk`].
     #[serde(skip)]
     #[doc(alias = "spill")]
-    pub shelf: Option<Shelf>,
+    pub shelf: Option<SpillTarget>,
 }
 
 /// A model's sensitivity to the scales of its features, such as one column in millimeters and another in
 /// years.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Units {
+pub enum ScaleSensitivity {
     /// The model does not depend on feature scales.
     #[default]
+    #[doc(alias = "ScaleInvariant")]
     NoMatter,
     /// The model compares rows by distance, so features with large values dominate.
     Distances,
@@ -196,7 +200,7 @@ impl ReadOptions {
             ("encoding", [value]) => self.encoding = Some(value.clone()),
             ("label", [value]) => self.label = Some(value.clone()),
             ("weight", [value]) => self.weight = Some(value.clone()),
-            ("missing", [value]) => self.missing = missing(value)?,
+            ("missing", [value]) => self.missing = parse_missing(value)?,
             ("header", [value]) => self.header = Some(parse_choice("--header", value, ["yes", "no"])?),
             ("decimal", [value]) => {
                 self.decimal_comma = Some(parse_choice("--decimal", value, ["comma", "point"])?)
@@ -208,7 +212,7 @@ impl ReadOptions {
                 self.columns.extend(values.iter().map(|column| (NUMERIC.into(), column.clone())));
             }
             ("columns", _) => {
-                let roles = values.iter().map(|text| column(text)).collect::<Result<Vec<_>>>()?;
+                let roles = values.iter().map(|text| parse_column_role(text)).collect::<Result<Vec<_>>>()?;
                 self.columns.retain(|(role, _)| role == NUMERIC);
                 self.columns.extend(roles);
             }
@@ -232,19 +236,20 @@ impl ReadOptions {
     }
 
     /// Returns whether the model is a classifier that learns from the labels in the data.
-    pub(crate) fn wants_classes(&self) -> bool {
+    pub(crate) fn needs_class_labels(&self) -> bool {
         let has_own_pairs = matches!(self.pairing, Pairing::File(_));
         self.kind == Some(Kind::Labelled) && !self.any_labels && !self.targets && !has_own_pairs
     }
 
-    /// Returns the hints that these options give for detecting a table's layout. See [`Hints`] for `worded`.
-    pub(crate) fn hints(&self, worded: bool) -> Hints {
+    /// Returns the hints that these options give for detecting a table's dialect. `has_text_header` means
+    /// that column names are never numbers.
+    pub(crate) fn hints(&self, has_text_header: bool) -> Hints {
         let decimals = self.decimal_comma.map(|comma| if comma { Decimals::Comma } else { Decimals::Point });
-        Hints { header: self.header, decimals, worded }
+        Hints { header: self.header, decimals, has_text_header }
     }
 }
 
-fn missing(value: &str) -> Result<Missing> {
+fn parse_missing(value: &str) -> Result<Missing> {
     match value {
         "mean" => Ok(Missing::Mean),
         "drop" => Ok(Missing::Drop),
@@ -262,7 +267,7 @@ fn parse_choice(flag: &str, value: &str, choices: [&str; 2]) -> Result<bool> {
 }
 
 /// Parses `user=NAME` into a role and a column name.
-fn column(text: &str) -> Result<(String, String)> {
+fn parse_column_role(text: &str) -> Result<(String, String)> {
     let roles = ["user", "item", "rating", "time"];
     match text.split_once('=') {
         Some((role, name)) if roles.contains(&role) && !name.is_empty() => Ok((role.into(), name.into())),
@@ -294,7 +299,7 @@ impl Default for ReadOptions {
             layout: Layout::Auto,
             any_labels: false,
             from_origins: false,
-            units: Units::NoMatter,
+            units: ScaleSensitivity::NoMatter,
             non_negative: false,
             targets: false,
             deeds: false,
@@ -321,9 +326,10 @@ pub struct Notes {
     /// The number of rows without a label. They are kept with the class [`super::UNKNOWN`] or the target 0.
     pub unlabelled: u64,
     /// The ascending zero-based indices of the table rows that were dropped because of a missing value.
+    #[doc(alias = "dropped_rows")]
     pub left_out: Vec<u64>,
     /// The detected properties of the input text.
-    pub understood: Understood,
+    pub understood: DetectedFormat,
 }
 
 impl Notes {
@@ -340,14 +346,19 @@ impl Notes {
             let labels = self.unknown_labels.join(", ");
             warnings.push(format!(
                 "{} with labels not seen in training ({labels})",
-                counted(self.unknown_rows, "row")
+                count_with_noun(self.unknown_rows, "row")
             ));
         } else if self.unknown_rows > 0 {
-            warnings.push(format!("{} by users not seen in training", counted(self.unknown_rows, "rating")));
+            warnings.push(format!(
+                "{} by users not seen in training",
+                count_with_noun(self.unknown_rows, "rating")
+            ));
         }
         if self.unknown_columns > 0 {
-            warnings
-                .push(format!("{} of items not seen in training", counted(self.unknown_columns, "rating")));
+            warnings.push(format!(
+                "{} of items not seen in training",
+                count_with_noun(self.unknown_columns, "rating")
+            ));
         }
         warnings.extend_from_slice(&self.understood.remarks);
         warnings

@@ -7,9 +7,9 @@
 
 use super::input::Input;
 use super::pairs::PairList;
-use super::parse::{Parsed, show, whole, with_separators};
+use super::parse::{Parsed, excerpt, parse_integer, with_separators};
 use dunlin_error::{Error, Result};
-use dunlin_text::{Cutter, Hints, Separator, sniff};
+use dunlin_text::{FieldSplitter, Hints, Separator, sniff};
 use std::collections::HashMap;
 use std::path::Path;
 
@@ -31,31 +31,31 @@ pub(crate) fn read(path: &Path, rows: usize) -> Result<PairList> {
 
 fn from_input(input: &mut Input, rows: usize) -> Result<PairList> {
     let head: String = input.first_lines()?.lines().map(|line| without_comment(line) + "\n").collect();
-    let form = sniff(&head, &Hints { worded: true, ..Hints::default() });
-    let form = form.map_err(|error| input.file_error(error))?;
-    let separator = match form.separator {
+    let dialect = sniff(&head, &Hints { worded: true, ..Hints::default() });
+    let dialect = dialect.map_err(|error| input.file_error(error))?;
+    let separator = match dialect.separator {
         Separator::Byte(b'\t') => Separator::Blanks, // Lines may mix tabs and spaces.
         other => other,
     };
-    let names = if form.names.is_empty() { 0 } else { form.first_line - 1 };
-    input.skip(names)?;
-    let (mut list, mut known, mut number) = (PairList::default(), HashMap::new(), names as u64);
-    let mut cutter = Cutter::new(separator);
-    input.each_line(|line| {
-        number += 1;
+    let header_lines = if dialect.names.is_empty() { 0 } else { dialect.first_line - 1 };
+    input.skip(header_lines)?;
+    let (mut list, mut known, mut line_number) = (PairList::default(), HashMap::new(), header_lines as u64);
+    let mut splitter = FieldSplitter::new(separator);
+    input.for_each_line(|line| {
+        line_number += 1;
         let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
-        if !cutter.add(line)? {
+        if !splitter.add(line)? {
             return Err("unterminated quote on this line".into());
         }
-        let fields: Vec<&[u8]> = cutter.fields().collect();
-        let Some(([first, second], similar)) = pair(line, &fields, rows)? else { return Ok(()) };
+        let fields: Vec<&[u8]> = splitter.fields().collect();
+        let Some(([first, second], similar)) = parse_pair(line, &fields, rows)? else { return Ok(()) };
         let key = (first.min(second), first.max(second));
-        let (was_similar, earlier) = *known.entry(key).or_insert((similar, number));
+        let (was_similar, earlier_line) = *known.entry(key).or_insert((similar, line_number));
         if was_similar != similar {
-            let word = |similar| if similar { "similar" } else { "dissimilar" };
-            let (now, then) = (word(similar), word(was_similar));
+            let relation = |similar| if similar { "similar" } else { "dissimilar" };
+            let (current, previous) = (relation(similar), relation(was_similar));
             return Err(format!(
-                "rows {first} and {second} are {now} here but {then} in line {earlier}; a pair cannot \
+                "rows {first} and {second} are {current} here but {previous} in line {earlier_line}; a pair cannot \
                  be both"
             ));
         }
@@ -73,14 +73,14 @@ fn without_comment(line: &str) -> String {
 }
 
 /// Parses the pair on a line. Returns `None` for an empty line.
-fn pair(line: &[u8], fields: &[&[u8]], rows: usize) -> Parsed<Option<([usize; 2], bool)>> {
+fn parse_pair(line: &[u8], fields: &[&[u8]], rows: usize) -> Parsed<Option<([usize; 2], bool)>> {
     let used = fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1);
     let (first, second, label) = match fields[..used] {
         [] => return Ok(None),
         [first, second, label] => (first, second, label),
-        _ => return Err(format!("{:?} is not a pair; {EXPECTED_LINE}", show(line.trim_ascii()))),
+        _ => return Err(format!("{:?} is not a pair; {EXPECTED_LINE}", excerpt(line.trim_ascii()))),
     };
-    let (first, second) = (row(first, rows)?, row(second, rows)?);
+    let (first, second) = (parse_row_index(first, rows)?, parse_row_index(second, rows)?);
     if first == second {
         return Err(format!("row {first} is paired with itself; a pair must consist of two different rows"));
     }
@@ -90,16 +90,17 @@ fn pair(line: &[u8], fields: &[&[u8]], rows: usize) -> Parsed<Option<([usize; 2]
         _ => {
             return Err(format!(
                 "invalid pair label {:?}; expected 1 (similar), or -1 or 0 (dissimilar)",
-                show(label)
+                excerpt(label)
             ));
         }
     };
     Ok(Some(([first, second], similar)))
 }
 
-fn row(word: &[u8], rows: usize) -> Parsed<usize> {
-    let shown = || show(word);
-    let row = whole(word).ok_or_else(|| format!("invalid row {:?}; expected an integer from 0", shown()))?;
+fn parse_row_index(token: &[u8], rows: usize) -> Parsed<usize> {
+    let shown = || excerpt(token);
+    let row = parse_integer(token)
+        .ok_or_else(|| format!("invalid row {:?}; expected an integer from 0", shown()))?;
     usize::try_from(row).ok().filter(|row| *row < rows).ok_or_else(|| {
         let (rows, last) = (with_separators(rows as u64), rows.saturating_sub(1));
         format!("row {}; the training data have {rows} rows, numbered from 0 to {last}", shown())

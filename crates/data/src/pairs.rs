@@ -4,7 +4,7 @@
 //! pair instead of by row: each block holds its pairs and a copy of every row that they refer to. The set of
 //! pairs depends only on the rows, never on blocks, lanes or workers.
 
-use super::partition::cut;
+use super::partition::partition_by_weight;
 use super::shuffle::gather;
 use super::{Block, Contents, Data, UNKNOWN, pair_file};
 use dunlin_error::{Error, Result};
@@ -61,7 +61,7 @@ impl PairList {
     /// Rows of unknown class are skipped. Each row has its own random stream, so its pairs are reproducible
     /// and can be computed independently.
     pub fn of_classes(classes: &[u32]) -> PairList {
-        let (by_class, mut list) = (ByClass::new(classes), PairList::default());
+        let (by_class, mut list) = (ClassIndex::new(classes), PairList::default());
         for at in 0..by_class.len() {
             let row = by_class.row(at);
             let mut rng = stream(0, "test-pairs", &[row as u64]);
@@ -98,16 +98,16 @@ impl PairList {
 
 /// An index of rows sorted by class, for sampling pairs.
 #[derive(Clone, Debug)]
-pub struct ByClass {
+pub struct ClassIndex {
     /// The rows with a known class, sorted by class.
     order: Vec<usize>,
     /// For each element of `order`, the range of its class in `order`.
     ranges: Vec<(usize, usize)>,
 }
 
-impl ByClass {
+impl ClassIndex {
     /// Indexes the rows whose class is known.
-    pub fn new(classes: &[u32]) -> ByClass {
+    pub fn new(classes: &[u32]) -> ClassIndex {
         let mut order: Vec<usize> = (0..classes.len()).filter(|row| classes[*row] != UNKNOWN).collect();
         order.sort_by_key(|row| classes[*row]);
         let bounds = |class: u32| {
@@ -115,7 +115,7 @@ impl ByClass {
             (start, order.partition_point(|row| classes[*row] <= class))
         };
         let ranges = order.iter().map(|row| bounds(classes[*row])).collect();
-        ByClass { order, ranges }
+        ClassIndex { order, ranges }
     }
 
     /// Returns the number of indexed rows.
@@ -128,7 +128,7 @@ impl ByClass {
         self.order.is_empty()
     }
 
-    /// Returns the row at position `at`, which must be below [`ByClass::len`].
+    /// Returns the row at position `at`, which must be below [`ClassIndex::len`].
     pub fn row(&self, at: usize) -> usize {
         self.order[at]
     }
@@ -140,6 +140,7 @@ impl ByClass {
     }
 
     /// Samples another row with the same class as the row at `at`. Returns `None` if there is none.
+    #[doc(alias = "sample_positive")]
     pub fn alike(&self, at: usize, rng: &mut Stream) -> Option<usize> {
         let (start, end) = self.ranges[at];
         let other = self.has_alike(at).then(|| start + rng.below(end - start - 1))?;
@@ -147,6 +148,7 @@ impl ByClass {
     }
 
     /// Samples a row with a different class than the row at `at`. Returns `None` if there is only one class.
+    #[doc(alias = "sample_negative")]
     pub fn unlike(&self, at: usize, rng: &mut Stream) -> Option<usize> {
         let (start, end) = self.ranges[at];
         let others = self.order.len() - (end - start);
@@ -162,8 +164,8 @@ impl ByClass {
 /// # Errors
 /// Returns [`Error::Data`] if the pair file is invalid, if adjacent pairing gets an odd number of rows, or if
 /// no pair can be formed from the test rows.
-pub fn pair(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test: bool) -> Result<Data> {
-    let Some(classes) = classes(&data) else { return Ok(data) };
+pub fn pair_rows(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test: bool) -> Result<Data> {
+    let Some(classes) = row_classes(&data) else { return Ok(data) };
     let list = match (pairing, is_test) {
         (Pairing::None, _) | (Pairing::Labels, false) => return Ok(data),
         (Pairing::Adjacent, _) if classes.len() % 2 == 1 => {
@@ -184,7 +186,7 @@ pub fn pair(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test:
         )));
     }
     let list = if is_test { list } else { list.shuffled() };
-    let blocks = join(&data.blocks, &list, blocks);
+    let blocks = build_pair_blocks(&data.blocks, &list, blocks);
     let mut shape = data.shape;
     if !is_test {
         (shape.rows, shape.samples) = (2 * list.pairs.len(), list.pairs.len());
@@ -194,7 +196,7 @@ pub fn pair(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test:
 }
 
 /// Returns the class of every row, or `None` if the data are not labeled rows.
-fn classes(data: &Data) -> Option<Vec<u32>> {
+fn row_classes(data: &Data) -> Option<Vec<u32>> {
     let mut classes = Vec::new();
     for block in &data.blocks {
         match &block.contents {
@@ -207,14 +209,14 @@ fn classes(data: &Data) -> Option<Vec<u32>> {
 }
 
 /// Partitions the pairs into blocks and copies the rows that each block refers to.
-fn join(rows: &[Block], list: &PairList, blocks: usize) -> Vec<Block> {
+fn build_pair_blocks(rows: &[Block], list: &PairList, blocks: usize) -> Vec<Block> {
     let locate = |row: usize| {
-        let number = rows.partition_point(|block| block.end_row <= row);
-        (number, row - rows[number].first_row)
+        let index = rows.partition_point(|block| block.end_row <= row);
+        (index, row - rows[index].first_row)
     };
     let entries = |row: usize| {
-        let (number, row) = locate(row);
-        match &rows[number].contents {
+        let (block, row) = locate(row);
+        match &rows[block].contents {
             Contents::Sparse(rows) => u64::from(rows.offsets[row + 1] - rows.offsets[row]),
             Contents::Dense(rows) => rows.width as u64,
             _ => 0,
@@ -223,19 +225,19 @@ fn join(rows: &[Block], list: &PairList, blocks: usize) -> Vec<Block> {
     let weights: Vec<u64> =
         list.pairs.iter().map(|[first, second]| entries(*first) + entries(*second)).collect();
     let build_block = |(id, range): (usize, std::ops::Range<usize>)| {
-        let (mut known, mut joined) = (HashMap::new(), Vec::new());
+        let (mut positions, mut selected) = (HashMap::new(), Vec::new());
         let mut position = |row: usize| {
-            *known.entry(row).or_insert_with(|| {
-                joined.push(locate(row));
-                joined.len() as u32 - 1
+            *positions.entry(row).or_insert_with(|| {
+                selected.push(locate(row));
+                selected.len() as u32 - 1
             })
         };
         let pairs = list.pairs[range.clone()].iter().map(|pair| pair.map(&mut position)).collect();
         let similar = list.similar[range.clone()].to_vec();
-        let contents = Contents::Pairs(RowPairs { rows: Box::new(gather(rows, &joined)), pairs, similar });
+        let contents = Contents::Pairs(RowPairs { rows: Box::new(gather(rows, &selected)), pairs, similar });
         Block { id: id as u32, first_row: 2 * range.start, end_row: 2 * range.end, contents }
     };
-    cut(&weights, blocks).into_iter().enumerate().map(build_block).collect()
+    partition_by_weight(&weights, blocks).into_iter().enumerate().map(build_block).collect()
 }
 
 #[cfg(test)]
@@ -267,18 +269,18 @@ mod tests {
     #[test]
     fn pairs_are_independent_of_the_number_of_blocks() {
         for source in ["sample:digits-test", "synth:softmax?n=300&columns=50&nonzeros=5&classes=4&seed=2"] {
-            let like = read(source, &ReadOptions::default(), None).unwrap();
-            let with = |pairing: &Pairing, blocks, is_test| {
+            let reference = read(source, &ReadOptions::default(), None).unwrap();
+            let read_pairs = |pairing: &Pairing, blocks, is_test| {
                 let options = ReadOptions { blocks, ..ReadOptions::default() };
-                pair(read(source, &options, Some(&like)).unwrap(), source, pairing, blocks, is_test)
+                pair_rows(read(source, &options, Some(&reference)).unwrap(), source, pairing, blocks, is_test)
             };
             for (pairing, is_test) in [(Pairing::Labels, true), (Pairing::Adjacent, false)] {
-                if is_test || like.shape.rows.is_multiple_of(2) {
-                    let [one, many] = [1, 23].map(|blocks| with(&pairing, blocks, is_test).unwrap());
+                if is_test || reference.shape.rows.is_multiple_of(2) {
+                    let [one, many] = [1, 23].map(|blocks| read_pairs(&pairing, blocks, is_test).unwrap());
                     assert_eq!((one.blocks.len(), many.blocks.len()), (1, 23));
                     assert_eq!(format_pairs(&one), format_pairs(&many), "{source} {pairing:?}");
                 } else {
-                    let error = with(&pairing, 3, is_test).unwrap_err().to_string();
+                    let error = read_pairs(&pairing, 3, is_test).unwrap_err().to_string();
                     assert!(error.contains("359 rows") && error.contains("even number"), "{error}");
                 }
             }
@@ -290,18 +292,19 @@ mod tests {
         let classes = [2, 0, UNKNOWN, 1, 0, 2, 2, 5];
         let list = PairList::of_classes(&classes);
         for (row, class) in classes.iter().enumerate() {
-            let own = |similar: bool| {
+            let partners = |similar: bool| {
                 let pairs = list.pairs.iter().zip(&list.similar);
-                let mut own =
-                    pairs.filter(|(pair, is)| pair[0] == row && **is == similar).map(|(pair, _)| pair[1]);
-                (own.next(), own.next())
+                let mut partners = pairs
+                    .filter(|(pair, is_similar)| pair[0] == row && **is_similar == similar)
+                    .map(|(pair, _)| pair[1]);
+                (partners.next(), partners.next())
             };
             let is_singleton = [UNKNOWN, 1, 5].contains(class);
-            match own(true) {
+            match partners(true) {
                 (Some(other), None) => assert!(other != row && classes[other] == *class),
                 found => assert!(is_singleton && found == (None, None), "{row}: {found:?}"),
             }
-            match own(false) {
+            match partners(false) {
                 (Some(other), None) => assert!(classes[other] != *class && classes[other] != UNKNOWN),
                 found => assert!(*class == UNKNOWN && found == (None, None), "{row}: {found:?}"),
             }

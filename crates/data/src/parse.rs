@@ -34,14 +34,14 @@ pub(crate) fn token_end(line: &[u8], mut at: usize) -> usize {
 }
 
 /// Returns the whitespace-separated tokens of a line.
-pub(crate) fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(|byte| is_blank(*byte)).filter(|token| !token.is_empty())
 }
 
 /// Parses the digits at `at` and returns their value and end position. Returns `None` if there are none or
 /// more than 18.
 #[inline(always)]
-pub(crate) fn digits(line: &[u8], at: usize) -> Option<(u64, usize)> {
+pub(crate) fn parse_digits(line: &[u8], at: usize) -> Option<(u64, usize)> {
     let mut value = 0u64;
     let mut end = at;
     while end < line.len() && line[end].is_ascii_digit() {
@@ -53,23 +53,23 @@ pub(crate) fn digits(line: &[u8], at: usize) -> Option<(u64, usize)> {
 
 /// Parses a token that consists of 1 to 18 digits.
 #[inline(always)]
-pub(crate) fn whole(token: &[u8]) -> Option<u64> {
-    digits(token, 0).filter(|(_, end)| *end == token.len()).map(|(value, _)| value)
+pub(crate) fn parse_integer(token: &[u8]) -> Option<u64> {
+    parse_digits(token, 0).filter(|(_, end)| *end == token.len()).map(|(value, _)| value)
 }
 
 /// Parses the number from `at` up to the next whitespace, and returns the nearest `f64` and the end position.
 /// Returns `None` unless it is a finite number.
 #[inline(always)]
-pub(crate) fn number(line: &[u8], at: usize) -> Option<(f64, usize)> {
-    number_to::<b'.'>(line, at, b' ')
+pub(crate) fn parse_float(line: &[u8], at: usize) -> Option<(f64, usize)> {
+    parse_float_until::<b'.'>(line, at, b' ')
 }
 
-/// Parses a number as [`number`] does, but also stops at `stop` and uses `POINT` as the decimal mark.
+/// Parses a number as [`parse_float`] does, but also stops at `stop` and uses `POINT` as the decimal mark.
 ///
 /// A mantissa below 2^53 and a power of ten up to 10^22 are both exact as `f64`, so a single division rounds
 /// correctly. Other numbers fall back to the standard library, which supports only `.` as the decimal mark.
 #[inline(always)]
-pub(crate) fn number_to<const POINT: u8>(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
+pub(crate) fn parse_float_until<const POINT: u8>(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
     let mut end = at;
     let negative = end < line.len() && line[end] == b'-';
     if end < line.len() && (line[end] == b'-' || line[end] == b'+') {
@@ -97,11 +97,11 @@ pub(crate) fn number_to<const POINT: u8>(line: &[u8], at: usize, stop: u8) -> Op
         let value = mantissa as f64 / POWERS[decimals];
         return Some((if negative { -value } else { value }, end));
     }
-    if POINT == b'.' { slow_number(line, at, stop) } else { None }
+    if POINT == b'.' { parse_float_slow(line, at, stop) } else { None }
 }
 
 #[cold]
-fn slow_number(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
+fn parse_float_slow(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
     let ends = |byte: &u8| is_blank(*byte) || *byte == stop;
     let end = line[at..].iter().position(ends).map_or(line.len(), |length| at + length);
     let token = std::str::from_utf8(&line[at..end]).ok()?;
@@ -114,8 +114,8 @@ fn slow_number(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
 /// # Errors
 /// Returns a message that starts with `what` if the token is not a finite number within that range.
 #[inline(always)]
-pub(crate) fn real(token: &[u8], what: &str) -> Parsed<f64> {
-    match number(token, 0) {
+pub(crate) fn parse_real(token: &[u8], what: &str) -> Parsed<f64> {
+    match parse_float(token, 0) {
         Some((value, end)) if end == token.len() && (value as f32).is_finite() => Ok(value),
         _ => Err(bad_number(token, what)),
     }
@@ -124,7 +124,7 @@ pub(crate) fn real(token: &[u8], what: &str) -> Parsed<f64> {
 /// Returns the message that explains why `token` is not a valid number.
 #[cold]
 pub(crate) fn bad_number(token: &[u8], what: &str) -> String {
-    let shown = show(token);
+    let shown = excerpt(token);
     let bare = shown.trim_start_matches(['+', '-']).to_ascii_lowercase();
     if ["nan", "inf", "infinity"].contains(&bare.as_str()) {
         return format!("{what} {shown}; it must be a finite number");
@@ -139,9 +139,9 @@ pub(crate) fn bad_number(token: &[u8], what: &str) -> String {
 ///
 /// # Errors
 /// Returns a message for any other token, with specific hints for multiple labels and regression targets.
-pub(crate) fn label(token: &[u8]) -> Parsed<i64> {
+pub(crate) fn parse_label(token: &[u8]) -> Parsed<i64> {
     let limit = (1u64 << 53) as f64;
-    match number(token, 0) {
+    match parse_float(token, 0) {
         Some((value, end)) if end == token.len() && value.fract() == 0.0 && value.abs() <= limit => {
             Ok(value as i64)
         }
@@ -152,12 +152,12 @@ pub(crate) fn label(token: &[u8]) -> Parsed<i64> {
 /// Returns the message that explains why `token` is not a valid label.
 #[cold]
 pub(crate) fn bad_label(token: &[u8]) -> String {
-    let shown = show(token);
+    let shown = excerpt(token);
     if token.contains(&b',') {
         format!("several labels ({shown}); each row must have one class")
     } else if token.contains(&b':') {
         format!("expected a label, found {shown:?}; the row format is label index:value index:value ...")
-    } else if number(token, 0).is_some_and(|(_, end)| end == token.len()) {
+    } else if parse_float(token, 0).is_some_and(|(_, end)| end == token.len()) {
         format!(
             "label {shown} is not an integer; labels are classes such as -1, 1, 7 (for regression, use \
              lasso, mlp with --set task=regression, or `dunlin data --targets`)"
@@ -169,7 +169,7 @@ pub(crate) fn bad_label(token: &[u8]) -> String {
 
 /// Converts `bytes` to text for a message, truncated to 40 characters.
 #[cold]
-pub(crate) fn show(bytes: &[u8]) -> String {
+pub(crate) fn excerpt(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(160)]);
     let mut shown: String = text.chars().take(40).collect();
     if shown.len() < text.len() || bytes.len() > 160 {
@@ -179,7 +179,7 @@ pub(crate) fn show(bytes: &[u8]) -> String {
 }
 
 /// Returns the warning about `rows` that were dropped because of missing values, if there are any.
-pub(crate) fn left_out(rows: &[u64]) -> Option<String> {
+pub(crate) fn dropped_rows_warning(rows: &[u64]) -> Option<String> {
     match rows.len() {
         0 => None,
         1 => Some("1 row lacks a value and was left out".into()),
@@ -188,12 +188,12 @@ pub(crate) fn left_out(rows: &[u64]) -> Option<String> {
 }
 
 /// Formats a count with its noun: `1 row`, `1,200 rows`.
-pub(crate) fn counted(count: u64, noun: &str) -> String {
+pub(crate) fn count_with_noun(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", with_separators(count), if count == 1 { "" } else { "s" })
 }
 
 /// Joins the first ten items and counts the rest.
-pub(crate) fn listed(mut items: impl Iterator<Item = String>) -> String {
+pub(crate) fn join_truncated(mut items: impl Iterator<Item = String>) -> String {
     let shown = items.by_ref().take(10).collect::<Vec<_>>().join(", ");
     match items.count() {
         0 => shown,
@@ -230,34 +230,34 @@ mod tests {
             };
             match text.parse::<f64>() {
                 Ok(expected) if expected.is_finite() => {
-                    assert_eq!(number(text.as_bytes(), 0), Some((expected, text.len())), "{text}");
+                    assert_eq!(parse_float(text.as_bytes(), 0), Some((expected, text.len())), "{text}");
                 }
-                _ => assert_eq!(number(text.as_bytes(), 0), None, "{text}"),
+                _ => assert_eq!(parse_float(text.as_bytes(), 0), None, "{text}"),
             }
         }
         for invalid in ["", "-", ".", "1e", "+-1", "1_0", "0x1", "1.2.3", "e5", "nan", "-inf", "1e999"] {
-            assert_eq!(number(invalid.as_bytes(), 0), None, "{invalid}");
+            assert_eq!(parse_float(invalid.as_bytes(), 0), None, "{invalid}");
         }
     }
 
     #[test]
     fn labels_accept_any_integer_notation() {
         for (text, expected) in [("1", 1), ("+1", 1), ("-1", -1), ("1.0", 1), ("7.", 7), ("1e3", 1000)] {
-            assert_eq!(label(text.as_bytes()), Ok(expected), "{text}");
+            assert_eq!(parse_label(text.as_bytes()), Ok(expected), "{text}");
         }
         for (text, part) in
             [("1,2", "several"), ("2.5", "classes"), ("3:1", "index:value"), ("x", "not an integer")]
         {
-            assert!(label(text.as_bytes()).is_err_and(|message| message.contains(part)), "{text}");
+            assert!(parse_label(text.as_bytes()).is_err_and(|message| message.contains(part)), "{text}");
         }
     }
 
     #[test]
     fn invalid_numbers_get_specific_messages() {
-        assert!(real(b"NaN", "value").is_err_and(|m| m.contains("finite")));
-        assert!(real(b"1e39", "value").is_err_and(|m| m.contains("too large")));
-        assert!(real(b"1e999", "value").is_err_and(|m| m.contains("too large")));
-        assert!(real(b"one", "value").is_err_and(|m| m.contains("not a number")));
+        assert!(parse_real(b"NaN", "value").is_err_and(|m| m.contains("finite")));
+        assert!(parse_real(b"1e39", "value").is_err_and(|m| m.contains("too large")));
+        assert!(parse_real(b"1e999", "value").is_err_and(|m| m.contains("too large")));
+        assert!(parse_real(b"one", "value").is_err_and(|m| m.contains("not a number")));
         assert_eq!(with_separators(1_234_567), "1,234,567");
         assert_eq!(with_separators(999), "999");
     }

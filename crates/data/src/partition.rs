@@ -1,7 +1,7 @@
 //! Partitioning of rows into blocks. The number of blocks and their bounds depend only on the data, never on
 //! the workers.
 
-use super::scratch::{Piece, Scratch, ScratchFile};
+use super::scratch::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
 use std::collections::VecDeque;
@@ -20,13 +20,16 @@ const MAX_ENTRIES: u64 = u32::MAX as u64;
 ///
 /// Each range takes rows until the next row would move it further from an equal share of the remaining
 /// weight.
-#[doc(alias = "partition")]
-pub fn cut(weights: &[u64], blocks: usize) -> Vec<Range<usize>> {
-    cut_rows(weights.len(), |row| weights[row], blocks)
+pub fn partition_by_weight(weights: &[u64], blocks: usize) -> Vec<Range<usize>> {
+    partition_rows(weights.len(), |row| weights[row], blocks)
 }
 
-/// Partitions `rows` rows as [`cut()`] does, given a function that returns the weight of a row.
-pub(crate) fn cut_rows(rows: usize, weight_of: impl Fn(usize) -> u64, blocks: usize) -> Vec<Range<usize>> {
+/// Partitions `rows` rows as [`partition_by_weight()`] does, given a function that returns the weight of a row.
+pub(crate) fn partition_rows(
+    rows: usize,
+    weight_of: impl Fn(usize) -> u64,
+    blocks: usize,
+) -> Vec<Range<usize>> {
     let total: u64 = (0..rows).map(&weight_of).sum();
     let weight = |row: usize| if total == 0 { 1 } else { weight_of(row) };
     let mut remaining = if total == 0 { rows as u64 } else { total };
@@ -66,24 +69,24 @@ fn split_large(weight: impl Fn(usize) -> u64, range: Range<usize>, ranges: &mut 
 pub(crate) struct ChunkQueue<T> {
     full: VecDeque<Chunk<T>>,
     last: Vec<T>,
-    used: usize,
+    consumed: usize,
     scratch: Option<Arc<ScratchFile>>,
     /// The error from spilling a chunk, which [`ChunkQueue::take`] reports.
-    failed: Option<Error>,
+    spill_error: Option<Error>,
 }
 
 /// A full chunk.
 #[derive(Debug)]
 enum Chunk<T> {
     InMemory(Vec<T>),
-    Spilled(Piece),
+    Spilled(ChunkLocation),
 }
 
 const CHUNK_LEN: usize = 1 << 17;
 
 impl<T> Default for ChunkQueue<T> {
     fn default() -> ChunkQueue<T> {
-        ChunkQueue { full: VecDeque::new(), last: Vec::new(), used: 0, scratch: None, failed: None }
+        ChunkQueue { full: VecDeque::new(), last: Vec::new(), consumed: 0, scratch: None, spill_error: None }
     }
 }
 
@@ -93,7 +96,7 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
         match scratch.map(|scratch| scratch.file("reading")) {
             None => ChunkQueue::default(),
             Some(Ok(file)) => ChunkQueue { scratch: Some(file), ..ChunkQueue::default() },
-            Some(Err(error)) => ChunkQueue { failed: Some(error), ..ChunkQueue::default() },
+            Some(Err(error)) => ChunkQueue { spill_error: Some(error), ..ChunkQueue::default() },
         }
     }
 
@@ -110,15 +113,15 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
     #[cold]
     fn finish_chunk(&mut self) {
         match &self.scratch {
-            None if self.failed.is_some() => self.last.clear(),
+            None if self.spill_error.is_some() => self.last.clear(),
             None => {
                 let full = std::mem::replace(&mut self.last, Vec::with_capacity(CHUNK_LEN));
                 self.full.push_back(Chunk::InMemory(full));
             }
             Some(file) => {
                 match file.append(&[cast_slice(&self.last)]) {
-                    Ok(piece) => self.full.push_back(Chunk::Spilled(piece)),
-                    Err(error) => (self.scratch, self.failed) = (None, Some(error)),
+                    Ok(location) => self.full.push_back(Chunk::Spilled(location)),
+                    Err(error) => (self.scratch, self.spill_error) = (None, Some(error)),
                 }
                 self.last.clear();
             }
@@ -130,28 +133,28 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
     /// # Errors
     /// Returns an error if a chunk could not be spilled or cannot be read back.
     pub(crate) fn take(&mut self, count: usize) -> Result<Vec<T>> {
-        if let Some(error) = self.failed.take() {
+        if let Some(error) = self.spill_error.take() {
             return Err(error);
         }
         let mut taken = Vec::with_capacity(count);
         while taken.len() < count {
-            if let (Some(Chunk::Spilled(piece)), Some(file)) = (self.full.front(), &self.scratch) {
+            if let (Some(Chunk::Spilled(location)), Some(file)) = (self.full.front(), &self.scratch) {
                 let mut loaded = vec![T::zeroed(); CHUNK_LEN];
-                file.read(*piece, &mut [cast_slice_mut(&mut loaded)])?;
+                file.read(*location, &mut [cast_slice_mut(&mut loaded)])?;
                 self.full[0] = Chunk::InMemory(loaded);
             }
             let front = match self.full.front() {
                 Some(Chunk::InMemory(front)) => front,
                 _ => &self.last,
             };
-            let end = front.len().min(self.used + count - taken.len());
-            if end == self.used && self.full.is_empty() {
+            let end = front.len().min(self.consumed + count - taken.len());
+            if end == self.consumed && self.full.is_empty() {
                 break;
             }
-            taken.extend_from_slice(&front[self.used..end]);
-            self.used = end;
-            if self.used == front.len() && self.full.pop_front().is_some() {
-                self.used = 0;
+            taken.extend_from_slice(&front[self.consumed..end]);
+            self.consumed = end;
+            if self.consumed == front.len() && self.full.pop_front().is_some() {
+                self.consumed = 0;
             }
         }
         Ok(taken)
@@ -170,7 +173,7 @@ mod tests {
             let spread = [1, 2, 50, 10_000][rng.below(4)];
             let weights: Vec<u64> = (0..rows).map(|_| rng.below(spread) as u64).collect();
             let blocks = 1 + rng.below(40);
-            let ranges = cut(&weights, blocks);
+            let ranges = partition_by_weight(&weights, blocks);
             assert_eq!(ranges.len(), blocks.min(rows), "seed {seed}");
             let mut at = 0;
             for range in &ranges {
@@ -193,7 +196,7 @@ mod tests {
     #[test]
     fn ranges_are_split_to_fit_u32_offsets() {
         let weights = vec![3_000_000_000u64; 5];
-        assert_eq!(cut(&weights, 2), [0..1, 1..2, 2..3, 3..4, 4..5]);
+        assert_eq!(partition_by_weight(&weights, 2), [0..1, 1..2, 2..3, 3..4, 4..5]);
     }
 
     #[test]
@@ -203,7 +206,7 @@ mod tests {
             let mut queue = ChunkQueue::new(scratch);
             let count = 3 * CHUNK_LEN + 17;
             (0..count).for_each(|value| queue.push(value));
-            let spilled = queue.full.iter().filter(|piece| matches!(piece, Chunk::Spilled(_))).count();
+            let spilled = queue.full.iter().filter(|location| matches!(location, Chunk::Spilled(_))).count();
             assert_eq!(spilled, if scratch.is_some() { 3 } else { 0 });
             let mut rng = dunlin_rng::stream(1, "pile", &[]);
             let mut next = 0;

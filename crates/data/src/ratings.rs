@@ -23,21 +23,23 @@ mod tests;
 
 use super::csv::is_missing_class;
 use super::input::Input;
-use super::parse::{self, Parsed, bad_number, is_blank, number_to, show, skip_blanks, token_end};
+use super::parse::{self, Parsed, bad_number, excerpt, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{Loaded, Purpose, Reader};
-use super::{Contents, Data, Missing, Notes, ReadOptions, Schema, UNKNOWN, Understood};
-pub(crate) use builder::{RatingsBuilder, blocks_of, dealt};
+use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
+pub(crate) use builder::{RatingsBuilder, assign_to_training_blocks, into_blocks};
 pub(crate) use columns::RatingsEvidence;
 #[cfg(feature = "parquet")]
-pub(crate) use columns::named;
+pub(crate) use columns::find_named_columns;
 use columns::{ABSENT, ColumnPositions};
 use dunlin_error::{Error, Result};
-use dunlin_text::{Cutter, Decimals, Form, Hints, Row, Separator, is_missing, number, rows, sniff};
+use dunlin_text::{
+    Decimals, Dialect, FieldSplitter, Hints, Row, Separator, is_missing, parse_number, rows, sniff,
+};
 use layout::Layout;
 use std::io::Write;
 
 /// The role of a column that is not the user, the item or the rating. Roles index the fields in
-/// [`Plan::parse_fast`].
+/// [`LineFormat::parse_fast`].
 const OTHER: u8 = 3;
 
 /// The hint for training data that has users and items but no ratings.
@@ -47,7 +49,7 @@ const NO_RATINGS: &str = "; `dunlin train implicit` learns from users and items 
 const EMPTY_ROW: &str = "the row has no user and no item; add --missing drop";
 
 /// The rules for parsing the lines of a file.
-struct Plan {
+struct LineFormat {
     separator: Separator,
     decimals: Decimals,
     /// The role of each column: 0 for the user, 1 for the item, 2 for the rating, or [`OTHER`].
@@ -56,10 +58,10 @@ struct Plan {
     /// without counts.
     constant_rating: Option<f32>,
     /// The current item, in the Netflix Prize layout.
-    block: Option<Vec<u8>>,
+    current_item: Option<Vec<u8>>,
 }
 
-impl Plan {
+impl LineFormat {
     /// Returns the user, item and rating of a line that has one field per column, no quotes and no missing
     /// values. Returns `None` for any other line.
     #[inline(always)]
@@ -67,7 +69,7 @@ impl Plan {
         let mut found = [&line[..0]; 4];
         let (mut rest, mut count) = (Some(line), 0);
         while let Some(remaining) = rest {
-            let (field, next) = field(self.separator, remaining);
+            let (field, next) = split_field(self.separator, remaining);
             if field.first() == Some(&b'"') {
                 return None;
             }
@@ -75,14 +77,14 @@ impl Plan {
             (rest, count) = (next, count + 1);
         }
         let [user, item, rating, _] = found;
-        let item = self.block.as_deref().unwrap_or(item);
+        let item = self.current_item.as_deref().unwrap_or(item);
         if let Some(value) = self.constant_rating {
             let is_complete = count == self.roles.len() && !user.is_empty() && !item.is_empty();
             return is_complete.then_some((user, item, value));
         }
         let number = match self.decimals {
-            Decimals::Comma => number_to::<b','>(rating, 0, b' '),
-            Decimals::Plain | Decimals::Point => number_to::<b'.'>(rating, 0, b' '),
+            Decimals::Comma => parse_float_until::<b','>(rating, 0, b' '),
+            Decimals::Plain | Decimals::Point => parse_float_until::<b'.'>(rating, 0, b' '),
         };
         let (value, end) = number?;
         let is_complete = count == self.roles.len() && end == rating.len() && (value as f32).is_finite();
@@ -92,7 +94,7 @@ impl Plan {
 
 /// Returns the first field of `rest`, trimmed, and the bytes after its separator.
 #[inline(always)]
-fn field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
+fn split_field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
     let (end, width) = match separator {
         // Fields are a few bytes long, so a plain loop is faster than `memchr`.
         Separator::Byte(byte) => (rest.iter().position(|other| *other == byte), 1),
@@ -119,8 +121,8 @@ fn field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
 }
 
 /// The parser state and the ratings parsed so far.
-struct Table {
-    plan: Plan,
+struct RatingsParser {
+    format: LineFormat,
     columns: ColumnPositions,
     missing: Missing,
     /// Whether a row of empty fields counts as a row, as it does for prediction.
@@ -128,69 +130,80 @@ struct Table {
     /// The number of such rows since the last complete row. They are an error unless they end the file.
     trailing_empty_rows: u64,
     /// The zero-based positions of the rows that were dropped because of missing values.
-    left_out: Vec<u64>,
+    dropped_rows: Vec<u64>,
     /// The number of user-item pairs without a rating.
     unrated: u64,
-    cutter: Cutter,
+    splitter: FieldSplitter,
     /// Whether a quoted field continues on the next line.
     is_open: bool,
     builder: RatingsBuilder,
 }
 
-impl Table {
+impl RatingsParser {
     /// Creates a parser for a table of the given form.
-    fn new(form: &Form, mut columns: ColumnPositions, reader: Reader, builder: RatingsBuilder) -> Table {
+    fn new(
+        dialect: &Dialect,
+        mut columns: ColumnPositions,
+        reader: Reader,
+        builder: RatingsBuilder,
+    ) -> RatingsParser {
         let (options, is_prediction) = (reader.options, reader.purpose == Purpose::Prediction);
         if is_prediction {
             columns.by_role[2] = ABSENT;
         }
-        let mut roles = vec![OTHER; form.width.min(*columns.width.end())];
+        let mut roles = vec![OTHER; dialect.width.min(*columns.width.end())];
         for (role, position) in (0..).zip(columns.by_role) {
             roles.get_mut(position).into_iter().for_each(|slot| *slot = role);
         }
         let constant_rating = (is_prediction || options.deeds && columns.by_role[2] == ABSENT).then_some(1.0);
-        let plan =
-            Plan { separator: form.separator, decimals: form.decimals, roles, constant_rating, block: None };
-        let (cutter, missing) = (Cutter::new(form.separator), options.missing);
-        Table {
-            plan,
+        let format = LineFormat {
+            separator: dialect.separator,
+            decimals: dialect.decimals,
+            roles,
+            constant_rating,
+            current_item: None,
+        };
+        let (splitter, missing) = (FieldSplitter::new(dialect.separator), options.missing);
+        RatingsParser {
+            format,
             columns,
             missing,
             keeps_empty_rows: is_prediction,
             trailing_empty_rows: 0,
-            left_out: Vec::new(),
+            dropped_rows: Vec::new(),
             unrated: 0,
-            cutter,
+            splitter,
             is_open: false,
             builder,
         }
     }
 
     /// Creates a parser for the Netflix Prize layout: `user,rating[,date]` lines below each item.
-    fn netflix(missing: Missing, builder: RatingsBuilder) -> Table {
+    fn netflix(missing: Missing, builder: RatingsBuilder) -> RatingsParser {
         let separator = Separator::Byte(b',');
-        let (roles, block) = (vec![0, 2, OTHER], Some(Vec::new()));
-        let plan = Plan { separator, decimals: Decimals::Plain, roles, constant_rating: None, block };
+        let (roles, current_item) = (vec![0, 2, OTHER], Some(Vec::new()));
+        let format =
+            LineFormat { separator, decimals: Decimals::Plain, roles, constant_rating: None, current_item };
         let columns =
             ColumnPositions { by_role: [0, 3, 1], width: 2..=3, rating: String::new(), remark: None };
-        let cutter = Cutter::new(separator);
-        Table {
-            plan,
+        let splitter = FieldSplitter::new(separator);
+        RatingsParser {
+            format,
             columns,
             missing,
             keeps_empty_rows: false,
             trailing_empty_rows: 0,
-            left_out: Vec::new(),
+            dropped_rows: Vec::new(),
             unrated: 0,
-            cutter,
+            splitter,
             is_open: false,
             builder,
         }
     }
 
     #[inline(always)]
-    fn line(&mut self, line: &[u8]) -> Parsed<()> {
-        match self.plan.parse_fast(line) {
+    fn parse_line(&mut self, line: &[u8]) -> Parsed<()> {
+        match self.format.parse_fast(line) {
             Some((user, item, rating))
                 if !self.is_open && self.trailing_empty_rows == 0 && !self.lacks_id(user, item) =>
             {
@@ -213,12 +226,12 @@ impl Table {
     /// Parses a line that is blank, starts an item's block, contains quotes or is invalid.
     #[cold]
     fn parse_slow(&mut self, line: &[u8]) -> Parsed<()> {
-        if let Some(item) = block(line).filter(|_| self.plan.block.is_some()) {
-            self.plan.block = Some(item.to_vec());
+        if let Some(item) = parse_item_line(line).filter(|_| self.format.current_item.is_some()) {
+            self.format.current_item = Some(item.to_vec());
             return Ok(());
         }
-        self.is_open = !self.cutter.add(line)?;
-        let fields: Vec<&[u8]> = self.cutter.fields().collect();
+        self.is_open = !self.splitter.add(line)?;
+        let fields: Vec<&[u8]> = self.splitter.fields().collect();
         let is_empty = fields.iter().all(|field| field.is_empty());
         if self.is_open || (is_empty && !(self.keeps_empty_rows && fields.len() > 1)) {
             return Ok(());
@@ -231,33 +244,34 @@ impl Table {
             return Err(EMPTY_ROW.into());
         }
         let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
-        let (user, item, rating) = (field(0), self.plan.block.as_deref().unwrap_or(field(1)), field(2));
+        let (user, item, rating) =
+            (field(0), self.format.current_item.as_deref().unwrap_or(field(1)), field(2));
         let has_valid_width = self.columns.width.contains(&fields.len())
             || fields
                 .get(*self.columns.width.end()..)
                 .is_some_and(|more| more.iter().all(|field| field.is_empty()));
         if self.columns.by_role[2] == ABSENT && has_valid_width && !self.lacks_id(user, item) {
-            self.unrated += u64::from(self.plan.constant_rating.is_none());
-            return self.builder.add(user, item, self.plan.constant_rating.unwrap_or(0.0));
+            self.unrated += u64::from(self.format.constant_rating.is_none());
+            return self.builder.add(user, item, self.format.constant_rating.unwrap_or(0.0));
         }
         let rating_text = std::str::from_utf8(rating).unwrap_or("?");
         let is_incomplete = self.lacks_id(user, item) || is_missing(rating_text);
         if has_valid_width && is_incomplete && self.missing == Missing::Drop {
-            self.left_out.push((self.builder.len() + self.left_out.len()) as u64);
+            self.dropped_rows.push((self.builder.len() + self.dropped_rows.len()) as u64);
             return Ok(());
         }
         if !has_valid_width || user.is_empty() || item.is_empty() || rating.is_empty() {
             return Err(self.line_error(line, fields.len()));
         }
-        match number(rating_text, self.plan.decimals).filter(|value| (*value as f32).is_finite()) {
+        match parse_number(rating_text, self.format.decimals).filter(|value| (*value as f32).is_finite()) {
             Some(value) => self.builder.add(user, item, value as f32),
             None => Err(self.rating_error(rating, rating_text)),
         }
     }
 
     fn line_error(&self, line: &[u8], count: usize) -> String {
-        let (shown, separator) = (show(line), self.plan.separator);
-        if self.plan.block.is_some() {
+        let (shown, separator) = (excerpt(line), self.format.separator);
+        if self.format.current_item.is_some() {
             return format!(
                 "{shown:?} is invalid; expected user,rating[,date] below a line that names the item, \
                  such as 17:"
@@ -286,7 +300,7 @@ impl Table {
         };
         let hint = if is_missing(rating_text) {
             "; add --missing drop"
-        } else if rating_text.contains(',') && number(rating_text, Decimals::Comma).is_some() {
+        } else if rating_text.contains(',') && parse_number(rating_text, Decimals::Comma).is_some() {
             "; if the comma is a decimal mark, use --decimal comma"
         } else if !column.is_empty() && self.builder.is_empty() {
             "; --columns rating=NAME selects another column"
@@ -298,7 +312,7 @@ impl Table {
 }
 
 /// Returns the item that a line such as `17:` names in the Netflix Prize layout.
-fn block(line: &[u8]) -> Option<&[u8]> {
+fn parse_item_line(line: &[u8]) -> Option<&[u8]> {
     let item = line.trim_ascii().strip_suffix(b":")?;
     (!item.is_empty() && item.iter().all(u8::is_ascii_digit)).then_some(item)
 }
@@ -309,56 +323,60 @@ fn block(line: &[u8]) -> Option<&[u8]> {
 /// Returns [`Error::Data`] with the file and line if the input is invalid, and [`Error::Usage`] if an option
 /// names an unknown column.
 pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
-    let Reader { options, like, .. } = reader;
+    let Reader { options, reference, .. } = reader;
     if options.missing == Missing::Mean {
         let message =
             "--missing mean applies only to features; to skip incomplete ratings, use --missing drop";
         return Err(Error::Usage(message.into()));
     }
-    let builder = RatingsBuilder::new(options, like);
+    let builder = RatingsBuilder::new(options, reference);
     let head = input.first_lines()?;
     let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
-    let (mut table, schema, warning) = if is_netflix {
-        input.join(None);
-        (Table::netflix(options.missing, builder), Schema { header: Some(false), ..Schema::default() }, None)
+    let (mut parser, schema, warning) = if is_netflix {
+        input.concatenate_files(None);
+        (
+            RatingsParser::netflix(options.missing, builder),
+            Schema { header: Some(false), ..Schema::default() },
+            None,
+        )
     } else {
-        let Layout { form, columns, hints, schema, warning } = Layout::detect(input, &head, reader)?;
-        input.skip(form.first_line - 1)?;
-        input.join(Some((&form, hints)));
-        (Table::new(&form, columns, reader, builder), schema, warning)
+        let Layout { dialect, columns, hints, schema, warning } = Layout::detect(input, &head, reader)?;
+        input.skip(dialect.first_line - 1)?;
+        input.concatenate_files(Some((&dialect, hints)));
+        (RatingsParser::new(&dialect, columns, reader, builder), schema, warning)
     };
     let mut lines_since_empty_row = 0;
-    let parsed = input.each_row_line(|line| {
-        table.line(line)?;
-        lines_since_empty_row += u64::from(table.trailing_empty_rows > 0);
-        Ok(table.is_open)
+    let parsed = input.for_each_row_line(|line| {
+        parser.parse_line(line)?;
+        lines_since_empty_row += u64::from(parser.trailing_empty_rows > 0);
+        Ok(parser.is_open)
     });
     parsed.map_err(|error| match lines_since_empty_row {
         0 => error,
         lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
     })?;
-    let mut remarks: Vec<String> = table.columns.remark.into_iter().chain(warning).collect();
-    let left_out = table.left_out;
-    remarks.extend(parse::left_out(&left_out));
-    if table.trailing_empty_rows > 0 {
-        let rows = parse::counted(table.trailing_empty_rows, "empty row");
+    let mut remarks: Vec<String> = parser.columns.remark.into_iter().chain(warning).collect();
+    let left_out = parser.dropped_rows;
+    remarks.extend(parse::dropped_rows_warning(&left_out));
+    if parser.trailing_empty_rows > 0 {
+        let rows = parse::count_with_noun(parser.trailing_empty_rows, "empty row");
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
-    let unlabelled = table.unrated;
-    let (data, notes) = table.builder.finish(input.name(), options, like)?;
-    if like.is_none() {
+    let unlabelled = parser.unrated;
+    let (data, notes) = parser.builder.finish(input.name(), options, reference)?;
+    if reference.is_none() {
         for (role, ids) in [("user", &data.names.rows), ("item", &data.names.columns)] {
             if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
                 remarks.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
             }
         }
     }
-    let understood = Understood { header: schema.header, remarks, ..Understood::default() };
+    let understood = DetectedFormat { header: schema.header, remarks, ..DetectedFormat::default() };
     Ok(Loaded { data, notes: Notes { unlabelled, left_out, understood, ..notes }, schema })
 }
 
 /// Returns how strongly the first lines of a file suggest that it contains ratings.
-pub(crate) fn likeness(lines: &[&[u8]]) -> RatingsEvidence {
+pub(crate) fn classify(lines: &[&[u8]]) -> RatingsEvidence {
     let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
     if text.lines().next().is_some_and(is_item_line) {
         return RatingsEvidence::Named;
@@ -366,14 +384,14 @@ pub(crate) fn likeness(lines: &[&[u8]]) -> RatingsEvidence {
     // An ambiguous decimal mark is reported later, when the file is read.
     let hints = ReadOptions::default().hints(true);
     let with_commas = Hints { decimals: Some(Decimals::Comma), ..hints };
-    sniff(&text, &hints).or_else(|_| sniff(&text, &with_commas)).map_or(RatingsEvidence::Other, |form| {
-        let rows: Vec<Row> = rows(&text, &form).map_while(std::result::Result::ok).collect();
-        columns::likeness(&form, &rows)
+    sniff(&text, &hints).or_else(|_| sniff(&text, &with_commas)).map_or(RatingsEvidence::Other, |dialect| {
+        let rows: Vec<Row> = rows(&text, &dialect).map_while(std::result::Result::ok).collect();
+        columns::classify(&dialect, &rows)
     })
 }
 
 fn is_item_line(line: &str) -> bool {
-    block(line.as_bytes()).is_some()
+    parse_item_line(line.as_bytes()).is_some()
 }
 
 /// Writes tab-separated ratings with their original user and item IDs.

@@ -1,8 +1,10 @@
 //! Functions that read and write datasets without a schema, and checks of a format against the options.
 
-use super::input::{Input, near};
+use super::input::{Input, similar_names};
 use super::options::NUMERIC;
-use super::{Data, Format, Kind, Missing, Notes, ReadOptions, Reader, docword, idx, pair, ratings, svmlight};
+use super::{
+    Data, Format, Kind, Missing, Notes, ReadOptions, Reader, docword, idx, pair_rows, ratings, svmlight,
+};
 use dunlin_error::{Error, Result};
 use std::io::{Read, Write};
 
@@ -25,12 +27,12 @@ pub fn write(data: &Data, format: Format, out: &mut dyn Write) -> Result<()> {
     }
 }
 
-/// Reads a dataset as [`read_noting`] does, and discards the notes.
+/// Reads a dataset as [`read_with_notes`] does, and discards the notes.
 ///
 /// # Errors
-/// Returns the errors of [`read_noting`].
-pub fn read(source: &str, options: &ReadOptions, like: Option<&Data>) -> Result<Data> {
-    Ok(read_noting(source, options, like)?.0)
+/// Returns the errors of [`read_with_notes`].
+pub fn read(source: &str, options: &ReadOptions, reference: Option<&Data>) -> Result<Data> {
+    Ok(read_with_notes(source, options, reference)?.0)
 }
 
 /// Reads a dataset from `source` and returns it with notes on how it was interpreted.
@@ -38,7 +40,7 @@ pub fn read(source: &str, options: &ReadOptions, like: Option<&Data>) -> Result<
 /// The source is a path (`.gz` and `.zst` are decompressed), `-` for standard input, a directory of IDX
 /// files, `sample:NAME` for a built-in sample, or `synth:KIND?key=value&...` for synthetic data.
 ///
-/// To read test data, pass the training data as `like`; IDs, words and classes are then mapped to those of
+/// To read test data, pass the training data as `reference`; IDs, words and classes are then mapped to those of
 /// the training data. Use a [`Reader`] to also apply its encoding and number format.
 ///
 /// # Errors
@@ -47,38 +49,41 @@ pub fn read(source: &str, options: &ReadOptions, like: Option<&Data>) -> Result<
 ///
 /// # Blocking
 /// Blocks until standard input ends, if that is the source.
-#[doc(alias = "read_with_notes")]
-pub fn read_noting(source: &str, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    Reader::like(options, like).read(source).map(|loaded| (loaded.data, loaded.notes))
+pub fn read_with_notes(
+    source: &str,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    Reader::with_reference(options, reference).read(source).map(|loaded| (loaded.data, loaded.notes))
 }
 
 /// Reads a dataset from `reader`. `name` is used in messages and to detect the format.
 ///
 /// # Errors
-/// Returns the errors of [`read_noting`].
+/// Returns the errors of [`read_with_notes`].
 pub fn read_from(
     reader: Box<dyn Read>,
     name: &str,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let (stream, reader) = (reader, Reader::like(options, like));
-    reader.pair(name, reader.read_stream(name, stream)?).map(|loaded| (loaded.data, loaded.notes))
+    let (stream, reader) = (reader, Reader::with_reference(options, reference));
+    reader.pair_rows(name, reader.read_stream(name, stream)?).map(|loaded| (loaded.data, loaded.notes))
 }
 
 /// Reads IDX images and their labels from two readers. It replaces [`read_from`] for this two-file format.
 ///
 /// # Errors
-/// Returns the errors of [`read_noting`].
+/// Returns the errors of [`read_with_notes`].
 pub fn read_idx(
     images: Box<dyn Read>,
     labels: Box<dyn Read>,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (mut images, mut labels) = (Input::new("images", images)?, Input::new("labels", labels)?);
-    let (rows, notes) = idx::read_pair(&mut images, Some(&mut labels), options, like)?;
-    Ok((pair(rows, "images", &options.pairing, options.blocks, like.is_some())?, notes))
+    let (rows, notes) = idx::read_pair(&mut images, Some(&mut labels), options, reference)?;
+    Ok((pair_rows(rows, "images", &options.pairing, options.blocks, reference.is_some())?, notes))
 }
 
 /// Rejects data whose kind differs from the kind that the model requires or that the training data have.
@@ -87,9 +92,9 @@ pub(crate) fn check_kind(
     format: &str,
     kind: Kind,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> Result<()> {
-    let expected = options.kind.or(like.map(|like| like.shape.kind));
+    let expected = options.kind.or(reference.map(|reference| reference.shape.kind));
     match expected {
         Some(expected) if expected != kind => Err(Error::Data(format!(
             "{name}: contains {} ({format}), but {} are required (`dunlin models` lists the input of \
@@ -106,7 +111,7 @@ pub(crate) fn check_kind(
 ///
 /// # Errors
 /// Returns [`Error::Usage`] with the option and the formats that it applies to.
-pub(crate) fn check_relevant(name: &str, format: &str, options: &ReadOptions) -> Result<()> {
+pub(crate) fn check_options_apply(name: &str, format: &str, options: &ReadOptions) -> Result<()> {
     let given = [
         ("--zero-based", options.zero_based, &[Format::Svmlight][..]),
         ("--vocabulary", options.vocabulary.is_some(), &[Format::Docword, Format::MatrixMarket]),
@@ -139,8 +144,8 @@ fn kind_name(kind: Kind) -> &'static str {
 }
 
 /// Creates an error for an unknown name, with a suggestion and the list of valid names.
-pub(crate) fn unknown(what: &str, name: &str, known: &[&str]) -> Error {
-    let similar = near(name, known.iter().copied());
-    let hint = similar.first().map(|near| format!("did you mean {near}? ")).unwrap_or_default();
+pub(crate) fn unknown_name_error(what: &str, name: &str, known: &[&str]) -> Error {
+    let similar = similar_names(name, known.iter().copied());
+    let hint = similar.first().map(|near| format!("did you mean {similar_names}? ")).unwrap_or_default();
     Error::Usage(format!("unknown {what} {name:?}; {hint}valid names: {}", known.join(", ")))
 }

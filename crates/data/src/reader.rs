@@ -1,12 +1,13 @@
-//! The entry point for reading training, evaluation and prediction data.
+//! The entry points for reading training, evaluation and prediction data: [`Reader`], and functions for
+//! reading without a schema.
 
 use super::detect::detect;
 use super::input::Input;
-use super::parse::counted;
-use super::read::{check_kind, check_relevant};
+use super::parse::count_with_noun;
+use super::read::{check_kind, check_options_apply};
 use super::{
     Data, Format, Kind, Notes, ReadOptions, Schema, columnar, csv, docword, idx, matrix_market, multi_file,
-    pair, ratings, sample, svmlight, synth,
+    pair_rows, ratings, sample, svmlight, synth,
 };
 use dunlin_error::{Error, Result};
 use std::io::Read;
@@ -20,7 +21,7 @@ const MAX_REPLAY_BYTES: usize = 16 << 20;
 /// The same limit under a memory budget.
 const MAX_REPLAY_BYTES_ON_DISK: usize = 1 << 20;
 
-/// The use that the rows are read for.
+/// The purpose for which rows are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Training,
@@ -63,11 +64,11 @@ impl From<(Data, Notes)> for Loaded {
 #[non_exhaustive]
 pub struct Reader<'a> {
     pub(crate) options: &'a ReadOptions,
-    /// The training data, unless that is what is being read.
-    pub(crate) like: Option<&'a Data>,
+    /// The training data that new rows are mapped to; `None` while the training data are being read.
+    pub(crate) reference: Option<&'a Data>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
-    /// Whether the input is generated CSV whose layout needs no detection.
+    /// Whether the input is a data frame serialized as CSV, whose dialect needs no detection.
     pub(crate) is_frame: bool,
     pub(crate) legacy_rules: bool,
 }
@@ -75,22 +76,22 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Creates a reader for training data.
     pub fn new(options: &'a ReadOptions) -> Reader<'a> {
-        Reader::like(options, None)
+        Reader::with_reference(options, None)
     }
 
-    pub(crate) fn like(options: &'a ReadOptions, like: Option<&'a Data>) -> Reader<'a> {
-        let purpose = if like.is_some() { Purpose::Either } else { Purpose::Training };
-        Reader { options, like, schema: None, purpose, is_frame: false, legacy_rules: false }
+    pub(crate) fn with_reference(options: &'a ReadOptions, reference: Option<&'a Data>) -> Reader<'a> {
+        let purpose = if reference.is_some() { Purpose::Either } else { Purpose::Training };
+        Reader { options, reference, schema: None, purpose, is_frame: false, legacy_rules: false }
     }
 
     /// Reads labeled rows with the features, categories and classes of `training`.
     pub fn for_evaluation(self, training: &'a Data, schema: &'a Schema) -> Reader<'a> {
-        Reader { like: Some(training), purpose: Purpose::Evaluation, ..self.with_schema(schema) }
+        Reader { reference: Some(training), purpose: Purpose::Evaluation, ..self.with_schema(schema) }
     }
 
     /// Reads rows with the features and categories of `training`. A table's labels are ignored and its empty rows are kept.
     pub fn for_prediction(self, training: &'a Data, schema: &'a Schema) -> Reader<'a> {
-        Reader { like: Some(training), purpose: Purpose::Prediction, ..self.with_schema(schema) }
+        Reader { reference: Some(training), purpose: Purpose::Prediction, ..self.with_schema(schema) }
     }
 
     /// Resolves an ambiguous encoding or number format as `schema` does. Explicit options take precedence.
@@ -103,14 +104,14 @@ impl<'a> Reader<'a> {
         Reader { legacy_rules: true, ..self }
     }
 
-    /// Reads any source that [`read_noting`](super::read_noting) accepts.
+    /// Reads any source that [`read_with_notes`](super::read_with_notes) accepts.
     ///
     /// # Errors
     /// Returns [`Error::Data`] with the file and line of invalid input, ending in a [`Fix`](super::Fix) if
     /// options can resolve it. Returns [`Error::Usage`] for an invalid source or option, and [`Error::Io`] if
     /// reading fails.
     pub fn read(self, source: &str) -> Result<Loaded> {
-        self.pair(source, self.read_rows(source)?)
+        self.pair_rows(source, self.read_rows(source)?)
     }
 
     /// Reads a data frame that was serialized as UTF-8 CSV with a header. `name` is used in messages. A
@@ -129,17 +130,26 @@ impl<'a> Reader<'a> {
             header: Some(true),
             ..self.options.clone()
         };
-        self.pair(name, Reader { options, is_frame: true, ..self }.parse(Replay::of_bytes(name, csv.into()))?)
+        self.pair_rows(
+            name,
+            Reader { options, is_frame: true, ..self }.parse(Replay::from_bytes(name, csv.into()))?,
+        )
     }
 
-    pub(crate) fn pair(self, name: &str, loaded: Loaded) -> Result<Loaded> {
-        let data = pair(loaded.data, name, &self.options.pairing, self.options.blocks, self.like.is_some())?;
+    pub(crate) fn pair_rows(self, name: &str, loaded: Loaded) -> Result<Loaded> {
+        let data = pair_rows(
+            loaded.data,
+            name,
+            &self.options.pairing,
+            self.options.blocks,
+            self.reference.is_some(),
+        )?;
         Ok(Loaded { data, ..loaded })
     }
 
     /// Reads `source` without pairing its rows.
     pub(crate) fn read_rows(self, source: &str) -> Result<Loaded> {
-        let Reader { options, like, .. } = self;
+        let Reader { options, reference, .. } = self;
         if source.is_empty() {
             let expected = "a file, - for standard input, sample:NAME or synth:KIND";
             return Err(Error::Usage(format!("the data source is empty; expected {expected}")));
@@ -147,13 +157,13 @@ impl<'a> Reader<'a> {
         if source == "-" {
             return self.read_stream("standard input", Box::new(std::io::stdin()));
         }
-        if let Some(what) = source.strip_prefix("synth:") {
-            return synth::read(what, options, like).map(Loaded::from);
+        if let Some(spec) = source.strip_prefix("synth:") {
+            return synth::read(spec, options, reference).map(Loaded::from);
         }
         if let Some(name) = source.strip_prefix("sample:") {
             return sample::read(name, self);
         }
-        let (path, is_test) = (Path::new(source), like.is_some());
+        let (path, is_test) = (Path::new(source), reference.is_some());
         if let Some(images) = idx::find_images(path, is_test) {
             return self.parse(Replay::new(|_| Input::open(&images.to_string_lossy())));
         }
@@ -164,10 +174,10 @@ impl<'a> Reader<'a> {
         if is_pipe(source) {
             return self.read_stream(source, Box::new(std::fs::File::open(path).map_err(Error::io(source))?));
         }
-        let files = multi_file::files(source)?;
+        let files = multi_file::expand(source)?;
         let all = files.clone().unwrap_or_else(|| vec![source.to_string()]);
-        if let Some((_, as_csv)) = columnar::open(&all, options, like)? {
-            let replay = Replay::new(|_| match columnar::open(&all, options, like)? {
+        if let Some((_, as_csv)) = columnar::open(&all, options, reference)? {
+            let replay = Replay::new(|_| match columnar::open(&all, options, reference)? {
                 Some((table, _)) => Input::new(source, table),
                 None => Err(Error::Data(format!("{source} changed while it was being read"))),
             });
@@ -183,11 +193,11 @@ impl<'a> Reader<'a> {
     pub(crate) fn read_stream(self, name: &str, stream: Box<dyn Read>) -> Result<Loaded> {
         let max_bytes =
             if self.options.shelf.is_some() { MAX_REPLAY_BYTES_ON_DISK } else { MAX_REPLAY_BYTES };
-        self.parse(Replay::of_stream(name, stream, max_bytes)?)
+        self.parse(Replay::from_stream(name, stream, max_bytes)?)
     }
 
     fn parse(self, mut replay: Replay) -> Result<Loaded> {
-        let Reader { options, like, .. } = self;
+        let Reader { options, reference, .. } = self;
         let training_encoding = self.schema.and_then(|schema| schema.encoding.as_deref());
         let input = &mut replay.open(options.encoding.as_deref(), training_encoding)?;
         let format = match options.format {
@@ -197,14 +207,15 @@ impl<'a> Reader<'a> {
             None => detect(input, options)?,
         };
         if let Some(kind) = format.kind() {
-            check_kind(input.name(), format.name(), kind, options, like)?;
+            check_kind(input.name(), format.name(), kind, options, reference)?;
         }
-        if like.is_none() {
-            check_relevant(input.name(), format.name(), options)?;
+        if reference.is_none() {
+            check_options_apply(input.name(), format.name(), options)?;
         }
-        let has_origins =
-            |like: &Data| like.names.origins.iter().take(like.shape.columns).any(|origin| *origin != 0.0);
-        if matches!(format, Format::Idx | Format::MatrixMarket) && like.is_some_and(has_origins) {
+        let has_origins = |reference: &Data| {
+            reference.names.origins.iter().take(reference.shape.columns).any(|origin| *origin != 0.0)
+        };
+        if matches!(format, Format::Idx | Format::MatrixMarket) && reference.is_some_and(has_origins) {
             return Err(input.file_error(
                 "this model has features that need double precision; provide them as csv or svmlight",
             ));
@@ -212,8 +223,8 @@ impl<'a> Reader<'a> {
         let mut loaded = match format {
             Format::Svmlight => svmlight::read(input, &replay, self)?.into(),
             Format::Ratings => ratings::read(input, self)?,
-            Format::Docword => docword::read(input, options, like)?.into(),
-            Format::Idx => idx::read(input, options, like)?.into(),
+            Format::Docword => docword::read(input, options, reference)?.into(),
+            Format::Idx => idx::read(input, options, reference)?.into(),
             Format::Csv => csv::read(input, &replay, self)?,
             Format::MatrixMarket => matrix_market::read(input, self)?.into(),
         };
@@ -227,10 +238,10 @@ impl<'a> Reader<'a> {
             return Err(input.file_error(format!(
                 "{} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
                  selects the label column)",
-                counted(loaded.notes.unlabelled, "row")
+                count_with_noun(loaded.notes.unlabelled, "row")
             )));
         }
-        loaded.notes.understood.record_encoding(input.found());
+        loaded.notes.understood.record_encoding(input.detected_encoding());
         loaded.schema.encoding.clone_from(&loaded.notes.understood.encoding);
         Ok(loaded)
     }

@@ -56,23 +56,25 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Calls `each` with the column and value of every stored entry of `row`.
+    /// Calls `visit` with the column and value of every stored entry of `row`.
     #[inline(always)]
-    pub fn each(&self, row: usize, mut each: impl FnMut(usize, f32)) {
+    #[doc(alias = "for_each_entry")]
+    pub fn each(&self, row: usize, mut visit: impl FnMut(usize, f32)) {
         match self {
             Rows::Dense { width, values, .. } => {
                 let row = &values[row * width..][..*width];
-                row.iter().enumerate().for_each(|(column, value)| each(column, *value));
+                row.iter().enumerate().for_each(|(column, value)| visit(column, *value));
             }
             Rows::Sparse { offsets, columns, values } => {
                 let range = offsets[row] as usize..offsets[row + 1] as usize;
                 let entries = columns[range.clone()].iter().zip(&values[range]);
-                entries.for_each(|(column, value)| each(*column as usize, *value));
+                entries.for_each(|(column, value)| visit(*column as usize, *value));
             }
         }
     }
 
     /// Returns the squared norm ‖x‖² of `row`.
+    #[doc(alias = "squared_norm")]
     pub fn square(&self, row: usize) -> f64 {
         let mut sum = 0.0;
         self.each(row, |_, value| sum += f64::from(value) * f64::from(value));
@@ -80,6 +82,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns the squared norm ‖x‖² of every row.
+    #[doc(alias = "squared_norms")]
     pub fn squares(&self) -> Vec<f64> {
         (0..self.count()).map(|row| self.square(row)).collect()
     }

@@ -1,6 +1,6 @@
 //! The built-in sample datasets: a small set of real handwritten digits, and synthetic ratings and documents.
 
-use super::read::unknown;
+use super::read::unknown_name_error;
 use super::{Loaded, Reader};
 use dunlin_error::Result;
 
@@ -31,6 +31,6 @@ pub(crate) fn read(name: &str, reader: Reader) -> Result<Loaded> {
         "ratings-test" => reader.read_rows("synth:mf?n=5000&part=test"),
         "documents" => reader.read_rows("synth:lda"),
         "documents-test" => reader.read_rows("synth:lda?docs=100&part=test"),
-        _ => Err(unknown("sample", name, &SAMPLES.map(|(name, _)| name))),
+        _ => Err(unknown_name_error("sample", name, &SAMPLES.map(|(name, _)| name))),
     }
 }

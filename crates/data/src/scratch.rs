@@ -2,7 +2,7 @@
 //!
 //! A scratch file is unlinked as soon as it is created, so no other run can open it, and the operating system
 //! frees its space when the last handle closes, even after a crash. Files are append-only. Each chunk
-//! ([`Piece`]) starts at a multiple of 4096 bytes and has an XXH3 checksum that is verified on every read:
+//! ([`ChunkLocation`]) starts at a multiple of 4096 bytes and has an XXH3 checksum that is verified on every read:
 //!
 //! ```text
 //! | chunk 0, its parts concatenated | zero padding to 4096 | chunk 1 ...
@@ -35,26 +35,26 @@ impl Scratch {
         Scratch { directory: directory.into() }
     }
 
-    /// Creates a scratch file. `what` is a short label for its name.
+    /// Creates a scratch file. `purpose` is a short label for its name.
     ///
     /// # Errors
     /// Returns [`Error::Io`] with the path if the file cannot be created.
-    pub fn file(&self, what: &str) -> Result<Arc<ScratchFile>> {
-        self.aligned(what, ALIGNMENT)
+    pub fn file(&self, purpose: &str) -> Result<Arc<ScratchFile>> {
+        self.create_file(purpose, ALIGNMENT)
     }
 
     /// Creates a scratch file without alignment padding, for many small chunks.
-    pub(crate) fn unaligned_file(&self, what: &str) -> Result<Arc<ScratchFile>> {
-        self.aligned(what, 1)
+    pub(crate) fn unaligned_file(&self, purpose: &str) -> Result<Arc<ScratchFile>> {
+        self.create_file(purpose, 1)
     }
 
-    fn aligned(&self, what: &str, alignment: u64) -> Result<Arc<ScratchFile>> {
-        let path = scratch_path(&self.directory, what);
-        let place = path.display().to_string();
+    fn create_file(&self, purpose: &str, alignment: u64) -> Result<Arc<ScratchFile>> {
+        let path = scratch_path(&self.directory, purpose);
+        let display_path = path.display().to_string();
         let created = create_unlinked(&path);
-        let file =
-            created.map_err(Error::io(format!("cannot create the scratch file {place} (--memory)")))?;
-        Ok(Arc::new(ScratchFile { file, place, alignment, end: AtomicU64::new(0) }))
+        let file = created
+            .map_err(Error::io(format!("cannot create the scratch file {display_path} (--memory)")))?;
+        Ok(Arc::new(ScratchFile { file, path: display_path, alignment, end: AtomicU64::new(0) }))
     }
 }
 
@@ -62,22 +62,23 @@ impl Scratch {
 #[derive(Debug)]
 pub struct ScratchFile {
     file: File,
-    place: String,
+    path: String,
     alignment: u64,
     end: AtomicU64,
 }
 
 /// The offset and checksum of a chunk in a [`ScratchFile`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct ChunkLocation {
     offset: u64,
-    sum: u64,
+    checksum: u64,
 }
 
 impl ScratchFile {
     /// Returns the path that the file had before it was unlinked.
+    #[doc(alias = "path")]
     pub fn place(&self) -> &str {
-        &self.place
+        &self.path
     }
 
     /// Returns the size of the file in bytes, including padding.
@@ -89,7 +90,7 @@ impl ScratchFile {
     ///
     /// # Errors
     /// Returns [`Error::Io`] with the path if writing fails, for example because the disk is full.
-    pub fn append(&self, parts: &[&[u8]]) -> Result<Piece> {
+    pub fn append(&self, parts: &[&[u8]]) -> Result<ChunkLocation> {
         let length: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let offset = self.end.fetch_add(length.next_multiple_of(self.alignment), Ordering::Relaxed);
         let mut at = offset;
@@ -98,7 +99,7 @@ impl ScratchFile {
             self.file.write_all_at(part, at).map_err(failed)?;
             at += part.len() as u64;
         }
-        Ok(Piece { offset, sum: checksum_of(parts.iter().copied()) })
+        Ok(ChunkLocation { offset, checksum: checksum(parts.iter().copied()) })
     }
 
     /// Reads a chunk into `parts`, which must have the lengths that it was written with.
@@ -106,27 +107,27 @@ impl ScratchFile {
     /// # Errors
     /// Returns [`Error::Damaged`] with the path if the file is truncated or the checksum does not match, and
     /// [`Error::Io`] if reading fails.
-    pub fn read(&self, piece: Piece, parts: &mut [&mut [u8]]) -> Result<()> {
-        let mut at = piece.offset;
+    pub fn read(&self, location: ChunkLocation, parts: &mut [&mut [u8]]) -> Result<()> {
+        let mut at = location.offset;
         for part in parts.iter_mut() {
             let length = part.len() as u64;
             self.file.read_exact_at(part, at).map_err(|error| self.read_error(at, length, error))?;
             at += length;
         }
-        if checksum_of(parts.iter().map(|part| &**part)) == piece.sum {
+        if checksum(parts.iter().map(|part| &**part)) == location.checksum {
             return Ok(());
         }
         Err(Error::Damaged(format!(
             "{}: checksum mismatch in bytes {} to {at}; the disk or another process corrupted the \
              scratch file; restart the run",
-            self.place, piece.offset
+            self.path, location.offset
         )))
     }
 
     #[cold]
     fn write_error(&self, at: u64, source: std::io::Error) -> Error {
-        let what = format!("spilling data that exceed --memory to {}, at byte {at}", self.place);
-        Error::Io { what, source }
+        let purpose = format!("spilling data that exceed --memory to {}, at byte {at}", self.path);
+        Error::Io { purpose, source }
     }
 
     #[cold]
@@ -135,14 +136,14 @@ impl ScratchFile {
             ErrorKind::UnexpectedEof => Error::Damaged(format!(
                 "{}: cannot read {length} bytes at offset {at}; the scratch file was truncated during \
                  the run; restart the run",
-                self.place
+                self.path
             )),
-            _ => Error::Io { what: format!("reading {} at byte {at}", self.place), source },
+            _ => Error::Io { purpose: format!("reading {} at byte {at}", self.path), source },
         }
     }
 }
 
-fn checksum_of<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
+fn checksum<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
     let non_empty = parts.filter(|part| !part.is_empty());
     non_empty.fold(0, XxHash3_64::oneshot_with_seed)
 }
@@ -158,12 +159,13 @@ mod tests {
     #[test]
     fn chunks_round_trip_and_the_file_is_unlinked() {
         let file = file();
-        let pieces: Vec<Piece> = (0..9u8).map(|n| file.append(&[&[n; 3000], &[n + 1; 5]]).unwrap()).collect();
+        let locations: Vec<ChunkLocation> =
+            (0..9u8).map(|n| file.append(&[&[n; 3000], &[n + 1; 5]]).unwrap()).collect();
         assert_eq!(file.bytes(), 9 * 4096);
         assert!(!Path::new(file.place()).exists(), "the file must be unlinked");
-        for (n, piece) in pieces.into_iter().enumerate().rev() {
+        for (n, location) in locations.into_iter().enumerate().rev() {
             let (mut first, mut second) = ([0; 3000], [0; 5]);
-            file.read(piece, &mut [&mut first, &mut second]).unwrap();
+            file.read(location, &mut [&mut first, &mut second]).unwrap();
             assert!(first == [n as u8; 3000] && second == [n as u8 + 1; 5], "{n}");
         }
     }
@@ -171,22 +173,22 @@ mod tests {
     #[test]
     fn truncation_and_corruption_are_detected() {
         let file = file();
-        let piece = file.append(&[&[7; 5000]]).unwrap();
-        let mut back = [0; 5000];
+        let location = file.append(&[&[7; 5000]]).unwrap();
+        let mut buffer = [0; 5000];
         file.file.write_all_at(&[8], 4321).unwrap();
-        let error = file.read(piece, &mut [&mut back]).unwrap_err();
+        let error = file.read(location, &mut [&mut buffer]).unwrap_err();
         assert!(matches!(error, Error::Damaged(_)), "{error}");
         assert!(error.to_string().contains(file.place()), "{error}");
         file.file.set_len(4999).unwrap();
-        let error = file.read(piece, &mut [&mut back]).unwrap_err().to_string();
+        let error = file.read(location, &mut [&mut buffer]).unwrap_err().to_string();
         assert!(error.contains(file.place()) && error.contains("truncated"), "{error}");
     }
 
     #[test]
     fn full_disk_and_missing_directory_errors_name_the_path() {
         let full = File::options().read(true).write(true).open("/dev/full").unwrap();
-        let place = "/somewhere/blocks".into();
-        let file = ScratchFile { file: full, place, alignment: 1, end: AtomicU64::new(0) };
+        let path = "/somewhere/blocks".into();
+        let file = ScratchFile { file: full, path, alignment: 1, end: AtomicU64::new(0) };
         let error = file.append(&[&[1; 100]]).unwrap_err().to_string();
         assert!(error.contains("/somewhere/blocks") && error.contains("No space left"), "{error}");
         let error = Scratch::new(Path::new("/no/such/folder")).file("blocks").unwrap_err().to_string();

@@ -2,7 +2,7 @@
 
 use super::buckets::Buckets;
 use super::scratch::Scratch;
-use super::store::Store;
+use super::store::BlockStore;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
 use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};
@@ -11,21 +11,20 @@ use dunlin_rng::stream;
 /// Shuffles the rows of labeled data, keeping the number of rows in each block. The permutation depends only
 /// on the number of rows. Other data are returned unchanged, because their rows have names or were already
 /// shuffled as pairs.
-#[doc(alias = "shuffle")]
-pub fn mix(data: Data) -> Data {
+pub fn shuffle_rows(data: Data) -> Data {
     let Data { shape, names, blocks } = data;
     let mut shuffled = Vec::with_capacity(blocks.len());
     for_each_shuffled(blocks, |block| shuffled.push(block));
     Data { shape, names, blocks: shuffled }
 }
 
-/// Calls `emit` with each block that [`mix`] would return, so that only one new block is in memory at a time.
+/// Calls `emit` with each block that [`shuffle_rows`] would return, so that only one new block is in memory at a time.
 pub fn for_each_shuffled(mut blocks: Vec<Block>, mut emit: impl FnMut(Block)) {
     let mut order: Vec<(usize, usize)> = Vec::with_capacity(blocks.last().map_or(0, |block| block.end_row));
-    for (number, block) in blocks.iter().enumerate() {
+    for (block_index, block) in blocks.iter().enumerate() {
         match block.contents {
             Contents::Sparse(_) | Contents::Dense(_) => {
-                order.extend((0..block.rows()).map(|row| (number, row)))
+                order.extend((0..block.rows()).map(|row| (block_index, row)))
             }
             Contents::Pairs(_) | Contents::Ratings(_) | Contents::Documents(_) => {
                 return blocks.into_iter().for_each(emit);
@@ -60,12 +59,12 @@ impl DenseRows {
             let mut position = start;
             loop {
                 is_done[position] = true;
-                let from = order[position].1;
-                if from == start {
+                let source = order[position].1;
+                if source == start {
                     break;
                 }
-                self.values.copy_within(from * width..(from + 1) * width, position * width);
-                position = from;
+                self.values.copy_within(source * width..(source + 1) * width, position * width);
+                position = source;
             }
             self.values[position * width..][..width].copy_from_slice(&saved_row);
         }
@@ -80,33 +79,34 @@ impl DenseRows {
 pub(crate) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
     let mut sparse = SparseRows { offsets: vec![0], ..SparseRows::default() };
     let mut dense = DenseRows::default();
-    let entries = rows.iter().map(|(number, row)| match &blocks[*number].contents {
-        Contents::Sparse(from) => (from.offsets[row + 1] - from.offsets[*row]) as usize,
+    let entries = rows.iter().map(|(block_index, row)| match &blocks[*block_index].contents {
+        Contents::Sparse(source) => (source.offsets[row + 1] - source.offsets[*row]) as usize,
         _ => 0,
     });
     let entries = entries.sum();
     sparse.columns.reserve_exact(entries);
     sparse.values.reserve_exact(entries);
-    if let Some(Contents::Dense(from)) = rows.first().map(|(number, _)| &blocks[*number].contents) {
-        dense.values.reserve_exact(rows.len() * from.width);
+    if let Some(Contents::Dense(source)) = rows.first().map(|(block_index, _)| &blocks[*block_index].contents)
+    {
+        dense.values.reserve_exact(rows.len() * source.width);
     }
-    for (number, row) in rows.iter().copied() {
-        match &blocks[number].contents {
-            Contents::Sparse(from) => {
-                let entries = from.offsets[row] as usize..from.offsets[row + 1] as usize;
-                sparse.columns.extend_from_slice(&from.columns[entries.clone()]);
-                sparse.values.extend_from_slice(&from.values[entries]);
+    for (block_index, row) in rows.iter().copied() {
+        match &blocks[block_index].contents {
+            Contents::Sparse(source) => {
+                let entries = source.offsets[row] as usize..source.offsets[row + 1] as usize;
+                sparse.columns.extend_from_slice(&source.columns[entries.clone()]);
+                sparse.values.extend_from_slice(&source.values[entries]);
                 sparse.offsets.push(sparse.columns.len() as u32);
-                sparse.classes.push(from.classes[row]);
-                sparse.targets.extend(from.targets.get(row));
-                sparse.weights.extend(from.weights.get(row));
+                sparse.classes.push(source.classes[row]);
+                sparse.targets.extend(source.targets.get(row));
+                sparse.weights.extend(source.weights.get(row));
             }
-            Contents::Dense(from) => {
-                dense.width = from.width;
-                dense.values.extend_from_slice(&from.values[row * from.width..][..from.width]);
-                dense.classes.push(from.classes[row]);
-                dense.targets.extend(from.targets.get(row));
-                dense.weights.extend(from.weights.get(row));
+            Contents::Dense(source) => {
+                dense.width = source.width;
+                dense.values.extend_from_slice(&source.values[row * source.width..][..source.width]);
+                dense.classes.push(source.classes[row]);
+                dense.targets.extend(source.targets.get(row));
+                dense.weights.extend(source.weights.get(row));
             }
             Contents::Pairs(_) | Contents::Ratings(_) | Contents::Documents(_) => {}
         }
@@ -114,32 +114,34 @@ pub(crate) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
     if dense.classes.is_empty() { Contents::Sparse(sparse) } else { Contents::Dense(dense) }
 }
 
-/// Applies [`mix`] to blocks on disk. It distributes the rows into one bucket per destination block, then
+/// Applies [`shuffle_rows`] to blocks on disk. It distributes the rows into one bucket per destination block, then
 /// orders each bucket.
 ///
 /// # Errors
 /// Returns [`Error::Data`] for more than 2^32 rows, and [`Error::Io`] or [`Error::Damaged`] if a scratch file
 /// fails.
-#[doc(alias = "shuffle_on_disk")]
-pub fn mix_on_disk(outline: Data, store: Store, scratch: &Scratch) -> Result<(Data, Store)> {
-    let ends: Vec<usize> = outline.blocks.iter().map(|block| block.end_row).collect();
-    let is_dense = match outline.blocks.first().map(|block| &block.contents) {
+pub fn shuffle_on_disk(metadata: Data, store: BlockStore, scratch: &Scratch) -> Result<(Data, BlockStore)> {
+    let ends: Vec<usize> = metadata.blocks.iter().map(|block| block.end_row).collect();
+    let is_dense = match metadata.blocks.first().map(|block| &block.contents) {
         Some(Contents::Sparse(_)) => false,
         Some(Contents::Dense(_)) => true,
-        _ => return Ok((outline, store)),
+        _ => return Ok((metadata, store)),
     };
-    let destinations = destinations(outline.shape.rows)?;
+    let destinations = destinations(metadata.shape.rows)?;
     let mut buckets = Buckets::new(scratch, ends.len())?;
-    let (mut spare, mut record, mut width, mut has) = (None, Vec::new(), 0, [false; 2]);
-    for number in 0..store.len() {
-        let block = store.load(number, spare.take())?;
+    let (mut spare, mut record, mut width, mut has_targets_and_weights) = (None, Vec::new(), 0, [false; 2]);
+    for block_index in 0..store.len() {
+        let block = store.load(block_index, spare.take())?;
         for row in 0..block.rows() {
             let position = destinations[block.first_row + row] as usize;
             let bucket = ends.partition_point(|end| *end <= position);
             let start = if bucket == 0 { 0 } else { ends[bucket - 1] };
             record.clear();
             record.push((position - start) as u32);
-            has = [has[0] || !block.targets().is_empty(), has[1] || !block.weights().is_empty()];
+            has_targets_and_weights = [
+                has_targets_and_weights[0] || !block.targets().is_empty(),
+                has_targets_and_weights[1] || !block.weights().is_empty(),
+            ];
             let per_row = [block.targets(), block.weights()].map(|per_row| bits(per_row, row));
             match &block.contents {
                 Contents::Sparse(rows) => {
@@ -160,19 +162,19 @@ pub fn mix_on_disk(outline: Data, store: Store, scratch: &Scratch) -> Result<(Da
         spare = Some(block.contents);
     }
     drop((store, spare, destinations));
-    let (mut shuffled, mut numbers, mut first_row) = (Store::new(scratch)?, Vec::new(), 0);
+    let (mut shuffled, mut records, mut first_row) = (BlockStore::new(scratch)?, Vec::new(), 0);
     for (bucket, end_row) in ends.into_iter().enumerate() {
-        buckets.take(bucket, &mut numbers)?;
+        buckets.take(bucket, &mut records)?;
         let rows = end_row - first_row;
         let contents = match is_dense {
-            true => dense_rows(&numbers, rows, width, has),
-            false => sparse_rows(&numbers, rows, has),
+            true => dense_rows(&records, rows, width, has_targets_and_weights),
+            false => sparse_rows(&records, rows, has_targets_and_weights),
         };
         shuffled.push(&Block { id: bucket as u32, first_row, end_row, contents })?;
         first_row = end_row;
     }
     let blocks = (0..shuffled.len()).map(|at| shuffled.stub(at).clone()).collect();
-    Ok((Data { blocks, ..outline }, shuffled))
+    Ok((Data { blocks, ..metadata }, shuffled))
 }
 
 /// Returns the bits of the target or weight of `row`, or 0 if the rows have none.
@@ -228,8 +230,9 @@ fn sparse_rows(records: &[u32], rows: usize, [has_targets, has_weights]: [bool; 
 }
 
 /// Builds a block's dense rows from records of: position, class, target, weight, `width` values.
-fn dense_rows(records: &[u32], rows: usize, width: usize, has: [bool; 2]) -> Contents {
-    let [targets, weights] = has.map(|has| vec![0.0; if has { rows } else { 0 }]);
+fn dense_rows(records: &[u32], rows: usize, width: usize, has_targets_and_weights: [bool; 2]) -> Contents {
+    let [targets, weights] =
+        has_targets_and_weights.map(|is_present| vec![0.0; if is_present { rows } else { 0 }]);
     let (values, classes) = (vec![0.0; rows * width], vec![0; rows]);
     let mut dense = DenseRows { width, values, classes, targets, weights };
     for record in records.chunks_exact(width + 4) {
@@ -255,8 +258,8 @@ mod tests {
     fn shuffle_only_reorders_rows() {
         for source in ["sample:digits", "synth:softmax?n=300&columns=50&nonzeros=5&classes=4&seed=2"] {
             let before = read(source, &ReadOptions::default(), None).unwrap();
-            let after = mix(before.clone());
-            assert_eq!(after, mix(before.clone()));
+            let after = shuffle_rows(before.clone());
+            assert_eq!(after, shuffle_rows(before.clone()));
             assert_eq!((&before.shape, before.blocks.len()), (&after.shape, after.blocks.len()));
             let rows = |data: &Data| {
                 let row = |contents: &Contents, at: usize| match contents {

@@ -5,21 +5,20 @@
 //! two blocks.
 
 use super::scratch::Scratch;
-use super::store::Store;
+use super::store::BlockStore;
 use super::{Block, Data, Loaded, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The destination to which a reader spills its blocks; see [`ReadOptions::shelf`].
 #[derive(Clone, Debug)]
-#[doc(alias = "SpillTarget")]
-pub struct Shelf {
+pub struct SpillTarget {
     scratch: Scratch,
-    blocks: Arc<Mutex<Store>>,
+    blocks: Arc<Mutex<BlockStore>>,
 }
 
-impl PartialEq for Shelf {
-    fn eq(&self, other: &Shelf) -> bool {
+impl PartialEq for SpillTarget {
+    fn eq(&self, other: &SpillTarget) -> bool {
         Arc::ptr_eq(&self.blocks, &other.blocks)
     }
 }
@@ -27,24 +26,24 @@ impl PartialEq for Shelf {
 impl ReadOptions {
     /// Returns the directory for spilling intermediate buffers, or `None` if they stay in memory.
     pub(crate) fn scratch(&self) -> Option<&Scratch> {
-        self.shelf.as_ref().map(|shelf| &shelf.scratch)
+        self.shelf.as_ref().map(|target| &target.scratch)
     }
 
     /// Stores a finished block. Returns it unchanged when reading into memory; otherwise spills it and
     /// returns an empty stub.
-    pub(crate) fn keep(&self, block: Block) -> Result<Block> {
-        let Some(shelf) = &self.shelf else { return Ok(block) };
-        let mut blocks = shelf.blocks.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn store_block(&self, block: Block) -> Result<Block> {
+        let Some(target) = &self.shelf else { return Ok(block) };
+        let mut blocks = target.blocks.lock().unwrap_or_else(PoisonError::into_inner);
         blocks.push(&block)?;
         Ok(blocks.stub(blocks.len() - 1).clone())
     }
 }
 
-/// Reads a dataset as [`super::read_noting`] does, but spills it to `scratch`, so that it need not fit in
+/// Reads a dataset as [`super::read_with_notes`] does, but spills it to `scratch`, so that it need not fit in
 /// memory. The blocks of the returned data are empty, and the store has their contents in the same order.
 ///
 /// # Errors
-/// Returns the errors of [`super::read_noting`], [`Error::Usage`] if rows are to be paired, and [`Error::Io`]
+/// Returns the errors of [`super::read_with_notes`], [`Error::Usage`] if rows are to be paired, and [`Error::Io`]
 /// if a scratch file fails.
 ///
 /// # Blocking
@@ -52,10 +51,10 @@ impl ReadOptions {
 pub fn read_to_disk(
     source: &str,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
     scratch: &Scratch,
-) -> Result<(Data, Notes, Store)> {
-    let (loaded, store) = Reader::like(options, like).read_to_disk(source, scratch)?;
+) -> Result<(Data, Notes, BlockStore)> {
+    let (loaded, store) = Reader::with_reference(options, reference).read_to_disk(source, scratch)?;
     Ok((loaded.data, loaded.notes, store))
 }
 
@@ -65,15 +64,15 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Returns the errors of [`read_to_disk`].
-    pub fn read_to_disk(self, source: &str, scratch: &Scratch) -> Result<(Loaded, Store)> {
+    pub fn read_to_disk(self, source: &str, scratch: &Scratch) -> Result<(Loaded, BlockStore)> {
         if self.options.pairing != Pairing::None {
             return Err(Error::Usage(
                 "--memory: pairs may join any two rows, so all data must fit in memory; omit --memory".into(),
             ));
         }
-        let blocks = Arc::new(Mutex::new(Store::new(scratch)?));
-        let shelf = Shelf { scratch: scratch.clone(), blocks: blocks.clone() };
-        let options = ReadOptions { shelf: Some(shelf), ..self.options.clone() };
+        let blocks = Arc::new(Mutex::new(BlockStore::new(scratch)?));
+        let target = SpillTarget { scratch: scratch.clone(), blocks: blocks.clone() };
+        let options = ReadOptions { shelf: Some(target), ..self.options.clone() };
         let loaded = Reader { options: &options, ..self }.read_rows(source)?;
         let store = blocks.lock().unwrap_or_else(PoisonError::into_inner).clone();
         Ok((loaded, store))
@@ -83,15 +82,15 @@ impl Reader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{mix, mix_on_disk, read_noting};
+    use crate::{read_with_notes, shuffle_on_disk, shuffle_rows};
 
-    fn loaded(outline: Data, store: &Store) -> Data {
-        assert_eq!(outline.blocks.len(), store.len());
-        for (at, block) in outline.blocks.iter().enumerate() {
+    fn loaded(metadata: Data, store: &BlockStore) -> Data {
+        assert_eq!(metadata.blocks.len(), store.len());
+        for (at, block) in metadata.blocks.iter().enumerate() {
             assert_eq!((block, block.entries()), (store.stub(at), 0));
         }
         let blocks = (0..store.len()).map(|at| store.load(at, None).unwrap()).collect();
-        Data { blocks, ..outline }
+        Data { blocks, ..metadata }
     }
 
     /// Blocks, shape, names and notes match an in-memory read, for training and test data, with and without
@@ -111,15 +110,15 @@ mod tests {
         for (train, test) in sources {
             for blocks in [1, 7, 64] {
                 let options = ReadOptions { blocks, ..ReadOptions::default() };
-                let (in_memory, _) = read_noting(train, &options, None).unwrap();
-                let (outline, _, store) = read_to_disk(train, &options, None, &scratch).unwrap();
-                assert_eq!(loaded(outline.clone(), &store), in_memory, "{train}");
-                let (in_memory_test, expected) = read_noting(test, &options, Some(&in_memory)).unwrap();
-                let (outline_test, notes, test_store) =
-                    read_to_disk(test, &options, Some(&outline), &scratch).unwrap();
-                assert_eq!((loaded(outline_test, &test_store), notes), (in_memory_test, expected), "{test}");
-                let (outline, store) = mix_on_disk(outline, store, &scratch).unwrap();
-                assert_eq!(loaded(outline, &store), mix(in_memory), "{train} shuffled");
+                let (in_memory, _) = read_with_notes(train, &options, None).unwrap();
+                let (metadata, _, store) = read_to_disk(train, &options, None, &scratch).unwrap();
+                assert_eq!(loaded(metadata.clone(), &store), in_memory, "{train}");
+                let (in_memory_test, expected) = read_with_notes(test, &options, Some(&in_memory)).unwrap();
+                let (metadata_test, notes, test_store) =
+                    read_to_disk(test, &options, Some(&metadata), &scratch).unwrap();
+                assert_eq!((loaded(metadata_test, &test_store), notes), (in_memory_test, expected), "{test}");
+                let (metadata, store) = shuffle_on_disk(metadata, store, &scratch).unwrap();
+                assert_eq!(loaded(metadata, &store), shuffle_rows(in_memory), "{train} shuffled");
             }
         }
     }
@@ -135,11 +134,11 @@ mod tests {
                 .unwrap();
             let options = ReadOptions { targets, ..options.clone() };
             let scratch = Scratch::new(&std::env::temp_dir());
-            let in_memory = mix(read_noting(&source, &options, None).unwrap().0);
-            let (outline, _, store) = read_to_disk(&source, &options, None, &scratch).unwrap();
-            let (outline, store) = mix_on_disk(outline, store, &scratch).unwrap();
+            let in_memory = shuffle_rows(read_with_notes(&source, &options, None).unwrap().0);
+            let (metadata, _, store) = read_to_disk(&source, &options, None, &scratch).unwrap();
+            let (metadata, store) = shuffle_on_disk(metadata, store, &scratch).unwrap();
             assert!(in_memory.blocks.iter().all(|block| block.weights().len() == block.rows()));
-            assert_eq!(loaded(outline, &store), in_memory);
+            assert_eq!(loaded(metadata, &store), in_memory);
         }
         std::fs::remove_file(&path).unwrap();
     }

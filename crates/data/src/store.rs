@@ -1,6 +1,6 @@
 //! On-disk block storage. Blocks are written once and read back one at a time into reusable buffers.
 
-use super::scratch::{Piece, Scratch, ScratchFile};
+use super::scratch::{ChunkLocation, Scratch, ScratchFile};
 use super::{Block, Contents, DenseRows, Documents, Ratings, SparseRows};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// A list of blocks in scratch files, in insertion order.
 #[derive(Clone, Debug)]
-pub struct Store {
+pub struct BlockStore {
     /// The file to which new blocks are appended.
     file: Arc<ScratchFile>,
     entries: Vec<Entry>,
@@ -23,7 +23,7 @@ struct Entry {
     lengths: [usize; 6],
     /// The file that holds the block. Its disk space is freed when no entry refers to it.
     file: Arc<ScratchFile>,
-    piece: Piece,
+    location: ChunkLocation,
 }
 
 impl Entry {
@@ -32,13 +32,13 @@ impl Entry {
     }
 }
 
-impl Store {
+impl BlockStore {
     /// Creates an empty store.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the scratch file cannot be created.
-    pub fn new(scratch: &Scratch) -> Result<Store> {
-        Ok(Store { file: scratch.file("blocks")?, entries: Vec::new() })
+    pub fn new(scratch: &Scratch) -> Result<BlockStore> {
+        Ok(BlockStore { file: scratch.file("blocks")?, entries: Vec::new() })
     }
 
     /// Starts a new scratch file, so that the following blocks can be freed independently of the earlier
@@ -53,11 +53,14 @@ impl Store {
 
     /// Concatenates ranges of blocks from several stores without copying their data. Returns `None` if all
     /// ranges are empty.
-    pub fn gathered<'a>(parts: impl IntoIterator<Item = (&'a Store, Range<usize>)>) -> Option<Store> {
+    #[doc(alias = "concat")]
+    pub fn gathered<'a>(
+        parts: impl IntoIterator<Item = (&'a BlockStore, Range<usize>)>,
+    ) -> Option<BlockStore> {
         let parts = parts.into_iter();
         let entries: Vec<Entry> = parts.flat_map(|(store, range)| store.entries[range].to_vec()).collect();
         let file = entries.first()?.file.clone();
-        Some(Store { file, entries })
+        Some(BlockStore { file, entries })
     }
 
     /// Returns the number of blocks.
@@ -80,10 +83,10 @@ impl Store {
         &self.entries[at].stub
     }
 
-    /// Returns the store with the bits of `mark` set in every block ID.
+    /// Returns the store with the bits of `mask` set in every block ID.
     #[must_use]
-    pub fn marked(mut self, mark: u32) -> Store {
-        self.entries.iter_mut().for_each(|entry| entry.stub.id |= mark);
+    pub fn marked(mut self, mask: u32) -> BlockStore {
+        self.entries.iter_mut().for_each(|entry| entry.stub.id |= mask);
         self
     }
 
@@ -140,10 +143,10 @@ impl Store {
             ),
             Contents::Pairs(_) => return Err(pairs_unsupported()),
         };
-        let (lengths, piece) = (parts.map(|part| part.len() / 4), self.file.append(&parts)?);
+        let (lengths, location) = (parts.map(|part| part.len() / 4), self.file.append(&parts)?);
         let stub =
             Block { id: block.id, first_row: block.first_row, end_row: block.end_row, contents: empty };
-        self.entries.push(Entry { stub, lengths, file: self.file.clone(), piece });
+        self.entries.push(Entry { stub, lengths, file: self.file.clone(), location });
         Ok(())
     }
 
@@ -152,7 +155,7 @@ impl Store {
     /// # Errors
     /// Returns [`Error::Damaged`] with the path if the data are corrupt, and [`Error::Io`] if reading fails.
     pub fn load(&self, at: usize, spare: Option<Contents>) -> Result<Block> {
-        let Entry { stub, lengths: [first, second, third, fourth, fifth, sixth], piece, .. } =
+        let Entry { stub, lengths: [first, second, third, fourth, fifth, sixth], location, .. } =
             &self.entries[at];
         let contents = match &stub.contents {
             Contents::Sparse(_) => {
@@ -169,7 +172,7 @@ impl Store {
                     resize_as_bytes(targets, *fifth),
                     resize_as_bytes(weights, *sixth),
                 ];
-                self.read(*piece, parts, at)?;
+                self.read(*location, parts, at)?;
                 Contents::Sparse(rows)
             }
             Contents::Dense(empty) => {
@@ -185,7 +188,7 @@ impl Store {
                     resize_as_bytes(targets, *third),
                     resize_as_bytes(weights, *fourth),
                 ];
-                self.read(*piece, parts, at)?;
+                self.read(*location, parts, at)?;
                 Contents::Dense(rows)
             }
             Contents::Ratings(_) => {
@@ -199,7 +202,7 @@ impl Store {
                     resize_as_bytes(items, *second),
                     resize_as_bytes(values, *third),
                 ];
-                self.read(*piece, parts, at)?;
+                self.read(*location, parts, at)?;
                 Contents::Ratings(ratings)
             }
             Contents::Documents(_) => {
@@ -213,7 +216,7 @@ impl Store {
                     resize_as_bytes(words, *second),
                     resize_as_bytes(counts, *third),
                 ];
-                self.read(*piece, parts, at)?;
+                self.read(*location, parts, at)?;
                 Contents::Documents(documents)
             }
             Contents::Pairs(_) => return Err(pairs_unsupported()),
@@ -221,10 +224,15 @@ impl Store {
         Ok(Block { id: stub.id, first_row: stub.first_row, end_row: stub.end_row, contents })
     }
 
-    fn read<const N: usize>(&self, piece: Piece, mut parts: [&mut [u8]; N], at: usize) -> Result<()> {
+    fn read<const N: usize>(
+        &self,
+        location: ChunkLocation,
+        mut parts: [&mut [u8]; N],
+        at: usize,
+    ) -> Result<()> {
         let Entry { stub, file, .. } = &self.entries[at];
         let id = stub.id;
-        file.read(piece, &mut parts).map_err(|error| match error {
+        file.read(location, &mut parts).map_err(|error| match error {
             Error::Damaged(text) => Error::Damaged(format!("block {id} of the data: {text}")),
             error => error,
         })
@@ -259,7 +267,7 @@ mod tests {
             "synth:mf?n=900&users=50&items=20",
             "synth:lda?docs=40&words=60&length=30",
         ];
-        let mut store = Store::new(&Scratch::new(&std::env::temp_dir())).unwrap();
+        let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
         let mut blocks = Vec::new();
         for source in sources {
             blocks.extend(
@@ -284,18 +292,18 @@ mod tests {
         let options = ReadOptions { blocks: 6, ..ReadOptions::default() };
         let blocks = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap().blocks;
         let scratch = Scratch::new(&std::env::temp_dir());
-        let mut store = Store::new(&scratch).unwrap();
+        let mut store = BlockStore::new(&scratch).unwrap();
         for pair in blocks.chunks(2) {
             store.begin_file(&scratch).unwrap();
             pair.iter().for_each(|block| store.push(block).unwrap());
         }
         let files: Vec<_> = [0, 2, 4].map(|at| Arc::downgrade(&store.entries[at].file)).into();
-        let some = Store::gathered([(&store, 4..6), (&store, 1..2), (&store, 3..3)]).unwrap();
+        let subset = BlockStore::gathered([(&store, 4..6), (&store, 1..2), (&store, 3..3)]).unwrap();
         drop(store);
-        let held: Vec<bool> = files.iter().map(|file| file.strong_count() > 0).collect();
-        assert_eq!(held, [true, false, true]);
-        let loaded: Vec<Block> = (0..some.len()).map(|at| some.load(at, None).unwrap()).collect();
+        let is_open: Vec<bool> = files.iter().map(|file| file.strong_count() > 0).collect();
+        assert_eq!(is_open, [true, false, true]);
+        let loaded: Vec<Block> = (0..subset.len()).map(|at| subset.load(at, None).unwrap()).collect();
         assert_eq!(loaded, [4, 5, 1].map(|at: usize| blocks[at].clone()));
-        assert!(Store::gathered([(&some, 0..0)]).is_none());
+        assert!(BlockStore::gathered([(&subset, 0..0)]).is_none());
     }
 }

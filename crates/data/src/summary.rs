@@ -2,7 +2,7 @@
 
 use super::parse::with_separators;
 use super::{Contents, Data, Kind, Notes, UNKNOWN};
-use dunlin_text::{Found, How};
+use dunlin_text::{DetectedEncoding, EncodingSource};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -45,8 +45,7 @@ pub struct Summary {
 
 /// The detected properties of an input text that could have been interpreted differently.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(alias = "DetectedFormat")]
-pub struct Understood {
+pub struct DetectedFormat {
     /// Whether a header was read, for formats that may have one.
     pub header: Option<bool>,
     /// The column that was used as the label.
@@ -57,12 +56,12 @@ pub struct Understood {
     pub remarks: Vec<String>,
 }
 
-impl Understood {
+impl DetectedFormat {
     /// Records the detected encoding, with a remark if it was guessed.
-    pub(crate) fn record_encoding(&mut self, found: Found) {
+    pub(crate) fn record_encoding(&mut self, found: DetectedEncoding) {
         let encoding = found.encoding.map(|encoding| encoding.name()).filter(|name| name != "utf-8");
         if let Some(name) = &encoding
-            && found.how == How::Guessed
+            && found.how == EncodingSource::Guessed
         {
             self.remarks.push(format!("the text looks like {name} (to override: --encoding NAME)"));
         }
@@ -72,14 +71,15 @@ impl Understood {
 
 /// Describes in one line how training data were interpreted: `1,438 rows, 64 features, label "species": 3
 /// classes, header read`.
-#[doc(alias = "describe")]
-pub fn told(data: &Data, notes: &Notes) -> String {
-    let count =
-        |count: usize, what: &str| match (count, what.strip_suffix("es").filter(|one| one.ends_with("ss"))) {
-            (1, Some(one)) => format!("1 {one}"),
-            (1, None) => format!("1 {}", what.trim_end_matches('s')),
-            _ => format!("{} {what}", with_separators(count as u64)),
-        };
+pub fn describe_data(data: &Data, notes: &Notes) -> String {
+    let count = |count: usize, noun: &str| match (
+        count,
+        noun.strip_suffix("es").filter(|singular| singular.ends_with("ss")),
+    ) {
+        (1, Some(singular)) => format!("1 {singular}"),
+        (1, None) => format!("1 {}", noun.trim_end_matches('s')),
+        _ => format!("{} {noun}", with_separators(count as u64)),
+    };
     let (shape, understood) = (&data.shape, &notes.understood);
     let mut parts = match shape.kind {
         Kind::Labelled => vec![count(shape.rows, "rows"), count(shape.columns, "features")],
@@ -194,7 +194,7 @@ impl fmt::Display for Summary {
             Kind::Documents => ("documents", "documents", "words", "entries", "counts"),
         };
         let line =
-            |out: &mut fmt::Formatter<'_>, what: &str, value: String| writeln!(out, "{what:<16} {value}");
+            |out: &mut fmt::Formatter<'_>, noun: &str, value: String| writeln!(out, "{noun:<16} {value}");
         let count = |count: usize| with_separators(count as u64);
         line(out, "kind", title.into())?;
         line(out, rows, count(self.rows))?;

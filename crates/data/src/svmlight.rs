@@ -6,9 +6,10 @@
 
 use super::feature_remap;
 use super::input::Input;
-use super::labelled::{LAST_COLUMN, Labels, Rows};
+use super::labelled::{LAST_COLUMN, LabelIndex, RowBuilder};
 use super::parse::{
-    Parsed, bad_label, bad_number, digits, is_blank, label, number, real, show, skip_blanks, token_end,
+    Parsed, bad_label, bad_number, excerpt, is_blank, parse_digits, parse_float, parse_label, parse_real,
+    skip_blanks, token_end,
 };
 use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::{Reader, Replay};
@@ -21,9 +22,11 @@ use std::io::Write;
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
 pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<(Data, Notes)> {
-    let Reader { options, like, .. } = reader;
-    let mut names =
-        Names { origins: like.map_or(Vec::new(), |like| like.names.origins.clone()), ..Names::default() };
+    let Reader { options, reference, .. } = reader;
+    let mut names = Names {
+        origins: reference.map_or(Vec::new(), |reference| reference.names.origins.clone()),
+        ..Names::default()
+    };
     let (mut rows, mut labels, mut precision) = parse(input, reader, &names.origins)?;
     if replay.is_complete() && precision.move_origins(&mut names.origins, options) {
         drop(rows);
@@ -32,8 +35,8 @@ pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
     }
     let warning = precision
         .finish(input.name(), options, |column| (column + usize::from(!options.zero_based)).to_string())?;
-    let (mut data, mut notes) = rows.finish(input.name(), &labels, names, options, like)?;
-    if like.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
+    let (mut data, mut notes) = rows.finish(input.name(), &labels, names, options, reference)?;
+    if reference.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
         data.names.origins.resize(data.shape.columns, 0.0);
     }
     notes.understood.remarks.extend(warning);
@@ -41,26 +44,33 @@ pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
 }
 
 /// Parses all rows and subtracts `origins` from their features.
-fn parse(input: &mut Input, reader: Reader, origins: &[f64]) -> Result<(Rows, Labels, PrecisionCheck)> {
-    let Reader { options, like, .. } = reader;
-    let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
-    let origins = SparseOrigins::new(origins, like.map_or(usize::MAX, |like| like.shape.columns));
+fn parse(
+    input: &mut Input,
+    reader: Reader,
+    origins: &[f64],
+) -> Result<(RowBuilder, LabelIndex, PrecisionCheck)> {
+    let Reader { options, reference, .. } = reader;
+    let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
+    let origins =
+        SparseOrigins::new(origins, reference.map_or(usize::MAX, |reference| reference.shape.columns));
     let (mut precision, mut entries) = (PrecisionCheck::new([]), Vec::new());
-    let first = u64::from(!options.zero_based);
-    input.join(None);
-    input.each_line(|line| {
+    let first_index = u64::from(!options.zero_based);
+    input.concatenate_files(None);
+    input.for_each_line(|line| {
         let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
-        let Some(label) = row(line, first, &mut entries, (!options.targets).then_some(&mut labels))? else {
+        let Some(label) =
+            parse_row(line, first_index, &mut entries, (!options.targets).then_some(&mut labels))?
+        else {
             return Ok(());
         };
         origins.subtract(&mut entries);
-        if like.is_none() && !reader.legacy_rules {
+        if reference.is_none() && !reader.legacy_rules {
             precision.add_sparse(rows.len(), &entries);
         }
         entries.drain(..).for_each(|(column, value)| rows.entry(column, value as f32));
         match label {
             Label::Class(position) => rows.end_row(position),
-            Label::Target(target) => rows.end_row_with(target),
+            Label::Target(target) => rows.end_row_with_target(target),
         }
         Ok(())
     })?;
@@ -73,11 +83,11 @@ enum Label {
 }
 
 /// Parses one row into `entries` and returns its label, which is a target if there are no `labels`. A blank line has none.
-fn row(
+fn parse_row(
     line: &[u8],
-    first: u64,
+    first_index: u64,
     entries: &mut Vec<(u32, f64)>,
-    labels: Option<&mut Labels>,
+    labels: Option<&mut LabelIndex>,
 ) -> Parsed<Option<Label>> {
     let mut at = skip_blanks(line, 0);
     if at == line.len() {
@@ -86,23 +96,24 @@ fn row(
     let end = token_end(line, at);
     let token = &line[at..end];
     let label = match labels {
-        Some(labels) => Label::Class(labels.position(label(token)?)),
-        None => Label::Target(target(token)?),
+        Some(labels) => Label::Class(labels.position(parse_label(token)?)),
+        None => Label::Target(parse_target(token)?),
     };
     at = skip_blanks(line, end);
     if line[at..].starts_with(b"qid:") {
         at = skip_blanks(line, token_end(line, at));
     }
-    let mut min_index = first;
+    let mut min_index = first_index;
     while at < line.len() {
-        let Some((index, colon)) = digits(line, at).filter(|(_, end)| line.get(*end) == Some(&b':')) else {
+        let Some((index, colon)) = parse_digits(line, at).filter(|(_, end)| line.get(*end) == Some(&b':'))
+        else {
             return Err(bad_pair(line, at));
         };
-        if index < min_index || index - first > LAST_COLUMN {
-            return Err(bad_index(index, first, min_index));
+        if index < min_index || index - first_index > LAST_COLUMN {
+            return Err(bad_index(index, first_index, min_index));
         }
         min_index = index + 1;
-        let value = match number(line, colon + 1) {
+        let value = match parse_float(line, colon + 1) {
             Some((value, end))
                 if (value as f32).is_finite() && (end == line.len() || is_blank(line[end])) =>
             {
@@ -111,18 +122,18 @@ fn row(
             }
             _ => return Err(bad_number(&line[colon + 1..token_end(line, colon + 1)], "value")),
         };
-        entries.push(((index - first) as u32, value));
+        entries.push(((index - first_index) as u32, value));
     }
     Ok(Some(label))
 }
 
-fn target(token: &[u8]) -> Parsed<f64> {
-    if token.contains(&b':') { Err(bad_label(token)) } else { real(token, "target") }
+fn parse_target(token: &[u8]) -> Parsed<f64> {
+    if token.contains(&b':') { Err(bad_label(token)) } else { parse_real(token, "target") }
 }
 
 #[cold]
 fn bad_pair(line: &[u8], at: usize) -> String {
-    let token = show(&line[at..token_end(line, at)]);
+    let token = excerpt(&line[at..token_end(line, at)]);
     if token.starts_with('-') && token.contains(':') {
         return format!("{token:?}: a feature index cannot be negative");
     }
@@ -130,11 +141,11 @@ fn bad_pair(line: &[u8], at: usize) -> String {
 }
 
 #[cold]
-fn bad_index(index: u64, first: u64, min_index: u64) -> String {
-    if index < first {
+fn bad_index(index: u64, first_index: u64, min_index: u64) -> String {
+    if index < first_index {
         "feature index 0; indices start at 1 (for files that start at 0: --zero-based)".into()
-    } else if index - first > LAST_COLUMN {
-        format!("feature index {index}; the maximum is {}", LAST_COLUMN + first)
+    } else if index - first_index > LAST_COLUMN {
+        format!("feature index {index}; the maximum is {}", LAST_COLUMN + first_index)
     } else if index + 1 == min_index {
         format!("feature index {index} occurs twice in one row")
     } else {
@@ -151,7 +162,7 @@ pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
     if data.shape.total_weight > 0.0 {
         return Err(Error::Usage("svmlight cannot store row weights; omit --weight".into()));
     }
-    let failed = |error| Error::io("writing svmlight rows")(error);
+    let io_error = |error| Error::io("writing svmlight rows")(error);
     for block in &data.blocks {
         for row in 0..block.rows() {
             match &block.contents {
@@ -159,12 +170,12 @@ pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
                     let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
                     let entries = rows.columns[range.clone()].iter().zip(&rows.values[range]);
                     let entries = entries.map(|(column, value)| (*column as usize, *value));
-                    write_row(data, (&rows.classes, &rows.targets), row, entries, out)?.map_err(failed)?;
+                    write_row(data, (&rows.classes, &rows.targets), row, entries, out)?.map_err(io_error)?;
                 }
                 Contents::Dense(rows) => {
                     let values = &rows.values[row * rows.width..][..rows.width];
                     let entries = values.iter().copied().enumerate().filter(|(_, value)| *value != 0.0);
-                    write_row(data, (&rows.classes, &rows.targets), row, entries, out)?.map_err(failed)?;
+                    write_row(data, (&rows.classes, &rows.targets), row, entries, out)?.map_err(io_error)?;
                 }
                 _ => return Err(Error::Usage("only labeled rows can be written as svmlight".into())),
             }
@@ -185,7 +196,10 @@ fn write_row(
         return Err(Error::Usage("cannot write a row whose class was not seen in training".into()));
     };
     for (column, value) in entries {
-        line.push_str(&format!(" {}:{value}", feature_remap::number(&data.names.far_columns, column) + 1));
+        line.push_str(&format!(
+            " {}:{value}",
+            feature_remap::feature_id(&data.names.far_columns, column) + 1
+        ));
     }
     line.push('\n');
     Ok(out.write_all(line.as_bytes()))

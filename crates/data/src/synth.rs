@@ -11,21 +11,21 @@ mod lda;
 mod mf;
 mod softmax;
 
-use super::read::{check_kind, check_relevant, unknown};
+use super::read::{check_kind, check_options_apply, unknown_name_error};
 use super::{Data, Kind, Notes, ReadOptions};
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
 
-type Make = fn(&Keys, &ReadOptions, Option<&Data>) -> Result<(Data, Notes)>;
+type Generate = fn(&Parameters, &ReadOptions, Option<&Data>) -> Result<(Data, Notes)>;
 
 /// A generator with its name, one-line description, keys and their defaults, and the kind of data that it
 /// produces.
 struct Generator {
     name: &'static str,
-    about: &'static str,
+    description: &'static str,
     keys: &'static [(&'static str, &'static str)],
     kind: Kind,
-    make: Make,
+    generate: Generate,
 }
 
 const GENERATORS: [&Generator; 6] = [
@@ -44,38 +44,38 @@ const COMMON: [(&str, &str); 2] = [("seed", "1"), ("part", "train")];
 pub fn generators() -> Vec<(String, &'static str)> {
     let source = |generator: &&Generator| {
         let keys: Vec<String> =
-            generator.keys.iter().chain(&COMMON).map(|(key, value)| format!("{key}={value}")).collect();
-        (format!("synth:{}?{}", generator.name, keys.join("&")), generator.about)
+            generator.parameters.iter().chain(&COMMON).map(|(key, value)| format!("{key}={value}")).collect();
+        (format!("synth:{}?{}", generator.name, parameters.join("&")), generator.description)
     };
     GENERATORS.iter().map(source).collect()
 }
 
-/// Generates the data described by `what`, the source without its `synth:` prefix.
+/// Generates the data described by `spec`, the source without its `synth:` prefix.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] for an unknown generator or key, or a value that is out of range.
-pub(crate) fn read(what: &str, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let (name, query) = what.split_once('?').unwrap_or((what, ""));
+pub(crate) fn read(spec: &str, options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
+    let (name, query) = spec.split_once('?').unwrap_or((spec, ""));
     let names = GENERATORS.map(|generator| generator.name);
     let found = GENERATORS.iter().find(|generator| generator.name == name);
-    let generator = found.ok_or_else(|| unknown("generator", name, &names))?;
-    let source = format!("synth:{what}");
-    check_kind(&source, "synthetic", generator.kind, options, like)?;
-    if like.is_none() {
-        check_relevant(&source, "synthetic", options)?;
+    let generator = found.ok_or_else(|| unknown_name_error("generator", name, &names))?;
+    let source = format!("synth:{spec}");
+    check_kind(&source, "synthetic", generator.kind, options, reference)?;
+    if reference.is_none() {
+        check_options_apply(&source, "synthetic", options)?;
     }
-    (generator.make)(&Keys::parse(source, generator, query)?, options, like)
+    (generator.generate)(&Parameters::parse(source, generator, query)?, options, reference)
 }
 
 /// The parameters from the query string, completed with defaults.
-struct Keys {
+struct Parameters {
     source: String,
     values: Vec<(&'static str, String)>,
 }
 
-impl Keys {
-    fn parse(source: String, generator: &Generator, query: &str) -> Result<Keys> {
-        let defaults = generator.keys.iter().chain(&COMMON);
+impl Parameters {
+    fn parse(source: String, generator: &Generator, query: &str) -> Result<Parameters> {
+        let defaults = generator.parameters.iter().chain(&COMMON);
         let mut values: Vec<(&str, String)> =
             defaults.map(|(key, value)| (*key, value.to_string())).collect();
         let mut given: Vec<&str> = Vec::new();
@@ -85,14 +85,15 @@ impl Keys {
             })?;
             let names: Vec<&str> = values.iter().map(|(name, _)| *name).collect();
             let at = names.iter().position(|name| *name == key);
-            let at = at.ok_or_else(|| unknown(&format!("synth:{} key", generator.name), key, &names))?;
+            let at =
+                at.ok_or_else(|| unknown_name_error(&format!("synth:{} key", generator.name), key, &names))?;
             if given.contains(&key) {
                 return Err(Error::Usage(format!("{source}: {key} is given twice")));
             }
             given.push(key);
             values[at].1 = value.to_string();
         }
-        Ok(Keys { source, values })
+        Ok(Parameters { source, values })
     }
 
     fn text(&self, key: &str) -> &str {
@@ -125,7 +126,7 @@ impl Keys {
     }
 
     /// Returns the random stream for the rows, which differs between the training and test parts.
-    fn rows(&self, purpose: &str) -> Result<Stream> {
+    fn row_stream(&self, purpose: &str) -> Result<Stream> {
         let part = match self.text("part") {
             "train" => 0,
             "test" => 1,
@@ -135,12 +136,12 @@ impl Keys {
     }
 
     /// Rejects sizes whose product exceeds `max`.
-    fn limit(&self, what: &str, sizes: &[usize], max: u64) -> Result<()> {
+    fn check_product(&self, expression: &str, sizes: &[usize], max: u64) -> Result<()> {
         let product = sizes.iter().try_fold(1u64, |all, size| all.checked_mul(*size as u64));
         match product.filter(|product| *product <= max) {
             Some(_) => Ok(()),
             None => Err(self.usage_error(format!(
-                "{what} = {sizes:?} would generate too many numbers; the maximum is {max}"
+                "{expression} = {sizes:?} would generate too many numbers; the maximum is {max}"
             ))),
         }
     }

@@ -10,8 +10,8 @@ use dunlin_rng::{Stream, stream};
 use files::{TestDir, gzip, idx, parse_idx};
 use std::io::Write;
 
-fn parse_with(name: &str, bytes: &[u8], options: &ReadOptions, like: Option<&Data>) -> Result<Data> {
-    Ok(read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), name, options, like)?.0)
+fn parse_with(name: &str, bytes: &[u8], options: &ReadOptions, reference: Option<&Data>) -> Result<Data> {
+    Ok(read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), name, options, reference)?.0)
 }
 
 fn parse(name: &str, text: &str) -> Result<Data> {
@@ -290,7 +290,7 @@ fn test_vocabulary_is_matched_by_name() {
     directory.file("docword.b.txt", b"1\n2\n2\n1 1 3\n1 2 4\n");
     directory.file("vocab.b.txt", b"pear\nplum\n");
     let (test, notes) =
-        read_noting(&directory.path("docword.b.txt"), &ReadOptions::default(), Some(&train)).unwrap();
+        read_with_notes(&directory.path("docword.b.txt"), &ReadOptions::default(), Some(&train)).unwrap();
     let expected = Documents { offsets: vec![0, 1], words: vec![1], counts: vec![3] };
     assert_eq!((&test.blocks[0].contents, notes.dropped_entries), (&Contents::Documents(expected), 1));
     directory.file("vocab.b.txt", b"pear\n");
@@ -384,7 +384,7 @@ fn labels_are_read_as_targets_on_request() {
     assert_eq!((svm.blocks.len(), summary(&svm).unknown), (2, 0));
     let csv = parse_with("a.csv", b"x,target,z\n1,-6.5,2\n3,0.2,0\n1,7,9\n", &options, None).unwrap();
     assert_eq!((targets(&csv), csv.shape.columns), (vec![-6.5, 0.2, 7.0], 2));
-    let mut shuffled = targets(&mix(csv.clone()));
+    let mut shuffled = targets(&shuffle_rows(csv.clone()));
     shuffled.sort_by(f32::total_cmp);
     assert_eq!(shuffled, [-6.5, 0.2, 7.0]);
     let test = parse_with("b.svm", b"99.25 1:1 3:4\n", &options, Some(&svm)).unwrap();

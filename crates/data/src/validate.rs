@@ -11,8 +11,9 @@ impl Block {
     pub fn fault(&self, shape: &Shape, columns: &Range<usize>, is_test: bool) -> Option<String> {
         let is_known =
             |id: u32, range: &Range<usize>| range.contains(&(id as usize)) || (is_test && id == UNKNOWN);
-        let are_columns = |ids: &[u32]| ids.iter().all(|id| is_known(*id, columns));
-        let are_classes = |ids: &[u32]| ids.iter().all(|id| is_known(*id, &(0..shape.classes.len().max(1))));
+        let are_valid_columns = |ids: &[u32]| ids.iter().all(|id| is_known(*id, columns));
+        let are_valid_classes =
+            |ids: &[u32]| ids.iter().all(|id| is_known(*id, &(0..shape.classes.len().max(1))));
         let last = if is_test { usize::MAX } else { shape.rows };
         if self.first_row > self.end_row || self.end_row > last {
             return Some(format!("rows {} to {} of {}", self.first_row, self.end_row, shape.rows));
@@ -27,26 +28,26 @@ impl Block {
                 ratings.users.len() == ratings.ratings.len()
                     && ratings.items.len() == ratings.ratings.len()
                     && ratings.users.iter().all(|user| is_known(*user, &users))
-                    && are_columns(&ratings.items)
+                    && are_valid_columns(&ratings.items)
             }
             Contents::Documents(documents) => {
-                are_offsets(&documents.offsets, rows, documents.words.len())
+                are_valid_offsets(&documents.offsets, rows, documents.words.len())
                     && documents.counts.len() == documents.words.len()
-                    && are_columns(&documents.words)
+                    && are_valid_columns(&documents.words)
             }
             Contents::Sparse(sparse) => {
-                are_offsets(&sparse.offsets, rows, sparse.columns.len())
+                are_valid_offsets(&sparse.offsets, rows, sparse.columns.len())
                     && sparse.values.len() == sparse.columns.len()
-                    && are_columns(&sparse.columns)
+                    && are_valid_columns(&sparse.columns)
                     && sparse.classes.len() == rows
-                    && are_classes(&sparse.classes)
+                    && are_valid_classes(&sparse.classes)
                     && have_row_count(&sparse.targets, &sparse.weights)
             }
             Contents::Dense(dense) => {
                 dense.width == shape.columns
                     && Some(dense.values.len()) == rows.checked_mul(dense.width)
                     && dense.classes.len() == rows
-                    && are_classes(&dense.classes)
+                    && are_valid_classes(&dense.classes)
                     && have_row_count(&dense.targets, &dense.weights)
             }
             Contents::Pairs(_) => false, // Pairs are never sent between ranks.
@@ -56,7 +57,7 @@ impl Block {
 }
 
 /// Returns whether `offsets` has `rows + 1` non-decreasing elements from 0 to `entries`.
-fn are_offsets(offsets: &[u32], rows: usize, entries: usize) -> bool {
+fn are_valid_offsets(offsets: &[u32], rows: usize, entries: usize) -> bool {
     offsets.len() == rows.saturating_add(1)
         && offsets.first() == Some(&0)
         && offsets.last().is_some_and(|last| *last as usize == entries)
@@ -65,7 +66,7 @@ fn are_offsets(offsets: &[u32], rows: usize, entries: usize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Contents, ReadOptions, cut_columns, read};
+    use crate::{Contents, ReadOptions, partition_columns, read};
     use dunlin_rng::stream;
 
     const SOURCES: [&str; 4] = [
@@ -85,11 +86,11 @@ mod tests {
                 if block.contents.is_dense() {
                     continue;
                 }
-                let ranges = cut_columns(data.blocks.iter(), shape.columns, 6);
+                let ranges = partition_columns(data.blocks.iter(), shape.columns, 6);
                 for (cell, range) in block.clone().cells(&ranges).unwrap().iter().zip(&ranges) {
                     assert_eq!(cell.fault(shape, range, false), None, "{source}");
-                    let is_elsewhere = cell.entries() > 0;
-                    assert_eq!(cell.fault(shape, &(range.end..range.end + 1), false).is_some(), is_elsewhere);
+                    let has_entries = cell.entries() > 0;
+                    assert_eq!(cell.fault(shape, &(range.end..range.end + 1), false).is_some(), has_entries);
                 }
             }
         }

@@ -13,7 +13,7 @@ use lzma_rust2::XzReader;
 use std::io::{BufRead, BufReader, Cursor, ErrorKind, Read, Result};
 
 /// The file name extensions of the supported compression formats.
-pub const PACKED_ENDINGS: [&str; 4] = [".gz", ".zst", ".bz2", ".xz"];
+pub const COMPRESSION_EXTENSIONS: [&str; 4] = [".gz", ".zst", ".bz2", ".xz"];
 
 /// The number of bytes needed to identify any supported format.
 const MAX_MAGIC_BYTES: u64 = 7;
@@ -23,11 +23,12 @@ const BUFFER_BYTES: usize = 128 << 10;
 const MAX_WINDOW_LOG: u32 = 31;
 
 /// A decompressed stream.
-pub struct Unpacked {
+pub struct Decompressed {
     /// The decompressed bytes. Reading fails with [`ErrorKind::UnexpectedEof`] if the stream is truncated,
     /// and with another kind if it is corrupt or followed by other data.
     pub reader: Box<dyn Read>,
     /// The name of the compression format, for messages; empty if the input is not compressed.
+    #[doc(alias = "compression")]
     pub packing: &'static str,
 }
 
@@ -36,8 +37,7 @@ pub struct Unpacked {
 ///
 /// # Errors
 /// Returns any error from reading the first bytes or creating the decoder.
-#[doc(alias = "decompress")]
-pub fn unpack(mut reader: Box<dyn Read>) -> Result<Unpacked> {
+pub fn decompress(mut reader: Box<dyn Read>) -> Result<Decompressed> {
     let mut head = Vec::new();
     reader.by_ref().take(MAX_MAGIC_BYTES).read_to_end(&mut head)?;
     let stream = Cursor::new(head.clone()).chain(reader);
@@ -59,12 +59,12 @@ pub fn unpack(mut reader: Box<dyn Read>) -> Result<Unpacked> {
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ("xz", Box::new(XzReader::new(buffered(stream), true))),
         _ => ("", Box::new(stream)),
     };
-    Ok(Unpacked { reader, packing })
+    Ok(Decompressed { reader, packing })
 }
 
 /// Identifies an archive or a spreadsheet from its first bytes. Returns a message fragment that names the
 /// format and says what to do.
-pub fn archive(head: &[u8]) -> Option<&'static str> {
+pub fn identify_archive(head: &[u8]) -> Option<&'static str> {
     let contains = |needle: &[u8]| memchr::memmem::find(head, needle).is_some();
     match head {
         [b'P', b'K', 3, 4, ..] if contains(b"[Content_Types].xml") || contains(b"xl/") => {
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    /// Decompresses with [`unpack`] from a reader that returns seven bytes at a time.
+    /// Decompresses with [`decompress`] from a reader that returns seven bytes at a time.
     fn read(compressed: Vec<u8>) -> (&'static str, Result<Vec<u8>>) {
         struct ShortReads(Cursor<Vec<u8>>);
         impl Read for ShortReads {
@@ -133,9 +133,9 @@ mod tests {
                 self.0.read(&mut out[..count])
             }
         }
-        let mut unpacked = unpack(Box::new(ShortReads(Cursor::new(compressed)))).unwrap();
+        let mut decompressed = decompress(Box::new(ShortReads(Cursor::new(compressed)))).unwrap();
         let mut text = Vec::new();
-        (unpacked.packing, unpacked.reader.read_to_end(&mut text).map(|_| text))
+        (decompressed.packing, decompressed.reader.read_to_end(&mut text).map(|_| text))
     }
 
     fn gzip(text: &[u8]) -> Vec<u8> {
@@ -206,8 +206,11 @@ mod tests {
 
     #[test]
     fn archives_are_identified() {
-        assert!(archive(b"PK\x03\x04\x14\0").is_some_and(|text| text.contains("zip")));
-        assert!(archive(b"PK\x03\x04\x14\0...[Content_Types].xml").is_some_and(|text| text.contains("xlsx")));
-        assert!(archive(b"user,item\n").is_none());
+        assert!(identify_archive(b"PK\x03\x04\x14\0").is_some_and(|text| text.contains("zip")));
+        assert!(
+            identify_archive(b"PK\x03\x04\x14\0...[Content_Types].xml")
+                .is_some_and(|text| text.contains("xlsx"))
+        );
+        assert!(identify_archive(b"user,item\n").is_none());
     }
 }

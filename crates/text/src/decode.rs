@@ -1,7 +1,7 @@
 //! Streaming conversion of text to UTF-8 with `\n` line endings. UTF-8 input is validated without being
 //! copied.
 
-use crate::encoding::{Encoding, Found, NotText, find};
+use crate::encoding::{DecodeError, DetectedEncoding, Encoding, detect_encoding};
 use encoding_rs::DecoderResult;
 use std::io::{Error, ErrorKind, Read, Result};
 
@@ -14,10 +14,10 @@ const MIN_DIRECT_READ: usize = 1 << 10;
 /// `\r\n` and binary data unchanged.
 ///
 /// If a byte is invalid in the encoding, the reader first returns everything before it and then fails with
-/// [`NotText`], so a caller that counts lines knows where the error is.
-pub struct Decoded {
+/// [`DecodeError`], so a caller that counts lines knows where the error is.
+pub struct DecodingReader {
     reader: Box<dyn Read>,
-    found: Found,
+    found: DetectedEncoding,
     /// Bytes that were read but not yet processed: the detection sample, or an incomplete character.
     raw: Vec<u8>,
     /// Output that waits to be read, starting at `position`.
@@ -25,25 +25,25 @@ pub struct Decoded {
     position: usize,
     /// The decoder; `None` for UTF-8 and binary data.
     decoder: Option<encoding_rs::Decoder>,
-    invalid: Option<NotText>,
+    invalid: Option<DecodeError>,
     ended: bool,
 }
 
-impl Decoded {
+impl DecodingReader {
     /// Creates a reader. The encoding is `requested` if given, and is otherwise detected from the first
     /// bytes.
     ///
     /// # Errors
-    /// Returns any error from `reader`, or an error that wraps [`NotText`] if the encoding is ambiguous.
-    pub fn new(mut reader: Box<dyn Read>, requested: Option<Encoding>) -> Result<Decoded> {
+    /// Returns any error from `reader`, or an error that wraps [`DecodeError`] if the encoding is ambiguous.
+    pub fn new(mut reader: Box<dyn Read>, requested: Option<Encoding>) -> Result<DecodingReader> {
         let mut raw = Vec::new();
         reader.by_ref().take(SAMPLE_BYTES as u64).read_to_end(&mut raw)?;
-        let found = find(&raw, requested, raw.len() < SAMPLE_BYTES);
+        let found = detect_encoding(&raw, requested, raw.len() < SAMPLE_BYTES);
         let (found, bom_length) = found.map_err(|invalid| Error::new(ErrorKind::InvalidData, invalid))?;
         raw.drain(..bom_length);
         let non_utf8 = found.encoding.filter(|encoding| *encoding != Encoding::UTF_8);
         let decoder = non_utf8.map(|encoding| encoding.0.new_decoder_without_bom_handling());
-        Ok(Decoded {
+        Ok(DecodingReader {
             reader,
             found,
             raw,
@@ -56,7 +56,7 @@ impl Decoded {
     }
 
     /// Returns the detected encoding and line ending.
-    pub fn found(&self) -> Found {
+    pub fn found(&self) -> DetectedEncoding {
         self.found
     }
 
@@ -84,7 +84,7 @@ impl Decoded {
             if ends_mid_character && !self.ended {
                 self.raw.splice(..0, rest.iter().copied());
             } else {
-                self.invalid = Some(NotText::at(rest, self.found));
+                self.invalid = Some(DecodeError::at(rest, self.found));
             }
         }
         if self.found.returns {
@@ -112,7 +112,7 @@ impl Decoded {
         self.ready.truncate(written);
         if let DecoderResult::Malformed(length, consumed_after) = result {
             let from = read.saturating_sub(usize::from(length) + usize::from(consumed_after));
-            self.invalid = Some(NotText::at(&self.raw[from..], self.found));
+            self.invalid = Some(DecodeError::at(&self.raw[from..], self.found));
         }
         self.raw.drain(..read);
         if self.found.returns {
@@ -126,7 +126,7 @@ fn replace_carriage_returns(bytes: &mut [u8]) {
     bytes.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
 }
 
-impl Read for Decoded {
+impl Read for DecodingReader {
     fn read(&mut self, out: &mut [u8]) -> Result<usize> {
         loop {
             let ready = &self.ready[self.position..];
@@ -164,12 +164,15 @@ impl Read for Decoded {
 /// # Errors
 /// Returns a message if the bytes are binary data, or, with the line and the flag to use, if the encoding is
 /// ambiguous or a byte is invalid in it.
-pub fn decode(bytes: &[u8], requested: Option<Encoding>) -> std::result::Result<(String, Found), String> {
+pub fn decode(
+    bytes: &[u8],
+    requested: Option<Encoding>,
+) -> std::result::Result<(String, DetectedEncoding), String> {
     let mut text = Vec::new();
-    let decoded = Decoded::new(Box::new(std::io::Cursor::new(bytes.to_vec())), requested);
-    let outcome = decoded.and_then(|mut decoded| {
-        decoded.read_to_end(&mut text)?;
-        Ok(decoded.found())
+    let decoding_reader = DecodingReader::new(Box::new(std::io::Cursor::new(bytes.to_vec())), requested);
+    let outcome = decoding_reader.and_then(|mut decoding_reader| {
+        decoding_reader.read_to_end(&mut text)?;
+        Ok(decoding_reader.found())
     });
     let line = 1 + memchr::memchr_iter(b'\n', &text).count();
     let found = outcome.map_err(|error| format!("line {line}: {error}"))?;

@@ -62,8 +62,8 @@ impl Encoding {
     /// Returns a message with the closest name and the common encodings if `name` is unknown.
     pub fn from_name(name: &str) -> Result<Encoding, String> {
         let lowercase = name.trim().to_ascii_lowercase();
-        let other = ALIASES.iter().find(|(other, _)| *other == lowercase.replace('_', "-"));
-        let label = other.map_or(lowercase.as_str(), |(_, label)| label);
+        let alias = ALIASES.iter().find(|(alias, _)| *alias == lowercase.replace('_', "-"));
+        let label = alias.map_or(lowercase.as_str(), |(_, label)| label);
         let found = [label.to_string(), label.replace('_', "-"), label.replace(' ', "-")];
         let found =
             found.iter().find_map(|label| encoding_rs::Encoding::for_label_no_replacement(label.as_bytes()));
@@ -83,10 +83,12 @@ impl Encoding {
 
 /// The way in which an encoding was determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum EncodingSource {
     /// The text is UTF-8 or starts with a byte order mark.
+    #[doc(alias = "Unicode")]
     Told,
     /// The caller specified the encoding.
+    #[doc(alias = "Explicit")]
     Asked,
     /// The encoding was guessed from the first bytes and may be wrong.
     Guessed,
@@ -94,22 +96,23 @@ pub enum How {
 
 /// The detected encoding and line ending of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct DetectedEncoding {
     /// The encoding; `None` for binary data.
     pub encoding: Option<Encoding>,
     /// How the encoding was determined.
-    pub how: How,
+    pub how: EncodingSource,
     /// Whether lines end in a carriage return without a line feed.
+    #[doc(alias = "cr_line_endings")]
     pub returns: bool,
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for DetectedEncoding {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(encoding) = self.encoding else { return write!(out, "binary data") };
         write!(out, "{}", encoding.name())?;
         match self.how {
-            How::Guessed => write!(out, " (guessed; override it with --encoding NAME)"),
-            How::Told | How::Asked => Ok(()),
+            EncodingSource::Guessed => write!(out, " (guessed; override it with --encoding NAME)"),
+            EncodingSource::Told | EncodingSource::Asked => Ok(()),
         }
     }
 }
@@ -117,36 +120,39 @@ impl fmt::Display for Found {
 /// Detects the encoding and line ending from `head`, the start of a text. Also returns the length of the BOM.
 ///
 /// # Errors
-/// Returns [`NotText`], with both candidates, if the sample is too short to choose between two encodings.
-pub(crate) fn find(
+/// Returns [`DecodeError`], with both candidates, if the sample is too short to choose between two encodings.
+pub(crate) fn detect_encoding(
     head: &[u8],
     requested: Option<Encoding>,
     is_complete: bool,
-) -> Result<(Found, usize), NotText> {
+) -> Result<(DetectedEncoding, usize), DecodeError> {
     let bom = encoding_rs::Encoding::for_bom(head);
     let (encoding, how, bom_length) = match (requested, bom) {
         // A BOM is skipped only if it belongs to the requested encoding.
         (Some(requested), Some((bom, length))) if bom == requested.0 => {
-            (Some(requested.0), How::Asked, length)
+            (Some(requested.0), EncodingSource::Asked, length)
         }
-        (Some(requested), _) => (Some(requested.0), How::Asked, 0),
-        (None, Some((bom, length))) => (Some(bom), How::Told, length),
+        (Some(requested), _) => (Some(requested.0), EncodingSource::Asked, 0),
+        (None, Some((bom, length))) => (Some(bom), EncodingSource::Told, length),
         (None, None) => {
-            let (encoding, how) = guess(head, is_complete)?;
+            let (encoding, how) = guess_encoding(head, is_complete)?;
             (encoding, how, 0)
         }
     };
     // This also works for UTF-16, where the other byte of these characters is 0.
     let contains = |byte| memchr::memchr(byte, head).is_some();
     let returns = encoding.is_some() && contains(b'\r') && !contains(b'\n');
-    Ok((Found { encoding: encoding.map(Encoding), how, returns }, bom_length))
+    Ok((DetectedEncoding { encoding: encoding.map(Encoding), how, returns }, bom_length))
 }
 
 /// Guesses the encoding of a text without a BOM. The encoding is `None` for binary data.
-fn guess(head: &[u8], is_complete: bool) -> Result<(Option<&'static encoding_rs::Encoding>, How), NotText> {
+fn guess_encoding(
+    head: &[u8],
+    is_complete: bool,
+) -> Result<(Option<&'static encoding_rs::Encoding>, EncodingSource), DecodeError> {
     if head.contains(&0) {
         // IDX files start with two zero bytes, and their numbers can look like UTF-16.
-        return Ok((detect_utf16(head).filter(|_| !head.starts_with(&[0, 0])), How::Guessed));
+        return Ok((detect_utf16(head).filter(|_| !head.starts_with(&[0, 0])), EncodingSource::Guessed));
     }
     let (mut valid, mut invalid) = (0, 0);
     for chunk in head.utf8_chunks() {
@@ -158,12 +164,12 @@ fn guess(head: &[u8], is_complete: bool) -> Result<(Option<&'static encoding_rs:
     // A few invalid bytes among many valid UTF-8 characters are corruption, which the decoder reports at its
     // line.
     if invalid == 0 || ends_mid_character && invalid <= 3 || valid > 2 * invalid {
-        return Ok((Some(UTF_8), How::Told));
+        return Ok((Some(UTF_8), EncodingSource::Told));
     }
-    let (found, alternative) = likely(head, is_complete);
+    let (found, alternative) = likely_encoding(head, is_complete);
     match alternative.filter(|_| invalid < MIN_RELIABLE_BYTES) {
-        Some(alternative) => Err(NotText::ambiguous(head, [found, alternative])),
-        None => Ok((Some(found), How::Guessed)),
+        Some(alternative) => Err(DecodeError::ambiguous(head, [found, alternative])),
+        None => Ok((Some(found), EncodingSource::Guessed)),
     }
 }
 
@@ -182,7 +188,7 @@ fn is_letter(byte: &u8) -> bool {
 
 /// Returns the most likely encoding of `bytes`, which are not UTF-8. Also returns Windows-1251 if it is
 /// equally plausible: a few Cyrillic letters can pass for Hebrew, Greek or accented Latin ones.
-pub(crate) fn likely(
+pub(crate) fn likely_encoding(
     bytes: &[u8],
     is_complete: bool,
 ) -> (&'static encoding_rs::Encoding, Option<&'static encoding_rs::Encoding>) {
@@ -207,39 +213,40 @@ pub(crate) fn likely(
 /// The error for bytes that are invalid in a text's encoding, or whose encoding is ambiguous. Readers wrap it
 /// in a [`std::io::Error`].
 #[derive(Clone, Debug)]
-pub struct NotText(pub(crate) String);
+pub struct DecodeError(pub(crate) String);
 
-impl fmt::Display for NotText {
+impl fmt::Display for DecodeError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.0)
     }
 }
 
-impl std::error::Error for NotText {}
+impl std::error::Error for DecodeError {}
 
-impl NotText {
-    /// Creates the error for `from`, whose first bytes are invalid in the encoding `found`.
+impl DecodeError {
+    /// Creates the error for `bytes`, whose first bytes are invalid in the encoding `found`.
     #[cold]
-    pub(crate) fn at(from: &[u8], found: Found) -> NotText {
-        let line = &from[..memchr::memchr(b'\n', from).unwrap_or(from.len())];
-        let likely = Encoding(likely(line, true).0);
-        let likely = if Some(likely) == found.encoding { Encoding::UTF_8 } else { likely };
+    pub(crate) fn at(bytes: &[u8], found: DetectedEncoding) -> DecodeError {
+        let line = &bytes[..memchr::memchr(b'\n', bytes).unwrap_or(bytes.len())];
+        let likely_encoding = Encoding(likely_encoding(line, true).0);
+        let likely_encoding =
+            if Some(likely_encoding) == found.encoding { Encoding::UTF_8 } else { likely_encoding };
         let origin = match found.how {
-            How::Asked => "the encoding set with --encoding",
-            How::Told => "the encoding of the preceding text",
-            How::Guessed => "the guessed encoding of the preceding text",
+            EncodingSource::Asked => "the encoding set with --encoding",
+            EncodingSource::Told => "the encoding of the preceding text",
+            EncodingSource::Guessed => "the guessed encoding of the preceding text",
         };
-        NotText(format!(
+        DecodeError(format!(
             "byte 0x{:02x} is not valid {}, {origin}; fix this line or specify the file's encoding, for \
              example --encoding {}",
-            from.first().copied().unwrap_or(0),
+            bytes.first().copied().unwrap_or(0),
             found.encoding.unwrap_or(Encoding::UTF_8).name(),
-            likely.name()
+            likely_encoding.name()
         ))
     }
 
     /// Creates the error for an ambiguous encoding. It shows one word decoded in both candidates.
-    fn ambiguous(head: &[u8], encodings: [&'static encoding_rs::Encoding; 2]) -> NotText {
+    fn ambiguous(head: &[u8], encodings: [&'static encoding_rs::Encoding; 2]) -> DecodeError {
         let words = head.split(|byte| !is_letter(byte));
         let word =
             words.max_by_key(|word| word.iter().filter(|byte| !byte.is_ascii()).count()).unwrap_or(head);
@@ -247,6 +254,6 @@ impl NotText {
             let text = encoding.decode_without_bom_handling(&word[..word.len().min(40)]).0;
             format!("{} ({text})", Encoding(encoding).name())
         });
-        NotText(format!("the encoding could be {one} or {other}; choose one with --encoding NAME"))
+        DecodeError(format!("the encoding could be {one} or {other}; choose one with --encoding NAME"))
     }
 }

@@ -1,6 +1,6 @@
 //! Detection of a table's separator, number format and header from its first lines.
 
-use crate::table::{Decimals, Form, Row, Separator, split_rows};
+use crate::table::{Decimals, Dialect, Row, Separator, split_rows};
 use std::collections::HashSet;
 use std::fmt;
 
@@ -28,13 +28,14 @@ pub struct Hints {
     /// The number format, [`Decimals::Point`] or [`Decimals::Comma`]; auto-detected if `None`.
     pub decimals: Option<Decimals>,
     /// Whether column names are never numbers. In feature tables they can be, for example years or positions.
+    #[doc(alias = "has_text_header")]
     pub worded: bool,
 }
 
 /// The error for a table that can be parsed in two ways. Its message gives the line, both interpretations,
 /// and the flags that select them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unclear {
+pub struct AmbiguousDialect {
     /// The one-based number of the ambiguous line.
     pub line: usize,
     /// The two interpretations, as fragments of a question.
@@ -43,49 +44,49 @@ pub struct Unclear {
     pub flags: [&'static str; 2],
 }
 
-impl fmt::Display for Unclear {
+impl fmt::Display for AmbiguousDialect {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ([one, other], [first, second]) = (&self.readings, self.flags);
         write!(out, "line {}: {one}, or {other}? Use {first} or {second}", self.line)
     }
 }
 
-impl std::error::Error for Unclear {}
+impl std::error::Error for AmbiguousDialect {}
 
 /// Detects how to parse a table from `head`, its first complete lines.
 ///
 /// # Errors
-/// Returns [`Unclear`] if the header or the decimal mark is ambiguous.
-pub fn sniff(head: &str, hints: &Hints) -> Result<Form, Unclear> {
-    let (separator, mut rows) = separator(head);
+/// Returns [`AmbiguousDialect`] if the header or the decimal mark is ambiguous.
+pub fn sniff(head: &str, hints: &Hints) -> Result<Dialect, AmbiguousDialect> {
+    let (separator, mut rows) = detect_separator(head);
     let comment = take_comments(&mut rows, separator);
-    let width = width(&rows);
+    let width = modal_width(&rows);
     while is_title(&rows, width) {
         rows.remove(0);
     }
-    let decimals = decimals(&rows, hints)?;
-    let mut form = Form { separator, decimals, width, names: Vec::new(), first_line: 1 };
-    let Some(first) = rows.first() else { return Ok(form) };
-    form.first_line = first.line;
+    let decimals = detect_decimals(&rows, hints)?;
+    let mut dialect = Dialect { separator, decimals, width, names: Vec::new(), first_line: 1 };
+    let Some(first) = rows.first() else { return Ok(dialect) };
+    dialect.first_line = first.line;
     if let Some(names) = comment.filter(|names| names.len() == width && hints.header != Some(false)) {
-        form.names = names;
-        return Ok(form);
+        dialect.names = names;
+        return Ok(dialect);
     }
     let stacked = stacked_header_rows(&rows, width, decimals).filter(|_| hints.header != Some(false));
     if let Some(count) = stacked {
-        form.names = stacked_names(&rows[..count]);
-        form.first_line = rows[count].line;
+        dialect.names = stacked_names(&rows[..count]);
+        dialect.first_line = rows[count].line;
     } else if hints.header.map_or_else(|| has_header(&rows, decimals, hints), Ok)? {
-        form.names = names(&rows, width);
+        dialect.names = header_names(&rows, width);
         // The header can span several lines, because a quoted name may contain a newline.
-        form.first_line = rows.get(1).map_or(first.line + 1, |row| row.line);
+        dialect.first_line = rows.get(1).map_or(first.line + 1, |row| row.line);
     }
-    Ok(form)
+    Ok(dialect)
 }
 
 /// Returns the column names in the first row. If the other rows have one more field, an empty name is added:
 /// at the front if the first column holds distinct row names, as R writes them, and otherwise at the end.
-fn names(rows: &[Row], width: usize) -> Vec<String> {
+fn header_names(rows: &[Row], width: usize) -> Vec<String> {
     let mut names = rows[0].fields.clone();
     if names.len() + 1 == width {
         let ends_empty = rows[1..].iter().all(|row| row.fields.get(width - 1).is_none_or(String::is_empty));
@@ -106,8 +107,9 @@ fn stacked_header_rows(rows: &[Row], width: usize, decimals: Decimals) -> Option
     let (headings, data) = rows.split_at(count);
     let column =
         |at: usize| data.iter().filter_map(move |row| row.fields.get(at)).filter(|field| !is_missing(field));
-    let is_numeric =
-        |at: usize| column(at).next().is_some() && column(at).all(|field| number(field, decimals).is_some());
+    let is_numeric = |at: usize| {
+        column(at).next().is_some() && column(at).all(|field| parse_number(field, decimals).is_some())
+    };
     let needs_more_names = has_duplicates(&headings.first()?.fields);
     // A data row can lack numbers too, but it then repeats one placeholder, or shares a category with later rows.
     let is_heading = |row: &&Row| {
@@ -152,7 +154,7 @@ fn is_year_header(numbers: &[f64], below: impl Iterator<Item = f64>) -> bool {
 }
 
 /// Returns the separator that fits `head` best, and the rows that it produces.
-fn separator(head: &str) -> (Separator, Vec<Row>) {
+fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
     let rows =
         |separator| split_rows(head, separator).take(SAMPLE_ROWS).map_while(Result::ok).collect::<Vec<Row>>();
     let first = head.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
@@ -171,7 +173,7 @@ fn separator(head: &str) -> (Separator, Vec<Row>) {
     };
     for separator in SEPARATORS.into_iter().filter(is_present) {
         let rows = rows(separator);
-        let score = score(&rows);
+        let score = split_score(&rows);
         // `ann;Heat;3,5` has a greater share of numbers when it is split at its comma, but the header has no
         // comma.
         let has_decimal_commas = best.1 == SEPARATORS[0]
@@ -206,14 +208,14 @@ fn declared_separator(line: &str) -> Option<Separator> {
 
 /// Scores a way of splitting rows. The score grows with the share of rows of the usual width and with the
 /// share of numeric fields. It is 0 if that width is less than two.
-fn score(rows: &[Row]) -> f64 {
-    let width = width(rows);
+fn split_score(rows: &[Row]) -> f64 {
+    let width = modal_width(rows);
     let regular: Vec<&Row> = rows.iter().filter(|row| row.fields.len() == width).collect();
     if width < 2 {
         return 0.0;
     }
     let is_number = |field: &&String| {
-        [Decimals::Point, Decimals::Comma].iter().any(|decimals| number(field, *decimals).is_some())
+        [Decimals::Point, Decimals::Comma].iter().any(|decimals| parse_number(field, *decimals).is_some())
     };
     let numbers = regular.iter().flat_map(|row| &row.fields).filter(is_number).count();
     let numbers = numbers as f64 / (regular.len() * width) as f64;
@@ -221,7 +223,7 @@ fn score(rows: &[Row]) -> f64 {
 }
 
 /// Returns the most common number of fields per row. Ties go to the larger number.
-fn width(rows: &[Row]) -> usize {
+fn modal_width(rows: &[Row]) -> usize {
     let mut counts = std::collections::BTreeMap::new();
     rows.iter().for_each(|row| *counts.entry(row.fields.len()).or_insert(0) += 1);
     counts.into_iter().max_by_key(|(width, count)| (*count, *width)).map_or(0, |(width, _)| width)
@@ -243,8 +245,8 @@ fn take_comments(rows: &mut Vec<Row>, separator: Separator) -> Option<Vec<String
     if last[0].is_empty() && separator == Separator::Blanks {
         last.remove(0);
     }
-    let is_header =
-        last.len() > 1 && last.iter().all(|name| !name.is_empty() && number(name, Decimals::Plain).is_none());
+    let is_header = last.len() > 1
+        && last.iter().all(|name| !name.is_empty() && parse_number(name, Decimals::Plain).is_none());
     is_header.then_some(last)
 }
 
@@ -253,19 +255,20 @@ fn take_comments(rows: &mut Vec<Row>, separator: Separator) -> Option<Vec<String
 fn is_title(rows: &[Row], width: usize) -> bool {
     let [first, rest @ ..] = rows else { return false };
     let mut filled = first.fields.iter().filter(|field| !field.is_empty());
-    let is_text = filled.clone().all(|field| number(field, Decimals::Comma).is_none() && !is_missing(field));
+    let is_text =
+        filled.clone().all(|field| parse_number(field, Decimals::Comma).is_none() && !is_missing(field));
     let (filled, fields) = (filled.by_ref().count(), first.fields.len());
     let is_short = filled <= 1 && width > 2 || fields < width && (filled <= 1 || fields + 1 < width);
     is_text && is_short && rest.iter().any(|row| row.fields.len() == width)
 }
 
 /// Detects whether commas in the sampled numbers are decimal marks or thousands separators.
-fn decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, Unclear> {
+fn detect_decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, AmbiguousDialect> {
     if let Some(decimals) = hints.decimals {
         return Ok(decimals);
     }
     let fields = || rows.iter().flat_map(|row| row.fields.iter().map(|field| (row.line, field)));
-    let parses = |field: &str, decimals| number(field, decimals).is_some();
+    let parses = |field: &str, decimals| parse_number(field, decimals).is_some();
     // A number with a decimal point shows that commas are not decimal marks.
     let has_point = || {
         fields().any(|(_, field)| {
@@ -274,7 +277,7 @@ fn decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, Unclear> {
     };
     let mut ambiguous = None;
     for (line, field) in fields().filter(|(_, field)| field.contains(',')) {
-        match (number(field, Decimals::Point), number(field, Decimals::Comma)) {
+        match (parse_number(field, Decimals::Point), parse_number(field, Decimals::Comma)) {
             (Some(_), None) => return Ok(Decimals::Point),
             (None, Some(_)) => return Ok(if has_point() { Decimals::Plain } else { Decimals::Comma }),
             (Some(point), Some(comma)) if ambiguous.is_none() => {
@@ -288,15 +291,15 @@ fn decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, Unclear> {
         Some(_) if has_point() => Ok(Decimals::Point),
         Some((line, field, point, comma)) => {
             let readings = [format!("is {field} the number {comma}"), point.to_string()];
-            Err(Unclear { line, readings, flags: ["--decimal comma", "--decimal point"] })
+            Err(AmbiguousDialect { line, readings, flags: ["--decimal comma", "--decimal point"] })
         }
     }
 }
 
 /// Returns whether the first row is a header.
-fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, Unclear> {
+fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, AmbiguousDialect> {
     let [first, rest @ ..] = rows else { return Ok(false) };
-    let value = |field: &str| number(field, decimals);
+    let value = |field: &str| parse_number(field, decimals);
     let numbers: Vec<f64> = first.fields.iter().filter_map(|field| value(field)).collect();
     if rest.is_empty() || hints.worded && !numbers.is_empty() {
         return Ok(numbers.is_empty());
@@ -318,7 +321,7 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, U
         let shown: Vec<&str> = first.fields.iter().take(6).map(String::as_str).collect();
         let more = if first.fields.len() > 6 { ", …" } else { "" };
         let readings = [format!("are {}{more} column names", shown.join(", ")), "a data row".into()];
-        Unclear { line: first.line, readings, flags: ["--header yes", "--header no"] }
+        AmbiguousDialect { line: first.line, readings, flags: ["--header yes", "--header no"] }
     };
     let has_fractions = numbers.iter().any(|number| number.fract() != 0.0);
     // Text above a numeric column is a name. If the row also has fractions, it is ambiguous: fractional names
@@ -381,13 +384,13 @@ pub fn is_missing(field: &str) -> bool {
 ///
 /// # Examples
 /// ```
-/// use dunlin_text::{Decimals, number};
-/// assert_eq!(number("1,234.5", Decimals::Point), Some(1234.5));
-/// assert_eq!(number("1.234,5", Decimals::Comma), Some(1234.5));
-/// assert_eq!(number("1,234", Decimals::Comma), Some(1.234));
-/// assert_eq!(number("12,34", Decimals::Point), None);
+/// use dunlin_text::{Decimals, parse_number};
+/// assert_eq!(parse_number("1,234.5", Decimals::Point), Some(1234.5));
+/// assert_eq!(parse_number("1.234,5", Decimals::Comma), Some(1234.5));
+/// assert_eq!(parse_number("1,234", Decimals::Comma), Some(1.234));
+/// assert_eq!(parse_number("12,34", Decimals::Point), None);
 /// ```
-pub fn number(field: &str, decimals: Decimals) -> Option<f64> {
+pub fn parse_number(field: &str, decimals: Decimals) -> Option<f64> {
     let (group, point) = match decimals {
         Decimals::Plain => (None, '.'),
         Decimals::Point => (Some(','), '.'),

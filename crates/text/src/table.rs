@@ -47,8 +47,7 @@ pub enum Decimals {
 
 /// The dialect and header of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(alias = "dialect")]
-pub struct Form {
+pub struct Dialect {
     /// The field separator.
     pub separator: Separator,
     /// The number format.
@@ -67,14 +66,14 @@ pub struct Form {
 ///
 /// # Examples
 /// ```
-/// use dunlin_text::{Cutter, Separator};
-/// let mut cutter = Cutter::new(Separator::Byte(b','));
-/// assert!(!cutter.add(br#"1, "two"#)? && cutter.add(br#"lines", 3"#)?);
-/// assert!(cutter.fields().eq([&b"1"[..], b"two\nlines", b"3"]));
+/// use dunlin_text::{FieldSplitter, Separator};
+/// let mut splitter = FieldSplitter::new(Separator::Byte(b','));
+/// assert!(!splitter.add(br#"1, "two"#)? && splitter.add(br#"lines", 3"#)?);
+/// assert!(splitter.fields().eq([&b"1"[..], b"two\nlines", b"3"]));
 /// # Ok::<(), String>(())
 /// ```
 #[doc(alias = "tokenizer")]
-pub struct Cutter {
+pub struct FieldSplitter {
     separator: Separator,
     core: Reader,
     is_open: bool,
@@ -84,15 +83,23 @@ pub struct Cutter {
     count: usize,
 }
 
-impl Cutter {
+impl FieldSplitter {
     /// Creates a parser for lines with the given separator.
-    pub fn new(separator: Separator) -> Cutter {
+    pub fn new(separator: Separator) -> FieldSplitter {
         let byte = match separator {
             Separator::Byte(byte) => byte,
             Separator::Colons | Separator::Blanks => b' ',
         };
         let core = ReaderBuilder::new().delimiter(byte).terminator(Terminator::Any(b'\n')).build();
-        Cutter { separator, core, is_open: false, fields: Vec::new(), length: 0, ends: Vec::new(), count: 0 }
+        FieldSplitter {
+            separator,
+            core,
+            is_open: false,
+            fields: Vec::new(),
+            length: 0,
+            ends: Vec::new(),
+            count: 0,
+        }
     }
 
     /// Returns whether a quoted field of the current row continues on the next line.
@@ -225,22 +232,22 @@ pub struct Row {
 /// skipped.
 ///
 /// An error is a message that starts with the line number, and it ends the iteration.
-pub fn rows(text: &str, form: &Form) -> impl Iterator<Item = Result<Row, String>> {
-    split_rows(text, form.separator)
-        .skip_while(|row| row.as_ref().is_ok_and(|row| row.line < form.first_line))
+pub fn rows(text: &str, dialect: &Dialect) -> impl Iterator<Item = Result<Row, String>> {
+    split_rows(text, dialect.separator)
+        .skip_while(|row| row.as_ref().is_ok_and(|row| row.line < dialect.first_line))
 }
 
 /// Returns all non-empty rows of `text`, including the header.
 pub(crate) fn split_rows(text: &str, separator: Separator) -> impl Iterator<Item = Result<Row, String>> {
     let mut lines = text.lines().zip(1..);
-    let mut cutter = Cutter::new(separator);
+    let mut splitter = FieldSplitter::new(separator);
     std::iter::from_fn(move || {
         loop {
             let (line, number) = lines.next()?;
-            let mut complete = cutter.add(line.as_bytes());
+            let mut complete = splitter.add(line.as_bytes());
             while let Ok(false) = complete {
                 complete = match lines.next() {
-                    Some((line, _)) => cutter.add(line.as_bytes()),
+                    Some((line, _)) => splitter.add(line.as_bytes()),
                     None => Err("unterminated quote".into()),
                 };
             }
@@ -248,7 +255,7 @@ pub(crate) fn split_rows(text: &str, separator: Separator) -> impl Iterator<Item
                 lines.by_ref().for_each(drop);
                 return Some(Err(format!("line {number}: {message}")));
             }
-            let fields = cutter.fields().map(|field| String::from_utf8_lossy(field).into_owned());
+            let fields = splitter.fields().map(|field| String::from_utf8_lossy(field).into_owned());
             let row = Row { line: number, fields: fields.collect() };
             if row.fields.iter().any(|field| !field.is_empty()) {
                 return Some(Ok(row));
@@ -262,9 +269,9 @@ mod tests {
     use super::*;
 
     fn fields(line: &str, separator: Separator) -> Vec<String> {
-        let mut cutter = Cutter::new(separator);
-        assert_eq!(cutter.add(line.as_bytes()), Ok(true), "{line}");
-        cutter.fields().map(|field| String::from_utf8(field.to_vec()).unwrap()).collect()
+        let mut splitter = FieldSplitter::new(separator);
+        assert_eq!(splitter.add(line.as_bytes()), Ok(true), "{line}");
+        splitter.fields().map(|field| String::from_utf8(field.to_vec()).unwrap()).collect()
     }
 
     #[test]

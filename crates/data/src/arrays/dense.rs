@@ -1,6 +1,6 @@
 //! Datasets built from dense arrays.
 
-use super::{RowLabels, Rows, Weighted, check_sizes};
+use super::{RowLabels, RowsMetadata, WeightedLabels, check_sizes};
 use crate::precision::PrecisionCheck;
 use crate::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
 use dunlin_error::{Error, Result};
@@ -13,7 +13,7 @@ const MAX_SAMPLED_ROWS: usize = 1000;
 impl Data {
     /// Builds a dataset from row-major `values` with `columns` values per row, and [`Labels`](super::Labels)
     /// that may be [`weighted`](super::Labels::weighted). For evaluation or prediction, pass the training
-    /// data as `like`.
+    /// data as `reference`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
@@ -30,19 +30,19 @@ impl Data {
     pub fn from_dense<'a, T: Copy + Into<f64>>(
         values: &[T],
         columns: usize,
-        labels: impl Into<Weighted<'a>>,
+        labels: impl Into<WeightedLabels<'a>>,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<Data> {
         let rows = values.len() / columns.max(1);
-        check_sizes(rows, columns, like)?;
+        check_sizes(rows, columns, reference)?;
         if rows * columns != values.len() {
             let count = values.len();
             return Err(Error::Data(format!(
                 "{count} values cannot be divided into rows of {columns} columns"
             )));
         }
-        let row_labels = RowLabels::new(labels.into(), rows, options, like)?;
+        let row_labels = RowLabels::new(labels.into(), rows, options, reference)?;
         let kept_rows: Vec<T>;
         let (values, rows) = match row_labels.kept_rows() {
             None => (values, rows),
@@ -52,8 +52,8 @@ impl Data {
                 (&kept_rows[..], rows.len())
             }
         };
-        let mut origins = origins(values, columns, options, like);
-        if like.is_none() && size_of::<T>() > size_of::<f32>() {
+        let mut origins = origins(values, columns, options, reference);
+        if reference.is_none() && size_of::<T>() > size_of::<f32>() {
             let mut precision = PrecisionCheck::new(
                 (0..columns as u32)
                     .filter(|column| origins.get(*column as usize).is_none_or(|origin| *origin == 0.0)),
@@ -66,21 +66,22 @@ impl Data {
         if !origins.is_empty() {
             origins.resize(columns, 0.0); // The one-hot features of a table have no origin.
         }
-        let table = Table { values, columns, origins };
-        let names = Names { origins: table.origins.clone(), ..Names::default() };
-        let mut rows = Rows { row_labels, count: rows, columns, lengths: Vec::new(), names, options, like };
+        let matrix = DenseMatrix { values, columns, origins };
+        let names = Names { origins: matrix.origins.clone(), ..Names::default() };
+        let mut rows =
+            RowsMetadata { row_labels, count: rows, columns, lengths: Vec::new(), names, options, reference };
         // Stop counting once there are enough entries for the dense layout, since more rows can only add
         // entries.
         let mut entries = 0;
         while rows.lengths.len() < rows.count && !rows.is_dense(entries) {
-            let nonzeros = table.nonzeros(rows.lengths.len());
-            entries += u64::from(nonzeros);
-            rows.lengths.push(nonzeros);
+            let length = matrix.nonzeros(rows.lengths.len());
+            entries += u64::from(length);
+            rows.lengths.push(length);
         }
-        rows.cut(
+        rows.into_data(
             |range, entries| match entries {
-                None => table.dense(range),
-                Some(entries) => table.sparse(range, entries),
+                None => matrix.dense(range),
+                Some(entries) => matrix.sparse(range, entries),
             },
             |contents, at| match contents {
                 Contents::Sparse(rows) => rows.locate(at),
@@ -90,14 +91,14 @@ impl Data {
     }
 }
 
-struct Table<'a, T> {
+struct DenseMatrix<'a, T> {
     values: &'a [T],
     columns: usize,
     /// The origin of each column. Empty if all are 0.
     origins: Vec<f64>,
 }
 
-impl<T: Copy + Into<f64>> Table<'_, T> {
+impl<T: Copy + Into<f64>> DenseMatrix<'_, T> {
     /// Calls `visit` with each value of a row, minus its origin.
     #[inline(always)]
     fn for_each_value(&self, row: usize, mut visit: impl FnMut(f32)) {
@@ -118,10 +119,10 @@ impl<T: Copy + Into<f64>> Table<'_, T> {
 
     fn dense(&self, rows: Range<usize>) -> Contents {
         let mut values = with_huge_pages(rows.len() * self.columns);
-        let from = &self.values[rows.start * self.columns..rows.end * self.columns];
+        let source = &self.values[rows.start * self.columns..rows.end * self.columns];
         match self.origins.is_empty() {
-            true => values.extend(from.iter().map(|value| (*value).into() as f32)),
-            false => from.chunks_exact(self.columns).for_each(|row| {
+            true => values.extend(source.iter().map(|value| (*value).into() as f32)),
+            false => source.chunks_exact(self.columns).for_each(|row| {
                 let row = row.iter().zip(&self.origins);
                 values.extend(row.map(|(value, origin)| ((*value).into() - origin) as f32));
             }),
@@ -165,10 +166,10 @@ fn origins<T: Copy + Into<f64>>(
     values: &[T],
     columns: usize,
     options: &ReadOptions,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> Vec<f64> {
-    if let Some(like) = like {
-        return like.names.origins.clone();
+    if let Some(reference) = reference {
+        return reference.names.origins.clone();
     }
     if !options.from_origins || size_of::<T>() <= size_of::<f32>() {
         return Vec::new();

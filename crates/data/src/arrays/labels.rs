@@ -1,6 +1,6 @@
 //! Labels and sample weights of in-memory rows.
 
-use crate::labelled::{Labels as Positions, Targets, number_classes, shift_targets};
+use crate::labelled::{LabelIndex, TargetStats, index_classes, shift_targets};
 use crate::{Contents, Data, ReadOptions, UNKNOWN};
 use dunlin_error::{Error, Result};
 use std::borrow::Cow;
@@ -20,7 +20,7 @@ pub enum Labels<'a> {
 
 /// The labels of in-memory rows, with optional sample weights.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weighted<'a> {
+pub struct WeightedLabels<'a> {
     labels: Labels<'a>,
     weights: Option<&'a [f64]>,
 }
@@ -37,14 +37,14 @@ impl<'a> Labels<'a> {
     /// assert_eq!((data.shape.rows, data.shape.total_weight), (2, 3.5));
     /// # Ok::<(), dunlin_error::Error>(())
     /// ```
-    pub fn weighted(self, weights: &'a [f64]) -> Weighted<'a> {
-        Weighted { labels: self, weights: Some(weights) }
+    pub fn weighted(self, weights: &'a [f64]) -> WeightedLabels<'a> {
+        WeightedLabels { labels: self, weights: Some(weights) }
     }
 }
 
-impl<'a> From<Labels<'a>> for Weighted<'a> {
-    fn from(labels: Labels<'a>) -> Weighted<'a> {
-        Weighted { labels, weights: None }
+impl<'a> From<Labels<'a>> for WeightedLabels<'a> {
+    fn from(labels: Labels<'a>) -> WeightedLabels<'a> {
+        WeightedLabels { labels, weights: None }
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) struct RowLabels {
     targets: Vec<f32>,
     /// The distinct labels in ascending order.
     pub(super) labels: Vec<i64>,
-    pub(super) range: Targets,
+    pub(super) target_stats: TargetStats,
     /// The offset that was subtracted from the targets.
     pub(super) target_origin: f64,
 }
@@ -71,10 +71,10 @@ impl RowLabels {
     /// # Errors
     /// Returns [`Error::Data`] if a model with these `options` cannot be trained on them.
     pub(super) fn new(
-        Weighted { labels, weights }: Weighted,
+        WeightedLabels { labels, weights }: WeightedLabels,
         rows: usize,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<RowLabels> {
         let given = match labels {
             Labels::None => rows,
@@ -85,50 +85,49 @@ impl RowLabels {
             return Err(Error::Data(format!("{rows} rows, but {given} labels; expected one label per row")));
         }
         let (weights, kept_rows) =
-            weights.map_or(Ok(Default::default()), |all| validate_weights(all, rows, like))?;
+            weights.map_or(Ok(Default::default()), |all| validate_weights(all, rows, reference))?;
         let count = kept_rows.as_ref().map_or(rows, Vec::len);
-        let default_class = if options.wants_classes() { UNKNOWN } else { 0 };
+        let default_class = if options.needs_class_labels() { UNKNOWN } else { 0 };
         let unlabeled = RowLabels {
             kept_rows,
             weights,
             classes: vec![default_class; count],
             targets: Vec::new(),
             labels: Vec::new(),
-            range: Targets::default(),
+            target_stats: TargetStats::default(),
             target_origin: 0.0,
         };
         match labels {
-            Labels::None if like.is_none() && (options.wants_classes() || options.targets) => {
+            Labels::None if reference.is_none() && (options.needs_class_labels() || options.targets) => {
                 Err(Error::Data("no labels were given, but this model requires them".into()))
             }
             Labels::None => Ok(unlabeled),
-            Labels::Targets(_) if options.wants_classes() => Err(Error::Data(
+            Labels::Targets(_) if options.needs_class_labels() => Err(Error::Data(
                 "these labels are regression targets, but the model requires integer classes (for \
                  regression, use lasso, or mlp with the setting task=regression)"
                     .into(),
             )),
-            Labels::Targets(targets) => unlabeled.with_targets(targets, options, like),
+            Labels::Targets(targets) => unlabeled.with_targets(targets, options, reference),
             Labels::Classes(classes) if options.targets => {
                 let targets: Vec<f64> = classes.iter().map(|label| *label as f64).collect();
-                unlabeled.with_targets(&targets, options, like)
+                unlabeled.with_targets(&targets, options, reference)
             }
             Labels::Classes(classes) => {
                 let classes = unlabeled.select(classes);
-                let mut positions = Positions::default();
-                let label_positions: Vec<u32> =
-                    classes.iter().map(|label| positions.position(*label)).collect();
-                let (labels, numbers) = number_classes(&positions.values, like);
-                if let (true, None, [only]) = (options.wants_classes(), like, labels.as_slice()) {
+                let mut index = LabelIndex::default();
+                let label_positions: Vec<u32> = classes.iter().map(|label| index.position(*label)).collect();
+                let (labels, class_indices) = index_classes(&index.values, reference);
+                if let (true, None, [only]) = (options.needs_class_labels(), reference, labels.as_slice()) {
                     return Err(Error::Data(format!(
                         "all {count} rows have the label {only}; there must be at least two classes"
                     )));
                 }
                 let classes: Vec<u32> =
-                    label_positions.into_iter().map(|position| numbers[position as usize]).collect();
+                    label_positions.into_iter().map(|position| class_indices[position as usize]).collect();
                 let mut weights = unlabeled.weights.clone();
-                if like.is_none() {
+                if reference.is_none() {
                     let names: Vec<String> = labels.iter().map(i64::to_string).collect();
-                    options.class_weight.weigh(&mut weights, &classes, &names)?;
+                    options.class_weight.apply(&mut weights, &classes, &names)?;
                 }
                 Ok(RowLabels { weights, classes, labels, ..unlabeled })
             }
@@ -136,15 +135,20 @@ impl RowLabels {
     }
 
     /// Validates and stores the regression targets, which include those of rows with weight zero.
-    fn with_targets(self, targets: &[f64], options: &ReadOptions, like: Option<&Data>) -> Result<RowLabels> {
+    fn with_targets(
+        self,
+        targets: &[f64],
+        options: &ReadOptions,
+        reference: Option<&Data>,
+    ) -> Result<RowLabels> {
         if let Some(row) = targets.iter().position(|target| !(*target as f32).is_finite()) {
             return Err(Error::Data(format!(
                 "row {row}: target {}; expected a finite number within the range of single precision",
                 targets[row]
             )));
         }
-        let (target_origin, targets) = shift_targets(&self.select(targets), options, like);
-        Ok(RowLabels { range: Targets::of(&targets), targets, target_origin, ..self })
+        let (target_origin, targets) = shift_targets(&self.select(targets), options, reference);
+        Ok(RowLabels { target_stats: TargetStats::new(&targets), targets, target_origin, ..self })
     }
 
     /// Returns the original indices of the remaining rows, or `None` if no row was dropped.
@@ -187,7 +191,7 @@ impl RowLabels {
 fn validate_weights(
     weights: &[f64],
     rows: usize,
-    like: Option<&Data>,
+    reference: Option<&Data>,
 ) -> Result<(Vec<f32>, Option<Vec<usize>>)> {
     if weights.len() != rows {
         let given = weights.len();
@@ -200,7 +204,7 @@ fn validate_weights(
             "row {row}: weight {weight}; expected a finite, non-negative number"
         )));
     }
-    if like.is_some() || !rounded.contains(&0.0) {
+    if reference.is_some() || !rounded.contains(&0.0) {
         return Ok((rounded, None));
     }
     let kept_rows: Vec<usize> = (0..rows).filter(|row| rounded[*row] > 0.0).collect();

@@ -1,6 +1,6 @@
 //! Datasets built from compressed sparse row (CSR) matrices of features or word counts.
 
-use super::{RowLabels, Rows, Weighted, check_sizes};
+use super::{RowLabels, RowsMetadata, WeightedLabels, check_sizes};
 use crate::docword::{DocumentsBuilder, MAX_WORD_COUNT};
 use crate::precision::{PrecisionCheck, SparseOrigins};
 use crate::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
@@ -42,17 +42,17 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         if let Some(row) = offsets.windows(2).position(|pair| pair[0] > pair[1]) {
             return Err(Error::Data(format!("row {row} ends before it begins")));
         }
-        let sparse = Csr { offsets, indices, values, columns };
-        for row in 0..sparse.rows() {
-            let indices = &indices[sparse.entries(row..row + 1)];
-            let is_inside = |locate: &i32| usize::try_from(*locate).is_ok_and(|locate| locate < columns);
-            if !indices.iter().all(is_inside) || !indices.is_sorted_by(|left, right| left < right) {
+        let matrix = Csr { offsets, indices, values, columns };
+        for row in 0..matrix.rows() {
+            let indices = &indices[matrix.entries(row..row + 1)];
+            let is_in_range = |column: &i32| usize::try_from(*column).is_ok_and(|column| column < columns);
+            if !indices.iter().all(is_in_range) || !indices.is_sorted_by(|left, right| left < right) {
                 return Err(Error::Data(format!(
                     "row {row}: column indices must be strictly increasing and below {columns}"
                 )));
             }
         }
-        Ok(sparse)
+        Ok(matrix)
     }
 
     fn rows(&self) -> usize {
@@ -111,9 +111,9 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         (offsets, indices, values)
     }
 
-    fn cut(&self, mut rows: Rows) -> Result<Data> {
+    fn into_data(&self, mut rows: RowsMetadata) -> Result<Data> {
         rows.lengths = (0..self.rows()).map(|row| self.entries(row..row + 1).len() as u32).collect();
-        rows.cut(
+        rows.into_data(
             |range, entries| match entries {
                 None => Contents::Dense(self.dense(range)),
                 Some(_) => Contents::Sparse(self.sparse(range)),
@@ -132,7 +132,7 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
                 .iter()
                 .map(|offset| (offset - first) as u32)
                 .collect(),
-            columns: self.indices[entries.clone()].iter().map(|locate| *locate as u32).collect(),
+            columns: self.indices[entries.clone()].iter().map(|column| *column as u32).collect(),
             values: self.values[entries].iter().map(|value| (*value).into() as f32).collect(),
             ..SparseRows::default()
         }
@@ -151,57 +151,64 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
 }
 
 impl Data {
-    /// Builds a dataset of feature rows from a CSR matrix. See [`Data::from_dense`] for `like`.
+    /// Builds a dataset of feature rows from a CSR matrix. See [`Data::from_dense`] for `reference`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
     pub fn from_csr<'a, T: Copy + Into<f64>>(
-        table: Csr<T>,
-        labels: impl Into<Weighted<'a>>,
+        matrix: Csr<T>,
+        labels: impl Into<WeightedLabels<'a>>,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<Data> {
-        let columns = table.columns;
-        check_sizes(table.rows(), columns, like)?;
-        let row_labels = RowLabels::new(labels.into(), table.rows(), options, like)?;
+        let columns = matrix.columns;
+        check_sizes(matrix.rows(), columns, reference)?;
+        let row_labels = RowLabels::new(labels.into(), matrix.rows(), options, reference)?;
         let (offsets, indices, values);
-        let table = match row_labels.kept_rows() {
-            None => table,
+        let matrix = match row_labels.kept_rows() {
+            None => matrix,
             Some(rows) => {
-                (offsets, indices, values) = table.select_rows(rows);
+                (offsets, indices, values) = matrix.select_rows(rows);
                 Csr { offsets: &offsets, indices: &indices, values: &values, columns }
             }
         };
-        let origins = match like {
-            Some(like) => like.names.origins.clone(),
-            None => table.origins(options)?,
+        let origins = match reference {
+            Some(reference) => reference.names.origins.clone(),
+            None => matrix.origins(options)?,
         };
         let nonzero_origins = SparseOrigins::new(&origins, columns);
         let names = Names { origins, ..Names::default() };
-        let rows =
-            Rows { row_labels, count: table.rows(), columns, lengths: Vec::new(), names, options, like };
+        let rows = RowsMetadata {
+            row_labels,
+            count: matrix.rows(),
+            columns,
+            lengths: Vec::new(),
+            names,
+            options,
+            reference,
+        };
         if nonzero_origins.is_empty() {
-            return table.cut(rows);
+            return matrix.into_data(rows);
         }
-        let (offsets, indices, values) = table.subtract(&nonzero_origins);
-        Csr { offsets: &offsets, indices: &indices, values: &values, columns }.cut(rows)
+        let (offsets, indices, values) = matrix.subtract(&nonzero_origins);
+        Csr { offsets: &offsets, indices: &indices, values: &values, columns }.into_data(rows)
     }
 
     /// Builds documents from a matrix of word counts, with one row per document and one column per word. See
-    /// [`Data::from_dense`] for `like`.
+    /// [`Data::from_dense`] for `reference`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] with the row and column of an invalid count.
     pub fn from_counts<T: Copy + Into<f64>>(
-        table: Csr<T>,
+        matrix: Csr<T>,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<Data> {
-        check_sizes(table.rows(), table.columns, like)?;
+        check_sizes(matrix.rows(), matrix.columns, reference)?;
         let mut builder = DocumentsBuilder::new(options);
-        for row in 0..table.rows() {
-            for at in table.entries(row..row + 1) {
-                let (word, count): (i32, f64) = (table.indices[at], table.values[at].into());
+        for row in 0..matrix.rows() {
+            for at in matrix.entries(row..row + 1) {
+                let (word, count): (i32, f64) = (matrix.indices[at], matrix.values[at].into());
                 if count.fract() != 0.0 || !(0.0..=MAX_WORD_COUNT as f64).contains(&count) {
                     return Err(Error::Data(format!(
                         "row {row}, column {word}: count {count}; expected an integer from 0 to \
@@ -215,8 +222,8 @@ impl Data {
             let duplicate = |word| Error::Data(format!("row {row}: word {word} occurs twice"));
             builder.end_document().map_err(duplicate)?;
         }
-        let mut data = builder.finish("the count matrix", table.columns, Vec::new(), options, like)?;
-        if like.is_none() {
+        let mut data = builder.finish("the count matrix", matrix.columns, Vec::new(), options, reference)?;
+        if reference.is_none() {
             data.names.first_column = 0;
         }
         Ok(data)

@@ -60,8 +60,8 @@ fn dense_input_matches_file_input_in_both_layouts_and_precisions() {
 
 #[test]
 fn ratings_and_counts_match_file_input() {
-    let expected = options(Kind::Ratings);
-    let file = read("synth:mf?n=900&users=50&items=20", &expected, None).unwrap();
+    let read_options = options(Kind::Ratings);
+    let file = read("synth:mf?n=900&users=50&items=20", &read_options, None).unwrap();
     let mut all = Ratings::default();
     for block in &file.blocks {
         let Contents::Ratings(part) = &block.contents else { panic!("ratings") };
@@ -69,18 +69,18 @@ fn ratings_and_counts_match_file_input() {
         all.items.extend(&part.items);
         all.ratings.extend(&part.ratings);
     }
-    let data = Data::from_ratings(all, file.names.clone(), &expected, None).unwrap();
+    let data = Data::from_ratings(all, file.names.clone(), &read_options, None).unwrap();
     assert!(data.blocks == file.blocks && data.names == file.names);
     // The two paths sum in different orders.
     assert!((data.shape.mean_target - file.shape.mean_target).abs() < 1e-12);
     let (mean_target, mean_square) = (file.shape.mean_target, file.shape.mean_square);
     assert_eq!(Shape { mean_target, mean_square, ..data.shape }, file.shape);
 
-    let expected = options(Kind::Documents);
-    let file = read("synth:lda?docs=40&words=60&length=30", &expected, None).unwrap();
+    let read_options = options(Kind::Documents);
+    let file = read("synth:lda?docs=40&words=60&length=30", &read_options, None).unwrap();
     let (offsets, words, counts, _) = csr(&file);
     let table = Csr::new(&offsets, &words, &counts, file.shape.columns).unwrap();
-    let data = Data::from_counts(table, &expected, None).unwrap();
+    let data = Data::from_counts(table, &read_options, None).unwrap();
     assert_eq!((&data.shape, &data.blocks), (&file.shape, &file.blocks));
 }
 
@@ -108,36 +108,37 @@ fn unseen_labels_are_unknown() {
 
 #[test]
 fn invalid_values_are_reported_with_their_position() {
-    let labelled = options(Kind::Labelled);
-    let (some, targets) = (Labels::Classes(&[1, 2]), ReadOptions { targets: true, ..labelled.clone() });
-    let positive = ReadOptions { non_negative: true, any_labels: true, ..labelled.clone() };
+    let classification = options(Kind::Labelled);
+    let (classes, targets) =
+        (Labels::Classes(&[1, 2]), ReadOptions { targets: true, ..classification.clone() });
+    let positive = ReadOptions { non_negative: true, any_labels: true, ..classification.clone() };
     let dense = |values: &[f64], columns, labels, options: &ReadOptions| {
         Data::from_dense(values, columns, labels, options, None).unwrap_err().to_string()
     };
     let cases = [
-        (dense(&[1.0, 2.0, 3.0, f64::NAN], 2, some, &labelled), "row 1, column 1: value NaN"),
-        (dense(&[1.0, 2.0, 1e39, 4.0], 2, some, &labelled), "row 1, column 0: value inf"),
+        (dense(&[1.0, 2.0, 3.0, f64::NAN], 2, classes, &classification), "row 1, column 1: value NaN"),
+        (dense(&[1.0, 2.0, 1e39, 4.0], 2, classes, &classification), "row 1, column 0: value inf"),
         (
             dense(&[1.0, 2.0, 3.0, -4.0], 2, Labels::None, &positive),
             "row 1, column 1: value -4; this model requires non-negative",
         ),
         (
-            dense(&[1.0, 2.0, 3.0], 2, Labels::Classes(&[1]), &labelled),
+            dense(&[1.0, 2.0, 3.0], 2, Labels::Classes(&[1]), &classification),
             "3 values cannot be divided into rows",
         ),
-        (dense(&[], 2, some, &labelled), "0 rows of 2 columns"),
-        (dense(&[1.0], 0, some, &labelled), "1 rows of 0 columns"),
-        (dense(&[1.0, 2.0, 3.0], 1, some, &labelled), "3 rows, but 2 labels"),
-        (dense(&[1.0, 2.0], 1, Labels::Classes(&[4, 4]), &labelled), "all 2 rows have the label 4"),
-        (dense(&[1.0, 2.0], 1, Labels::None, &labelled), "no labels were given"),
+        (dense(&[], 2, classes, &classification), "0 rows of 2 columns"),
+        (dense(&[1.0], 0, classes, &classification), "1 rows of 0 columns"),
+        (dense(&[1.0, 2.0, 3.0], 1, classes, &classification), "3 rows, but 2 labels"),
+        (dense(&[1.0, 2.0], 1, Labels::Classes(&[4, 4]), &classification), "all 2 rows have the label 4"),
+        (dense(&[1.0, 2.0], 1, Labels::None, &classification), "no labels were given"),
         (dense(&[1.0, 2.0], 1, Labels::Targets(&[1.0, f64::INFINITY]), &targets), "row 1: target inf"),
         (
-            dense(&[1.0, 2.0], 1, Labels::Targets(&[1.0, 2.0]), &labelled),
+            dense(&[1.0, 2.0], 1, Labels::Targets(&[1.0, 2.0]), &classification),
             "these labels are regression targets",
         ),
     ];
-    for (found, expected) in cases {
-        assert!(found.contains(expected), "{found:?} lacks {expected:?}");
+    for (actual, expected) in cases {
+        assert!(actual.contains(expected), "{actual:?} lacks {expected:?}");
     }
 }
 
@@ -153,27 +154,29 @@ fn inconsistent_csr_arrays_are_rejected() {
     ];
     for (offsets, indices, expected) in cases {
         let values = vec![1.0; indices.len()];
-        let found = Csr::new(offsets, indices, &values, 4).unwrap_err().to_string();
-        assert!(found.contains(expected), "{found:?} lacks {expected:?}");
+        let actual = Csr::new(offsets, indices, &values, 4).unwrap_err().to_string();
+        assert!(actual.contains(expected), "{actual:?} lacks {expected:?}");
     }
-    let half = Csr::new(&[0, 1], &[2], &[0.5], 4).unwrap();
-    let found = Data::from_counts(half, &options(Kind::Documents), None).unwrap_err().to_string();
-    assert!(found.contains("row 0, column 2: count 0.5"), "{found}");
+    let fractional_counts = Csr::new(&[0, 1], &[2], &[0.5], 4).unwrap();
+    let actual =
+        Data::from_counts(fractional_counts, &options(Kind::Documents), None).unwrap_err().to_string();
+    assert!(actual.contains("row 0, column 2: count 0.5"), "{actual}");
 }
 
 #[test]
 fn invalid_ratings_are_rejected() {
     let names = Names { rows: vec!["a".into()], columns: vec!["b".into()], ..Names::default() };
     let ratings = |user, rating| Ratings { users: vec![user], items: vec![0], ratings: vec![rating] };
-    let expected = options(Kind::Ratings);
+    let read_options = options(Kind::Ratings);
     let error_for =
-        |ratings| Data::from_ratings(ratings, names.clone(), &expected, None).unwrap_err().to_string();
+        |ratings| Data::from_ratings(ratings, names.clone(), &read_options, None).unwrap_err().to_string();
     assert!(error_for(ratings(1, 3.0)).contains("rating 0: user 1 and item 0; there are 1 users"));
     assert!(error_for(ratings(UNKNOWN, 3.0)).contains("rating 0"));
     assert!(error_for(ratings(0, f32::NAN)).contains("rating 0: NaN"));
     assert!(error_for(Ratings::default()).contains("no ratings"));
-    let train = Data::from_ratings(ratings(0, 3.0), names.clone(), &expected, None).unwrap();
-    let test = Data::from_ratings(ratings(UNKNOWN, 2.0), Names::default(), &expected, Some(&train)).unwrap();
+    let train = Data::from_ratings(ratings(0, 3.0), names.clone(), &read_options, None).unwrap();
+    let test =
+        Data::from_ratings(ratings(UNKNOWN, 2.0), Names::default(), &read_options, Some(&train)).unwrap();
     assert_eq!(test.shape, train.shape);
 }
 
@@ -183,10 +186,11 @@ fn weights_are_stored_and_zero_weight_rows_are_dropped() {
     let values: Vec<f64> = (0..20).map(f64::from).collect();
     let classes = [3, 5, 3, 9, 5, 3, 3, 5, 3, 5];
     let weights = [1.0, 2.0, 0.5, 0.0, 1.0, 1.0, 0.0, 4.0, 1.0, 0.25];
-    let some: Vec<usize> = (0..10).filter(|row| weights[*row] > 0.0).collect();
-    let pick = |from: &[f64]| some.iter().map(|row| from[*row]).collect::<Vec<f64>>();
-    let kept_values: Vec<f64> = some.iter().flat_map(|row| [values[2 * row], values[2 * row + 1]]).collect();
-    let kept_classes: Vec<i64> = some.iter().map(|row| classes[*row]).collect();
+    let kept_rows: Vec<usize> = (0..10).filter(|row| weights[*row] > 0.0).collect();
+    let pick = |from: &[f64]| kept_rows.iter().map(|row| from[*row]).collect::<Vec<f64>>();
+    let kept_values: Vec<f64> =
+        kept_rows.iter().flat_map(|row| [values[2 * row], values[2 * row + 1]]).collect();
+    let kept_classes: Vec<i64> = kept_rows.iter().map(|row| classes[*row]).collect();
     let kept_weights = pick(&weights);
     let labels = Labels::Classes(&classes).weighted(&weights);
     let expected = Labels::Classes(&kept_classes).weighted(&kept_weights);
@@ -202,23 +206,26 @@ fn weights_are_stored_and_zero_weight_rows_are_dropped() {
     // Test rows are never dropped, and class weights do not apply to them.
     let options = ReadOptions { class_weight: ClassWeights::Balanced, ..options };
     let test = Data::from_dense(&values, 2, labels, &options, Some(&expected)).unwrap();
-    let found: Vec<f32> = test.blocks.iter().flat_map(|block| block.weights().to_vec()).collect();
-    assert_eq!(found, weights.map(|weight| weight as f32));
+    let actual: Vec<f32> = test.blocks.iter().flat_map(|block| block.weights().to_vec()).collect();
+    assert_eq!(actual, weights.map(|weight| weight as f32));
     let balanced = Data::from_dense(&values, 2, Labels::Classes(&classes), &options, None).unwrap();
     assert!((balanced.shape.total_weight - 10.0).abs() < 1e-6, "{}", balanced.shape.total_weight);
     let error_for = |weights: &[f64], values: &[f64]| {
         let labels = Labels::Classes(&[1, 2, 1]).weighted(weights);
         Data::from_dense(values, 1, labels, &options, None).unwrap_err().to_string()
     };
-    let fine = [1.0, 2.0, 3.0];
-    for (found, part) in [
-        (error_for(&[1.0, 2.0], &fine), "3 rows, but 2 weights"),
-        (error_for(&[1.0, -1.0, 2.0], &fine), "row 1: weight -1; expected a finite, non-negative number"),
-        (error_for(&[1.0, 1.0, f64::NAN], &fine), "row 2: weight NaN"),
-        (error_for(&[0.0; 3], &fine), "all 3 rows have the weight 0"),
-        (error_for(&[1.0, 0.0, 1.0], &fine), "all 2 rows have the label 1"),
+    let valid_values = [1.0, 2.0, 3.0];
+    for (actual, part) in [
+        (error_for(&[1.0, 2.0], &valid_values), "3 rows, but 2 weights"),
+        (
+            error_for(&[1.0, -1.0, 2.0], &valid_values),
+            "row 1: weight -1; expected a finite, non-negative number",
+        ),
+        (error_for(&[1.0, 1.0, f64::NAN], &valid_values), "row 2: weight NaN"),
+        (error_for(&[0.0; 3], &valid_values), "all 3 rows have the weight 0"),
+        (error_for(&[1.0, 0.0, 1.0], &valid_values), "all 2 rows have the label 1"),
         (error_for(&[0.0, 1.0, 1.0], &[1.0, 2.0, f64::NAN]), "row 2, column 0: value NaN"),
     ] {
-        assert!(found.contains(part), "{found:?} lacks {part:?}");
+        assert!(actual.contains(part), "{actual:?} lacks {part:?}");
     }
 }

@@ -1,13 +1,13 @@
 //! Datasets built from arrays of users, items and ratings.
 
-use crate::ratings::{blocks_of, dealt};
+use crate::ratings::{assign_to_training_blocks, into_blocks};
 use crate::{Data, Names, Ratings, ReadOptions, UNKNOWN};
 use dunlin_error::{Error, Result};
 
 impl Data {
     /// Builds a dataset from ratings whose users and items are indices into the rows and columns of `names`.
     ///
-    /// For test data, pass the training data as `like`. `names` is then ignored, and [`UNKNOWN`] marks a user
+    /// For test data, pass the training data as `reference`. `names` is then ignored, and [`UNKNOWN`] marks a user
     /// or item not seen in training.
     ///
     /// # Errors
@@ -27,7 +27,7 @@ impl Data {
         ratings: Ratings,
         names: Names,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<Data> {
         let Ratings { users, items, ratings: values } = &ratings;
         if users.len() != values.len() || items.len() != values.len() {
@@ -40,9 +40,10 @@ impl Data {
         if values.is_empty() {
             return Err(Error::Data("there are no ratings".into()));
         }
-        let known = like.map_or(&names, |like| &like.names);
+        let known = reference.map_or(&names, |reference| &reference.names);
         let (rows, columns) = (known.rows.len(), known.columns.len());
-        let is_known = |id: u32, count: usize| (id as usize) < count || (id == UNKNOWN && like.is_some());
+        let is_known =
+            |id: u32, count: usize| (id as usize) < count || (id == UNKNOWN && reference.is_some());
         for (at, value) in values.iter().enumerate() {
             let (user, item) = (users[at], items[at]);
             if !is_known(user, rows) || !is_known(item, columns) {
@@ -54,10 +55,10 @@ impl Data {
                 return Err(Error::Data(format!("rating {at}: {value}; expected a finite number")));
             }
         }
-        Ok(match like {
-            Some(like) => dealt(ratings, like).0,
+        Ok(match reference {
+            Some(reference) => assign_to_training_blocks(ratings, reference).0,
             None => {
-                let (shape, blocks) = blocks_of(ratings, (rows, columns), options.blocks);
+                let (shape, blocks) = into_blocks(ratings, (rows, columns), options.blocks);
                 Data { shape, names, blocks }
             }
         })

@@ -20,12 +20,12 @@ const BATCH_ROWS: usize = 8192;
 type Batches = Box<dyn Iterator<Item = std::result::Result<RecordBatch, ArrowError>>>;
 
 /// Opens files with the same columns as a single table.
-pub(super) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>) -> Result<Opened> {
+pub(super) fn open(files: &[String], options: &ReadOptions, reference: Option<&Data>) -> Result<Opened> {
     let first = files.first().map_or("", String::as_str);
     let schema = schema(first)?;
     let names: Vec<String> = schema.fields().iter().map(|field| field.name().clone()).collect();
-    let kind = options.kind.or(like.map(|like| like.shape.kind));
-    let rating_columns = ratings::named(&names, options);
+    let kind = options.kind.or(reference.map(|reference| reference.shape.kind));
+    let rating_columns = ratings::find_named_columns(&names, options);
     let is_ratings = match (options.format, kind) {
         (Some(format), _) => format == Format::Ratings,
         (None, Some(kind)) => kind == Kind::Ratings,
@@ -42,7 +42,7 @@ pub(super) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>)
         }
         if is_supported(field.data_type()) {
             columns.push(name.clone());
-        } else if !is_ratings && like.is_none() {
+        } else if !is_ratings && reference.is_none() {
             return Err(Error::Data(format!(
                 "{first}: column {name:?} has type {}, which is neither numeric nor text; --ignore \
                  {name:?} skips the column",
@@ -63,7 +63,7 @@ pub(super) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>)
     };
     let mut text =
         CsvStream { files: files.iter().cloned().collect(), columns, batches: None, text: Vec::new(), at: 0 };
-    text.names();
+    text.write_header();
     Ok((Box::new(text), options))
 }
 
@@ -137,7 +137,7 @@ struct CsvStream {
 }
 
 impl CsvStream {
-    fn names(&mut self) {
+    fn write_header(&mut self) {
         for (at, name) in self.columns.iter().enumerate() {
             self.text.extend(if at > 0 { &b","[..] } else { b"" });
             write_quoted(&mut self.text, name);
@@ -157,7 +157,7 @@ impl CsvStream {
             match batches.next() {
                 Some(batch) => {
                     let batch = batch.map_err(decode_error(file))?;
-                    (self.text, self.at) = (lines(&batch, &self.columns), 0);
+                    (self.text, self.at) = (batch_to_csv(&batch, &self.columns), 0);
                     return Ok(true);
                 }
                 None => self.batches = None,
@@ -184,7 +184,7 @@ impl Read for CsvStream {
 }
 
 /// Formats the rows of a batch as CSV, with fields in the order of `columns`.
-fn lines(batch: &RecordBatch, columns: &[String]) -> Vec<u8> {
+fn batch_to_csv(batch: &RecordBatch, columns: &[String]) -> Vec<u8> {
     let columns: Vec<Column> =
         columns.iter().filter_map(|name| batch.column_by_name(name)).map(Column::new).collect();
     let mut text = Vec::with_capacity(batch.num_rows() * columns.len() * 8);

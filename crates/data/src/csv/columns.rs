@@ -7,11 +7,11 @@ mod matching;
 use super::numbers;
 use super::profile::{ColumnType, Profile};
 use super::scale_check::variance;
-use crate::parse::listed;
-use crate::read::unknown;
-use crate::{Category, Names, ReadOptions, Reader, Units};
+use crate::parse::join_truncated;
+use crate::read::unknown_name_error;
+use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
 use dunlin_error::{Error, Result};
-use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, number};
+use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, parse_number};
 pub(super) use matching::feature_columns;
 use std::collections::{HashMap, HashSet};
 
@@ -49,16 +49,16 @@ pub(super) struct Plan {
     /// The role of each column, by position.
     pub(super) roles: Vec<Role>,
     /// The name of each column, or its zero-based position if it has none.
-    pub(super) titles: Vec<String>,
+    pub(super) column_names: Vec<String>,
     /// The number of numeric features. One-hot features follow them.
-    pub(super) numbers: usize,
+    pub(super) numeric_count: usize,
     /// The names of the features, the label and the categorical columns. For new data, they are those of the
     /// training data.
     pub(super) names: Names,
     /// Whether the labels in the sampled rows are numbers.
     pub(super) is_numeric_label: bool,
     /// The number of named columns that the training data does not have.
-    pub(super) unknown: usize,
+    pub(super) unknown_columns: usize,
     /// Warnings and notes for the user.
     pub(super) remarks: Vec<String>,
     /// The variance and name of each numeric column in the sampled rows. Empty unless the model is sensitive
@@ -144,29 +144,38 @@ pub(super) fn unique_names(names: &[String]) -> Vec<String> {
 pub(super) struct Columns<'a> {
     /// The file and line of the header, for messages.
     location: String,
-    pub(super) form: &'a Form,
+    pub(super) dialect: &'a Dialect,
     pub(super) reader: Reader<'a>,
     rows: &'a [Row],
     /// The profile of `rows`.
     pub(super) sample: Profile,
-    titles: Vec<String>,
+    column_names: Vec<String>,
     /// The position and original name of each column that repeats the name of another.
     renamed: Vec<(usize, String)>,
 }
 
 impl<'a> Columns<'a> {
-    pub(super) fn new(file: &str, form: &'a Form, rows: &'a [Row], reader: Reader<'a>) -> Columns<'a> {
-        let title = |at: usize| match form.names.get(at) {
+    pub(super) fn new(file: &str, dialect: &'a Dialect, rows: &'a [Row], reader: Reader<'a>) -> Columns<'a> {
+        let column_name = |at: usize| match dialect.names.get(at) {
             Some(name) if !name.is_empty() => name.clone(),
             _ => at.to_string(),
         };
-        let width = form.width.max(form.names.len());
-        let from_schema = form.names.is_empty().then(|| matching::training_titles(reader, width)).flatten();
-        let names: Vec<String> = from_schema.unwrap_or_else(|| (0..width).map(title).collect());
-        let location = format!("{file}:{}", (form.first_line - 1).max(1));
-        let titles = unique_names(&names);
-        let renamed = names.into_iter().enumerate().filter(|(at, name)| *name != titles[*at]).collect();
-        Columns { location, form, reader, rows, sample: Profile::of_rows(rows, width), titles, renamed }
+        let width = dialect.width.max(dialect.names.len());
+        let from_schema =
+            dialect.names.is_empty().then(|| matching::training_column_names(reader, width)).flatten();
+        let names: Vec<String> = from_schema.unwrap_or_else(|| (0..width).map(column_name).collect());
+        let location = format!("{file}:{}", (dialect.first_line - 1).max(1));
+        let column_names = unique_names(&names);
+        let renamed = names.into_iter().enumerate().filter(|(at, name)| *name != column_names[*at]).collect();
+        Columns {
+            location,
+            dialect,
+            reader,
+            rows,
+            sample: Profile::from_rows(rows, width),
+            column_names,
+            renamed,
+        }
     }
 
     /// Reports the renamed columns.
@@ -176,28 +185,29 @@ impl<'a> Columns<'a> {
     /// data.
     fn check_renamed(&self, plan: &mut Plan) -> Result<()> {
         for (at, name) in &self.renamed {
-            let first = self.named(name).map_or(Role::Skip, |first| plan.roles[first]);
+            let first = self.find_by_name(name).map_or(Role::Skip, |first| plan.roles[first]);
             let roles = [first, plan.roles[*at]];
-            let is_unclear = match self.reader.like {
+            let is_ambiguous = match self.reader.reference {
                 None => roles.contains(&Role::Label) && !roles.contains(&Role::Skip),
                 Some(_) => {
                     first != Role::Skip
                         && !self
                             .reader
                             .schema
-                            .is_some_and(|schema| schema.columns.contains(&self.titles[*at]))
+                            .is_some_and(|schema| schema.columns.contains(&self.column_names[*at]))
                 }
             };
-            if is_unclear {
+            if is_ambiguous {
                 return Err(Error::Data(format!(
                     "{}: two columns are called {name:?}; rename or remove one",
                     self.location
                 )));
             }
         }
-        if !self.renamed.is_empty() && self.reader.like.is_none() {
-            let titles = listed(self.renamed.iter().map(|(at, _)| format!("{:?}", self.titles[*at])));
-            plan.remarks.push(format!("columns with repeated names were renamed to {titles}"));
+        if !self.renamed.is_empty() && self.reader.reference.is_none() {
+            let column_names =
+                join_truncated(self.renamed.iter().map(|(at, _)| format!("{:?}", self.column_names[*at])));
+            plan.remarks.push(format!("columns with repeated names were renamed to {column_names}"));
         }
         Ok(())
     }
@@ -207,7 +217,7 @@ impl<'a> Columns<'a> {
     }
 
     fn is_unnamed(&self, at: usize) -> bool {
-        self.form.names.get(at).is_some_and(|name| name.is_empty() || name.starts_with("Unnamed: "))
+        self.dialect.names.get(at).is_some_and(|name| name.is_empty() || name.starts_with("Unnamed: "))
     }
 
     fn is_empty(&self, at: usize) -> bool {
@@ -219,7 +229,7 @@ impl<'a> Columns<'a> {
     fn is_row_index(&self, at: usize) -> bool {
         let mut seen = HashSet::new();
         let is_name =
-            |value: &str| number(value, self.form.decimals).is_none_or(|value| value.fract() == 0.0);
+            |value: &str| parse_number(value, self.dialect.decimals).is_none_or(|value| value.fract() == 0.0);
         at == 0
             && self.is_unnamed(at)
             && !self.rows.is_empty()
@@ -228,14 +238,16 @@ impl<'a> Columns<'a> {
 
     /// Finds a column by exact name, then by case-insensitive name, then by zero-based position.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        let by_position = || name.parse().ok().filter(|at| *at < self.titles.len());
-        self.named(name).or_else(by_position)
+        let by_position = || name.parse().ok().filter(|at| *at < self.column_names.len());
+        self.find_by_name(name).or_else(by_position)
     }
 
-    fn named(&self, name: &str) -> Option<usize> {
-        let exact = self.titles.iter().position(|title| title == name);
+    fn find_by_name(&self, name: &str) -> Option<usize> {
+        let exact = self.column_names.iter().position(|column_name| column_name == name);
         exact.or_else(|| {
-            self.titles.iter().position(|title| title.to_lowercase() == name.trim().to_lowercase())
+            self.column_names
+                .iter()
+                .position(|column_name| column_name.to_lowercase() == name.trim().to_lowercase())
         })
     }
 
@@ -245,13 +257,19 @@ impl<'a> Columns<'a> {
     /// Returns [`Error::Usage`], with the option and similar names, if there is no such column.
     fn require(&self, option: &str, name: &str) -> Result<usize> {
         self.find(name).ok_or_else(|| {
-            let names: Vec<&str> = self.titles.iter().map(String::as_str).take(100).collect();
-            unknown(&format!("{}: {option} (a name, or a position from 0)", self.location), name, &names)
+            let names: Vec<&str> = self.column_names.iter().map(String::as_str).take(100).collect();
+            unknown_name_error(
+                &format!("{}: {option} (a name, or a position from 0)", self.location),
+                name,
+                &names,
+            )
         })
     }
 
-    fn label_name(&self) -> Option<usize> {
-        self.titles.iter().position(|title| LABEL_NAMES.contains(&title.to_lowercase().as_str()))
+    fn find_conventional_label(&self) -> Option<usize> {
+        self.column_names
+            .iter()
+            .position(|column_name| LABEL_NAMES.contains(&column_name.to_lowercase().as_str()))
     }
 
     /// Decides how to parse each column, given the `profile` of some or all rows.
@@ -260,8 +278,8 @@ impl<'a> Columns<'a> {
     /// Returns [`Error::Usage`] if an option names an unknown column, and [`Error::Data`] if features are
     /// absent.
     pub(super) fn plan(&self, profile: &Profile) -> Result<Plan> {
-        let mut plan = match self.reader.like {
-            Some(like) => self.plan_like(like, profile)?,
+        let mut plan = match self.reader.reference {
+            Some(reference) => self.plan_from_reference(reference, profile)?,
             None => self.plan_training(profile)?,
         };
         self.check_renamed(&mut plan)?;
@@ -269,17 +287,17 @@ impl<'a> Columns<'a> {
     }
 
     fn uniform_plan(&self, role: Role) -> Plan {
-        let width = self.titles.len();
+        let width = self.column_names.len();
         Plan {
             roles: vec![role; width],
             formats: vec![NumberFormat::default(); width],
-            titles: self.titles.clone(),
+            column_names: self.column_names.clone(),
             ..Plan::default()
         }
     }
 
     fn plan_training(&self, profile: &Profile) -> Result<Plan> {
-        let (options, width) = (self.reader.options, self.titles.len());
+        let (options, width) = (self.reader.options, self.column_names.len());
         let mut plan = self.uniform_plan(Role::Number(0));
         for at in 0..width {
             if self.is_empty(at) {
@@ -309,15 +327,15 @@ impl<'a> Columns<'a> {
         if let Some(name) = &options.weight {
             let at = self.require("--weight", name)?;
             plan.roles[at] = Role::Weight;
-            plan.names.weight = Some(self.titles[at].clone());
-            plan.remarks.push(format!("column {:?} has the weights of rows", self.titles[at]));
+            plan.names.weight = Some(self.column_names[at].clone());
+            plan.remarks.push(format!("column {:?} has the weights of rows", self.column_names[at]));
         }
-        let label = self.label(options, &mut plan, &categorical)?;
+        let label = self.choose_label(options, &mut plan, &categorical)?;
         if let Some(at) = label {
             if plan.roles[at] == Role::Weight {
-                let title = &self.titles[at];
+                let column_name = &self.column_names[at];
                 return Err(Error::Usage(format!(
-                    "{}: --weight {title:?} and --label {title:?} name the same column; choose \
+                    "{}: --weight {column_name:?} and --label {column_name:?} name the same column; choose \
                      different columns",
                     self.location
                 )));
@@ -325,24 +343,25 @@ impl<'a> Columns<'a> {
             plan.roles[at] = Role::Label;
             plan.is_label_verbatim = categorical.contains(&at) && !self.reader.legacy_rules;
             plan.is_numeric_label = !self.is_text(at) && self.sample.columns[at].has_numbers();
-            if !options.wants_classes() {
+            if !options.needs_class_labels() {
                 self.choose_unit(&mut plan, at, profile);
             }
-            plan.names.label = Some(self.titles[at].clone());
+            plan.names.label = Some(self.column_names[at].clone());
         }
         self.plan_features(&mut plan, &categorical, profile);
         self.choose_decimals(&mut plan, profile);
         let numeric: Vec<usize> =
             (0..width).filter(|at| matches!(plan.roles[*at], Role::Number(_))).collect();
         if options.from_origins {
-            plan.names.origins = numeric.iter().map(|at| origin(&self.numbers(&plan, *at))).collect();
+            plan.names.origins = numeric.iter().map(|at| origin(&self.sampled_numbers(&plan, *at))).collect();
         }
         if plan.names.origins.iter().all(|origin| *origin == 0.0) {
             plan.names.origins = Vec::new();
         }
-        if options.units != Units::NoMatter {
-            let column_variance =
-                |at: &usize| (variance(self.numbers(&plan, *at).into_iter()), self.titles[*at].clone());
+        if options.units != ScaleSensitivity::NoMatter {
+            let column_variance = |at: &usize| {
+                (variance(self.sampled_numbers(&plan, *at).into_iter()), self.column_names[*at].clone())
+            };
             plan.variances = numeric.iter().map(column_variance).collect();
         }
         Ok(plan)
@@ -353,10 +372,10 @@ impl<'a> Columns<'a> {
     /// # Errors
     /// Returns [`Error::Data`] if `plan` has no features.
     pub(super) fn check_features(&self, plan: &Plan) -> Result<()> {
-        if plan.numbers + plan.names.categories.len() > 0 {
+        if plan.numeric_count + plan.names.categories.len() > 0 {
             return Ok(());
         }
-        let problem = match &self.titles[..] {
+        let problem = match &self.column_names[..] {
             [only] => format!(
                 "the table has only one column ({only:?}); at least one feature and a label are required"
             ),
@@ -365,9 +384,10 @@ impl<'a> Columns<'a> {
         Err(Error::Data(format!("{}: {problem}", self.location)))
     }
 
-    /// Turns the remaining columns into features. `categorical` has the columns that the user declared so.
+    /// Turns the remaining columns into features. `categorical` lists the columns that the user declared
+    /// categorical.
     fn plan_features(&self, plan: &mut Plan, categorical: &[usize], profile: &Profile) {
-        for (at, (title, column)) in self.titles.iter().zip(&profile.columns).enumerate() {
+        for (at, (column_name, column)) in self.column_names.iter().zip(&profile.columns).enumerate() {
             if !matches!(plan.roles[at], Role::Number(_)) {
                 continue;
             }
@@ -385,34 +405,35 @@ impl<'a> Columns<'a> {
                     plan.roles[at] = Role::Skip;
                     plan.needs_larger_sample |= column_type == ColumnType::Identifier;
                     let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
-                    plan.remarks.push(format!("column {title:?} has {contents} and was left out"));
+                    plan.remarks.push(format!("column {column_name:?} has {contents} and was left out"));
                 }
                 ColumnType::Categorical => {
                     plan.roles[at] = Role::Categorical(plan.names.categories.len());
-                    plan.names.categories.push(Category { column: title.clone(), words: Vec::new() });
+                    plan.names.categories.push(Category { column: column_name.clone(), words: Vec::new() });
                     if !categorical.contains(&at) && column.has_numbers() {
                         plan.remarks.push(format!(
-                            "column {title:?} mixes numbers and text and is read as categorical"
+                            "column {column_name:?} mixes numbers and text and is read as categorical"
                         ));
                     }
                     // The first rows of a sorted table may hold only a marker such as `unknown`.
                     plan.needs_larger_sample |= !categorical.contains(&at);
                 }
                 ColumnType::Numeric | ColumnType::MostlyNumeric => {
-                    plan.roles[at] = Role::Number(plan.numbers as u32);
-                    plan.names.columns.push(title.clone());
-                    plan.numbers += 1;
+                    plan.roles[at] = Role::Number(plan.numeric_count as u32);
+                    plan.names.columns.push(column_name.clone());
+                    plan.numeric_count += 1;
                     self.choose_unit(plan, at, profile);
-                    if self.counts_rows(at) || self.is_numeric_id(at) {
-                        let kind = if self.counts_rows(at) { "counts the rows" } else { "looks like an ID" };
-                        plan.remarks.push(format!("column {title:?} {kind} but is used as a feature; --ignore {title:?} leaves it out"));
+                    if self.is_row_counter(at) || self.is_numeric_id(at) {
+                        let kind =
+                            if self.is_row_counter(at) { "counts the rows" } else { "looks like an ID" };
+                        plan.remarks.push(format!("column {column_name:?} {kind} but is used as a feature; --ignore {column_name:?} leaves it out"));
                     }
                     continue;
                 }
             }
             if !categorical.contains(&at) && column.looks_like_quantities() {
                 plan.remarks.push(format!(
-                    "column {title:?} looks numeric but is read as text; if its values share one unit, --numeric {title:?} parses them"
+                    "column {column_name:?} looks numeric but is read as text; if its values share one unit, --numeric {column_name:?} parses them"
                 ));
             }
         }
@@ -421,13 +442,13 @@ impl<'a> Columns<'a> {
     fn choose_unit(&self, plan: &mut Plan, at: usize, profile: &Profile) {
         let unit = profile.columns[at].unit(plan.formats[at].is_declared);
         if !unit.is_empty() {
-            plan.remarks.push(format!("column {:?} is read as numbers in {unit}", self.titles[at]));
+            plan.remarks.push(format!("column {:?} is read as numbers in {unit}", self.column_names[at]));
             plan.formats[at].unit = unit.into();
         }
     }
 
     /// Returns the sampled numbers of a column.
-    fn numbers(&self, plan: &Plan, at: usize) -> Vec<f64> {
+    fn sampled_numbers(&self, plan: &Plan, at: usize) -> Vec<f64> {
         self.values(at).filter_map(|field| plan.number(at, field)).collect()
     }
 
@@ -437,32 +458,38 @@ impl<'a> Columns<'a> {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the option names an unknown column.
-    fn label(&self, options: &ReadOptions, plan: &mut Plan, categorical: &[usize]) -> Result<Option<usize>> {
+    fn choose_label(
+        &self,
+        options: &ReadOptions,
+        plan: &mut Plan,
+        categorical: &[usize],
+    ) -> Result<Option<usize>> {
         if let Some(name) = &options.label {
-            return match self.named(name) {
+            return match self.find_by_name(name) {
                 None if name == "none" => Ok(None),
                 _ => self.require("label column", name).map(Some),
             };
         }
         let is_free = |at: &usize| matches!(plan.roles[*at], Role::Number(_)) && !categorical.contains(at);
-        if let Some(named) = self.label_name().filter(is_free) {
+        if let Some(named) = self.find_conventional_label().filter(is_free) {
             return Ok(Some(named));
         }
         plan.is_label_guessed = true;
-        let text_columns: Vec<usize> = (0..self.titles.len())
+        let text_columns: Vec<usize> = (0..self.column_names.len())
             .filter(is_free)
             .filter(|at| self.is_text(*at) && !plan.formats[*at].is_declared)
             .collect();
         // Separators at the end of every row of a table without a header make columns without values.
-        let is_padding = |at: usize| self.form.names.is_empty() && self.values(at).all(str::is_empty);
+        let is_padding = |at: usize| self.dialect.names.is_empty() && self.values(at).all(str::is_empty);
         let last = |allows_text: bool| {
-            (0..self.titles.len())
+            (0..self.column_names.len())
                 .filter(is_free)
                 .rfind(|at| !is_padding(*at) && (allows_text || !self.is_text(*at)))
         };
         let has_fractions = |at: usize| {
-            self.values(at)
-                .any(|value| number(value, self.form.decimals).is_some_and(|value| value.fract() != 0.0))
+            self.values(at).any(|value| {
+                parse_number(value, self.dialect.decimals).is_some_and(|value| value.fract() != 0.0)
+            })
         };
         match (text_columns.as_slice(), last(true)) {
             _ if options.targets => Ok(last(false).or(last(true))),
@@ -472,7 +499,7 @@ impl<'a> Columns<'a> {
             ([text], Some(last)) if self.column_type(*text, &self.sample) == ColumnType::Categorical => {
                 plan.label_question = Some(format!(
                     "the label could be the only text column (--label {:?}) or the last column (--label {:?})",
-                    self.titles[*text], self.titles[last]
+                    self.column_names[*text], self.column_names[last]
                 ));
                 Ok(Some(last))
             }

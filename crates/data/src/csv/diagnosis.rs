@@ -2,7 +2,7 @@
 
 use super::columns::{Columns, Plan, Role};
 use super::profile::{ColumnType, Profile};
-use crate::parse::{listed, with_separators};
+use crate::parse::{join_truncated, with_separators};
 use crate::reader::Purpose;
 use crate::{Fix, Missing};
 
@@ -22,14 +22,14 @@ struct Findings {
 /// Returns the message for a table on which `plan` failed with `first_problem`.
 pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, profile: &Profile) -> String {
     let findings = Findings::new(columns, plan, profile);
-    let name = |at: &usize| format!("{:?}", plan.titles[*at]);
+    let name = |at: &usize| format!("{:?}", plan.column_names[*at]);
     let counted = |(at, rows): &(usize, u64)| format!("{} ({})", name(at), with_separators(*rows));
     let lists = [
-        ("categorical columns", listed(findings.categorical.iter().map(name))),
-        ("IDs or free text", listed(findings.identifiers.iter().map(name))),
-        ("dates", listed(findings.dates.iter().map(name))),
-        ("other values in numeric columns", listed(findings.non_numeric.iter().map(counted))),
-        ("missing values", listed(findings.missing.iter().map(counted))),
+        ("categorical columns", join_truncated(findings.categorical.iter().map(name))),
+        ("IDs or free text", join_truncated(findings.identifiers.iter().map(name))),
+        ("dates", join_truncated(findings.dates.iter().map(name))),
+        ("other values in numeric columns", join_truncated(findings.non_numeric.iter().map(counted))),
+        ("missing values", join_truncated(findings.missing.iter().map(counted))),
     ];
     let mut problems = vec![first_problem.to_string()];
     problems.extend(plan.questions().skip(1).cloned());
@@ -94,8 +94,8 @@ impl Findings {
 
     fn fix(&self, columns: &Columns, plan: &Plan, first_problem: &str) -> Fix {
         let options = columns.reader.options;
-        let selector = |at: usize| match &plan.titles[at] {
-            title if Fix::can_name(title) => title.clone(),
+        let selector = |at: usize| match &plan.column_names[at] {
+            column_name if Fix::can_name(column_name) => column_name.clone(),
             _ => at.to_string(),
         };
         // A fix replaces the option, so it repeats the columns that the user already gave.
@@ -125,9 +125,10 @@ impl Findings {
             fix.set("numeric", extended(&options.numeric_columns(), &added));
         }
         let has_gaps = self.missing.len() + self.non_numeric.len() > 0
-            || first_problem.ends_with(super::table::EMPTY_ROW);
+            || first_problem.ends_with(super::parser::EMPTY_ROW);
         if has_gaps && options.missing == Missing::Refuse {
-            let lacks_means = columns.reader.like.is_some() && plan.names.means.len() < plan.numbers;
+            let lacks_means =
+                columns.reader.reference.is_some() && plan.names.means.len() < plan.numeric_count;
             fix.set("missing", [if lacks_means { "drop" } else { "mean" }]);
         }
         if plan.decimal_question.is_some() {

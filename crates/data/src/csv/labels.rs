@@ -3,9 +3,9 @@
 use super::columns::Plan;
 use super::vocabulary::Vocabulary;
 use crate::Reader;
-use crate::labelled::Labels;
+use crate::labelled::LabelIndex;
 use crate::parse::{self, Parsed};
-use dunlin_text::{Decimals, is_missing, number};
+use dunlin_text::{Decimals, is_missing, parse_number};
 use std::collections::HashMap;
 
 /// The distinct labels of a table, numbered by first appearance.
@@ -65,16 +65,16 @@ pub(super) fn resolve_classes(
     labels: &LabelSet,
     plan: &Plan,
     reader: Reader,
-) -> Parsed<(Labels, Vec<String>, Vec<String>)> {
+) -> Parsed<(LabelIndex, Vec<String>, Vec<String>)> {
     let texts: Vec<String> =
         labels.list.iter().map(|label| String::from_utf8_lossy(label).into_owned()).collect();
-    let known = reader.like.map(|like| &like.names.classes).filter(|known| !known.is_empty());
+    let known = reader.reference.map(|reference| &reference.names.classes).filter(|known| !known.is_empty());
     let decimals = plan.label().map_or(plan.decimals(), |at| plan.column_decimals(at));
-    let integer = |label: &String| match number(label, decimals).filter(|_| !reader.legacy_rules) {
+    let integer = |label: &String| match parse_number(label, decimals).filter(|_| !reader.legacy_rules) {
         Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
-        None => parse::label(label.as_bytes()).ok(),
+        None => parse::parse_label(label.as_bytes()).ok(),
     };
-    let keeps_text = match reader.like {
+    let keeps_text = match reader.reference {
         Some(_) => known.is_some(),
         None => {
             plan.is_label_verbatim
@@ -82,10 +82,10 @@ pub(super) fn resolve_classes(
         }
     };
     if !keeps_text {
-        match (texts.iter().map(|label| integer(label).ok_or(label)).collect(), reader.like) {
-            (Ok(integers), _) => return Ok((Labels::of(integers), Vec::new(), Vec::new())),
-            (Err(bad), Some(like)) => {
-                let classes = like.shape.classes.len();
+        match (texts.iter().map(|label| integer(label).ok_or(label)).collect(), reader.reference) {
+            (Ok(integers), _) => return Ok((LabelIndex::from_values(integers), Vec::new(), Vec::new())),
+            (Err(bad), Some(reference)) => {
+                let classes = reference.shape.classes.len();
                 return Err(format!(
                     "label {bad:?} is not an integer, but the {classes} classes of the training data are"
                 ));
@@ -97,7 +97,7 @@ pub(super) fn resolve_classes(
     if known.is_none() {
         sorted.sort_unstable();
     }
-    let vocabulary = Vocabulary::of(sorted.iter().map(String::as_str).zip(0..));
+    let vocabulary = Vocabulary::from_entries(sorted.iter().map(String::as_str).zip(0..));
     // Files in the C4.5 style end each row with a period. An unseen label gets a number that no class has.
     let class = |label: &String| {
         vocabulary.find(label).or_else(|| vocabulary.get(label.strip_suffix('.')?)).map_or(-1, i64::from)
@@ -105,26 +105,27 @@ pub(super) fn resolve_classes(
     let classes: Vec<i64> = texts.iter().map(class).collect();
     let unknown = texts.iter().zip(&classes).filter(|(_, class)| **class < 0).map(|(text, _)| text.clone());
     let unknown = unknown.take(10).collect();
-    Ok((Labels::of(classes), sorted, unknown))
+    Ok((LabelIndex::from_values(classes), sorted, unknown))
 }
 
 /// Returns the error message for a fractional label given to a classifier.
-pub(super) fn fractional_label_error(labels: &LabelSet, title: &str) -> String {
-    let label = labels.list.iter().find(|label| parse::label(label).is_err());
-    let shown = parse::show(label.map_or(b"", Vec::as_slice));
+pub(super) fn fractional_label_error(labels: &LabelSet, column_name: &str) -> String {
+    let label = labels.list.iter().find(|label| parse::parse_label(label).is_err());
+    let shown = parse::excerpt(label.map_or(b"", Vec::as_slice));
     format!(
-        "label {shown} in column {title:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
+        "label {shown} in column {column_name:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
          --label NAME selects another column"
     )
 }
 
-/// Parses `field` of the weight column named `title`.
-pub(super) fn weight(field: &[u8], decimals: Decimals, title: &str) -> Parsed<f32> {
-    let weight = number(std::str::from_utf8(field).unwrap_or("?"), decimals).map(|weight| weight as f32);
+/// Parses `field` of the weight column named `column_name`.
+pub(super) fn parse_weight(field: &[u8], decimals: Decimals, column_name: &str) -> Parsed<f32> {
+    let weight =
+        parse_number(std::str::from_utf8(field).unwrap_or("?"), decimals).map(|weight| weight as f32);
     weight.filter(|weight| weight.is_finite() && *weight >= 0.0).ok_or_else(|| {
         format!(
-            "invalid weight {:?} in column {title:?}; expected a finite, non-negative number",
-            parse::show(field)
+            "invalid weight {:?} in column {column_name:?}; expected a finite, non-negative number",
+            parse::excerpt(field)
         )
     })
 }

@@ -5,11 +5,11 @@ use crate::Kind;
 use crate::input::Input;
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
-use dunlin_text::{Decimals, Form, Hints, Separator, Unclear, number, rows, sniff};
+use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Separator, parse_number, rows, sniff};
 use std::collections::HashSet;
 
 pub(super) struct Layout {
-    pub(super) form: Form,
+    pub(super) dialect: Dialect,
     /// Whether more header rows follow the column names.
     pub(super) has_subheader: bool,
     /// The hints for the remaining files of a dataset.
@@ -29,39 +29,44 @@ pub(super) enum ExtraLine {
 
 impl Layout {
     /// Detects the layout from `head`, the first lines of the table.
-    pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, Unclear> {
+    pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, AmbiguousDialect> {
         let mut hints = reader.options.hints(false);
         let known =
             if reader.is_frame { with_header(head, b',') } else { with_training_header(head, reader) };
-        let mut form = match known {
-            Some(form) if !reader.is_frame && reader.schema.is_some_and(|schema| schema.has_subheader) => {
-                sniff_like_training(head, hints, reader)
+        let mut dialect = match known {
+            Some(dialect) if !reader.is_frame && reader.schema.is_some_and(|schema| schema.has_subheader) => {
+                sniff_with_schema(head, hints, reader)
                     .ok()
-                    .filter(|stacked| stacked.names == form.names)
-                    .unwrap_or(form)
+                    .filter(|stacked| stacked.names == dialect.names)
+                    .unwrap_or(dialect)
             }
-            Some(form) => form,
-            None => sniff_like_training(head, hints, reader)?,
+            Some(dialect) => dialect,
+            None => sniff_with_schema(head, hints, reader)?,
         };
         if reader.purpose == Purpose::Prediction && !reader.is_frame {
-            include_leading_rows(head, &mut form);
+            include_leading_rows(head, &mut dialect);
         }
-        hints.decimals.get_or_insert(if form.decimals == Decimals::Comma {
+        hints.decimals.get_or_insert(if dialect.decimals == Decimals::Comma {
             Decimals::Comma
         } else {
             Decimals::Point
         });
-        let from_top = Form { first_line: 1, ..form.clone() };
-        let header = rows(head, &from_top).flatten().take_while(|row| row.line < form.first_line);
-        let has_subheader = header.skip_while(|row| row.fields != form.names).count() > 1;
-        Ok(Layout { form, has_subheader, hints, skips_extra_lines: !reader.is_frame && !reader.legacy_rules })
+        let from_top = Dialect { first_line: 1, ..dialect.clone() };
+        let header = rows(head, &from_top).flatten().take_while(|row| row.line < dialect.first_line);
+        let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
+        Ok(Layout {
+            dialect,
+            has_subheader,
+            hints,
+            skips_extra_lines: !reader.is_frame && !reader.legacy_rules,
+        })
     }
 
     /// Returns what the line with these fields is, unless it is a row of data.
     pub(super) fn extra_line<'f>(&self, mut fields: impl Iterator<Item = &'f [u8]>) -> Option<ExtraLine> {
-        let (names, first) = (&self.form.names, fields.next().filter(|_| self.skips_extra_lines)?);
+        let (names, first) = (&self.dialect.names, fields.next().filter(|_| self.skips_extra_lines)?);
         if names.len() > 1 && first == names[0].as_bytes() {
-            let is_text = |name: &String| number(name, Decimals::Plain).is_none();
+            let is_text = |name: &String| parse_number(name, Decimals::Plain).is_none();
             let is_header = fields.eq(names[1..].iter().map(String::as_bytes)) && names.iter().all(is_text);
             return is_header.then_some(ExtraLine::Header);
         }
@@ -71,13 +76,13 @@ impl Layout {
     }
 
     pub(super) fn width(&self) -> usize {
-        self.form.width.max(self.form.names.len())
+        self.dialect.width.max(self.dialect.names.len())
     }
 
     /// Advances `input` to the first row.
     pub(super) fn skip_header(&self, input: &mut Input) -> Result<()> {
-        input.skip(self.form.first_line - 1)?;
-        input.join(Some((&self.form, self.hints)));
+        input.skip(self.dialect.first_line - 1)?;
+        input.concatenate_files(Some((&self.dialect, self.hints)));
         Ok(())
     }
 }
@@ -88,68 +93,78 @@ pub(crate) fn has_training_header(input: &mut Input, reader: Reader) -> Result<b
 }
 
 fn expects_header(reader: Reader) -> bool {
-    reader.like.is_some_and(|like| like.shape.kind == Kind::Labelled)
+    reader.reference.is_some_and(|reference| reference.shape.kind == Kind::Labelled)
         && reader.schema.is_some_and(|schema| schema.header == Some(true))
         && reader.options.header != Some(false)
 }
 
-fn names_all_features(form: &Form, reader: Reader) -> bool {
-    let names: HashSet<String> = unique_names(&form.names).iter().map(|name| name.to_lowercase()).collect();
-    reader.like.is_some_and(|like| {
-        super::columns::feature_columns(like).all(|name| names.contains(&name.to_lowercase()))
+fn names_all_features(dialect: &Dialect, reader: Reader) -> bool {
+    let names: HashSet<String> =
+        unique_names(&dialect.names).iter().map(|name| name.to_lowercase()).collect();
+    reader.reference.is_some_and(|reference| {
+        super::columns::feature_columns(reference).all(|name| names.contains(&name.to_lowercase()))
     })
 }
 
-fn with_training_header(head: &str, reader: Reader) -> Option<Form> {
-    let has_header_width =
-        |form: &Form| rows(head, form).flatten().take(1).all(|row| row.fields.len() == form.width);
+fn with_training_header(head: &str, reader: Reader) -> Option<Dialect> {
+    let has_header_width = |dialect: &Dialect| {
+        rows(head, dialect).flatten().take(1).all(|row| row.fields.len() == dialect.width)
+    };
     // Tabs come first, so that commas and spaces do not split a single column.
     let separators = b"\t,;|".iter().filter(|_| expects_header(reader));
     separators
         .filter_map(|separator| with_header(head, *separator))
-        .find(|form| names_all_features(form, reader) && has_header_width(form))
+        .find(|dialect| names_all_features(dialect, reader) && has_header_width(dialect))
 }
 
 /// Returns the form in which the first row is the header.
-fn with_header(head: &str, separator: u8) -> Option<Form> {
-    let form = Form {
+fn with_header(head: &str, separator: u8) -> Option<Dialect> {
+    let dialect = Dialect {
         separator: Separator::Byte(separator),
         decimals: Decimals::Plain,
         width: 0,
         names: Vec::new(),
         first_line: 1,
     };
-    let header = rows(head, &form).next()?.ok()?;
-    let mut cutter = dunlin_text::Cutter::new(form.separator);
+    let header = rows(head, &dialect).next()?.ok()?;
+    let mut splitter = dunlin_text::FieldSplitter::new(dialect.separator);
     let extra_lines =
-        head.lines().skip(header.line - 1).position(|line| cutter.add(line.as_bytes()) != Ok(false))?;
-    Some(Form {
+        head.lines().skip(header.line - 1).position(|line| splitter.add(line.as_bytes()) != Ok(false))?;
+    Some(Dialect {
         width: header.fields.len(),
         names: header.fields,
         first_line: header.line + extra_lines + 1,
-        ..form
+        ..dialect
     })
 }
 
-fn sniff_like_training(head: &str, hints: Hints, reader: Reader) -> std::result::Result<Form, Unclear> {
+fn sniff_with_schema(
+    head: &str,
+    hints: Hints,
+    reader: Reader,
+) -> std::result::Result<Dialect, AmbiguousDialect> {
     // An ambiguous decimal mark is resolved later, from the numeric columns alone.
     let sniff_with = |header| {
         sniff(head, &Hints { header, ..hints }).or_else(|_| {
-            let form =
+            let dialect =
                 sniff(head, &Hints { header, decimals: hints.decimals.or(Some(Decimals::Point)), ..hints })?;
-            Ok(Form { decimals: Decimals::Plain, ..form })
+            Ok(Dialect { decimals: Decimals::Plain, ..dialect })
         })
     };
     let detected = sniff_with(hints.header);
-    if hints.header.is_some() || detected.as_ref().is_ok_and(|form| names_all_features(form, reader)) {
+    if hints.header.is_some() || detected.as_ref().is_ok_and(|dialect| names_all_features(dialect, reader)) {
         return detected;
     }
     match reader.schema.and_then(|schema| schema.header) {
-        Some(true) => {
-            sniff_with(Some(true)).ok().filter(|form| names_all_features(form, reader)).map_or(detected, Ok)
-        }
+        Some(true) => sniff_with(Some(true))
+            .ok()
+            .filter(|dialect| names_all_features(dialect, reader))
+            .map_or(detected, Ok),
         // Text above numbers is a header in any case; a table of text alone needs the schema.
-        Some(false) if detected.is_err() || reader.like.is_some_and(|like| like.names.means.is_empty()) => {
+        Some(false)
+            if detected.is_err()
+                || reader.reference.is_some_and(|reference| reference.names.means.is_empty()) =>
+        {
             sniff_with(Some(false))
         }
         _ => detected,
@@ -157,13 +172,14 @@ fn sniff_like_training(head: &str, hints: Hints, reader: Reader) -> std::result:
 }
 
 /// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for titles.
-pub(crate) fn include_leading_rows(head: &str, form: &mut Form) {
-    let above: Vec<&str> = head.lines().take(form.first_line - 1).collect();
+pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
+    let above: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     let is_row = |line: &&&str| {
-        let mut cutter = dunlin_text::Cutter::new(form.separator);
-        let may_be_data = form.names.is_empty() && !line.starts_with("# ") && !line.starts_with("sep=");
-        cutter.add(line.as_bytes()) == Ok(true)
-            && (cutter.fields().all(<[u8]>::is_empty) || may_be_data && cutter.fields().count() == form.width)
+        let mut splitter = dunlin_text::FieldSplitter::new(dialect.separator);
+        let may_be_data = dialect.names.is_empty() && !line.starts_with("# ") && !line.starts_with("sep=");
+        splitter.add(line.as_bytes()) == Ok(true)
+            && (splitter.fields().all(<[u8]>::is_empty)
+                || may_be_data && splitter.fields().count() == dialect.width)
     };
-    form.first_line -= above.iter().rev().take_while(is_row).count();
+    dialect.first_line -= above.iter().rev().take_while(is_row).count();
 }

@@ -1,6 +1,6 @@
 //! Numbers as spreadsheets format them: `$1,200.50`, `5%`, `41 250,5`, `(3.20)`, `12 kg`.
 
-use dunlin_text::{Decimals, number};
+use dunlin_text::{Decimals, parse_number};
 use std::borrow::Cow;
 
 const CURRENCY_NAMES: [&str; 14] =
@@ -16,30 +16,30 @@ pub(super) fn is_currency(unit: &str) -> bool {
 }
 
 /// Parses a number without a unit. `True` and `False` are 1 and 0.
-pub(super) fn plain(field: &str, decimals: Decimals) -> Option<f64> {
+pub(super) fn parse_unitless(field: &str, decimals: Decimals) -> Option<f64> {
     let keyword = |keyword: &str, value| field.eq_ignore_ascii_case(keyword).then_some(value);
-    number(field, decimals).or_else(|| keyword("true", 1.0)).or_else(|| keyword("false", 0.0))
+    parse_number(field, decimals).or_else(|| keyword("true", 1.0)).or_else(|| keyword("false", 0.0))
 }
 
 /// Parses a field of a numeric column whose values are in `unit`, which may be empty.
 pub(super) fn parse(field: &str, decimals: Decimals, unit: &str) -> Option<f64> {
-    let formatted = Formatted::split(field)?;
+    let formatted = FormattedNumber::split(field)?;
     let value = formatted.value(decimals)?;
     // Among percentages, a bare 0.5 could mean 0.5% or 50%.
     (formatted.unit == unit || formatted.unit.is_empty() && (unit != "%" || value == 0.0)).then_some(value)
 }
 
 /// A field split into sign, digits and unit.
-pub(super) struct Formatted<'a> {
+pub(super) struct FormattedNumber<'a> {
     is_negative: bool,
     digits: Cow<'a, str>,
     pub(super) unit: String,
 }
 
-impl<'a> Formatted<'a> {
-    pub(super) fn split(field: &'a str) -> Option<Formatted<'a>> {
-        if plain(field, Decimals::Plain).is_some() {
-            return Some(Formatted { is_negative: false, digits: field.into(), unit: String::new() });
+impl<'a> FormattedNumber<'a> {
+    pub(super) fn split(field: &'a str) -> Option<FormattedNumber<'a>> {
+        if parse_unitless(field, Decimals::Plain).is_some() {
+            return Some(FormattedNumber { is_negative: false, digits: field.into(), unit: String::new() });
         }
         let start = field.find(|c: char| c.is_ascii_digit())?;
         let end = field.rfind(|c: char| c.is_ascii_digit())? + 1;
@@ -61,7 +61,11 @@ impl<'a> Formatted<'a> {
             return None;
         }
         let is_negative = in_parentheses || prefix.contains(['-', '−']);
-        Some(Formatted { is_negative, digits: ungroup(digits)?, unit: [currency, suffix].concat() })
+        Some(FormattedNumber {
+            is_negative,
+            digits: remove_grouping(digits)?,
+            unit: [currency, suffix].concat(),
+        })
     }
 
     pub(super) fn value(&self, decimals: Decimals) -> Option<f64> {
@@ -80,7 +84,7 @@ impl<'a> Formatted<'a> {
 }
 
 /// Rewrites a number with Indian grouping, such as `12,50,000`, so that it parses only with a decimal point.
-fn ungroup_lakhs(digits: &str) -> Option<String> {
+fn remove_indian_grouping(digits: &str) -> Option<String> {
     let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
     let (first, rest) = integer.split_once(',')?;
     let (pairs, last) = rest.rsplit_once(',')?;
@@ -90,9 +94,9 @@ fn ungroup_lakhs(digits: &str) -> Option<String> {
 }
 
 /// Removes the commas of Indian grouping, and spaces or apostrophes between groups of three digits.
-fn ungroup(digits: &str) -> Option<Cow<'_, str>> {
+fn remove_grouping(digits: &str) -> Option<Cow<'_, str>> {
     if !digits.contains(GROUP_SEPARATORS) {
-        return Some(ungroup_lakhs(digits).map_or(digits.into(), Cow::Owned));
+        return Some(remove_indian_grouping(digits).map_or(digits.into(), Cow::Owned));
     }
     let (integer, fraction) = digits.split_at(digits.find(['.', ',']).unwrap_or(digits.len()));
     let mut groups = integer.split(GROUP_SEPARATORS);
@@ -118,7 +122,7 @@ impl DecimalEvidence {
     pub(crate) fn add(&mut self, field: &str) {
         let is_informative =
             field.contains(',') || field.contains('.') && !(self.point && self.ambiguous.is_some());
-        let Some(formatted) = is_informative.then(|| Formatted::split(field)).flatten() else { return };
+        let Some(formatted) = is_informative.then(|| FormattedNumber::split(field)).flatten() else { return };
         self.has_commas |= field.contains(',');
         match (formatted.value(Decimals::Point), formatted.value(Decimals::Comma)) {
             (Some(_), None) => self.point = true,
@@ -144,13 +148,13 @@ impl DecimalEvidence {
     /// Returns a warning if no field shows whether the mark in one such as `1.200` groups thousands.
     pub(crate) fn thousands_warning(&self) -> Option<String> {
         let field = self.ambiguous.as_ref().filter(|_| !self.point && !self.comma)?;
-        let number = Formatted::split(field)?;
+        let number = FormattedNumber::split(field)?;
         let (point, comma) = (number.value(Decimals::Point)?, number.value(Decimals::Comma)?);
         Some(format!("{field} is read as {point}; if it means {comma}, use --decimal comma"))
     }
 
     /// Returns whether the decimal mark is a comma, or `None` if the evidence is absent or contradictory.
-    pub(crate) fn verdict(&self) -> Option<bool> {
+    pub(crate) fn is_decimal_comma(&self) -> Option<bool> {
         (self.point != self.comma).then_some(self.comma)
     }
 }

@@ -2,15 +2,15 @@
 
 use super::labels::is_missing_class;
 use super::layout::Layout;
-use super::numbers::{DecimalEvidence, Formatted, is_currency};
+use super::numbers::{DecimalEvidence, FormattedNumber, is_currency};
 use crate::reader::Replay;
-use dunlin_text::{Cutter, Row, is_missing};
+use dunlin_text::{FieldSplitter, Row, is_missing};
 use std::collections::HashSet;
 use twox_hash::XxHash3_64;
 
 /// The number of text values per column among which distinct values are counted.
 pub(super) const MAX_TRACKED_VALUES: u64 = 50_000;
-/// The number of rows from which it is no accident that all values differ.
+/// The minimum number of rows for which all-distinct values suggest an identifier.
 pub(super) const MIN_IDENTIFIER_ROWS: usize = 20;
 /// The maximum number of distinct numbers that suggests a set of levels rather than measurements.
 const MAX_LEVELS: usize = 20;
@@ -39,11 +39,11 @@ pub(super) struct ColumnProfile {
     pub(super) decimals: DecimalEvidence,
     /// The number of values that are not missing.
     pub(super) values: u64,
-    /// The number of numbers without a unit. All other values count as text.
-    bare: u64,
-    distinct_bare: Vec<f64>,
+    /// The count of values that are numbers without a unit. All other values count as text.
+    unitless: u64,
+    distinct_unitless: Vec<f64>,
     distinct_text: HashSet<u64>,
-    /// The number of numbers with each unit.
+    /// The count of values with each unit.
     units: Vec<(String, u64)>,
     has_fractions: bool,
     dates: u64,
@@ -57,15 +57,17 @@ impl ColumnProfile {
             return;
         }
         self.values += 1;
-        let number = Formatted::split(field).and_then(|number| Some((number.any_value()?, number.unit)));
+        let number =
+            FormattedNumber::split(field).and_then(|number| Some((number.any_value()?, number.unit)));
         match number.filter(|(value, _)| (*value as f32).is_finite()) {
             Some((value, unit)) => {
                 self.decimals.add(field);
                 self.has_fractions |= value.fract() != 0.0;
                 if unit.is_empty() {
-                    self.bare += 1;
-                    if self.distinct_bare.len() <= MAX_LEVELS && !self.distinct_bare.contains(&value) {
-                        self.distinct_bare.push(value);
+                    self.unitless += 1;
+                    if self.distinct_unitless.len() <= MAX_LEVELS && !self.distinct_unitless.contains(&value)
+                    {
+                        self.distinct_unitless.push(value);
                     }
                     return;
                 }
@@ -79,7 +81,7 @@ impl ColumnProfile {
             None if field.parse::<f64>().is_ok() => self.has_fractions = true,
             None => self.dates += u64::from(is_date(field)),
         }
-        if self.values - self.bare <= MAX_TRACKED_VALUES {
+        if self.values - self.unitless <= MAX_TRACKED_VALUES {
             self.distinct_text.insert(XxHash3_64::oneshot(field.as_bytes()));
         }
     }
@@ -96,8 +98,8 @@ impl ColumnProfile {
     /// Returns the number of values that are neither missing nor numbers in `unit`.
     pub(super) fn non_numeric(&self, unit: &str) -> u64 {
         let in_unit = self.units.iter().find(|(known, _)| known == unit).map_or(0, |(_, count)| *count);
-        let accepts_bare = unit != "%" || self.distinct_bare == [0.0];
-        self.values - in_unit - if accepts_bare { self.bare } else { 0 }
+        let accepts_unitless = unit != "%" || self.distinct_unitless == [0.0];
+        self.values - in_unit - if accepts_unitless { self.unitless } else { 0 }
     }
 
     pub(super) fn is_mostly_text(&self) -> bool {
@@ -115,7 +117,7 @@ impl ColumnProfile {
         let has_currency =
             self.units.iter().any(|(unit, _)| is_currency(unit.trim_end_matches(char::is_alphabetic)));
         let is_plausible = has_currency || self.units.len() == 1 || self.distinct_text.len() > MAX_LEVELS;
-        is_plausible && 2 * with_unit > self.values && 10 * (with_unit + self.bare) >= 9 * self.values
+        is_plausible && 2 * with_unit > self.values && 10 * (with_unit + self.unitless) >= 9 * self.values
     }
 
     fn is_mostly_dates(&self) -> bool {
@@ -125,8 +127,8 @@ impl ColumnProfile {
     pub(super) fn column_type(&self) -> ColumnType {
         let unit = self.unit(false);
         let (text, distinct) = (self.non_numeric(unit), self.distinct_text.len());
-        let has_few_numbers = self.distinct_bare.len() <= MAX_LEVELS;
-        let tracked = (self.values - self.bare).min(MAX_TRACKED_VALUES) as usize;
+        let has_few_numbers = self.distinct_unitless.len() <= MAX_LEVELS;
+        let tracked = (self.values - self.unitless).min(MAX_TRACKED_VALUES) as usize;
         if text == 0 {
             ColumnType::Numeric
         } else if self.is_mostly_dates() {
@@ -180,7 +182,7 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    pub(super) fn of_rows(rows: &[Row], width: usize) -> Profile {
+    pub(super) fn from_rows(rows: &[Row], width: usize) -> Profile {
         let mut columns = vec![ColumnProfile::default(); width];
         for row in rows {
             columns.iter_mut().zip(&row.fields).for_each(|(column, field)| column.add(field));
@@ -194,19 +196,19 @@ impl Profile {
         let mut input = replay.reopen().ok()?;
         layout.skip_header(&mut input).ok()?;
         let mut columns = vec![ColumnProfile::default(); layout.width()];
-        let (mut cutter, mut rows) = (Cutter::new(layout.form.separator), 0);
+        let (mut splitter, mut rows) = (FieldSplitter::new(layout.dialect.separator), 0);
         while rows < max_rows
             && let Ok(Some(line)) = input.next_line()
-            && let Ok(is_complete) = cutter.add(line)
+            && let Ok(is_complete) = splitter.add(line)
         {
             if is_complete
-                && cutter.fields().count() == columns.len()
-                && !cutter.fields().all(<[u8]>::is_empty)
-                && layout.extra_line(cutter.fields()).is_none()
+                && splitter.fields().count() == columns.len()
+                && !splitter.fields().all(<[u8]>::is_empty)
+                && layout.extra_line(splitter.fields()).is_none()
             {
                 columns
                     .iter_mut()
-                    .zip(cutter.fields())
+                    .zip(splitter.fields())
                     .for_each(|(column, field)| column.add(&String::from_utf8_lossy(field)));
                 rows += 1;
             }

@@ -1,6 +1,6 @@
 //! Warnings about feature scales, for models that do not standardize their inputs.
 
-use crate::options::Units;
+use crate::options::ScaleSensitivity;
 
 /// The share of the total variance above which a set of columns dominates Euclidean distances.
 const DOMINANT_SHARE: f64 = 0.99;
@@ -25,7 +25,7 @@ pub(super) fn variance(values: impl Iterator<Item = f64>) -> f64 {
 
 /// Returns a warning if the scales of `columns`, given as (variance, name), are likely to harm a model
 /// trained on `rows` rows.
-pub(super) fn warning(mut columns: Vec<(f64, String)>, units: Units, rows: f64) -> Option<String> {
+pub(super) fn warning(mut columns: Vec<(f64, String)>, units: ScaleSensitivity, rows: f64) -> Option<String> {
     columns.retain(|(variance, _)| *variance > 0.0);
     columns.sort_by(|a, b| b.0.total_cmp(&a.0));
     let describe = |columns: &[(f64, String)]| {
@@ -33,8 +33,8 @@ pub(super) fn warning(mut columns: Vec<(f64, String)>, units: Units, rows: f64) 
         format!("column{} {}", if names.len() > 1 { "s" } else { "" }, names.join(" and "))
     };
     match units {
-        Units::NoMatter => None,
-        Units::Distances => {
+        ScaleSensitivity::NoMatter => None,
+        ScaleSensitivity::Distances => {
             let total: f64 = columns.iter().map(|(variance, _)| variance).sum();
             let mut sum = 0.0;
             let largest = columns.iter().take_while(|(variance, _)| {
@@ -51,7 +51,7 @@ pub(super) fn warning(mut columns: Vec<(f64, String)>, units: Units, rows: f64) 
                 )
             })
         }
-        Units::Weights => {
+        ScaleSensitivity::Weights => {
             let low_variance = columns.partition_point(|(variance, _)| rows * variance >= MIN_SUM_OF_SQUARES);
             let low_variance = &columns[low_variance..];
             let shown = &low_variance[..low_variance.len().min(MAX_NAMED_COLUMNS)];

@@ -1,12 +1,13 @@
 //! Tests of the CSV dialects listed in `docs/guides/loading-data.md`.
 
 use crate::{
-    Contents, Data, Kind, Missing, Notes, ReadOptions, Scratch, UNKNOWN, Units, read_from, read_to_disk, told,
+    Contents, Data, Kind, Missing, Notes, ReadOptions, ScaleSensitivity, Scratch, UNKNOWN, describe_data,
+    read_from, read_to_disk,
 };
 use dunlin_error::{Error, Result};
 
-fn parse(bytes: &[u8], options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), "x.csv", options, like)
+fn parse(bytes: &[u8], options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
+    read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), "x.csv", options, reference)
 }
 
 #[track_caller]
@@ -21,7 +22,9 @@ fn one_block() -> ReadOptions {
 #[track_caller]
 fn assert_rejected(outcome: Result<(Data, Notes)>, parts: &[&str]) {
     match outcome {
-        Ok((data, notes)) => panic!("expected an error with {parts:?}, but read {}", told(&data, &notes)),
+        Ok((data, notes)) => {
+            panic!("expected an error with {parts:?}, but read {}", describe_data(&data, &notes))
+        }
         Err(Error::Data(message) | Error::Usage(message)) => {
             parts
                 .iter()
@@ -59,12 +62,12 @@ const PLAIN: &str = "height,weight,label\n1.62,58.5,0\n1.8,81.25,1\n1.75,70,0\n"
 #[test]
 fn all_dialects_parse_to_the_same_table() {
     let (plain, notes) = read(PLAIN);
-    assert_eq!(told(&plain, &notes), "3 rows, 2 features, label \"label\": 2 classes, header read");
+    assert_eq!(describe_data(&plain, &notes), "3 rows, 2 features, label \"label\": 2 classes, header read");
     let utf16 = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
     let semicolons = "height;weight;label\n1,62;58,5;0\n1,80;81,25;1\n1,75;70;0\n";
     let with_end = |end: &str| PLAIN.replace('\n', end).into_bytes();
     let above = |title: &str| format!("{title}{PLAIN}").into_bytes();
-    for (form, bytes) in [
+    for (variant, bytes) in [
         ("mark", above("\u{feff}")),
         ("UTF-16", utf16(&format!("\u{feff}{PLAIN}"))),
         ("UTF-16 without a BOM", utf16(PLAIN)),
@@ -111,8 +114,9 @@ fn all_dialects_parse_to_the_same_table() {
                 .into(),
         ),
     ] {
-        let (data, _) = parse(&bytes, &one_block(), None).unwrap_or_else(|error| panic!("{form}: {error}"));
-        assert_eq!(data, plain, "{form}");
+        let (data, _) =
+            parse(&bytes, &one_block(), None).unwrap_or_else(|error| panic!("{variant}: {error}"));
+        assert_eq!(data, plain, "{variant}");
     }
 }
 
@@ -123,21 +127,21 @@ fn header_is_detected_or_reported_as_ambiguous() {
         (data.shape.rows, data.shape.columns, &data.names.columns[..]),
         (3, 2, &["0".to_string(), "1".into()][..])
     );
-    assert_eq!(told(&data, &notes), "3 rows, 2 features, label \"2\": 2 classes, no header");
+    assert_eq!(describe_data(&data, &notes), "3 rows, 2 features, label \"2\": 2 classes, no header");
     assert_eq!(read("1,2,0\n4,5,1\n").0.shape.rows, 2);
     // A first line with a missing value is not a header.
     assert_rejected(
         parse(b"1,2,3,NA,5\n1,2,5,4,5\n2,1,4,1,2\n", &one_block(), None),
         &["x.csv:1", "NA", "--missing"],
     );
-    let unclear = "2019,2020\n7,9\n7,8\n";
+    let ambiguous = "2019,2020\n7,9\n7,8\n";
     assert_rejected(
-        parse(unclear.as_bytes(), &one_block(), None),
+        parse(ambiguous.as_bytes(), &one_block(), None),
         &["line 1", "column names", "a data row", "--header no"],
     );
     let explicit = |header| ReadOptions { header: Some(header), ..one_block() };
-    assert_eq!(parse(unclear.as_bytes(), &explicit(true), None).unwrap().0.shape.rows, 2);
-    assert_eq!(parse(unclear.as_bytes(), &explicit(false), None).unwrap().0.shape.rows, 3);
+    assert_eq!(parse(ambiguous.as_bytes(), &explicit(true), None).unwrap().0.shape.rows, 2);
+    assert_eq!(parse(ambiguous.as_bytes(), &explicit(false), None).unwrap().0.shape.rows, 3);
 }
 
 #[test]
@@ -150,7 +154,7 @@ fn encoding_is_detected_or_reported_as_ambiguous() {
     let longer = format!("x,y,answer\n{longer}");
     let (data, notes) = parse(&encode_windows_1251(&longer), &one_block(), None).unwrap();
     assert_eq!(notes.understood.encoding.as_deref(), Some("windows-1251"));
-    assert!(told(&data, &notes).contains("--encoding"), "a guessed encoding must be reported");
+    assert!(describe_data(&data, &notes).contains("--encoding"), "a guessed encoding must be reported");
     let explicit = ReadOptions { encoding: Some("cp1251".into()), ..one_block() };
     assert_eq!(parse(&bytes, &explicit, None).unwrap().0.names.classes, ["да", "может", "нет"]);
     // One invalid byte in a UTF-8 file.
@@ -188,11 +192,11 @@ fn label_is_detected_by_name_or_text_values() {
     );
     let (data, notes) = read("a,member,class\n1,True,Old\n2,False,old\n");
     assert_eq!(rows(&data).0, [(0, vec![1.0, 1.0]), (1, vec![2.0, 0.0])]);
-    assert!(told(&data, &notes).ends_with("labels \"Old\" and \"old\" differ only in formatting"));
-    let labelled = |label: &str| ReadOptions { label: Some(label.into()), ..one_block() };
-    assert_eq!(parse(b"a,b,c\n1,2,3\n", &labelled("none"), None).unwrap().0.shape.columns, 3);
-    assert_eq!(parse(b"a,b,c\n1,2,3\n", &labelled("0"), None).unwrap().0.names.columns, ["b", "c"]);
-    assert_rejected(parse(b"a,label\n1,2\n", &labelled("lable"), None), &["did you mean label?"]);
+    assert!(describe_data(&data, &notes).ends_with("labels \"Old\" and \"old\" differ only in formatting"));
+    let with_label = |label: &str| ReadOptions { label: Some(label.into()), ..one_block() };
+    assert_eq!(parse(b"a,b,c\n1,2,3\n", &with_label("none"), None).unwrap().0.shape.columns, 3);
+    assert_eq!(parse(b"a,b,c\n1,2,3\n", &with_label("0"), None).unwrap().0.names.columns, ["b", "c"]);
+    assert_rejected(parse(b"a,label\n1,2\n", &with_label("lable"), None), &["did you mean label?"]);
     // Unsupervised models do not take a numeric column as the label by position.
     let any = ReadOptions { any_labels: true, kind: Some(Kind::Labelled), ..one_block() };
     assert_eq!(parse(b"x,y\n1,2\n1,3\n", &any, None).unwrap().0.names.columns, ["x", "y"]);
@@ -207,7 +211,7 @@ fn fractional_labels_are_regression_targets() {
     assert_rejected(parse(fares, &classes, None), &["7.25", "\"fare\"", "lasso", "--label"]);
     let (data, notes) = parse(fares, &one_block(), None).unwrap();
     assert_eq!(rows(&data).1, [7.25, 71.2833]);
-    assert!(told(&data, &notes).contains("label \"fare\" from 7.25 to 71.2833"));
+    assert!(describe_data(&data, &notes).contains("label \"fare\" from 7.25 to 71.2833"));
     let targets = ReadOptions { targets: true, ..classes };
     assert_eq!(rows(&parse(fares, &targets, None).unwrap().0).1, [7.25, 71.2833]);
 }
@@ -222,7 +226,7 @@ fn missing_values_are_rejected_imputed_or_dropped() {
     let drop = ReadOptions { missing: Missing::Drop, ..one_block() };
     let (data, notes) = parse(text, &drop, None).unwrap();
     assert_eq!(rows(&data).0, [(0, vec![1.0, 10.0]), (1, vec![6.0, 30.0])]);
-    assert!(told(&data, &notes).ends_with("; 3 rows lack a value and were left out"));
+    assert!(describe_data(&data, &notes).ends_with("; 3 rows lack a value and were left out"));
     assert_eq!(notes.left_out, [1, 2, 3]);
     let mean = ReadOptions { missing: Missing::Mean, ..one_block() };
     assert_eq!(parse(text, &mean, None).unwrap().1.left_out, [3]);
@@ -236,17 +240,17 @@ fn missing_values_are_rejected_imputed_or_dropped() {
     let scratch = Scratch::new(&std::env::temp_dir());
     let path = std::env::temp_dir().join(format!("dunlin-means-{}.csv", std::process::id()));
     std::fs::write(&path, text).unwrap();
-    let (outline, _, store) = read_to_disk(&path.to_string_lossy(), &mean, None, &scratch).unwrap();
+    let (metadata, _, store) = read_to_disk(&path.to_string_lossy(), &mean, None, &scratch).unwrap();
     std::fs::remove_file(&path).unwrap();
-    assert_eq!((outline.names, store.load(0, None).unwrap()), (data.names, data.blocks[0].clone()));
+    assert_eq!((metadata.names, store.load(0, None).unwrap()), (data.names, data.blocks[0].clone()));
 }
 
 #[test]
 fn large_offsets_are_subtracted_for_shift_invariant_models() {
     let text = b"time,length\n1766188800.5,0.1\n1766188801.25,0.3\n1766188790,0.2\n";
     let options = ReadOptions { label: Some("none".into()), any_labels: true, ..one_block() };
-    let near = ReadOptions { from_origins: true, ..options.clone() };
-    let (data, _) = parse(text, &near, None).unwrap();
+    let with_origins = ReadOptions { from_origins: true, ..options.clone() };
+    let (data, _) = parse(text, &with_origins, None).unwrap();
     let values: Vec<Vec<f32>> = rows(&data).0.into_iter().map(|row| row.1).collect();
     assert_eq!(values, [[0.0, 0.1], [0.75, 0.3], [-10.5, 0.2]]);
     assert_eq!(data.names.origins, [1766188800.5, 0.0]);
@@ -259,27 +263,27 @@ fn large_offsets_are_subtracted_for_shift_invariant_models() {
 
 #[test]
 fn badly_scaled_columns_warn_for_scale_sensitive_models() {
-    let remarks = |text: &str, units: Units| {
+    let remarks = |text: &str, units: ScaleSensitivity| {
         let options = ReadOptions { label: Some("none".into()), any_labels: true, units, ..one_block() };
         parse(text.as_bytes(), &options, None).unwrap().1.understood.remarks.join("\n")
     };
     let people = "age,income\n31,28000.5\n64,51000\n25,90500\n47,30100\n";
-    let warning = remarks(people, Units::Distances);
+    let warning = remarks(people, ScaleSensitivity::Distances);
     assert!(
         warning.contains("in column \"income\" are") && warning.contains("standard deviation"),
         "{warning}"
     );
     let areas = "a,b,c,d\n1,2,900.5,1800\n2,1,100,4000\n3,2,500,100\n";
-    assert!(remarks(areas, Units::Distances).contains("in columns \"d\" and \"c\" are"));
+    assert!(remarks(areas, ScaleSensitivity::Distances).contains("in columns \"d\" and \"c\" are"));
     let small = "age,share\n31,0.00002\n64,0.00005\n25,0.00001\n47,0.00003\n";
-    let warning = remarks(small, Units::Weights);
+    let warning = remarks(small, ScaleSensitivity::Weights);
     assert!(warning.contains("of column \"share\" vary") && warning.contains("by 100000"), "{warning}");
     for (text, units) in [
-        (people, Units::NoMatter),
-        (people, Units::Weights),
-        ("age,size\n31,180.5\n64,165\n25,172\n47,191\n", Units::Distances),
-        ("one,income\n1,28000.5\n1,51000\n1,90500\n", Units::Distances), // no other column varies
-        ("one,income\n1,28000.5\n1,51000\n1,90500\n", Units::Weights),
+        (people, ScaleSensitivity::NoMatter),
+        (people, ScaleSensitivity::Weights),
+        ("age,size\n31,180.5\n64,165\n25,172\n47,191\n", ScaleSensitivity::Distances),
+        ("one,income\n1,28000.5\n1,51000\n1,90500\n", ScaleSensitivity::Distances), // no other column varies
+        ("one,income\n1,28000.5\n1,51000\n1,90500\n", ScaleSensitivity::Weights),
     ] {
         assert_eq!(remarks(text, units), "", "{text} {units:?}");
     }
@@ -380,10 +384,11 @@ fn weight_column_sets_sample_weights() {
         ("height seen".into(), "a b".into())
     );
     assert_eq!(data.names.weight.as_deref(), Some("w"));
-    let told = told(&data, &notes);
+    let description = describe_data(&data, &notes);
     assert!(
-        told.contains("column \"w\" has the weights") && told.contains("dropped 1 row with weight 0"),
-        "{told}"
+        description.contains("column \"w\" has the weights")
+            && description.contains("dropped 1 row with weight 0"),
+        "{description}"
     );
     // Test rows with weight 0 are kept. Rows to predict need no weights.
     let test = "label,w,seen,height\na,0,0,1\nb,3,0,1\n";
@@ -399,17 +404,20 @@ fn weight_column_sets_sample_weights() {
         data.blocks[0].weights(),
         [2.0 * 3.5 / 6.0, 0.5 * 3.5, 3.5 / 6.0].map(|weight: f64| weight as f32)
     );
-    let with = |from: &str, to: &str| parse(table.replace(from, to).as_bytes(), &options, None);
-    assert_rejected(with("0.5,", "-1,"), &["x.csv:4", "weight \"-1\" in column \"w\"", "non-negative"]);
-    assert_rejected(with("0.5,", ","), &["x.csv:4", "column \"w\""]);
-    assert_rejected(with("2,1.5", "inf,1.5"), &["x.csv:2", "\"inf\""]);
-    let other = |weight: &str, label: Option<&str>| {
+    let parse_edited = |from: &str, to: &str| parse(table.replace(from, to).as_bytes(), &options, None);
+    assert_rejected(
+        parse_edited("0.5,", "-1,"),
+        &["x.csv:4", "weight \"-1\" in column \"w\"", "non-negative"],
+    );
+    assert_rejected(parse_edited("0.5,", ","), &["x.csv:4", "column \"w\""]);
+    assert_rejected(parse_edited("2,1.5", "inf,1.5"), &["x.csv:2", "\"inf\""]);
+    let parse_with_columns = |weight: &str, label: Option<&str>| {
         let options =
             ReadOptions { weight: Some(weight.into()), label: label.map(String::from), ..options.clone() };
         parse(table.as_bytes(), &options, None)
     };
-    assert_rejected(other("hight", None), &["--weight", "did you mean height?"]);
-    assert_rejected(other("w", Some("w")), &["--weight \"w\" and --label \"w\""]);
+    assert_rejected(parse_with_columns("hight", None), &["--weight", "did you mean height?"]);
+    assert_rejected(parse_with_columns("w", Some("w")), &["--weight \"w\" and --label \"w\""]);
     assert_rejected(parse(b"w,x,y\n0,1,1\n0,1,2\n", &options, None), &["none has a weight above 0"]);
 }
 
@@ -444,10 +452,10 @@ fn arrays_use_the_origins_of_a_table() {
     let values = [1_700_000_001.0, 1.0, 1_700_000_004.0, 1.0];
     let (csr, labels) =
         (Csr::new(&[0, 2, 4], &[0, 1, 0, 1], &values, 2).unwrap(), || Labels::Classes(&[0, 1]));
-    for like in [Some(&table), None] {
+    for reference in [Some(&table), None] {
         for data in [
-            Data::from_dense(&values, 2, labels(), &options, like),
-            Data::from_csr(csr, labels(), &options, like),
+            Data::from_dense(&values, 2, labels(), &options, reference),
+            Data::from_csr(csr, labels(), &options, reference),
         ] {
             assert_eq!(rows(&data.unwrap()).0, [(0, vec![0.0, 1.0]), (1, vec![3.0, 1.0])]);
         }

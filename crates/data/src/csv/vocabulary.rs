@@ -12,7 +12,7 @@ pub(super) struct Vocabulary {
 
 impl Vocabulary {
     /// Creates the vocabulary of a trained model.
-    pub(super) fn of<'a>(values: impl Iterator<Item = (&'a str, u32)>) -> Vocabulary {
+    pub(super) fn from_entries<'a>(values: impl Iterator<Item = (&'a str, u32)>) -> Vocabulary {
         let mut vocabulary = Vocabulary::default();
         for (value, index) in values {
             vocabulary.insert(value, index);

@@ -39,11 +39,12 @@ fn split_is_a_partition_independent_of_blocks() {
         let config = HoldOut { share: 0.1, seed: 3 };
         let original = read(source, &options(source, 1), None).unwrap();
         let all = format_samples(&original);
-        let mut first = None;
+        let mut first_values = None;
         for blocks in [1, 7, 64] {
             let options = options(source, blocks);
-            let (rest, held) = hold_out(read(source, &options, None).unwrap(), config, &options).unwrap();
-            let parts = [format_samples(&rest), format_samples(&held)];
+            let (training, validation) =
+                hold_out(read(source, &options, None).unwrap(), config, &options).unwrap();
+            let parts = [format_samples(&training), format_samples(&validation)];
             let mut both = parts.concat();
             both.sort();
             assert_eq!(
@@ -61,24 +62,29 @@ fn split_is_a_partition_independent_of_blocks() {
                 "{source}: {}",
                 parts[1].len()
             );
-            let contiguous = rest.blocks.iter().scan(0, |end, block| {
+            let contiguous = training.blocks.iter().scan(0, |end, block| {
                 let is_next = block.first_row == *end && block.end_row > *end;
                 *end = block.end_row;
                 Some(is_next)
             });
             assert!(
-                contiguous.zip(0..).all(|(is_next, id)| is_next && rest.blocks[id].id == id as u32),
+                contiguous.zip(0..).all(|(is_next, id)| is_next && training.blocks[id].id == id as u32),
                 "{source}"
             );
-            assert_eq!(rest.blocks.last().unwrap().end_row, rest.shape.rows);
-            assert_eq!(&parts, first.get_or_insert_with(|| parts.clone()), "{source}, {blocks} blocks");
+            assert_eq!(training.blocks.last().unwrap().end_row, training.shape.rows);
+            assert_eq!(
+                &parts,
+                first_values.get_or_insert_with(|| parts.clone()),
+                "{source}, {blocks} blocks"
+            );
 
-            let (outline, _, store) = read_to_disk(source, &options, None, &scratch).unwrap();
-            let ((outline, store), held_on_disk) =
-                hold_out_on_disk((outline, store), config, &scratch).unwrap();
-            let loaded = |store: &Store| (0..store.len()).map(|at| store.load(at, None).unwrap()).collect();
-            assert_eq!(Data { blocks: loaded(&store), ..outline }, rest, "{source} on disk");
-            assert_eq!(loaded(&held_on_disk), held.blocks, "{source} on disk");
+            let (metadata, _, store) = read_to_disk(source, &options, None, &scratch).unwrap();
+            let ((metadata, store), validation_on_disk) =
+                hold_out_on_disk((metadata, store), config, &scratch).unwrap();
+            let loaded =
+                |store: &BlockStore| (0..store.len()).map(|at| store.load(at, None).unwrap()).collect();
+            assert_eq!(Data { blocks: loaded(&store), ..metadata }, training, "{source} on disk");
+            assert_eq!(loaded(&validation_on_disk), validation.blocks, "{source} on disk");
         }
     }
 }
@@ -93,7 +99,7 @@ fn training_shape_excludes_held_out_rows() {
         super::super::read_from(reader, "a.svm", &options("", 8), None).unwrap().0
     };
     let all = rows(&|_| true);
-    let first = |data: &Data| -> BTreeSet<usize> {
+    let first_values = |data: &Data| -> BTreeSet<usize> {
         let value = |block: &Block, at: usize| match &block.contents {
             Contents::Dense(rows) => rows.values[at * rows.width],
             _ => unreachable!("dense"),
@@ -101,12 +107,12 @@ fn training_shape_excludes_held_out_rows() {
         let rows = data.blocks.iter().flat_map(|block| (0..block.rows()).map(move |at| value(block, at)));
         rows.map(|value| value as usize).collect()
     };
-    let (rest, held) = hold_out(all, HoldOut { share: 0.25, seed: 1 }, &options("", 8)).unwrap();
-    let held = first(&held);
-    assert_eq!(held.len(), 50);
-    let expected = rows(&|row| !held.contains(&row)).shape;
-    assert!((rest.shape.mean_square / expected.mean_square - 1.0).abs() < 1e-12);
-    assert_eq!(Shape { mean_square: 0.0, ..rest.shape }, Shape { mean_square: 0.0, ..expected });
+    let (training, validation) = hold_out(all, HoldOut { share: 0.25, seed: 1 }, &options("", 8)).unwrap();
+    let validation = first_values(&validation);
+    assert_eq!(validation.len(), 50);
+    let expected = rows(&|row| !validation.contains(&row)).shape;
+    assert!((training.shape.mean_square / expected.mean_square - 1.0).abs() < 1e-12);
+    assert_eq!(Shape { mean_square: 0.0, ..training.shape }, Shape { mean_square: 0.0, ..expected });
 }
 
 /// Training sees every user, item and class, however large the validation fraction is.
@@ -126,11 +132,12 @@ fn last_sample_of_a_class_user_or_item_is_not_held_out() {
             [collect_ids(|ratings| &ratings.users), collect_ids(|ratings| &ratings.items)]
         };
         let before = seen(&data);
-        let (rest, _) = hold_out(data, config, &options("", 5)).unwrap();
-        assert_eq!(seen(&rest), before, "seed {seed}");
+        let (training, _) = hold_out(data, config, &options("", 5)).unwrap();
+        assert_eq!(seen(&training), before, "seed {seed}");
         let digits = read("sample:digits", &options("", 5), None).unwrap();
-        let (rest, _) = hold_out(digits, HoldOut { share: 0.99, seed }, &options("", 5)).unwrap();
-        let classes: BTreeSet<u32> = rest.blocks.iter().flat_map(|block| block.classes().to_vec()).collect();
+        let (training, _) = hold_out(digits, HoldOut { share: 0.99, seed }, &options("", 5)).unwrap();
+        let classes: BTreeSet<u32> =
+            training.blocks.iter().flat_map(|block| block.classes().to_vec()).collect();
         assert_eq!(classes.len(), 10, "seed {seed}");
     }
 }
@@ -143,8 +150,8 @@ fn samples_are_selected_uniformly() {
     for seed in 0..2000 {
         let reader = Box::new(std::io::Cursor::new(text.clone()));
         let (data, _) = super::super::read_from(reader, "a.svm", &options("", 3), None).unwrap();
-        let (_, held) = hold_out(data, HoldOut { share: 0.2, seed }, &options("", 3)).unwrap();
-        for block in &held.blocks {
+        let (_, validation) = hold_out(data, HoldOut { share: 0.2, seed }, &options("", 3)).unwrap();
+        for block in &validation.blocks {
             let Contents::Dense(rows) = &block.contents else { unreachable!("dense") };
             rows.values.iter().for_each(|value| drawn[*value as usize - 1] += 1);
         }
@@ -185,8 +192,8 @@ fn split_is_stratified_by_class() {
     for seed in 0..20 {
         let reader = Box::new(std::io::Cursor::new(text.clone()));
         let (data, _) = super::super::read_from(reader, "a.svm", &options("", 3), None).unwrap();
-        let (_, held) = hold_out(data, HoldOut { share: 0.1, seed }, &options("", 3)).unwrap();
-        let classes: Vec<u32> = held.blocks.iter().flat_map(|block| block.classes().to_vec()).collect();
+        let (_, validation) = hold_out(data, HoldOut { share: 0.1, seed }, &options("", 3)).unwrap();
+        let classes: Vec<u32> = validation.blocks.iter().flat_map(|block| block.classes().to_vec()).collect();
         assert_eq!((classes.len(), classes.iter().sum::<u32>()), (30, 1), "9 of 300 are rare");
     }
 }

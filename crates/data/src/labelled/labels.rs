@@ -33,19 +33,19 @@ impl Shape {
     }
 }
 
-/// The distinct labels that the rows of a [`Rows`](super::Rows) refer to by position.
+/// The distinct labels that the rows of a [`RowBuilder`](super::RowBuilder) refer to by position.
 #[derive(Debug, Default)]
-pub(crate) struct Labels {
+pub(crate) struct LabelIndex {
     /// The value of each label, in order of appearance.
     pub(crate) values: Vec<i64>,
     positions: HashMap<i64, u32>,
     last: Option<(i64, u32)>,
 }
 
-impl Labels {
+impl LabelIndex {
     /// Creates the list from labels whose positions the caller has already assigned.
-    pub(crate) fn of(values: Vec<i64>) -> Labels {
-        Labels { values, ..Labels::default() }
+    pub(crate) fn from_values(values: Vec<i64>) -> LabelIndex {
+        LabelIndex { values, ..LabelIndex::default() }
     }
 
     /// Returns the position of a label, adding it if it is new.
@@ -68,24 +68,24 @@ impl Labels {
 
 /// The mean, minimum and maximum of the targets, or 0 if there are none.
 #[derive(Default)]
-pub(crate) struct Targets {
+pub(crate) struct TargetStats {
     pub(crate) mean: f64,
     pub(crate) min: f32,
     pub(crate) max: f32,
 }
 
-impl Targets {
-    pub(crate) fn of(targets: &[f32]) -> Targets {
-        let Some(first) = targets.first() else { return Targets::default() };
+impl TargetStats {
+    pub(crate) fn new(targets: &[f32]) -> TargetStats {
+        let Some(first) = targets.first() else { return TargetStats::default() };
         let sum: f64 = targets.iter().map(|target| f64::from(*target)).sum();
         let fold = |pick: fn(f32, f32) -> f32| targets.iter().copied().fold(*first, pick);
-        Targets { mean: sum / targets.len() as f64, min: fold(f32::min), max: fold(f32::max) }
+        TargetStats { mean: sum / targets.len() as f64, min: fold(f32::min), max: fold(f32::max) }
     }
 
     /// Returns a warning if the targets are large and their range spans fewer than a thousand
     /// single-precision values.
     pub(super) fn precision_warning(&self) -> Option<String> {
-        let Targets { min, max, .. } = *self;
+        let TargetStats { min, max, .. } = *self;
         let step = min.abs().next_up() - min.abs();
         (min.abs() >= 1e4 && max - min < 1e3 * step).then(|| {
             format!(
@@ -96,10 +96,10 @@ impl Targets {
     }
 }
 
-/// Returns the classes in ascending order and the class index of each of `values`. If `like` is given, its
+/// Returns the classes in ascending order and the class index of each of `values`. If `reference` is given, its
 /// classes are used.
-pub(crate) fn number_classes(values: &[i64], like: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
-    let classes = like.map_or_else(
+pub(crate) fn index_classes(values: &[i64], reference: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
+    let classes = reference.map_or_else(
         || {
             let mut classes = values.to_vec();
             classes.sort_unstable();
@@ -107,9 +107,9 @@ pub(crate) fn number_classes(values: &[i64], like: Option<&Data>) -> (Vec<i64>, 
             classes.dedup();
             classes
         },
-        |like| like.shape.classes.clone(),
+        |reference| reference.shape.classes.clone(),
     );
-    let number = |value: &i64| classes.binary_search(value).map_or(UNKNOWN, |class| class as u32);
-    let numbers = values.iter().map(number).collect();
-    (classes, numbers)
+    let class_index = |value: &i64| classes.binary_search(value).map_or(UNKNOWN, |class| class as u32);
+    let class_indices = values.iter().map(class_index).collect();
+    (classes, class_indices)
 }

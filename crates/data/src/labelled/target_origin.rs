@@ -40,10 +40,14 @@ impl Names {
     }
 }
 
-/// Returns the origin and the single-precision targets relative to it. Test data use the origin of the training data `like`.
-pub(crate) fn shift_targets(targets: &[f64], options: &ReadOptions, like: Option<&Data>) -> (f64, Vec<f32>) {
-    let origin = match like {
-        Some(like) => like.names.target_origin(&like.shape),
+/// Returns the origin and the single-precision targets relative to it. Test data use the origin of the training data `reference`.
+pub(crate) fn shift_targets(
+    targets: &[f64],
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> (f64, Vec<f32>) {
+    let origin = match reference {
+        Some(reference) => reference.names.target_origin(&reference.shape),
         None if options.shifts_targets() && !targets.is_empty() => choose_origin(targets),
         None => 0.0,
     };

@@ -11,7 +11,7 @@ pub enum ClassWeights {
     /// `none`: every class has weight 1.
     #[default]
     None,
-    /// `balanced`: all classes get the same total weight, by the factor Σ w / (classes · Σ w of the class).
+    /// `balanced_factors`: all classes get the same total weight, by the factor Σ w / (classes · Σ w of the class).
     Balanced,
     /// `a=2,b=1`: weights by class name. Other classes have weight 1.
     Named(Vec<(String, f64)>),
@@ -56,11 +56,11 @@ impl ClassWeights {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if a weight is given for an unknown class.
-    pub(crate) fn weigh(&self, weights: &mut Vec<f32>, classes: &[u32], names: &[String]) -> Result<()> {
+    pub(crate) fn apply(&self, weights: &mut Vec<f32>, classes: &[u32], names: &[String]) -> Result<()> {
         let factors = match self {
             ClassWeights::None => return Ok(()),
-            ClassWeights::Balanced => balanced(weights, classes, names.len()),
-            ClassWeights::Named(pairs) => named(pairs, names)?,
+            ClassWeights::Balanced => balanced_factors(weights, classes, names.len()),
+            ClassWeights::Named(pairs) => named_factors(pairs, names)?,
         };
         weights.resize(classes.len(), 1.0);
         for (weight, class) in weights.iter_mut().zip(classes) {
@@ -73,7 +73,7 @@ impl ClassWeights {
 
 /// Returns the factor for each of `count` classes: the mean total weight of a class divided by the total
 /// weight of this class.
-fn balanced(weights: &[f32], classes: &[u32], count: usize) -> Vec<f64> {
+fn balanced_factors(weights: &[f32], classes: &[u32], count: usize) -> Vec<f64> {
     let mut totals = vec![0.0; count];
     for (row, class) in classes.iter().enumerate() {
         if let Some(total) = totals.get_mut(*class as usize) {
@@ -84,7 +84,7 @@ fn balanced(weights: &[f32], classes: &[u32], count: usize) -> Vec<f64> {
     totals.into_iter().map(|total| mean / total).collect()
 }
 
-fn named(pairs: &[(String, f64)], names: &[String]) -> Result<Vec<f64>> {
+fn named_factors(pairs: &[(String, f64)], names: &[String]) -> Result<Vec<f64>> {
     let mut factors = vec![1.0; names.len()];
     for (name, weight) in pairs {
         let Some(class) = names.iter().position(|known| known == name) else {
@@ -121,15 +121,15 @@ mod tests {
     #[test]
     fn class_weights_multiply_row_weights() {
         let names = ["knot", "owl"].map(String::from);
-        let weigh = |text: &str, mut row_weights: Vec<f32>| {
-            weights(text).unwrap().weigh(&mut row_weights, &[0, 0, 0, 1], &names).map(|()| row_weights)
+        let apply = |text: &str, mut row_weights: Vec<f32>| {
+            weights(text).unwrap().apply(&mut row_weights, &[0, 0, 0, 1], &names).map(|()| row_weights)
         };
         // 4 / (2 · 3) and 4 / (2 · 1); then 6 / (2 · 5) and 6 / (2 · 1).
-        assert_eq!(weigh("balanced", vec![]).unwrap(), [2.0 / 3.0, 2.0 / 3.0, 2.0 / 3.0, 2.0]);
-        assert_eq!(weigh("balanced", vec![3.0, 1.0, 1.0, 1.0]).unwrap(), [1.8, 0.6, 0.6, 3.0]);
-        assert_eq!(weigh("owl=4", vec![3.0, 1.0, 1.0, 0.5]).unwrap(), [3.0, 1.0, 1.0, 2.0]);
-        assert!(weigh("none", vec![]).unwrap().is_empty());
-        let error = weigh("own=4", vec![]).unwrap_err().to_string();
+        assert_eq!(apply("balanced", vec![]).unwrap(), [2.0 / 3.0, 2.0 / 3.0, 2.0 / 3.0, 2.0]);
+        assert_eq!(apply("balanced", vec![3.0, 1.0, 1.0, 1.0]).unwrap(), [1.8, 0.6, 0.6, 3.0]);
+        assert_eq!(apply("owl=4", vec![3.0, 1.0, 1.0, 0.5]).unwrap(), [3.0, 1.0, 1.0, 2.0]);
+        assert!(apply("none", vec![]).unwrap().is_empty());
+        let error = apply("own=4", vec![]).unwrap_err().to_string();
         assert!(error.contains("no class own") && error.contains("did you mean owl"), "{error}");
     }
 }

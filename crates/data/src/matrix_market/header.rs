@@ -1,7 +1,7 @@
 //! The MatrixMarket banner and size line.
 
 use crate::input::Input;
-use crate::parse::{Parsed, show, skip_blanks, whole, words};
+use crate::parse::{Parsed, excerpt, parse_integer, skip_blanks, tokens};
 use dunlin_error::Result;
 
 /// The maximum number of rows or columns.
@@ -37,26 +37,26 @@ pub(super) struct Sizes {
 }
 
 /// Reads the banner, the comments and the size line.
-pub(super) fn header(input: &mut Input) -> Result<(Banner, Sizes)> {
+pub(super) fn read_header(input: &mut Input) -> Result<(Banner, Sizes)> {
     let Some(line) = input.next_line()? else { return Err(input.file_error("the file is empty")) };
-    let banner = banner(line).map_err(|message| input.fault(message))?;
+    let banner = parse_banner(line).map_err(|message| input.error(message))?;
     let mut at = 1;
     while let Some(line) = input.next_line()? {
         at += 1;
         let start = skip_blanks(line, 0);
         if start < line.len() && line[start] != b'%' {
-            let sizes = sizes(line, banner, at).map_err(|message| input.fault(message))?;
+            let sizes = parse_sizes(line, banner, at).map_err(|message| input.error(message))?;
             return Ok((banner, sizes));
         }
         if at as usize > MAX_COMMENT_LINES {
-            return Err(input.fault(format!("no size line within the first {MAX_COMMENT_LINES} lines")));
+            return Err(input.error(format!("no size line within the first {MAX_COMMENT_LINES} lines")));
         }
     }
-    Err(input.fault("unexpected end of file; expected the size line"))
+    Err(input.error("unexpected end of file; expected the size line"))
 }
 
-fn banner(line: &[u8]) -> Parsed<Banner> {
-    let lower = show(line).to_ascii_lowercase();
+fn parse_banner(line: &[u8]) -> Parsed<Banner> {
+    let lower = excerpt(line).to_ascii_lowercase();
     let text = String::from_utf8_lossy(&line[..line.len().min(200)]).to_ascii_lowercase();
     let mut fields = text.split_ascii_whitespace();
     if fields.next() != Some("%%matrixmarket") {
@@ -90,16 +90,16 @@ fn banner(line: &[u8]) -> Parsed<Banner> {
     Ok(Banner { is_array, is_pattern, is_integer, is_unsigned, symmetry })
 }
 
-fn sizes(line: &[u8], banner: Banner, at: u64) -> Parsed<Sizes> {
-    let (expected, form) = if banner.is_array {
+fn parse_sizes(line: &[u8], banner: Banner, at: u64) -> Parsed<Sizes> {
+    let (expected, syntax) = if banner.is_array {
         (2, "rows columns")
     } else {
         (3, "rows columns entries, as integers of up to 18 digits")
     };
-    let numbers: Vec<Option<u64>> = words(line).take(4).map(whole).collect();
+    let numbers: Vec<Option<u64>> = tokens(line).take(4).map(parse_integer).collect();
     let numbers: Option<Vec<u64>> = numbers.into_iter().collect();
     let Some(numbers) = numbers.filter(|numbers| numbers.len() == expected) else {
-        return Err(format!("invalid size line {:?}; expected {form}", show(line)));
+        return Err(format!("invalid size line {:?}; expected {syntax}", excerpt(line)));
     };
     let (rows, columns) = (numbers[0], numbers[1]);
     for (count, what) in [(rows, "rows"), (columns, "columns")] {

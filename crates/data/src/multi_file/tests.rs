@@ -1,6 +1,6 @@
 //! Tests of multi-file datasets.
 
-use crate::{Data, Notes, ReadOptions, Scratch, read_noting, read_to_disk};
+use crate::{Data, Notes, ReadOptions, Scratch, read_to_disk, read_with_notes};
 use dunlin_error::{Error, Result};
 use std::path::PathBuf;
 
@@ -20,7 +20,7 @@ impl TestDir {
     }
 
     fn read(&self, name: &str) -> Result<(Data, Notes)> {
-        read_noting(&self.path(name), &ReadOptions { blocks: 1, ..ReadOptions::default() }, None)
+        read_with_notes(&self.path(name), &ReadOptions { blocks: 1, ..ReadOptions::default() }, None)
     }
 
     #[track_caller]
@@ -54,13 +54,13 @@ fn files_are_concatenated_in_natural_order() {
     assert_eq!(all.names.columns, ["a", "b", "c", "d"]);
     assert_eq!((all.shape.samples, all.shape.mean_target), (4, 2.5));
     let list = format!("{}\n{}", directory.path("day-1.csv"), directory.path("day-[23].csv"));
-    let (part, _) = read_noting(&list, &ReadOptions::default(), None).unwrap();
+    let (part, _) = read_with_notes(&list, &ReadOptions::default(), None).unwrap();
     assert_eq!(part.names.columns, ["a", "b", "c"]);
     assert_eq!(directory.read("").unwrap().0, all, "reading the directory");
     let scratch = Scratch::new(&std::env::temp_dir());
-    let (outline, _, _) =
+    let (metadata, _, _) =
         read_to_disk(&directory.path("day-*.csv"), &ReadOptions::default(), None, &scratch).unwrap();
-    assert_eq!((outline.shape, outline.names), (all.shape, all.names), "with --memory");
+    assert_eq!((metadata.shape, metadata.names), (all.shape, all.names), "with --memory");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::external;
 use super::ids::Ids;
 use super::lookup::KnownIds;
 use crate::parse::Parsed;
-use crate::partition::cut;
+use crate::partition::partition_by_weight;
 use crate::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Shape, UNKNOWN};
 use dunlin_error::{Error, Result};
 
@@ -21,10 +21,11 @@ pub(crate) struct RatingsBuilder {
 }
 
 impl RatingsBuilder {
-    /// Creates an empty builder. If `like` is given, its user and item indices are used.
-    pub(crate) fn new(options: &ReadOptions, like: Option<&Data>) -> RatingsBuilder {
+    /// Creates an empty builder. If `reference` is given, its user and item indices are used.
+    pub(crate) fn new(options: &ReadOptions, reference: Option<&Data>) -> RatingsBuilder {
         let spilled = options.scratch().map(external::SpilledRatings::new);
-        let known = like.map(|like| [KnownIds::new(&like.names.rows), KnownIds::new(&like.names.columns)]);
+        let known = reference
+            .map(|reference| [KnownIds::new(&reference.names.rows), KnownIds::new(&reference.names.columns)]);
         RatingsBuilder { known, spilled, ..RatingsBuilder::default() }
     }
 
@@ -65,29 +66,29 @@ impl RatingsBuilder {
         mut self,
         source: &str,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<(Data, Notes)> {
         if let Some(spilled) = self.spilled.take() {
-            return self.finish_spilled(spilled, source, options, like);
+            return self.finish_spilled(spilled, source, options, reference);
         }
         if self.ratings.ratings.is_empty() {
             return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
         }
-        if let Some(like) = like {
-            return Ok(dealt(self.ratings, like));
+        if let Some(reference) = reference {
+            return Ok(assign_to_training_blocks(self.ratings, reference));
         }
         let (user_index, rows) = self.users.into_index();
         let (item_index, columns) = self.items.into_index();
         self.ratings.users.iter_mut().for_each(|user| *user = user_index[*user as usize]);
         self.ratings.items.iter_mut().for_each(|item| *item = item_index[*item as usize]);
-        let (shape, blocks) = blocks_of(self.ratings, (rows.len(), columns.len()), options.blocks);
+        let (shape, blocks) = into_blocks(self.ratings, (rows.len(), columns.len()), options.blocks);
         Ok((Data { shape, names: Names { rows, columns, ..Names::default() }, blocks }, Notes::default()))
     }
 }
 
 /// Groups `ratings` by user, splits them into blocks at user boundaries, and returns the shape and the
 /// blocks. `ratings` must not be empty.
-pub(crate) fn blocks_of(
+pub(crate) fn into_blocks(
     ratings: Ratings,
     (users, items): (usize, usize),
     blocks: usize,
@@ -97,7 +98,7 @@ pub(crate) fn blocks_of(
     let (sorted, starts) = sort_by_user(&ratings, users);
     drop(ratings);
     let weights: Vec<u64> = starts.windows(2).map(|pair| (pair[1] - pair[0]) as u64).collect();
-    let blocks = cut(&weights, blocks).into_iter().zip(0..).map(|(users, id)| {
+    let blocks = partition_by_weight(&weights, blocks).into_iter().zip(0..).map(|(users, id)| {
         let range = starts[users.start]..starts[users.end];
         Block { id, first_row: users.start, end_row: users.end, contents: slice_ratings(&sorted, range) }
     });
@@ -148,31 +149,31 @@ impl RatingStats {
 }
 
 /// Assigns test ratings to the training blocks that hold their users. Ratings of unknown users go at the end
-/// of the last block. If `like` comes from a saved model, which has no blocks, all ratings form one block in
+/// of the last block. If `reference` comes from a saved model, which has no blocks, all ratings form one block in
 /// file order.
-pub(crate) fn dealt(ratings: Ratings, like: &Data) -> (Data, Notes) {
-    let users = like.shape.rows;
+pub(crate) fn assign_to_training_blocks(ratings: Ratings, reference: &Data) -> (Data, Notes) {
+    let users = reference.shape.rows;
     let notes = Notes {
         unknown_rows: ratings.users.iter().filter(|user| **user == UNKNOWN).count() as u64,
         unknown_columns: ratings.items.iter().filter(|item| **item == UNKNOWN).count() as u64,
         ..Notes::default()
     };
-    if like.blocks.is_empty() {
+    if reference.blocks.is_empty() {
         let only_block = Block { id: 0, first_row: 0, end_row: users, contents: Contents::Ratings(ratings) };
         return (
-            Data { shape: like.shape.clone(), names: like.names.clone(), blocks: vec![only_block] },
+            Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks: vec![only_block] },
             notes,
         );
     }
     let (ratings, starts) = sort_by_user(&ratings, users);
-    let last = like.blocks.len().saturating_sub(1);
-    let blocks = like.blocks.iter().enumerate().map(|(at, block)| {
+    let last = reference.blocks.len().saturating_sub(1);
+    let blocks = reference.blocks.iter().enumerate().map(|(at, block)| {
         let end = if at == last { ratings.ratings.len() } else { starts[block.end_row] };
         let contents = slice_ratings(&ratings, starts[block.first_row]..end);
         Block { id: block.id, first_row: block.first_row, end_row: block.end_row, contents }
     });
     let blocks = blocks.collect();
-    (Data { shape: like.shape.clone(), names: like.names.clone(), blocks }, notes)
+    (Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks }, notes)
 }
 
 fn slice_ratings(ratings: &Ratings, range: std::ops::Range<usize>) -> Contents {

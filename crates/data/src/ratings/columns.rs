@@ -1,9 +1,9 @@
 //! Detection of the user, item and rating columns of a table.
 
 use crate::ReadOptions;
-use crate::read::unknown;
+use crate::read::unknown_name_error;
 use dunlin_error::{Error, Result};
-use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, is_missing, number};
+use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, is_missing, parse_number};
 use std::ops::RangeInclusive;
 
 /// The role names that `--columns` accepts. The time column is recognized but not used.
@@ -159,11 +159,11 @@ pub(super) fn is_identifier(name: &str) -> bool {
         || ["_id", " id", "Id", "_ID"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Assigns columns by name to the roles that are still unassigned in `taken`.
-pub(super) fn by_names(names: &[String], mut taken: [Option<usize>; 4]) -> [Option<usize>; 4] {
+/// Assigns columns by name to the roles that are still unassigned in `assigned`.
+pub(super) fn assign_roles_by_name(names: &[String], mut assigned: [Option<usize>; 4]) -> [Option<usize>; 4] {
     let names: Vec<String> = names.iter().map(|name| normalize(name)).collect();
     for role in [TIME, 2, 0, 1] {
-        let is_free = |at: &usize| !taken.contains(&Some(*at));
+        let is_free = |at: &usize| !assigned.contains(&Some(*at));
         let find = |matches: &dyn Fn(&str) -> bool| {
             (0..names.len()).filter(is_free).find(|at| matches(names[*at].as_str()))
         };
@@ -174,9 +174,9 @@ pub(super) fn by_names(names: &[String], mut taken: [Option<usize>; 4]) -> [Opti
             TIME => find(&|name| ["time", "date", "timestamp"].iter().any(|end| name.ends_with(end))),
             _ => None,
         };
-        taken[role] = taken[role].or_else(known).or_else(by_affix);
+        assigned[role] = assigned[role].or_else(known).or_else(by_affix);
     }
-    taken
+    assigned
 }
 
 /// The strength of the evidence that a file contains ratings.
@@ -191,16 +191,17 @@ pub(crate) enum RatingsEvidence {
 }
 
 /// Classifies a table by its header and first rows.
-pub(super) fn likeness(form: &Form, rows: &[Row]) -> RatingsEvidence {
-    let width = form.width.max(form.names.len());
-    let is_number =
-        |row: &Row, at: usize| row.fields.get(at).is_some_and(|field| value(field, form).is_some());
+pub(super) fn classify(dialect: &Dialect, rows: &[Row]) -> RatingsEvidence {
+    let width = dialect.width.max(dialect.names.len());
+    let is_number = |row: &Row, at: usize| {
+        row.fields.get(at).is_some_and(|field| parse_number(field, dialect.decimals).is_some())
+    };
     let has_numbers = |at: usize| rows.iter().any(|row| is_number(row, at));
-    let names = || form.names.iter().map(|name| name.to_lowercase());
+    let names = || dialect.names.iter().map(|name| name.to_lowercase());
     if width < 3 || names().any(|name| LABEL_NAMES.contains(&name.as_str())) {
         return RatingsEvidence::Other;
     }
-    let [user, item, rating, _] = by_names(&form.names, [None; 4]);
+    let [user, item, rating, _] = assign_roles_by_name(&dialect.names, [None; 4]);
     let found = [user, item, rating].iter().flatten().count();
     let has_keyword = width <= 4 && names().any(|name| name.contains("user") || name.contains("rating"));
     if (found == 3 || found == 2 && width <= 4 || has_keyword) && rating.is_none_or(has_numbers) {
@@ -212,23 +213,19 @@ pub(super) fn likeness(form: &Form, rows: &[Row]) -> RatingsEvidence {
 /// Returns the positions of the user, the item and the rating if `options` or the column names identify all
 /// three.
 #[cfg(feature = "parquet")]
-pub(crate) fn named(names: &[String], options: &ReadOptions) -> Option<[usize; 3]> {
-    let requested = requested("", names, options).ok()?;
-    let [user, item, rating, _] = by_names(names, requested);
+pub(crate) fn find_named_columns(names: &[String], options: &ReadOptions) -> Option<[usize; 3]> {
+    let requested = requested_columns("", names, options).ok()?;
+    let [user, item, rating, _] = assign_roles_by_name(names, requested);
     Some([user?, item?, rating?])
 }
 
-fn value(field: &str, form: &Form) -> Option<f64> {
-    number(field, form.decimals)
-}
-
 /// Returns the name of each column, or its position if it has none.
-pub(super) fn titles(form: &Form) -> Vec<String> {
-    let title = |at: usize| match form.names.get(at) {
+pub(super) fn column_names(dialect: &Dialect) -> Vec<String> {
+    let column_name = |at: usize| match dialect.names.get(at) {
         Some(name) if !name.is_empty() => name.clone(),
         _ => at.to_string(),
     };
-    (0..form.width.max(form.names.len())).map(title).collect()
+    (0..dialect.width.max(dialect.names.len())).map(column_name).collect()
 }
 
 /// Finds the user, item and rating columns: by `options`, else by name, else by order. `may_lack_rating`
@@ -239,40 +236,43 @@ pub(super) fn titles(form: &Form) -> Vec<String> {
 /// are ambiguous.
 pub(super) fn detect_columns(
     file: &str,
-    form: &Form,
+    dialect: &Dialect,
     rows: &[Row],
     options: &ReadOptions,
     may_lack_rating: bool,
 ) -> Result<ColumnPositions> {
-    let titles = titles(form);
-    let width = titles.len();
-    let requested = requested(file, &titles, options)?;
+    let column_names = column_names(dialect);
+    let width = column_names.len();
+    let requested = requested_columns(file, &column_names, options)?;
     let ambiguous = |reason: &str| {
-        let names = titles.iter().take(20).cloned().collect::<Vec<_>>().join(", ");
-        let line = form.first_line.saturating_sub(usize::from(!form.names.is_empty())).clamp(1, 1 << 20);
+        let names = column_names.iter().take(20).cloned().collect::<Vec<_>>().join(", ");
+        let line =
+            dialect.first_line.saturating_sub(usize::from(!dialect.names.is_empty())).clamp(1, 1 << 20);
         Error::Data(format!(
             "{file}:{line}: {reason} (columns: {names}); use --columns user=NAME,item=NAME,rating=NAME, \
              with names or zero-based positions"
         ))
     };
-    if form.names.is_empty() {
+    if dialect.names.is_empty() {
         let (has_timestamps, is_default_triple) =
-            (looks_like_timestamps(rows, 2, form), requested == [None; 4] && width == 3);
+            (looks_like_timestamps(rows, 2, dialect), requested == [None; 4] && width == 3);
         if options.deeds && has_timestamps && is_default_triple {
             let (rating, remark) = (String::new(), None);
             return Ok(ColumnPositions { by_role: [0, 1, ABSENT], width: 3..=3, rating, remark });
         }
-        return by_order(form, rows, (requested, width), may_lack_rating).map_err(ambiguous);
+        return assign_roles_by_order(dialect, rows, (requested, width), may_lack_rating).map_err(ambiguous);
     }
-    let mut found = by_names(&form.names, requested);
-    let is_unnamed = |at: usize| form.names[at].is_empty() || form.names[at].starts_with("Unnamed: ");
+    let mut found = assign_roles_by_name(&dialect.names, requested);
+    let is_unnamed = |at: usize| dialect.names[at].is_empty() || dialect.names[at].starts_with("Unnamed: ");
     let is_free = |at: &usize| !found.contains(&Some(*at)) && !is_unnamed(*at);
-    let mut free: Vec<usize> = (0..form.names.len()).filter(is_free).collect();
+    let mut free: Vec<usize> = (0..dialect.names.len()).filter(is_free).collect();
     let mut unassigned: Vec<usize> = (0..3).filter(|role| found[*role].is_none()).collect();
     if unassigned == [2] {
         // Only a numeric column can be the rating.
         free.retain(|at| {
-            rows.iter().any(|row| row.fields.get(*at).is_some_and(|field| value(field, form).is_some()))
+            rows.iter().any(|row| {
+                row.fields.get(*at).is_some_and(|field| parse_number(field, dialect.decimals).is_some())
+            })
         });
     }
     // For implicit feedback, if several numeric columns remain and none is named like a count, none is used.
@@ -293,20 +293,20 @@ pub(super) fn detect_columns(
         return Err(ambiguous(&format!("cannot find a column for the {}{pairs}", roles.join(" or the "))));
     }
     unassigned.iter().zip(free).for_each(|(role, at)| found[*role] = Some(at));
-    if requested[2].is_none() && found[2].is_some_and(|at| looks_like_timestamps(rows, at, form)) {
+    if requested[2].is_none() && found[2].is_some_and(|at| looks_like_timestamps(rows, at, dialect)) {
         return Err(ambiguous("the presumed rating column looks like timestamps"));
     }
     let by_role = [0, 1, 2].map(|role| found[role].unwrap_or(role));
-    let [user, item, rating] = by_role.map(|at| titles.get(at).cloned().unwrap_or_default());
+    let [user, item, rating] = by_role.map(|at| column_names.get(at).cloned().unwrap_or_default());
     let remark = (by_role[2] != ABSENT)
         .then(|| format!("user, item and rating: columns {user:?}, {item:?} and {rating:?}"));
-    Ok(ColumnPositions { by_role, width: form.width..=form.width, rating, remark })
+    Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark })
 }
 
 /// Finds the columns of a table without a header. Roles that are not in `requested` take the remaining
 /// columns in order. The error describes the ambiguity.
-fn by_order(
-    form: &Form,
+fn assign_roles_by_order(
+    dialect: &Dialect,
     rows: &[Row],
     (requested, width): ([Option<usize>; 4], usize),
     may_lack_rating: bool,
@@ -319,7 +319,9 @@ fn by_order(
     let mut found = requested;
     let mut free = (0..width.max(3)).filter(|at| !requested.contains(&Some(*at)));
     found[..3].iter_mut().filter(|position| position.is_none()).for_each(|position| *position = free.next());
-    if requested == [None; 4] && looks_like_timestamps(rows, 2, form) && !looks_like_timestamps(rows, 3, form)
+    if requested == [None; 4]
+        && looks_like_timestamps(rows, 2, dialect)
+        && !looks_like_timestamps(rows, 3, dialect)
     {
         return Err("the third column should be the rating but looks like timestamps");
     }
@@ -329,18 +331,23 @@ fn by_order(
 }
 
 /// Returns the position of the column that `--columns` selects for each role.
-pub(super) fn requested(file: &str, titles: &[String], options: &ReadOptions) -> Result<[Option<usize>; 4]> {
+pub(super) fn requested_columns(
+    file: &str,
+    column_names: &[String],
+    options: &ReadOptions,
+) -> Result<[Option<usize>; 4]> {
     let mut requested = [None; 4];
     for (role, name) in &options.columns {
         let Some(role) = ROLES.iter().position(|known| known == role) else {
-            return Err(unknown("--columns: role", role, &ROLES));
+            return Err(unknown_name_error("--columns: role", role, &ROLES));
         };
-        let exact = titles.iter().position(|title| title == name);
-        let ignoring_case = || titles.iter().position(|title| title.to_lowercase() == name.to_lowercase());
-        let by_position = || name.parse().ok().filter(|at| *at < titles.len());
+        let exact = column_names.iter().position(|column_name| column_name == name);
+        let ignoring_case =
+            || column_names.iter().position(|column_name| column_name.to_lowercase() == name.to_lowercase());
+        let by_position = || name.parse().ok().filter(|at| *at < column_names.len());
         let Some(at) = exact.or_else(ignoring_case).or_else(by_position) else {
-            let names: Vec<&str> = titles.iter().map(String::as_str).take(100).collect();
-            return Err(unknown(&format!("{file}: --columns {}", ROLES[role]), name, &names));
+            let names: Vec<&str> = column_names.iter().map(String::as_str).take(100).collect();
+            return Err(unknown_name_error(&format!("{file}: --columns {}", ROLES[role]), name, &names));
         };
         if requested.contains(&Some(at)) {
             return Err(Error::Usage(format!("--columns: column {name:?} is given twice")));
@@ -352,12 +359,16 @@ pub(super) fn requested(file: &str, titles: &[String], options: &ReadOptions) ->
 
 /// Returns whether all values of a column are integer Unix timestamps, in seconds or milliseconds, from about
 /// 1985 to 2100.
-fn looks_like_timestamps(rows: &[Row], at: usize, form: &Form) -> bool {
+fn looks_like_timestamps(rows: &[Row], at: usize, dialect: &Dialect) -> bool {
     let is_time = |value: f64| {
         value.fract() == 0.0 && ((5e8..4.2e9).contains(&value) || (5e11..4.2e12).contains(&value))
     };
     let mut fields =
         rows.iter().filter_map(|row| row.fields.get(at)).filter(|field| !is_missing(field)).peekable();
     fields.peek().is_some()
-        && fields.all(|field| number(field, Decimals::Plain).or(value(field, form)).is_some_and(is_time))
+        && fields.all(|field| {
+            parse_number(field, Decimals::Plain)
+                .or(parse_number(field, dialect.decimals))
+                .is_some_and(is_time)
+        })
 }

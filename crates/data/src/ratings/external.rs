@@ -4,8 +4,8 @@
 use super::builder::{RatingStats, RatingsBuilder};
 use super::ids::Ids;
 use crate::buckets::Buckets;
-use crate::partition::cut;
-use crate::scratch::{Piece, Scratch, ScratchFile};
+use crate::partition::partition_by_weight;
+use crate::scratch::{ChunkLocation, Scratch, ScratchFile};
 use crate::{Block, Contents, Data, Names, Notes, Ratings, ReadOptions, UNKNOWN};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
@@ -20,7 +20,7 @@ pub(super) const BUFFERED_RATINGS: usize = 1 << 17;
 pub(super) struct SpilledRatings {
     scratch: Scratch,
     file: Result<Arc<ScratchFile>>,
-    chunks: Vec<(Piece, usize)>,
+    chunks: Vec<(ChunkLocation, usize)>,
 }
 
 impl SpilledRatings {
@@ -34,7 +34,7 @@ impl SpilledRatings {
         if let Ok(file) = &self.file {
             let Ratings { users, items, ratings: values } = &*ratings;
             match file.append(&[cast_slice(users), cast_slice(items), cast_slice(values)]) {
-                Ok(piece) => self.chunks.push((piece, users.len())),
+                Ok(location) => self.chunks.push((location, users.len())),
                 Err(error) => self.file = Err(error),
             }
         }
@@ -52,12 +52,15 @@ impl SpilledRatings {
     fn for_each_chunk(&self, mut visit: impl FnMut(&Ratings) -> Result<()>) -> Result<()> {
         let Ok(file) = &self.file else { return Ok(()) };
         let mut buffer = Ratings::default();
-        for (span, count) in &self.chunks {
+        for (location, count) in &self.chunks {
             buffer.users.resize(*count, 0);
             buffer.items.resize(*count, 0);
             buffer.ratings.resize(*count, 0.0);
             let Ratings { users, items, ratings } = &mut buffer;
-            file.read(*span, &mut [cast_slice_mut(users), cast_slice_mut(items), cast_slice_mut(ratings)])?;
+            file.read(
+                *location,
+                &mut [cast_slice_mut(users), cast_slice_mut(items), cast_slice_mut(ratings)],
+            )?;
             visit(&buffer)?;
         }
         Ok(())
@@ -76,15 +79,15 @@ impl RatingsBuilder {
         mut spilled: SpilledRatings,
         source: &str,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<(Data, Notes)> {
         spilled.write(&mut self.ratings);
         spilled.file = Ok(spilled.file?);
         if spilled.chunks.is_empty() {
             return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
         }
-        if let Some(like) = like {
-            return assign_to_training_blocks(&spilled, like, options);
+        if let Some(reference) = reference {
+            return assign_to_training_blocks(&spilled, reference, options);
         }
         let [(user_index, rows), (item_index, columns)] = [self.users, self.items].map(Ids::into_index);
         let (mut weights, mut stats) = (vec![0u64; rows.len()], RatingStats::default());
@@ -94,7 +97,7 @@ impl RatingsBuilder {
             Ok(())
         })?;
         let shape = stats.shape(rows.len(), columns.len());
-        let ranges = cut(&weights, options.blocks);
+        let ranges = partition_by_weight(&weights, options.blocks);
         drop(weights);
         let ids = (0..).zip(ranges).collect();
         let blocks = build_blocks(&spilled, ids, [&user_index, &item_index], options)?;
@@ -106,7 +109,7 @@ impl RatingsBuilder {
 /// of the last block.
 fn assign_to_training_blocks(
     spilled: &SpilledRatings,
-    like: &Data,
+    reference: &Data,
     options: &ReadOptions,
 ) -> Result<(Data, Notes)> {
     let mut notes = Notes::default();
@@ -117,12 +120,12 @@ fn assign_to_training_blocks(
         Ok(())
     })?;
     let mut ranges: Vec<(u32, Range<usize>)> =
-        like.blocks.iter().map(|block| (block.id, block.first_row..block.end_row)).collect();
+        reference.blocks.iter().map(|block| (block.id, block.first_row..block.end_row)).collect();
     if ranges.is_empty() {
-        ranges.push((0, 0..like.shape.rows));
+        ranges.push((0, 0..reference.shape.rows));
     }
     let blocks = build_blocks(spilled, ranges, [&[], &[]], options)?;
-    Ok((Data { shape: like.shape.clone(), names: like.names.clone(), blocks }, notes))
+    Ok((Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks }, notes))
 }
 
 /// Builds the blocks, each sorted by user and in file order within a user. `blocks` has their IDs and user
@@ -142,17 +145,17 @@ fn build_blocks(
         }
         Ok(())
     })?;
-    let (mut numbers, mut list) = (Vec::new(), Vec::with_capacity(blocks.len()));
+    let (mut records, mut list) = (Vec::new(), Vec::with_capacity(blocks.len()));
     for (bucket, (id, users)) in blocks.into_iter().enumerate() {
-        buckets.take(bucket, &mut numbers)?;
-        let ratings: &mut [[u32; 3]] = cast_slice_mut(&mut numbers);
+        buckets.take(bucket, &mut records)?;
+        let ratings: &mut [[u32; 3]] = cast_slice_mut(&mut records);
         ratings.sort_by_key(|[user, _, _]| *user);
         let contents = Contents::Ratings(Ratings {
             users: ratings.iter().map(|[user, _, _]| *user).collect(),
             items: ratings.iter().map(|[_, item, _]| *item).collect(),
             ratings: ratings.iter().map(|[_, _, bits]| f32::from_bits(*bits)).collect(),
         });
-        list.push(options.keep(Block { id, first_row: users.start, end_row: users.end, contents })?);
+        list.push(options.store_block(Block { id, first_row: users.start, end_row: users.end, contents })?);
     }
     Ok(list)
 }

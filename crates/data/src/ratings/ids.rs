@@ -1,7 +1,7 @@
 //! Indexing of user and item IDs.
 
 use crate::UNKNOWN;
-use crate::parse::{Parsed, show, whole};
+use crate::parse::{Parsed, excerpt, parse_integer};
 use std::collections::HashMap;
 
 /// The maximum number of users or items.
@@ -19,7 +19,7 @@ pub(super) struct Ids {
 }
 
 impl Ids {
-    pub(super) fn of(names: &[String]) -> Ids {
+    pub(super) fn from_names(names: &[String]) -> Ids {
         let mut ids = Ids::default();
         for name in names {
             // This cannot fail: the names are valid UTF-8, and their number was checked when they were first
@@ -32,7 +32,7 @@ impl Ids {
     /// Parses `id` as an integer if it consists of digits without leading zeros.
     #[inline(always)]
     fn as_integer(id: &[u8]) -> Option<u64> {
-        whole(id).filter(|_| id[0] != b'0' || id.len() == 1)
+        parse_integer(id).filter(|_| id[0] != b'0' || id.len() == 1)
     }
 
     #[inline(always)]
@@ -58,7 +58,7 @@ impl Ids {
     #[cold]
     fn insert(&mut self, id: &[u8]) -> Parsed<u32> {
         let next = self.len() as u32;
-        let text = std::str::from_utf8(id).map_err(|_| format!("ID {:?} is not UTF-8 text", show(id)))?;
+        let text = std::str::from_utf8(id).map_err(|_| format!("ID {:?} is not UTF-8 text", excerpt(id)))?;
         if next as usize == MAX_IDS {
             return Err(format!("more than {MAX_IDS} distinct users or items"));
         }

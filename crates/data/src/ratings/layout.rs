@@ -1,7 +1,8 @@
 //! The header, number format and columns of a ratings file. For new data, the training schema resolves what a few rows cannot.
 
 use super::columns::{
-    ABSENT, ColumnPositions, ROLES, by_names, detect_columns, is_identifier, requested, titles,
+    ABSENT, ColumnPositions, ROLES, assign_roles_by_name, column_names, detect_columns, is_identifier,
+    requested_columns,
 };
 use crate::csv::include_leading_rows;
 use crate::csv::numbers::DecimalEvidence;
@@ -9,13 +10,13 @@ use crate::input::Input;
 use crate::reader::{Purpose, Reader};
 use crate::{ReadOptions, Schema};
 use dunlin_error::Result;
-use dunlin_text::{Decimals, Form, Hints, Row, Separator, Unclear, rows, sniff};
+use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, rows, sniff};
 
 /// The number of rows that the layout is inferred from.
 const SAMPLE_ROWS: usize = 200;
 
 pub(super) struct Layout {
-    pub(super) form: Form,
+    pub(super) dialect: Dialect,
     pub(super) columns: ColumnPositions,
     /// The hints for the remaining files of a dataset.
     pub(super) hints: Hints,
@@ -30,20 +31,20 @@ impl Layout {
         let stored = reader.schema.unwrap_or(&empty);
         let mut hints = reader.options.hints(true);
         let stored_decimals = stored.decimal_comma.filter(|_| hints.decimals.is_none());
-        let mut form = detect_form(head, hints, reader, stored)
+        let mut dialect = detect_dialect(head, hints, reader, stored)
             .or_else(|_| {
                 hints.decimals = hints.decimals.or(stored_decimals.map(decimals));
-                detect_form(head, hints, reader, stored)
+                detect_dialect(head, hints, reader, stored)
             })
-            .map_err(|unclear| input.file_error(unclear))?;
+            .map_err(|ambiguity| input.file_error(ambiguity))?;
         if reader.purpose == Purpose::Prediction {
-            include_leading_rows(head, &mut form);
+            include_leading_rows(head, &mut dialect);
         }
         let sample: Vec<Row> =
-            rows(head, &form).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
-        let mut columns = find_columns(input.name(), &form, &sample, reader, stored)?;
+            rows(head, &dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
+        let mut columns = find_columns(input.name(), &dialect, &sample, reader, stored)?;
         let mut warning = None;
-        if is_rating_guessed(&form, &columns, reader, stored) {
+        if is_rating_guessed(&dialect, &columns, reader, stored) {
             let name = &columns.rating;
             if reader.options.deeds && is_identifier(name) && !reader.legacy_rules {
                 (columns.by_role[2], columns.remark) = (ABSENT, None);
@@ -58,22 +59,22 @@ impl Layout {
             .iter()
             .filter_map(|row| row.fields.get(columns.by_role[2]))
             .for_each(|field| evidence.add(field));
-        if form.separator == Separator::Byte(b';')
-            && form.decimals == Decimals::Plain
+        if dialect.separator == Separator::Byte(b';')
+            && dialect.decimals == Decimals::Plain
             && stored_decimals.is_none()
         {
             warning = warning.or_else(|| evidence.thousands_warning());
         }
         if let Some(stored) = stored_decimals {
-            form.decimals = decimals(evidence.verdict().unwrap_or(stored));
+            dialect.decimals = decimals(evidence.is_decimal_comma().unwrap_or(stored));
         }
         let schema = Schema {
-            header: Some(!form.names.is_empty()),
-            decimal_comma: match form.decimals {
-                Decimals::Plain => evidence.verdict(),
+            header: Some(!dialect.names.is_empty()),
+            decimal_comma: match dialect.decimals {
+                Decimals::Plain => evidence.is_decimal_comma(),
                 decimals => Some(decimals == Decimals::Comma),
             },
-            columns: titles(&form),
+            columns: column_names(&dialect),
             roles: ROLES
                 .map(String::from)
                 .into_iter()
@@ -82,26 +83,27 @@ impl Layout {
                 .collect(),
             ..Schema::default()
         };
-        Ok(Layout { form, columns, hints, schema, warning })
+        Ok(Layout { dialect, columns, hints, schema, warning })
     }
 }
 
 /// Returns whether names identify the user and the item, but the rating is merely the column that remains.
-fn is_rating_guessed(form: &Form, columns: &ColumnPositions, reader: Reader, stored: &Schema) -> bool {
-    let named = requested("", &form.names, reader.options).map(|requested| by_names(&form.names, requested));
+fn is_rating_guessed(dialect: &Dialect, columns: &ColumnPositions, reader: Reader, stored: &Schema) -> bool {
+    let named = requested_columns("", &dialect.names, reader.options)
+        .map(|requested| assign_roles_by_name(&dialect.names, requested));
     columns.by_role[2] != ABSENT
         && matches!(named, Ok([Some(_), Some(_), None, _]))
-        && find_stored_names(&form.names, stored)[2].is_none()
+        && find_stored_names(&dialect.names, stored)[2].is_none()
 }
 
 /// Returns the form of a serialized data frame, which is comma-separated and has a header.
-fn frame_form(head: &str, hints: Hints) -> Option<Form> {
+fn frame_dialect(head: &str, hints: Hints) -> Option<Dialect> {
     let decimals = hints.decimals.unwrap_or_default();
-    let form =
-        Form { separator: Separator::Byte(b','), decimals, width: 0, names: Vec::new(), first_line: 1 };
-    let Row { line, fields: names } = rows(head, &form).next()?.ok()?;
+    let dialect =
+        Dialect { separator: Separator::Byte(b','), decimals, width: 0, names: Vec::new(), first_line: 1 };
+    let Row { line, fields: names } = rows(head, &dialect).next()?.ok()?;
     let first_line = line + 1 + names.iter().map(|name| name.matches('\n').count()).sum::<usize>();
-    Some(Form { width: names.len(), names, first_line, ..form })
+    Some(Dialect { width: names.len(), names, first_line, ..dialect })
 }
 
 fn decimals(is_comma: bool) -> Decimals {
@@ -116,31 +118,37 @@ fn stored_positions(stored: &Schema) -> [Option<usize>; 3] {
 /// Returns where `names` has the training file's user, item and rating columns.
 fn find_stored_names(names: &[String], stored: &Schema) -> [Option<usize>; 3] {
     stored_positions(stored).map(|at| {
-        let wanted = stored.columns.get(at?).filter(|_| stored.header == Some(true))?;
-        let exact = names.iter().position(|name| name == wanted);
-        exact.or_else(|| names.iter().position(|name| name.to_lowercase() == wanted.to_lowercase()))
+        let stored_name = stored.columns.get(at?).filter(|_| stored.header == Some(true))?;
+        let exact = names.iter().position(|name| name == stored_name);
+        exact.or_else(|| names.iter().position(|name| name.to_lowercase() == stored_name.to_lowercase()))
     })
 }
 
 /// Returns how many of `users` and `items` occur in the training data.
 fn count_known(reader: Reader, [users, items]: [Vec<&str>; 2]) -> usize {
-    reader.like.map_or(0, |like| {
-        like.names.find_rows(users).into_iter().chain(like.names.find_columns(items)).flatten().count()
+    reader.reference.map_or(0, |reference| {
+        reference
+            .names
+            .find_rows(users)
+            .into_iter()
+            .chain(reference.names.find_columns(items))
+            .flatten()
+            .count()
     })
 }
 
 /// Detects the form. In a table of text, only the training data can distinguish a header from a first row.
-fn detect_form(
+fn detect_dialect(
     head: &str,
     hints: Hints,
     reader: Reader,
     stored: &Schema,
-) -> std::result::Result<Form, Unclear> {
-    if let Some(form) = reader.is_frame.then(|| frame_form(head, hints)).flatten() {
-        return Ok(form);
+) -> std::result::Result<Dialect, AmbiguousDialect> {
+    if let Some(dialect) = reader.is_frame.then(|| frame_dialect(head, hints)).flatten() {
+        return Ok(dialect);
     }
     let detected = sniff(head, &hints);
-    if hints.header.is_some() || (reader.like.is_none() && stored.roles.is_empty()) {
+    if hints.header.is_some() || (reader.reference.is_none() && stored.roles.is_empty()) {
         return detected;
     }
     let with_header = sniff(head, &Hints { header: Some(true), ..hints })?;
@@ -148,10 +156,10 @@ fn detect_form(
     if let [Some(_), Some(_), _] = find_stored_names(first, stored) {
         return Ok(with_header);
     }
-    if detected.as_ref().is_ok_and(|form| form.names.is_empty()) {
+    if detected.as_ref().is_ok_and(|dialect| dialect.names.is_empty()) {
         return detected;
     }
-    if let [Some(_), Some(_), ..] = by_names(first, [None; 4]) {
+    if let [Some(_), Some(_), ..] = assign_roles_by_name(first, [None; 4]) {
         return Ok(with_header);
     }
     let fields = || first.iter().map(String::as_str).collect();
@@ -163,19 +171,19 @@ fn detect_form(
 /// Finds the columns: as in the training file if they are present and the options name no others, and otherwise from scratch.
 fn find_columns(
     file: &str,
-    form: &Form,
+    dialect: &Dialect,
     sample: &[Row],
     reader: Reader,
     stored: &Schema,
 ) -> Result<ColumnPositions> {
     let options = reader.options;
-    let may_lack_rating = reader.like.is_some() || options.deeds;
+    let may_lack_rating = reader.reference.is_some() || options.deeds;
     let infer = |roles: &[&str]| {
         let columns =
             options.columns.iter().filter(|(role, _)| roles.contains(&role.as_str())).cloned().collect();
-        detect_columns(file, form, sample, &ReadOptions { columns, ..options.clone() }, may_lack_rating)
+        detect_columns(file, dialect, sample, &ReadOptions { columns, ..options.clone() }, may_lack_rating)
     };
-    let mut inferred = detect_columns(file, form, sample, options, may_lack_rating);
+    let mut inferred = detect_columns(file, dialect, sample, options, may_lack_rating);
     if reader.purpose == Purpose::Prediction {
         inferred = inferred.or_else(|error| infer(&ROLES[..2]).map_err(|_| error));
     }
@@ -183,20 +191,21 @@ fn find_columns(
     let agrees = |requested: [Option<usize>; 4]| {
         requested.iter().zip(positions).all(|(requested, at)| requested.is_none() || *requested == at)
     };
-    if !requested(file, &stored.columns, options).is_ok_and(agrees) {
+    if !requested_columns(file, &stored.columns, options).is_ok_and(agrees) {
         return inferred;
     }
     // The options describe the training file, whose column names this file may lack.
     let inferred = inferred.or_else(|error| infer(&[]).map_err(|_| error));
-    let by_role = match (find_stored_names(&form.names, stored), rating) {
+    let by_role = match (find_stored_names(&dialect.names, stored), rating) {
         ([Some(user), Some(item), found], _) => {
-            let renamed = || rating.and(by_names(&form.names, [Some(user), Some(item), None, None])[2]);
+            let renamed =
+                || rating.and(assign_roles_by_name(&dialect.names, [Some(user), Some(item), None, None])[2]);
             [user, item, found.or_else(renamed).unwrap_or(ABSENT)]
         }
-        _ if !form.names.is_empty() => return inferred,
-        _ if form.width == stored.columns.len() => [user, item, rating.unwrap_or(ABSENT)],
+        _ if !dialect.names.is_empty() => return inferred,
+        _ if dialect.width == stored.columns.len() => [user, item, rating.unwrap_or(ABSENT)],
         (_, Some(rating))
-            if form.width + 1 == stored.columns.len() && reader.purpose == Purpose::Prediction =>
+            if dialect.width + 1 == stored.columns.len() && reader.purpose == Purpose::Prediction =>
         {
             [user - usize::from(user > rating), item - usize::from(item > rating), ABSENT]
         }
@@ -206,11 +215,11 @@ fn find_columns(
     let known = |by_role: [usize; 3]| count_known(reader, [column(by_role[0]), column(by_role[1])]);
     // A file without a header may also be in the standard order, which its IDs then show.
     let fits = |other: &ColumnPositions| {
-        other.by_role == by_role || (form.names.is_empty() && known(other.by_role) > known(by_role))
+        other.by_role == by_role || (dialect.names.is_empty() && known(other.by_role) > known(by_role))
     };
     if inferred.as_ref().is_ok_and(fits) || (by_role[2] == ABSENT && !may_lack_rating) {
         return inferred;
     }
-    let rating = form.names.get(by_role[2]).cloned().unwrap_or_default();
-    Ok(ColumnPositions { by_role, width: form.width..=form.width, rating, remark: None })
+    let rating = dialect.names.get(by_role[2]).cloned().unwrap_or_default();
+    Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark: None })
 }

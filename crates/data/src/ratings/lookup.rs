@@ -26,7 +26,7 @@ impl KnownIds {
                 aliases.entry(key.into_owned()).and_modify(|found| *found = None).or_insert(Some(index));
             }
         }
-        KnownIds { exact: Ids::of(names), aliases }
+        KnownIds { exact: Ids::from_names(names), aliases }
     }
 
     #[inline(always)]

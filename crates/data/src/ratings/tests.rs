@@ -1,6 +1,8 @@
 //! Tests of the ratings layouts listed in `docs/guides/loading-data.md`.
 
-use crate::{Contents, Data, Kind, Missing, Notes, ReadOptions, Summary, UNKNOWN, read_from, summary, told};
+use crate::{
+    Contents, Data, Kind, Missing, Notes, ReadOptions, Summary, UNKNOWN, describe_data, read_from, summary,
+};
 use dunlin_error::{Error, Result};
 
 fn parse(name: &str, bytes: &[u8], options: &ReadOptions) -> Result<(Data, Notes)> {
@@ -35,7 +37,9 @@ fn read(name: &str, text: &str) -> Vec<String> {
 #[track_caller]
 fn assert_rejected(outcome: Result<(Data, Notes)>, parts: &[&str]) {
     match outcome {
-        Ok((data, notes)) => panic!("expected an error with {parts:?}, but read {}", told(&data, &notes)),
+        Ok((data, notes)) => {
+            panic!("expected an error with {parts:?}, but read {}", describe_data(&data, &notes))
+        }
         Err(Error::Data(message) | Error::Usage(message)) => {
             parts
                 .iter()
@@ -70,7 +74,7 @@ fn columns_are_matched_by_name_in_any_order() {
     }
     let (data, notes) = parse("x.csv", b"stars,film,who\n5,a,b\n4,b,b\n", &one_block()).unwrap();
     assert_eq!(
-        told(&data, &notes),
+        describe_data(&data, &notes),
         "2 ratings, 1 user, 2 items, header read; user, item and rating: columns \"who\", \"film\" and \"stars\""
     );
 }
@@ -134,7 +138,7 @@ fn missing_values_are_rejected_or_dropped() {
         assert_rejected(parse("x", text.as_bytes(), &options), &[location, "add --missing drop"]);
         let (data, notes) = parse("x", text.as_bytes(), &drop).unwrap();
         assert_eq!(sorted_ratings(&data), ["1 2 5", "2 1 4"], "{text}");
-        assert!(told(&data, &notes).ends_with("1 row lacks a value and was left out"));
+        assert!(describe_data(&data, &notes).ends_with("1 row lacks a value and was left out"));
     }
     assert_rejected(
         parse("x", b"user,item,rating\n1,2,5\n1,2\n", &options),
@@ -206,10 +210,10 @@ fn implicit_feedback_counts_default_to_one() {
         );
     }
     assert_rejected(parse("x", b"1\t10\n1\n2\t10\n", &deeds), &["x:2"]);
-    let rated = ReadOptions { deeds: false, ..deeds };
+    let explicit = ReadOptions { deeds: false, ..deeds };
     for text in ["1\t10\n1\t20\n", "user,item\n1,10\n1,20\n"] {
         assert_rejected(
-            parse("x", text.as_bytes(), &rated),
+            parse("x", text.as_bytes(), &explicit),
             &["`dunlin train implicit` learns from users and items"],
         );
     }

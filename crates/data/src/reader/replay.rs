@@ -2,7 +2,7 @@
 
 use crate::input::Input;
 use dunlin_error::{Error, Result};
-use dunlin_text::How;
+use dunlin_text::EncodingSource;
 use std::io::{Cursor, Read};
 use std::rc::Rc;
 
@@ -10,7 +10,7 @@ use std::rc::Rc;
 type Open<'a> = Box<dyn Fn(Option<&str>) -> Result<Input> + 'a>;
 type OpenOnce<'a> = Box<dyn FnOnce(Option<&str>) -> Result<Input> + 'a>;
 
-/// An input that can be reopened. Of a long stream, only the start can be.
+/// An input that can be reopened. For a long stream, only the start can be read again.
 pub(crate) struct Replay<'a> {
     open: Open<'a>,
     /// The full contents of an input that can be read only once, until [`Replay::open`] takes them.
@@ -24,12 +24,12 @@ impl<'a> Replay<'a> {
         Replay { open: Box::new(open), once: None, is_complete: true, encoding: None }
     }
 
-    pub(super) fn of_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {
+    pub(super) fn from_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {
         Replay::new(move |encoding| Input::new_as(name, Box::new(Cursor::new(bytes.clone())), encoding))
     }
 
     /// Buffers up to `max_bytes` of a stream.
-    pub(super) fn of_stream(
+    pub(super) fn from_stream(
         name: &'a str,
         mut stream: Box<dyn Read>,
         max_bytes: usize,
@@ -37,13 +37,13 @@ impl<'a> Replay<'a> {
         let mut start = Vec::new();
         stream.by_ref().take(max_bytes as u64).read_to_end(&mut start).map_err(Error::io(name))?;
         if start.len() < max_bytes {
-            return Ok(Replay::of_bytes(name, start.into()));
+            return Ok(Replay::from_bytes(name, start.into()));
         }
         let partial_line = start.split_off(memchr::memrchr(b'\n', &start).map_or(0, |end| end + 1));
         let start: Rc<[u8]> = start.into();
-        let whole = Cursor::new(start.clone()).chain(Cursor::new(partial_line)).chain(stream);
-        let once: OpenOnce = Box::new(move |encoding| Input::new_as(name, Box::new(whole), encoding));
-        Ok(Replay { once: Some(once), is_complete: false, ..Replay::of_bytes(name, start) })
+        let full_stream = Cursor::new(start.clone()).chain(Cursor::new(partial_line)).chain(stream);
+        let once: OpenOnce = Box::new(move |encoding| Input::new_as(name, Box::new(full_stream), encoding));
+        Ok(Replay { once: Some(once), is_complete: false, ..Replay::from_bytes(name, start) })
     }
 
     /// Prevents a second pass, for a list of files that includes a pipe.
@@ -76,10 +76,10 @@ impl<'a> Replay<'a> {
     /// Returns whether the input decodes without errors and without guessing a code page.
     fn decodes(&self, encoding: Option<&str>) -> bool {
         let Ok(mut input) = (self.open)(encoding) else { return false };
-        input.join(None);
+        input.concatenate_files(None);
         loop {
-            let found = input.found();
-            if found.how == How::Guessed {
+            let found = input.detected_encoding();
+            if found.how == EncodingSource::Guessed {
                 return found.encoding.is_none_or(|encoding| is_utf16(&encoding.name()));
             }
             match input.next_line() {

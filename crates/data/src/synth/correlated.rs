@@ -6,15 +6,15 @@
 //! anew. The targets are x·w + noise, where w is normal on `support` columns and the noise has `noise` times
 //! the standard deviation of x·w.
 
-use super::{Generator, Keys, rounded};
-use crate::labelled::{Labels, Rows};
+use super::{Generator, Parameters, rounded};
+use crate::labelled::{LabelIndex, RowBuilder};
 use crate::{Data, Kind, Names, Notes, ReadOptions};
 use dunlin_error::Result;
 use dunlin_rng::{Stream, stream};
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "correlated",
-    about: "sparse regression: each column is the previous one plus noise, with targets from a sparse linear \
+    description: "sparse regression: each column is the previous one plus noise, with targets from a sparse linear \
      model",
     keys: &[
         ("n", "5000"),
@@ -26,20 +26,24 @@ pub(super) const GENERATOR: Generator = Generator {
         ("noise", "0.1"),
     ],
     kind: Kind::Labelled,
-    make,
+    generate,
 };
 
-fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let (count, columns) = (keys.count("n", 1, 1 << 31)?, keys.count("columns", 1, 1 << 30)?);
-    let nonzeros = keys.count("nonzeros", 1, count)?;
-    keys.limit("columns x nonzeros", &[columns, nonzeros], 1 << 31)?;
+fn generate(
+    parameters: &Parameters,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    let (count, columns) = (parameters.count("n", 1, 1 << 31)?, parameters.count("columns", 1, 1 << 30)?);
+    let nonzeros = parameters.count("nonzeros", 1, count)?;
+    parameters.check_product("columns x nonzeros", &[columns, nonzeros], 1 << 31)?;
     let (keep, jitter, support) =
-        (keys.real("keep")?, keys.real("jitter")?, keys.count("support", 0, columns)?);
+        (parameters.real("keep")?, parameters.real("jitter")?, parameters.count("support", 0, columns)?);
     if keep > 1.0 {
-        return Err(keys.usage_error(format!("keep={keep}; expected a probability from 0 to 1")));
+        return Err(parameters.usage_error(format!("keep={keep}; expected a probability from 0 to 1")));
     }
-    let weights = weights(keys.seed()?, columns, support);
-    let mut rng = keys.rows("synth correlated columns")?;
+    let weights = weights(parameters.seed()?, columns, support);
+    let mut rng = parameters.row_stream("synth correlated columns")?;
     let mut entries: Vec<Vec<(u32, f32)>> = vec![Vec::new(); count];
     let (mut row_indices, mut values, mut targets) = (Vec::new(), Vec::new(), vec![0.0; count]);
     for (column, weight) in weights.iter().enumerate() {
@@ -57,14 +61,14 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
         }
     }
     let square: f64 = targets.iter().map(|target| target * target).sum();
-    let noise = keys.real("noise")? * (square / count as f64).sqrt();
-    let mut rows = Rows::new(options, like);
-    rows.at_least(columns);
+    let noise = parameters.real("noise")? * (square / count as f64).sqrt();
+    let mut rows = RowBuilder::new(options, reference);
+    rows.ensure_columns(columns);
     for (entries, target) in entries.into_iter().zip(targets) {
         entries.into_iter().for_each(|(column, value)| rows.entry(column, value));
-        rows.end_row_with(rounded(target + noise * rng.normal()));
+        rows.end_row_with_target(rounded(target + noise * rng.normal()));
     }
-    rows.finish(&keys.source, &Labels::default(), Names::default(), options, like)
+    rows.finish(&parameters.source, &LabelIndex::default(), Names::default(), options, reference)
 }
 
 /// Samples `sample_size` distinct rows out of `count`.

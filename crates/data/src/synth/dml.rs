@@ -2,46 +2,51 @@
 //! the points cluster tightly around their class centers. In all other directions every class has the same
 //! spread, so Euclidean distance is uninformative. A random rotation hides the subspace.
 
-use super::{Generator, Keys, rounded};
-use crate::labelled::{Labels, Rows};
+use super::{Generator, Parameters, rounded};
+use crate::labelled::{LabelIndex, RowBuilder};
 use crate::{Data, Kind, Names, Notes, ReadOptions};
 use dunlin_error::Result;
 use dunlin_rng::{Stream, stream};
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "dml",
-    about: "labeled rows: classes separated in a hidden subspace, with noise in all other directions",
+    description: "labeled rows: classes separated in a hidden subspace, with noise in all other directions",
     keys: &[("n", "2000"), ("columns", "32"), ("classes", "5"), ("hidden", "4"), ("spread", "3")],
     kind: Kind::Labelled,
-    make,
+    generate,
 };
 
-fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let (count, columns) = (keys.count("n", 1, 1 << 32)?, keys.count("columns", 1, 1024)?);
-    let (classes, hidden) = (keys.count("classes", 2, 1 << 20)?, keys.count("hidden", 1, columns)?);
-    keys.limit("n x columns", &[count, columns], 1 << 33)?;
-    keys.limit("classes x hidden", &[classes, hidden], 1 << 28)?;
-    let (spread, seed) = (keys.real("spread")?, keys.seed()?);
+fn generate(
+    parameters: &Parameters,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1024)?);
+    let (classes, hidden) =
+        (parameters.count("classes", 2, 1 << 20)?, parameters.count("hidden", 1, columns)?);
+    parameters.check_product("n x columns", &[count, columns], 1 << 33)?;
+    parameters.check_product("classes x hidden", &[classes, hidden], 1 << 28)?;
+    let (spread, seed) = (parameters.real("spread")?, parameters.seed()?);
     let rotation = rotation(&mut stream(seed, "synth dml rotation", &[]), columns);
     let mut rng = stream(seed, "synth dml centres", &[]);
     let centers: Vec<f64> = (0..classes * hidden).map(|_| 2.0 * rng.normal()).collect();
-    let mut rng = keys.rows("synth dml rows")?;
-    let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
-    rows.at_least(columns);
+    let mut rng = parameters.row_stream("synth dml rows")?;
+    let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
+    rows.ensure_columns(columns);
     for _ in 0..count {
         let class = rng.below(classes);
         let mut row = vec![0.0; columns];
         for (at, axis) in rotation.iter().enumerate() {
-            let along = match centers[class * hidden..][..hidden].get(at) {
+            let coordinate = match centers[class * hidden..][..hidden].get(at) {
                 Some(center) => center + 0.5 * rng.normal(),
                 None => spread * rng.normal(),
             };
-            row.iter_mut().zip(axis).for_each(|(value, direction)| *value += along * direction);
+            row.iter_mut().zip(axis).for_each(|(value, direction)| *value += coordinate * direction);
         }
         row.iter().zip(0..).for_each(|(value, column)| rows.entry(column, rounded(*value)));
         rows.end_row(labels.position(class as i64 + 1));
     }
-    rows.finish(&keys.source, &labels, Names::default(), options, like)
+    rows.finish(&parameters.source, &labels, Names::default(), options, reference)
 }
 
 /// Returns a random orthonormal basis, by Gram-Schmidt orthogonalization applied twice for accuracy.
@@ -51,8 +56,8 @@ fn rotation(rng: &mut Stream, dimensions: usize) -> Vec<Vec<f64>> {
         let mut axis: Vec<f64> = (0..dimensions).map(|_| rng.normal()).collect();
         for _ in 0..2 {
             for other in &axes {
-                let along: f64 = axis.iter().zip(other).map(|(left, right)| left * right).sum();
-                axis.iter_mut().zip(other).for_each(|(value, direction)| *value -= along * direction);
+                let coordinate: f64 = axis.iter().zip(other).map(|(left, right)| left * right).sum();
+                axis.iter_mut().zip(other).for_each(|(value, direction)| *value -= coordinate * direction);
             }
         }
         let length = axis.iter().map(|value| value * value).sum::<f64>().sqrt();

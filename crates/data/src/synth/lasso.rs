@@ -2,15 +2,15 @@
 //! noise, where w is normal on `support` random columns and zero elsewhere, and the noise has `noise` times
 //! the standard deviation of x·w.
 
-use super::{Generator, Keys, rounded};
-use crate::labelled::{Labels, Rows};
+use super::{Generator, Parameters, rounded};
+use crate::labelled::{LabelIndex, RowBuilder};
 use crate::{Data, Kind, Names, Notes, ReadOptions};
 use dunlin_error::Result;
 use dunlin_rng::stream;
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "lasso",
-    about: "dense regression: a sparse linear model of correlated normal columns, plus noise",
+    description: "dense regression: a sparse linear model of correlated normal columns, plus noise",
     keys: &[
         ("n", "1000"),
         ("columns", "1000"),
@@ -19,37 +19,43 @@ pub(super) const GENERATOR: Generator = Generator {
         ("noise", "0.333"),
     ],
     kind: Kind::Labelled,
-    make,
+    generate,
 };
 
-fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let (count, columns) = (keys.count("n", 1, 1 << 32)?, keys.count("columns", 1, 1 << 30)?);
-    let support = keys.count("support", 0, columns)?;
-    keys.limit("n x columns", &[count, columns], 1 << 33)?;
-    let correlation = keys.real("correlation")?;
+fn generate(
+    parameters: &Parameters,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1 << 30)?);
+    let support = parameters.count("support", 0, columns)?;
+    parameters.check_product("n x columns", &[count, columns], 1 << 33)?;
+    let correlation = parameters.real("correlation")?;
     if correlation > 1.0 {
-        return Err(keys.usage_error(format!("correlation={correlation}; expected a number from 0 to 1")));
+        return Err(
+            parameters.usage_error(format!("correlation={correlation}; expected a number from 0 to 1"))
+        );
     }
-    let weights = weights(keys.seed()?, columns, support);
-    let noise = keys.real("noise")? * deviation(&weights, correlation);
-    let fresh = (1.0 - correlation * correlation).sqrt();
-    let mut rng = keys.rows("synth lasso rows")?;
-    let mut rows = Rows::new(options, like);
-    rows.at_least(columns);
+    let weights = weights(parameters.seed()?, columns, support);
+    let noise = parameters.real("noise")? * signal_deviation(&weights, correlation);
+    let innovation_scale = (1.0 - correlation * correlation).sqrt();
+    let mut rng = parameters.row_stream("synth lasso rows")?;
+    let mut rows = RowBuilder::new(options, reference);
+    rows.ensure_columns(columns);
     for _ in 0..count {
         let (mut value, mut target, mut next) = (rng.normal(), 0.0, weights.iter().peekable());
         for column in 0..columns {
             if column > 0 {
-                value = correlation * value + fresh * rng.normal();
+                value = correlation * value + innovation_scale * rng.normal();
             }
             rows.entry(column as u32, rounded(value));
             if let Some((_, weight)) = next.next_if(|(at, _)| *at == column) {
                 target += weight * value;
             }
         }
-        rows.end_row_with(rounded(target + noise * rng.normal()));
+        rows.end_row_with_target(rounded(target + noise * rng.normal()));
     }
-    rows.finish(&keys.source, &Labels::default(), Names::default(), options, like)
+    rows.finish(&parameters.source, &LabelIndex::default(), Names::default(), options, reference)
 }
 
 /// Returns the `support` non-zero weights as (column, weight), sorted by column.
@@ -63,12 +69,12 @@ fn weights(seed: u64, columns: usize, support: usize) -> Vec<(usize, f64)> {
 }
 
 /// Returns the standard deviation of x·w, where columns j and k have the correlation c^|j − k|.
-fn deviation(weights: &[(usize, f64)], correlation: f64) -> f64 {
-    let (mut variance, mut carried, mut last) = (0.0, 0.0, 0);
+fn signal_deviation(weights: &[(usize, f64)], correlation: f64) -> f64 {
+    let (mut variance, mut cross_terms, mut last) = (0.0, 0.0, 0);
     for (at, weight) in weights {
-        carried *= correlation.powf((at - last) as f64);
-        variance += weight * (weight + 2.0 * carried);
-        carried += weight;
+        cross_terms *= correlation.powf((at - last) as f64);
+        variance += weight * (weight + 2.0 * cross_terms);
+        cross_terms += weight;
         last = *at;
     }
     variance.max(0.0).sqrt()

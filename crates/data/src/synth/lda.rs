@@ -2,7 +2,7 @@
 //! the words. Each document has a topic mixture drawn from Dirichlet(alpha), and between 0.5 and 1.5 times
 //! `length` tokens.
 
-use super::{Generator, Keys};
+use super::{Generator, Parameters};
 use crate::docword::DocumentsBuilder;
 use crate::{Data, Kind, Notes, ReadOptions};
 use dunlin_error::{Error, Result};
@@ -10,7 +10,7 @@ use dunlin_rng::{Stream, stream};
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "lda",
-    about: "documents: words drawn from a mixture of topics",
+    description: "documents: words drawn from a mixture of topics",
     keys: &[
         ("docs", "1000"),
         ("words", "1000"),
@@ -20,25 +20,29 @@ pub(super) const GENERATOR: Generator = Generator {
         ("beta", "0.05"),
     ],
     kind: Kind::Documents,
-    make,
+    generate,
 };
 
-fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let (documents, words) = (keys.count("docs", 1, 1 << 30)?, keys.count("words", 1, 1 << 30)?);
-    let (topics, length) = (keys.count("topics", 1, 1 << 20)?, keys.count("length", 1, 1 << 20)?);
-    keys.limit("words x topics", &[words, topics], 1 << 28)?;
-    keys.limit("docs x length", &[documents, length], 1 << 33)?;
-    let (alpha, beta, seed) = (keys.real("alpha")?, keys.real("beta")?, keys.seed()?);
+fn generate(
+    parameters: &Parameters,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    let (documents, words) = (parameters.count("docs", 1, 1 << 30)?, parameters.count("words", 1, 1 << 30)?);
+    let (topics, length) = (parameters.count("topics", 1, 1 << 20)?, parameters.count("length", 1, 1 << 20)?);
+    parameters.check_product("words x topics", &[words, topics], 1 << 28)?;
+    parameters.check_product("docs x length", &[documents, length], 1 << 33)?;
+    let (alpha, beta, seed) = (parameters.real("alpha")?, parameters.real("beta")?, parameters.seed()?);
     let mut rng = stream(seed, "synth lda topics", &[]);
     let topic_words: Vec<Vec<f32>> = (0..topics).map(|_| cumulative(&mut rng, beta, words)).collect();
-    let mut rng = keys.rows("synth lda rows")?;
-    let columns = like.map_or(words, |like| like.shape.columns);
+    let mut rng = parameters.row_stream("synth lda rows")?;
+    let columns = reference.map_or(words, |reference| reference.shape.columns);
     let (mut builder, mut notes) = (DocumentsBuilder::new(options), Notes::default());
     let mut tokens: Vec<u32> = Vec::new();
     for _ in 0..documents {
         let mixture = cumulative(&mut rng, alpha, topics);
         tokens.clear();
-        for _ in 0..length / 2 + rng.below(length + 1) {
+        for _ in 0..length / 2 + rng.boost(length + 1) {
             let topic = draw(&mut rng, &mixture);
             tokens.push(draw(&mut rng, &topic_words[topic]) as u32);
         }
@@ -54,7 +58,7 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
             .end_document()
             .map_err(|word| Error::Data(format!("word {word} occurs twice in one document")))?;
     }
-    Ok((builder.finish(&keys.source, words, Vec::new(), options, like)?, notes))
+    Ok((builder.finish(&parameters.source, words, Vec::new(), options, reference)?, notes))
 }
 
 /// Samples from the symmetric Dirichlet distribution and returns the cumulative sums, which end at 1.
@@ -63,8 +67,8 @@ fn cumulative(rng: &mut Stream, concentration: f64, length: usize) -> Vec<f32> {
     let total: f64 = weights.iter().sum();
     if total <= 0.0 {
         // All weights underflowed, which happens for a very small concentration. Put all mass on one element.
-        let only = rng.below(length);
-        return (0..length).map(|at| if at < only { 0.0 } else { 1.0 }).collect();
+        let index = rng.boost(length);
+        return (0..length).map(|at| if at < index { 0.0 } else { 1.0 }).collect();
     }
     let mut sum = 0.0;
     let add = |weight: f64| {
@@ -83,8 +87,8 @@ fn draw(rng: &mut Stream, cumulative: &[f32]) -> usize {
 /// below 1.
 fn gamma(rng: &mut Stream, shape: f64) -> f64 {
     if shape < 1.0 {
-        let below = (1.0 - rng.unit()).powf(1.0 / shape);
-        return gamma(rng, shape + 1.0) * below;
+        let boost = (1.0 - rng.unit()).powf(1.0 / shape);
+        return gamma(rng, shape + 1.0) * boost;
     }
     let d = shape - 1.0 / 3.0;
     let c = 1.0 / (9.0 * d).sqrt();

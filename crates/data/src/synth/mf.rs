@@ -1,7 +1,7 @@
 //! Synthetic ratings 3.5 + p·q + noise. The factors are normal and scaled so that p·q has variance 1. Users
 //! are sampled uniformly and items by a power law. The best achievable test RMSE is `noise`.
 
-use super::{Generator, Keys, rounded};
+use super::{Generator, Parameters, rounded};
 use crate::ratings::RatingsBuilder;
 use crate::{Data, Kind, Notes, ReadOptions};
 use dunlin_error::Result;
@@ -9,21 +9,25 @@ use dunlin_rng::stream;
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "mf",
-    about: "ratings: 3.5 + user factor · item factor + noise; the best test RMSE is the noise",
+    description: "ratings: 3.5 + user factor · item factor + noise; the best test RMSE is the noise",
     keys: &[("users", "1000"), ("items", "500"), ("n", "50000"), ("rank", "4"), ("noise", "0.3")],
     kind: Kind::Ratings,
-    make,
+    generate,
 };
 
-fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let (users, items) = (keys.count("users", 1, 1 << 30)?, keys.count("items", 1, 1 << 30)?);
-    let (count, rank) = (keys.count("n", 1, 1 << 32)?, keys.count("rank", 1, 1024)?);
-    keys.limit("(users + items) x rank", &[users + items, rank], 1 << 31)?;
-    let (noise, seed) = (keys.real("noise")?, keys.seed()?);
+fn generate(
+    parameters: &Parameters,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    let (users, items) = (parameters.count("users", 1, 1 << 30)?, parameters.count("items", 1, 1 << 30)?);
+    let (count, rank) = (parameters.count("n", 1, 1 << 32)?, parameters.count("rank", 1, 1024)?);
+    parameters.check_product("(users + items) x rank", &[users + items, rank], 1 << 31)?;
+    let (noise, seed) = (parameters.real("noise")?, parameters.seed()?);
     let user_factors = factors(seed, "synth mf users", users, rank);
     let item_factors = factors(seed, "synth mf items", items, rank);
-    let mut rng = keys.rows("synth mf rows")?;
-    let mut gatherer = RatingsBuilder::new(options, like);
+    let mut rng = parameters.row_stream("synth mf rows")?;
+    let mut builder = RatingsBuilder::new(options, reference);
     for _ in 0..count {
         let user = rng.below(users);
         // x = u^2.5 has a density proportional to x^-0.6, so a few items are much more popular than the rest.
@@ -33,11 +37,11 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
         let product: f64 = p.iter().zip(q).map(|(p, q)| f64::from(p * q)).sum();
         let rating = rounded(3.5 + product + noise * rng.normal());
         let (user, item) = ((user + 1).to_string(), (item + 1).to_string());
-        gatherer
+        builder
             .add(user.as_bytes(), item.as_bytes(), rating)
-            .map_err(|message| keys.usage_error(message))?;
+            .map_err(|message| parameters.usage_error(message))?;
     }
-    gatherer.finish(&keys.source, options, like)
+    builder.finish(&parameters.source, options, reference)
 }
 
 /// Returns a (count, rank) matrix of normal numbers with variance 1/√rank.

@@ -2,34 +2,39 @@
 //! `nonzeros`, the rows are sparse with unit norm, and low column indices are more frequent. With `nonzeros`
 //! = `columns`, they are dense normal rows.
 
-use super::{Generator, Keys, rounded};
-use crate::labelled::{Labels, Rows};
+use super::{Generator, Parameters, rounded};
+use crate::labelled::{LabelIndex, RowBuilder};
 use crate::{Data, Kind, Names, Notes, ReadOptions};
 use dunlin_error::Result;
 use dunlin_rng::{Stream, stream};
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "softmax",
-    about: "labeled rows: classes drawn from a multinomial logistic model (dense if nonzeros = columns)",
+    description: "labeled rows: classes drawn from a multinomial logistic model (dense if nonzeros = columns)",
     keys: &[("n", "10000"), ("columns", "1000"), ("nonzeros", "20"), ("classes", "10"), ("scale", "8")],
     kind: Kind::Labelled,
-    make,
+    generate,
 };
 
-fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let (count, columns) = (keys.count("n", 1, 1 << 32)?, keys.count("columns", 1, 1 << 30)?);
-    let (nonzeros, classes) = (keys.count("nonzeros", 1, columns)?, keys.count("classes", 2, 1 << 20)?);
-    keys.limit("columns x classes", &[columns, classes], 1 << 28)?;
-    keys.limit("n x nonzeros", &[count, nonzeros], 1 << 33)?;
-    let (scale, seed) = (keys.real("scale")?, keys.seed()?);
+fn generate(
+    parameters: &Parameters,
+    options: &ReadOptions,
+    reference: Option<&Data>,
+) -> Result<(Data, Notes)> {
+    let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1 << 30)?);
+    let (nonzeros, classes) =
+        (parameters.count("nonzeros", 1, columns)?, parameters.count("classes", 2, 1 << 20)?);
+    parameters.check_product("columns x classes", &[columns, classes], 1 << 28)?;
+    parameters.check_product("n x nonzeros", &[count, nonzeros], 1 << 33)?;
+    let (scale, seed) = (parameters.real("scale")?, parameters.seed()?);
     let mut rng = stream(seed, "synth softmax weights", &[]);
     let weights: Vec<f32> = (0..columns * classes).map(|_| rng.normal() as f32).collect();
-    let mut rng = keys.rows("synth softmax rows")?;
-    let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
-    rows.at_least(columns);
+    let mut rng = parameters.row_stream("synth softmax rows")?;
+    let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
+    rows.ensure_columns(columns);
     let (mut chosen, mut scores) = (Vec::new(), vec![0.0; classes]);
     for _ in 0..count {
-        choose(&mut rng, columns, nonzeros, &mut chosen);
+        sample_columns(&mut rng, columns, nonzeros, &mut chosen);
         let values = unit_row(&mut rng, nonzeros);
         scores.fill(0.0);
         for (column, value) in chosen.iter().zip(values) {
@@ -38,13 +43,13 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
             let factor = scale * f64::from(value);
             scores.iter_mut().zip(weights).for_each(|(score, weight)| *score += factor * f64::from(*weight));
         }
-        rows.end_row(labels.position(draw(&mut rng, &mut scores) as i64 + 1));
+        rows.end_row(labels.position(sample_class(&mut rng, &mut scores) as i64 + 1));
     }
-    rows.finish(&keys.source, &labels, Names::default(), options, like)
+    rows.finish(&parameters.source, &labels, Names::default(), options, reference)
 }
 
 /// Samples `count` distinct columns in ascending order, favoring low indices.
-fn choose(rng: &mut Stream, columns: usize, count: usize, chosen: &mut Vec<u32>) {
+fn sample_columns(rng: &mut Stream, columns: usize, count: usize, chosen: &mut Vec<u32>) {
     chosen.clear();
     if count * 4 > columns {
         // Selection sampling: take each column with probability (still needed) / (still available).
@@ -72,12 +77,12 @@ fn choose(rng: &mut Stream, columns: usize, count: usize, chosen: &mut Vec<u32>)
 fn unit_row(rng: &mut Stream, count: usize) -> Vec<f32> {
     let values: Vec<f64> = (0..count).map(|_| rng.normal()).collect();
     let length = values.iter().map(|value| value * value).sum::<f64>().sqrt().max(1e-9);
-    let fixed = |value: f64| if rounded(value) == 0.0 { 1e-4 } else { rounded(value) };
-    values.into_iter().map(|value| fixed(value / length)).collect()
+    let round_nonzero = |value: f64| if rounded(value) == 0.0 { 1e-4 } else { rounded(value) };
+    values.into_iter().map(|value| round_nonzero(value / length)).collect()
 }
 
 /// Samples a class from the softmax of `scores`.
-fn draw(rng: &mut Stream, scores: &mut [f64]) -> usize {
+fn sample_class(rng: &mut Stream, scores: &mut [f64]) -> usize {
     let max_score = scores.iter().copied().fold(f64::NEG_INFINITY, f64::max);
     let mut total = 0.0;
     for score in scores.iter_mut() {

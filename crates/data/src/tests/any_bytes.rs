@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns small valid files that cover every format.
-fn valid() -> Vec<(Format, Vec<u8>)> {
+fn valid_files() -> Vec<(Format, Vec<u8>)> {
     let written = |source: &str, format| {
         let data = read(source, &ReadOptions::default(), None).unwrap();
         let mut bytes = Vec::new();
@@ -42,17 +42,17 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
         b"\xff\xfe",
         b" 2147483647 ",
     ];
-    for _ in 0..1 + rng.below(4) {
-        let at = rng.below(bytes.len() + 1);
-        match rng.below(6) {
+    for _ in 0..1 + rng.are_in_range(4) {
+        let at = rng.are_in_range(bytes.len() + 1);
+        match rng.are_in_range(6) {
             0 if at < bytes.len() => bytes[at] = rng.next() as u8,
-            1 if at < bytes.len() => bytes[at] ^= 1 << rng.below(8),
+            1 if at < bytes.len() => bytes[at] ^= 1 << rng.are_in_range(8),
             2 => bytes.truncate(at),
-            3 => drop(bytes.splice(at..at, FRAGMENTS[rng.below(FRAGMENTS.len())].iter().copied())),
-            4 => drop(bytes.drain(at..(at + 1 + rng.below(9)).min(bytes.len()))),
+            3 => drop(bytes.splice(at..at, FRAGMENTS[rng.are_in_range(FRAGMENTS.len())].iter().copied())),
+            4 => drop(bytes.drain(at..(at + 1 + rng.are_in_range(9)).min(bytes.len()))),
             _ => {
-                let piece = bytes[rng.below(at + 1)..at].to_vec();
-                drop(bytes.splice(at..at, piece));
+                let fragment = bytes[rng.are_in_range(at + 1)..at].to_vec();
+                drop(bytes.splice(at..at, fragment));
             }
         }
     }
@@ -60,21 +60,25 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
 
 #[test]
 fn mutated_files_do_not_panic() {
-    let files = valid();
+    let files = valid_files();
     let labels = idx(&[3], &[1, 0, 1]);
     let (mut read, mut rejected) = (0, 0);
     for seed in 0..20_000u64 {
         let mut rng = stream(seed, "mutations", &[]);
-        let (format, valid) = &files[rng.below(files.len())];
+        let (format, valid) = &files[rng.are_in_range(files.len())];
         let mut bytes = valid.clone();
         mutate(&mut rng, &mut bytes);
-        let forced = if rng.below(3) == 0 { None } else { Some(*format) };
-        let zero_based = rng.below(2) == 0;
-        let options =
-            ReadOptions { format: forced, zero_based, blocks: 1 + rng.below(5), ..ReadOptions::default() };
+        let forced = if rng.are_in_range(3) == 0 { None } else { Some(*format) };
+        let zero_based = rng.are_in_range(2) == 0;
+        let options = ReadOptions {
+            format: forced,
+            zero_based,
+            blocks: 1 + rng.are_in_range(5),
+            ..ReadOptions::default()
+        };
         let outcome = std::panic::catch_unwind(|| match format {
-            Format::Idx => parse_idx(&bytes, &labels).inspect(check),
-            _ => parse_with("x", &bytes, &options, None).inspect(check),
+            Format::Idx => parse_idx(&bytes, &labels).inspect(assert_invariants),
+            _ => parse_with("x", &bytes, &options, None).inspect(assert_invariants),
         });
         match outcome {
             Ok(Ok(_)) => read += 1,
@@ -90,7 +94,7 @@ fn mutated_files_do_not_panic() {
 
 #[test]
 fn mutated_compressed_files_do_not_panic() {
-    let plain = &valid()[0].1;
+    let plain = &valid_files()[0].1;
     for (what, compressed) in [("gzip", gzip(plain)), ("zstd", zstd::encode_all(&plain[..], 3).unwrap())] {
         for seed in 0..2_000u64 {
             let mut rng = stream(seed, "packed mutations", &[]);
@@ -103,20 +107,23 @@ fn mutated_compressed_files_do_not_panic() {
 }
 
 /// Asserts the invariants that hold for every dataset.
-fn check(data: &Data) {
+fn assert_invariants(data: &Data) {
     let mut row = 0;
     let (mut entries, mut samples) = (0, 0);
     for (at, block) in data.blocks.iter().enumerate() {
         assert_eq!((block.id as usize, block.first_row), (at, row));
         assert!(block.rows() > 0);
         (row, entries, samples) = (block.end_row, entries + block.entries(), samples + block.samples());
-        let below = |columns: &[u32]| columns.iter().all(|column| (*column as usize) < data.shape.columns);
+        let are_in_range =
+            |columns: &[u32]| columns.iter().all(|column| (*column as usize) < data.shape.columns);
         // A fractional label is read as a regression target, and then every class is 0.
         let classes = if block.targets().is_empty() { data.shape.classes.len() } else { 1 };
         let is_class = |class: &u32| (*class as usize) < classes;
         match &block.contents {
             Contents::Sparse(rows) => {
-                assert!(below(&rows.columns) && rows.values.iter().all(|v| v.is_finite() && *v != 0.0));
+                assert!(
+                    are_in_range(&rows.columns) && rows.values.iter().all(|v| v.is_finite() && *v != 0.0)
+                );
                 assert_eq!((rows.offsets.len(), rows.classes.len()), (block.rows() + 1, block.rows()));
                 assert_eq!(rows.offsets[block.rows()] as usize, rows.values.len());
                 let ascends = |pair: &[u32]| {
@@ -132,7 +139,7 @@ fn check(data: &Data) {
             }
             Contents::Pairs(_) => unreachable!("pairing was not requested"),
             Contents::Ratings(ratings) => {
-                assert!(below(&ratings.items) && ratings.users.is_sorted());
+                assert!(are_in_range(&ratings.items) && ratings.users.is_sorted());
                 assert!(
                     ratings
                         .users
@@ -141,7 +148,7 @@ fn check(data: &Data) {
                 );
             }
             Contents::Documents(documents) => {
-                assert!(below(&documents.words) && documents.counts.iter().all(|count| *count > 0));
+                assert!(are_in_range(&documents.words) && documents.counts.iter().all(|count| *count > 0));
                 assert_eq!(documents.offsets.len(), block.rows() + 1);
                 assert_eq!(documents.offsets[block.rows()] as usize, documents.words.len());
             }
@@ -162,17 +169,17 @@ fn written_data_round_trip() {
         ("synth:lda?docs=200", Format::Docword),
     ] {
         let data = read(source, &ReadOptions::default(), None).unwrap();
-        check(&data);
+        assert_invariants(&data);
         let mut bytes = Vec::new();
         write(&data, format, &mut bytes).unwrap();
-        let mut back = parse_with("back", &bytes, &ReadOptions::default(), None).unwrap();
+        let mut reread = parse_with("back", &bytes, &ReadOptions::default(), None).unwrap();
         // The squares are summed in file order, which may differ.
         assert!(
-            (back.shape.mean_square / data.shape.mean_square - 1.0).abs() < 1e-12
+            (reread.shape.mean_square / data.shape.mean_square - 1.0).abs() < 1e-12
                 || format == Format::Docword
         );
-        back.shape.mean_square = data.shape.mean_square;
-        assert_eq!(back, data, "{source}");
+        reread.shape.mean_square = data.shape.mean_square;
+        assert_eq!(reread, data, "{source}");
         assert_eq!(read(source, &ReadOptions::default(), None).unwrap(), data, "{source} twice");
     }
     let mut out = Vec::new();

@@ -1,22 +1,23 @@
 //! Tests of decoding with various encodings and read sizes.
 
 use super::*;
-use crate::encoding::How;
+use crate::encoding::EncodingSource;
 use encoding_rs::{BIG5, EUC_KR, GB18030, SHIFT_JIS, WINDOWS_1251, WINDOWS_1252};
 
 /// Decodes `bytes`, `step` bytes at a time. Returns the text, the detected encoding and any error.
-fn read(bytes: &[u8], requested: Option<&str>, step: usize) -> (String, Found, Option<String>) {
+fn read(bytes: &[u8], requested: Option<&str>, step: usize) -> (String, DetectedEncoding, Option<String>) {
     let requested = requested.map(|name| Encoding::from_name(name).unwrap());
-    let mut decoded = Decoded::new(Box::new(std::io::Cursor::new(bytes.to_vec())), requested).unwrap();
+    let mut decoding_reader =
+        DecodingReader::new(Box::new(std::io::Cursor::new(bytes.to_vec())), requested).unwrap();
     let (mut text, mut buffer) = (Vec::new(), vec![0; step]);
     let failure = loop {
-        match decoded.read(&mut buffer) {
+        match decoding_reader.read(&mut buffer) {
             Ok(0) => break None,
             Ok(count) => text.extend_from_slice(&buffer[..count]),
             Err(error) => break Some(error.to_string()),
         }
     };
-    (String::from_utf8(text).unwrap(), decoded.found(), failure)
+    (String::from_utf8(text).unwrap(), decoding_reader.found(), failure)
 }
 
 /// Encodes `text` as UTF-16, with or without a BOM.
@@ -30,11 +31,11 @@ fn every_encoding_decodes_to_the_same_text() {
     let russian = "рост;вес;ответ\r\n1;2;да\r\n2;1;нет\r\n3;3;может быть\r\n".repeat(3000);
     let with_bom = [&[0xef, 0xbb, 0xbf], russian.as_bytes()].concat();
     let cases = [
-        (russian.clone().into_bytes(), "utf-8", How::Told),
-        (with_bom, "utf-8", How::Told),
-        (utf16(&russian, true, u16::to_le_bytes), "utf-16le", How::Told),
-        (utf16(&russian, true, u16::to_be_bytes), "utf-16be", How::Told),
-        (WINDOWS_1251.encode(&russian).0.into_owned(), "windows-1251", How::Guessed),
+        (russian.clone().into_bytes(), "utf-8", EncodingSource::Told),
+        (with_bom, "utf-8", EncodingSource::Told),
+        (utf16(&russian, true, u16::to_le_bytes), "utf-16le", EncodingSource::Told),
+        (utf16(&russian, true, u16::to_be_bytes), "utf-16be", EncodingSource::Told),
+        (WINDOWS_1251.encode(&russian).0.into_owned(), "windows-1251", EncodingSource::Guessed),
     ];
     for (bytes, name, how) in &cases {
         for step in [7, 1000, 5000, 1 << 18] {
@@ -53,7 +54,7 @@ fn every_encoding_decodes_to_the_same_text() {
         let bytes = encoding.encode(text).0;
         let (read, found, failure) = read(&bytes, None, 1 << 16);
         assert_eq!((read.as_str(), failure), (text, None));
-        assert_eq!((found.encoding, found.how), (Some(Encoding(encoding)), How::Guessed));
+        assert_eq!((found.encoding, found.how), (Some(Encoding(encoding)), EncodingSource::Guessed));
     }
     let table = "1\t1\t4\n1\t2\t3\n";
     for bytes in [utf16(table, false, u16::to_le_bytes), utf16(table, false, u16::to_be_bytes)] {
@@ -64,7 +65,7 @@ fn every_encoding_decodes_to_the_same_text() {
 #[test]
 fn explicit_encoding_overrides_detection() {
     let (text, found, failure) = read(b"caf\xe9\n", Some("cp1251"), 100);
-    assert_eq!((text.as_str(), found.how, failure), ("cafй\n", How::Asked, None));
+    assert_eq!((text.as_str(), found.how, failure), ("cafй\n", EncodingSource::Asked, None));
     for (name, expected) in [
         ("latin1", "windows-1252"),
         ("cp932", "shift_jis"),
@@ -124,8 +125,8 @@ fn invalid_byte_after_the_sample_is_reported() {
 #[test]
 fn binary_data_passes_through() {
     let bytes = [0, 0, 8, 1, 0, 0, 0, 2, 13, 200];
-    let mut decoded = Decoded::new(Box::new(std::io::Cursor::new(bytes)), None).unwrap();
+    let mut decoding_reader = DecodingReader::new(Box::new(std::io::Cursor::new(bytes)), None).unwrap();
     let mut read = Vec::new();
-    decoded.read_to_end(&mut read).unwrap();
-    assert_eq!((&read[..], decoded.found().encoding), (&bytes[..], None));
+    decoding_reader.read_to_end(&mut read).unwrap();
+    assert_eq!((&read[..], decoding_reader.found().encoding), (&bytes[..], None));
 }

@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn form(text: &str) -> Form {
-    sniff(text, &Hints::default()).unwrap_or_else(|unclear| panic!("{text}: {unclear}"))
+fn dialect(text: &str) -> Dialect {
+    sniff(text, &Hints::default()).unwrap_or_else(|ambiguity| panic!("{text}: {ambiguity}"))
 }
 
 /// Returns the detected separator, number format, column names (joined by `|`) and first data line.
 fn detect(text: &str) -> (String, Decimals, String, usize) {
-    let form = form(text);
-    (form.separator.to_string(), form.decimals, form.names.join("|"), form.first_line)
+    let dialect = dialect(text);
+    (dialect.separator.to_string(), dialect.decimals, dialect.names.join("|"), dialect.first_line)
 }
 
 #[test]
@@ -91,8 +91,8 @@ fn ambiguous_tables_require_a_hint() {
         ("2019,2020\n7,9\n7,8\n".to_string(), "--header yes or --header no"),
         ("a;b\n1,234;5\n2,500;7\n".to_string(), "--decimal comma or --decimal point"),
     ] {
-        let unclear = sniff(&text, &Hints::default()).unwrap_err().to_string();
-        assert!(unclear.contains(part), "{unclear}");
+        let ambiguity = sniff(&text, &Hints::default()).unwrap_err().to_string();
+        assert!(ambiguity.contains(part), "{ambiguity}");
     }
     let explicit = Hints { header: Some(true), ..Hints::default() };
     assert_eq!(sniff(&format!("1,2,x\n{labels}"), &explicit).unwrap().names, ["1", "2", "x"]);
@@ -123,7 +123,7 @@ fn numbers_parse_according_to_their_format() {
         ("1,,2", None, None, None),
     ] {
         let found =
-            [Decimals::Plain, Decimals::Point, Decimals::Comma].map(|decimals| number(text, decimals));
+            [Decimals::Plain, Decimals::Point, Decimals::Comma].map(|decimals| parse_number(text, decimals));
         assert_eq!(found, [plain, point, comma], "{text}");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Columns, Plan, Role};
 use crate::csv::profile::Profile;
-use crate::parse::listed;
+use crate::parse::join_truncated;
 use crate::reader::{Purpose, Reader};
 use crate::{Data, ReadOptions};
 use dunlin_error::{Error, Result};
@@ -21,16 +21,16 @@ pub(in crate::csv) fn feature_columns(training: &Data) -> impl Iterator<Item = &
 
 /// Returns the column names of a table without a header: all training columns, all but the label, or only the features, whichever
 /// has this `width`.
-pub(super) fn training_titles(reader: Reader, width: usize) -> Option<Vec<String>> {
-    let (like, schema) = (reader.like?, reader.schema?);
-    let features: HashSet<&String> = feature_columns(like).collect();
+pub(super) fn training_column_names(reader: Reader, width: usize) -> Option<Vec<String>> {
+    let (reference, schema) = (reader.reference?, reader.schema?);
+    let features: HashSet<&String> = feature_columns(reference).collect();
     let select = |keep: &dyn Fn(&String) -> bool| {
         Some(schema.columns.iter().filter(|name| keep(name)).cloned().collect::<Vec<_>>())
-            .filter(|titles| titles.len() == width)
+            .filter(|column_names| column_names.len() == width)
     };
     select(&|name| features.contains(name))
         .or_else(|| select(&|_| true))
-        .or_else(|| select(&|name| like.names.label.as_ref() != Some(name)))
+        .or_else(|| select(&|name| reference.names.label.as_ref() != Some(name)))
 }
 
 impl Columns<'_> {
@@ -38,49 +38,54 @@ impl Columns<'_> {
     ///
     /// # Errors
     /// Returns [`Error::Data`], with their names, if feature columns are missing.
-    pub(super) fn plan_like(&self, like: &Data, profile: &Profile) -> Result<Plan> {
-        let (options, names, width) = (self.reader.options, &like.names, self.titles.len());
-        let numbers = numeric_features(like);
-        let mut plan = Plan { numbers, names: names.clone(), ..self.uniform_plan(Role::Skip) };
-        let positions: HashMap<&str, usize> = self.titles.iter().map(String::as_str).zip(0..).collect();
+    pub(super) fn plan_from_reference(&self, reference: &Data, profile: &Profile) -> Result<Plan> {
+        let (options, names, width) = (self.reader.options, &reference.names, self.column_names.len());
+        let numeric_count = numeric_features(reference);
+        let mut plan = Plan { numeric_count, names: names.clone(), ..self.uniform_plan(Role::Skip) };
+        let positions: HashMap<&str, usize> = self.column_names.iter().map(String::as_str).zip(0..).collect();
         // Case is ignored, except between training columns such as `x` and `X`.
         let is_other_column = |at: &usize| {
             let stored = self.reader.schema.iter().flat_map(|schema| &schema.columns);
-            stored.chain(feature_columns(like)).chain(&names.label).any(|name| *name == self.titles[*at])
+            stored
+                .chain(feature_columns(reference))
+                .chain(&names.label)
+                .any(|name| *name == self.column_names[*at])
         };
         let find = |name: &String| {
             positions
                 .get(name.as_str())
                 .copied()
-                .or_else(|| self.named(name).filter(|at| !is_other_column(at)))
+                .or_else(|| self.find_by_name(name).filter(|at| !is_other_column(at)))
         };
-        let features = names.columns.get(..numbers).unwrap_or_default();
+        let features = names.columns.get(..numeric_count).unwrap_or_default();
         let mut absent = Vec::new();
-        for (name, number) in features.iter().zip(0..) {
+        for (name, index) in features.iter().zip(0..) {
             match find(name) {
-                Some(at) => plan.roles[at] = Role::Number(number),
+                Some(at) => plan.roles[at] = Role::Number(index),
                 None => absent.push(name.as_str()),
             }
         }
-        for (category, number) in names.categories.iter().zip(0..) {
+        for (category, index) in names.categories.iter().zip(0..) {
             match find(&category.column) {
-                Some(at) => plan.roles[at] = Role::Categorical(number),
+                Some(at) => plan.roles[at] = Role::Categorical(index),
                 None => absent.push(&category.column),
             }
         }
         // The weight column is optional here. In a table with a header, it is not looked up by position,
         // which could select another column.
-        let by_position = |name: &String| if self.form.names.is_empty() { self.find(name) } else { None };
+        let by_position = |name: &String| if self.dialect.names.is_empty() { self.find(name) } else { None };
         let weight = [&options.weight, &names.weight].into_iter().flatten();
-        let weight = weight.into_iter().find_map(|name| self.named(name).or_else(|| by_position(name)));
+        let weight =
+            weight.into_iter().find_map(|name| self.find_by_name(name).or_else(|| by_position(name)));
         if let Some(at) = weight.filter(|at| plan.roles[*at] == Role::Skip) {
             plan.roles[at] = Role::Weight;
         }
         let has_feature_names = !features.is_empty() || !names.categories.is_empty();
         // Columns without names are assumed to be in the order of the training data.
-        let is_positional = self.form.names.is_empty() && width == numbers && names.categories.is_empty();
+        let is_positional =
+            self.dialect.names.is_empty() && width == numeric_count && names.categories.is_empty();
         if has_feature_names && !absent.is_empty() && !is_positional {
-            let missing = listed(absent.iter().map(|name| format!("{name:?}")));
+            let missing = join_truncated(absent.iter().map(|name| format!("{name:?}")));
             return Err(Error::Data(format!(
                 "{}: no column {missing}, which the training data has",
                 self.location
@@ -88,18 +93,18 @@ impl Columns<'_> {
         }
         if is_positional && (!has_feature_names || !absent.is_empty()) {
             plan.roles = (0..width as u32).map(Role::Number).collect();
-        } else if let Some(at) = self.label_like(options, like, &plan) {
+        } else if let Some(at) = self.find_label_from_reference(options, reference, &plan) {
             plan.roles[at] = Role::Label;
             plan.is_numeric_label = names.classes.is_empty();
             if !has_feature_names {
                 let others = (0..width).filter(|other| *other != at && !self.is_empty(*other));
-                others.zip(0..).for_each(|(other, number)| {
+                others.zip(0..).for_each(|(other, index)| {
                     plan.roles[other] =
-                        if (number as usize) < numbers { Role::Number(number) } else { Role::Skip };
+                        if (index as usize) < numeric_count { Role::Number(index) } else { Role::Skip };
                 });
             }
         } else if !has_feature_names {
-            (0..width.min(numbers)).for_each(|at| plan.roles[at] = Role::Number(at as u32));
+            (0..width.min(numeric_count)).for_each(|at| plan.roles[at] = Role::Number(at as u32));
         }
         self.apply_schema(&mut plan);
         self.choose_decimals(&mut plan, profile);
@@ -117,7 +122,7 @@ impl Columns<'_> {
         let Reader { options, schema, .. } = self.reader;
         let training = schema.map_or(&[][..], |schema| &schema.columns);
         for (name, unit) in schema.iter().flat_map(|schema| &schema.units) {
-            if let Some(at) = self.named(name) {
+            if let Some(at) = self.find_by_name(name) {
                 plan.formats[at].unit.clone_from(unit);
             }
         }
@@ -126,12 +131,19 @@ impl Columns<'_> {
         }
         let expected: HashSet<String> =
             training.iter().chain(&options.ignore).map(|name| name.to_lowercase()).collect();
-        let skipped =
-            || (0..self.titles.len()).filter(|at| plan.roles[*at] == Role::Skip && !self.is_unnamed(*at));
-        plan.unknown = skipped().filter(|at| !expected.contains(&self.titles[*at].to_lowercase())).count();
-        if self.form.names.is_empty() && self.titles.len() < training.len() && skipped().next().is_some() {
-            let titles = listed(self.titles.iter().map(|title| format!("{title:?}")));
-            plan.remarks.push(format!("the table has no header; its columns are assumed to be {titles}"));
+        let skipped = || {
+            (0..self.column_names.len()).filter(|at| plan.roles[*at] == Role::Skip && !self.is_unnamed(*at))
+        };
+        plan.unknown_columns =
+            skipped().filter(|at| !expected.contains(&self.column_names[*at].to_lowercase())).count();
+        if self.dialect.names.is_empty()
+            && self.column_names.len() < training.len()
+            && skipped().next().is_some()
+        {
+            let column_names =
+                join_truncated(self.column_names.iter().map(|column_name| format!("{column_name:?}")));
+            plan.remarks
+                .push(format!("the table has no header; its columns are assumed to be {column_names}"));
         }
     }
 
@@ -143,29 +155,34 @@ impl Columns<'_> {
             .zip(name.parse::<usize>().ok())
             .and_then(|(schema, at)| schema.columns.get(at))
         {
-            Some(title) => self.named(name).or_else(|| self.named(title)),
+            Some(column_name) => self.find_by_name(name).or_else(|| self.find_by_name(column_name)),
             None => self.find(name),
         }
     }
 
     /// Returns the label column of a new table, or `None` if the table has no labels.
-    fn label_like(&self, options: &ReadOptions, like: &Data, plan: &Plan) -> Option<usize> {
+    fn find_label_from_reference(
+        &self,
+        options: &ReadOptions,
+        reference: &Data,
+        plan: &Plan,
+    ) -> Option<usize> {
         let is_free = |at: &usize| plan.roles[*at] == Role::Skip;
         let requested = options.label.as_ref().filter(|label| *label != "none");
-        let candidates = [requested, like.names.label.as_ref()].into_iter().flatten();
+        let candidates = [requested, reference.names.label.as_ref()].into_iter().flatten();
         let named = candidates
             .clone()
-            .filter_map(|name| self.named(name))
+            .filter_map(|name| self.find_by_name(name))
             .chain(candidates.filter_map(|name| self.find(name)))
             .find(is_free);
-        if like.names.label.is_some() {
+        if reference.names.label.is_some() {
             return named;
         }
         // Models from older releases do not store the label's name, and other formats have no column names.
-        let last = || (0..self.titles.len()).rfind(|at| is_free(at) && !self.is_empty(*at));
-        let has_more = self.titles.len() > like.shape.columns;
+        let last = || (0..self.column_names.len()).rfind(|at| is_free(at) && !self.is_empty(*at));
+        let has_more = self.column_names.len() > reference.shape.columns;
         named
-            .or_else(|| self.label_name().filter(is_free))
+            .or_else(|| self.find_conventional_label().filter(is_free))
             .or_else(|| last().filter(|_| has_more && !options.any_labels))
     }
 }

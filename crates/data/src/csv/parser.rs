@@ -8,14 +8,14 @@ use super::layout::{ExtraLine, Layout};
 use super::scale_check;
 use super::vocabulary::Vocabulary;
 use crate::input::Input;
-use crate::labelled::{Labels, Rows};
-use crate::parse::{self, Parsed, is_blank, number_to};
+use crate::labelled::{LabelIndex, RowBuilder};
+use crate::parse::{self, Parsed, is_blank, parse_float_until};
 use crate::precision::PrecisionCheck;
 use crate::reader::{Loaded, Purpose, Reader};
-use crate::{Category, Missing, Names, Notes, ReadOptions, Schema, UNKNOWN, Understood};
+use crate::{Category, DetectedFormat, Missing, Names, Notes, ReadOptions, Schema, UNKNOWN};
 use dunlin_error::Result;
-use dunlin_text::{Decimals, Form};
-use fields::Unusable;
+use dunlin_text::{Decimals, Dialect};
+use fields::SkippedValues;
 use std::collections::BTreeMap;
 
 /// The error for a row to predict that has no values.
@@ -24,7 +24,7 @@ pub(super) const EMPTY_ROW: &str = "all values of the row are missing";
 /// The number of categories per column that are checked for variant spellings.
 const MAX_COMPARED_CATEGORIES: usize = 1000;
 
-/// First fields of a row that sums up the others.
+/// The words that start a row of totals.
 const TOTALS: [&str; 9] =
     ["total", "totals", "grand total", "sum", "summe", "gesamt", "totale", "合計", "合计"];
 
@@ -38,21 +38,21 @@ pub(super) struct BadValue {
 /// The label of the current row.
 #[derive(Clone, Copy)]
 enum Label {
-    /// A class, whose text is in [`Table::class`].
+    /// A class, whose text is in [`RowParser::class`].
     Class,
     Target(f64),
     None,
 }
 
 /// The parser state and the rows parsed so far.
-pub(super) struct Table<'a> {
+pub(super) struct RowParser<'a> {
     plan: Plan,
     decimals: Decimals,
     has_header: bool,
     missing: Missing,
     targets: bool,
     reader: Reader<'a>,
-    rows: Rows,
+    rows: RowBuilder,
     labels: LabelSet,
     /// The numeric features of the current row.
     values: Vec<f64>,
@@ -67,13 +67,13 @@ pub(super) struct Table<'a> {
     /// Whether the current row will be dropped because of a missing value.
     is_dropped: bool,
     /// The zero-based positions of the rows that were dropped because of missing values.
-    left_out: Vec<u64>,
+    dropped_rows: Vec<u64>,
     unlabelled: u64,
     /// The feature index of each value, for each categorical column.
     categories: Vec<Vocabulary>,
     features: u32,
     /// Unseen categories, and text in columns that were declared numeric, by column position.
-    unusable: BTreeMap<usize, Unusable>,
+    unusable: BTreeMap<usize, SkippedValues>,
     /// The sum and count of each numeric feature of the training data.
     sums: Vec<(f64, u64)>,
     /// The feature of each column whose plain numbers can be parsed in place.
@@ -81,53 +81,53 @@ pub(super) struct Table<'a> {
     /// The number of lines read.
     lines: u64,
     /// The first line and the number of empty rows that count only if another row follows.
-    pending: Option<(u64, u64)>,
+    pending_empty_rows: Option<(u64, u64)>,
     repeated_headers: u64,
     /// The first line and the number of footnotes, which no row may follow.
     footnotes: Option<(u64, u64)>,
     /// The entry of [`TOTALS`] that the last row starts with, and the number of rows that start with one.
     total: (Option<&'static str>, u64),
     /// Text in a data frame that counts as missing, by column position.
-    markers: BTreeMap<usize, Unusable>,
+    markers: BTreeMap<usize, SkippedValues>,
     pub(super) precision: PrecisionCheck,
     pub(super) bad_value: Option<BadValue>,
 }
 
-impl<'a> Table<'a> {
-    pub(super) fn new(plan: Plan, form: &Form, reader: Reader<'a>) -> Table<'a> {
-        let Reader { options, like, .. } = reader;
+impl<'a> RowParser<'a> {
+    pub(super) fn new(plan: Plan, dialect: &Dialect, reader: Reader<'a>) -> RowParser<'a> {
+        let Reader { options, reference, .. } = reader;
         let known = |category: &Category| {
-            Vocabulary::of(category.words.iter().map(|(value, feature)| (value.as_str(), *feature)))
+            Vocabulary::from_entries(category.words.iter().map(|(value, feature)| (value.as_str(), *feature)))
         };
         let fast_columns = plan.roles.iter().zip(&plan.formats).map(|(role, format)| match role {
             Role::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => Some(*column),
             _ => None,
         });
-        let training_features = if like.is_none() { plan.numbers } else { 0 };
-        Table {
+        let training_features = if reference.is_none() { plan.numeric_count } else { 0 };
+        RowParser {
             decimals: plan.decimals(),
-            has_header: !form.names.is_empty(),
+            has_header: !dialect.names.is_empty(),
             missing: options.missing,
             targets: options.targets,
             reader,
-            rows: Rows::new(options, like),
+            rows: RowBuilder::new(options, reference),
             labels: LabelSet::default(),
-            values: vec![0.0; plan.numbers],
+            values: vec![0.0; plan.numeric_count],
             one_hot: Vec::new(),
             label: Label::None,
             class: Vec::new(),
             weight: None,
             zero_weight_rows: 0,
             is_dropped: false,
-            left_out: Vec::new(),
+            dropped_rows: Vec::new(),
             unlabelled: 0,
             categories: plan.names.categories.iter().map(known).collect(),
-            features: plan.numbers as u32,
+            features: plan.numeric_count as u32,
             unusable: BTreeMap::new(),
             sums: vec![(0.0, 0); training_features],
             fast_columns: fast_columns.collect(),
             lines: 0,
-            pending: None,
+            pending_empty_rows: None,
             repeated_headers: 0,
             footnotes: None,
             total: (None, 0),
@@ -155,7 +155,7 @@ impl<'a> Table<'a> {
             None => {
                 if let Some(first) = fields.clone().find(|field| !field.is_empty()) {
                     if let Some((line, _)) = self.footnotes {
-                        let message = self.wrong_width(1);
+                        let message = self.field_count_error(1);
                         self.bad_value =
                             Some(BadValue { message: message.clone(), lines_back: self.lines - line });
                         return Err(message);
@@ -170,14 +170,14 @@ impl<'a> Table<'a> {
                         return message;
                     }
                     self.bad_value = None;
-                    self.wrong_width(count)
+                    self.field_count_error(count)
                 });
             }
         }
         Ok(())
     }
 
-    fn wrong_width(&self, count: usize) -> String {
+    fn field_count_error(&self, count: usize) -> String {
         let others = if self.has_header { "the header has" } else { "other rows have" };
         format!("{count} fields; {others} {}", self.plan.roles.len())
     }
@@ -193,13 +193,13 @@ impl<'a> Table<'a> {
         if self.reader.purpose != Purpose::Prediction {
             return Ok(());
         }
-        self.pending.get_or_insert((self.lines, 0)).1 += 1;
+        self.pending_empty_rows.get_or_insert((self.lines, 0)).1 += 1;
         let may_be_padding = !self.reader.is_frame && (is_blank_line || self.missing == Missing::Refuse);
         if may_be_padding { Ok(()) } else { self.add_pending_rows() }
     }
 
     fn add_pending_rows(&mut self) -> Parsed<()> {
-        let Some((first_line, rows)) = self.pending.take() else { return Ok(()) };
+        let Some((first_line, rows)) = self.pending_empty_rows.take() else { return Ok(()) };
         if self.missing == Missing::Refuse {
             self.bad_value =
                 Some(BadValue { message: EMPTY_ROW.into(), lines_back: self.lines - first_line });
@@ -207,14 +207,14 @@ impl<'a> Table<'a> {
         }
         let width = self.plan.roles.len();
         for _ in 0..rows {
-            (0..width).try_for_each(|position| self.field(position, b""))?;
+            (0..width).try_for_each(|position| self.parse_field(position, b""))?;
             self.end_row(width)?;
         }
         Ok(())
     }
 
     /// Parses a row without quotes. This is the fast path, which parses numbers in place.
-    pub(super) fn plain_row(&mut self, line: &[u8], separator: u8) -> Parsed<()> {
+    pub(super) fn parse_unquoted_row(&mut self, line: &[u8], separator: u8) -> Parsed<()> {
         if line.iter().all(|byte| *byte == separator || is_blank(*byte)) {
             return if line.contains(&separator) { self.empty_row(false) } else { self.blank_line() };
         }
@@ -228,20 +228,22 @@ impl<'a> Table<'a> {
             let number = match self.fast_columns.get(position) {
                 // In a comma-separated table, a number with a decimal comma must be quoted.
                 Some(Some(column)) if self.decimals == Decimals::Comma => (separator != b',')
-                    .then(|| number_to::<b','>(line, at, separator))
+                    .then(|| parse_float_until::<b','>(line, at, separator))
                     .flatten()
                     .map(|number| (*column, number)),
-                Some(Some(column)) => number_to::<b'.'>(line, at, separator).map(|number| (*column, number)),
+                Some(Some(column)) => {
+                    parse_float_until::<b'.'>(line, at, separator).map(|number| (*column, number))
+                }
                 _ => None,
             };
             match number {
                 Some((column, (value, end))) if ends(end) && (value as f32).is_finite() => {
-                    self.values[column as usize] = self.relative(column as usize, value);
+                    self.values[column as usize] = self.subtract_origin(column as usize, value);
                     at = end + 1;
                 }
                 _ => {
                     let end = memchr::memchr(separator, &line[at..]).map_or(line.len(), |length| at + length);
-                    self.field(position, line[at..end].trim_ascii())?;
+                    self.parse_field(position, line[at..end].trim_ascii())?;
                     at = end + 1;
                 }
             }
@@ -251,14 +253,14 @@ impl<'a> Table<'a> {
     }
 
     /// Parses a row that is already split into fields.
-    pub(super) fn row<'f>(&mut self, fields: impl Iterator<Item = &'f [u8]> + Clone) -> Parsed<()> {
+    pub(super) fn parse_row<'f>(&mut self, fields: impl Iterator<Item = &'f [u8]> + Clone) -> Parsed<()> {
         if fields.clone().all(<[u8]>::is_empty) {
             return self.empty_row(false);
         }
         self.add_pending_rows()?;
         let mut count = 0;
         for field in fields {
-            self.field(count, field)?;
+            self.parse_field(count, field)?;
             count += 1;
         }
         self.end_row(count)
@@ -266,22 +268,23 @@ impl<'a> Table<'a> {
 
     /// Subtracts the origin of feature `column` from `value`.
     #[inline(always)]
-    fn relative(&self, column: usize, value: f64) -> f64 {
+    fn subtract_origin(&self, column: usize, value: f64) -> f64 {
         value - self.plan.names.origins.get(column).unwrap_or(&0.0)
     }
 
     /// Ends a row of `count` fields.
     fn end_row(&mut self, count: usize) -> Parsed<()> {
         if count != self.plan.roles.len() {
-            return Err(self.wrong_width(count));
+            return Err(self.field_count_error(count));
         }
         let (label, weight) = (std::mem::replace(&mut self.label, Label::None), self.weight.take());
         if std::mem::take(&mut self.is_dropped) {
-            self.left_out.push((self.rows.len() + self.left_out.len()) as u64 + self.zero_weight_rows);
+            self.dropped_rows
+                .push((self.rows.len() + self.dropped_rows.len()) as u64 + self.zero_weight_rows);
             self.one_hot.clear();
             return Ok(());
         }
-        if weight == Some(0.0) && self.reader.like.is_none() {
+        if weight == Some(0.0) && self.reader.reference.is_none() {
             self.zero_weight_rows += 1;
             self.one_hot.clear();
             return Ok(());
@@ -297,24 +300,25 @@ impl<'a> Table<'a> {
         self.one_hot.drain(..).for_each(|feature| self.rows.entry(feature, 1.0));
         match label {
             Label::Class => self.rows.end_row(self.labels.position(&self.class)),
-            Label::Target(target) => self.rows.end_row_with(target),
+            Label::Target(target) => self.rows.end_row_with_target(target),
             Label::None => {
                 self.unlabelled += 1;
-                match (self.targets, self.reader.like) {
-                    (true, _) => self.rows.end_row_with(0.0),
+                match (self.targets, self.reader.reference) {
+                    (true, _) => self.rows.end_row_with_target(0.0),
                     (false, Some(_)) => self.rows.end_row(UNKNOWN),
                     (false, None) => self.rows.end_row(0), // unlabeled training rows form a single class
                 }
             }
         }
-        weight.into_iter().for_each(|weight| self.rows.weigh(weight));
+        weight.into_iter().for_each(|weight| self.rows.set_weight(weight));
         Ok(())
     }
 
     fn schema(&self, layout: &Layout) -> Schema {
-        let formats = self.plan.titles.iter().zip(&self.plan.formats);
-        let marks =
-            formats.clone().filter_map(|(title, format)| Some((title.clone(), format.decimal_comma?)));
+        let formats = self.plan.column_names.iter().zip(&self.plan.formats);
+        let marks = formats
+            .clone()
+            .filter_map(|(column_name, format)| Some((column_name.clone(), format.decimal_comma?)));
         let formats = formats.filter(|(_, format)| !format.unit.is_empty());
         Schema {
             has_subheader: layout.has_subheader,
@@ -322,19 +326,19 @@ impl<'a> Table<'a> {
             // The decimal point of a data frame says nothing about the user's files.
             decimal_comma: self.plan.decimal_comma.filter(|comma| *comma || !self.reader.is_frame),
             column_decimal_comma: marks.collect(),
-            columns: self.plan.titles.clone(),
-            units: formats.map(|(title, format)| (title.clone(), format.unit.clone())).collect(),
+            columns: self.plan.column_names.clone(),
+            units: formats.map(|(column_name, format)| (column_name.clone(), format.unit.clone())).collect(),
             ..Schema::default()
         }
     }
 
     pub(super) fn finish(mut self, input: &Input, layout: &Layout) -> Result<Loaded> {
-        let Reader { options, like, .. } = self.reader;
+        let Reader { options, reference, .. } = self.reader;
         let schema = self.schema(layout);
-        self.rows.at_least(self.features as usize);
+        self.rows.ensure_columns(self.features as usize);
         if self.rows.len() == 0 && self.has_header {
-            let reason = match (self.left_out.is_empty(), self.zero_weight_rows) {
-                (true, 0) if self.pending.is_some() => "all values are missing",
+            let reason = match (self.dropped_rows.is_empty(), self.zero_weight_rows) {
+                (true, 0) if self.pending_empty_rows.is_some() => "all values are missing",
                 (true, 0) => "the file has only a header",
                 (false, 0) if self.missing == Missing::Mean => "every row is missing its label or weight",
                 (false, 0) => "every row has a missing value",
@@ -343,44 +347,44 @@ impl<'a> Table<'a> {
             return Err(input.file_error(format!("no rows; {reason}")));
         }
         self.impute_means();
-        let needs_classes = options.wants_classes();
-        if like.is_none() && self.plan.names.label.is_none() && (needs_classes || options.targets) {
+        let needs_classes = options.needs_class_labels();
+        if reference.is_none() && self.plan.names.label.is_none() && (needs_classes || options.targets) {
             return Err(input
                 .file_error("this model needs labels, but no label column is selected; use --label NAME"));
         }
         let resolved = resolve_classes(&self.labels, &self.plan, self.reader);
         let (mut labels, mut classes, unknown_labels) =
             resolved.map_err(|message| input.file_error(message))?;
-        if let Some(targets) = regression_targets(&self.labels, &self.plan).filter(|_| like.is_none()) {
-            let title = self.plan.names.label.clone().unwrap_or_default();
+        if let Some(targets) = regression_targets(&self.labels, &self.plan).filter(|_| reference.is_none()) {
+            let column_name = self.plan.names.label.clone().unwrap_or_default();
             if needs_classes {
-                return Err(input.file_error(fractional_label_error(&self.labels, &title)));
+                return Err(input.file_error(fractional_label_error(&self.labels, &column_name)));
             }
             if !options.any_labels {
                 self.rows.set_targets(&targets);
-                (labels, classes) = (Labels::default(), Vec::new());
+                (labels, classes) = (LabelIndex::default(), Vec::new());
             }
         }
         let is_unlabeled = self.unlabelled == self.rows.len() as u64;
-        if like.is_none() && is_unlabeled {
-            labels = Labels::of(vec![0]);
+        if reference.is_none() && is_unlabeled {
+            labels = LabelIndex::from_values(vec![0]);
         }
         let mut remarks = self.remarks(options);
         remarks.extend(
             self.precision.finish(input.name(), options, |column| self.plan.names.column_name(column))?,
         );
-        if let (Some([one, other]), None) = (find_similar(classes.iter()), like) {
+        if let (Some([one, other]), None) = (find_similar(classes.iter()), reference) {
             remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
         }
-        let (left_out, unlabelled, rows) = (self.left_out, self.unlabelled, self.rows.len() as u64);
+        let (left_out, unlabelled, rows) = (self.dropped_rows, self.unlabelled, self.rows.len() as u64);
         let names = Names { classes, ..self.plan.names };
-        let label = names.label.clone().filter(|_| like.is_none() || !is_unlabeled);
-        let (data, notes) = self.rows.finish(input.name(), &labels, names, options, like)?;
+        let label = names.label.clone().filter(|_| reference.is_none() || !is_unlabeled);
+        let (data, notes) = self.rows.finish(input.name(), &labels, names, options, reference)?;
         remarks.extend(notes.understood.remarks);
         let understood =
-            Understood { header: Some(self.has_header), label, remarks, ..Understood::default() };
+            DetectedFormat { header: Some(self.has_header), label, remarks, ..DetectedFormat::default() };
         let notes = Notes {
-            dropped_entries: notes.dropped_entries + self.plan.unknown as u64 * rows,
+            dropped_entries: notes.dropped_entries + self.plan.unknown_columns as u64 * rows,
             unknown_rows: notes.unknown_rows.saturating_sub(unlabelled),
             unknown_labels: if unknown_labels.is_empty() { notes.unknown_labels } else { unknown_labels },
             unlabelled,
@@ -397,7 +401,7 @@ impl<'a> Table<'a> {
             let mean = |(sum, count): &(f64, u64)| (sum / (*count).max(1) as f64) as f32;
             self.plan.names.means = self.sums.iter().map(mean).collect();
             if self.missing == Missing::Mean {
-                self.rows.fill(&self.plan.names.means);
+                self.rows.set_imputed_values(&self.plan.names.means);
             }
         }
     }
@@ -405,17 +409,17 @@ impl<'a> Table<'a> {
     /// Returns the warnings and notes about the parsed rows.
     fn remarks(&mut self, options: &ReadOptions) -> Vec<String> {
         let mut remarks = std::mem::take(&mut self.plan.remarks);
-        if self.missing == Missing::Mean && !self.left_out.is_empty() {
+        if self.missing == Missing::Mean && !self.dropped_rows.is_empty() {
             let needed = if self.plan.roles.contains(&Role::Weight) { "label or weight" } else { "label" };
             remarks.push(format!(
                 "dropped {} without a {needed}",
-                parse::counted(self.left_out.len() as u64, "row")
+                parse::count_with_noun(self.dropped_rows.len() as u64, "row")
             ));
         } else {
-            remarks.extend(parse::left_out(&self.left_out));
+            remarks.extend(parse::dropped_rows_warning(&self.dropped_rows));
         }
         for Category { column, words } in
-            self.plan.names.categories.iter().filter(|_| self.reader.like.is_none())
+            self.plan.names.categories.iter().filter(|_| self.reader.reference.is_none())
         {
             if let Some([one, other]) =
                 find_similar(words.iter().map(|(value, _)| value).take(MAX_COMPARED_CATEGORIES))
@@ -424,7 +428,7 @@ impl<'a> Table<'a> {
             }
         }
         if self.zero_weight_rows > 0 {
-            let count = parse::counted(self.zero_weight_rows, "row");
+            let count = parse::count_with_noun(self.zero_weight_rows, "row");
             remarks.push(format!("dropped {count} with weight 0"));
         }
         let variances = std::mem::take(&mut self.plan.variances);
@@ -436,28 +440,35 @@ impl<'a> Table<'a> {
             };
             remarks.push(format!(
                 "column {:?}: {problem} are treated as missing in {values}",
-                self.plan.titles[*position]
+                self.plan.column_names[*position]
             ));
         }
         for (position, values) in &self.markers {
             remarks.push(format!(
                 "column {:?}: text counts as missing in {values}",
-                self.plan.titles[*position]
+                self.plan.column_names[*position]
             ));
         }
         if self.repeated_headers > 0 {
-            remarks.push(format!("skipped {}", parse::counted(self.repeated_headers, "repeated header")));
+            remarks.push(format!(
+                "skipped {}",
+                parse::count_with_noun(self.repeated_headers, "repeated header")
+            ));
         }
         if let Some((_, lines)) = self.footnotes {
-            remarks.push(format!("skipped {} of text below the table", parse::counted(lines, "line")));
+            remarks
+                .push(format!("skipped {} of text below the table", parse::count_with_noun(lines, "line")));
         }
         if let (Some(total), 1) = self.total {
             remarks.push(format!(
                 "the last row starts with {total:?} but is read as data; remove it if it sums up the others"
             ));
         }
-        if let Some((_, rows)) = self.pending {
-            remarks.push(format!("skipped {} at the end of the table", parse::counted(rows, "empty row")));
+        if let Some((_, rows)) = self.pending_empty_rows {
+            remarks.push(format!(
+                "skipped {} at the end of the table",
+                parse::count_with_noun(rows, "empty row")
+            ));
         }
         remarks
     }
