@@ -5,10 +5,10 @@
 
 mod dense;
 mod labels;
+mod ratings;
 mod sparse;
 #[cfg(test)]
 mod tests;
-mod triples;
 
 pub use labels::{Labels, WeightedLabels};
 pub use sparse::Csr;

@@ -5,7 +5,7 @@
 //! columns except those in `--ignore` for features.
 
 #[cfg(feature = "parquet")]
-mod text;
+mod to_csv;
 
 use super::{Data, ReadOptions};
 use dunlin_error::{Error, Result};
@@ -37,7 +37,7 @@ pub(crate) fn open(
         return Ok(None);
     }
     #[cfg(feature = "parquet")]
-    return text::open(files, options, reference).map(Some);
+    return to_csv::open(files, options, reference).map(Some);
     #[cfg(not(feature = "parquet"))]
     {
         let _ = (options, reference);

@@ -5,11 +5,11 @@
 //! line n is word n.
 
 use super::input::{Input, base_name, find_maybe_compressed};
-use super::labelled::offsets;
 use super::parse::{
     Parsed, excerpt, is_blank, parse_digits, parse_integer, skip_blanks, tokens, with_separators,
 };
 use super::partition::{ChunkQueue, partition_by_weight};
+use super::row_builder::offsets;
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
 use dunlin_error::{Error, Result};
 use std::collections::HashMap;

@@ -6,7 +6,7 @@
 //! volume 2, 3.4.2). The split is stratified by class. The last training sample of a class, user or item is
 //! never held out.
 
-use super::labelled::sum_of_squares;
+use super::row_builder::sum_of_squares;
 use super::shuffle::gather;
 use super::{
     Block, BlockStore, Contents, Data, Documents, Kind, Ratings, ReadOptions, Scratch, Shape, pair_rows,

@@ -11,7 +11,7 @@
 //! per item.
 
 use super::input::{Input, base_name, find_maybe_compressed};
-use super::labelled::{LabelIndex, RowBuilder};
+use super::row_builder::{LabelIndex, RowBuilder};
 use super::{Data, Names, Notes, ReadOptions, UNKNOWN};
 use dunlin_error::{Error, Result};
 use std::path::{Path, PathBuf};

@@ -17,12 +17,12 @@ mod header;
 
 use super::docword::{self, DocumentsBuilder, max_rows};
 use super::input::Input;
-use super::labelled::{LabelIndex, RowBuilder};
 use super::parse::{
     Parsed, excerpt, is_blank, parse_digits, parse_real, skip_blanks, tokens, with_separators,
 };
 use super::precision::PrecisionCheck;
 use super::ratings::RatingsBuilder;
+use super::row_builder::{LabelIndex, RowBuilder};
 use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
 use header::{Banner, Sizes, Symmetry, read_header};

@@ -1,7 +1,7 @@
 //! Partitioning of rows into blocks. The number of blocks and their bounds depend only on the data, never on
 //! the workers.
 
-use super::scratch::{ChunkLocation, Scratch, ScratchFile};
+use super::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
 use std::collections::VecDeque;

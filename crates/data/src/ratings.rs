@@ -14,10 +14,10 @@
 
 mod builder;
 mod columns;
-mod external;
 mod ids;
 mod layout;
 mod lookup;
+mod out_of_core;
 #[cfg(test)]
 mod tests;
 

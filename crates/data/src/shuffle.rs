@@ -1,8 +1,8 @@
 //! Deterministic shuffling of labeled training rows.
 
-use super::buckets::Buckets;
-use super::scratch::Scratch;
-use super::store::BlockStore;
+use super::block_store::BlockStore;
+use super::disk_buckets::Buckets;
+use super::scratch_file::Scratch;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
 use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};

@@ -4,8 +4,8 @@
 //! memory holds only 8 bytes per feature row, 16 bytes per document, the names of users, items and words, and
 //! two blocks.
 
-use super::scratch::Scratch;
-use super::store::BlockStore;
+use super::block_store::BlockStore;
+use super::scratch_file::Scratch;
 use super::{Block, Data, Loaded, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,7 +1,7 @@
 //! Tests across all readers: error messages, robustness against arbitrary bytes, and write-read round trips.
 
-mod any_bytes;
 mod files;
+mod mutations;
 mod synthetic;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Labels and sample weights of in-memory rows.
 
-use crate::labelled::{LabelIndex, TargetStats, index_classes, shift_targets};
+use crate::row_builder::{LabelIndex, TargetStats, index_classes, shift_targets};
 use crate::{Contents, Data, ReadOptions, UNKNOWN};
 use dunlin_error::{Error, Result};
 use std::borrow::Cow;

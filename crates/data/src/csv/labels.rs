@@ -3,8 +3,8 @@
 use super::columns::Plan;
 use super::vocabulary::Vocabulary;
 use crate::Reader;
-use crate::labelled::LabelIndex;
 use crate::parse::{self, Parsed};
+use crate::row_builder::LabelIndex;
 use dunlin_text::{Decimals, is_missing, parse_number};
 use std::collections::HashMap;
 

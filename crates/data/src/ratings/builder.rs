@@ -1,8 +1,8 @@
 //! Construction of rating blocks: indexes the IDs, groups the ratings by user and partitions the users.
 
-use super::external;
 use super::ids::Ids;
 use super::lookup::KnownIds;
+use super::out_of_core;
 use crate::parse::Parsed;
 use crate::partition::partition_by_weight;
 use crate::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Shape, UNKNOWN};
@@ -17,13 +17,13 @@ pub(crate) struct RatingsBuilder {
     /// The users and items of the training data, if no new ones are accepted.
     known: Option<[KnownIds; 2]>,
     /// The on-disk buffer, if the ratings are read out of core.
-    spilled: Option<external::SpilledRatings>,
+    spilled: Option<out_of_core::SpilledRatings>,
 }
 
 impl RatingsBuilder {
     /// Creates an empty builder. If `reference` is given, its user and item indices are used.
     pub(crate) fn new(options: &ReadOptions, reference: Option<&Data>) -> RatingsBuilder {
-        let spilled = options.scratch().map(external::SpilledRatings::new);
+        let spilled = options.scratch().map(out_of_core::SpilledRatings::new);
         let known = reference
             .map(|reference| [KnownIds::new(&reference.names.rows), KnownIds::new(&reference.names.columns)]);
         RatingsBuilder { known, spilled, ..RatingsBuilder::default() }
@@ -41,7 +41,7 @@ impl RatingsBuilder {
         self.ratings.items.push(item);
         self.ratings.ratings.push(rating);
         if let Some(spilled) = &mut self.spilled
-            && self.ratings.ratings.len() == external::BUFFERED_RATINGS
+            && self.ratings.ratings.len() == out_of_core::BUFFERED_RATINGS
         {
             spilled.write(&mut self.ratings);
         }
@@ -50,7 +50,7 @@ impl RatingsBuilder {
 
     /// Returns the number of ratings added so far.
     pub(super) fn len(&self) -> usize {
-        self.spilled.as_ref().map_or(0, external::SpilledRatings::len) + self.ratings.ratings.len()
+        self.spilled.as_ref().map_or(0, out_of_core::SpilledRatings::len) + self.ratings.ratings.len()
     }
 
     /// Returns whether no ratings are held in memory. Spilled ratings are not counted.

@@ -7,7 +7,7 @@
 //! the standard deviation of x·w.
 
 use super::{Generator, Parameters, rounded};
-use crate::labelled::{LabelIndex, RowBuilder};
+use crate::row_builder::{LabelIndex, RowBuilder};
 use crate::{Data, Kind, Names, Notes, ReadOptions};
 use dunlin_error::Result;
 use dunlin_rng::{Stream, stream};

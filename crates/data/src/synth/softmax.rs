@@ -3,7 +3,7 @@
 //! = `columns`, they are dense normal rows.
 
 use super::{Generator, Parameters, rounded};
-use crate::labelled::{LabelIndex, RowBuilder};
+use crate::row_builder::{LabelIndex, RowBuilder};
 use crate::{Data, Kind, Names, Notes, ReadOptions};
 use dunlin_error::Result;
 use dunlin_rng::{Stream, stream};

@@ -1,7 +1,7 @@
 //! Disk-backed buckets, for distributing more records than fit in memory. Records are sequences of `u32`
 //! values, and each bucket returns them in insertion order.
 
-use super::scratch::{ChunkLocation, Scratch, ScratchFile};
+use super::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::Result;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Builds blocks from parsed feature rows and labels: numbers the classes and chooses the dense or sparse
 //! layout.
 
+mod class_weights;
 mod labels;
 mod target_origin;
-mod weights;
 
 use super::feature_remap;
 use super::parse::with_separators;
@@ -11,11 +11,11 @@ use super::partition::{ChunkQueue, partition_rows};
 use super::{
     Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Shape, SparseRows, UNKNOWN,
 };
+pub use class_weights::ClassWeights;
 use dunlin_error::{Error, Result};
 pub use labels::LabelKind;
 pub(crate) use labels::{LabelIndex, TargetStats, index_classes};
 pub(crate) use target_origin::shift_targets;
-pub use weights::ClassWeights;
 
 /// The largest supported zero-based feature index. Other libraries use signed 32-bit indices.
 pub(crate) const LAST_COLUMN: u64 = i32::MAX as u64 - 1;

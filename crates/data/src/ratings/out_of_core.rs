@@ -3,9 +3,9 @@
 
 use super::builder::{RatingStats, RatingsBuilder};
 use super::ids::Ids;
-use crate::buckets::Buckets;
+use crate::disk_buckets::Buckets;
 use crate::partition::partition_by_weight;
-use crate::scratch::{ChunkLocation, Scratch, ScratchFile};
+use crate::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use crate::{Block, Contents, Data, Names, Notes, Ratings, ReadOptions, UNKNOWN};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};

@@ -1,6 +1,6 @@
 //! On-disk block storage. Blocks are written once and read back one at a time into reusable buffers.
 
-use super::scratch::{ChunkLocation, Scratch, ScratchFile};
+use super::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use super::{Block, Contents, DenseRows, Documents, Ratings, SparseRows};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
