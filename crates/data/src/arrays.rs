@@ -14,7 +14,7 @@ pub use labels::{Labels, WeightedLabels};
 pub use sparse::Csr;
 
 use super::partition::partition_rows;
-use super::{Block, Contents, Data, Kind, Layout, Names, ReadOptions, Shape};
+use super::{Block, Contents, Data, Kind, Names, ReadOptions, Shape};
 use dunlin_error::{Error, Result};
 use labels::RowLabels;
 use std::ops::Range;
@@ -33,6 +33,11 @@ struct RowsMetadata<'a> {
 }
 
 impl RowsMetadata<'_> {
+    /// Returns whether the rows use the dense layout if they have `entries` non-zeros.
+    fn is_dense(&self, entries: u64) -> bool {
+        self.options.layout.is_dense((self.count, self.columns), entries, self.reference)
+    }
+
     /// Partitions the rows into blocks. `build_contents` builds the contents for a range of rows: dense for `None`,
     /// otherwise sparse with the given number of entries. `locate` returns the row and column of a stored
     /// value.
@@ -86,18 +91,6 @@ impl RowsMetadata<'_> {
             (shape, names)
         });
         Ok(Data { shape, names, blocks })
-    }
-
-    /// Chooses the layout by the same rule as for files: mostly zero rows are sparse, and test rows follow
-    /// the training rows.
-    fn is_dense(&self, entries: u64) -> bool {
-        let (entries, cells) = (entries as f64, self.count as f64 * self.columns as f64);
-        match (self.reference.and_then(|reference| reference.blocks.first()), self.options.layout) {
-            (Some(block), _) => block.contents.is_dense() && cells <= 16.0 * entries + 1e7,
-            (None, Layout::Auto) => entries >= 0.4 * cells,
-            (None, Layout::Sparse) => false,
-            (None, Layout::Dense) => true,
-        }
     }
 }
 

@@ -3,6 +3,7 @@
 use super::input::{Input, base_name};
 use super::parse::tokens;
 use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
+use crate::messages::excerpt;
 use dunlin_error::Result;
 use dunlin_text::{Hints, Separator, rows, sniff};
 
@@ -45,7 +46,7 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
     detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
-        let shown = lines.first().map(|line| super::parse::excerpt(line)).unwrap_or_default();
+        let shown = lines.first().map(|line| excerpt(line)).unwrap_or_default();
         input.file_error(format!(
             "cannot detect the format from the first line {shown:?}; specify one of {names}"
         ))

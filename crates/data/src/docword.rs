@@ -5,12 +5,11 @@
 //! line n is word n.
 
 use super::input::{Input, base_name, find_maybe_compressed};
-use super::parse::{
-    Parsed, excerpt, is_blank, parse_digits, parse_integer, skip_blanks, tokens, with_separators,
-};
+use super::parse::{Parsed, is_blank, parse_digits, parse_integer, skip_blanks, tokens};
 use super::partition::{ChunkQueue, partition_by_weight};
 use super::row_builder::offsets;
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
+use crate::messages::{excerpt, with_separators};
 use dunlin_error::{Error, Result};
 use std::collections::HashMap;
 use std::io::Write;

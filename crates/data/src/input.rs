@@ -6,6 +6,7 @@ mod memory_guard;
 use super::multi_file::{RemainingFiles, skip_header};
 use super::parse::Parsed;
 use crate::location::require_local;
+use crate::messages::similar_names;
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 use memory_guard::MemoryGuard;
@@ -427,17 +428,4 @@ fn missing_file_message(path: &Path) -> String {
         [] => format!("{shown}: no such file"),
         similar => format!("{shown}: no such file; did you mean {}?", similar.join(", ")),
     }
-}
-
-/// Returns up to three of `names` that resemble `query`, most similar first.
-pub(crate) fn similar_names<'a>(query: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    let mut scored: Vec<(f64, &str)> = names
-        .map(|name| {
-            let is_prefix = !query.is_empty() && name.starts_with(query);
-            (if is_prefix { 1.0 } else { strsim::jaro_winkler(query, name) }, name)
-        })
-        .filter(|(score, _)| *score > 0.8)
-        .collect();
-    scored.sort_by(|left, right| right.0.total_cmp(&left.0).then(left.1.cmp(right.1)));
-    scored.into_iter().take(3).map(|(_, name)| name).collect()
 }

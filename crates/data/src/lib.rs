@@ -37,6 +37,7 @@ mod idx;
 mod input;
 pub mod location;
 mod matrix_market;
+mod messages;
 mod multi_file;
 mod options;
 mod pair_file;
@@ -45,7 +46,6 @@ mod parse;
 mod partition;
 mod precision;
 mod ratings;
-mod read;
 mod reader;
 mod row_builder;
 mod row_view;
@@ -60,9 +60,12 @@ mod summary;
 mod svmlight;
 mod synth;
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;
 mod tsv;
 mod validate;
+mod writer;
 
 pub use arrays::{Csr, Labels, WeightedLabels};
 pub use block_store::BlockStore;
@@ -72,8 +75,7 @@ pub use holdout::{HoldOut, hold_out, hold_out_on_disk};
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
 pub use pairs::{ClassIndex, PairList, Pairing, RowPairs, pair_rows};
 pub use partition::partition_by_weight;
-pub use read::{read, read_from, read_idx, read_with_notes, write};
-pub use reader::{Loaded, Reader};
+pub use reader::{Loaded, Reader, read, read_from, read_idx, read_with_notes};
 pub use row_builder::{ClassWeights, LabelKind};
 pub use row_view::Rows;
 pub use sample::SAMPLES;
@@ -88,6 +90,7 @@ pub use suggested_fix::Fix;
 pub use summary::{DetectedFormat, Summary, describe_data, summary};
 pub use synth::generators;
 pub use tsv::tsv_cell;
+pub use writer::write;
 
 /// The kind of data in a block. Each model declares the kind that it accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

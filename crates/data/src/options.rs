@@ -1,7 +1,7 @@
 //! Options for reading data, and the notes that reading produces.
 
-use super::parse::count_with_noun;
-use super::{ClassWeights, DetectedFormat, Kind, Pairing, SpillTarget};
+use super::{ClassWeights, Data, DetectedFormat, Kind, Pairing, SpillTarget};
+use crate::messages::count_with_noun;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Hints};
 use serde::{Deserialize, Serialize};
@@ -75,6 +75,25 @@ pub enum Layout {
     Sparse,
     /// Dense rows.
     Dense,
+}
+
+impl Layout {
+    /// Returns whether a matrix with `entries` non-zeros is stored dense. Test rows follow the training rows
+    /// unless a dense copy would be far larger than a sparse one.
+    pub(crate) fn is_dense(
+        self,
+        (rows, columns): (usize, usize),
+        entries: u64,
+        reference: Option<&Data>,
+    ) -> bool {
+        let (entries, cells) = (entries as f64, rows as f64 * columns as f64);
+        match (reference.and_then(|reference| reference.blocks.first()), self) {
+            (Some(block), _) => block.contents.is_dense() && cells <= 16.0 * entries + 1e7,
+            (None, Layout::Auto) => entries >= 0.4 * cells,
+            (None, Layout::Sparse) => false,
+            (None, Layout::Dense) => true,
+        }
+    }
 }
 
 /// The policy for rows with missing values.

@@ -7,7 +7,8 @@
 
 use super::input::Input;
 use super::pairs::PairList;
-use super::parse::{Parsed, excerpt, parse_integer, with_separators};
+use super::parse::{Parsed, parse_integer};
+use crate::messages::{excerpt, with_separators};
 use dunlin_error::{Error, Result};
 use dunlin_text::{FieldSplitter, Hints, Separator, sniff};
 use std::collections::HashMap;

@@ -1,4 +1,7 @@
-//! Allocation-free parsing of numbers and tokens from bytes, and formatting helpers for messages.
+//! Allocation-free parsing of numbers and tokens from bytes.
+
+use crate::messages::excerpt;
+use crate::messages::excerpt;
 
 /// The result of parsing a line. The reader adds the file name and line number to an error.
 pub(crate) type Parsed<T> = std::result::Result<T, String>;
@@ -167,53 +170,6 @@ pub(crate) fn bad_label(token: &[u8]) -> String {
     }
 }
 
-/// Converts `bytes` to text for a message, truncated to 40 characters.
-#[cold]
-pub(crate) fn excerpt(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(160)]);
-    let mut shown: String = text.chars().take(40).collect();
-    if shown.len() < text.len() || bytes.len() > 160 {
-        shown.push('…');
-    }
-    shown
-}
-
-/// Returns the warning about `rows` that were dropped because of missing values, if there are any.
-pub(crate) fn dropped_rows_warning(rows: &[u64]) -> Option<String> {
-    match rows.len() {
-        0 => None,
-        1 => Some("1 row lacks a value and was left out".into()),
-        more => Some(format!("{} rows lack a value and were left out", with_separators(more as u64))),
-    }
-}
-
-/// Formats a count with its noun: `1 row`, `1,200 rows`.
-pub(crate) fn count_with_noun(count: u64, noun: &str) -> String {
-    format!("{} {noun}{}", with_separators(count), if count == 1 { "" } else { "s" })
-}
-
-/// Joins the first ten items and counts the rest.
-pub(crate) fn join_truncated(mut items: impl Iterator<Item = String>) -> String {
-    let shown = items.by_ref().take(10).collect::<Vec<_>>().join(", ");
-    match items.count() {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
-}
-
-/// Formats `count` with thousands separators.
-pub(crate) fn with_separators(count: u64) -> String {
-    let plain = count.to_string();
-    let mut shown = String::new();
-    for (at, digit) in plain.chars().enumerate() {
-        if at > 0 && (plain.len() - at).is_multiple_of(3) {
-            shown.push(',');
-        }
-        shown.push(digit);
-    }
-    shown
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -258,7 +214,5 @@ mod tests {
         assert!(parse_real(b"1e39", "value").is_err_and(|m| m.contains("too large")));
         assert!(parse_real(b"1e999", "value").is_err_and(|m| m.contains("too large")));
         assert!(parse_real(b"one", "value").is_err_and(|m| m.contains("not a number")));
-        assert_eq!(with_separators(1_234_567), "1,234,567");
-        assert_eq!(with_separators(999), "999");
     }
 }

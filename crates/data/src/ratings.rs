@@ -23,9 +23,10 @@ mod tests;
 
 use super::csv::is_missing_class;
 use super::input::Input;
-use super::parse::{self, Parsed, bad_number, excerpt, is_blank, parse_float_until, skip_blanks, token_end};
+use super::parse::{Parsed, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{Loaded, Purpose, Reader};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
+use crate::messages::{count_with_noun, dropped_rows_warning, excerpt};
 pub(crate) use builder::{RatingsBuilder, assign_to_training_blocks, into_blocks};
 pub(crate) use columns::RatingsEvidence;
 #[cfg(feature = "parquet")]
@@ -357,9 +358,9 @@ pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
     })?;
     let mut remarks: Vec<String> = parser.columns.remark.into_iter().chain(warning).collect();
     let left_out = parser.dropped_rows;
-    remarks.extend(parse::dropped_rows_warning(&left_out));
+    remarks.extend(dropped_rows_warning(&left_out));
     if parser.trailing_empty_rows > 0 {
-        let rows = parse::count_with_noun(parser.trailing_empty_rows, "empty row");
+        let rows = count_with_noun(parser.trailing_empty_rows, "empty row");
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
     let unlabelled = parser.unrated;

@@ -6,11 +6,11 @@ mod labels;
 mod target_origin;
 
 use super::feature_remap;
-use super::parse::with_separators;
 use super::partition::{ChunkQueue, partition_rows};
 use super::{
     Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Shape, SparseRows, UNKNOWN,
 };
+use crate::messages::with_separators;
 pub use class_weights::ClassWeights;
 use dunlin_error::{Error, Result};
 pub use labels::LabelKind;
@@ -190,7 +190,7 @@ impl RowBuilder {
         notes.understood.remarks = self.remarks(original_width, classes.len(), options, reference);
         notes.unknown_rows = self.labels.iter().filter(|class| **class == UNKNOWN).count() as u64;
         let width = reference.map_or(self.width, |reference| reference.shape.columns);
-        let dense = self.is_dense(width, options.layout, reference);
+        let dense = options.layout.is_dense((self.len(), width), self.entries, reference);
         if dense && options.layout == Layout::Dense {
             self.check_dense_size(source, width)?;
         }
@@ -288,19 +288,6 @@ impl RowBuilder {
             remarks.push(remark);
         }
         remarks
-    }
-
-    /// Chooses the layout. Test rows follow the training rows unless a dense copy would be far larger than a
-    /// sparse one.
-    fn is_dense(&self, width: usize, layout: Layout, reference: Option<&Data>) -> bool {
-        let cells = self.len() as f64 * width as f64;
-        let entries = self.entries as f64;
-        match (reference.and_then(|reference| reference.blocks.first()), layout) {
-            (Some(block), _) => block.contents.is_dense() && cells <= 16.0 * entries + 1e7,
-            (None, Layout::Auto) => entries >= 0.4 * cells,
-            (None, Layout::Sparse) => false,
-            (None, Layout::Dense) => true,
-        }
     }
 
     /// Returns the blocks and the sum of their squared values.

@@ -1,7 +1,7 @@
 //! The built-in sample datasets: a small set of real handwritten digits, and synthetic ratings and documents.
 
-use super::read::unknown_name_error;
 use super::{Loaded, Reader};
+use crate::messages::unknown_name_error;
 use dunlin_error::Result;
 
 const DIGITS: &[u8] = include_bytes!("../samples/optdigits.train.svm.gz");

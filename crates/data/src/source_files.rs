@@ -46,8 +46,8 @@ mod tests {
 
     #[test]
     fn companion_files_are_listed() {
-        let directory = std::env::temp_dir().join(format!("dunlin-files-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).unwrap();
+        let temp_dir = dunlin_os::temp_dir::TempDir::new("data-test").unwrap();
+        let directory = temp_dir.path();
         let names =
             ["a.csv", "b.csv", "docword.x.txt", "vocab.x.txt", "t-images-idx3-ubyte", "t-labels-idx1-ubyte"];
         names.iter().for_each(|name| std::fs::write(directory.join(name), "1\n").unwrap());
@@ -63,6 +63,5 @@ mod tests {
             assert!(source_files(builtin, &ReadOptions::default()).unwrap().is_empty());
         }
         assert!(source_files("not-there.csv", &ReadOptions::default()).is_err());
-        std::fs::remove_dir_all(&directory).unwrap();
     }
 }

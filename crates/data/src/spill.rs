@@ -125,12 +125,12 @@ mod tests {
 
     #[test]
     fn weights_stay_with_their_rows_on_disk() {
-        let path = std::env::temp_dir().join(format!("dunlin-weights-{}.csv", std::process::id()));
-        let source = path.to_string_lossy().into_owned();
+        let directory = crate::testing::TestDir::new();
+        let source = directory.path("weights.csv");
         let options = ReadOptions { weight: Some("w".into()), blocks: 7, ..ReadOptions::default() };
         for (step, targets) in [(1, false), (5, true)] {
             let row = |at: usize| format!("{},{},{}\n", (at % step + 1) * (at % 7), at % 3, 1 + at % 11);
-            std::fs::write(&path, "x,label,w\n".to_string() + &(0..500).map(row).collect::<String>())
+            std::fs::write(&source, "x,label,w\n".to_string() + &(0..500).map(row).collect::<String>())
                 .unwrap();
             let options = ReadOptions { targets, ..options.clone() };
             let scratch = Scratch::new(&std::env::temp_dir());
@@ -140,7 +140,6 @@ mod tests {
             assert!(in_memory.blocks.iter().all(|block| block.weights().len() == block.rows()));
             assert_eq!(loaded(metadata, &store), in_memory);
         }
-        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]

@@ -44,16 +44,16 @@ impl Fix {
     pub fn command(&self, arguments: &[String]) -> String {
         let is_replaced =
             |flag: &str| self.options.iter().any(|(name, _)| flag.strip_prefix("--") == Some(name));
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         let mut arguments = arguments.iter();
         while let Some(argument) = arguments.next() {
             if is_replaced(argument) {
                 arguments.next();
             } else if !argument.split_once('=').is_some_and(|(flag, _)| is_replaced(flag)) {
-                kept.push(shell_quote(argument));
+                retained.push(shell_quote(argument));
             }
         }
-        format!("{} {self}", kept.join(" "))
+        format!("{} {self}", retained.join(" "))
     }
 
     /// Returns whether a column can be selected by `name` in a fix. Other columns are selected by position.

@@ -1,7 +1,7 @@
 //! Summary statistics of a dataset, and a description of how its text was interpreted.
 
-use super::parse::with_separators;
 use super::{Contents, Data, Kind, Notes, UNKNOWN};
+use crate::messages::with_separators;
 use dunlin_text::{DetectedEncoding, EncodingSource};
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -7,13 +7,14 @@
 use super::feature_remap;
 use super::input::Input;
 use super::parse::{
-    Parsed, bad_label, bad_number, excerpt, is_blank, parse_digits, parse_float, parse_label, parse_real,
-    skip_blanks, token_end,
+    Parsed, bad_label, bad_number, is_blank, parse_digits, parse_float, parse_label, parse_real, skip_blanks,
+    token_end,
 };
 use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::{Reader, Replay};
 use super::row_builder::{LAST_COLUMN, LabelIndex, RowBuilder};
 use super::{Contents, Data, Names, Notes};
+use crate::messages::excerpt;
 use dunlin_error::{Error, Result};
 use std::io::Write;
 

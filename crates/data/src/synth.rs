@@ -11,8 +11,9 @@ mod lda;
 mod mf;
 mod softmax;
 
-use super::read::{check_kind, check_options_apply, unknown_name_error};
+use super::reader::{check_kind, check_options_apply};
 use super::{Data, Kind, Notes, ReadOptions};
+use crate::messages::unknown_name_error;
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
 

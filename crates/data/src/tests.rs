@@ -5,9 +5,10 @@ mod mutations;
 mod synthetic;
 
 use super::*;
+use crate::testing::TestDir;
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
-use files::{TestDir, gzip, idx, parse_idx};
+use files::{gzip, idx, parse_idx};
 use std::io::Write;
 
 fn parse_with(name: &str, bytes: &[u8], options: &ReadOptions, reference: Option<&Data>) -> Result<Data> {
@@ -282,18 +283,18 @@ fn documents_may_be_empty_and_words_unsorted() {
 
 #[test]
 fn test_vocabulary_is_matched_by_name() {
-    let directory = TestDir::new("words");
-    directory.file("docword.a.train.txt", b"1\n2\n2\n1 1 1\n1 2 1\n");
-    directory.file("vocab.a.txt", b"apple\npear\n");
+    let directory = TestDir::new();
+    directory.write("docword.a.train.txt", b"1\n2\n2\n1 1 1\n1 2 1\n");
+    directory.write("vocab.a.txt", b"apple\npear\n");
     let train = read(&directory.path("docword.a.train.txt"), &ReadOptions::default(), None).unwrap();
     assert_eq!(train.names.columns, ["apple", "pear"]);
-    directory.file("docword.b.txt", b"1\n2\n2\n1 1 3\n1 2 4\n");
-    directory.file("vocab.b.txt", b"pear\nplum\n");
+    directory.write("docword.b.txt", b"1\n2\n2\n1 1 3\n1 2 4\n");
+    directory.write("vocab.b.txt", b"pear\nplum\n");
     let (test, notes) =
         read_with_notes(&directory.path("docword.b.txt"), &ReadOptions::default(), Some(&train)).unwrap();
     let expected = Documents { offsets: vec![0, 1], words: vec![1], counts: vec![3] };
     assert_eq!((&test.blocks[0].contents, notes.dropped_entries), (&Contents::Documents(expected), 1));
-    directory.file("vocab.b.txt", b"pear\n");
+    directory.write("vocab.b.txt", b"pear\n");
     assert_rejected(
         read(&directory.path("docword.b.txt"), &ReadOptions::default(), None),
         "vocab.b.txt: 1 words, but",

@@ -1,5 +1,5 @@
 use super::*;
-use crate::{ClassWeights, Ratings, UNKNOWN, read};
+use crate::{ClassWeights, Layout, Ratings, UNKNOWN, read};
 
 fn options(kind: Kind) -> ReadOptions {
     ReadOptions { blocks: 7, kind: Some(kind), ..ReadOptions::default() }

@@ -282,9 +282,9 @@ mod tests {
         options: &ReadOptions,
     ) -> Vec<dunlin_error::Result<Data>> {
         let batch = RecordBatch::try_from_iter(columns).unwrap();
-        let path = std::env::temp_dir().join(format!("dunlin-{name}-{}", std::process::id()));
-        let file = || std::fs::File::create(&path).unwrap();
-        let source = path.to_string_lossy().into_owned();
+        let directory = crate::testing::TestDir::new();
+        let source = directory.path(name);
+        let file = || std::fs::File::create(&source).unwrap();
         let mut parquet = parquet::arrow::ArrowWriter::try_new(file(), batch.schema(), None).unwrap();
         parquet.write(&batch).unwrap();
         parquet.close().unwrap();
@@ -293,7 +293,6 @@ mod tests {
         arrow.write(&batch).unwrap();
         arrow.finish().unwrap();
         let second = read(&source, options, None);
-        std::fs::remove_file(&path).unwrap();
         vec![first, second]
     }
 

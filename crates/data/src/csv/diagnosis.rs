@@ -2,7 +2,7 @@
 
 use super::columns::{Columns, Plan, Role};
 use super::profile::{ColumnType, Profile};
-use crate::parse::{join_truncated, with_separators};
+use crate::messages::{join_truncated, with_separators};
 use crate::reader::Purpose;
 use crate::{Fix, Missing};
 

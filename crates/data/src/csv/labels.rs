@@ -3,6 +3,7 @@
 use super::columns::Plan;
 use super::vocabulary::Vocabulary;
 use crate::Reader;
+use crate::messages::excerpt;
 use crate::parse::{self, Parsed};
 use crate::row_builder::LabelIndex;
 use dunlin_text::{Decimals, is_missing, parse_number};
@@ -111,7 +112,7 @@ pub(super) fn resolve_classes(
 /// Returns the error message for a fractional label given to a classifier.
 pub(super) fn fractional_label_error(labels: &LabelSet, column_name: &str) -> String {
     let label = labels.list.iter().find(|label| parse::parse_label(label).is_err());
-    let shown = parse::excerpt(label.map_or(b"", Vec::as_slice));
+    let shown = excerpt(label.map_or(b"", Vec::as_slice));
     format!(
         "label {shown} in column {column_name:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
          --label NAME selects another column"
@@ -125,7 +126,7 @@ pub(super) fn parse_weight(field: &[u8], decimals: Decimals, column_name: &str) 
     weight.filter(|weight| weight.is_finite() && *weight >= 0.0).ok_or_else(|| {
         format!(
             "invalid weight {:?} in column {column_name:?}; expected a finite, non-negative number",
-            parse::excerpt(field)
+            excerpt(field)
         )
     })
 }

@@ -1,10 +1,11 @@
 //! Tests of the CSV dialects listed in `docs/guides/loading-data.md`.
 
+use crate::testing::{TestDir, assert_rejected, one_block};
 use crate::{
     Contents, Data, Kind, Missing, Notes, ReadOptions, ScaleSensitivity, Scratch, UNKNOWN, describe_data,
     read_from, read_to_disk,
 };
-use dunlin_error::{Error, Result};
+use dunlin_error::Result;
 
 fn parse(bytes: &[u8], options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
     read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), "x.csv", options, reference)
@@ -13,25 +14,6 @@ fn parse(bytes: &[u8], options: &ReadOptions, reference: Option<&Data>) -> Resul
 #[track_caller]
 fn read(text: &str) -> (Data, Notes) {
     parse(text.as_bytes(), &one_block(), None).unwrap_or_else(|error| panic!("{text}: {error}"))
-}
-
-fn one_block() -> ReadOptions {
-    ReadOptions { blocks: 1, ..ReadOptions::default() }
-}
-
-#[track_caller]
-fn assert_rejected(outcome: Result<(Data, Notes)>, parts: &[&str]) {
-    match outcome {
-        Ok((data, notes)) => {
-            panic!("expected an error with {parts:?}, but read {}", describe_data(&data, &notes))
-        }
-        Err(Error::Data(message) | Error::Usage(message)) => {
-            parts
-                .iter()
-                .for_each(|part| assert!(message.contains(part), "{message:?} does not contain {part:?}"));
-        }
-        Err(other) => panic!("{other}"),
-    }
 }
 
 /// Returns the rows of the only block as (class, values), and its targets.
@@ -238,10 +220,9 @@ fn missing_values_are_rejected_imputed_or_dropped() {
     let (new, _) = parse(b"b,a\n?,7\n", &mean, Some(&data)).unwrap();
     assert_eq!(rows(&new).0, [(UNKNOWN, vec![7.0, 20.0])]);
     let scratch = Scratch::new(&std::env::temp_dir());
-    let path = std::env::temp_dir().join(format!("dunlin-means-{}.csv", std::process::id()));
-    std::fs::write(&path, text).unwrap();
-    let (metadata, _, store) = read_to_disk(&path.to_string_lossy(), &mean, None, &scratch).unwrap();
-    std::fs::remove_file(&path).unwrap();
+    let directory = TestDir::new();
+    directory.write("means.csv", text);
+    let (metadata, _, store) = read_to_disk(&directory.path("means.csv"), &mean, None, &scratch).unwrap();
     assert_eq!((metadata.names, store.load(0, None).unwrap()), (data.names, data.blocks[0].clone()));
 }
 

@@ -100,8 +100,8 @@ fn test_data_are_mapped_to_the_training_data() {
 
 #[test]
 fn columns_may_have_names() {
-    let directory = std::env::temp_dir().join(format!("dunlin-mtx-{}", std::process::id()));
-    std::fs::create_dir_all(&directory).unwrap();
+    let temp_dir = dunlin_os::temp_dir::TempDir::new("data-test").unwrap();
+    let directory = temp_dir.path();
     let path = directory.join("a.mtx.gz");
     let text = b"%%MatrixMarket matrix coordinate pattern general\n2 2 2\n1 1\n2 2\n";
     let mut encoder =
@@ -116,7 +116,6 @@ fn columns_may_have_names() {
     std::fs::write(&words, "ibis\n").unwrap();
     let error = read(&path.to_string_lossy(), &options, None).unwrap_err().to_string();
     assert!(error.contains("words.txt: 1 words, but") && error.contains("a.mtx.gz declares 2"), "{error}");
-    std::fs::remove_dir_all(&directory).unwrap();
 }
 
 #[track_caller]

@@ -1,43 +1,11 @@
 //! Tests of multi-file datasets.
 
+use crate::testing::{TestDir, assert_rejected, one_block};
 use crate::{Data, Notes, ReadOptions, Scratch, read_to_disk, read_with_notes};
-use dunlin_error::{Error, Result};
-use std::path::PathBuf;
+use dunlin_error::Result;
 
-/// A temporary directory that is removed on drop.
-struct TestDir(PathBuf);
-
-impl TestDir {
-    fn new(name: &str, files: &[(&str, &str)]) -> TestDir {
-        let path = std::env::temp_dir().join(format!("dunlin-many-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        files.iter().for_each(|(name, text)| std::fs::write(path.join(name), text).unwrap());
-        TestDir(path)
-    }
-
-    fn path(&self, name: &str) -> String {
-        self.0.join(name).to_string_lossy().into_owned()
-    }
-
-    fn read(&self, name: &str) -> Result<(Data, Notes)> {
-        read_with_notes(&self.path(name), &ReadOptions { blocks: 1, ..ReadOptions::default() }, None)
-    }
-
-    #[track_caller]
-    fn assert_rejected(&self, name: &str, expected: &str) {
-        match self.read(name) {
-            Err(Error::Data(message)) => {
-                assert!(message.contains(expected), "{message:?} lacks {expected:?}")
-            }
-            other => panic!("{name}: {other:?}"),
-        }
-    }
-}
-
-impl Drop for TestDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+fn read(directory: &TestDir, pattern: &str) -> Result<(Data, Notes)> {
+    read_with_notes(&directory.path(pattern), &one_block(), None)
 }
 
 #[test]
@@ -49,14 +17,14 @@ fn files_are_concatenated_in_natural_order() {
         ("day-3.csv", "1,c,3\n"),                      // no header
         ("README.txt", "About the days."),
     ];
-    let directory = TestDir::new("days", &days);
-    let (all, _) = directory.read("day-*.csv").unwrap();
+    let directory = TestDir::with_files(&days);
+    let (all, _) = read(&directory, "day-*.csv").unwrap();
     assert_eq!(all.names.columns, ["a", "b", "c", "d"]);
     assert_eq!((all.shape.samples, all.shape.mean_target), (4, 2.5));
     let list = format!("{}\n{}", directory.path("day-1.csv"), directory.path("day-[23].csv"));
     let (part, _) = read_with_notes(&list, &ReadOptions::default(), None).unwrap();
     assert_eq!(part.names.columns, ["a", "b", "c"]);
-    assert_eq!(directory.read("").unwrap().0, all, "reading the directory");
+    assert_eq!(read(&directory, "").unwrap().0, all, "reading the directory");
     let scratch = Scratch::new(&std::env::temp_dir());
     let (metadata, _, _) =
         read_to_disk(&directory.path("day-*.csv"), &ReadOptions::default(), None, &scratch).unwrap();
@@ -73,9 +41,9 @@ fn text_formats_support_multiple_files() {
         ("docword.c1.txt", "1\n3\n2\n1 1 2\n1 3 1\n"),
         ("docword.c2.txt", "2\n3\n2\n1 2 5\n2 2 1\n"),
     ];
-    let directory = TestDir::new("formats", &files);
+    let directory = TestDir::with_files(&files);
     for (pattern, rows, columns) in [("a*.csv", 2, 2), ("b*.svm", 2, 2), ("docword.c?.txt", 3, 3)] {
-        let (data, _) = directory.read(pattern).unwrap();
+        let (data, _) = read(&directory, pattern).unwrap();
         assert_eq!((data.shape.rows, data.shape.columns), (rows, columns), "{pattern}");
     }
 }
@@ -92,11 +60,11 @@ fn mismatched_files_are_named_in_the_error() {
         ("d1.csv", "user,item,rating\n1,1,1\n"),
         ("d2.csv", "user;item;rating\n1;1;1\n"),
     ];
-    let directory = TestDir::new("odd", &files);
-    directory.assert_rejected("a*.csv", "a2.csv: column 2 is \"rating\", but it is \"item\" in ");
-    directory.assert_rejected("b*.csv", "b2.csv: 4 columns, but ");
-    directory.assert_rejected("b*.csv", "b1.csv has 3 (without \"date\")");
-    directory.assert_rejected("c*.csv", "c2.csv:3: rating \"x\"");
-    directory.assert_rejected("d*.csv", "d2.csv: separated by semicolons, but ");
-    directory.assert_rejected("e*.csv", "no files match this pattern");
+    let directory = TestDir::with_files(&files);
+    assert_rejected(read(&directory, "a*.csv"), &["a2.csv: column 2 is \"rating\", but it is \"item\" in "]);
+    assert_rejected(read(&directory, "b*.csv"), &["b2.csv: 4 columns, but "]);
+    assert_rejected(read(&directory, "b*.csv"), &["b1.csv has 3 (without \"date\")"]);
+    assert_rejected(read(&directory, "c*.csv"), &["c2.csv:3: rating \"x\""]);
+    assert_rejected(read(&directory, "d*.csv"), &["d2.csv: separated by semicolons, but "]);
+    assert_rejected(read(&directory, "e*.csv"), &["no files match this pattern"]);
 }

@@ -1,7 +1,7 @@
 //! Detection of the user, item and rating columns of a table.
 
 use crate::ReadOptions;
-use crate::read::unknown_name_error;
+use crate::messages::unknown_name_error;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, is_missing, parse_number};
 use std::ops::RangeInclusive;

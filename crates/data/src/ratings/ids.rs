@@ -1,7 +1,8 @@
 //! Indexing of user and item IDs.
 
 use crate::UNKNOWN;
-use crate::parse::{Parsed, excerpt, parse_integer};
+use crate::messages::excerpt;
+use crate::parse::{Parsed, parse_integer};
 use std::collections::HashMap;
 
 /// The maximum number of users or items.

@@ -1,16 +1,13 @@
 //! Tests of the ratings layouts listed in `docs/guides/loading-data.md`.
 
+use crate::testing::{assert_rejected, one_block};
 use crate::{
     Contents, Data, Kind, Missing, Notes, ReadOptions, Summary, UNKNOWN, describe_data, read_from, summary,
 };
-use dunlin_error::{Error, Result};
+use dunlin_error::Result;
 
 fn parse(name: &str, bytes: &[u8], options: &ReadOptions) -> Result<(Data, Notes)> {
     read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), name, options, None)
-}
-
-fn one_block() -> ReadOptions {
-    ReadOptions { blocks: 1, ..ReadOptions::default() }
 }
 
 /// Returns every rating as `user item rating`, sorted.
@@ -32,21 +29,6 @@ fn sorted_ratings(data: &Data) -> Vec<String> {
 fn read(name: &str, text: &str) -> Vec<String> {
     let outcome = parse(name, text.as_bytes(), &one_block());
     sorted_ratings(&outcome.unwrap_or_else(|error| panic!("{text}: {error}")).0)
-}
-
-#[track_caller]
-fn assert_rejected(outcome: Result<(Data, Notes)>, parts: &[&str]) {
-    match outcome {
-        Ok((data, notes)) => {
-            panic!("expected an error with {parts:?}, but read {}", describe_data(&data, &notes))
-        }
-        Err(Error::Data(message) | Error::Usage(message)) => {
-            parts
-                .iter()
-                .for_each(|part| assert!(message.contains(part), "{message:?} does not contain {part:?}"));
-        }
-        Err(other) => panic!("{other}"),
-    }
 }
 
 #[test]

@@ -2,31 +2,6 @@
 
 use super::*;
 
-/// A temporary directory that is removed on drop.
-pub(super) struct TestDir(std::path::PathBuf);
-
-impl TestDir {
-    pub(super) fn new(name: &str) -> TestDir {
-        let directory = std::env::temp_dir().join(format!("dunlin-data-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).unwrap();
-        TestDir(directory)
-    }
-
-    pub(super) fn path(&self, name: &str) -> String {
-        self.0.join(name).to_string_lossy().into_owned()
-    }
-
-    pub(super) fn file(&self, name: &str, bytes: &[u8]) {
-        std::fs::write(self.0.join(name), bytes).unwrap();
-    }
-}
-
-impl Drop for TestDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     encoder.write_all(bytes).unwrap();
@@ -60,8 +35,8 @@ fn compressed_files_are_read_and_corrupt_ones_rejected() {
 
 #[test]
 fn unusable_sources_get_specific_errors() {
-    let directory = TestDir::new("names");
-    directory.file("train.svm", b"1 1:1\n");
+    let directory = TestDir::new();
+    directory.write("train.svm", b"1 1:1\n");
     let options = ReadOptions::default();
     assert_rejected(
         read(&directory.path("trian.svm"), &options, None),
@@ -120,22 +95,22 @@ fn idx_images_and_labels_must_match() {
 
 #[test]
 fn idx_directory_provides_training_and_test_images() {
-    let directory = TestDir::new("idx");
-    directory.file("train-images-idx3-ubyte.gz", &gzip(&idx(&[2, 1, 2], &[0, 255, 51, 0])));
-    directory.file("train-labels-idx1-ubyte", &idx(&[2], &[1, 0]));
-    directory.file("t10k-images-idx3-ubyte", &idx(&[1, 1, 2], &[0, 255]));
+    let directory = TestDir::new();
+    directory.write("train-images-idx3-ubyte.gz", &gzip(&idx(&[2, 1, 2], &[0, 255, 51, 0])));
+    directory.write("train-labels-idx1-ubyte", &idx(&[2], &[1, 0]));
+    directory.write("t10k-images-idx3-ubyte", &idx(&[1, 1, 2], &[0, 255]));
     let train = read(&directory.path(""), &ReadOptions::default(), None).unwrap();
     let new = read(&directory.path(""), &ReadOptions::default(), Some(&train)).unwrap();
     assert_eq!(new.blocks[0].classes(), [UNKNOWN], "prediction needs no labels");
-    directory.file("t10k-labels-idx1-ubyte", &idx(&[1], &[9]));
+    directory.write("t10k-labels-idx1-ubyte", &idx(&[1], &[9]));
     // The labels file is found whatever its type suffix is. A file without a suffix is ignored.
-    directory.file("own-images-idx3-short", &idx(&[1, 1, 2], &[0, 255]));
-    directory.file("own-labels", &[]);
+    directory.write("own-images-idx3-short", &idx(&[1, 1, 2], &[0, 255]));
+    directory.write("own-labels", &[]);
     assert_rejected(
         read(&directory.path("own-images-idx3-short"), &ReadOptions::default(), None),
         "no labels for these",
     );
-    directory.file("own-labels-idx1-ubyte-v2", &idx(&[1], &[1]));
+    directory.write("own-labels-idx1-ubyte-v2", &idx(&[1], &[1]));
     assert_eq!(
         read(&directory.path("own-images-idx3-short"), &ReadOptions::default(), None).unwrap().shape.classes,
         [1]

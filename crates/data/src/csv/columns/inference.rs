@@ -3,7 +3,7 @@
 use super::{Columns, Plan, Role};
 use crate::csv::numbers::{DecimalEvidence, FormattedNumber, parse_unitless};
 use crate::csv::profile::{ColumnType, MIN_IDENTIFIER_ROWS, Profile, is_numeric_date};
-use crate::parse::join_truncated;
+use crate::messages::join_truncated;
 use dunlin_text::{Decimals, Separator, is_missing, parse_number};
 use std::collections::HashSet;
 

@@ -2,7 +2,7 @@
 
 use super::{Columns, Plan, Role};
 use crate::csv::profile::Profile;
-use crate::parse::join_truncated;
+use crate::messages::join_truncated;
 use crate::reader::{Purpose, Reader};
 use crate::{Data, ReadOptions};
 use dunlin_error::{Error, Result};

@@ -1,0 +1,81 @@
+//! Formatting of values, counts and suggestions for errors and warnings.
+
+use dunlin_error::Error;
+
+/// Converts `bytes` to text for a message, truncated to 40 characters.
+#[cold]
+pub(crate) fn excerpt(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(160)]);
+    let mut shown: String = text.chars().take(40).collect();
+    if shown.len() < text.len() || bytes.len() > 160 {
+        shown.push('…');
+    }
+    shown
+}
+
+/// Returns the warning about `rows` that were dropped because of missing values, if there are any.
+pub(crate) fn dropped_rows_warning(rows: &[u64]) -> Option<String> {
+    match rows.len() {
+        0 => None,
+        1 => Some("1 row lacks a value and was left out".into()),
+        more => Some(format!("{} rows lack a value and were left out", with_separators(more as u64))),
+    }
+}
+
+/// Formats a count with its noun: `1 row`, `1,200 rows`.
+pub(crate) fn count_with_noun(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", with_separators(count), if count == 1 { "" } else { "s" })
+}
+
+/// Joins the first ten items and counts the rest.
+pub(crate) fn join_truncated(mut items: impl Iterator<Item = String>) -> String {
+    let shown = items.by_ref().take(10).collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// Formats `count` with thousands separators.
+pub(crate) fn with_separators(count: u64) -> String {
+    let plain = count.to_string();
+    let mut shown = String::new();
+    for (at, digit) in plain.chars().enumerate() {
+        if at > 0 && (plain.len() - at).is_multiple_of(3) {
+            shown.push(',');
+        }
+        shown.push(digit);
+    }
+    shown
+}
+
+/// Returns up to three of `names` that resemble `query`, most similar first.
+pub(crate) fn similar_names<'a>(query: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut scored: Vec<(f64, &str)> = names
+        .map(|name| {
+            let is_prefix = !query.is_empty() && name.starts_with(query);
+            (if is_prefix { 1.0 } else { strsim::jaro_winkler(query, name) }, name)
+        })
+        .filter(|(score, _)| *score > 0.8)
+        .collect();
+    scored.sort_by(|left, right| right.0.total_cmp(&left.0).then(left.1.cmp(right.1)));
+    scored.into_iter().take(3).map(|(_, name)| name).collect()
+}
+
+/// Creates an error for an unknown name, with a suggestion and the list of valid names.
+pub(crate) fn unknown_name_error(what: &str, name: &str, known: &[&str]) -> Error {
+    let similar = similar_names(name, known.iter().copied());
+    let hint = similar.first().map(|near| format!("did you mean {similar_names}? ")).unwrap_or_default();
+    Error::Usage(format!("unknown {what} {name:?}; {hint}valid names: {}", known.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_get_thousands_separators() {
+        assert_eq!(with_separators(1_234_567), "1,234,567");
+        assert_eq!(with_separators(999), "999");
+    }
+}
