@@ -1,7 +1,7 @@
-//! How fast a server shard in another process answers: round trip of one row, and pushes of a million keys with
-//! accumulation, confirmed. One JSON line a figure; medians.
+//! Benchmarks a parameter-server shard in another process: the round-trip time of a pull, and the throughput
+//! of acknowledged pushes of a million keys. Prints the median of each measurement as a line of JSON.
 //!
-//! run: cargo run --release -p dunlin --example server_speed
+//! Run it with `cargo run --release -p dunlin --example server_speed`.
 
 use dunlin::codec::{Part, Writer};
 use dunlin::comm::Job;
@@ -14,14 +14,15 @@ use dunlin::table::{Params, Replica};
 use dunlin::{Axis, TableSpec};
 use serde::{Deserialize, Serialize};
 
-/// Keys in a request.
+/// The number of keys in a push.
 const KEYS: usize = 1 << 20;
 
-/// Table number: one row of 32 numbers; KEYS numbers, all pushed; 16 x KEYS numbers, a random one in 16 pushed.
+/// The tables, as (name, rows, width): one row for round trips, a table whose keys are all pushed, and a
+/// table of which a random sixteenth is pushed.
 const TABLES: [(&str, usize, usize); 3] = [("row", 1, 32), ("sorted", KEYS, 1), ("random", 16 * KEYS, 1)];
 
 #[derive(Serialize, Deserialize)]
-struct Speed;
+struct ServerBenchmark;
 
 fn tables() -> Params {
     let spec =
@@ -29,40 +30,43 @@ fn tables() -> Params {
     Params { replicas: TABLES.map(|table| Replica::new(spec(table), false)).into(), lanes: 1 }
 }
 
-/// Keys of table `table`, ascending, each taken with probability `density`, and a number for each.
-fn request(table: usize, density: f64) -> (Vec<u32>, Vec<f32>) {
+/// Samples each key of `table` with probability `density`. Returns the keys in ascending order and a value
+/// for each.
+fn sample_keys(table: usize, density: f64) -> (Vec<u32>, Vec<f32>) {
     let mut rng = stream(1, "keys", &[table as u64]);
     let keys: Vec<u32> = (0..TABLES[table].1 as u32).filter(|_| rng.unit() < density).collect();
-    let numbers = keys.iter().map(|_| 0.5 + rng.unit_f32()).collect();
-    (keys, numbers)
+    let values = keys.iter().map(|_| 0.5 + rng.unit_f32()).collect();
+    (keys, values)
 }
 
-/// The request as an update: all keys of a dense table as its chunks, single ones as places within them.
-fn update(geometry: &[Geometry], table: usize, keys: &[u32], numbers: &[f32]) -> Part {
+/// Encodes the keys and values as an update. Full chunks are dense, and the others are (position, value)
+/// pairs.
+fn encode_update(geometry: &[Geometry], table: usize, keys: &[u32], values: &[f32]) -> Part {
     let mut writer = Writer::new(geometry, comm::Buffer::new());
     let mut start = 0;
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     for chunk in 0..geometry[table].chunks {
         let elements = geometry[table].elements(chunk);
         let end = start + keys[start..].partition_point(|key| (*key as usize) < elements.end);
-        let numbers = &numbers[start..end];
-        if numbers.len() == elements.len() {
-            writer.chunk(table, chunk, numbers);
-        } else if !numbers.is_empty() {
-            places.clear();
-            places.extend(keys[start..end].iter().map(|key| (*key as usize - elements.start) as u16));
-            writer.pairs(table, chunk, &places, numbers);
+        let values = &values[start..end];
+        if values.len() == elements.len() {
+            writer.chunk(table, chunk, values);
+        } else if !values.is_empty() {
+            positions.clear();
+            positions.extend(keys[start..end].iter().map(|key| (*key as usize - elements.start) as u16));
+            writer.pairs(table, chunk, &positions, values);
         }
         start = end;
     }
     writer.finish()
 }
 
-/// Asks for what is newer than anything: an empty answer once `clock` clocks are in.
-fn confirm(comm: &mut Comm, clock: u64, version: u64) -> comm::Result<()> {
+/// Pulls table 0 and waits for the reply, which the shard sends once `clock` clocks are committed. The table
+/// never changes, so the reply is empty.
+fn round_trip(comm: &mut Comm, clock: u64, version: u64) -> comm::Result<()> {
     let pull = ToShard::Pull { shard: 0, table: 0, wanted: clock, version };
     comm.call(1, Message::new(&pull, Default::default()))?;
-    comm.recv(FROM_SHARD, Some(1), "the server's answer")?.head::<FromShard>().map(drop)
+    comm.recv(FROM_SHARD, Some(1), "the server's reply")?.head::<FromShard>().map(drop)
 }
 
 fn median(mut times: Vec<f64>) -> f64 {
@@ -70,7 +74,7 @@ fn median(mut times: Vec<f64>) -> f64 {
     times[times.len() / 2]
 }
 
-impl Job for Speed {
+impl Job for ServerBenchmark {
     const NAME: &'static str = "speed";
     type Out = Vec<String>;
 
@@ -81,28 +85,28 @@ impl Job for Speed {
             let mode = Mode::Arrival { eager: false };
             comm.install(|_| Box::new(Shards(vec![Shard::new(0, 1, 1, geometry, mode, Some(params))])));
             comm.barrier()?;
-            comm.barrier()?; // answers until the worker is done
+            comm.barrier()?; // The shard serves requests until the worker is done.
             return Ok(Vec::new());
         }
         comm.barrier()?;
         let (mut clock, mut lines) = (0, Vec::new());
-        let trips: Vec<f64> = (0..5000)
+        let latencies: Vec<f64> = (0..5000)
             .map(|_| {
                 let start = comm.now();
-                confirm(comm, 0, 0).map(|()| comm.now().since(start).as_secs_f64() * 1e6)
+                round_trip(comm, 0, 0).map(|()| comm.now().since(start).as_secs_f64() * 1e6)
             })
             .collect::<comm::Result<_>>()?;
-        lines.push(format!("{{\"what\": \"round trip\", \"microseconds\": {:.2}}}", median(trips)));
+        lines.push(format!("{{\"what\": \"round trip\", \"microseconds\": {:.2}}}", median(latencies)));
         for (table, density) in [(1, 1.0), (2, 1.0 / 16.0)] {
-            let (keys, numbers) = request(table, density);
+            let (keys, values) = sample_keys(table, density);
             let mut times = Vec::new();
             for _ in 0..15 {
                 let start = comm.now();
-                let Part { entries, body } = update(&geometry, table, &keys, &numbers);
+                let Part { entries, body } = encode_update(&geometry, table, &keys, &values);
                 let push = ToShard::Push { shard: 0, lanes: Node::leaf(0), clock, sums: Vec::new(), entries };
                 comm.call(1, Message::shared(&push, body))?;
                 clock += 1;
-                confirm(comm, clock, u64::MAX)?;
+                round_trip(comm, clock, u64::MAX)?;
                 times.push(comm.now().since(start).as_secs_f64());
             }
             let (name, seconds) = (TABLES[table].0, median(times));
@@ -117,8 +121,8 @@ impl Job for Speed {
 
 #[expect(clippy::print_stdout, reason = "a program that prints its result")]
 fn main() -> dunlin::Result<()> {
-    child(&[job::<Speed>()]);
-    let outs = Cluster::processes(2).run(&Speed)?;
-    outs.iter().flatten().for_each(|line| println!("{line}"));
+    child(&[job::<ServerBenchmark>()]);
+    let outputs = Cluster::processes(2).run(&ServerBenchmark)?;
+    outputs.iter().flatten().for_each(|line| println!("{line}"));
     Ok(())
 }

@@ -116,12 +116,12 @@ impl Part {
                 return Err(bad(message, entry, "chunks must be in ascending order"));
             }
         }
-        let (entries, body) = packed::unpacked(message, entries, geometry)?;
+        let (entries, body) = packed::unpack_part(message, entries, geometry)?;
         for entry in &entries {
             let table = &geometry[usize::from(entry.table)];
             let is_valid = with_type!(table.element, T => {
                 Numbers::<T>::read(&body, entry, table).is_some_and(|numbers| {
-                    numbers.fits(table.elements(entry.chunk as usize).len())
+                    numbers.is_in_bounds(table.elements(entry.chunk as usize).len())
                 })
             });
             if !is_valid {
@@ -152,6 +152,7 @@ fn bad(message: &Message, entry: &Entry, what: &str) -> Error {
 
 /// A view of the encoded elements of one chunk.
 #[derive(Clone, Copy, Debug)]
+#[doc(alias = "ChunkView")]
 pub enum Numbers<'a, T> {
     /// All elements.
     Dense(&'a [T]),
@@ -176,9 +177,9 @@ impl<'a, T: Element> Numbers<'a, T> {
             return None;
         }
         let pairs = || {
-            let filled = *body.slice::<u32>(offset, 1)?.first()? as usize;
-            let values = (offset + 8).checked_add(filled.checked_mul(2)?)?.checked_next_multiple_of(8)?;
-            Some((body.slice::<u16>(offset + 8, filled)?, values, filled))
+            let stored = *body.slice::<u32>(offset, 1)?.first()? as usize;
+            let values = (offset + 8).checked_add(stored.checked_mul(2)?)?.checked_next_multiple_of(8)?;
+            Some((body.slice::<u16>(offset + 8, stored)?, values, stored))
         };
         match entry.encoding {
             Encoding::Dense => body.slice(offset, count).map(Numbers::Dense),
@@ -190,8 +191,8 @@ impl<'a, T: Element> Numbers<'a, T> {
                 .and_then(|(positions, offset, n)| Some(Numbers::Pairs(positions, body.slice(offset, n)?))),
             Encoding::Rows => {
                 let bits = body.slice::<u8>(offset, (count / table.stride).div_ceil(8))?;
-                let filled: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
-                let rows = body.slice((offset + bits.len()).next_multiple_of(8), filled * table.stride)?;
+                let stored: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
+                let rows = body.slice((offset + bits.len()).next_multiple_of(8), stored * table.stride)?;
                 Some(Numbers::Rows(bits, rows, table.stride))
             }
             Encoding::Narrow8 | Encoding::Narrow16 | Encoding::Pairs8 | Encoding::Packed(..) => None,
@@ -199,7 +200,7 @@ impl<'a, T: Element> Numbers<'a, T> {
     }
 
     /// Returns whether all positions lie within a chunk of `count` elements. Lengths were checked by `read`.
-    fn fits(&self, count: usize) -> bool {
+    fn is_in_bounds(&self, count: usize) -> bool {
         match self {
             Numbers::Pairs(positions, _) | Numbers::Pairs8(positions, _) => {
                 usize::from(positions.iter().fold(0, |max, offset| max.max(*offset))) < count.max(1)

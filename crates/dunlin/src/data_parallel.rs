@@ -67,29 +67,29 @@ pub struct DataParallel {
     /// Whether any rank has modified a gradient after its overlapped reduction started. All ranks agree on
     /// this.
     is_overlap_disabled: bool,
-    /// The index from which `gradient` holds the upcoming step; `summed` holds its reduced buckets.
-    ready: Option<usize>,
-    summed: ReducedBuckets,
+    /// The index from which `gradient` holds the upcoming step; `reduced` holds its reduced buckets.
+    final_from: Option<usize>,
+    reduced: ReducedBuckets,
     placement: Placement,
     strategy: StrategySpec,
     sync: Box<dyn ReplicaSync>,
     mailbox: Mailbox,
     format: Format,
     seed: u64,
-    kept: Vec<f32>,
+    sync_state: Vec<f32>,
     /// The summed gradient, sample count and loss: first of this rank's batch, then of all ranks.
     gradient: Vec<f32>,
-    /// The result of the last reduction of gradients or parameters; `sums` counts the reductions.
-    last: Vec<f32>,
-    sums: u64,
+    /// The result of the last reduction of gradients or parameters; `reductions` counts the reductions.
+    last_reduction: Vec<f32>,
+    reductions: u64,
     step: u64,
     /// The step of the most advanced rank at the last membership change.
-    latest: u64,
+    latest_step: u64,
     views: Vec<View>,
     transactions: Transactions,
     timeout: Duration,
     /// Whether joining workers may be admitted now.
-    admits: bool,
+    may_admit: bool,
 }
 
 /// A point within a step at which ranks synchronize.
@@ -177,7 +177,7 @@ impl DataParallel {
                 "{strategy}: this strategy does not support the requested transfer format"
             )));
         }
-        let mut member = DataParallel {
+        let mut this = DataParallel {
             hosts,
             id: 0,
             min_ranks: 1,
@@ -186,36 +186,36 @@ impl DataParallel {
             comm: None,
             background: None,
             is_overlap_disabled: false,
-            ready: None,
-            summed: ReducedBuckets::new(),
+            final_from: None,
+            reduced: ReducedBuckets::new(),
             placement: Placement::even(1, 1),
             strategy: strategy.clone(),
             sync,
             mailbox: Mailbox::default(),
             format,
             seed,
-            kept: Vec::new(),
+            sync_state: Vec::new(),
             gradient: Vec::new(),
-            last: Vec::new(),
-            sums: 0,
+            last_reduction: Vec::new(),
+            reductions: 0,
             step: 0,
-            latest: 0,
+            latest_step: 0,
             views: Vec::new(),
             transactions: Transactions::default(),
             timeout,
-            admits: true,
+            may_admit: true,
         };
         loop {
-            let joined = member.first_rendezvous();
+            let joined = this.first_rendezvous();
             // A late rank retries if the others are in the middle of a step or the membership changes again.
-            let is_late = member.views.len() > 1;
+            let is_late = this.views.len() > 1;
             match joined {
-                Ok(true) => return Ok(member),
+                Ok(true) => return Ok(this),
                 Err(error) if !is_late || membership_change(&error).is_none() => return Err(error),
                 Ok(false) | Err(_) => {}
             }
-            member.comm = None;
-            member.views.clear();
+            this.comm = None;
+            this.views.clear();
             sleep(JOIN_RETRY_DELAY);
         }
     }
@@ -244,7 +244,7 @@ impl DataParallel {
     /// Makes joining workers wait for [`DataParallel::admit`] instead of the next call of [`DataParallel::gradients`].
     #[must_use]
     pub fn with_manual_admission(self) -> DataParallel {
-        DataParallel { admits: false, ..self }
+        DataParallel { may_admit: false, ..self }
     }
 
     /// Returns true on rank 0 if a worker is waiting to join and there is room for it.
@@ -261,9 +261,9 @@ impl DataParallel {
     /// # Errors
     /// Returns the errors of [`DataParallel::gradients`].
     pub fn admit(&mut self) -> Result<()> {
-        let before = std::mem::replace(&mut self.admits, true);
+        let before = std::mem::replace(&mut self.may_admit, true);
         let outcome = self.admit_pending(&mut []);
-        self.admits = before;
+        self.may_admit = before;
         outcome
     }
 
@@ -304,24 +304,25 @@ impl DataParallel {
     /// # Errors
     /// Returns an error if rank 0 fails or a wait times out.
     pub fn gradients(&mut self, parameters: &mut [f32], gradient: &mut [f32], samples: f32) -> Result<f32> {
-        let ready = self.ready.take();
-        let has_changed = ready.is_some_and(|ready| {
-            let mut own = self.gradient[ready..].iter().zip(&gradient[ready..]);
-            self.gradient[gradient.len()] != samples || own.any(|(own, value)| *own != value * samples)
+        let final_from = self.final_from.take();
+        let has_changed = final_from.is_some_and(|final_from| {
+            let mut scaled = self.gradient[final_from..].iter().zip(&gradient[final_from..]);
+            self.gradient[gradient.len()] != samples
+                || scaled.any(|(scaled, value)| *scaled != value * samples)
         });
-        if ready.is_none() && self.strategy == StrategySpec::AllReduce {
-            std::mem::swap(&mut self.gradient, &mut self.last); // Preserve the last reduction in `last`.
+        if final_from.is_none() && self.strategy == StrategySpec::AllReduce {
+            std::mem::swap(&mut self.gradient, &mut self.last_reduction); // Preserve the last reduction in `last_reduction`.
         }
         self.admit_pending(parameters)?;
         loop {
             self.gradient.clear();
             self.gradient.extend(gradient.iter().map(|value| value * samples));
             self.gradient.extend([samples, 0.0]);
-            let taken = match self.can_overlap(gradient.len()) {
-                true => self.take_summed(has_changed),
+            let overlapped = match self.can_overlap(gradient.len()) {
+                true => self.finish_overlapped_reduce(has_changed),
                 false => Ok(()),
             };
-            let is_synchronized = match catch_change(taken)? {
+            let is_synchronized = match catch_change(overlapped)? {
                 Ok(()) => self.synchronize(SyncPoint::Gradients, parameters)?,
                 Err(change) => self.regroup(change, SyncPoint::Gradients, parameters)?,
             };
@@ -358,9 +359,9 @@ impl DataParallel {
     /// Returns the errors of [`DataParallel::gradients`].
     pub fn mean(&mut self, parameters: &mut [f32]) -> Result<Vec<f32>> {
         loop {
-            let mean = self.with_replica(parameters, |sync, group, all| {
-                drain(sync, group, all)?;
-                let mut mean = all[0].parameters.to_vec();
+            let mean = self.with_replica(parameters, |sync, group, replicas| {
+                drain(sync, group, replicas)?;
+                let mut mean = replicas[0].parameters.to_vec();
                 group.sum(&mut [&mut mean[..]])?;
                 let lanes = group.lanes() as f32;
                 mean.iter_mut().for_each(|value| *value /= lanes);
@@ -385,8 +386,8 @@ impl DataParallel {
         loop {
             let comm = self.comm()?;
             let (mut sum, size) = (numbers.to_vec(), comm.size() as f32);
-            let summed = comm.all_reduce(&mut sum, Op::Sum).map_err(Error::from);
-            match catch_change(summed)? {
+            let reduced = comm.all_reduce(&mut sum, Op::Sum).map_err(Error::from);
+            match catch_change(reduced)? {
                 Ok(()) => {
                     numbers.iter_mut().zip(sum).for_each(|(number, sum)| *number = sum / size);
                     return Ok(());
@@ -426,7 +427,7 @@ impl DataParallel {
             seed: self.seed,
             format: self.format,
         };
-        let (gradient, kept) = (&mut self.gradient[..], &mut self.kept);
+        let (gradient, kept) = (&mut self.gradient[..], &mut self.sync_state);
         work(&mut *self.sync, &mut group, &mut [Replica { lane, parameters, gradient, kept }])
     }
 
@@ -434,23 +435,25 @@ impl DataParallel {
     fn synchronize(&mut self, point: SyncPoint, parameters: &mut [f32]) -> Result<bool> {
         let (step, before) = (self.step, self.mailbox.sums);
         // Pairs at different steps would deadlock.
-        if step < self.latest && matches!(self.strategy, StrategySpec::Replicas(ReplicaSpec::Pairs { .. })) {
+        if step < self.latest_step
+            && matches!(self.strategy, StrategySpec::Replicas(ReplicaSpec::Pairs { .. }))
+        {
             return Ok(true);
         }
-        let outcome = self.with_replica(parameters, |sync, group, all| match point {
-            SyncPoint::Gradients => sync.gradients(group, step, all),
-            SyncPoint::Parameters => sync.parameters(group, step, all),
+        let outcome = self.with_replica(parameters, |sync, group, replicas| match point {
+            SyncPoint::Gradients => sync.gradients(group, step, replicas),
+            SyncPoint::Parameters => sync.parameters(group, step, replicas),
         });
         if let Err(change) = catch_change(outcome)? {
             return self.regroup(change, point, parameters);
         }
         if self.mailbox.sums > before {
-            self.sums += 1;
+            self.reductions += 1;
             if self.strategy == StrategySpec::AllReduce {
                 return Ok(true); // The result stays in `gradient` until the next step.
             }
-            self.last.clear();
-            self.last.extend_from_slice(match point {
+            self.last_reduction.clear();
+            self.last_reduction.extend_from_slice(match point {
                 SyncPoint::Gradients => &self.gradient,
                 SyncPoint::Parameters => parameters,
             });

@@ -71,6 +71,7 @@ impl Placement {
     }
 
     /// Returns the `workers + 1` boundaries.
+    #[doc(alias = "boundaries")]
     pub fn cuts(&self) -> &[usize] {
         &self.cuts
     }
@@ -100,10 +101,11 @@ impl Placement {
 
     /// Returns the duration of a lap: the maximum over all workers of the total `work` of its lanes divided
     /// by its speed.
+    #[doc(alias = "makespan")]
     pub fn lap(&self, work: &[f64], speeds: &[f64]) -> f64 {
-        let of_worker =
+        let worker_seconds =
             |(worker, speed): (usize, &f64)| work[self.lanes_of(worker)].iter().sum::<f64>() / speed;
-        speeds.iter().enumerate().map(of_worker).fold(0.0, f64::max)
+        speeds.iter().enumerate().map(worker_seconds).fold(0.0, f64::max)
     }
 
     /// Returns the placement with the shortest [`Placement::lap`], given each lane's `work` and each worker's
@@ -138,7 +140,7 @@ impl Placement {
     fn balance(work: &[f64], speeds: &[f64], max_lanes: usize) -> Placement {
         let mut cumulative = vec![0.0];
         work.iter().for_each(|work| cumulative.push(cumulative[cumulative.len() - 1] + work));
-        let near = proportional(
+        let initial_cuts = proportional_cuts(
             &cumulative,
             &capped_fractions(speeds, max_lanes as f64 / work.len() as f64),
             max_lanes,
@@ -147,13 +149,15 @@ impl Placement {
             true => (cumulative[end] - cumulative[start]) / speeds[worker],
             false => f64::INFINITY,
         };
-        let (lap, _) = cheapest_cuts(&near, |cost, worker, start, end| cost.max(seconds(worker, start, end)));
+        let (lap, _) =
+            cheapest_cuts(&initial_cuts, |cost, worker, start, end| cost.max(seconds(worker, start, end)));
         let longest = lap * (1.0 + 1e-9);
-        let (_, cuts) =
-            cheapest_cuts(&near, |cost, worker, start, end| match seconds(worker, start, end) <= longest {
-                true => cost + (cumulative[end] - cumulative[near[worker + 1]]).abs(),
+        let (_, cuts) = cheapest_cuts(&initial_cuts, |cost, worker, start, end| {
+            match seconds(worker, start, end) <= longest {
+                true => cost + (cumulative[end] - cumulative[initial_cuts[worker + 1]]).abs(),
                 false => f64::INFINITY,
-            });
+            }
+        });
         Placement { cuts }
     }
 }
@@ -165,13 +169,15 @@ fn capped_fractions(speeds: &[f64], max_fraction: f64) -> Vec<f64> {
     loop {
         let full = is_full.iter().filter(|full| **full).count();
         let (remaining, others) = (1.0 - max_fraction * full as f64, speeds.iter().zip(&is_full));
-        let all: f64 = others.clone().filter(|(_, full)| !**full).map(|(speed, _)| speed).sum();
-        let parts: Vec<f64> =
-            others.map(|(speed, full)| if *full { max_fraction } else { remaining * speed / all }).collect();
-        let Some(over) = parts.iter().position(|part| *part > max_fraction * (1.0 + 1e-9)) else {
-            return parts;
+        let total_speed: f64 = others.clone().filter(|(_, full)| !**full).map(|(speed, _)| speed).sum();
+        let fractions: Vec<f64> = others
+            .map(|(speed, full)| if *full { max_fraction } else { remaining * speed / total_speed })
+            .collect();
+        let Some(exceeding) = fractions.iter().position(|fraction| *fraction > max_fraction * (1.0 + 1e-9))
+        else {
+            return fractions;
         };
-        is_full[over] = true;
+        is_full[exceeding] = true;
     }
 }
 
@@ -179,15 +185,15 @@ fn capped_fractions(speeds: &[f64], max_fraction: f64) -> Vec<f64> {
 /// slightly.
 const SEARCH_WINDOW: usize = 8;
 
-/// Returns the boundaries closest to being proportional to `speeds`, given the cumulative work `cumulative` each
-/// lane. Every worker gets between 1 and `max_lanes` lanes, which must be feasible.
-fn proportional(cumulative: &[f64], speeds: &[f64], max_lanes: usize) -> Vec<usize> {
+/// Returns the boundaries closest to being proportional to `speeds`. `cumulative` holds the total work before
+/// each lane. Every worker gets between 1 and `max_lanes` lanes, which must be feasible.
+fn proportional_cuts(cumulative: &[f64], speeds: &[f64], max_lanes: usize) -> Vec<usize> {
     let (lanes, workers) = (cumulative.len() - 1, speeds.len());
-    let (work, all) = (cumulative[lanes], speeds.iter().sum::<f64>());
-    let (mut cuts, mut done) = (vec![0], 0.0);
+    let (work, total_speed) = (cumulative[lanes], speeds.iter().sum::<f64>());
+    let (mut cuts, mut cumulative_speed) = (vec![0], 0.0);
     for (worker, speed) in speeds.iter().enumerate() {
-        done += speed;
-        let target = work * done / all;
+        cumulative_speed += speed;
+        let target = work * cumulative_speed / total_speed;
         let after = cumulative.partition_point(|cumulative| *cumulative < target).clamp(1, lanes);
         let nearest =
             if target - cumulative[after - 1] < cumulative[after] - target { after - 1 } else { after };
@@ -199,16 +205,19 @@ fn proportional(cumulative: &[f64], speeds: &[f64], max_lanes: usize) -> Vec<usi
     cuts
 }
 
-/// Returns the minimum cost and the increasing boundaries that achieve it, each within [`SEARCH_WINDOW`] of `near`.
+/// Returns the minimum cost and the increasing boundaries that achieve it, each within [`SEARCH_WINDOW`] of `initial_cuts`.
 /// `step(cost, worker, start, end)` extends the cost up to `start` by one worker.
-fn cheapest_cuts(near: &[usize], step: impl Fn(f64, usize, usize, usize) -> f64) -> (f64, Vec<usize>) {
-    let (workers, lanes) = (near.len() - 1, near[near.len() - 1]);
+fn cheapest_cuts(
+    initial_cuts: &[usize],
+    step: impl Fn(f64, usize, usize, usize) -> f64,
+) -> (f64, Vec<usize>) {
+    let (workers, lanes) = (initial_cuts.len() - 1, initial_cuts[initial_cuts.len() - 1]);
     let candidates = |cut: usize| match cut {
         0 => 0..=0,
         cut if cut == workers => lanes..=lanes,
         cut => {
-            near[cut].saturating_sub(SEARCH_WINDOW).max(cut)
-                ..=(near[cut] + SEARCH_WINDOW).min(lanes - (workers - cut))
+            initial_cuts[cut].saturating_sub(SEARCH_WINDOW).max(cut)
+                ..=(initial_cuts[cut] + SEARCH_WINDOW).min(lanes - (workers - cut))
         }
     };
     // For each boundary and candidate position: (position, cost, previous boundary).

@@ -42,6 +42,7 @@ pub struct Replica<'a> {
     /// Σ ∇f over the samples of the lane's batch. The last two elements are the sample count and Σ f.
     pub gradient: &'a mut [f32],
     /// The algorithm's state for this lane, which persists between steps and is initially empty.
+    #[doc(alias = "state")]
     pub kept: &'a mut Vec<f32>,
 }
 

@@ -38,6 +38,7 @@ pub struct Lanes {
     /// Number of lanes in the run.
     pub total: usize,
     /// The placement of lanes on workers.
+    #[doc(alias = "placement")]
     pub hosting: Placement,
     /// The lanes on this rank.
     pub hosted: Range<usize>,
@@ -82,8 +83,10 @@ pub enum Task {
     /// updates are combined, or it has ended for one lane that has its own replica.
     EndClock(Sums),
     /// No task is ready. Check for stop requests, then ask again.
+    #[doc(alias = "Poll")]
     LookAround,
     /// The hosted lanes have fallen behind the others and skip ahead to this clock.
+    #[doc(alias = "Skip")]
     LeaveOut(u64),
     /// All hosted lanes have reached the requested clock.
     Reached,
@@ -104,6 +107,7 @@ pub struct LaneProgress {
     /// Number of completed clocks.
     pub clock: u64,
     /// Whether the lane has also synchronized its parameters after the last clock.
+    #[doc(alias = "is_synchronized")]
     pub has_agreed: bool,
     /// Number of completed reductions over all lanes.
     pub sums: u64,
@@ -115,6 +119,7 @@ pub struct StrategyState<'a> {
     /// Rows of partitioned tables, as (table, first row, padded bytes).
     pub rows: Vec<(usize, usize, &'a [u8])>,
     /// The lane's quantization residuals or its replica, as (table, padded bytes).
+    #[doc(alias = "residuals")]
     pub carries: Vec<(u16, &'a [u8])>,
 }
 

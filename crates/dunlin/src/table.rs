@@ -221,6 +221,7 @@ impl Replica {
     /// Pre-faults a tracked table by writing to every page. Otherwise each page would be read first and
     /// written later, which interrupts the other CPU cores once per page when threads share the address
     /// space.
+    #[doc(alias = "prefault")]
     pub fn map(&mut self) {
         for storage in [&mut self.values, &mut self.base] {
             let bytes = std::hint::black_box(storage.bytes_mut());
@@ -229,20 +230,22 @@ impl Replica {
     }
 
     /// Initializes the rows `rows`. Each depends only on (seed, table, row).
+    #[doc(alias = "initialize")]
     pub fn initialise(&mut self, table: usize, seed: u64, rows: std::ops::Range<usize>) {
-        self.spec.start(table, seed, rows, self.first, &mut self.values);
+        self.spec.init_into(table, seed, rows, self.first, &mut self.values);
     }
 }
 
 impl TableSpec {
     /// Returns the initial values of `rows`, given that this is table number `table`.
+    #[doc(alias = "initial_values")]
     pub fn started(&self, table: usize, seed: u64, rows: std::ops::Range<usize>) -> Storage {
         let mut values = Storage::zeroed(self.element, rows.len() * self.stride());
-        self.start(table, seed, rows.clone(), rows.start, &mut values);
+        self.init_into(table, seed, rows.clone(), rows.start, &mut values);
         values
     }
 
-    fn start(
+    fn init_into(
         &self,
         table: usize,
         seed: u64,

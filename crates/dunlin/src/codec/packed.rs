@@ -50,7 +50,7 @@ impl Part {
             _ => return None,
         };
         let mut bits = vec![0u16; numbers.len()];
-        if !isa::run(Convert { format, task: Narrow { numbers, bits: &mut bits } }) {
+        if !isa::run(Convert { format, kernel: Narrow { numbers, bits: &mut bits } }) {
             return None;
         }
         let offset = index.write(body);
@@ -100,7 +100,7 @@ fn write_indexed<N: bytemuck::Pod>(index: ChunkIndex<'_>, numbers: &[N], body: &
 ///
 /// # Errors
 /// Returns an error naming the sender and the problem.
-pub(super) fn unpacked(
+pub(super) fn unpack_part(
     message: &mut Message,
     mut entries: Vec<Entry>,
     geometry: &[Geometry],
@@ -113,10 +113,10 @@ pub(super) fn unpacked(
     let received = Part { entries: Vec::new(), body: message.body.clone() };
     for entry in &mut entries {
         let table = &geometry[usize::from(entry.table)];
-        let missing = "its data is truncated or invalid";
+        let problem = "its data is truncated or invalid";
         if let Encoding::Packed(format, layout) = entry.encoding {
             let offset = unpack(&received.body, entry, (format, layout), table, &mut body);
-            let Some(offset) = offset else { return Err(bad(message, entry, missing)) };
+            let Some(offset) = offset else { return Err(bad(message, entry, problem)) };
             entry.offset = offset as u32;
             entry.encoding = match layout {
                 Layout::Dense => Encoding::Dense,
@@ -127,7 +127,7 @@ pub(super) fn unpacked(
             let is_complete =
                 with_type!(table.element, T => received.numbers::<T>(entry, geometry).is_some());
             if !is_complete {
-                return Err(bad(message, entry, missing));
+                return Err(bad(message, entry, problem));
             }
             entry.offset = received.copy(entry, geometry, &mut body) as u32;
         }
@@ -138,7 +138,7 @@ pub(super) fn unpacked(
 /// Widens one packed chunk into `body` and returns its offset, or `None` if it is truncated. Positions are
 /// not validated.
 fn unpack(
-    from: &Buffer,
+    source: &Buffer,
     entry: &Entry,
     (format, layout): (Format, Layout),
     table: &Geometry,
@@ -149,47 +149,47 @@ fn unpack(
     }
     let (chunk_offset, count) = (entry.offset as usize, table.elements(entry.chunk as usize).len());
     let (index, numbers) = match layout {
-        Layout::Dense => (ChunkIndex::Nothing, from.slice::<u16>(chunk_offset, count)?),
+        Layout::Dense => (ChunkIndex::Nothing, source.slice::<u16>(chunk_offset, count)?),
         Layout::Rows => {
-            let bits = from.slice::<u8>(chunk_offset, (count / table.stride).div_ceil(8))?;
-            let filled: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
+            let bits = source.slice::<u8>(chunk_offset, (count / table.stride).div_ceil(8))?;
+            let stored: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
             let start = (chunk_offset + bits.len()).next_multiple_of(8);
-            (ChunkIndex::Bits(bits), from.slice(start, filled * table.stride)?)
+            (ChunkIndex::Bits(bits), source.slice(start, stored * table.stride)?)
         }
         Layout::Pairs => {
-            let filled = *from.slice::<u32>(chunk_offset, 1)?.first()? as usize;
+            let stored = *source.slice::<u32>(chunk_offset, 1)?.first()? as usize;
             let start =
-                (chunk_offset + 8).checked_add(filled.checked_mul(2)?)?.checked_next_multiple_of(8)?;
-            (ChunkIndex::Positions(from.slice(chunk_offset + 8, filled)?), from.slice(start, filled)?)
+                (chunk_offset + 8).checked_add(stored.checked_mul(2)?)?.checked_next_multiple_of(8)?;
+            (ChunkIndex::Positions(source.slice(chunk_offset + 8, stored)?), source.slice(start, stored)?)
         }
     };
     let offset = index.write(body);
     let start = body.len().next_multiple_of(8);
     body.resize(start + size_of_val(numbers) * 2);
     let wide = body.slice_mut::<f32>(start, numbers.len())?;
-    isa::run(Convert { format, task: Widen { bits: numbers, numbers: wide } });
+    isa::run(Convert { format, kernel: Widen { bits: numbers, numbers: wide } });
     Some(offset.unwrap_or(start))
 }
 
 /// A loop that is generic over the 16-bit format.
-trait Task {
+trait HalfKernel {
     type Out;
     fn run<S: HalfFloat>(self) -> Self::Out;
 }
 
 struct Convert<T> {
     format: Format,
-    task: T,
+    kernel: T,
 }
 
-impl<T: Task> Kernel for Convert<T> {
+impl<T: HalfKernel> Kernel for Convert<T> {
     type Out = T::Out;
 
     #[inline(always)]
     fn run(self) -> T::Out {
         match self.format {
-            Format::F16 => self.task.run::<F16>(),
-            Format::Bf16 | Format::F32 | Format::Int8 | Format::Top => self.task.run::<Bf16>(),
+            Format::F16 => self.kernel.run::<F16>(),
+            Format::Bf16 | Format::F32 | Format::Int8 | Format::Top => self.kernel.run::<Bf16>(),
         }
     }
 }
@@ -200,7 +200,7 @@ struct Narrow<'a> {
     bits: &'a mut [u16],
 }
 
-impl Task for Narrow<'_> {
+impl HalfKernel for Narrow<'_> {
     type Out = bool;
 
     #[inline(always)]
@@ -219,7 +219,7 @@ struct Widen<'a> {
     numbers: &'a mut [f32],
 }
 
-impl Task for Widen<'_> {
+impl HalfKernel for Widen<'_> {
     type Out = ();
 
     #[inline(always)]

@@ -40,6 +40,7 @@ pub enum Format {
 
 impl Format {
     /// Returns the format's name.
+    #[doc(alias = "name")]
     pub fn word(self) -> &'static str {
         match self {
             Format::F32 => "f32",
@@ -166,6 +167,7 @@ pub struct Transfer {
 
 impl Transfer {
     /// Returns whether the parameter server supports all of these formats.
+    #[doc(alias = "is_supported_by_parameter_server")]
     pub fn suits_servers(&self) -> bool {
         let suits = |format: &Format| !matches!(format, Format::Int8 | Format::Top);
         suits(&self.format) && self.tables.values().all(suits)

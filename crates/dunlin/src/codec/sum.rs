@@ -13,6 +13,7 @@ use std::sync::Arc;
 /// Neighbors are added first, so that floating-point results do not depend on which rank does the work.
 /// Chunks are processed one at a time to stay in cache. `parts` must cover disjoint lanes in order, all below
 /// one node of the tree over `lanes`.
+#[doc(alias = "tree_sum")]
 pub fn add_up(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &mut impl Sink) {
     isa::run(AddUp { parts, lanes, geometry, sink });
 }
@@ -29,12 +30,12 @@ impl<S: Sink> Kernel for AddUp<'_, S> {
 
     #[inline(always)]
     fn run(self) {
-        each_sum(self.parts, self.lanes, self.geometry, self.sink);
+        sum_chunks(self.parts, self.lanes, self.geometry, self.sink);
     }
 }
 
 #[inline(always)]
-fn each_sum(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &mut impl Sink) {
+fn sum_chunks(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &mut impl Sink) {
     let mut next = vec![0; parts.len()];
     let mut spare = Vec::new();
     loop {
@@ -46,7 +47,7 @@ fn each_sum(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &
             for ((node, part), next) in parts.iter().zip(&mut next) {
                 let entry = part.entries.get(*next).filter(|entry| entry.key() == key);
                 *next += usize::from(entry.is_some());
-                let sum = entry.and_then(|entry| part.numbers::<T>(entry, geometry)).map_or(Sum::Nothing, Sum::One);
+                let sum = entry.and_then(|entry| part.numbers::<T>(entry, geometry)).map_or(Sum::Empty, Sum::One);
                 reducer.push(*node, sum, |left, right| left.add(right, &geometry[table], chunk, &mut spare));
             }
             for (_, sum) in reducer.into_parts() {
@@ -59,7 +60,7 @@ fn each_sum(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &
 
 /// The sum of one chunk over some lanes.
 enum Sum<'a, T> {
-    Nothing,
+    Empty,
     One(Numbers<'a, T>),
     /// A row bitmap and the rows whose bit is set.
     Rows(Vec<u8>, Buffer),
@@ -71,7 +72,7 @@ impl<T: Element> Sum<'_, T> {
     /// Returns a view of the sum as elements of `chunk`.
     fn numbers(&self, table: &Geometry, chunk: usize) -> Option<Numbers<'_, T>> {
         match self {
-            Sum::Nothing => None,
+            Sum::Empty => None,
             Sum::One(numbers) => Some(*numbers),
             Sum::Rows(bits, rows) => {
                 let rows = rows.slice(0, rows.len() / size_of::<T>())?;
@@ -84,20 +85,20 @@ impl<T: Element> Sum<'_, T> {
     fn into_buffer(self) -> Option<Buffer> {
         match self {
             Sum::Rows(_, buffer) | Sum::Dense(buffer) => Some(buffer),
-            Sum::Nothing | Sum::One(_) => None,
+            Sum::Empty | Sum::One(_) => None,
         }
     }
 
     /// Adds `right`, which is a sum of the same chunk.
     #[inline(always)]
     fn add(&mut self, right: Self, table: &Geometry, chunk: usize, spare: &mut Vec<Buffer>) {
-        let left = std::mem::replace(self, Sum::Nothing);
+        let left = std::mem::replace(self, Sum::Empty);
         let (Some(first), Some(second)) = (left.numbers(table, chunk), right.numbers(table, chunk)) else {
-            *self = if matches!(left, Sum::Nothing) { right } else { left };
+            *self = if matches!(left, Sum::Empty) { right } else { left };
             return;
         };
         let count = table.elements(chunk).len();
-        if let Some(bits) = joint_rows(&first, &second, table.stride, count) {
+        if let Some(bits) = sparse_row_union(&first, &second, table.stride, count) {
             let mut buffer = spare.pop().unwrap_or_default();
             add_rows(&first, &second, &bits, table.stride, &mut buffer);
             spare.extend(left.into_buffer());
@@ -120,7 +121,7 @@ impl<T: Element> Sum<'_, T> {
 }
 
 /// Returns the bitmap of rows that are nonzero in `first` or `second`, if both and their union are sparse.
-fn joint_rows<T: Element>(
+fn sparse_row_union<T: Element>(
     first: &Numbers<T>,
     second: &Numbers<T>,
     stride: usize,
@@ -133,7 +134,9 @@ fn joint_rows<T: Element>(
     let mut bits = vec![0u8; rows.div_ceil(8)];
     for numbers in [first, second] {
         match numbers {
-            Numbers::Rows(own, ..) => bits.iter_mut().zip(*own).for_each(|(bits, own)| *bits |= own),
+            Numbers::Rows(other_bits, ..) => {
+                bits.iter_mut().zip(*other_bits).for_each(|(bits, other_bits)| *bits |= other_bits)
+            }
             Numbers::Pairs(positions, _) | Numbers::Pairs8(positions, _) if positions.len() * 4 < count => {
                 for row in positions.iter().map(|position| usize::from(*position) / stride) {
                     bits[row / 8] |= 1 << (row % 8);
@@ -142,8 +145,8 @@ fn joint_rows<T: Element>(
             _ => return None,
         }
     }
-    let filled: u32 = bits.iter().map(|bits| bits.count_ones()).sum();
-    (filled as usize * 4 < rows).then_some(bits)
+    let set_rows: u32 = bits.iter().map(|bits| bits.count_ones()).sum();
+    (set_rows as usize * 4 < rows).then_some(bits)
 }
 
 /// Writes the sums of the rows in `bits` to `buffer`.
@@ -154,8 +157,8 @@ fn add_rows<T: Element>(
     stride: usize,
     buffer: &mut Buffer,
 ) {
-    let filled: u32 = bits.iter().map(|bits| bits.count_ones()).sum();
-    let count = filled as usize * stride;
+    let set_rows: u32 = bits.iter().map(|bits| bits.count_ones()).sum();
+    let count = set_rows as usize * stride;
     buffer.resize(count * size_of::<T>());
     let Some(sums) = buffer.slice_mut::<T>(0, count) else { return };
     sums.fill(T::zeroed());
@@ -192,6 +195,7 @@ pub fn add_neighbours(
             return (node, part);
         }
         let mut writer = Writer::new(geometry, spare.pop().unwrap_or_default());
+        #[doc(alias = "tree_sum")]
         add_up(&group, lanes, geometry, &mut writer);
         spare.extend(group.into_iter().filter_map(|(_, part)| Arc::into_inner(part.body)));
         (node, writer.finish())

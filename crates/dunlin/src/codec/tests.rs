@@ -8,14 +8,15 @@ fn random_chunk<T: Element>(rng: &mut Stream, count: usize, stride: usize) -> Ve
     let density = [0.0, 0.01, 0.3, 1.0][rng.below(4)];
     let (clustered, scale) = (rng.below(2) == 1, [1.0, 100.0, 30_000.0, 1e9][rng.below(4)]);
     let numbers = (0..count).map(|at| {
-        let filled = if clustered { (at / stride) as f64 / 700.0 < density } else { rng.unit() < density };
+        let is_nonzero =
+            if clustered { (at / stride) as f64 / 700.0 < density } else { rng.unit() < density };
         let number = (2.0 * rng.unit() - 1.0) * scale;
-        T::from_f64(if filled { number } else { 0.0 })
+        T::from_f64(if is_nonzero { number } else { 0.0 })
     });
     numbers.collect()
 }
 
-fn table_of(seed: u64, rng: &mut Stream) -> Geometry {
+fn random_geometry(seed: u64, rng: &mut Stream) -> Geometry {
     let element = [Type::F32, Type::F64, Type::I32][seed as usize % 3];
     Geometry::new(&TableSpec::new("t", 1 + rng.below(700), 1 + rng.below(90)).element(element))
 }
@@ -32,7 +33,7 @@ fn chunks_round_trip() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..300u64 {
         let mut rng = stream(seed, "codec-test", &[]);
-        let geometry = [table_of(seed, &mut rng)];
+        let geometry = [random_geometry(seed, &mut rng)];
         let table = geometry[0];
         with_type!(table.element, T => {
             let count = |chunk: usize| table.elements(chunk).len();
@@ -44,11 +45,11 @@ fn chunks_round_trip() {
             assert!(part.body.len() <= part.dense_bytes(&geometry) + 64, "seed {seed}: larger than dense");
             seen.extend(part.entries.iter().map(|entry| format!("{:?}", entry.encoding)));
             let mut message = Message::shared(&(), part.body.clone());
-            let back = Part::received(&mut message, part.entries.clone(), &geometry).unwrap();
-            for (entry, numbers) in back.entries.iter().zip(&chunks) {
-                assert_eq!(dense::<T>(&back, entry, &geometry), *numbers, "seed {seed}");
+            let decoded = Part::received(&mut message, part.entries.clone(), &geometry).unwrap();
+            for (entry, numbers) in decoded.entries.iter().zip(&chunks) {
+                assert_eq!(dense::<T>(&decoded, entry, &geometry), *numbers, "seed {seed}");
                 let mut sums = numbers.clone();
-                back.numbers::<T>(entry, &geometry).unwrap().add_to(&mut sums);
+                decoded.numbers::<T>(entry, &geometry).unwrap().add_to(&mut sums);
                 assert!(sums.iter().zip(numbers).all(|(sum, n)| *sum == n.plus(*n)), "seed {seed}: added to itself");
             }
         });
@@ -62,7 +63,7 @@ fn chunks_round_trip() {
 fn parts_add_up_along_the_tree() {
     for seed in 0..60u64 {
         let mut rng = stream(seed, "tree-test", &[]);
-        let geometry = [table_of(seed, &mut rng)];
+        let geometry = [random_geometry(seed, &mut rng)];
         let (table, lanes) = (geometry[0], 1 + rng.below(6));
         with_type!(table.element, T => {
             let mut parts = Vec::new();
@@ -81,9 +82,9 @@ fn parts_add_up_along_the_tree() {
                 });
             }
             let expected = reference.into_parts().pop().unwrap().1;
-            let cut = rng.below(lanes + 1);
-            let mut groups = add_neighbours(parts[..cut].to_vec(), lanes, &geometry, &mut Vec::new());
-            groups.extend(add_neighbours(parts[cut..].to_vec(), lanes, &geometry, &mut Vec::new()));
+            let split = rng.below(lanes + 1);
+            let mut groups = add_neighbours(parts[..split].to_vec(), lanes, &geometry, &mut Vec::new());
+            groups.extend(add_neighbours(parts[split..].to_vec(), lanes, &geometry, &mut Vec::new()));
             let mut writer = Writer::new(&geometry, Buffer::new());
             add_up(&groups, lanes, &geometry, &mut writer);
             let sum = writer.finish();
@@ -91,7 +92,7 @@ fn parts_add_up_along_the_tree() {
             for entry in &sum.entries {
                 flat[table.elements(entry.chunk as usize)].copy_from_slice(&dense::<T>(&sum, entry, &geometry));
             }
-            assert_eq!(flat, expected, "seed {seed}: {lanes} lanes split at {cut}");
+            assert_eq!(flat, expected, "seed {seed}: {lanes} lanes split at {split}");
         });
     }
 }
@@ -145,7 +146,7 @@ fn invalid_parts_are_rejected() {
 fn survives_any_bytes() {
     for seed in 0..3000u64 {
         let mut rng = stream(seed, "bytes-test", &[]);
-        let geometry = [table_of(seed, &mut rng)];
+        let geometry = [random_geometry(seed, &mut rng)];
         let bytes: Vec<u8> =
             (0..rng.below(4000)).map(|_| if rng.below(3) == 0 { rng.below(256) as u8 } else { 0 }).collect();
         let encoding = [
@@ -178,11 +179,11 @@ fn packed_parts_round_trip() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..300u64 {
         let mut rng = stream(seed, "packed-test", &[]);
-        let table = table_of(seed, &mut rng);
+        let table = random_geometry(seed, &mut rng);
         let (geometry, format) = ([table], [Format::Bf16, Format::F16][rng.below(2)]);
         with_type!(table.element, T => {
-            let rounds = rng.below(4) > 0 && T::TYPE == Type::F32;
-            let round = |number: T| match rounds {
+            let is_quantized = rng.below(4) > 0 && T::TYPE == Type::F32;
+            let round = |number: T| match is_quantized {
                 true => T::from_f64(f64::from(format.round(number.to_f64() as f32))),
                 false => number,
             };
@@ -193,20 +194,20 @@ fn packed_parts_round_trip() {
             let mut writer = Writer::new(&geometry, Buffer::new());
             chunks.iter().enumerate().for_each(|(chunk, numbers)| { writer.chunk(0, chunk, numbers); });
             let part = writer.finish();
-            let wide = part.body.len();
+            let unpacked_bytes = part.body.len();
             let is_dense = part.entries.iter().all(|entry| entry.encoding == Encoding::Dense);
             let packed = part.packed(&[if T::TYPE == Type::F32 { format } else { Format::F32 }], &geometry);
-            assert!(!(rounds && is_dense) || packed.body.len() <= wide / 2 + 8 * table.chunks, "seed {seed}: half");
+            assert!(!(is_quantized && is_dense) || packed.body.len() <= unpacked_bytes / 2 + 8 * table.chunks, "seed {seed}: half");
             seen.extend(packed.entries.iter().map(|entry| format!("{:?}", entry.encoding)));
             let bytes = packed.body.clone();
-            let back = Part::received(&mut Message::shared(&(), bytes.clone()), packed.entries.clone(), &geometry);
-            let back = back.unwrap();
-            for (entry, numbers) in back.entries.iter().zip(&chunks) {
-                assert_eq!(dense::<T>(&back, entry, &geometry), *numbers, "seed {seed}");
+            let decoded = Part::received(&mut Message::shared(&(), bytes.clone()), packed.entries.clone(), &geometry);
+            let decoded = decoded.unwrap();
+            for (entry, numbers) in decoded.entries.iter().zip(&chunks) {
+                assert_eq!(dense::<T>(&decoded, entry, &geometry), *numbers, "seed {seed}");
             }
-            let cut = Buffer::from(&bytes.bytes()[..bytes.len().saturating_sub(1)]);
-            let cut = Part::received(&mut Message::new(&(), cut), packed.entries.clone(), &geometry);
-            assert!(bytes.is_empty() || cut.is_err(), "seed {seed}: truncated");
+            let truncated = Buffer::from(&bytes.bytes()[..bytes.len().saturating_sub(1)]);
+            let truncated = Part::received(&mut Message::new(&(), truncated), packed.entries.clone(), &geometry);
+            assert!(bytes.is_empty() || truncated.is_err(), "seed {seed}: truncated");
         });
     }
     for layout in ["Dense", "Rows", "Pairs"] {

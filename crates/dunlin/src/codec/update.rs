@@ -53,6 +53,7 @@ impl Params {
     }
 
     /// Extracts updates like [`Params::take_updates`], and quantizes them with the error feedback in `feedback`.
+    #[doc(alias = "take_quantized")]
     pub fn take_rounded(
         &mut self,
         geometry: &[Geometry],
@@ -74,7 +75,7 @@ impl Params {
                     continue;
                 }
                 let part = &mut parts[shard_of(number, chunk, shards)];
-                with_type!(table.element, T => isa::run(TakeChunk::<T> {
+                with_type!(table.element, T => isa::run(ExtractChunk::<T> {
                     replica, table, number, chunk, lanes, afterwards, feedback: feedback.residuals_mut(number), part,
                     scratch: &mut scratch, element: PhantomData,
                 }));
@@ -87,17 +88,17 @@ impl Params {
     /// Sums `parts` along the lane tree and adds the result to the tables as of the start of the clock.
     pub fn add(&mut self, parts: &[(Node, Part)], geometry: &[Geometry]) {
         let lanes = self.lanes;
-        add_up(parts, lanes, geometry, &mut Add { replicas: &mut self.replicas, geometry });
+        add_up(parts, lanes, geometry, &mut AddSink { replicas: &mut self.replicas, geometry });
     }
 
     /// Adds the chunks of `part` that `keep` accepts to the tables as of the start of the clock.
     pub fn add_part(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
-        each_chunk(part, keep, geometry, &mut Add { replicas: &mut self.replicas, geometry });
+        for_each_chunk(part, keep, geometry, &mut AddSink { replicas: &mut self.replicas, geometry });
     }
 
     /// Overwrites the chunks of `part` with its values.
     pub fn set(&mut self, part: &Part, geometry: &[Geometry]) {
-        each_chunk(part, |_| true, geometry, &mut Set { replicas: &mut self.replicas, geometry });
+        for_each_chunk(part, |_| true, geometry, &mut SetSink { replicas: &mut self.replicas, geometry });
     }
 
     /// Encodes the current values of the (table, chunk) pairs in `wanted`, which must ascend.
@@ -116,11 +117,12 @@ impl Params {
 
     /// Makes the current values the base of the next clock. Use it after writes that are identical on all
     /// ranks.
+    #[doc(alias = "commit")]
     pub fn settle(&mut self) {
         for replica in
             self.replicas.iter_mut().filter(|replica| replica.tracked && replica.touched.contains(&1))
         {
-            with_type!(replica.spec.element, T => settle_rows::<T>(replica));
+            with_type!(replica.spec.element, T => commit_rows::<T>(replica));
         }
     }
 }
@@ -136,7 +138,7 @@ impl Replica {
     }
 }
 
-fn settle_rows<T: Element>(replica: &mut Replica) {
+fn commit_rows<T: Element>(replica: &mut Replica) {
     let stride = replica.spec.stride();
     let Replica { values, base, touched, .. } = replica;
     let (Some(values), Some(base)) = (T::slot(values), T::slot_mut(base)) else { return };
@@ -148,7 +150,7 @@ fn settle_rows<T: Element>(replica: &mut Replica) {
 }
 
 /// Passes the chunks of `part` that `keep` accepts to `sink`.
-fn each_chunk(part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry], sink: &mut impl Sink) {
+fn for_each_chunk(part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry], sink: &mut impl Sink) {
     for entry in part.entries.iter().filter(|entry| keep(entry)) {
         let table = usize::from(entry.table);
         with_type!(geometry[table].element, T => {
@@ -160,12 +162,12 @@ fn each_chunk(part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry],
 }
 
 /// A sink that adds chunks to tables.
-struct Add<'a> {
+struct AddSink<'a> {
     replicas: &'a mut [Replica],
     geometry: &'a [Geometry],
 }
 
-impl Sink for Add<'_> {
+impl Sink for AddSink<'_> {
     #[inline(always)]
     fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
         let range = self.geometry[table].elements(chunk);
@@ -177,8 +179,8 @@ impl Sink for Add<'_> {
             return;
         };
         let base = &mut base.as_mut_slice()[range];
-        let was_left = left.get_mut(chunk).is_some_and(std::mem::take);
-        let sparse = !was_left
+        let holds_extracted_update = left.get_mut(chunk).is_some_and(std::mem::take);
+        let sparse = !holds_extracted_update
             && numbers.each_run(|offset, numbers| {
                 let range = offset..offset + numbers.len();
                 if let (Some(base), Some(values)) = (base.get_mut(range.clone()), values.get_mut(range)) {
@@ -194,12 +196,12 @@ impl Sink for Add<'_> {
 }
 
 /// A sink that overwrites chunks of tables.
-struct Set<'a> {
+struct SetSink<'a> {
     replicas: &'a mut [Replica],
     geometry: &'a [Geometry],
 }
 
-impl Sink for Set<'_> {
+impl Sink for SetSink<'_> {
     #[inline(always)]
     fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
         let range = self.geometry[table].elements(chunk);
@@ -232,7 +234,7 @@ fn touched_rows<'a>(
 }
 
 /// A kernel that writes one chunk's update to `part` and leaves the table as `afterwards` specifies.
-struct TakeChunk<'a, 'w, T> {
+struct ExtractChunk<'a, 'w, T> {
     replica: &'a mut Replica,
     table: &'a Geometry,
     /// Number of the table.
@@ -247,24 +249,33 @@ struct TakeChunk<'a, 'w, T> {
     element: PhantomData<T>,
 }
 
-impl<T: Element> Kernel for TakeChunk<'_, '_, T> {
+impl<T: Element> Kernel for ExtractChunk<'_, '_, T> {
     type Out = ();
 
     #[inline(always)]
     fn run(self) {
-        let TakeChunk {
-            replica, table, number, chunk, lanes, afterwards, mut feedback, part, scratch, ..
+        let ExtractChunk {
+            replica,
+            table,
+            number,
+            chunk,
+            lanes,
+            afterwards,
+            mut feedback,
+            part,
+            scratch,
+            ..
         } = self;
         let Replica { spec, values, base, touched, left, .. } = replica;
         let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) else { return };
         let (values, base) = (values.as_mut_slice(), base.as_mut_slice());
         let (rows, count) = (table.rows(chunk), table.elements(chunk).len());
-        let filled = touched[rows.clone()].iter().map(|touched| usize::from(*touched)).sum::<usize>();
-        let compact = filled * 4 < rows.len();
-        let length = if compact { filled * table.stride } else { count };
+        let touched_count = touched[rows.clone()].iter().map(|touched| usize::from(*touched)).sum::<usize>();
+        let compact = touched_count * 4 < rows.len();
+        let length = if compact { touched_count * table.stride } else { count };
         scratch.resize(length * size_of::<T>());
         let Some(update) = scratch.slice_mut::<T>(0, length) else { return };
-        if !compact && filled < rows.len() {
+        if !compact && touched_count < rows.len() {
             update.fill(T::zeroed());
         }
         for (table_range, offset) in touched_rows(touched, table, chunk, compact) {

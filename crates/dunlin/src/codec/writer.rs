@@ -27,34 +27,35 @@ impl<'a> Writer<'a> {
     #[inline(always)]
     pub fn chunk<T: Element>(&mut self, table: usize, chunk: usize, numbers: &[T]) -> Encoding {
         let stride = self.geometry[table].stride;
-        let encoding = choose(numbers, stride);
+        let encoding = choose_encoding(numbers, stride);
         let body = &mut self.body;
-        let offset = match (encoding, integers(numbers)) {
-            (Encoding::Narrow8, Some(numbers)) => narrow::<i8>(body, numbers, |number| number as i8),
-            (Encoding::Narrow16, Some(numbers)) => narrow::<i16>(body, numbers, |number| number as i16),
+        let offset = match (encoding, as_integers(numbers)) {
+            (Encoding::Narrow8, Some(numbers)) => write_narrow::<i8>(body, numbers, |number| number as i8),
+            (Encoding::Narrow16, Some(numbers)) => write_narrow::<i16>(body, numbers, |number| number as i16),
             (Encoding::Rows, _) => write_rows(body, numbers, stride),
             (Encoding::Pairs | Encoding::Pairs8, _) => {
                 let zero = T::zeroed();
                 let mut positions = vec![0u16; numbers.len() + 1];
-                let mut filled = 0;
+                let mut nonzeros = 0;
                 for (group, numbers) in numbers.chunks(16).enumerate() {
-                    if count_filled(numbers) == 0 {
+                    if count_nonzero(numbers) == 0 {
                         continue;
                     }
                     for (position, number) in numbers.iter().enumerate() {
                         // Branch-free: the slot is overwritten unless the element is nonzero.
-                        positions[filled] = (16 * group + position) as u16;
-                        filled += usize::from(*number != zero);
+                        positions[nonzeros] = (16 * group + position) as u16;
+                        nonzeros += usize::from(*number != zero);
                     }
                 }
-                positions.truncate(filled);
+                positions.truncate(nonzeros);
                 let offset = write_positions(body, &positions);
                 let to_index = |position: &u16| usize::from(*position);
-                match (encoding, integers(numbers)) {
-                    (Encoding::Pairs8, Some(numbers)) => {
-                        gather(body, positions.iter().map(|position| numbers[to_index(position)] as i8))
-                    }
-                    _ => gather(body, positions.iter().map(|position| numbers[to_index(position)])),
+                match (encoding, as_integers(numbers)) {
+                    (Encoding::Pairs8, Some(numbers)) => write_elements(
+                        body,
+                        positions.iter().map(|position| numbers[to_index(position)] as i8),
+                    ),
+                    _ => write_elements(body, positions.iter().map(|position| numbers[to_index(position)])),
                 }
                 offset
             }
@@ -68,27 +69,28 @@ impl<'a> Writer<'a> {
     #[inline(always)]
     pub fn rows<T: Element>(&mut self, table: usize, chunk: usize, bits: &[u8], rows: &[T]) {
         let (stride, zero) = (self.geometry[table].stride, T::zeroed());
-        let filled: usize = rows.chunks(1 << 14).map(count_filled).sum();
-        let small = largest_bits(rows) <= 127;
-        let number_bytes = if small { 1 } else { size_of::<T>() };
+        let nonzeros: usize = rows.chunks(1 << 14).map(count_nonzero).sum();
+        let fits_i8 = magnitude_mask(rows) <= 127;
+        let number_bytes = if fits_i8 { 1 } else { size_of::<T>() };
         if self.geometry[table].elements(chunk).len() > 1 << 16
-            || bits.len() + size_of_val(rows) <= 8 + (2 + number_bytes) * filled
+            || bits.len() + size_of_val(rows) <= 8 + (2 + number_bytes) * nonzeros
         {
             let offset = self.body.extend(bits);
             self.body.extend(rows);
             return self.push_entry(table, chunk, offset, Encoding::Rows);
         }
-        let (mut positions, mut numbers) = (Vec::with_capacity(filled), Vec::with_capacity(filled));
-        for (row, of_row) in set_bits(bits).zip(rows.chunks_exact(stride)) {
-            for (position, number) in (row * stride..).zip(of_row).filter(|(_, number)| **number != zero) {
+        let (mut positions, mut numbers) = (Vec::with_capacity(nonzeros), Vec::with_capacity(nonzeros));
+        for (row, row_values) in set_bits(bits).zip(rows.chunks_exact(stride)) {
+            for (position, number) in (row * stride..).zip(row_values).filter(|(_, number)| **number != zero)
+            {
                 positions.push(position as u16);
                 numbers.push(*number);
             }
         }
         let offset = write_positions(&mut self.body, &positions);
-        let encoding = match integers(&numbers).filter(|_| small) {
+        let encoding = match as_integers(&numbers).filter(|_| fits_i8) {
             Some(numbers) => {
-                gather(&mut self.body, numbers.iter().map(|number| *number as i8));
+                write_elements(&mut self.body, numbers.iter().map(|number| *number as i8));
                 Encoding::Pairs8
             }
             None => {
@@ -99,7 +101,7 @@ impl<'a> Writer<'a> {
         self.push_entry(table, chunk, offset, encoding);
     }
 
-    /// Writes a sparse chunk with `numbers[i]` at `places[i]`. Positions must ascend.
+    /// Writes a sparse chunk with `numbers[i]` at `positions[i]`. Positions must ascend.
     pub fn pairs<T: Element>(&mut self, table: usize, chunk: usize, positions: &[u16], numbers: &[T]) {
         let offset = write_positions(&mut self.body, positions);
         self.body.extend(numbers);
@@ -142,17 +144,17 @@ impl Sink for Writer<'_> {
 
 /// Returns `numbers` as integers if `T` is `i32`.
 #[inline(always)]
-fn integers<T: Element>(numbers: &[T]) -> Option<&[i32]> {
+fn as_integers<T: Element>(numbers: &[T]) -> Option<&[i32]> {
     (T::TYPE == Type::I32).then(|| bytemuck::cast_slice(numbers))
 }
 
 /// Chooses the smallest encoding. Extracting elements costs more than copying them, so pairs must be at most
 /// a quarter of the dense size, and rows at most half.
 #[inline(always)]
-fn choose<T: Element>(numbers: &[T], stride: usize) -> Encoding {
+fn choose_encoding<T: Element>(numbers: &[T], stride: usize) -> Encoding {
     let size = size_of::<T>();
-    let (filled, largest) = numbers.chunks(1 << 14).fold((0, 0), |(filled, largest), numbers| {
-        (filled + count_filled(numbers), largest | largest_bits(numbers))
+    let (nonzeros, largest) = numbers.chunks(1 << 14).fold((0, 0), |(nonzeros, largest), numbers| {
+        (nonzeros + count_nonzero(numbers), largest | magnitude_mask(numbers))
     });
     let (dense, bytes) = match largest {
         0..=127 => (Encoding::Narrow8, 1),
@@ -161,11 +163,11 @@ fn choose<T: Element>(numbers: &[T], stride: usize) -> Encoding {
     };
     let mut best = (dense, bytes * numbers.len());
     let pair_bytes = if largest <= 127 { 3 } else { 2 + size };
-    if numbers.len() <= 1 << 16 && 4 * (16 + pair_bytes * filled) <= best.1 {
+    if numbers.len() <= 1 << 16 && 4 * (16 + pair_bytes * nonzeros) <= best.1 {
         let encoding = if largest <= 127 { Encoding::Pairs8 } else { Encoding::Pairs };
-        best = (encoding, 16 + pair_bytes * filled);
+        best = (encoding, 16 + pair_bytes * nonzeros);
     }
-    if numbers.len().is_multiple_of(stride) && filled * 4 < numbers.len() {
+    if numbers.len().is_multiple_of(stride) && nonzeros * 4 < numbers.len() {
         let zero = T::zeroed();
         let rows = numbers.chunks(stride).filter(|row| row.iter().any(|number| *number != zero)).count();
         let bytes = 16 + rows / 8 + rows * stride * size;
@@ -178,23 +180,23 @@ fn choose<T: Element>(numbers: &[T], stride: usize) -> Encoding {
 
 /// Counts the nonzero elements among at most 65,535.
 #[inline(always)]
-fn count_filled<T: Element>(numbers: &[T]) -> usize {
+fn count_nonzero<T: Element>(numbers: &[T]) -> usize {
     let zero = T::zeroed();
     numbers.iter().fold(0u32, |count, number| count + u32::from(*number != zero)) as usize
 }
 
 /// Returns an integer with at least as many magnitude bits as any of `numbers`, or `i32::MAX` for floats.
 #[inline(always)]
-fn largest_bits<T: Element>(numbers: &[T]) -> i32 {
-    integers(numbers).map_or(i32::MAX, |numbers| numbers.iter().fold(0, |mask, n| mask | (n ^ (n >> 31))))
+fn magnitude_mask<T: Element>(numbers: &[T]) -> i32 {
+    as_integers(numbers).map_or(i32::MAX, |numbers| numbers.iter().fold(0, |mask, n| mask | (n ^ (n >> 31))))
 }
 
 #[inline(always)]
-fn narrow<N: bytemuck::Pod>(body: &mut Buffer, numbers: &[i32], to: impl Fn(i32) -> N) -> usize {
+fn write_narrow<N: bytemuck::Pod>(body: &mut Buffer, numbers: &[i32], to: impl Fn(i32) -> N) -> usize {
     let offset = body.len().next_multiple_of(8);
     body.resize(offset + numbers.len() * size_of::<N>());
     if let Some(target) = body.slice_mut::<N>(offset, numbers.len()) {
-        target.iter_mut().zip(numbers).for_each(|(narrow, number)| *narrow = to(*number));
+        target.iter_mut().zip(numbers).for_each(|(target, number)| *target = to(*number));
     }
     offset
 }
@@ -205,7 +207,7 @@ pub(super) fn write_positions(body: &mut Buffer, positions: &[u16]) -> usize {
     offset
 }
 
-fn gather<N: bytemuck::Pod>(body: &mut Buffer, numbers: impl ExactSizeIterator<Item = N>) {
+fn write_elements<N: bytemuck::Pod>(body: &mut Buffer, numbers: impl ExactSizeIterator<Item = N>) {
     let (offset, count) = (body.len().next_multiple_of(8), numbers.len());
     body.resize(offset + count * size_of::<N>());
     let target = body.slice_mut::<N>(offset, count).unwrap_or_default();
@@ -214,15 +216,18 @@ fn gather<N: bytemuck::Pod>(body: &mut Buffer, numbers: impl ExactSizeIterator<I
 
 fn write_rows<T: Element>(body: &mut Buffer, numbers: &[T], stride: usize) -> usize {
     let zero = T::zeroed();
-    let filled: Vec<bool> = numbers.chunks(stride).map(|row| row.iter().any(|n| *n != zero)).collect();
-    let mut bits = vec![0u8; filled.len().div_ceil(8)];
-    filled.iter().enumerate().for_each(|(row, filled)| bits[row / 8] |= u8::from(*filled) << (row % 8));
+    let is_nonzero: Vec<bool> = numbers.chunks(stride).map(|row| row.iter().any(|n| *n != zero)).collect();
+    let mut bits = vec![0u8; is_nonzero.len().div_ceil(8)];
+    is_nonzero
+        .iter()
+        .enumerate()
+        .for_each(|(row, is_nonzero)| bits[row / 8] |= u8::from(*is_nonzero) << (row % 8));
     let offset = body.extend(&bits);
     let start = body.len().next_multiple_of(8);
-    let count = filled.iter().filter(|filled| **filled).count() * stride;
+    let count = is_nonzero.iter().filter(|is_nonzero| **is_nonzero).count() * stride;
     body.resize(start + count * size_of::<T>());
     let target = body.slice_mut::<T>(start, count).unwrap_or_default();
-    let rows = numbers.chunks(stride).zip(&filled).filter(|(_, filled)| **filled);
+    let rows = numbers.chunks(stride).zip(&is_nonzero).filter(|(_, is_nonzero)| **is_nonzero);
     target.chunks_exact_mut(stride).zip(rows).for_each(|(target, (row, _))| target.copy_from_slice(row));
     offset
 }

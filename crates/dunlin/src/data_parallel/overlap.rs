@@ -35,25 +35,25 @@ impl DataParallel {
     /// # Errors
     /// Returns [`crate::Error::Usage`] if this rank has left the group.
     pub fn reduce_finished(&mut self, gradient: &[f32], start: usize, samples: f32) -> Result<()> {
-        if !self.can_overlap(gradient.len()) || !self.summed.is_empty() {
+        if !self.can_overlap(gradient.len()) || !self.reduced.is_empty() {
             return Ok(());
         }
-        let ready = self.ready.unwrap_or_else(|| {
-            std::mem::swap(&mut self.gradient, &mut self.last); // Preserve the last reduction in `last`.
+        let final_from = self.final_from.unwrap_or_else(|| {
+            std::mem::swap(&mut self.gradient, &mut self.last_reduction); // Preserve the last reduction in `last_reduction`.
             self.gradient.resize(gradient.len() + 2, 0.0);
             self.gradient[gradient.len()..].copy_from_slice(&[samples, 0.0]);
             gradient.len()
         });
-        self.ready = Some(start.min(ready));
-        let part = start.min(ready)..ready;
-        let own = self.gradient[part.clone()].iter_mut().zip(&gradient[part]);
-        own.for_each(|(own, value)| *own = value * samples);
+        self.final_from = Some(start.min(final_from));
+        let part = start.min(final_from)..final_from;
+        let scaled = self.gradient[part.clone()].iter_mut().zip(&gradient[part]);
+        scaled.for_each(|(scaled, value)| *scaled = value * samples);
         if self.background.is_none() {
             let (mut comm, (sender, receiver)) =
                 (self.comm.take().ok_or_else(left_group_error)?, BucketSender::new());
             let thread = std::thread::spawn(move || {
-                let summed = sum(&mut comm, receiver);
-                (comm, summed)
+                let reduced = sum(&mut comm, receiver);
+                (comm, reduced)
             });
             self.background = Some(BackgroundReduce { sender, thread });
         }
@@ -65,29 +65,29 @@ impl DataParallel {
     pub(super) fn comm(&mut self) -> Result<&mut Comm> {
         if let Some(BackgroundReduce { sender, thread }) = self.background.take() {
             drop(sender);
-            let (comm, summed) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let (comm, reduced) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             self.comm = Some(comm);
-            self.summed = summed?;
+            self.reduced = reduced?;
         }
         self.comm.as_mut().ok_or_else(left_group_error)
     }
 
     /// Reduces any remaining buckets except the last, and adopts the results unless some rank has modified
     /// its gradient.
-    pub(super) fn take_summed(&mut self, has_changed: bool) -> Result<()> {
+    pub(super) fn finish_overlapped_reduce(&mut self, has_changed: bool) -> Result<()> {
         self.comm()?;
-        let mut summed = std::mem::take(&mut self.summed);
-        let pending = buckets(self.gradient.len()).take_while(|bucket| bucket.start > 0).skip(summed.len());
+        let mut reduced = std::mem::take(&mut self.reduced);
+        let pending = buckets(self.gradient.len()).take_while(|bucket| bucket.start > 0).skip(reduced.len());
         let remaining: Vec<Vec<f32>> = pending.map(|bucket| self.gradient[bucket].to_vec()).collect();
         let comm = self.comm()?;
         for mut bucket in remaining {
             comm.all_reduce(&mut bucket, Op::Sum)?;
-            summed.push_back(bucket);
+            reduced.push_back(bucket);
         }
         let mut modified = [u64::from(has_changed)];
         comm.all_reduce(&mut modified, Op::Sum)?;
         match modified {
-            [0] => self.mailbox.reduced = summed,
+            [0] => self.mailbox.reduced = reduced,
             _ => self.is_overlap_disabled = true,
         }
         Ok(())

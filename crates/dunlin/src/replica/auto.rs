@@ -42,7 +42,7 @@ enum Slot {
     /// The gossip weight.
     Weight,
     /// T. It is 0 in the initial lockstep phase and infinite for gossip.
-    Every,
+    Interval,
     /// The step of the last synchronization; `LastReview` is that of the last review.
     LastSync,
     LastReview,
@@ -84,11 +84,11 @@ impl Auto {
         work: impl FnOnce(&mut LaneGroup) -> Result<()>,
     ) -> Result<()> {
         let (start, meetings) = (group.comm.now(), group.post.meetings);
-        let since = self.last_sync.filter(|(_, then)| *then == meetings);
+        let since = self.last_sync.filter(|(_, count)| *count == meetings);
         work(group)?;
         let end = group.comm.now();
-        if let Some((then, _)) = since {
-            self.seconds[0] += start.since(then).as_secs_f64();
+        if let Some((last_end, _)) = since {
+            self.seconds[0] += start.since(last_end).as_secs_f64();
             self.seconds[1] += end.since(start).as_secs_f64();
         }
         self.last_sync = Some((end, meetings));
@@ -96,12 +96,12 @@ impl Auto {
     }
 
     /// Reduces the measurements of all lanes since the last review.
-    fn sum_up(&mut self, group: &mut LaneGroup, replicas: &[Replica]) -> Result<Measurements> {
-        let of_lanes = |slot: Slot| replicas.iter().map(|replica| replica.kept[slot as usize]).sum();
+    fn reduce_measurements(&mut self, group: &mut LaneGroup, replicas: &[Replica]) -> Result<Measurements> {
+        let local_total = |slot: Slot| replicas.iter().map(|replica| replica.kept[slot as usize]).sum();
         let [computing, syncing] = std::mem::take(&mut self.seconds).map(|seconds| seconds as f32);
         // The first lane reports for the whole worker.
         let mut all = vec![vec![0.0; 3 + group.lanes()]; replicas.len()];
-        all[0][..3].copy_from_slice(&[computing, of_lanes(Slot::Loss), of_lanes(Slot::Samples)]);
+        all[0][..3].copy_from_slice(&[computing, local_total(Slot::Loss), local_total(Slot::Samples)]);
         all[0][3 + replicas[0].lane] = syncing;
         group.sum(&mut all.iter_mut().map(|sums| &mut sums[..]).collect::<Vec<_>>())?;
         let (sums, syncing) = all[0].split_at(3);
@@ -115,17 +115,17 @@ impl Auto {
 
     /// Decides how to continue after `steps` steps. All replicas must be identical.
     fn review(&mut self, group: &mut LaneGroup, steps: f32, replicas: &mut [Replica]) -> Result<()> {
-        let measured = self.sum_up(group, replicas)?;
+        let measured = self.reduce_measurements(group, replicas)?;
         let mean = measured.loss;
         let Some(first) = replicas.first() else { return Ok(()) };
         let [previous, minimum, bad_reviews] =
-            [Slot::Every, Slot::MinLoss, Slot::BadReviews].map(|slot| first.kept[slot as usize]);
+            [Slot::Interval, Slot::MinLoss, Slot::BadReviews].map(|slot| first.kept[slot as usize]);
         let is_worse = mean > ROLLBACK_TRIGGER.0 * minimum;
         let rolls_back = is_worse && bad_reviews + 1.0 >= ROLLBACK_TRIGGER.1;
         let every = match rolls_back {
             true if previous == 0.0 => 0.0,
             true => (previous / 4.0).floor().max(1.0),
-            false => next_every(previous, &measured),
+            false => next_interval(previous, &measured),
         };
         let is_notable = rolls_back || every >= 2.0 * previous.max(1.0) || 2.0 * every <= previous;
         if first.lane == 0 && is_notable && (every > 0.0 || rolls_back) {
@@ -145,22 +145,22 @@ impl Auto {
             group.post.report.remarks.push(format!("step {steps}: {reason}; {action}"));
         }
         for replica in replicas {
-            let (numbers, best) = replica.kept.split_at_mut(Slot::Count as usize);
-            let (best, rest) = best.split_at_mut(replica.parameters.len());
+            let (scalars, best) = replica.kept.split_at_mut(Slot::Count as usize);
+            let (best, local_state) = best.split_at_mut(replica.parameters.len());
             if rolls_back {
                 replica.parameters.copy_from_slice(best);
                 // Reset the anchor and momentum of local SGD.
                 rest.iter_mut().take(best.len()).zip(&*best).for_each(|(start, best)| *start = *best);
-                rest.iter_mut().skip(best.len()).for_each(|velocity| *velocity = 0.0);
+                local_state.iter_mut().skip(best.len()).for_each(|velocity| *velocity = 0.0);
             } else if mean < minimum {
                 best.copy_from_slice(replica.parameters);
             }
-            numbers[Slot::Every as usize] = every;
-            (numbers[Slot::LastSync as usize], numbers[Slot::LastReview as usize]) = (steps, steps);
-            numbers[Slot::MinLoss as usize] = mean.min(minimum);
-            numbers[Slot::BadReviews as usize] =
+            scalars[Slot::Interval as usize] = every;
+            (scalars[Slot::LastSync as usize], scalars[Slot::LastReview as usize]) = (steps, steps);
+            scalars[Slot::MinLoss as usize] = mean.min(minimum);
+            scalars[Slot::BadReviews as usize] =
                 if is_worse && !rolls_back { bad_reviews + 1.0 } else { 0.0 };
-            (numbers[Slot::Loss as usize], numbers[Slot::Samples as usize]) = (0.0, 0.0);
+            (scalars[Slot::Loss as usize], scalars[Slot::Samples as usize]) = (0.0, 0.0);
         }
         Ok(())
     }
@@ -176,13 +176,13 @@ struct Measurements {
 }
 
 /// Returns the next synchronization interval, given the current one. Infinity selects gossip.
-fn next_every(previous: f32, measured: &Measurements) -> f32 {
+fn next_interval(previous: f32, measured: &Measurements) -> f32 {
     let (local_steps, share) = (previous.max(1.0), measured.syncing);
     let needed = (local_steps * share / (1.0 - share).max(1e-6) / TARGET_SYNC_FRACTION)
         .ceil()
         .clamp(1.0, MAX_LOCAL_STEPS);
-    let is_near = local_steps * share < MAX_GOSSIP_LATENCY_STEPS * (1.0 - share);
-    let is_slow = is_near
+    let is_latency_low = local_steps * share < MAX_GOSSIP_LATENCY_STEPS * (1.0 - share);
+    let is_slow = is_latency_low
         && (measured.waiting > STRAGGLER_FRACTION
             || (2.0 * previous >= MAX_LOCAL_STEPS && share > STRAGGLER_FRACTION));
     match previous {
@@ -201,12 +201,12 @@ fn with_local_sgd_state(
     replicas: &mut [Replica],
     work: impl FnOnce(&mut [Replica]) -> Result<()>,
 ) -> Result<()> {
-    let mut rests: Vec<Vec<f32>> = Vec::new();
+    let mut local_states: Vec<Vec<f32>> = Vec::new();
     for replica in replicas.iter_mut() {
-        rests.push(replica.kept.split_off(Slot::Count as usize + replica.parameters.len()));
+        local_states.push(replica.kept.split_off(Slot::Count as usize + replica.parameters.len()));
     }
-    let lent = replicas.iter_mut().zip(&mut rests);
-    let mut all: Vec<Replica> = lent
+    let pairs = replicas.iter_mut().zip(&mut local_states);
+    let mut all: Vec<Replica> = pairs
         .map(|(replica, kept)| Replica {
             lane: replica.lane,
             parameters: replica.parameters,
@@ -214,10 +214,10 @@ fn with_local_sgd_state(
             kept,
         })
         .collect();
-    let done = work(&mut all);
+    let result = work(&mut all);
     drop(all);
-    replicas.iter_mut().zip(rests).for_each(|(replica, rest)| replica.kept.extend(rest));
-    done
+    replicas.iter_mut().zip(local_states).for_each(|(replica, rest)| replica.kept.extend(rest));
+    result
 }
 
 impl ReplicaSync for Auto {
@@ -233,7 +233,7 @@ impl ReplicaSync for Auto {
             replica.kept[Slot::Samples as usize] += samples;
             replica.kept[Slot::Loss as usize] += loss;
         }
-        match replicas.first().map(|replica| replica.kept[Slot::Every as usize]) {
+        match replicas.first().map(|replica| replica.kept[Slot::Interval as usize]) {
             Some(0.0) => {}
             Some(f32::INFINITY) | None => return Ok(()),
             Some(_) => {
@@ -250,7 +250,7 @@ impl ReplicaSync for Auto {
     fn parameters(&mut self, group: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
         let Some(first) = replicas.first() else { return Ok(()) };
         let [every, synced, last_review] =
-            [Slot::Every, Slot::LastSync, Slot::LastReview].map(|slot| first.kept[slot as usize]);
+            [Slot::Interval, Slot::LastSync, Slot::LastReview].map(|slot| first.kept[slot as usize]);
         if every == f32::INFINITY {
             return self.gossip.parameters(group, step, replicas);
         }

@@ -31,15 +31,15 @@ pub(super) fn pack(format: Format, numbers: &[f32]) -> (Buffer, Cow<'_, [f32]>) 
         Format::Int8 => pack_int8(numbers),
         Format::Top => pack_largest(numbers),
     };
-    let arrived = unpack(format, &body, numbers.len()).unwrap_or_default();
-    (body, Cow::Owned(arrived))
+    let decoded = unpack(format, &body, numbers.len()).unwrap_or_default();
+    (body, Cow::Owned(decoded))
 }
 
 /// Decodes the `count` values of a message.
 ///
 /// # Errors
 /// Returns [`dunlin_comm::Error::BadMessage`] if the message has another size.
-pub(super) fn open(format: Format, message: &Message, count: usize) -> Result<Cow<'_, [f32]>> {
+pub(super) fn decode(format: Format, message: &Message, count: usize) -> Result<Cow<'_, [f32]>> {
     let invalid = || message.bad(format!("{} bytes for {count} values", message.body.len()));
     match format {
         Format::F32 if message.body.len() == count * size_of::<f32>() => {
@@ -56,16 +56,17 @@ fn unpack(format: Format, body: &Buffer, count: usize) -> Option<Vec<f32>> {
         Some(bits.iter().map(|bits| widen(*bits)).collect())
     };
     match format {
-        Format::F32 => body.slice::<f32>(0, count).map(<[f32]>::to_vec), // `open` avoids this copy.
+        Format::F32 => body.slice::<f32>(0, count).map(<[f32]>::to_vec), // `decode` avoids this copy.
         Format::Bf16 => decode_half(Bf16::widen),
         Format::F16 => decode_half(F16::widen),
         Format::Int8 => {
-            let steps = body.slice::<f32>(0, count.div_ceil(INT8_GROUP_SIZE))?;
-            let steps = (body.len() == size_of_val(steps) + count).then_some(steps)?;
-            let bytes = body.slice::<i8>(size_of_val(steps), count)?;
-            let all = bytes.chunks(INT8_GROUP_SIZE).zip(steps);
+            let scales = body.slice::<f32>(0, count.div_ceil(INT8_GROUP_SIZE))?;
+            let scales = (body.len() == size_of_val(scales) + count).then_some(scales)?;
+            let bytes = body.slice::<i8>(size_of_val(scales), count)?;
+            let all = bytes.chunks(INT8_GROUP_SIZE).zip(scales);
             Some(
-                all.flat_map(|(bytes, step)| bytes.iter().map(move |byte| f32::from(*byte) * step)).collect(),
+                all.flat_map(|(bytes, scale)| bytes.iter().map(move |byte| f32::from(*byte) * scale))
+                    .collect(),
             )
         }
         Format::Top => {
@@ -81,7 +82,7 @@ fn unpack(format: Format, body: &Buffer, count: usize) -> Option<Vec<f32>> {
 }
 
 fn pack_int8(numbers: &[f32]) -> Buffer {
-    let largest = |numbers: &[f32]| numbers.iter().fold(0.0f32, |top, value| top.max(value.abs()));
+    let largest = |numbers: &[f32]| numbers.iter().fold(0.0f32, |max, value| max.max(value.abs()));
     let steps: Vec<f32> = numbers.chunks(INT8_GROUP_SIZE).map(|numbers| largest(numbers) / 127.0).collect();
     let all = numbers.chunks(INT8_GROUP_SIZE).zip(&steps);
     let bytes: Vec<i8> = all
@@ -100,10 +101,10 @@ fn pack_int8(numbers: &[f32]) -> Buffer {
 fn pack_largest(numbers: &[f32]) -> Buffer {
     let mut indices: Vec<u32> = (0..numbers.len() as u32).collect();
     let sent = numbers.len().div_ceil(TOP_RATIO);
-    let size = |index: &u32| numbers[*index as usize].abs();
+    let magnitude = |index: &u32| numbers[*index as usize].abs();
     if sent < indices.len() {
         // Break ties by index, so that all machines select the same values.
-        indices.select_nth_unstable_by(sent, |a, b| size(b).total_cmp(&size(a)).then(a.cmp(b)));
+        indices.select_nth_unstable_by(sent, |a, b| magnitude(b).total_cmp(&magnitude(a)).then(a.cmp(b)));
         indices.truncate(sent);
     }
     indices.sort_unstable();
@@ -124,7 +125,7 @@ mod tests {
         let mut rng = crate::rng::stream(3, "coding", &[]);
         for count in [0usize, 1, 99, 100, 255, 256, 257, 5000] {
             let numbers: Vec<f32> = (0..count).map(|_| rng.normal() as f32).collect();
-            let size = numbers.iter().fold(0.0f32, |top, value| top.max(value.abs()));
+            let size = numbers.iter().fold(0.0f32, |max, value| max.max(value.abs()));
             for (format, bytes, error) in [
                 (Format::F32, 4 * count, 0.0),
                 (Format::Bf16, 2 * count, 0.004),
@@ -135,13 +136,13 @@ mod tests {
                 let (body, decoded) = pack(format, &numbers);
                 assert_eq!(body.len(), bytes, "{format:?} of {count}");
                 let message = Message::new(&(), body);
-                assert_eq!(open(format, &message, count).unwrap(), decoded, "{format:?} of {count}");
+                assert_eq!(decode(format, &message, count).unwrap(), decoded, "{format:?} of {count}");
                 let max_error =
-                    numbers.iter().zip(&*decoded).fold(0.0f32, |top, (a, b)| top.max((a - b).abs()));
+                    numbers.iter().zip(&*decoded).fold(0.0f32, |max, (a, b)| max.max((a - b).abs()));
                 assert!(max_error <= error * size, "{format:?} of {count}: {max_error} of {size}");
                 for other in [count + 1000, count / 2] {
                     assert!(
-                        count == 0 || open(format, &message, other).is_err(),
+                        count == 0 || decode(format, &message, other).is_err(),
                         "{format:?}, {count} for {other}"
                     );
                 }

@@ -34,9 +34,9 @@ struct ExchangeState {
     sent: Vec<f32>,
     /// Whether each shard has an outstanding reply.
     is_pending: Vec<bool>,
-    /// The version of each shard when it was last read; `updates` is the version of this lane's shard.
-    read: Vec<u64>,
-    updates: u64,
+    /// The version of each shard when it was last read; `version` is the version of this lane's shard.
+    read_versions: Vec<u64>,
+    version: u64,
 }
 
 impl Downpour {
@@ -44,8 +44,8 @@ impl Downpour {
         self.lanes.entry(replica.lane).or_insert_with(|| ExchangeState {
             sent: vec![0.0; replica.parameters.len()],
             is_pending: vec![false; lanes],
-            read: vec![0; lanes],
-            updates: 0,
+            read_versions: vec![0; lanes],
+            version: 0,
         })
     }
 }
@@ -73,16 +73,17 @@ impl ReplicaSync for Downpour {
             let (lanes, length) = (group.lanes(), replica.parameters.len());
             let exchange = self.exchange(lanes, replica);
             let base = &replica.kept[group.part(length, replica.lane).len()..];
-            for other in 0..lanes {
-                if std::mem::replace(&mut exchange.is_pending[other], true) {
+            for shard in 0..lanes {
+                if std::mem::replace(&mut exchange.is_pending[shard], true) {
                     continue;
                 }
-                let part = group.part(length, other);
-                let now = &replica.parameters[part.clone()];
+                let part = group.part(length, shard);
+                let current = &replica.parameters[part.clone()];
                 let update: Vec<f32> =
-                    now.iter().zip(&base[part.clone()]).map(|(now, base)| now - base).collect();
+                    current.iter().zip(&base[part.clone()]).map(|(current, base)| current - base).collect();
                 // The quantization error is included in the next update.
-                let decoded = group.send(replica.lane, other, exchange.read[other] as f64, &update)?;
+                let decoded =
+                    group.send(replica.lane, shard, exchange.read_versions[shard] as f64, &update)?;
                 let sent = exchange.sent[part.clone()].iter_mut().zip(&base[part]);
                 sent.zip(&*decoded).for_each(|((sent, base), update)| *sent = base + update);
             }
@@ -107,19 +108,19 @@ impl ReplicaSync for Downpour {
             let part = group.part(length, message.from);
             let reply = message.numbers(part.len())?;
             let values = replica.parameters[part.clone()].iter_mut().zip(&exchange.sent[part.clone()]);
-            values.zip(&*reply).for_each(|((own, sent), center)| *own = center + (*own - sent));
+            values.zip(&*reply).for_each(|((value, sent), center)| *value = center + (*value - sent));
             base[part].copy_from_slice(&reply);
-            (exchange.is_pending[message.from], exchange.read[message.from]) =
+            (exchange.is_pending[message.from], exchange.read_versions[message.from]) =
                 (false, (REPLY_TAG - message.word) as u64);
             return Ok(());
         }
         let update = message.numbers(center.len())?;
         center.iter_mut().zip(&*update).for_each(|(center, update)| *center += update / lanes as f32);
-        let staleness = exchange.updates as i64 - message.word as i64;
-        exchange.updates += 1;
+        let staleness = exchange.version as i64 - message.word as i64;
+        exchange.version += 1;
         let histogram = group.post.report.staleness.entry("parameters".into()).or_default();
         *histogram.entry(staleness).or_default() += 1;
-        let word = REPLY_TAG - exchange.updates as f64;
+        let word = REPLY_TAG - exchange.version as f64;
         group.send(message.to, message.from, word, center)?;
         Ok(())
     }

@@ -24,6 +24,7 @@ pub struct Easgd {
     /// Steps between exchanges (T).
     pub every: u64,
     /// Outstanding requests, as (requesting lane, shard lane).
+    #[doc(alias = "pending_requests")]
     pub asked: Vec<(usize, usize)>,
 }
 
@@ -72,14 +73,14 @@ impl ReplicaSync for Easgd {
         if message.word == REPLY_TAG {
             let part = group.part(replica.parameters.len(), message.from);
             let update = message.numbers(part.len())?;
-            replica.parameters[part].iter_mut().zip(&*update).for_each(|(own, update)| *own -= update);
+            replica.parameters[part].iter_mut().zip(&*update).for_each(|(value, update)| *value -= update);
             self.asked.retain(|asked| *asked != (message.to, message.from));
             return Ok(());
         }
         let rate = ELASTICITY / group.lanes() as f32;
-        let theirs = message.numbers(replica.kept.len())?;
+        let received = message.numbers(replica.kept.len())?;
         let update: Vec<f32> =
-            replica.kept.iter().zip(&*theirs).map(|(center, other)| rate * (other - center)).collect();
+            replica.kept.iter().zip(&*received).map(|(center, other)| rate * (other - center)).collect();
         // Move the center by the quantized value that the receiver gets.
         let decoded = group.send(message.to, message.from, REPLY_TAG, &update)?;
         replica.kept.iter_mut().zip(&*decoded).for_each(|(center, update)| *center += update);

@@ -75,7 +75,11 @@ impl ReplicaSync for Gossip {
             let decoded = group.send(replica.lane, peer, f64::from(replica.kept[0]), replica.parameters)?;
             // The quantization error of the sent half is added to the retained half.
             if let Cow::Owned(decoded) = decoded {
-                replica.parameters.iter_mut().zip(decoded).for_each(|(own, decoded)| *own += *own - decoded);
+                replica
+                    .parameters
+                    .iter_mut()
+                    .zip(decoded)
+                    .for_each(|(value, decoded)| *value += *value - decoded);
             }
         }
         Ok(())
@@ -93,8 +97,12 @@ impl ReplicaSync for Gossip {
             return Err(message.bad("an invalid gossip weight"));
         }
         let share = message.word as f32 / weight;
-        let theirs = message.numbers(replica.parameters.len())?;
-        replica.parameters.iter_mut().zip(&*theirs).for_each(|(own, other)| *own += share * (other - *own));
+        let received = message.numbers(replica.parameters.len())?;
+        replica
+            .parameters
+            .iter_mut()
+            .zip(&*received)
+            .for_each(|(value, other)| *value += share * (other - *value));
         replica.kept[0] = weight;
         Ok(())
     }
@@ -135,10 +143,10 @@ impl ReplicaSync for Pairs {
         }
         for (replica, sent) in replicas.iter_mut().zip(sent) {
             let message = group.wait(partners[replica.lane], replica.lane)?;
-            let theirs = message.numbers(replica.parameters.len())?;
+            let received = message.numbers(replica.parameters.len())?;
             // Both lanes move by half the difference of the quantized messages, which preserves their sum.
-            let pairs = replica.parameters.iter_mut().zip(&sent).zip(&*theirs);
-            pairs.for_each(|((own, sent), other)| *own += 0.5 * (other - sent));
+            let pairs = replica.parameters.iter_mut().zip(&sent).zip(&*received);
+            pairs.for_each(|((value, sent), other)| *value += 0.5 * (other - sent));
         }
         Ok(())
     }

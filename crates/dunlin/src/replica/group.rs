@@ -18,10 +18,11 @@ pub struct Mailbox {
     sent: u64,
     received: u64,
     /// Messages that arrived while another was awaited.
-    waiting: Vec<LaneMessage>,
+    buffered: Vec<LaneMessage>,
     /// Number of completed reductions over all lanes. In lockstep, it measures progress.
     pub sums: u64,
     /// Number of synchronization points so far, at which all lanes stopped for evaluation or a checkpoint.
+    #[doc(alias = "sync_points")]
     pub meetings: u64,
     /// Whether long arrays are reduced in buckets ([`buckets`]). All workers agree on this.
     pub(crate) uses_buckets: bool,
@@ -36,8 +37,10 @@ pub struct LaneGroup<'a> {
     /// The worker's communicator.
     pub comm: &'a mut Comm,
     /// The placement of lanes on workers.
+    #[doc(alias = "placement")]
     pub hosting: &'a Placement,
     /// The messaging state that persists between steps.
+    #[doc(alias = "mailbox")]
     pub post: &'a mut Mailbox,
     /// The run's seed.
     pub seed: u64,
@@ -53,6 +56,7 @@ pub struct LaneMessage {
     /// The receiving lane.
     pub to: usize,
     /// A tag or scalar whose meaning the algorithm defines.
+    #[doc(alias = "tag")]
     pub word: f64,
     format: Format,
     message: Message,
@@ -64,7 +68,7 @@ impl LaneMessage {
     /// # Errors
     /// Returns [`dunlin_comm::Error::BadMessage`] if it has a different number of values.
     pub fn numbers(&self, count: usize) -> Result<Cow<'_, [f32]>> {
-        Ok(compression::open(self.format, &self.message, count)?)
+        Ok(compression::decode(self.format, &self.message, count)?)
     }
 
     /// Returns an error that reports this message as invalid.
@@ -83,14 +87,14 @@ impl Mailbox {
     ///
     /// # Errors
     /// Returns an error on a worker failure or timeout.
-    pub(crate) fn new(comm: &mut Comm, hosting: &Placement) -> Result<Mailbox> {
-        let mut post = Mailbox::default();
-        if !comm.locality().is_one_process() && hosting.lanes() == hosting.workers() {
+    pub(crate) fn new(comm: &mut Comm, placement: &Placement) -> Result<Mailbox> {
+        let mut mailbox = Mailbox::default();
+        if !comm.locality().is_one_process() && placement.lanes() == placement.workers() {
             let mut is_remote = [u64::from(comm.locality() == Locality::Network)];
             comm.all_reduce(&mut is_remote, Op::Max)?;
-            post.uses_buckets = is_remote[0] > 0;
+            mailbox.uses_buckets = is_remote[0] > 0;
         }
-        Ok(post)
+        Ok(mailbox)
     }
 }
 
@@ -114,16 +118,16 @@ impl LaneGroup<'_> {
         &mut self,
         from: usize,
         to: usize,
-        word: f64,
+        tag: f64,
         numbers: &'n [f32],
     ) -> Result<Cow<'n, [f32]>> {
-        let (body, arrived) = compression::pack(self.format, numbers);
+        let (body, decoded) = compression::pack(self.format, numbers);
         self.post.sent += 1;
         self.post.report.update_bytes[0] += size_of_val(numbers) as u64;
         self.post.report.update_bytes[1] += body.len() as u64;
-        let message = Message::new(&(from as u32, to as u32, word), body);
+        let message = Message::new(&(from as u32, to as u32, tag), body);
         self.comm.send(self.hosting.owner(to), LANE_MESSAGES, message)?;
-        Ok(arrived)
+        Ok(decoded)
     }
 
     /// Returns a pending message, if there is one.
@@ -135,12 +139,12 @@ impl LaneGroup<'_> {
         reason = "it can fail, and more messages may arrive after `None`"
     )]
     pub fn next(&mut self) -> Result<Option<LaneMessage>> {
-        if !self.post.waiting.is_empty() {
-            return Ok(Some(self.post.waiting.remove(0)));
+        if !self.post.buffered.is_empty() {
+            return Ok(Some(self.post.buffered.remove(0)));
         }
         let now = self.comm.now();
         let message = self.comm.recv_deadline(LANE_MESSAGES, None, now)?;
-        message.map(|message| self.open(message)).transpose()
+        message.map(|message| self.parse_message(message)).transpose()
     }
 
     /// Receives the next message from lane `from` to lane `to`.
@@ -152,23 +156,23 @@ impl LaneGroup<'_> {
     /// Returns an error on a worker failure or timeout.
     pub fn wait(&mut self, from: usize, to: usize) -> Result<LaneMessage> {
         let is_match = |incoming: &LaneMessage| (incoming.from, incoming.to) == (from, to);
-        if let Some(index) = self.post.waiting.iter().position(is_match) {
-            return Ok(self.post.waiting.remove(index));
+        if let Some(index) = self.post.buffered.iter().position(is_match) {
+            return Ok(self.post.buffered.remove(index));
         }
         loop {
             let owner = self.hosting.owner(from);
             let start = self.comm.now();
             let message = self.comm.recv(LANE_MESSAGES, Some(owner), "the parameters of another lane")?;
             self.post.report.blocked_seconds += self.comm.now().since(start).as_secs_f64();
-            let incoming = self.open(message)?;
+            let incoming = self.parse_message(message)?;
             match is_match(&incoming) {
                 true => return Ok(incoming),
-                false => self.post.waiting.push(incoming),
+                false => self.post.buffered.push(incoming),
             }
         }
     }
 
-    fn open(&mut self, message: Message) -> Result<LaneMessage> {
+    fn parse_message(&mut self, message: Message) -> Result<LaneMessage> {
         let (from, to, word): (u32, u32, f64) = message.head()?;
         self.post.received += 1;
         let incoming =
@@ -192,26 +196,26 @@ impl LaneGroup<'_> {
         match arrays {
             [] => {}
             // With one lane per worker, the tree over ranks equals the tree over lanes.
-            [one] if self.post.uses_buckets => {
-                for bucket in buckets(one.len()) {
+            [only] if self.post.uses_buckets => {
+                for bucket in buckets(only.len()) {
                     match self.post.reduced.pop_front() {
-                        Some(sum) => one[bucket].copy_from_slice(&sum),
-                        None => self.comm.all_reduce(&mut one[bucket], Op::Sum)?,
+                        Some(sum) => only[bucket].copy_from_slice(&sum),
+                        None => self.comm.all_reduce(&mut only[bucket], Op::Sum)?,
                     }
                 }
             }
-            [one] if lanes == self.hosting.workers() => self.comm.all_reduce(one, Op::Sum)?,
+            [only] if lanes == self.hosting.workers() => self.comm.all_reduce(only, Op::Sum)?,
             [first, ..] => {
                 let (length, lane) = (first.len(), self.hosting.lanes_of(self.comm.rank()).start);
-                let mut own = TreeReducer::new(lanes);
+                let mut reducer = TreeReducer::new(lanes);
                 for (index, array) in arrays.iter().enumerate() {
-                    own.push(Node::leaf(lane + index), Buffer::from(&**array), |residuals, right| {
-                        let residuals = residuals.slice_mut::<f32>(0, length).unwrap_or_default();
+                    reducer.push(Node::leaf(lane + index), Buffer::from(&**array), |left, right| {
+                        let left = left.slice_mut::<f32>(0, length).unwrap_or_default();
                         let right = right.slice::<f32>(0, length).unwrap_or_default();
-                        residuals.iter_mut().zip(right).for_each(|(residuals, right)| *residuals += right);
+                        left.iter_mut().zip(right).for_each(|(left, right)| *left += right);
                     });
                 }
-                let sum = self.comm.all_reduce_tree::<f32>(own.into_parts(), lanes, length, Op::Sum)?;
+                let sum = self.comm.all_reduce_tree::<f32>(reducer.into_parts(), lanes, length, Op::Sum)?;
                 let sum = sum.slice::<f32>(0, length).unwrap_or_default();
                 arrays.iter_mut().for_each(|array| array.copy_from_slice(sum));
             }
@@ -230,6 +234,7 @@ impl LaneGroup<'_> {
     ///
     /// # Errors
     /// Returns an error on a worker failure or timeout.
+    #[doc(alias = "all_reduce_quantized")]
     pub fn sum_rounded(&mut self, arrays: &mut [&mut [f32]], residuals: &mut [&mut [f32]]) -> Result<()> {
         let (lanes, first) = (self.lanes(), self.hosting.lanes_of(self.comm.rank()).start);
         let committed = residuals;
@@ -238,9 +243,9 @@ impl LaneGroup<'_> {
             array.iter_mut().zip(&**residuals).for_each(|(value, residuals)| *value += residuals);
             for to in 0..lanes {
                 let part = self.part(array.len(), to);
-                let arrived = self.send(first + index, to, 0.0, &array[part.clone()])?;
+                let decoded = self.send(first + index, to, 0.0, &array[part.clone()])?;
                 let sent = residuals[part.clone()].iter_mut().zip(&array[part]);
-                sent.zip(&*arrived).for_each(|((residuals, value), arrived)| *residuals = value - arrived);
+                sent.zip(&*decoded).for_each(|((residuals, value), decoded)| *residuals = value - decoded);
             }
         }
         for (index, residuals) in residuals.iter_mut().enumerate() {
@@ -252,9 +257,9 @@ impl LaneGroup<'_> {
             }
             // The quantization error of the sum goes into this lane's residuals.
             for to in 0..lanes {
-                let arrived = self.send(first + index, to, 1.0, &sum)?;
-                let errors = residuals[part.clone()].iter_mut().zip(&sum).zip(&*arrived);
-                errors.for_each(|((residuals, sum), arrived)| *residuals = sum - arrived);
+                let decoded = self.send(first + index, to, 1.0, &sum)?;
+                let errors = residuals[part.clone()].iter_mut().zip(&sum).zip(&*decoded);
+                errors.for_each(|((residuals, sum), decoded)| *residuals = sum - decoded);
             }
         }
         for (index, array) in arrays.iter_mut().enumerate() {
@@ -283,7 +288,7 @@ impl LaneGroup<'_> {
     pub(crate) fn is_quiet(&mut self) -> Result<bool> {
         // No worker sends or receives between counting and the reduction, so the totals are a consistent
         // snapshot.
-        let mut counts = [self.post.sent, self.post.received - self.post.waiting.len() as u64];
+        let mut counts = [self.post.sent, self.post.received - self.post.buffered.len() as u64];
         self.comm.all_reduce(&mut counts, Op::Sum)?;
         Ok(counts[0] == counts[1])
     }

@@ -26,6 +26,7 @@ pub struct LocalSgd {
     pub rate: f32,
     /// Scratch space for each local lane's displacement since the last round, and then for the sum over all
     /// lanes.
+    #[doc(alias = "deltas")]
     pub ways: Vec<Vec<f32>>,
 }
 
@@ -52,35 +53,36 @@ impl ReplicaSync for LocalSgd {
         for (delta, replica) in self.ways.iter_mut().zip(&*replicas) {
             delta.clear();
             match needs_anchor {
-                true => delta
-                    .extend(replica.kept.iter().zip(&*replica.parameters).map(|(start, own)| start - own)),
+                true => delta.extend(
+                    replica.kept.iter().zip(&*replica.parameters).map(|(anchor, value)| anchor - value),
+                ),
                 false => delta.extend_from_slice(replica.parameters),
             }
         }
-        let mut ways: Vec<&mut [f32]> = self.ways.iter_mut().map(|delta| &mut delta[..]).collect();
+        let mut deltas: Vec<&mut [f32]> = self.ways.iter_mut().map(|delta| &mut delta[..]).collect();
         if group.format == Format::F32 {
-            group.sum(&mut ways)?;
+            group.sum(&mut deltas)?;
         } else {
             let residuals = replicas.iter_mut().map(|replica| {
                 let residual_offset = 2 * replica.parameters.len();
                 &mut replica.kept[residual_offset..]
             });
-            group.sum_rounded(&mut ways, &mut residuals.collect::<Vec<_>>())?;
+            group.sum_rounded(&mut deltas, &mut residuals.collect::<Vec<_>>())?;
         }
-        for (replica, ways) in replicas.iter_mut().zip(&self.ways) {
-            let (parameters, length) = (&mut *replica.parameters, ways.len());
+        for (replica, deltas) in replicas.iter_mut().zip(&self.ways) {
+            let (parameters, length) = (&mut *replica.parameters, deltas.len());
             if !needs_anchor {
-                parameters.iter_mut().zip(ways).for_each(|(parameter, sum)| *parameter = sum / lanes);
+                parameters.iter_mut().zip(deltas).for_each(|(parameter, sum)| *parameter = sum / lanes);
                 continue;
             }
-            let (starts, rest) = replica.kept.split_at_mut(length);
-            for (((parameter, delta), start), velocity) in
-                parameters.iter_mut().zip(ways).zip(starts).zip(rest)
+            let (anchors, velocities) = replica.kept.split_at_mut(length);
+            for (((parameter, delta), anchor), velocity) in
+                parameters.iter_mut().zip(deltas).zip(anchors).zip(velocities)
             {
                 let delta = delta / lanes;
                 *velocity = self.momentum * *velocity + delta;
-                *start -= self.rate * (delta + self.momentum * *velocity);
-                *parameter = *start;
+                *anchor -= self.rate * (delta + self.momentum * *velocity);
+                *parameter = *anchor;
             }
         }
         Ok(())

@@ -86,13 +86,13 @@ impl OverlappedReduce<'_> {
     pub fn run<T>(self, work: impl FnOnce(&BucketSender) -> Result<T>) -> Result<T> {
         let (OverlappedReduce { comm, sums }, (sender, receiver)) = (self, BucketSender::new());
         std::thread::scope(|scope| {
-            let summed = scope.spawn(move || sum(comm, receiver));
-            let done = work(&sender);
+            let reduced = scope.spawn(move || sum(comm, receiver));
+            let result = work(&sender);
             drop(sender);
-            let summed = summed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            let done = done?;
-            *sums = summed?;
-            Ok(done)
+            let reduced = reduced.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let result = result?;
+            *sums = reduced?;
+            Ok(result)
         })
     }
 }

@@ -52,6 +52,7 @@ impl Eq for ReplicaSpec {}
 pub const ALLOWED: &str = "allreduce:every=T, allreduce:backup=B, gossip, gossip:exponential, gossip:pairs, easgd:T, downpour and auto";
 
 /// One example of each replica strategy.
+#[doc(alias = "EXAMPLES")]
 pub const WORDS: &[&str] =
     &["allreduce:every=8", "allreduce:backup=1", "gossip", "easgd:4", "downpour", "auto"];
 
@@ -65,8 +66,8 @@ pub(super) const DEFAULT_OUTER_STEP: [f32; 2] = [0.9, 0.7];
 const MAX_INTERVAL: u64 = 1_000_000;
 
 impl ReplicaSpec {
-    /// Parses the strategy name `name` with the options `options` that follow its colon. Returns `None` if it is
-    /// not a replica strategy.
+    /// Parses a strategy's `name` and the `options` that follow its colon. Returns `None` if it is not a
+    /// replica strategy.
     ///
     /// # Errors
     /// The inner error describes the problem and the allowed values.
@@ -95,6 +96,7 @@ impl ReplicaSpec {
 
     /// Returns whether the strategy supports `format`. `top` is unsuitable for strategies that send
     /// parameters rather than differences.
+    #[doc(alias = "supports")]
     pub fn suits(&self, format: Format) -> bool {
         match self {
             ReplicaSpec::Local { .. } | ReplicaSpec::Backup { .. } => true,
@@ -212,8 +214,12 @@ impl Display for ReplicaSpec {
         let (name, every) = match self {
             ReplicaSpec::Local { every, momentum, rate } => {
                 write!(f, "allreduce:every={every}")?;
-                let plain = [*momentum, *rate] == DEFAULT_OUTER_STEP;
-                return if plain { Ok(()) } else { write!(f, ",momentum={momentum},rate={rate}") };
+                let has_default_outer_step = [*momentum, *rate] == DEFAULT_OUTER_STEP;
+                return if has_default_outer_step {
+                    Ok(())
+                } else {
+                    write!(f, ",momentum={momentum},rate={rate}")
+                };
             }
             ReplicaSpec::Backup { count } => return write!(f, "allreduce:backup={count}"),
             ReplicaSpec::Elastic { every } => return write!(f, "easgd:{every}"),

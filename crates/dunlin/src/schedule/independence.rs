@@ -10,7 +10,7 @@ const MAX_CACHE_SLOTS: usize = 1 << 18;
 pub(super) struct Independence {
     theta: f32,
     /// x_j'x_j of each variable; NaN if unknown.
-    squares: Vec<f64>,
+    squared_norms: Vec<f64>,
     keys: Vec<Pair>,
     cosines: Vec<f32>,
 }
@@ -40,7 +40,7 @@ impl Independence {
         let slots = (8 * variables).next_power_of_two().min(MAX_CACHE_SLOTS);
         Independence {
             theta: theta as f32,
-            squares: vec![f64::NAN; variables],
+            squared_norms: vec![f64::NAN; variables],
             keys: vec![(0, 0); slots],
             cosines: vec![0.0; slots],
         }
@@ -60,7 +60,7 @@ impl Independence {
         others: Vec<u32>,
         pairs: &mut Vec<Pair>,
     ) -> Candidates {
-        let unknown = |variable: &&u32| self.squares[**variable as usize].is_nan();
+        let unknown = |variable: &&u32| self.squared_norms[**variable as usize].is_nan();
         pairs.extend(variables.iter().filter(unknown).map(|variable| (*variable, *variable)));
         let (mut cosines, mut missing) = (Vec::new(), Vec::new());
         for (candidate, variable) in variables.iter().enumerate() {
@@ -80,20 +80,24 @@ impl Independence {
     }
 
     /// Stores the squared norms among `products`, which are the pairs of a variable with itself.
-    pub(super) fn learn_squares(&mut self, pairs: &[Pair], products: &[f64]) {
-        let squares = pairs.iter().zip(products).filter(|((left, right), _)| left == right);
-        for ((left, _), product) in squares {
-            self.squares[*left as usize] = *product;
+    pub(super) fn record_squared_norms(&mut self, pairs: &[Pair], products: &[f64]) {
+        let squared_norms = pairs.iter().zip(products).filter(|((left, right), _)| left == right);
+        for ((left, _), product) in squared_norms {
+            self.squared_norms[*left as usize] = *product;
         }
     }
 
     /// Fills in the missing correlations of `candidates` from the start of `products`, and returns the
     /// remaining products.
-    pub(super) fn learn<'a>(&mut self, candidates: &mut Candidates, products: &'a [f64]) -> &'a [f64] {
+    pub(super) fn record_correlations<'a>(
+        &mut self,
+        candidates: &mut Candidates,
+        products: &'a [f64],
+    ) -> &'a [f64] {
         let missing = std::mem::take(&mut candidates.missing);
-        let (now, later) = products.split_at(missing.len().min(products.len()));
-        for ((index, pair), product) in missing.into_iter().zip(now) {
-            let scale = (self.squares[pair.0 as usize] * self.squares[pair.1 as usize]).sqrt();
+        let (current, later) = products.split_at(missing.len().min(products.len()));
+        for ((index, pair), product) in missing.into_iter().zip(current) {
+            let scale = (self.squared_norms[pair.0 as usize] * self.squared_norms[pair.1 as usize]).sqrt();
             // A zero column is uncorrelated with everything. NaN counts as fully correlated.
             let cosine = if scale > 0.0 {
                 (product / scale).abs()
@@ -110,36 +114,37 @@ impl Independence {
         later
     }
 
-    /// Picks up to `want` candidate indices, following `order`. Each pick has a correlation below θ with
+    /// Picks up to `max_picks` candidate indices, following `order`. Each pick has a correlation below θ with
     /// every other pick and every `busy` variable of `others`, and these correlations sum to less than 1. The
     /// first candidate is always picked unless a busy variable excludes it.
     pub(super) fn choose(
         &self,
         candidates: &Candidates,
         order: &[usize],
-        want: usize,
+        max_picks: usize,
         busy: impl Fn(u32) -> bool,
     ) -> Vec<usize> {
-        let mut picked: Vec<usize> = Vec::with_capacity(want);
-        let mut loads = vec![0f32; candidates.variables.len()];
+        let mut picked: Vec<usize> = Vec::with_capacity(max_picks);
+        let mut correlation_sums = vec![0f32; candidates.variables.len()];
         let busy: Vec<usize> =
             (0..candidates.others.len()).filter(|index| busy(candidates.others[*index])).collect();
         for candidate in order.iter().copied() {
-            if picked.len() == want {
+            if picked.len() == max_picks {
                 break;
             }
-            let own = candidates.row(candidate);
-            let in_flight = busy.iter().map(|index| own[*index]);
-            let with = |other: usize| match other < candidate {
-                true => own[candidates.others.len() + other],
+            let row = candidates.row(candidate);
+            let in_flight = busy.iter().map(|index| row[*index]);
+            let correlation = |other: usize| match other < candidate {
+                true => row[candidates.others.len() + other],
                 false => candidates.row(other)[candidates.others.len() + candidate],
             };
-            let cosines = || in_flight.clone().chain(picked.iter().map(|other| with(*other)));
-            let load: f32 = cosines().sum();
-            let fits = |other: &usize| loads[*other] + with(*other) < 1.0;
-            if cosines().all(|cosine| cosine < self.theta) && load < 1.0 && picked.iter().all(fits) {
-                picked.iter().for_each(|other| loads[*other] += with(*other));
-                loads[candidate] = load;
+            let cosines = || in_flight.clone().chain(picked.iter().map(|other| correlation(*other)));
+            let correlation_sum: f32 = cosines().sum();
+            let fits = |other: &usize| correlation_sums[*other] + correlation(*other) < 1.0;
+            if cosines().all(|cosine| cosine < self.theta) && correlation_sum < 1.0 && picked.iter().all(fits)
+            {
+                picked.iter().for_each(|other| correlation_sums[*other] += correlation(*other));
+                correlation_sums[candidate] = correlation_sum;
                 picked.push(candidate);
             }
         }

@@ -60,7 +60,7 @@ impl Pipeline {
     /// Starts round `number`, which must be the next one.
     pub fn begin(&mut self, number: u64) -> &Round {
         let round = match self.independence {
-            Some(_) => self.begin_checked(number),
+            Some(_) => self.begin_with_correlation_check(number),
             None => {
                 let busy: Vec<&[u32]> = self.in_flight.iter().map(|round| &round.picks[..]).collect();
                 let picks = self.scheduler.draw(number, self.plan.want, &busy);
@@ -71,7 +71,7 @@ impl Pipeline {
         &self.in_flight[self.in_flight.len() - 1]
     }
 
-    fn begin_checked(&mut self, number: u64) -> Round {
+    fn begin_with_correlation_check(&mut self, number: u64) -> Round {
         let stretch = self.plan.stretch() as u64;
         let (position, depth) = (number % stretch, self.plan.depth as u64);
         let picks = if position == 0 { Vec::new() } else { self.choose(number) };
@@ -106,20 +106,20 @@ impl Pipeline {
         };
         debug_assert_eq!(candidates.round, number);
         let variables = &candidates.variables;
-        let ranks: Vec<_> = variables.iter().map(|variable| self.scheduler.rank(*variable)).collect();
+        let precedences: Vec<_> = variables.iter().map(|variable| self.scheduler.rank(*variable)).collect();
         let mut order: Vec<usize> = (0..variables.len()).collect();
-        let waiting = |position: usize| ranks[position].0;
-        let moved = |position: usize| ranks[position].1;
-        order.sort_by(|left, right| {
-            waiting(*right).cmp(&waiting(*left)).then_with(|| moved(*right).total_cmp(&moved(*left)))
+        let urgency = |position: usize| precedences[position].0;
+        let last_change = |position: usize| precedences[position].1;
+        order.sort_by(|a, b| {
+            urgency(*b).cmp(&urgency(*a)).then_with(|| last_change(*b).total_cmp(&last_change(*a)))
         });
         let busy = |variable: u32| self.in_flight.iter().any(|round| round.picks.contains(&variable));
         let picked = independence.choose(&candidates, &order, self.plan.want, busy);
         let mut is_picked = vec![false; variables.len()];
         picked.iter().for_each(|position| is_picked[*position] = true);
-        let left =
+        let skipped =
             order.iter().filter(|position| !is_picked[**position]).map(|position| variables[*position]);
-        self.scheduler.left_out(number, left);
+        self.scheduler.left_out(number, skipped);
         picked.into_iter().map(|position| variables[position]).collect()
     }
 
@@ -133,7 +133,7 @@ impl Pipeline {
         let Some(round) = self.in_flight.pop_front() else { return };
         self.scheduler.finished(changes);
         let Some(independence) = &mut self.independence else { return };
-        independence.learn_squares(&round.pairs, products);
+        independence.record_squared_norms(&round.pairs, products);
         let off_diagonal = round.pairs.iter().zip(products).filter(|((left, right), _)| left != right);
         let products: Vec<f64> = off_diagonal.map(|(_, product)| *product).collect();
         let stretch = self.plan.stretch() as u64;
@@ -142,7 +142,7 @@ impl Pipeline {
         let mut rest = &products[..];
         for candidates in &mut self.upcoming {
             if (first..=last).contains(&(candidates.round - round.number)) {
-                rest = independence.learn(candidates, rest);
+                rest = independence.record_correlations(candidates, rest);
             }
         }
     }

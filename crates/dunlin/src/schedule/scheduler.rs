@@ -1,15 +1,15 @@
 //! The scheduler, whose shards take turns.
 
-use super::shard::{HEADER, Shard};
+use super::shard::{HEADER_LEN, Shard};
 use super::{Change, Plan};
 use crate::rng::stream;
 
 /// Number of two-value rows in a shard's saved header.
-const HEADER_ROWS: usize = HEADER / 2;
+const HEADER_ROWS: usize = HEADER_LEN / 2;
 
 /// In one of this many rounds, the next due variable is updated regardless of priority. It is not the first
 /// round, which updates nothing at the start of a stretch.
-const FORCED_TURN_PERIOD: u64 = 4;
+const FORCED_UPDATE_PERIOD: u64 = 4;
 
 /// A deterministic variable scheduler: ranks that record the same changes draw the same variables. Each round
 /// has its own random stream, so there is no generator state to save.
@@ -31,7 +31,7 @@ impl Scheduler {
 
     /// Draws up to `count` distinct variables for `round` from its shard, excluding those in `except`.
     pub fn draw(&mut self, round: u64, count: usize, except: &[&[u32]]) -> Vec<u32> {
-        let shard = self.turn(round);
+        let shard = self.shard_for_round(round);
         let mut rng = stream(self.seed, "schedule", &[round]);
         let range = self.shards[shard].range();
         let mut taken = 0;
@@ -40,8 +40,8 @@ impl Scheduler {
             taken += usize::from(is_new && range.contains(&(*variable as usize)));
         }
         let mut out = Vec::with_capacity(count);
-        let is_turn = round / self.plan.shards as u64 % FORCED_TURN_PERIOD == 1;
-        self.shards[shard].draw(count, range.len() - taken, is_turn, &mut rng, &mut self.busy, &mut out);
+        let includes_due = round / self.plan.shards as u64 % FORCED_UPDATE_PERIOD == 1;
+        self.shards[shard].draw(count, range.len() - taken, includes_due, &mut rng, &mut self.busy, &mut out);
         self.clear(except);
         self.clear(&[&out]);
         out
@@ -51,13 +51,13 @@ impl Scheduler {
         lists.iter().copied().flatten().for_each(|variable| self.busy[*variable as usize] = false);
     }
 
-    fn turn(&self, round: u64) -> usize {
+    fn shard_for_round(&self, round: u64) -> usize {
         (round % self.plan.shards as u64) as usize
     }
 
     /// Records the variables that were drawn for `round` but skipped.
     pub fn left_out(&mut self, round: u64, variables: impl Iterator<Item = u32>) {
-        let shard = self.turn(round);
+        let shard = self.shard_for_round(round);
         self.shards[shard].defer(variables);
     }
 

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// Flag: the variable is nonzero or changed at its last update.
-const MEMBER: u8 = 1;
+const ACTIVE: u8 = 1;
 /// Flag: the variable is in the current working set.
 const LISTED: u8 = 2;
 /// Flag: the variable was due but skipped because of correlation.
@@ -25,7 +25,7 @@ const QUEUE_POSITION_UNIT: f64 = 16.0 * 256.0;
 
 /// The precedence of a candidate, highest first: a value that grows with waiting, then the size of its last
 /// change.
-pub(super) type Rank = (u16, f64);
+pub(super) type Precedence = (u16, f64);
 
 /// The precedence of a variable that is due or has never been updated.
 const TOP_PRECEDENCE: u16 = u16::MAX;
@@ -36,7 +36,7 @@ const SWEEP_TOLERANCE: f64 = 0.1;
 const MAX_SWEEPS: u64 = 20;
 
 /// Number of saved values per shard, in addition to those of its variables.
-pub(super) const HEADER: usize = 6;
+pub(super) const HEADER_LEN: usize = 6;
 
 /// The scheduler of a slice.
 #[derive(Clone, Debug)]
@@ -60,11 +60,11 @@ pub(super) struct Shard {
     /// Whether the first sweep, which establishes the priorities, is in progress.
     is_first_sweep: bool,
     /// Whether candidates may be skipped because of correlation.
-    checks: bool,
+    checks_correlation: bool,
     sweeps: u64,
-    /// Sum of |δβ| in the current sweep of the working set; `reference` is that of the first sweep.
-    moved: f64,
-    reference: f64,
+    /// Sum of |δβ| in the current sweep of the working set; `first_sweep_change` is that of the first sweep.
+    sweep_change: f64,
+    first_sweep_change: f64,
 }
 
 impl Shard {
@@ -81,10 +81,10 @@ impl Shard {
             flags: vec![0; if by_priority || plan.policy == Policy::WorkingSet { range.len() } else { 0 }],
             skips: vec![0; if by_priority { range.len() } else { 0 }],
             is_first_sweep: by_priority,
-            checks: plan.theta.is_some(),
+            checks_correlation: plan.theta.is_some(),
             sweeps: 0,
-            moved: 0.0,
-            reference: 0.0,
+            sweep_change: 0.0,
+            first_sweep_change: 0.0,
             range,
         };
         new.shuffle_first_sweep(shard, seed);
@@ -100,12 +100,12 @@ impl Shard {
     }
 
     /// Appends up to `count` variables that are not `busy` to `out`, and marks them busy. `free` is the
-    /// number of available variables in the slice. If `is_turn` is true, the next due variable is included.
+    /// number of available variables in the slice. If `includes_due` is true, the next due variable is included.
     pub(super) fn draw(
         &mut self,
         count: usize,
         free: usize,
-        is_turn: bool,
+        includes_due: bool,
         rng: &mut Stream,
         busy: &mut [bool],
         out: &mut Vec<u32>,
@@ -116,7 +116,7 @@ impl Shard {
             Policy::All => out.extend(self.range.clone().map(|variable| variable as u32)),
             Policy::Random => self.draw_uniform(target_len, rng, busy, out),
             Policy::Priority | Policy::Dependency if !self.is_first_sweep => {
-                if is_turn {
+                if includes_due {
                     self.draw_next(target_len, busy, out);
                 }
                 self.draw_by_priority(target_len, rng, busy, out);
@@ -140,7 +140,7 @@ impl Shard {
     /// Draws the next due variable regardless of its priority.
     fn draw_next(&self, target_len: usize, busy: &mut [bool], out: &mut Vec<u32>) {
         let next = self.range.start + self.cursor;
-        if self.checks && out.len() < target_len && !std::mem::replace(&mut busy[next], true) {
+        if self.checks_correlation && out.len() < target_len && !std::mem::replace(&mut busy[next], true) {
             out.push(next as u32);
         }
     }
@@ -165,7 +165,7 @@ impl Shard {
         out: &mut Vec<u32>,
     ) {
         let (start, length) = (self.range.start, self.range.len());
-        let eta = self.eta_now();
+        let eta = self.current_eta();
         let mut taken: Vec<(usize, f64)> = Vec::with_capacity(2 * target_len);
         while out.len() < target_len {
             let total = self.weights.total();
@@ -187,7 +187,7 @@ impl Shard {
     }
 
     /// Returns η, a fraction of the mean |δβ|. If nothing has changed, the draw is uniform.
-    fn eta_now(&self) -> f64 {
+    fn current_eta(&self) -> f64 {
         match self.weights.total() {
             total if total > 0.0 => (self.eta * total / self.range.len() as f64).max(f64::MIN_POSITIVE),
             _ => 1.0,
@@ -206,8 +206,8 @@ impl Shard {
                 true => (self.range.start + index) as u32,
                 false => self.list[index],
             };
-            let waits = self.deferred.contains(&variable);
-            if !waits && !std::mem::replace(&mut busy[variable as usize], true) {
+            let is_deferred = self.deferred.contains(&variable);
+            if !is_deferred && !std::mem::replace(&mut busy[variable as usize], true) {
                 out.push(variable);
             }
             self.cursor += 1;
@@ -230,19 +230,19 @@ impl Shard {
         if self.policy != Policy::WorkingSet {
             return;
         }
-        let moved = std::mem::take(&mut self.moved);
+        let sweep_change = std::mem::take(&mut self.sweep_change);
         if self.list.is_empty() {
-            let members = (0..self.range.len()).filter(|index| self.flags[*index] & MEMBER != 0);
-            let members: Vec<u32> = members.map(|index| (self.range.start + index) as u32).collect();
-            if members.len() * 2 < self.range.len() {
-                (self.list, self.sweeps, self.reference) = (members, 0, f64::INFINITY);
+            let active = (0..self.range.len()).filter(|index| self.flags[*index] & ACTIVE != 0);
+            let active: Vec<u32> = active.map(|index| (self.range.start + index) as u32).collect();
+            if active.len() * 2 < self.range.len() {
+                (self.list, self.sweeps, self.first_sweep_change) = (active, 0, f64::INFINITY);
             }
             return;
         }
         self.sweeps += 1;
         if self.sweeps == 1 {
-            self.reference = moved;
-        } else if moved <= SWEEP_TOLERANCE * self.reference || self.sweeps >= MAX_SWEEPS {
+            self.first_sweep_change = sweep_change;
+        } else if sweep_change <= SWEEP_TOLERANCE * self.first_sweep_change || self.sweeps >= MAX_SWEEPS {
             self.list = Vec::new();
         }
     }
@@ -278,19 +278,19 @@ impl Shard {
         if matches!(self.policy, Policy::Priority | Policy::Dependency) {
             self.weights.set(index, delta);
             self.skips[index] = 0;
-            if self.checks && !self.is_first_sweep && index == self.cursor {
+            if self.checks_correlation && !self.is_first_sweep && index == self.cursor {
                 self.cursor = (index + 1) % self.range.len();
             }
         }
         if let Some(flags) = self.flags.get_mut(index) {
-            let is_member = change.new != 0.0 || delta != 0.0;
-            *flags = SEEN | u8::from(is_member);
-            self.moved += delta;
+            let is_active = change.new != 0.0 || delta != 0.0;
+            *flags = SEEN | u8::from(is_active);
+            self.sweep_change += delta;
         }
     }
 
     /// Returns a candidate's precedence, which is constant for policies without priorities.
-    pub(super) fn rank(&self, variable: u32) -> Rank {
+    pub(super) fn rank(&self, variable: u32) -> Precedence {
         let index = variable as usize - self.range.start;
         let Some(skips) = self.skips.get(index).copied() else { return (0, 0.0) };
         let is_next = !self.is_first_sweep && index == self.cursor;
@@ -320,7 +320,8 @@ impl Shard {
             variables[*variable as usize - self.range.start][1] += QUEUE_POSITION_UNIT * index as f64;
         }
         let first = f64::from(u8::from(self.is_first_sweep));
-        let numbers = [first, self.cursor as f64, self.sweeps as f64, self.moved, self.reference, 1.0];
+        let numbers =
+            [first, self.cursor as f64, self.sweeps as f64, self.sweep_change, self.first_sweep_change, 1.0];
         header.copy_from_slice(&numbers);
     }
 
@@ -330,8 +331,9 @@ impl Shard {
 
     /// Restores a saved state. Does nothing if the header is not valid.
     pub(super) fn load(&mut self, variables: &[[f64; 2]], header: &[f64]) {
-        let &[first, cursor, sweeps, moved, reference, 1.0] = header else { return };
-        (self.sweeps, self.moved, self.reference) = (sweeps as u64, moved, reference);
+        let &[first, cursor, sweeps, sweep_change, first_sweep_change, 1.0] = header else { return };
+        (self.sweeps, self.sweep_change, self.first_sweep_change) =
+            (sweeps as u64, sweep_change, first_sweep_change);
         let all = (self.range.start as u32..).zip(variables);
         let marked = |flag: u8| all.clone().filter(move |(_, [_, number])| flags(*number) & flag != 0);
         let mut waiting: Vec<_> = marked(DEFERRED).collect();
@@ -347,9 +349,9 @@ impl Shard {
             if index < self.weights.len() {
                 self.weights.set(index, *weight);
             }
-            self.flags.get_mut(index).into_iter().for_each(|own| *own = flags(*number) & (MEMBER | SEEN));
+            self.flags.get_mut(index).into_iter().for_each(|slot| *slot = flags(*number) & (ACTIVE | SEEN));
             let skips = (number % QUEUE_POSITION_UNIT / SKIP_COUNT_UNIT) as u8;
-            self.skips.get_mut(index).into_iter().for_each(|own| *own = skips);
+            self.skips.get_mut(index).into_iter().for_each(|slot| *slot = skips);
         }
     }
 }

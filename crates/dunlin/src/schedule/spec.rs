@@ -34,6 +34,7 @@ impl Policy {
     ];
 
     /// Returns the policy's name.
+    #[doc(alias = "name")]
     pub fn word(self) -> &'static str {
         match self {
             Policy::All => "all",

@@ -285,13 +285,19 @@ fn restored_scheduler_continues_identically() {
             let mut rounds = |schedulers: &mut [&mut Scheduler], from: u64, count: u64| {
                 for round in from..from + count {
                     let skipped = rng.below(3);
-                    let drawn: Vec<Vec<u32>> =
-                        schedulers.iter_mut().map(|own| own.draw(round, plan.candidates, &[])).collect();
-                    assert!(drawn.iter().all(|own| *own == drawn[0]), "{policy}, seed {seed}: {drawn:?}");
-                    for own in schedulers.iter_mut() {
+                    let drawn: Vec<Vec<u32>> = schedulers
+                        .iter_mut()
+                        .map(|scheduler| scheduler.draw(round, plan.candidates, &[]))
+                        .collect();
+                    assert!(
+                        drawn.iter().all(|scheduler| *scheduler == drawn[0]),
+                        "{policy}, seed {seed}: {drawn:?}"
+                    );
+                    for scheduler in schedulers.iter_mut() {
                         let skipped = skipped.min(drawn[0].len());
-                        own.left_out(round, drawn[0][..skipped].iter().copied());
-                        own.finished(&changes(&drawn[0][skipped..], |v| f64::from((v + round as u32) % 5)));
+                        scheduler.left_out(round, drawn[0][..skipped].iter().copied());
+                        scheduler
+                            .finished(&changes(&drawn[0][skipped..], |v| f64::from((v + round as u32) % 5)));
                     }
                 }
             };

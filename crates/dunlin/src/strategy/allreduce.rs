@@ -26,7 +26,7 @@ pub struct AllReduce {
     updates: Vec<Vec<(Node, Part)>>,
     spare: Vec<Buffer>,
     sums: Vec<(Node, Sums)>,
-    ready: u64,
+    reduced_clocks: u64,
     report: Report,
 }
 
@@ -40,7 +40,7 @@ impl AllReduce {
             updates: vec![Vec::new(); place_shards(params, 0..1).len()],
             spare: Vec::new(),
             sums: Vec::new(),
-            ready: clock,
+            reduced_clocks: clock,
             report: Report::default(),
         }
     }
@@ -53,20 +53,20 @@ impl AllReduce {
             groups.push(add_neighbours(updates, self.lanes, &self.geometry, &mut self.spare));
         }
         // The update size in bytes, followed by one flag per updated table.
-        let mut own = vec![0; 1 + self.geometry.len()];
+        let mut local = vec![0; 1 + self.geometry.len()];
         for (_, part) in groups.iter().flatten() {
-            own[0] += part.body.len() as u64;
-            part.entries.iter().for_each(|entry| own[1 + usize::from(entry.table)] = 1);
+            local[0] += part.body.len() as u64;
+            part.entries.iter().for_each(|entry| local[1 + usize::from(entry.table)] = 1);
         }
-        let (sums, sent) = gather_sums(comm, self.lanes, &(std::mem::take(&mut self.sums), own))?;
-        if MIN_SPARSE_RATIO * sent[0] <= dense_bytes(params, &sent[1..]) {
+        let (sums, totals) = gather_sums(comm, self.lanes, &(std::mem::take(&mut self.sums), local))?;
+        if MIN_SPARSE_RATIO * totals[0] <= dense_bytes(params, &totals[1..]) {
             let parts = gather_parts(comm, groups, &self.geometry)?;
             params.add(&parts, &self.geometry);
             return Ok(sums);
         }
         for (number, table) in self.geometry.iter().enumerate() {
             // Skip tables that no lane wrote. Models also use tables for the results of `end_clock`.
-            if params.replicas[number].spec.axis == Axis::Example || sent[1 + number] == 0 {
+            if params.replicas[number].spec.axis == Axis::Example || totals[1 + number] == 0 {
                 continue;
             }
             with_type!(table.element, T => {
@@ -122,8 +122,8 @@ fn gather_parts(
     let mut parts = Vec::new();
     for message in comm.all_gather(Message::new(&heads, body))? {
         for (node, entries) in message.head::<Vec<(Node, Vec<Entry>)>>()? {
-            let mut own = Message { from: message.from, head: Vec::new(), body: message.body.clone() };
-            parts.push((node, Part::received(&mut own, entries, geometry)?));
+            let mut local = Message { from: message.from, head: Vec::new(), body: message.body.clone() };
+            parts.push((node, Part::received(&mut local, entries, geometry)?));
         }
     }
     parts.sort_by_key(|(node, _)| node.start);
@@ -144,9 +144,9 @@ fn densify<T: Element>(
         }
         for entry in part.entries.iter().filter(|entry| usize::from(entry.table) == number) {
             let range = geometry[number].elements(entry.chunk as usize);
-            let place = arrays[group].1.slice_mut::<T>(range.start * size_of::<T>(), range.len());
-            if let (Some(place), Some(numbers)) = (place, part.numbers::<T>(entry, geometry)) {
-                numbers.copy_to(place);
+            let target = arrays[group].1.slice_mut::<T>(range.start * size_of::<T>(), range.len());
+            if let (Some(target), Some(numbers)) = (target, part.numbers::<T>(entry, geometry)) {
+                numbers.copy_to(target);
             }
         }
     }
@@ -161,19 +161,19 @@ fn densify<T: Element>(
 ///
 /// # Errors
 /// Returns an error on a worker failure or timeout.
-pub fn reduce_sums(comm: &mut Comm, lanes: usize, own: Vec<(Node, Sums)>) -> Result<Sums> {
-    Ok(gather_sums(comm, lanes, &(own, Vec::new()))?.0)
+pub fn reduce_sums(comm: &mut Comm, lanes: usize, local: Vec<(Node, Sums)>) -> Result<Sums> {
+    Ok(gather_sums(comm, lanes, &(local, Vec::new()))?.0)
 }
 
 /// Reduces the sums like [`reduce_sums`], and also adds up an equally long list of counters from each worker.
 fn gather_sums(
     comm: &mut Comm,
     lanes: usize,
-    own: &(Vec<(Node, Sums)>, Vec<u64>),
+    local: &(Vec<(Node, Sums)>, Vec<u64>),
 ) -> Result<(Sums, Vec<u64>)> {
     let mut all: Vec<(Node, Sums)> = Vec::with_capacity(lanes);
-    let mut totals = vec![0; own.1.len()];
-    for message in comm.all_gather(Message::new(own, Buffer::new()))? {
+    let mut totals = vec![0; local.1.len()];
+    for message in comm.all_gather(Message::new(local, Buffer::new()))? {
         let (sums, numbers) = message.head::<(Vec<(Node, Sums)>, Vec<u64>)>()?;
         all.extend(sums);
         totals.iter_mut().zip(numbers).for_each(|(total, number)| *total += number);
@@ -192,11 +192,11 @@ pub(super) fn fold_sums(lanes: usize, mut all: Vec<(Node, Sums)>) -> Sums {
 impl Strategy for AllReduce {
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         let Some((lane, clock)) = lanes.slowest() else { return Ok(Task::Reached) };
-        if clock > self.ready {
+        if clock > self.reduced_clocks {
             let start = comm.now();
             let sums = self.reduce(comm, params)?;
             self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
-            self.ready = clock;
+            self.reduced_clocks = clock;
             return Ok(Task::EndClock(sums));
         }
         Ok(if clock < until { Task::Work { lane, row_block: 0, clock, visit: None } } else { Task::Reached })

@@ -56,8 +56,8 @@ const TOKENS_PER_LANE: usize = 8;
 /// Returns the number of tokens per lane when `lanes` lanes train these tables.
 pub fn tokens_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
     let rows = tables.iter().filter(|table| table.axis.rotates()).map(|table| table.rows).max();
-    let wanted = (rows.unwrap_or(0) / lanes.max(1)).clamp(1, TOKENS_PER_LANE);
-    wanted.max(super::rotation::min_per_lane(tables, lanes))
+    let preferred = (rows.unwrap_or(0) / lanes.max(1)).clamp(1, TOKENS_PER_LANE);
+    preferred.max(super::rotation::min_per_lane(tables, lanes))
 }
 
 /// A message between workers.
@@ -65,7 +65,7 @@ pub fn tokens_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
 enum Packet {
     /// The rows, or pieces, of some tokens in one rotating table, and the queue length of each of the
     /// sender's lanes. Tables are sent in order.
-    Visit { slot: u16, tokens: Vec<Head>, waiting: Vec<u32>, entries: Vec<Entry> },
+    Visit { slot: u16, tokens: Vec<Head>, queue_lengths: Vec<u32>, entries: Vec<Entry> },
     /// The updates of `lanes` to the merged tables in `lap`.
     Merge { lap: u64, lanes: Node, entries: Vec<Entry> },
     /// A copy of a token's rows in a rotating table, as of the start of `lap`.
@@ -91,7 +91,7 @@ pub struct AsyncRotation {
     geometry: Vec<Geometry>,
     merged: MergedTables,
     /// Number of laps, 0 or 1, that a lane may run ahead of its oldest unfinished lap.
-    ahead: u64,
+    max_lookahead: u64,
     /// The tokens that each hosted lane has seen.
     histories: Vec<VisitHistory>,
     /// Tokens that are waiting on this worker.
@@ -108,7 +108,7 @@ pub struct AsyncRotation {
     usage: Option<FeatureUsage>,
     /// Under sparse transfer, this home's tokens that are elsewhere: their current worker, and the rows left
     /// behind.
-    away: BTreeMap<u32, (usize, Vec<Storage>)>,
+    retained_at_home: BTreeMap<u32, (usize, Vec<Storage>)>,
     /// Received tokens that are still waiting for their home's `Fill`.
     unfilled: BTreeMap<u32, (usize, Token)>,
     /// `Fill` messages received for incoming tokens, by token and rotating table.
@@ -118,9 +118,9 @@ pub struct AsyncRotation {
     /// Outgoing tokens, by receiver.
     outbox: Vec<Vec<(u32, Token)>>,
     /// The time of the last complete flush.
-    flushed: Time,
+    last_flush: Time,
     /// The queue length of each lane, as last known here.
-    waiting: Vec<u32>,
+    queue_lengths: Vec<u32>,
     /// The latest lap that may start without consulting the stop protocol; see [`Strategy::furthest`].
     declared_lap: u64,
     /// The lap at which this run started.
@@ -166,7 +166,7 @@ impl AsyncRotation {
             rotating: (0..params.replicas.len()).filter(is_rotating).collect(),
             geometry: params.geometry(),
             merged: MergedTables::new(params, lanes, (lap, 1), script.is_some()),
-            ahead: u64::from(interleaves),
+            max_lookahead: u64::from(interleaves),
             histories: lanes.hosted.clone().map(|_| VisitHistory::new(lap, tokens)).collect(),
             held: BTreeMap::new(),
             queue: BTreeSet::new(),
@@ -174,13 +174,15 @@ impl AsyncRotation {
             active: None,
             partial: BTreeMap::new(),
             usage: None,
-            away: BTreeMap::new(),
+            retained_at_home: BTreeMap::new(),
             unfilled: BTreeMap::new(),
             fills: BTreeMap::new(),
             pending_fills: Vec::new(),
             outbox: (0..lanes.hosting.workers()).map(|_| Vec::new()).collect(),
-            flushed: Time(0),
-            waiting: (0..lanes.total).map(|lane| share(tokens, lanes.total, lane).len() as u32).collect(),
+            last_flush: Time(0),
+            queue_lengths: (0..lanes.total)
+                .map(|lane| share(tokens, lanes.total, lane).len() as u32)
+                .collect(),
             declared_lap: 0,
             first_lap: lap,
             copies: Copies::default(),
@@ -201,7 +203,7 @@ impl AsyncRotation {
                 state.hold(token as u32, Token { lap, visited, lane, values });
             }
         }
-        (state.hosted.clone()).for_each(|lane| state.recount(lane));
+        (state.hosted.clone()).for_each(|lane| state.update_queue_length(lane));
         Ok(state)
     }
 
@@ -210,8 +212,8 @@ impl AsyncRotation {
         AsyncRotation { usage, ..self }
     }
 
-    fn recount(&mut self, lane: usize) {
-        self.waiting[lane] = self.held.values().filter(|token| token.lane == lane).count() as u32;
+    fn update_queue_length(&mut self, lane: usize) {
+        self.queue_lengths[lane] = self.held.values().filter(|token| token.lane == lane).count() as u32;
     }
 
     /// Returns all workers except `rank`.
@@ -220,7 +222,7 @@ impl AsyncRotation {
     }
 
     fn hold(&mut self, number: u32, token: Token) {
-        self.waiting[token.lane] += 1;
+        self.queue_lengths[token.lane] += 1;
         self.arrivals += 1;
         self.queue.insert((token.lap, token.visited.count(), self.arrivals, number));
         self.held.insert(number, token);
@@ -232,25 +234,25 @@ impl AsyncRotation {
 
     /// Returns whether `lane` may start a token of `lap`, disregarding stop requests.
     fn allows(&self, lane: usize, lap: u64) -> bool {
-        lap <= self.histories[lane - self.hosted.start].lap + self.ahead && self.merged.allows(lap)
+        lap <= self.histories[lane - self.hosted.start].lap + self.max_lookahead && self.merged.allows(lap)
     }
 
     /// Returns the queue entry of the first token that its lane may start now.
-    fn first(&self, before: u64) -> Option<(u64, usize, u64, u32)> {
+    fn first_runnable(&self, lap_limit: u64) -> Option<(u64, usize, u64, u32)> {
         let is_allowed = |(lap, _, _, number): &&(u64, usize, u64, u32)| {
             self.held.get(number).is_some_and(|token| self.allows(token.lane, *lap))
         };
-        self.queue.iter().take_while(|entry| entry.0 < before).find(is_allowed).copied()
+        self.queue.iter().take_while(|entry| entry.0 < lap_limit).find(is_allowed).copied()
     }
 
-    /// Dequeues the next visit before lap `before`. In a replay, also returns the number of laps that were
+    /// Dequeues the next visit before lap `lap_limit`. In a replay, also returns the number of laps that were
     /// merged when its view was created.
-    fn dequeue(&mut self, before: u64) -> Result<Option<(u32, Token, Option<u64>)>> {
-        let before = before.min(self.declared_lap.saturating_add(1));
+    fn dequeue(&mut self, lap_limit: u64) -> Result<Option<(u32, Token, Option<u64>)>> {
+        let lap_limit = lap_limit.min(self.declared_lap.saturating_add(1));
         let (entry, lane, merged) = match self.script.take() {
-            None => (self.first(before), None, None),
+            None => (self.first_runnable(lap_limit), None, None),
             Some(mut script) => {
-                let visit = script.take(|visit| self.can_replay(visit, before));
+                let visit = script.take(|visit| self.can_replay(visit, lap_limit));
                 self.script = Some(script);
                 let number = visit.map(|visit| visit.row_block as u32);
                 let entry = self.queue.iter().find(|entry| Some(entry.3) == number).copied();
@@ -260,25 +262,31 @@ impl AsyncRotation {
         let Some(entry) = entry else { return Ok(None) };
         self.queue.remove(&entry);
         let Some(mut token) = self.held.remove(&entry.3) else { return Ok(None) };
-        self.waiting[token.lane] = self.waiting[token.lane].saturating_sub(1);
+        self.queue_lengths[token.lane] = self.queue_lengths[token.lane].saturating_sub(1);
         token.lane = lane.unwrap_or(token.lane);
         Ok(Some((entry.3, token, merged)))
     }
 
     /// Returns whether a replayed visit can run now.
-    fn can_replay(&self, visit: &Visit, before: u64) -> bool {
+    fn can_replay(&self, visit: &Visit, lap_limit: u64) -> bool {
         let Visit { lane, row_block, lap, hop, merged } = *visit;
-        let is_there = self.held.get(&(row_block as u32)).is_some_and(|token| {
+        let is_held = self.held.get(&(row_block as u32)).is_some_and(|token| {
             token.lap == lap && token.visited.count() == hop && !token.visited.contains(lane)
         });
         let laps = self.merged.laps;
         let is_merged =
             self.merged.tables.is_empty() || (merged <= laps && merged + 2 >= laps && merged <= lap);
-        lap < before && is_there && is_merged && self.allows(lane, lap)
+        lap < lap_limit && is_held && is_merged && self.allows(lane, lap)
     }
 
     /// Moves the token's rows into the model's tables and returns the task.
-    fn enter(&mut self, params: &mut Params, number: u32, mut token: Token, merged: Option<u64>) -> Task {
+    fn begin_visit(
+        &mut self,
+        params: &mut Params,
+        number: u32,
+        mut token: Token,
+        merged: Option<u64>,
+    ) -> Task {
         self.is_synced = false;
         let (lane, lap, row_block) = (token.lane, token.lap, number as usize);
         for (table, values) in self.rotating.iter().zip(std::mem::take(&mut token.values)) {
@@ -305,13 +313,13 @@ impl AsyncRotation {
     }
 
     /// Describes what the least advanced lane is waiting for.
-    fn describe_wait(&self, before: u64) -> String {
+    fn describe_wait(&self, lap_limit: u64) -> String {
         let histories = self.hosted.clone().zip(&self.histories);
         let Some((lane, history)) = { histories }.min_by_key(|(lane, history)| (history.lap, *lane)) else {
             return "nothing".into();
         };
         let (lap, received, tokens) = (history.lap, history.count(history.lap), self.row_blocks.len());
-        if lap >= before || self.held.values().any(|token| token.lane == lane && token.lap == lap) {
+        if lap >= lap_limit || self.held.values().any(|token| token.lane == lane && token.lap == lap) {
             return self.merged.describe_wait();
         }
         let missing = (0..tokens).find(|token| !history.has(lap, *token)).unwrap_or(0);
@@ -326,7 +334,7 @@ impl Strategy for AsyncRotation {
     fn furthest(&mut self, _: &Lanes) -> u64 {
         let lap = match &self.script {
             Some(_) => u64::MAX / 2,
-            None => self.first(u64::MAX).map_or(0, |(lap, ..)| lap),
+            None => self.first_runnable(u64::MAX).map_or(0, |(lap, ..)| lap),
         };
         self.declared_lap = self.declared_lap.max(lap);
         (self.declared_lap + 1).saturating_mul(self.row_blocks.len() as u64) - 1
@@ -338,9 +346,9 @@ impl Strategy for AsyncRotation {
             self.handle_message(message, params)?;
         }
         self.send_fills(comm)?;
-        let before = self.lap_of(until);
-        if let Some((number, token, merged)) = self.dequeue(before)? {
-            return Ok(self.enter(params, number, token, merged));
+        let lap_limit = self.lap_of(until);
+        if let Some((number, token, merged)) = self.dequeue(lap_limit)? {
+            return Ok(self.begin_visit(params, number, token, merged));
         }
         self.flush_all(comm)?;
         if lanes.clocks.iter().all(|clock| *clock >= until) {
@@ -349,9 +357,9 @@ impl Strategy for AsyncRotation {
         if let Some(script) = &self.script {
             return Err(script.stuck_error());
         }
-        let what = self.describe_wait(before);
+        let what = self.describe_wait(lap_limit);
         // Do not block if a token is ready and only needs its lap declared through `furthest`.
-        if self.first(before).is_none() {
+        if self.first_runnable(lap_limit).is_none() {
             self.wait(comm, params, &what)?;
         }
         Ok(Task::LookAround)
@@ -374,7 +382,7 @@ impl Strategy for AsyncRotation {
         self.merged.swap(params, lane, self.lap_of(clock));
         token.visited.insert(lane);
         let index = lane - self.hosted.start;
-        self.histories[index].enter(token.lap, number as usize);
+        self.histories[index].record(token.lap, number as usize);
         if token.visited.count() == self.lanes {
             token.visited.clear();
             token.lap += 1;
@@ -388,7 +396,7 @@ impl Strategy for AsyncRotation {
             GatherTarget::Rank0 if self.partitioned => self.gather_on_rank0(comm, params, self.lap_of(clock)),
             GatherTarget::Rank0 => Ok(()),
             GatherTarget::Everywhere => {
-                self.complete(comm, params, clock)?;
+                self.synchronize(comm, params, clock)?;
                 self.report.held_bytes = self.held_bytes();
                 Ok(())
             }

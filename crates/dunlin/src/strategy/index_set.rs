@@ -46,12 +46,12 @@ impl IndexSet {
 
     /// Returns the intersection with `other`.
     pub(crate) fn and(&self, other: &IndexSet) -> IndexSet {
-        IndexSet(self.0.iter().zip(&other.0).map(|(own, other)| own & other).collect())
+        IndexSet(self.0.iter().zip(&other.0).map(|(word, other)| word & other).collect())
     }
 
     /// Returns the indices that are not in `other`.
     pub(crate) fn without(&self, other: &IndexSet) -> IndexSet {
-        IndexSet(self.0.iter().zip(&other.0).map(|(own, other)| own & !other).collect())
+        IndexSet(self.0.iter().zip(&other.0).map(|(word, other)| word & !other).collect())
     }
 
     /// Returns the indices within `range` as ascending runs of consecutive values.
@@ -99,19 +99,22 @@ mod tests {
             let mut rng = stream(seed, "set", &[]);
             let bound = rng.below(300) + 1;
             let mut draw = || {
-                let rare = 1 + rng.below(5);
-                let flags: Vec<bool> = (0..bound).map(|_| rng.below(rare) == 0).collect();
+                let one_in = 1 + rng.below(5);
+                let flags: Vec<bool> = (0..bound).map(|_| rng.below(one_in) == 0).collect();
                 let mut set = IndexSet::new(bound);
                 (0..bound).filter(|at| flags[*at]).for_each(|at| set.insert(at));
                 (flags, set)
             };
             let ((a, one), (b, other)) = (draw(), draw());
-            let is = |set: &IndexSet, expected: &dyn Fn(usize) -> bool| {
+            let matches = |set: &IndexSet, expected: &dyn Fn(usize) -> bool| {
                 (0..bound).all(|at| set.contains(at) == expected(at)) && set.is_below(bound)
             };
-            assert!(is(&one, &|at| a[at]) && is(&one.and(&other), &|at| a[at] && b[at]), "seed {seed}");
-            assert!(is(&one.without(&other), &|at| a[at] && !b[at]), "seed {seed}");
-            assert!(is(&IndexSet::all(bound), &|_| true), "seed {seed}");
+            assert!(
+                matches(&one, &|at| a[at]) && matches(&one.and(&other), &|at| a[at] && b[at]),
+                "seed {seed}"
+            );
+            assert!(matches(&one.without(&other), &|at| a[at] && !b[at]), "seed {seed}");
+            assert!(matches(&IndexSet::all(bound), &|_| true), "seed {seed}");
             assert_eq!(one.count(), a.iter().filter(|flag| **flag).count(), "seed {seed}");
             assert_eq!(one.is_empty(), one.count() == 0, "seed {seed}");
             let start = rng.below(bound);

@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 /// The consistency model of reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Reads {
+enum Consistency {
     /// Reads contain exactly the earlier clocks.
     LockStep,
     /// Stale values are pulled.
@@ -63,17 +63,17 @@ struct PendingUpdate {
 }
 
 impl View {
-    /// Returns whether this view includes `own`.
-    fn has(&self, own: &PendingUpdate) -> bool {
-        let early = self.early.get(own.lane).copied().unwrap_or(0);
-        (own.clock, own.number) < (self.committed[own.lane], early)
+    /// Returns whether this view includes `update`.
+    fn includes(&self, update: &PendingUpdate) -> bool {
+        let early = self.early.get(update.lane).copied().unwrap_or(0);
+        (update.clock, update.number) < (self.committed[update.lane], early)
     }
 }
 
 /// The per-worker state of the parameter-server strategies.
 #[derive(Debug)]
 pub struct ParameterServer {
-    reads: Reads,
+    consistency: Consistency,
     staleness: Vec<u64>,
     geometry: Vec<Geometry>,
     lanes: usize,
@@ -83,12 +83,12 @@ pub struct ParameterServer {
     /// In lockstep: the model's sums of the current clock, first from hosted lanes and later from all lanes.
     sums: Vec<(Node, Sums)>,
     hosted: std::ops::Range<usize>,
-    /// The wire format of each table; `carries` holds each hosted lane's quantization residuals.
+    /// The wire format of each table; `error_feedback` holds each hosted lane's quantization residuals.
     formats: Vec<Format>,
-    carries: Vec<ErrorFeedback>,
+    error_feedback: Vec<ErrorFeedback>,
     /// In lockstep: the first clock not yet applied to the tables; `combined` holds the received sums as
     /// (clock, shard, lanes, update).
-    ready: u64,
+    applied_clocks: u64,
     combined: Vec<(u64, u16, Node, Part)>,
     /// Indexed by shard, then by table.
     views: Vec<Vec<View>>,
@@ -116,18 +116,19 @@ impl ParameterServer {
     ) -> ParameterServer {
         let geometry = params.geometry();
         install_shards(spec, comm, params, workers, lanes.total, &shard_ranks, clock);
-        let (reads, bound) = match spec {
-            StrategySpec::Ssp(staleness) => (Reads::Pull, Some(staleness)),
-            StrategySpec::Essp(staleness) => (Reads::Pushed, Some(staleness)),
-            StrategySpec::Asp => (Reads::Unbounded, None),
+        let (consistency, bound) = match spec {
+            StrategySpec::Ssp(staleness) => (Consistency::Pull, Some(staleness)),
+            StrategySpec::Essp(staleness) => (Consistency::Pushed, Some(staleness)),
+            StrategySpec::Asp => (Consistency::Unbounded, None),
             StrategySpec::Bsp
             | StrategySpec::AllReduce
             | StrategySpec::Rotation
             | StrategySpec::RotationAsync
             | StrategySpec::Scheduled(_)
-            | StrategySpec::Replicas(_) => (Reads::LockStep, None),
+            | StrategySpec::Replicas(_) => (Consistency::LockStep, None),
         };
-        let name = |replica: &Replica| bound.map_or(u64::MAX, |bound| bound.of(&replica.spec.name));
+        let staleness_bound =
+            |replica: &Replica| bound.map_or(u64::MAX, |bound| bound.of(&replica.spec.name));
         let shards = shard_ranks.len();
         let view = View {
             version: 0,
@@ -137,15 +138,15 @@ impl ParameterServer {
         };
         let shared = |table: &usize| params.replicas[*table].spec.axis != Axis::Example;
         ParameterServer {
-            reads,
-            staleness: params.replicas.iter().map(name).collect(),
+            consistency,
+            staleness: params.replicas.iter().map(staleness_bound).collect(),
             lanes: lanes.total,
             updates: vec![Vec::new(); shards],
             sums: Vec::new(),
             hosted: lanes.hosted.clone(),
             formats: vec![Format::F32; geometry.len()],
-            carries: lanes.hosted.clone().map(|_| ErrorFeedback::default()).collect(),
-            ready: clock,
+            error_feedback: lanes.hosted.clone().map(|_| ErrorFeedback::default()).collect(),
+            applied_clocks: clock,
             combined: Vec::new(),
             views: vec![vec![view; geometry.len()]; shards],
             unconfirmed: (0..shards).map(|_| Vec::new()).collect(),
@@ -162,8 +163,8 @@ impl ParameterServer {
     pub fn with_transfer(self, transfer: &Transfer, params: &Params) -> ParameterServer {
         let specs = || params.replicas.iter().map(|replica| &replica.spec);
         let formats = specs().map(|spec| transfer.of(spec)).collect();
-        let carries = self.hosted.clone().map(|_| ErrorFeedback::new(transfer, specs())).collect();
-        ParameterServer { formats, carries, ..self }
+        let error_feedback = self.hosted.clone().map(|_| ErrorFeedback::new(transfer, specs())).collect();
+        ParameterServer { formats, error_feedback, ..self }
     }
 
     /// Lets each of the `workers` workers send up to `bytes_per_second`, using spare bandwidth for early
@@ -178,22 +179,24 @@ impl ParameterServer {
     }
 
     /// Returns the quantization residuals of a hosted lane.
+    #[doc(alias = "error_feedback_mut")]
     pub fn carry_mut(&mut self, lane: usize) -> &mut ErrorFeedback {
-        &mut self.carries[lane - self.hosted.start]
+        &mut self.error_feedback[lane - self.hosted.start]
     }
 
-    /// In lockstep: applies the updates of clock `ready` once all shards have sent them, and returns the
+    /// In lockstep: applies the updates of clock `applied_clocks` once all shards have sent them, and returns the
     /// model's sums.
     fn advance(&mut self, params: &mut Params) -> Option<Sums> {
-        let now = self.combined.iter().filter(|(clock, ..)| *clock == self.ready);
-        let lanes: usize = now.map(|(_, _, lanes, _)| (lanes.end - lanes.start) as usize).sum();
+        let current = self.combined.iter().filter(|(clock, ..)| *clock == self.applied_clocks);
+        let lanes: usize = current.map(|(_, _, lanes, _)| (lanes.end - lanes.start) as usize).sum();
         if lanes < self.lanes * self.shard_ranks.len() {
             return None;
         }
-        let ready = self.ready;
-        let mut now: Vec<_> = self.combined.extract_if(.., |(clock, ..)| *clock == ready).collect();
-        now.sort_by_key(|(_, shard, lanes, _)| (*shard, lanes.start));
-        for shard in now.chunk_by_mut(|left, right| left.1 == right.1) {
+        let applied_clocks = self.applied_clocks;
+        let mut current: Vec<_> =
+            self.combined.extract_if(.., |(clock, ..)| *clock == applied_clocks).collect();
+        current.sort_by_key(|(_, shard, lanes, _)| (*shard, lanes.start));
+        for shard in current.chunk_by_mut(|left, right| left.1 == right.1) {
             let parts: Vec<_> =
                 shard.iter_mut().map(|(_, _, lanes, part)| (*lanes, std::mem::take(part))).collect();
             params.add(&parts, &self.geometry); // Shards own disjoint chunks, so their order does not matter.
@@ -202,7 +205,7 @@ impl ParameterServer {
             self.spare.extend(buffers);
         }
         self.spare.truncate(2 * self.shard_ranks.len());
-        self.ready += 1;
+        self.applied_clocks += 1;
         Some(fold_sums(self.lanes, std::mem::take(&mut self.sums)))
     }
 
@@ -211,7 +214,7 @@ impl ParameterServer {
         for table in &self.shared_tables {
             let name = &params.replicas[*table].spec.name;
             let histogram = self.report.staleness.entry(name.clone()).or_default();
-            if self.reads == Reads::LockStep {
+            if self.consistency == Consistency::LockStep {
                 *histogram.entry(0).or_default() += (self.lanes - 1) as u64;
                 continue;
             }
@@ -247,13 +250,13 @@ impl ParameterServer {
 impl Strategy for ParameterServer {
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         let Some((lane, clock)) = lanes.slowest() else { return Ok(Task::Reached) };
-        match self.reads {
-            Reads::LockStep => {
-                while clock > self.ready {
+        match self.consistency {
+            Consistency::LockStep => {
+                while clock > self.applied_clocks {
                     if let Some(sums) = self.advance(params) {
                         return Ok(Task::EndClock(sums));
                     }
-                    let what = format!("the end of clock {} on all lanes", self.ready);
+                    let what = format!("the end of clock {} on all lanes", self.applied_clocks);
                     self.wait(comm, params, &what)?;
                 }
                 if clock >= until {
@@ -261,13 +264,13 @@ impl Strategy for ParameterServer {
                 }
             }
             _ if clock >= until => return Ok(Task::Reached),
-            Reads::Pull | Reads::Pushed => {
+            Consistency::Pull | Consistency::Pushed => {
                 self.poll_shards(comm, params)?;
                 let bounds = self.staleness.clone();
-                let pull = self.reads == Reads::Pull;
+                let pull = self.consistency == Consistency::Pull;
                 self.wait_until_fresh(comm, params, pull, |table| clock.saturating_sub(bounds[table]))?;
             }
-            Reads::Unbounded => {
+            Consistency::Unbounded => {
                 self.poll_shards(comm, params)?;
                 for shard in 0..self.shard_ranks.len() {
                     for table in self.shared_tables.clone() {
@@ -292,8 +295,8 @@ impl Strategy for ParameterServer {
     ) -> Result<()> {
         let Some(sums) = done else { return self.send_within_budget(comm, params, lane, clock) };
         let shards = self.shard_ranks.len();
-        if self.reads != Reads::LockStep {
-            let parts = self.take(params, lane, Afterwards::Keep);
+        if self.consistency != Consistency::LockStep {
+            let parts = self.extract_updates(params, lane, Afterwards::Keep);
             for (shard, part) in parts.into_iter().enumerate() {
                 self.send(comm, shard, (Node::leaf(lane), clock), Vec::new(), part.clone())?;
                 self.unconfirmed[shard].push(PendingUpdate { lane, clock, number: u32::MAX, part });
@@ -302,7 +305,7 @@ impl Strategy for ParameterServer {
         }
         let last = self.updates[0].len() + 1 == self.hosted.len();
         let afterwards = if last { Afterwards::Leave } else { Afterwards::Restore };
-        let parts = self.take(params, lane, afterwards);
+        let parts = self.extract_updates(params, lane, afterwards);
         for (updates, part) in self.updates.iter_mut().zip(parts) {
             updates.push((Node::leaf(lane), part));
         }
@@ -323,7 +326,7 @@ impl Strategy for ParameterServer {
             let managed = &mut self.report.managed;
             [managed.budget_bytes, managed.used_bytes] = budget.totals;
         }
-        if self.reads == Reads::LockStep {
+        if self.consistency == Consistency::LockStep {
             return Ok(()); // `next` reports the clock as reached only after all updates are applied.
         }
         // A reply to an earlier pull may be too stale. It is handled like any other, and the pull is
@@ -338,7 +341,7 @@ impl Strategy for ParameterServer {
 
     fn keep(&self, lane: usize) -> StrategyState<'_> {
         StrategyState {
-            carries: self.carries[lane - self.hosted.start].bytes().collect(),
+            carries: self.error_feedback[lane - self.hosted.start].bytes().collect(),
             ..StrategyState::default()
         }
     }

@@ -34,7 +34,7 @@ struct LaneReplica {
     /// All tables; empty while they are swapped into the model.
     tables: Vec<Storage>,
     /// State of the synchronization algorithm.
-    kept: Vec<f32>,
+    sync_state: Vec<f32>,
     /// The sums of the lane's last clock.
     sums: Option<Sums>,
 }
@@ -46,13 +46,13 @@ pub struct Replicas {
     /// Unpadded lengths of the parameter and gradient tables.
     widths: [usize; 2],
     placement: Placement,
-    own: Vec<LaneReplica>,
+    hosted: Vec<LaneReplica>,
     /// The first hosted lane.
     first: usize,
     /// The lane whose tables the model sees, or `None` if it sees the mean.
     active: Option<usize>,
     /// Clocks before the first step.
-    rounds: u64,
+    init_clocks: u64,
     /// Number of lanes that have computed this clock; `ended` counts those that have applied their optimizer.
     worked: usize,
     ended: usize,
@@ -77,17 +77,17 @@ impl Replicas {
         seed: u64,
     ) -> Replicas {
         let start = || params.replicas.iter().map(|replica| replica.values.clone()).collect();
-        let own =
+        let hosted =
             lanes.hosted.clone().map(|_| LaneReplica { tables: start(), ..LaneReplica::default() }).collect();
         Replicas {
             sync,
             tables,
             widths: [tables.parameters, tables.gradient].map(|table| params.replicas[table].spec.width),
             placement: lanes.hosting.clone(),
-            own,
+            hosted,
             first: lanes.hosted.start,
             active: None,
-            rounds: 0,
+            init_clocks: 0,
             worked: 0,
             ended: 0,
             mailbox: Mailbox::default(),
@@ -101,8 +101,8 @@ impl Replicas {
 
     /// Sets the number of initialization clocks before the first step.
     #[must_use]
-    pub fn after(self, rounds: u64) -> Replicas {
-        Replicas { rounds, ..self }
+    pub fn after(self, init_clocks: u64) -> Replicas {
+        Replicas { init_clocks, ..self }
     }
 
     /// Sets the wire format of the exchanged values.
@@ -148,14 +148,15 @@ impl Replicas {
                 bytes.len()
             ))
         };
-        let own = self.own.get_mut(index).ok_or_else(mismatch)?;
-        let tables = own.tables.len();
-        match own.tables.get_mut(usize::from(table)) {
+        let hosted = self.hosted.get_mut(index).ok_or_else(mismatch)?;
+        let tables = lane_replica.tables.len();
+        match lane_replica.tables.get_mut(usize::from(table)) {
             Some(storage) if storage.bytes().len() == bytes.len() => {
                 storage.bytes_mut().copy_from_slice(bytes)
             }
             None if usize::from(table) == tables => {
-                own.kept = bytes.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
+                lane_replica.sync_state =
+                    bytes.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
             }
             _ => return Err(mismatch()),
         }
@@ -165,8 +166,8 @@ impl Replicas {
     /// Resets the algorithm state of the hosted lane at index `index` after a worker failure, which drops all
     /// messages in flight. `is_copy` is true if the lane adopted the state of another.
     pub fn renew(&mut self, index: usize, is_copy: bool) {
-        if let Some(own) = self.own.get_mut(index) {
-            self.sync.renew(&mut own.kept, is_copy);
+        if let Some(lane_replica) = self.hosted.get_mut(index) {
+            self.sync.renew(&mut lane_replica.sync_state, is_copy);
         }
     }
 
@@ -176,9 +177,9 @@ impl Replicas {
             return;
         }
         self.deactivate(params);
-        for (replica, own) in params.replicas.iter_mut().zip(&mut self.own[index].tables) {
+        for (replica, lane_replica) in params.replicas.iter_mut().zip(&mut self.hosted[index].tables) {
             let empty = Storage::zeroed(replica.spec.element, 0);
-            replica.values = std::mem::replace(own, empty);
+            replica.values = std::mem::replace(hosted, empty);
         }
         self.active = Some(index);
     }
@@ -186,8 +187,8 @@ impl Replicas {
     /// Swaps the active lane's tables out of `params`.
     fn deactivate(&mut self, params: &mut Params) {
         let Some(index) = self.active.take() else { return };
-        for (replica, own) in params.replicas.iter_mut().zip(&mut self.own[index].tables) {
-            std::mem::swap(&mut replica.values, own);
+        for (replica, lane_replica) in params.replicas.iter_mut().zip(&mut self.hosted[index].tables) {
+            std::mem::swap(&mut replica.values, lane_replica);
         }
     }
 
@@ -201,9 +202,9 @@ impl Replicas {
         self.deactivate(params);
         let first = self.first;
         let Replicated { parameters, gradient } = self.tables;
-        let mut replicas = Vec::with_capacity(self.own.len());
-        for (index, own) in self.own.iter_mut().enumerate() {
-            let tables = own.tables.get_disjoint_mut([parameters, gradient]);
+        let mut replicas = Vec::with_capacity(self.hosted.len());
+        for (index, lane_replica) in self.hosted.iter_mut().enumerate() {
+            let tables = lane_replica.tables.get_disjoint_mut([parameters, gradient]);
             let Ok([Storage::F32(parameters), Storage::F32(gradient)]) = tables else {
                 return Err(Error::Usage(
                     "replica strategies need two f32 tables: parameters and gradient".into(),
@@ -211,7 +212,12 @@ impl Replicas {
             };
             let parameters = &mut parameters.as_mut_slice()[..self.widths[0]];
             let gradient = &mut gradient.as_mut_slice()[..self.widths[1]];
-            replicas.push(Replica { lane: first + index, parameters, gradient, kept: &mut own.kept });
+            replicas.push(Replica {
+                lane: first + index,
+                parameters,
+                gradient,
+                kept: &mut lane_replica.sync_state,
+            });
         }
         let mut group = LaneGroup {
             comm,
@@ -227,8 +233,8 @@ impl Replicas {
     fn mean(&mut self, comm: &mut Comm, table: usize) -> Result<Storage> {
         let mut all = TreeReducer::new(self.placement.lanes());
         let mut length = 0;
-        for (index, own) in self.own.iter().enumerate() {
-            let values = f32::slot(&own.tables[table]).map_or(&[][..], |lines| lines.as_slice());
+        for (index, lane_replica) in self.hosted.iter().enumerate() {
+            let values = f32::slot(&lane_replica.tables[table]).map_or(&[][..], |array| array.as_slice());
             length = values.len();
             let wide: Vec<f64> = values.iter().map(|value| f64::from(*value)).collect();
             all.push(Node::leaf(self.first + index), Buffer::from(&wide[..]), add);
@@ -242,8 +248,9 @@ impl Replicas {
 
     /// Records the relative distance of each hosted replica from `mean`.
     fn record_divergence(&mut self, mean: &Storage) {
-        for own in &self.own {
-            let [distance, size] = own.tables[self.tables.parameters].distance(mean).unwrap_or_default();
+        for lane_replica in &self.hosted {
+            let [distance, size] =
+                lane_replica.tables[self.tables.parameters].distance(mean).unwrap_or_default();
             let seen = self.mailbox.report.merge_error.entry(REPLICAS.into()).or_default();
             *seen = (seen.0 + distance / size.max(f64::MIN_POSITIVE), seen.1 + 1);
         }
@@ -253,12 +260,12 @@ impl Replicas {
 impl Strategy for Replicas {
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         let Some((lane, clock)) = lanes.slowest() else { return Ok(Task::Reached) };
-        if self.worked == self.own.len() {
-            let step = clock.checked_sub(self.rounds + 1);
+        if self.worked == self.hosted.len() {
+            let step = clock.checked_sub(self.init_clocks + 1);
             if let (0, Some(step)) = (self.ended, step) {
                 self.with_replicas(comm, params, |sync, group, all| sync.gradients(group, step, all))?;
             }
-            if let Some(sums) = self.own.get_mut(self.ended).map(|own| own.sums.take()) {
+            if let Some(sums) = self.hosted.get_mut(self.ended).map(|lane_replica| lane_replica.sums.take()) {
                 self.activate(params, self.ended);
                 self.ended += 1;
                 return Ok(Task::EndClock(sums.unwrap_or_default()));
@@ -269,7 +276,7 @@ impl Strategy for Replicas {
             (self.worked, self.ended) = (0, 0);
         }
         if let Some(stragglers) =
-            self.stragglers.as_mut().filter(|_| clock >= self.rounds && self.worked == 0)
+            self.stragglers.as_mut().filter(|_| clock >= self.init_clocks && self.worked == 0)
             && stragglers.should_skip(comm, self.placement.workers(), clock, until)?
         {
             self.mailbox.report.left_out += lanes.clocks.iter().map(|clock| until - clock).sum::<u64>();
@@ -279,12 +286,13 @@ impl Strategy for Replicas {
             return Ok(Task::Reached);
         }
         if let Some(backup) = &mut self.backup {
-            if clock > self.rounds && self.worked > 0 && backup.should_skip(comm, clock + 1)? {
+            if clock > self.init_clocks && self.worked > 0 && backup.should_skip(comm, clock + 1)? {
                 // Skipped lanes reuse a computed lane's sums, so that all optimizers get the same input.
-                let sums = self.own.iter().find_map(|own| own.sums.clone());
-                let skipped = self.own.iter_mut().filter(|own| own.sums.is_none());
-                self.mailbox.report.left_out += skipped.map(|own| own.sums.clone_from(&sums)).count() as u64;
-                self.worked = self.own.len();
+                let sums = self.hosted.iter().find_map(|lane_replica| lane_replica.sums.clone());
+                let skipped = self.hosted.iter_mut().filter(|lane_replica| lane_replica.sums.is_none());
+                self.mailbox.report.left_out +=
+                    skipped.map(|lane_replica| lane_replica.sums.clone_from(&sums)).count() as u64;
+                self.worked = self.hosted.len();
                 return Ok(Task::LeaveOut(clock + 1));
             }
             // Rotate the starting lane, so that the same data is not always skipped.
@@ -297,8 +305,8 @@ impl Strategy for Replicas {
     }
 
     fn ahead<'a>(&'a mut self, comm: &'a mut Comm) -> Option<OverlappedReduce<'a>> {
-        let all_sum = !self.may_differ && self.backup.is_none();
-        (all_sum && self.mailbox.uses_buckets)
+        let is_plain_all_reduce = !self.may_differ && self.backup.is_none();
+        (is_plain_all_reduce && self.mailbox.uses_buckets)
             .then_some(OverlappedReduce { comm, sums: &mut self.mailbox.reduced })
     }
 
@@ -311,45 +319,49 @@ impl Strategy for Replicas {
         done: Option<Sums>,
     ) -> Result<()> {
         if done.is_some() {
-            self.own[lane - self.first].sums = done;
+            self.hosted[lane - self.first].sums = done;
             self.worked += 1;
         }
         match &self.backup {
-            Some(_) if self.worked == self.own.len() => announce(comm, self.placement.workers(), clock + 1),
+            Some(_) if self.worked == self.hosted.len() => {
+                announce(comm, self.placement.workers(), clock + 1)
+            }
             _ => Ok(()),
         }
     }
 
     fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, _: GatherTarget) -> Result<()> {
         self.with_replicas(comm, params, drain)?;
-        for (replica, own) in params.replicas.iter_mut().zip(&self.own[0].tables) {
-            replica.values.clone_from(own);
+        for (replica, lane_replica) in params.replicas.iter_mut().zip(&self.hosted[0].tables) {
+            replica.values.clone_from(lane_replica);
         }
         for (table, replica) in params.replicas.iter_mut().enumerate() {
             if replica.spec.saved && replica.spec.element == Type::F32 {
                 replica.values = self.mean(comm, table)?;
             }
         }
-        if self.may_differ && clock > self.rounds {
+        if self.may_differ && clock > self.init_clocks {
             self.record_divergence(&params.replicas[self.tables.parameters].values);
         }
         self.mailbox.meetings += 1;
         self.stragglers.iter_mut().for_each(StragglerTracker::begin);
-        let bytes = |own: &LaneReplica| {
-            own.tables.iter().map(|table| table.bytes().len()).sum::<usize>() + 4 * own.kept.len()
+        let bytes = |lane_replica: &LaneReplica| {
+            lane_replica.tables.iter().map(|table| table.bytes().len()).sum::<usize>()
+                + 4 * lane_replica.sync_state.len()
         };
-        self.mailbox.report.held_bytes = self.own.iter().map(bytes).sum();
+        self.mailbox.report.held_bytes = self.hosted.iter().map(bytes).sum();
         Ok(())
     }
 
     fn keep(&self, lane: usize) -> StrategyState<'_> {
-        let Some(own) = self.own.get(lane - self.first).filter(|_| self.may_differ) else {
+        let Some(lane_replica) = self.hosted.get(lane - self.first).filter(|_| self.may_differ) else {
             return StrategyState::default();
         };
-        let tables = own.tables.iter().enumerate().filter(|(table, _)| *table != self.tables.gradient);
+        let tables =
+            lane_replica.tables.iter().enumerate().filter(|(table, _)| *table != self.tables.gradient);
         let mut carries: Vec<(u16, &[u8])> =
             tables.map(|(table, storage)| (table as u16, storage.bytes())).collect();
-        carries.push((own.tables.len() as u16, bytemuck::cast_slice(&own.kept)));
+        carries.push((lane_replica.tables.len() as u16, bytemuck::cast_slice(&lane_replica.sync_state)));
         StrategyState { carries, ..StrategyState::default() }
     }
 
@@ -358,13 +370,13 @@ impl Strategy for Replicas {
         self.may_differ = true;
         let (_, clock) = lanes.slowest()?;
         // A clock that only some hosted lanes have computed has changed nothing but gradients.
-        let is_clock_computed = self.worked == self.own.len();
+        let is_clock_computed = self.worked == self.hosted.len();
         let done = clock - u64::from(is_clock_computed && clock > 0);
-        let stage = |index| match is_clock_computed && index < self.ended {
+        let progress = |index| match is_clock_computed && index < self.ended {
             true => LaneProgress { clock: done + 1, has_agreed: false, sums: self.mailbox.sums },
             false => LaneProgress { clock: done, has_agreed: true, sums: self.mailbox.sums },
         };
-        Some((0..self.own.len()).map(stage).collect())
+        Some((0..self.hosted.len()).map(progress).collect())
     }
 
     fn report(&self) -> &Report {

@@ -26,7 +26,7 @@ mod sync;
 pub(super) mod tests;
 
 pub use super::row_blocks::MakeRows;
-use super::row_blocks::{copies::Copies, merged::MergedTables, outgoing, rows_of};
+use super::row_blocks::{copies::Copies, encode_rows, merged::MergedTables, rows_of};
 use super::sparse_transfer::FeatureUsage;
 use super::{GatherTarget, Lanes, Report, Strategy, StrategyState, Task};
 use crate::codec::{Entry, Part};
@@ -90,7 +90,7 @@ pub struct Rotation {
     lanes: usize,
     hosted: Range<usize>,
     /// Number of clocks that each hosted lane has completed.
-    done: Vec<u64>,
+    clocks: Vec<u64>,
     placement: Placement,
     row_blocks: Vec<Range<usize>>,
     /// Row blocks per lane (m).
@@ -134,7 +134,7 @@ impl Rotation {
         let mut rotation = Rotation {
             lanes: lanes.total,
             hosted: lanes.hosted.clone(),
-            done: vec![clock; lanes.hosted.len()],
+            clocks: vec![clock; lanes.hosted.len()],
             placement: lanes.hosting.clone(),
             row_blocks,
             per_lane,
@@ -150,7 +150,7 @@ impl Rotation {
             receiver_clock: None,
             report: Report::default(),
         };
-        for (lane, clock) in rotation.due(clock) {
+        for (lane, clock) in rotation.upcoming_visits(clock) {
             let rows = rotation.row_blocks[rotation.row_block(lane, clock)].clone();
             let make = |table: &usize| rows_of(params, &mut partitioned, *table, rows.clone()).map(Some);
             let held = rotation.rotating.iter().map(make);
@@ -166,7 +166,7 @@ impl Rotation {
     }
 
     /// Returns the visits of hosted lanes whose row blocks are present or in transit at `clock`.
-    fn due(&self, clock: u64) -> Vec<(usize, u64)> {
+    fn upcoming_visits(&self, clock: u64) -> Vec<(usize, u64)> {
         let ahead = clock..clock + self.per_lane as u64;
         self.hosted.clone().flat_map(|lane| ahead.clone().map(move |clock| (lane, clock))).collect()
     }
@@ -185,7 +185,7 @@ impl Rotation {
     }
 
     /// Returns the least advanced lane that can proceed, and its clock.
-    fn ready(&self, lanes: &Lanes, until: u64) -> Option<(usize, u64)> {
+    fn next_runnable(&self, lanes: &Lanes, until: u64) -> Option<(usize, u64)> {
         let clocks = lanes.hosted.clone().zip(lanes.clocks.iter().copied());
         clocks
             .filter(|(lane, clock)| {
@@ -195,7 +195,7 @@ impl Rotation {
             .min_by_key(|(lane, clock)| (*clock, *lane))
     }
 
-    fn enter(&mut self, params: &mut Params, lane: usize, clock: u64) {
+    fn begin_visit(&mut self, params: &mut Params, lane: usize, clock: u64) {
         self.is_synced = false;
         let row_block = self.row_block(lane, clock);
         let held = self.held.remove(&(lane, clock)).unwrap_or_default();
@@ -240,7 +240,7 @@ impl Rotation {
         numbers: Arc<Buffer>,
     ) -> Result<()> {
         let table = self.rotating[slot];
-        let Part { entries, body } = outgoing(comm, self.geometry[table].element, numbers);
+        let Part { entries, body } = encode_rows(comm, self.geometry[table].element, numbers);
         self.report.update_bytes[1] += body.len() as u64;
         let head = Packet::Visit { lane: lane as u32, clock, table: table as u16, entries };
         Ok(comm.send(self.placement.owner(lane), ROTATION, Message::shared(&head, body))?)
@@ -289,7 +289,7 @@ impl Rotation {
     fn describe_visit(&self, lane: usize, clock: u64) -> String {
         let from = (lane + 1) % self.lanes;
         let (row_block, worker) = (self.row_block(lane, clock), self.placement.owner(from));
-        match self.missing(lane, clock) {
+        match self.missing_sender(lane, clock) {
             Some(worker) => format!(
                 "a piece of row block {row_block} for lane {lane} at clock {clock}, from rank {worker}"
             ),
@@ -307,8 +307,8 @@ impl Strategy for Rotation {
             while let Some(message) = comm.recv_deadline(ROTATION, None, Time(0))? {
                 self.handle_message(message, params)?;
             }
-            if let Some((lane, clock)) = self.ready(lanes, until) {
-                self.enter(params, lane, clock);
+            if let Some((lane, clock)) = self.next_runnable(lanes, until) {
+                self.begin_visit(params, lane, clock);
                 return Ok(Task::Work { lane, row_block: self.row_block(lane, clock), clock, visit: None });
             }
             if lanes.clocks.iter().all(|clock| *clock >= until) {
@@ -331,7 +331,7 @@ impl Strategy for Rotation {
             return Ok(());
         }
         self.forward(comm, params, lane, clock)?;
-        self.done[lane - self.hosted.start] = clock + 1;
+        self.clocks[lane - self.hosted.start] = clock + 1;
         self.report_clock(comm, lane, clock + 1)?;
         let lap = self.lap_of(clock);
         self.merged.swap(params, lane, lap);
@@ -343,8 +343,8 @@ impl Strategy for Rotation {
 
     fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()> {
         match target {
-            GatherTarget::Everywhere => self.complete(comm, params, clock),
-            GatherTarget::Rank0 if self.partitioned => self.collect(comm, params, clock),
+            GatherTarget::Everywhere => self.synchronize(comm, params, clock),
+            GatherTarget::Rank0 if self.partitioned => self.gather_on_rank0(comm, params, clock),
             GatherTarget::Rank0 => Ok(()),
         }
     }

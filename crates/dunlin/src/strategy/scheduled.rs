@@ -48,7 +48,7 @@ pub struct Scheduled {
     plan: Plan,
     pipeline: Pipeline,
     /// The strategy for the `start_clocks` initialization clocks, of which `started` have ended.
-    start: Box<dyn Strategy>,
+    init_strategy: Box<dyn Strategy>,
     start_clocks: u64,
     started: u64,
     is_initialized: bool,
@@ -56,10 +56,10 @@ pub struct Scheduled {
     next: u64,
     /// Lanes that have not yet taken part in a round.
     unprepared: Vec<usize>,
-    /// The current round; `numbers` holds the lengths of its sums for picks and for pairs.
+    /// The current round; `sum_lengths` holds the lengths of its sums for picks and for pairs.
     round: Round,
-    numbers: [usize; 2],
-    own: TreeReducer<Buffer>,
+    sum_lengths: [usize; 2],
+    local: TreeReducer<Buffer>,
     /// This worker's sums for the rounds in flight.
     sent: VecDeque<Parts>,
     /// The total sums of the oldest round in flight, once received.
@@ -81,13 +81,13 @@ impl Scheduled {
         seed: u64,
         [start_clocks, clock]: [u64; 2],
     ) -> Scheduled {
-        let start: Box<dyn Strategy> = match lanes.total {
+        let init_strategy: Box<dyn Strategy> = match lanes.total {
             1 => Box::new(Solo::default()),
             _ => Box::new(AllReduce::new(params, lanes, clock)),
         };
         let state = params.replicas.last().filter(|last| last.spec.name == TABLE).map(|last| &last.values);
         let state = match state {
-            Some(Storage::F64(lines)) => lines.as_slice().as_chunks().0,
+            Some(Storage::F64(array)) => array.as_slice().as_chunks().0,
             _ => &[],
         };
         Scheduled {
@@ -98,15 +98,15 @@ impl Scheduled {
             exchange: None,
             plan: plan.clone(),
             pipeline: Pipeline::new(plan, seed, state),
-            start,
+            init_strategy,
             start_clocks,
             started: clock.min(start_clocks),
             is_initialized: false,
             next: clock.max(start_clocks),
             unprepared: lanes.hosted.clone().collect(),
             round: Round::default(),
-            numbers: [0; 2],
-            own: TreeReducer::new(lanes.total),
+            sum_lengths: [0; 2],
+            local: TreeReducer::new(lanes.total),
             sent: VecDeque::new(),
             sums: None,
             changes: Vec::new(),
@@ -121,7 +121,7 @@ impl Scheduled {
 
     /// Ends initialization. From here on all workers write identical values, so no table needs a base copy.
     fn end_initialization(&mut self, params: &mut Params) {
-        (self.start, self.is_initialized) = (Box::new(Solo::default()), true);
+        (self.init_strategy, self.is_initialized) = (Box::new(Solo::default()), true);
         for replica in &mut params.replicas {
             (replica.tracked, replica.left) = (false, Vec::new());
             replica.base = Storage::zeroed(replica.spec.element, 0);
@@ -143,12 +143,12 @@ impl Scheduled {
 
     /// Returns the lengths of the current round's sums: first for its picks, then for its pairs.
     pub fn numbers(&self) -> [usize; 2] {
-        self.numbers
+        self.sum_lengths
     }
 
     fn begin(&mut self, number: u64, params: &Params) {
         let round = self.pipeline.begin(number);
-        self.numbers = match &self.exchange {
+        self.sum_lengths = match &self.exchange {
             Some(exchange) => exchange.numbers(round, params),
             None => [round.picks.len() * self.partials, round.pairs.len()],
         };
@@ -157,7 +157,7 @@ impl Scheduled {
 
     /// Adds the partial sums of `lane` for the current round.
     pub fn push(&mut self, lane: usize, sums: Buffer) {
-        self.own.push(Node::leaf(lane), sums, add);
+        self.local.push(Node::leaf(lane), sums, add);
     }
 
     /// Records that all changes have been applied to this worker's blocks.
@@ -188,8 +188,8 @@ impl Scheduled {
             return Ok(parts.into_iter().next().map(|(_, sums)| sums).unwrap_or_default());
         }
         if self.plan.depth == 1 {
-            let own = |(node, sums): (Node, Arc<Buffer>)| (node, Arc::unwrap_or_clone(sums));
-            let parts = parts.into_iter().map(own).collect();
+            let local = |(node, sums): (Node, Arc<Buffer>)| (node, Arc::unwrap_or_clone(sums));
+            let parts = parts.into_iter().map(local).collect();
             return Ok(comm.all_reduce_tree::<f64>(parts, self.lanes, length, Op::Sum)?);
         }
         let (mut all, rank) = (parts, comm.rank());
@@ -248,18 +248,18 @@ impl Scheduled {
 
     /// Sends this worker's sums once all of its lanes have finished the current round.
     fn send(&mut self, comm: &mut Comm) -> Result<()> {
-        let own = std::mem::replace(&mut self.own, TreeReducer::new(self.lanes)).into_parts();
-        let own: Parts = own.into_iter().map(|(node, sums)| (node, Arc::new(sums))).collect();
+        let local = std::mem::replace(&mut self.local, TreeReducer::new(self.lanes)).into_parts();
+        let local: Parts = local.into_iter().map(|(node, sums)| (node, Arc::new(sums))).collect();
         let rank = comm.rank();
         if self.plan.depth > 1 {
             for to in (0..self.workers).filter(|to| *to != rank) {
-                for (node, sums) in &own {
-                    let head = (self.round.number, *node, own.len() as u32);
+                for (node, sums) in &local {
+                    let head = (self.round.number, *node, local.len() as u32);
                     comm.send(to, SCHEDULE, Message::shared(&head, sums.clone()))?;
                 }
             }
         }
-        self.sent.push_back(own);
+        self.sent.push_back(local);
         Ok(())
     }
 }
@@ -276,8 +276,8 @@ impl Strategy for Scheduled {
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         let Some((lane, clock)) = lanes.slowest() else { return Ok(Task::Reached) };
         if self.started < self.start_clocks {
-            let task = self.start.next(comm, params, lanes, until)?;
-            self.report.blocked_seconds = self.start.report().blocked_seconds;
+            let task = self.init_strategy.next(comm, params, lanes, until)?;
+            self.report.blocked_seconds = self.init_strategy.report().blocked_seconds;
             self.started += u64::from(matches!(task, Task::EndClock(_)));
             return Ok(task);
         }
@@ -312,7 +312,7 @@ impl Strategy for Scheduled {
         done: Option<Sums>,
     ) -> Result<()> {
         if clock < self.start_clocks {
-            return self.start.wrote(comm, params, lane, clock, done);
+            return self.init_strategy.wrote(comm, params, lane, clock, done);
         }
         if done.is_some() && self.lanes > 1 && lane == self.last {
             self.clear_changes();
@@ -327,10 +327,10 @@ impl Strategy for Scheduled {
         }
         let state = self.pipeline.save();
         let table = params.replicas.last_mut().map(|last| &mut last.values);
-        if let Some(Storage::F64(lines)) = table
-            && lines.as_slice().len() == 2 * state.len()
+        if let Some(Storage::F64(array)) = table
+            && array.as_slice().len() == 2 * state.len()
         {
-            lines.as_mut_slice().copy_from_slice(state.as_flattened());
+            array.as_mut_slice().copy_from_slice(state.as_flattened());
         }
         Ok(())
     }

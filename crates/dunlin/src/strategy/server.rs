@@ -346,8 +346,8 @@ impl Shard {
     ///
     /// # Errors
     /// Returns an error naming the sender if the message is invalid.
-    pub fn handle(&mut self, to: ToShard, message: &mut Message, out: &mut Outbox) -> Result<()> {
-        match to {
+    pub fn handle(&mut self, request: ToShard, message: &mut Message, out: &mut Outbox) -> Result<()> {
+        match request {
             ToShard::Push { lanes, clock, sums, entries, .. } => {
                 self.push(message, (lanes, clock), sums, entries, out)
             }
@@ -375,12 +375,12 @@ pub struct Shards(pub Vec<Shard>);
 
 impl Shards {
     fn handle_message(&mut self, message: &mut Message, out: &mut Outbox) -> Result<()> {
-        let to: ToShard = message.head()?;
+        let request: ToShard = message.head()?;
         let (ToShard::Push { shard: number, .. }
         | ToShard::Early { shard: number, .. }
-        | ToShard::Pull { shard: number, .. }) = to;
+        | ToShard::Pull { shard: number, .. }) = request;
         match self.0.iter_mut().find(|shard| shard.number == usize::from(number)) {
-            Some(shard) => shard.handle(to, message, out),
+            Some(shard) => shard.handle(request, message, out),
             None => {
                 Err(message.bad(format!("a message for shard {number}, which is not on this rank")).into())
             }

@@ -126,24 +126,24 @@ impl FeatureUsage {
         comm: &mut Comm,
         params: &Params,
         rotating: &[usize],
-        own: TouchedFeatures,
+        local: TouchedFeatures,
         (workers, row_blocks): (usize, usize),
     ) -> Result<Option<FeatureUsage>> {
         let rank = comm.rank();
         let mut is_one_host = comm.locality() == Locality::Host;
         for other in (0..workers).filter(|other| *other != rank) {
-            comm.send(other, FEATURE_USAGE, Message::new(&(&own.set, is_one_host), Buffer::new()))?;
+            comm.send(other, FEATURE_USAGE, Message::new(&(&local.set, is_one_host), Buffer::new()))?;
         }
         let mut touched = Vec::with_capacity(workers);
         for worker in 0..workers {
             if worker == rank {
-                touched.push(own.set.clone());
+                touched.push(local.set.clone());
                 continue;
             }
             let message = comm.recv(FEATURE_USAGE, Some(worker), "the features that its data touches")?;
             let (set, is_peer_local): (IndexSet, bool) = message.head()?;
-            if !set.is_below(own.bound) {
-                return Err(message.bad(format!("features that are not below {}", own.bound)).into());
+            if !set.is_below(local.bound) {
+                return Err(message.bad(format!("features that are not below {}", local.bound)).into());
             }
             is_one_host &= is_peer_local;
             touched.push(set);
@@ -153,7 +153,7 @@ impl FeatureUsage {
         if bytes / row_blocks.max(1) < workers * MIN_BYTES_PER_WORKER {
             return Ok(None);
         }
-        Ok(FeatureUsage::new(touched, own.bound, &specs, is_one_host))
+        Ok(FeatureUsage::new(touched, local.bound, &specs, is_one_host))
     }
 
     /// Creates the usage map for the rotating tables `specs`. Returns `None` if sending full row blocks is
@@ -226,7 +226,7 @@ impl FeatureUsage {
 
     /// Returns the row ranges, relative to the start of `rows`, and the word ranges within each row that hold
     /// the features `set`.
-    fn cells(&self, slot: usize, rows: &Range<usize>, set: &IndexSet) -> [Vec<Range<usize>>; 2] {
+    fn ranges_of(&self, slot: usize, rows: &Range<usize>, set: &IndexSet) -> [Vec<Range<usize>>; 2] {
         let Layout { by_columns, width, element, .. } = self.layouts[slot];
         if by_columns {
             let runs = set.runs(0..width / element);
@@ -240,7 +240,7 @@ impl FeatureUsage {
     /// Returns the size in bytes of the features `set` in `rows` of rotating table `slot`.
     pub(super) fn bytes(&self, slot: usize, rows: &Range<usize>, set: &IndexSet) -> usize {
         let length = |ranges: &[Range<usize>]| ranges.iter().map(Range::len).sum::<usize>();
-        let [rows, words] = self.cells(slot, rows, set);
+        let [rows, words] = self.ranges_of(slot, rows, set);
         length(&rows) * length(&words) * WORD_BYTES
     }
 
@@ -250,8 +250,8 @@ impl FeatureUsage {
         let mut piece = Buffer::zeroed(self.bytes(slot, rows, set));
         let (values, mut rest): (&[u32], _) = (cast_slice(values), words_mut(&mut piece));
         self.for_each_run(slot, rows, set, |start, length| {
-            let (own, others) = std::mem::take(&mut rest).split_at_mut(length);
-            copy(own, &values[start..start + length]);
+            let (run, others) = std::mem::take(&mut rest).split_at_mut(length);
+            copy(run, &values[start..start + length]);
             rest = others;
         });
         piece
@@ -269,8 +269,8 @@ impl FeatureUsage {
         let (mut rest, values): (&[u32], &mut [u32]) =
             (cast_slice(piece.bytes()), bytemuck::cast_slice_mut(values));
         self.for_each_run(slot, rows, set, |start, length| {
-            let (own, others) = rest.split_at(length);
-            copy(&mut values[start..start + length], own);
+            let (run, others) = rest.split_at(length);
+            copy(&mut values[start..start + length], run);
             rest = others;
         });
     }
@@ -285,7 +285,7 @@ impl FeatureUsage {
         mut run: impl FnMut(usize, usize),
     ) {
         let stride = self.layouts[slot].stride;
-        let [rows, words] = self.cells(slot, rows, set);
+        let [rows, words] = self.ranges_of(slot, rows, set);
         for row in rows.into_iter().flatten() {
             words.iter().for_each(|words| run(row * stride + words.start, words.len()));
         }

@@ -61,7 +61,7 @@ impl View for Tensor<'_> {
 
     fn data(&self) -> Cow<'_, [u8]> {
         match self.replica.spec.parts.is_empty() {
-            true => unpadded(self.replica),
+            true => without_padding(self.replica),
             false => {
                 let start = self.first * self.replica.spec.element.bytes();
                 Cow::Borrowed(&self.replica.values.bytes()[start..start + self.data_len()])
@@ -102,13 +102,13 @@ pub fn from_bytes(
                 continue;
             }
             match spec.element {
-                Type::F32 => {
-                    padded::<f32>(replica, tensor.data(), |b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]))
-                }
-                Type::I32 => {
-                    padded::<i32>(replica, tensor.data(), |b| i32::from_le_bytes([b[0], b[1], b[2], b[3]]))
-                }
-                Type::F64 => padded::<f64>(replica, tensor.data(), |b| {
+                Type::F32 => read_padded::<f32>(replica, tensor.data(), |b| {
+                    f32::from_le_bytes([b[0], b[1], b[2], b[3]])
+                }),
+                Type::I32 => read_padded::<i32>(replica, tensor.data(), |b| {
+                    i32::from_le_bytes([b[0], b[1], b[2], b[3]])
+                }),
+                Type::F64 => read_padded::<f64>(replica, tensor.data(), |b| {
                     f64::from_le_bytes([b[0], b[1], b[2], b[3], b[4], b[5], b[6], b[7]])
                 }),
             }
@@ -129,7 +129,7 @@ fn dtype(element: Type) -> Dtype {
     }
 }
 
-fn unpadded(replica: &Replica) -> Cow<'_, [u8]> {
+fn without_padding(replica: &Replica) -> Cow<'_, [u8]> {
     fn rows<'a, T: Element>(values: &'a [T], replica: &Replica) -> Cow<'a, [u8]> {
         let (stride, width) = (replica.spec.stride(), replica.spec.width);
         if stride == width {
@@ -140,13 +140,13 @@ fn unpadded(replica: &Replica) -> Cow<'_, [u8]> {
         Cow::Owned(bytes)
     }
     match &replica.values {
-        Storage::F32(lines) => rows(lines.as_slice(), replica),
-        Storage::F64(lines) => rows(lines.as_slice(), replica),
-        Storage::I32(lines) => rows(lines.as_slice(), replica),
+        Storage::F32(array) => rows(array.as_slice(), replica),
+        Storage::F64(array) => rows(array.as_slice(), replica),
+        Storage::I32(array) => rows(array.as_slice(), replica),
     }
 }
 
-fn padded<T: Element>(replica: &mut Replica, bytes: &[u8], read: impl Fn(&[u8]) -> T) {
+fn read_padded<T: Element>(replica: &mut Replica, bytes: &[u8], read: impl Fn(&[u8]) -> T) {
     let (stride, width) = (replica.spec.stride(), replica.spec.width);
     let Some(values) = T::slot_mut(&mut replica.values) else { return };
     let rows = values.as_mut_slice().chunks_mut(stride).zip(bytes.chunks(width * size_of::<T>()));
@@ -214,21 +214,21 @@ impl TablesFile {
         Ok(TablesFile { output, path: path.into(), layouts })
     }
 
-    /// Writes the padded rows `numbers` of `table`, starting at row `first`.
+    /// Writes the padded rows `padded_rows` of `table`, starting at row `first`.
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Damaged`] if the rows are out of range.
-    pub fn write_rows(&mut self, table: usize, first: usize, numbers: &[u8]) -> Result<()> {
+    pub fn write_rows(&mut self, table: usize, first: usize, padded_rows: &[u8]) -> Result<()> {
         let out_of_range = || Error::Damaged(format!("rows starting at {first} do not fit table {table}"));
         let Some(layout) = self.layouts.get(table).ok_or_else(out_of_range)? else { return Ok(()) };
-        let rows = numbers.len() / layout.padded_bytes;
+        let rows = padded_rows.len() / layout.padded_bytes;
         if first.checked_add(rows).is_none_or(|end| end > layout.rows)
-            || !numbers.len().is_multiple_of(layout.padded_bytes)
+            || !padded_rows.len().is_multiple_of(layout.padded_bytes)
         {
             return Err(out_of_range());
         }
         let mut bytes = Vec::with_capacity(rows * layout.bytes);
-        numbers.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
+        padded_rows.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
         let (file, offset) = (self.output.file(), layout.offset + (first * layout.bytes) as u64);
         let write = file.seek(SeekFrom::Start(offset)).and_then(|_| file.write_all(&bytes));
         write.map_err(cannot_write(&self.path))

@@ -136,14 +136,14 @@ impl Storage {
 
     /// Returns Σ |self − other| and Σ |other|, or `None` if the element types differ.
     pub fn distance(&self, other: &Storage) -> Option<[f64; 2]> {
-        fn sums<T: Element>(own: &AlignedVec<T>, other: &AlignedVec<T>) -> [f64; 2] {
-            let pairs = own.as_slice().iter().zip(other.as_slice()).map(|(a, b)| (a.to_f64(), b.to_f64()));
+        fn sums<T: Element>(values: &AlignedVec<T>, other: &AlignedVec<T>) -> [f64; 2] {
+            let pairs = values.as_slice().iter().zip(other.as_slice()).map(|(a, b)| (a.to_f64(), b.to_f64()));
             pairs.fold([0.0; 2], |[distance, size], (a, b)| [distance + (a - b).abs(), size + b.abs()])
         }
         match (self, other) {
-            (Storage::F32(own), Storage::F32(other)) => Some(sums(own, other)),
-            (Storage::F64(own), Storage::F64(other)) => Some(sums(own, other)),
-            (Storage::I32(own), Storage::I32(other)) => Some(sums(own, other)),
+            (Storage::F32(values), Storage::F32(other)) => Some(sums(values, other)),
+            (Storage::F64(values), Storage::F64(other)) => Some(sums(values, other)),
+            (Storage::I32(values), Storage::I32(other)) => Some(sums(values, other)),
             _ => None,
         }
     }

@@ -1,6 +1,6 @@
 //! Application of remote values in the middle of a clock, beneath the lane's uncommitted writes.
 
-use super::each_chunk;
+use super::for_each_chunk;
 use crate::codec::{Entry, Numbers, Part, Sink};
 use crate::table::Geometry;
 use crate::table::{Element, Params, Replica};
@@ -8,25 +8,30 @@ use crate::table::{Element, Params, Replica};
 impl Params {
     /// Adds chunks like [`Params::add_part`], preserving the writes of the current clock.
     pub fn add_under(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
-        each_chunk(part, keep, geometry, &mut Rebase { replicas: &mut self.replicas, geometry, adds: true });
+        for_each_chunk(
+            part,
+            keep,
+            geometry,
+            &mut RebaseSink { replicas: &mut self.replicas, geometry, adds: true },
+        );
     }
 
     /// Overwrites chunks like [`Params::set`], preserving the writes of the current clock.
     pub fn set_under(&mut self, part: &Part, geometry: &[Geometry]) {
-        let mut rebase = Rebase { replicas: &mut self.replicas, geometry, adds: false };
-        each_chunk(part, |_| true, geometry, &mut rebase);
+        let mut rebase = RebaseSink { replicas: &mut self.replicas, geometry, adds: false };
+        for_each_chunk(part, |_| true, geometry, &mut rebase);
     }
 }
 
 /// A sink that changes the base of tables and shifts their values by the same amount.
-struct Rebase<'a> {
+struct RebaseSink<'a> {
     replicas: &'a mut [Replica],
     geometry: &'a [Geometry],
     /// Whether to add to the base rather than overwrite it.
     adds: bool,
 }
 
-impl Sink for Rebase<'_> {
+impl Sink for RebaseSink<'_> {
     #[inline(always)]
     fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
         let range = self.geometry[table].elements(chunk);

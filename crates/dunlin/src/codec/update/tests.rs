@@ -84,11 +84,11 @@ fn error_feedback_conserves_the_sum_of_updates() {
         let geometry = params.geometry();
         let transfer = Transfer { format, ..Transfer::default() };
         let mut feedback = ErrorFeedback::new(&transfer, specs.iter());
-        let mut arrived = Params {
+        let mut receiver = Params {
             replicas: specs.iter().map(|spec| Replica::new(spec.clone(), false)).collect(),
             lanes: 2,
         };
-        let (mut written, mut count, mut differs) = (vec![0.0f32; 300 * 24], 0, false);
+        let (mut written, mut count, mut has_residual) = (vec![0.0f32; 300 * 24], 0, false);
         for clock in 0..50 {
             let rows = [3, 300][rng.below(2)];
             let mut table = params.table_mut::<f32>(0);
@@ -104,8 +104,8 @@ fn error_feedback_conserves_the_sum_of_updates() {
             let packed = parts[0].clone().packed(&[format, Format::F32], &geometry);
             let mut message = dunlin_comm::Message::shared(&(), packed.body);
             let received = Part::received(&mut message, packed.entries, &geometry).unwrap();
-            arrived.add_part(&received, |_| true, &geometry);
-            let (sums, residual) = (arrived.table::<f32>(0), feedback.residuals_mut(0).unwrap().1);
+            receiver.add_part(&received, |_| true, &geometry);
+            let (sums, residual) = (receiver.table::<f32>(0), feedback.residuals_mut(0).unwrap().1);
             assert_eq!(params.table::<f32>(0).flat(), sums.flat(), "the lane sees what it has sent");
             for (index, written) in written.iter().enumerate() {
                 let (sum, residual) = (sums.flat()[index], residual[index]);
@@ -114,11 +114,11 @@ fn error_feedback_conserves_the_sum_of_updates() {
                     *written,
                     "{format:?}, seed {seed}, clock {clock}, number {index}"
                 );
-                differs |= residual != 0.0;
+                has_residual |= residual != 0.0;
             }
-            assert_eq!(arrived.table::<i32>(1).flat().iter().sum::<i32>(), count, "counts are exact");
+            assert_eq!(receiver.table::<i32>(1).flat().iter().sum::<i32>(), count, "counts are exact");
         }
-        assert!(differs, "some values were quantized");
+        assert!(has_residual, "some values were quantized");
         let saved: Vec<(u16, Vec<u8>)> =
             feedback.bytes().map(|(table, bytes)| (table, bytes.to_vec())).collect();
         let mut other = ErrorFeedback::new(&transfer, specs.iter());

@@ -44,8 +44,8 @@ impl AsyncRotation {
     /// Returns [`dunlin_comm::Error::BadMessage`] if the message is impossible in this run.
     pub(super) fn handle_message(&mut self, mut message: Message, params: &mut Params) -> Result<()> {
         match message.head()? {
-            Packet::Visit { slot, tokens, waiting, entries } => {
-                self.handle_visit(&mut message, usize::from(slot), (tokens, entries), &waiting)
+            Packet::Visit { slot, tokens, queue_lengths, entries } => {
+                self.handle_visit(&mut message, usize::from(slot), (tokens, entries), &queue_lengths)
             }
             Packet::Merge { lap, lanes, entries } => {
                 self.merged.handle_updates(&mut message, (lap, lanes), entries, &self.geometry)
@@ -70,12 +70,12 @@ impl AsyncRotation {
         message: &mut Message,
         slot: usize,
         (heads, entries): (Vec<Head>, Vec<Entry>),
-        waiting: &[u32],
+        queue_lengths: &[u32],
     ) -> Result<()> {
         let from = message.from;
         let lanes = self.lanes_of(from);
-        if lanes.is_empty() || lanes.len() != waiting.len() || heads.is_empty() {
-            let (tokens, counts, lanes) = (heads.len(), waiting.len(), lanes.len());
+        if lanes.is_empty() || lanes.len() != queue_lengths.len() || heads.is_empty() {
+            let (tokens, counts, lanes) = (heads.len(), queue_lengths.len(), lanes.len());
             let what =
                 format!("{tokens} tokens with {counts} queue lengths, from a rank with {lanes} other lanes");
             return Err(message.bad(what).into());
@@ -99,7 +99,7 @@ impl AsyncRotation {
             self.partial.insert(from, partial);
             return Ok(());
         }
-        self.waiting[lanes].copy_from_slice(waiting);
+        self.queue_lengths[lanes].copy_from_slice(queue_lengths);
         for (head, values) in partial.heads.into_iter().zip(partial.tokens) {
             let Head { token, lane, lap, visited } = head;
             self.arrive(from, token, Token { lap, visited, lane: lane as usize, values });

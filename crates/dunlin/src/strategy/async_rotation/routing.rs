@@ -5,7 +5,7 @@ use super::{AsyncRotation, Packet};
 use crate::Result;
 use crate::codec::Part;
 use crate::rng::stream;
-use crate::strategy::row_blocks::outgoing;
+use crate::strategy::row_blocks::encode_rows;
 use crate::table::{Params, Storage};
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Locality, Message};
@@ -41,25 +41,30 @@ impl AsyncRotation {
     pub(super) fn next_lane(&self, number: u32, token: &Token) -> usize {
         let hops = token.visited.count() as u64;
         let first = stream(self.seed, "token", &[token.lap, u64::from(number), hops]).below(self.lanes);
-        let own = self.placement.owner(self.hosted.start);
-        let waiting = self.waiting_by_worker();
+        let rank = self.placement.owner(self.hosted.start);
+        let queue_lengths = self.mean_queue_lengths();
         let cost = |lane: &usize| {
             let worker = self.placement.owner(*lane);
-            let is_away = hops > 0 && worker != own;
-            (is_away, waiting[worker], self.waiting[*lane], (lane + self.lanes - first) % self.lanes)
+            let is_away = hops > 0 && worker != rank;
+            (
+                is_away,
+                queue_lengths[worker],
+                self.queue_lengths[*lane],
+                (lane + self.lanes - first) % self.lanes,
+            )
         };
         let lanes = (0..self.lanes).filter(|lane| !token.visited.contains(*lane));
         lanes.min_by_key(cost).unwrap_or(first)
     }
 
     /// Returns the mean queue length per lane of each worker, in units of 1/1024.
-    fn waiting_by_worker(&self) -> Vec<u64> {
-        let mut waiting = vec![(0u64, 0u64); self.outbox.len()];
-        for (lane, count) in self.waiting.iter().enumerate() {
-            let of_worker = &mut waiting[self.placement.owner(lane)];
-            *of_worker = (of_worker.0 + u64::from(*count), of_worker.1 + 1);
+    fn mean_queue_lengths(&self) -> Vec<u64> {
+        let mut queue_lengths = vec![(0u64, 0u64); self.outbox.len()];
+        for (lane, count) in self.queue_lengths.iter().enumerate() {
+            let totals = &mut queue_lengths[self.placement.owner(lane)];
+            *totals = (totals.0 + u64::from(*count), totals.1 + 1);
         }
-        waiting.into_iter().map(|(tokens, lanes)| (tokens << 10) / lanes.max(1)).collect()
+        queue_lengths.into_iter().map(|(tokens, lanes)| (tokens << 10) / lanes.max(1)).collect()
     }
 
     /// Queues `token` for its next lane, locally or in the outbox.
@@ -70,14 +75,15 @@ impl AsyncRotation {
             self.hold(number, token);
             return Ok(());
         }
-        self.waiting[token.lane] += 1;
-        let waiting = self.waiting_by_worker()[worker] >> 10;
+        self.queue_lengths[token.lane] += 1;
+        let mean_queue_length = self.mean_queue_lengths()[worker] >> 10;
         let outbox = &mut self.outbox[worker];
         outbox.push((number, token));
         let bytes: usize = outbox.iter().flat_map(|(_, token)| &token.values).map(|v| v.bytes().len()).sum();
         // Send immediately to a nearly idle worker. Batch for a busy one, which helps when visits are short.
-        let is_due = comm.locality() == Locality::Threads || waiting < 3 || outbox.len() >= BATCH_TOKENS;
-        let is_late = || comm.now().since(self.flushed) >= BATCH_WAIT;
+        let is_due =
+            comm.locality() == Locality::Threads || mean_queue_length < 3 || outbox.len() >= BATCH_TOKENS;
+        let is_late = || comm.now().since(self.last_flush) >= BATCH_WAIT;
         match is_due || bytes >= BATCH_BYTES {
             true => self.flush(comm, worker),
             false if is_late() => self.flush_all(comm),
@@ -87,7 +93,7 @@ impl AsyncRotation {
 
     /// Sends all batched tokens.
     pub(super) fn flush_all(&mut self, comm: &mut Comm) -> Result<()> {
-        self.flushed = comm.now();
+        self.last_flush = comm.now();
         (0..self.outbox.len()).try_for_each(|worker| self.flush(comm, worker))
     }
 
@@ -122,7 +128,7 @@ impl AsyncRotation {
             visited: token.visited.clone(),
         };
         let heads: Vec<Head> = tokens.iter().map(head).collect();
-        let waiting = self.waiting[self.hosted.clone()].to_vec();
+        let queue_lengths = self.queue_lengths[self.hosted.clone()].to_vec();
         for slot in 0..self.rotating.len() {
             let element = self.geometry[self.rotating[slot]].element;
             let mut rows = Vec::with_capacity(tokens.len());
@@ -141,10 +147,10 @@ impl AsyncRotation {
                     all
                 }),
             };
-            let Part { entries, body } = outgoing(comm, element, body.into());
+            let Part { entries, body } = encode_rows(comm, element, body.into());
             self.report.update_bytes[1] += body.len() as u64;
-            let (tokens, waiting) = (heads.clone(), waiting.clone());
-            let head = Packet::Visit { slot: slot as u16, tokens, waiting, entries };
+            let (tokens, queue_lengths) = (heads.clone(), queue_lengths.clone());
+            let head = Packet::Visit { slot: slot as u16, tokens, queue_lengths, entries };
             comm.send(worker, ROTATION, Message::shared(&head, body))?;
         }
         Ok(())

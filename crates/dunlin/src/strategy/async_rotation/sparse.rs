@@ -16,7 +16,7 @@ use super::{AsyncRotation, Packet, Token};
 use crate::Result;
 use crate::codec::{Entry, Part, unpack_counts};
 use crate::strategy::index_set::IndexSet;
-use crate::strategy::row_blocks::outgoing;
+use crate::strategy::row_blocks::encode_rows;
 use crate::table::Storage;
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
@@ -36,7 +36,7 @@ pub(super) struct PendingFill {
 type Piece<'a> = (u32, usize, &'a IndexSet);
 
 impl AsyncRotation {
-    fn own(&self) -> usize {
+    fn rank(&self) -> usize {
         self.placement.owner(self.hosted.start)
     }
 
@@ -46,14 +46,14 @@ impl AsyncRotation {
     }
 
     /// Returns the features of `token` that `worker` touches; empty without sparse transfer.
-    fn touches(&self, worker: usize, token: u32) -> IndexSet {
+    fn touched_features(&self, worker: usize, token: u32) -> IndexSet {
         let home = self.home_worker(token);
         self.usage.as_ref().map(|usage| usage.features_for(worker, home)).unwrap_or_default()
     }
 
     /// Returns the features of `token` that worker `from` sends to worker `to`.
-    fn visiting(&self, from: usize, to: usize, token: u32) -> IndexSet {
-        self.touches(from, token).and(&self.touches(to, token))
+    fn forwarded_features(&self, from: usize, to: usize, token: u32) -> IndexSet {
+        self.touched_features(from, token).and(&self.touched_features(to, token))
     }
 
     fn extract(&self, (token, slot, set): Piece, values: &Storage) -> Buffer {
@@ -76,7 +76,7 @@ impl AsyncRotation {
             let table = &self.geometry[self.rotating[slot]];
             return self.row_blocks[token as usize].len() * table.stride * table.element.bytes();
         }
-        self.piece_bytes((token, slot, &self.visiting(from, self.own(), token)))
+        self.piece_bytes((token, slot, &self.forwarded_features(from, self.rank(), token)))
     }
 
     /// Expands the bytes received from worker `from` into a token's rows.
@@ -87,7 +87,7 @@ impl AsyncRotation {
         }
         let rows = self.row_blocks[token as usize].len();
         let mut values = Storage::zeroed(table.element, rows * table.stride);
-        self.paste((token, slot, &self.visiting(from, self.own(), token)), &body, &mut values);
+        self.paste((token, slot, &self.forwarded_features(from, self.rank(), token)), &body, &mut values);
         values
     }
 
@@ -100,17 +100,17 @@ impl AsyncRotation {
         slot: usize,
         values: Storage,
     ) -> Result<Buffer> {
-        let (own, to, home) = (self.own(), self.placement.owner(lane), self.home_worker(token));
-        let set = self.visiting(own, to, token);
+        let (rank, to, home) = (self.rank(), self.placement.owner(lane), self.home_worker(token));
+        let set = self.forwarded_features(rank, to, token);
         let body = self.extract((token, slot, &set), &values);
-        if own == home {
-            let (worker, resting) = self.away.entry(token).or_default();
+        if rank == home {
+            let (worker, retained) = self.retained_at_home.entry(token).or_default();
             *worker = to;
-            resting.push(values);
+            retained.push(values);
         } else if to != home {
-            let rest = self.touches(own, token).without(&set);
+            let rest = self.touched_features(rank, token).without(&set);
             let rest = self.extract((token, slot, &rest), &values);
-            let Part { entries, body } = outgoing(comm, values.element(), rest.into());
+            let Part { entries, body } = encode_rows(comm, values.element(), rest.into());
             self.report.update_bytes[1] += body.len() as u64;
             let head = Packet::Rest { token, lane: lane as u32, slot: slot as u16, entries };
             comm.send(home, ROTATION, Message::shared(&head, body))?;
@@ -120,18 +120,18 @@ impl AsyncRotation {
 
     /// Accepts a token from worker `from`, and queues it once any features from its home have arrived.
     pub(super) fn arrive(&mut self, from: usize, number: u32, mut token: Token) {
-        let (own, home) = (self.own(), self.home_worker(number));
+        let (rank, home) = (self.rank(), self.home_worker(number));
         if self.usage.is_none() || from == home {
             return self.hold(number, token);
         }
-        if own != home {
+        if rank != home {
             self.unfilled.insert(number, (from, token));
             return self.fill(number);
         }
         // The token carries the features that `from` touches. All others are already here.
-        let set = self.touches(from, number);
-        let (_, resting) = self.away.remove(&number).unwrap_or_default();
-        for (slot, mut values) in resting.into_iter().enumerate() {
+        let set = self.touched_features(from, number);
+        let (_, retained) = self.retained_at_home.remove(&number).unwrap_or_default();
+        for (slot, mut values) in retained.into_iter().enumerate() {
             let piece = self.extract((number, slot, &set), &token.values[slot]);
             self.paste((number, slot, &set), &piece, &mut values);
             token.values[slot] = values;
@@ -140,19 +140,19 @@ impl AsyncRotation {
     }
 
     /// Returns the features that the home of `token` sends here when the token arrives from worker `left`.
-    fn filling(&self, left: usize, token: u32) -> IndexSet {
-        self.touches(self.own(), token).without(&self.touches(left, token))
+    fn fill_features(&self, left: usize, token: u32) -> IndexSet {
+        self.touched_features(self.rank(), token).without(&self.touched_features(left, token))
     }
 
     /// Returns the size of that `Fill` in bytes.
     pub(super) fn fill_bytes(&self, left: usize, token: u32, slot: usize) -> usize {
-        self.piece_bytes((token, slot, &self.filling(left, token)))
+        self.piece_bytes((token, slot, &self.fill_features(left, token)))
     }
 
     /// Returns the size of the `Rest` that worker `from` sends home when `token` moves to `lane`.
     pub(super) fn rest_bytes(&self, from: usize, token: u32, lane: usize, slot: usize) -> usize {
-        let wanted = self.touches(self.placement.owner(lane), token);
-        self.piece_bytes((token, slot, &self.touches(from, token).without(&wanted)))
+        let receiver_features = self.touched_features(self.placement.owner(lane), token);
+        self.piece_bytes((token, slot, &self.touched_features(from, token).without(&receiver_features)))
     }
 
     /// Assembles and queues a token if all of its pieces have arrived.
@@ -162,7 +162,7 @@ impl AsyncRotation {
             return;
         }
         let Some((left, mut token)) = self.unfilled.remove(&number) else { return };
-        let set = self.filling(left, number);
+        let set = self.fill_features(left, number);
         for slot in 0..self.rotating.len() {
             let Some((_, body)) = self.fills.remove(&(number, slot)) else { continue };
             self.paste((number, slot, &set), &body, &mut token.values[slot]);
@@ -173,7 +173,7 @@ impl AsyncRotation {
     /// Returns whether `token` is known to be coming from a worker other than `from`.
     pub(super) fn is_from_elsewhere(&self, from: usize, token: u32) -> bool {
         let mut fills = self.fills.range((token, 0)..=(token, usize::MAX));
-        let is_elsewhere = self.away.get(&token).is_some_and(|(worker, _)| *worker != from);
+        let is_elsewhere = self.retained_at_home.get(&token).is_some_and(|(worker, _)| *worker != from);
         is_elsewhere || fills.any(|(_, (left, _))| *left != from)
     }
 
@@ -186,8 +186,8 @@ impl AsyncRotation {
         entries: Vec<Entry>,
     ) -> Result<()> {
         let is_known = (token as usize) < self.row_blocks.len() && slot < self.rotating.len();
-        let is_home = || self.home_worker(token) == message.from && message.from != self.own();
-        let is_worker = left < self.placement.workers() && left != self.own() && left != message.from;
+        let is_home = || self.home_worker(token) == message.from && message.from != self.rank();
+        let is_worker = left < self.placement.workers() && left != self.rank() && left != message.from;
         let is_new = !self.fills.contains_key(&(token, slot)) && !self.held.contains_key(&token);
         let has_same_sender = self.unfilled.get(&token).is_none_or(|(from, _)| *from == left);
         let is_valid =
@@ -214,24 +214,25 @@ impl AsyncRotation {
         entries: Vec<Entry>,
     ) -> Result<()> {
         let from = message.from;
-        let is_away = self.away.get(&token).is_some_and(|(worker, _)| *worker == from);
+        let is_away = self.retained_at_home.get(&token).is_some_and(|(worker, _)| *worker == from);
         let to = self.placement.owner(lane.min(self.lanes - 1));
-        let is_known = lane < self.lanes && slot < self.rotating.len() && to != from && to != self.own();
+        let is_known = lane < self.lanes && slot < self.rotating.len() && to != from && to != self.rank();
         if !is_away || !is_known {
             let what = format!("an unexpected remainder of row block {token}, which moved to lane {lane}");
             return Err(message.bad(what).into());
         }
-        let (had, wanted) = (self.touches(from, token), self.touches(to, token));
-        let rest = had.without(&wanted);
+        let (sender_features, receiver_features) =
+            (self.touched_features(from, token), self.touched_features(to, token));
+        let rest = sender_features.without(&receiver_features);
         let bytes = self.rest_bytes(from, token, lane, slot);
         let element = self.geometry[self.rotating[slot]].element;
         let body =
             unpack_counts(message, entries, element, bytes, &format!("the remainder of row block {token}"))?;
-        let Some((_, mut resting)) = self.away.remove(&token) else { return Ok(()) };
-        self.paste((token, slot, &rest), &body, &mut resting[slot]);
-        let fill = self.extract((token, slot, &wanted.without(&had)), &resting[slot]);
+        let Some((_, mut retained)) = self.retained_at_home.remove(&token) else { return Ok(()) };
+        self.paste((token, slot, &rest), &body, &mut retained[slot]);
+        let fill = self.extract((token, slot, &receiver_features.without(&sender_features)), &retained[slot]);
         let is_last = slot + 1 == self.rotating.len();
-        self.away.insert(token, (if is_last { to } else { from }, resting));
+        self.retained_at_home.insert(token, (if is_last { to } else { from }, retained));
         self.pending_fills.push(PendingFill { to, token, left: from, slot, fill });
         Ok(())
     }
@@ -240,7 +241,7 @@ impl AsyncRotation {
     pub(super) fn send_fills(&mut self, comm: &mut Comm) -> Result<()> {
         for PendingFill { to, token, left, slot, fill } in std::mem::take(&mut self.pending_fills) {
             let element = self.geometry[self.rotating[slot]].element;
-            let Part { entries, body } = outgoing(comm, element, fill.into());
+            let Part { entries, body } = encode_rows(comm, element, fill.into());
             self.report.update_bytes[1] += body.len() as u64;
             let head = Packet::Fill { token, left: left as u32, slot: slot as u16, entries };
             comm.send(to, ROTATION, Message::shared(&head, body))?;

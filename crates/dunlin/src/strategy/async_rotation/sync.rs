@@ -13,7 +13,7 @@ use super::{AsyncRotation, Packet, Token};
 use crate::Result;
 use crate::codec::Part;
 use crate::placement::share;
-use crate::strategy::row_blocks::outgoing;
+use crate::strategy::row_blocks::encode_rows;
 use crate::table::Params;
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 impl AsyncRotation {
     /// Completes all tables that are not partitioned on every worker.
-    pub(super) fn complete(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
+    pub(super) fn synchronize(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
         if self.is_synced {
             return Ok(()); // Nothing has changed since the last synchronization.
         }
@@ -30,17 +30,17 @@ impl AsyncRotation {
             self.return_tokens_home(comm, params, lap)?;
         }
         if !self.partitioned {
-            let mut own = BTreeSet::new();
+            let mut local = BTreeSet::new();
             loop {
-                self.copy_out(comm, lap, &mut own)?;
-                let wanted = (self.row_blocks.len() - own.len()) * self.rotating.len();
-                let received = self.copies.count(lap, |row_block| own.contains(&(row_block as u32)));
-                if self.merged.has(lap) && received >= wanted {
+                self.broadcast_copies(comm, lap, &mut local)?;
+                let expected = (self.row_blocks.len() - local.len()) * self.rotating.len();
+                let received = self.copies.count(lap, |row_block| local.contains(&(row_block as u32)));
+                if self.merged.has(lap) && received >= expected {
                     break;
                 }
                 self.wait(comm, params, "copies of row blocks at a synchronization point")?;
             }
-            self.assemble(params, &own)?;
+            self.assemble(params, &local)?;
         }
         (self.synced_lap, self.is_synced) = (lap, true);
         Ok(())
@@ -48,7 +48,7 @@ impl AsyncRotation {
 
     /// Sends the other workers a copy of every held token that is at the start of `lap` and not yet in
     /// `copied`.
-    fn copy_out(&self, comm: &mut Comm, lap: u64, copied: &mut BTreeSet<u32>) -> Result<()> {
+    fn broadcast_copies(&self, comm: &mut Comm, lap: u64, copied: &mut BTreeSet<u32>) -> Result<()> {
         let others: Vec<usize> = self.others(comm.rank()).collect();
         let held = self.held.iter().filter(|(_, token)| token.lap == lap && token.visited.count() == 0);
         for (number, _) in held {
@@ -64,7 +64,7 @@ impl AsyncRotation {
         let values = self.held.get(&number).into_iter().flat_map(|token| &token.values);
         for (slot, values) in values.enumerate().filter(|_| !workers.is_empty()) {
             let Part { entries, body } =
-                outgoing(comm, values.element(), Buffer::from(values.bytes()).into());
+                encode_rows(comm, values.element(), Buffer::from(values.bytes()).into());
             let head = Packet::Copy { lap, token: number, slot: slot as u16, entries };
             for worker in workers {
                 comm.send(*worker, ROTATION, Message::shared(&head, body.clone()))?;
@@ -75,20 +75,21 @@ impl AsyncRotation {
 
     /// Gathers the partitioned tables on rank 0, at the synchronization point before `lap`.
     pub(super) fn gather_on_rank0(&mut self, comm: &mut Comm, params: &mut Params, lap: u64) -> Result<()> {
-        let own: BTreeSet<u32> = self.held.keys().copied().collect();
+        let local: BTreeSet<u32> = self.held.keys().copied().collect();
         if comm.rank() > 0 {
-            return own.iter().try_for_each(|number| self.send_copies(comm, &[0], *number, lap));
+            return local.iter().try_for_each(|number| self.send_copies(comm, &[0], *number, lap));
         }
-        while self.copies.count(lap, |_| false) < (self.row_blocks.len() - own.len()) * self.rotating.len() {
+        while self.copies.count(lap, |_| false) < (self.row_blocks.len() - local.len()) * self.rotating.len()
+        {
             self.wait(comm, params, "copies of row blocks for saving the model")?;
         }
-        self.assemble(params, &own)
+        self.assemble(params, &local)
     }
 
-    /// Assembles the rotating tables from the tokens `own` and the copies of all others.
-    fn assemble(&mut self, params: &mut Params, own: &BTreeSet<u32>) -> Result<()> {
+    /// Assembles the rotating tables from the tokens `local` and the copies of all others.
+    fn assemble(&mut self, params: &mut Params, local: &BTreeSet<u32>) -> Result<()> {
         let mut copies = std::mem::take(&mut self.copies);
-        let held = own.iter().filter_map(|number| Some((*number as usize, self.held.get(number)?)));
+        let held = local.iter().filter_map(|number| Some((*number as usize, self.held.get(number)?)));
         let held = held.flat_map(|(number, token)| {
             let tables = token.values.iter().enumerate();
             tables.map(move |(slot, values)| (number, slot, values.bytes()))
@@ -98,9 +99,9 @@ impl AsyncRotation {
 
     /// Returns the bytes of rows held outside the model's tables.
     pub(super) fn held_bytes(&self) -> usize {
-        let waiting = self.held.values().chain(self.unfilled.values().map(|(_, token)| token));
-        let waiting = waiting.map(|token| &token.values);
-        let rows = waiting.chain(self.away.values().map(|(_, values)| values)).flatten();
+        let tokens = self.held.values().chain(self.unfilled.values().map(|(_, token)| token));
+        let tokens = tokens.map(|token| &token.values);
+        let rows = tokens.chain(self.retained_at_home.values().map(|(_, values)| values)).flatten();
         rows.map(|values| values.bytes().len()).sum()
     }
 }
@@ -146,7 +147,7 @@ impl AsyncRotation {
 
     /// Sends tokens that belong to other workers home.
     fn send_home(&mut self, comm: &mut Comm) -> Result<()> {
-        for number in self.strays() {
+        for number in self.tokens_to_send_home() {
             let Some(token) = self.held.remove(&number) else { continue };
             self.queue.retain(|slot| slot.3 != number);
             let lane = self.home(number as usize);
@@ -156,18 +157,18 @@ impl AsyncRotation {
     }
 
     /// Returns the held tokens that belong to other workers and have not started their next lap.
-    pub(super) fn strays(&self) -> Vec<u32> {
-        let strays = self.held.iter().filter(|(number, token)| {
+    pub(super) fn tokens_to_send_home(&self) -> Vec<u32> {
+        let tokens_to_send_home = self.held.iter().filter(|(number, token)| {
             token.visited.is_empty() && !self.hosted.contains(&self.home(**number as usize))
         });
-        strays.map(|(number, _)| *number).collect()
+        tokens_to_send_home.map(|(number, _)| *number).collect()
     }
 
     /// Returns whether all tokens of this worker's lanes are here at the start of `lap`.
     pub(super) fn is_home(&self, lap: u64) -> bool {
         let tokens = self.row_blocks.len();
-        let mut own = self.hosted.clone().flat_map(|lane| share(tokens, self.lanes, lane));
-        own.all(|token| {
+        let mut local = self.hosted.clone().flat_map(|lane| share(tokens, self.lanes, lane));
+        local.all(|token| {
             let held = self.held.get(&(token as u32));
             held.is_some_and(|token| token.lap == lap && token.visited.count() == 0)
         })
@@ -182,15 +183,16 @@ impl AsyncRotation {
             let lane = if token.visited.is_empty() { self.home(number as usize) } else { token.lane };
             self.hold(number, Token { lane, ..token });
         }
-        self.waiting = (0..self.lanes).map(|lane| share(tokens, self.lanes, lane).len() as u32).collect();
+        self.queue_lengths =
+            (0..self.lanes).map(|lane| share(tokens, self.lanes, lane).len() as u32).collect();
     }
 
     /// Handles the notice that the sender's tokens are home.
     pub(super) fn handle_settled(&mut self, message: &Message, lap: u64) -> Result<()> {
         let first = self.histories.iter().map(|history| history.lap).min().unwrap_or(0);
-        let is_now = lap > self.synced_lap && lap.checked_sub(first).is_some_and(|ahead| ahead <= 1);
+        let is_current = lap > self.synced_lap && lap.checked_sub(first).is_some_and(|ahead| ahead <= 1);
         let is_worker = !self.lanes_of(message.from).is_empty();
-        match self.returns_tokens_home() && is_now && is_worker && self.settled.insert(message.from) {
+        match self.returns_tokens_home() && is_current && is_worker && self.settled.insert(message.from) {
             true => Ok(()),
             false => Err(message
                 .bad(format!("an unexpected notice that its row blocks are home before lap {lap}"))
@@ -204,8 +206,8 @@ impl AsyncRotation {
         if !self.partitioned {
             return Vec::new();
         }
-        let own = share(self.row_blocks.len(), self.lanes, lane);
-        let held = own.filter_map(|number| Some((number, self.held.get(&(number as u32))?)));
+        let local = share(self.row_blocks.len(), self.lanes, lane);
+        let held = local.filter_map(|number| Some((number, self.held.get(&(number as u32))?)));
         let rows = held.flat_map(|(number, token)| {
             let first = self.row_blocks[number].start;
             let tables = self.rotating.iter().zip(&token.values);

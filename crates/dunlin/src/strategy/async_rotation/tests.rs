@@ -5,7 +5,7 @@ use super::*;
 use crate::Error;
 use crate::codec::Part;
 use crate::rng::{Stream, stream};
-use crate::strategy::rotation::tests::some_counts;
+use crate::strategy::rotation::tests::random_counts;
 use crate::strategy::sparse_transfer::tests::random_usage;
 use crate::table::{Axis, Replica, Type};
 use dunlin_comm::Message;
@@ -72,7 +72,7 @@ fn rejection(
     }
 }
 
-fn visit(slot: u16, heads: &[(u32, u32, u64, &[usize])], waiting: usize) -> Packet {
+fn visit(slot: u16, heads: &[(u32, u32, u64, &[usize])], queue_lengths: usize) -> Packet {
     let head = |(token, lane, lap, lanes): &(u32, u32, u64, &[usize])| Head {
         token: *token,
         lane: *lane,
@@ -80,7 +80,7 @@ fn visit(slot: u16, heads: &[(u32, u32, u64, &[usize])], waiting: usize) -> Pack
         visited: set(4, lanes),
     };
     let tokens = heads.iter().map(head).collect();
-    Packet::Visit { slot, tokens, waiting: vec![0; waiting], entries: Vec::new() }
+    Packet::Visit { slot, tokens, queue_lengths: vec![0; queue_lengths], entries: Vec::new() }
 }
 
 /// Two workers with two lanes each. Rank 0 hosts lanes 0 and 1 and starts with tokens 0 to 5 of 12.
@@ -165,7 +165,7 @@ fn send_away(tokens: &mut AsyncRotation, rng: &mut Stream, rank: usize) {
         }
         let Some(token) = tokens.held.remove(&number) else { continue };
         tokens.queue.retain(|slot| slot.3 != number);
-        tokens.away.insert(number, ((rank + 1 + rng.below(workers - 1)) % workers, token.values));
+        tokens.retained_at_home.insert(number, ((rank + 1 + rng.below(workers - 1)) % workers, token.values));
     }
 }
 
@@ -209,8 +209,8 @@ fn packet(rng: &mut Stream, tokens: &AsyncRotation, from: usize) -> Message {
                 Head { token: number(rng), lane, lap, visited: set(tokens.lanes, &visited) }
             };
             let heads = (0..1 + rng.below(2)).map(|_| head(rng)).collect();
-            let waiting = vec![rng.next() as u32; 1 + rng.below(3)];
-            Packet::Visit { slot, tokens: heads, waiting, entries: Vec::new() }
+            let queue_lengths = vec![rng.next() as u32; 1 + rng.below(3)];
+            Packet::Visit { slot, tokens: heads, queue_lengths, entries: Vec::new() }
         }
         1 => Packet::Copy { lap, token: number(rng), slot, entries: Vec::new() },
         2 => Packet::Settled { lap },
@@ -225,7 +225,7 @@ fn packet(rng: &mut Stream, tokens: &AsyncRotation, from: usize) -> Message {
     };
     let length = length_of(rng, tokens, &packet, (from, slot));
     let part = match slot == 1 || rng.below(20) == 0 {
-        true => some_counts(rng, length),
+        true => random_counts(rng, length),
         false => Part { entries: Vec::new(), body: Buffer::zeroed(length).into() },
     };
     if let Packet::Visit { entries, .. }
@@ -264,17 +264,17 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
             let from = (rank + 1 + rng.below(workers - 1)) % workers;
             let mut message = packet(&mut rng, &tokens, from);
             message.from = from;
-            let before = (tokens.held.len(), tokens.copies.numbers.len(), tokens.merged.arrived.len());
+            let before = (tokens.held.len(), tokens.copies.bodies.len(), tokens.merged.arrived.len());
             let pieces = (tokens.pending_fills.len(), tokens.fills.len());
             let sent = message.head::<Packet>();
             match tokens.handle_message(message, &mut params) {
                 Ok(()) => {
-                    if let Ok(Packet::Visit { slot: 0, tokens: heads, waiting, .. }) = sent {
+                    if let Ok(Packet::Visit { slot: 0, tokens: heads, queue_lengths, .. }) = sent {
                         let bytes = |head: &Head| tokens.visit_bytes(from, head.token, 1);
                         let length =
                             heads.iter().fold(0, |at: usize, head| at.next_multiple_of(8) + bytes(head));
                         let second_table =
-                            Packet::Visit { slot: 1, tokens: heads, waiting, entries: Vec::new() };
+                            Packet::Visit { slot: 1, tokens: heads, queue_lengths, entries: Vec::new() };
                         assert_eq!(
                             rejection(&mut tokens, &mut params, from, &second_table, length),
                             "",
@@ -284,12 +284,12 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
                     accepted[0] += usize::from(tokens.held.len() > before.0);
                     accepted[3] += usize::from(tokens.pending_fills.len() > pieces.0);
                     accepted[4] += usize::from(tokens.fills.len() > pieces.1);
-                    accepted[1] += usize::from(tokens.copies.numbers.len() > before.1);
+                    accepted[1] += usize::from(tokens.copies.bodies.len() > before.1);
                     accepted[2] += usize::from(tokens.merged.arrived.len() > before.2);
                 }
-                Err(Error::Comm(dunlin_comm::Error::BadMessage { from: named, .. })) => {
+                Err(Error::Comm(dunlin_comm::Error::BadMessage { from: sender, .. })) => {
                     rejected += 1;
-                    assert_eq!(named, from, "seed {seed}");
+                    assert_eq!(sender, from, "seed {seed}");
                 }
                 Err(other) => panic!("seed {seed}: {other}"),
             }
@@ -300,7 +300,7 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
         let fills = tokens.fills.len();
         assert!(present + tokens.unfilled.len() <= count && fills <= 2 * count, "seed {seed}: {fills} fills");
         assert!(
-            present <= count && tokens.copies.numbers.len() <= 2 * count,
+            present <= count && tokens.copies.bodies.len() <= 2 * count,
             "seed {seed}: {present} of {count} tokens"
         );
         assert!(tokens.merged.arrived.len() <= 3 * lanes, "seed {seed}");
@@ -316,11 +316,11 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
 fn tokens_prefer_local_lanes_then_short_queues() {
     let (mut tokens, _) = tokens(3, 6, 0, 0);
     let token = |lanes: &[usize]| Token { lap: 0, visited: set(6, lanes), lane: 0, values: Vec::new() };
-    tokens.waiting = vec![9, 9, 5, 5, 1, 8];
+    tokens.queue_lengths = vec![9, 9, 5, 5, 1, 8];
     assert_eq!(tokens.next_lane(0, &token(&[0])), 1, "lane 1 is local");
     assert_eq!(tokens.next_lane(0, &token(&[0, 1])), 4, "rank 2 has nine, rank 1 ten");
     assert_eq!(tokens.next_lane(0, &token(&[0, 1, 4])), 5, "rank 2 still has less to do");
-    tokens.waiting[5] = 80;
+    tokens.queue_lengths[5] = 80;
     let ties: BTreeSet<usize> = (0..40).map(|number| tokens.next_lane(number, &token(&[0, 1]))).collect();
     assert_eq!(ties, BTreeSet::from([2, 3]), "ties are broken at random");
     assert_eq!(tokens.next_lane(0, &token(&[])), 2 + tokens.next_lane(0, &token(&[])) % 2, "a new lap");
@@ -331,9 +331,9 @@ fn a_lane_ends_laps_in_order() {
     let mut history = VisitHistory::new(3, 70);
     assert!(history.has(2, 69) && !history.has(3, 69) && !history.has(9, 0));
     (0..70).for_each(|token| {
-        history.enter(3, token);
+        history.record(3, token);
         if token < 69 {
-            history.enter(4, token);
+            history.record(4, token);
             assert_eq!(history.end_lap(70), None);
         }
     });
@@ -375,10 +375,10 @@ fn a_token_of_the_next_lap_is_not_sent_home() {
         assert_eq!(rejection(&mut tokens, &mut params, 0, &head, bytes), "");
     }
     assert_eq!(tokens.held.len(), count / 3 + 1);
-    assert!(tokens.strays().is_empty() && tokens.is_home(2));
+    assert!(tokens.tokens_to_send_home().is_empty() && tokens.is_home(2));
     tokens.requeue_at_home();
     let early = &tokens.held[&0];
     assert_eq!((early.lane, early.visited.count()), (1, 1), "the token waits here for its second visit");
     tokens.held.values_mut().for_each(|token| token.visited.clear());
-    assert_eq!(tokens.strays(), [0], "a token that has not started its lap goes home");
+    assert_eq!(tokens.tokens_to_send_home(), [0], "a token that has not started its lap goes home");
 }

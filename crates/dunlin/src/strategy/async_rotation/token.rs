@@ -55,7 +55,7 @@ impl VisitHistory {
     }
 
     /// Records a visit in `lap`, which must be the current or the next lap.
-    pub(super) fn enter(&mut self, lap: u64, token: usize) {
+    pub(super) fn record(&mut self, lap: u64, token: usize) {
         let ahead = lap.saturating_sub(self.lap).min(1) as usize;
         self.seen[ahead].insert(token);
     }

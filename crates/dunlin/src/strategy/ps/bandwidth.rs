@@ -32,7 +32,7 @@ pub(super) struct Budget {
     /// Bytes of updates passed through shared memory, which count as if they had been sent.
     unsent_bytes: u64,
     /// Per shard, the number of early messages in the current clock.
-    pub(super) numbers: Vec<u32>,
+    pub(super) early_counts: Vec<u32>,
     /// Total bytes granted and total bytes sent.
     pub(super) totals: [f64; 2],
 }
@@ -46,7 +46,7 @@ impl Budget {
             allowance: 0.0,
             last: None,
             unsent_bytes: 0,
-            numbers: vec![0; shards],
+            early_counts: vec![0; shards],
             totals: [0.0; 2],
         }
     }
@@ -111,17 +111,17 @@ pub(super) fn most_important(params: &Params, formats: &[Format], bytes: f64) ->
             });
         }
     }
-    rows.sort_unstable_by(|(left, ..), (right, ..)| right.total_cmp(left));
+    rows.sort_unstable_by(|(remaining, ..), (right, ..)| right.total_cmp(remaining));
     let mut chosen = vec![Vec::new(); params.replicas.len()];
-    let mut left = bytes;
+    let mut remaining = bytes;
     for (_, table, row) in rows {
         let spec = &params.replicas[table].spec;
         let element_bytes = match (spec.element, formats[table]) {
             (Type::F32, Format::Bf16 | Format::F16) => 2,
             (element, _) => element.bytes(),
         };
-        left -= (spec.stride() * element_bytes) as f64;
-        if left < 0.0 {
+        remaining -= (spec.stride() * element_bytes) as f64;
+        if remaining < 0.0 {
             break;
         }
         chosen[table].push(row);

@@ -65,27 +65,27 @@ impl ParameterServer {
         }
         let in_part =
             |entry: &Entry| part.entries.binary_search_by_key(&entry.key(), |entry| entry.key()).is_ok();
-        for own in self.unconfirmed[shard].iter().filter(|own| !view.has(own)) {
+        for update in self.unconfirmed[shard].iter().filter(|update| !view.includes(update)) {
             match is_mid_clock {
-                true => params.add_under(&own.part, in_part, &self.geometry),
-                false => params.add_part(&own.part, in_part, &self.geometry),
+                true => params.add_under(&update.part, in_part, &self.geometry),
+                false => params.add_part(&update.part, in_part, &self.geometry),
             }
         }
         let (views, tables) = (&self.views[shard], &self.shared_tables);
-        self.unconfirmed[shard].retain(|own| tables.iter().any(|table| !views[*table].has(own)));
+        self.unconfirmed[shard].retain(|update| tables.iter().any(|table| !views[*table].includes(update)));
     }
 
     /// Returns the (shard, table) pairs whose values lack `wanted(table)` clocks of some lane.
     pub(super) fn stale_views(&self, wanted: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
-        let mut old = Vec::new();
+        let mut stale = Vec::new();
         for (shard, tables) in self.views.iter().enumerate() {
             for table in self.shared_tables.iter().copied() {
                 if tables[table].committed.iter().any(|committed| *committed < wanted(table)) {
-                    old.push((shard, table));
+                    stale.push((shard, table));
                 }
             }
         }
-        old
+        stale
     }
 
     pub(super) fn pull(&mut self, comm: &mut Comm, shard: usize, table: usize, wanted: u64) -> Result<()> {
@@ -124,10 +124,10 @@ impl ParameterServer {
         wanted: impl Fn(usize) -> u64,
     ) -> Result<()> {
         loop {
-            let old = self.stale_views(&wanted);
-            let Some((shard, table)) = old.first().copied() else { return Ok(()) };
+            let stale = self.stale_views(&wanted);
+            let Some((shard, table)) = stale.first().copied() else { return Ok(()) };
             if pull {
-                for (shard, table) in old {
+                for (shard, table) in stale {
                     self.pull(comm, shard, table, wanted(table))?;
                 }
             }

@@ -12,9 +12,14 @@ use dunlin_comm::{Comm, Message};
 
 impl ParameterServer {
     /// Extracts the updates of `lane`, split by shard.
-    pub(super) fn take(&mut self, params: &mut Params, lane: usize, afterwards: Afterwards) -> Vec<Part> {
-        let (shards, carry) = (self.shard_ranks.len(), &mut self.carries[lane - self.hosted.start]);
-        params.take_rounded(&self.geometry, shards, afterwards, carry, &mut self.spare)
+    pub(super) fn extract_updates(
+        &mut self,
+        params: &mut Params,
+        lane: usize,
+        afterwards: Afterwards,
+    ) -> Vec<Part> {
+        let (shards, feedback) = (self.shard_ranks.len(), &mut self.error_feedback[lane - self.hosted.start]);
+        params.take_rounded(&self.geometry, shards, afterwards, feedback, &mut self.spare)
     }
 
     /// Encodes `part` in its wire format and records its size.
@@ -36,7 +41,7 @@ impl ParameterServer {
         let Part { entries, body } = self.pack(part);
         if let Some(budget) = &mut self.budget {
             budget.spend(comm, body.len());
-            budget.numbers[shard] = 0;
+            budget.early_counts[shard] = 0;
             self.report.managed.clock_bytes += body.len() as u64;
         }
         let head = ToShard::Push { shard: shard as u16, lanes, clock, sums, entries };
@@ -56,12 +61,12 @@ impl ParameterServer {
             return Ok(());
         }
         let others = select_rows(params, &chosen);
-        let parts = self.take(params, lane, Afterwards::Keep);
+        let parts = self.extract_updates(params, lane, Afterwards::Keep);
         params.replicas.iter_mut().zip(others).for_each(|(replica, others)| replica.touched = others);
         for (shard, part) in parts.into_iter().enumerate().filter(|(_, part)| !part.entries.is_empty()) {
             let Some(budget) = &mut self.budget else { return Ok(()) };
-            let number = budget.numbers[shard];
-            budget.numbers[shard] += 1;
+            let number = budget.early_counts[shard];
+            budget.early_counts[shard] += 1;
             self.unconfirmed[shard].push(PendingUpdate { lane, clock, number, part: part.clone() });
             let Part { entries, body } = self.pack(part);
             self.report.managed.early_bytes += body.len() as u64;

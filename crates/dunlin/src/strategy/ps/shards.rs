@@ -33,8 +33,8 @@ pub fn install_shards(
     clock: u64,
 ) {
     let relay = comm.locality() == Locality::Threads && workers <= RELAY_WORKERS;
-    let own = shard_ranks.iter().enumerate().filter(|(_, rank)| **rank == comm.rank());
-    let shards = own.map(|(number, _)| {
+    let hosted = shard_ranks.iter().enumerate().filter(|(_, rank)| **rank == comm.rank());
+    let shards = hosted.map(|(number, _)| {
         let (mode, holds_values) = match spec {
             StrategySpec::Bsp
             | StrategySpec::AllReduce
@@ -45,7 +45,7 @@ pub fn install_shards(
             StrategySpec::Essp(_) => (Mode::Arrival { eager: true }, true),
             StrategySpec::Ssp(_) | StrategySpec::Asp => (Mode::Arrival { eager: false }, true),
         };
-        let values = holds_values.then(|| values_of(params, number, shard_ranks.len()));
+        let values = holds_values.then(|| copy_owned_chunks(params, number, shard_ranks.len()));
         let mut shard = Shard::new(number, workers, lanes, params.geometry(), mode, values);
         shard.start_at(clock);
         shard
@@ -57,7 +57,7 @@ pub fn install_shards(
 }
 
 /// Copies the chunks that shard `number` owns. The other pages stay unmapped.
-fn values_of(params: &Params, number: usize, shards: usize) -> Params {
+fn copy_owned_chunks(params: &Params, number: usize, shards: usize) -> Params {
     let geometry = params.geometry();
     let untracked = |replica: &Replica| match replica.spec.axis {
         Axis::Example => Replica::new(crate::TableSpec { rows: 0, ..replica.spec.clone() }, false),

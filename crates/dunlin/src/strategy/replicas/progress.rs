@@ -6,8 +6,8 @@ use dunlin_comm::{Buffer, Comm, Message, Time};
 
 /// Announces to the other workers that this one has reached `clock`.
 pub(super) fn announce(comm: &mut Comm, workers: usize, clock: u64) -> Result<()> {
-    let own = comm.rank();
-    let mut others = (0..workers).filter(|worker| *worker != own);
+    let rank = comm.rank();
+    let mut others = (0..workers).filter(|worker| *worker != rank);
     Ok(others.try_for_each(|worker| comm.send(worker, PROGRESS, Message::new(&clock, Buffer::new())))?)
 }
 
@@ -30,7 +30,7 @@ pub(super) struct StragglerTracker {
     announced: u64,
     others: Vec<u64>,
     /// The time at which half of the workers had arrived.
-    half: Option<Time>,
+    half_arrived_at: Option<Time>,
 }
 
 /// Extra time granted to stragglers, as a fraction of the time that the faster half took.
@@ -39,7 +39,7 @@ const GRACE_FRACTION: f64 = 0.25;
 impl StragglerTracker {
     /// Starts a new interval.
     pub(super) fn begin(&mut self) {
-        (self.start, self.half) = (None, None);
+        (self.start, self.half_arrived_at) = (None, None);
     }
 
     /// Returns whether this worker, which has completed `clock` clocks, should skip ahead to `until`.
@@ -63,7 +63,8 @@ impl StragglerTracker {
         if 2 * self.others.iter().filter(|reached| **reached >= until).count() < workers {
             return Ok(false);
         }
-        let half = *self.half.get_or_insert(now);
-        Ok(now.since(half).as_secs_f64() > GRACE_FRACTION * half.since(start).as_secs_f64())
+        let half_arrived_at = *self.half_arrived_at.get_or_insert(now);
+        Ok(now.since(half_arrived_at).as_secs_f64()
+            > GRACE_FRACTION * half_arrived_at.since(start).as_secs_f64())
     }
 }

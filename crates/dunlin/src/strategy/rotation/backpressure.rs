@@ -16,7 +16,7 @@ impl Rotation {
     /// Enables backpressure if `paced` is true, which is appropriate unless ranks share memory. All workers
     /// must pass the same value while all lanes are at the same clock.
     pub fn with_backpressure(self, paced: bool) -> Rotation {
-        let receiver_clock = self.done.first().copied().filter(|_| paced);
+        let receiver_clock = self.clocks.first().copied().filter(|_| paced);
         Rotation { receiver_clock, ..self }
     }
 
@@ -29,7 +29,7 @@ impl Rotation {
     pub(super) fn has_room(&self, lane: usize, clock: u64) -> bool {
         let Some(receiver_clock) = self.receiver_clock else { return true };
         let receiver = self.receiver(lane);
-        let local_clock = receiver.checked_sub(self.hosted.start).and_then(|index| self.done.get(index));
+        let local_clock = receiver.checked_sub(self.hosted.start).and_then(|index| self.clocks.get(index));
         clock < local_clock.copied().unwrap_or(receiver_clock) + self.per_lane as u64
     }
 
@@ -70,7 +70,7 @@ impl Rotation {
 
     /// Handles the report that `lane` has completed `clock` clocks.
     pub(super) fn handle_done(&mut self, message: &Message, lane: usize, clock: u64) -> Result<()> {
-        let (receiver, max_clock) = (self.receiver(self.hosted.start), self.done[0] + self.per_lane as u64);
+        let (receiver, max_clock) = (self.receiver(self.hosted.start), self.clocks[0] + self.per_lane as u64);
         let is_owner = !self.hosted.contains(&receiver) && self.placement.owner(receiver) == message.from;
         match self.receiver_clock {
             Some(receiver_clock)

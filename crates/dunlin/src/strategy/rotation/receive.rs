@@ -49,7 +49,7 @@ impl Rotation {
             let what = format!("unexpected rows of table {table} for lane {lane} at clock {clock}");
             return Err(message.bad(what).into());
         };
-        let body = self.numbers(&mut message, entries, slot, self.row_block(lane, clock))?;
+        let body = self.decode_row_block(&mut message, entries, slot, self.row_block(lane, clock))?;
         let element = self.geometry[usize::from(table)].element;
         self.hold(lane, clock, slot, Storage::from_buffer(element, Arc::unwrap_or_clone(body)));
         Ok(())
@@ -57,7 +57,7 @@ impl Rotation {
 
     /// Returns the index of `table` in `rotating`, if rank `from` may send its rows for this visit.
     fn expected_visit(&self, from: usize, lane: usize, clock: u64, table: u16) -> Option<usize> {
-        let done = *self.done.get(lane.checked_sub(self.hosted.start)?)?;
+        let done = *self.clocks.get(lane.checked_sub(self.hosted.start)?)?;
         let ahead = clock.checked_sub(done)?;
         let slot = self.slot_of(table)?;
         let row_block = self.row_block(lane, clock);
@@ -81,7 +81,7 @@ impl Rotation {
                 format!("an unexpected copy of row block {row_block} of table {table} at clock {clock}");
             return Err(message.bad(what).into());
         };
-        let body = self.numbers(&mut message, entries, slot, row_block)?;
+        let body = self.decode_row_block(&mut message, entries, slot, row_block)?;
         self.copies.insert(clock, (row_block, slot), body);
         Ok(())
     }
@@ -90,7 +90,7 @@ impl Rotation {
     /// `from` holds this row block there.
     fn expected_copy(&self, from: usize, clock: u64, table: u16, row_block: usize) -> Option<usize> {
         let count = self.row_blocks.len();
-        let (first, last) = (self.done.iter().min()?, self.done.iter().max()?);
+        let (first, last) = (self.clocks.iter().min()?, self.clocks.iter().max()?);
         let is_in_window =
             clock >= *last && clock - first < count as u64 && clock.is_multiple_of(count as u64);
         let slot = self.slot_of(table).filter(|_| is_in_window && row_block < count)?;
@@ -107,7 +107,7 @@ impl Rotation {
     }
 
     /// Decodes a row block of rotating table `slot`, and checks that `message` contains exactly that block.
-    fn numbers(
+    fn decode_row_block(
         &self,
         message: &mut Message,
         entries: Vec<Entry>,

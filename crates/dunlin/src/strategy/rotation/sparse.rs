@@ -20,7 +20,7 @@ impl Rotation {
     }
 
     /// Returns this worker and the home worker of `row_block`.
-    fn own_and_home(&self, row_block: usize) -> (usize, usize) {
+    fn rank_and_home(&self, row_block: usize) -> (usize, usize) {
         (self.placement.owner(self.hosted.start), self.placement.owner(row_block / self.per_lane))
     }
 
@@ -33,17 +33,17 @@ impl Rotation {
         values: &Storage,
     ) -> Result<()> {
         let row_block = self.row_block(lane, clock);
-        let (own, home) = self.own_and_home(row_block);
+        let (rank, home) = self.rank_and_home(row_block);
         let rows = self.row_blocks[row_block].clone();
-        let pieces = self.usage.as_ref().map(|usage| usage.receivers(own, home));
+        let pieces = self.usage.as_ref().map(|usage| usage.receivers(rank, home));
         for (worker, set) in pieces.into_iter().flatten() {
             let Some(usage) = &self.usage else { break };
             let body = Arc::new(usage.extract(slot, &rows, &set, values.bytes()));
             let entry = self.placement.lanes_of(worker).end - 1;
             let hops = (lane + self.lanes - entry - 1) % self.lanes + 1;
             let next_clock = clock + (hops * self.per_lane) as u64;
-            match worker == own {
-                true => self.pieces.entry(next_clock).or_default().push(Piece { from: own, slot, body }),
+            match worker == rank {
+                true => self.pieces.entry(next_clock).or_default().push(Piece { from: rank, slot, body }),
                 false => self.send(comm, entry, next_clock, slot, body)?,
             }
         }
@@ -52,8 +52,8 @@ impl Rotation {
 
     /// Returns the senders and features of the row block that reaches this worker's last lane at `clock`.
     pub(super) fn senders(&self, clock: u64) -> Vec<(usize, IndexSet)> {
-        let (own, home) = self.own_and_home(self.row_block(self.hosted.end - 1, clock));
-        self.usage.as_ref().map(|usage| usage.senders(own, home)).unwrap_or_default()
+        let (rank, home) = self.rank_and_home(self.row_block(self.hosted.end - 1, clock));
+        self.usage.as_ref().map(|usage| usage.senders(rank, home)).unwrap_or_default()
     }
 
     fn has_piece(&self, clock: u64, from: usize, slot: usize) -> bool {
@@ -62,7 +62,7 @@ impl Rotation {
     }
 
     /// Returns the first worker whose piece for this visit is missing, under sparse transfer.
-    pub(super) fn missing(&self, lane: usize, clock: u64) -> Option<usize> {
+    pub(super) fn missing_sender(&self, lane: usize, clock: u64) -> Option<usize> {
         let is_entry = self.usage.is_some() && lane + 1 == self.hosted.end;
         let is_complete =
             |slot: usize| self.held.get(&(lane, clock)).is_some_and(|held| held[slot].is_some());
@@ -99,7 +99,7 @@ impl Rotation {
     /// for this visit.
     fn expected_piece(&self, from: usize, lane: usize, clock: u64, table: u16) -> Option<(usize, IndexSet)> {
         let slot = self.slot_of(table)?;
-        let done = *self.done.last()?;
+        let done = *self.clocks.last()?;
         // Any two lanes are less than a lap apart, and a piece is sent less than a lap before its visit.
         let is_in_window = clock >= done && clock - done < 2 * self.row_blocks.len() as u64;
         if lane + 1 != self.hosted.end || !is_in_window || self.has_piece(clock, from, slot) {
@@ -113,8 +113,8 @@ impl Rotation {
             });
         let mut visits = self.pieces.keys();
         let is_next = visits.all(|visit| *visit == clock || self.row_block(lane, *visit) != row_block);
-        let own = self.placement.owner(lane);
-        let piece = self.senders(clock).into_iter().find(|(worker, _)| *worker == from && from != own);
+        let rank = self.placement.owner(lane);
+        let piece = self.senders(clock).into_iter().find(|(worker, _)| *worker == from && from != rank);
         Some((slot, piece?.1)).filter(|_| is_away && is_next)
     }
 

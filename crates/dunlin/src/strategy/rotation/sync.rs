@@ -4,20 +4,22 @@
 use super::{Packet, Rotation};
 use crate::Result;
 use crate::codec::Part;
-use crate::strategy::row_blocks::{copies, outgoing};
+use crate::strategy::row_blocks::{copies, encode_rows};
 use crate::table::Params;
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
 
 impl Rotation {
     /// Completes all tables that are not partitioned on every worker.
-    pub(super) fn complete(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
+    pub(super) fn synchronize(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
         if self.is_synced {
             return Ok(()); // Nothing has changed, and a second set of copies would be mistaken for the first.
         }
         let lap = self.lap_of(clock);
-        let due = self.due(clock);
-        while let Some((lane, visit)) = due.iter().find(|(lane, visit)| !self.is_held(*lane, *visit)) {
+        let upcoming_visits = self.upcoming_visits(clock);
+        while let Some((lane, visit)) =
+            upcoming_visits.iter().find(|(lane, visit)| !self.is_held(*lane, *visit))
+        {
             let what = self.describe_visit(*lane, *visit);
             self.wait(comm, params, &what)?;
         }
@@ -39,7 +41,7 @@ impl Rotation {
     }
 
     /// Gathers the partitioned tables on rank 0.
-    pub(super) fn collect(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
+    pub(super) fn gather_on_rank0(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
         match comm.rank() {
             0 => self.receive_copies(comm, params, clock),
             _ => self.send_copies(comm, &[0], clock),
@@ -48,7 +50,7 @@ impl Rotation {
 
     /// Returns the row blocks that this worker holds once all lanes have completed `clock` clocks.
     fn local_parts(&self, clock: u64) -> impl Iterator<Item = copies::Part<'_>> {
-        self.due(clock).into_iter().flat_map(move |(lane, visit)| {
+        self.upcoming_visits(clock).into_iter().flat_map(move |(lane, visit)| {
             let row_block = self.row_block(lane, visit);
             let tables = self.held.get(&(lane, visit)).into_iter().flatten().enumerate();
             tables.filter_map(move |(slot, values)| Some((row_block, slot, values.as_ref()?.bytes())))
@@ -60,7 +62,7 @@ impl Rotation {
         for (row_block, slot, numbers) in self.local_parts(clock).filter(|_| !workers.is_empty()) {
             let table = self.rotating[slot];
             let Part { entries, body } =
-                outgoing(comm, self.geometry[table].element, Buffer::from(numbers).into());
+                encode_rows(comm, self.geometry[table].element, Buffer::from(numbers).into());
             let head = Packet::Copy { clock, table: table as u16, row_block: row_block as u32, entries };
             for worker in workers {
                 comm.send(*worker, ROTATION, Message::shared(&head, body.clone()))?;
@@ -71,8 +73,9 @@ impl Rotation {
 
     /// Waits for the copies from all other workers and assembles the tables.
     fn receive_copies(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        let own = self.local_parts(clock).count();
-        while self.copies.count(clock, |_| false) + own < self.rotating.len() * self.row_blocks.len() {
+        let local_count = self.local_parts(clock).count();
+        while self.copies.count(clock, |_| false) + local_count < self.rotating.len() * self.row_blocks.len()
+        {
             self.wait(comm, params, "copies of row blocks at a synchronization point")?;
         }
         let mut copies = std::mem::take(&mut self.copies);
@@ -87,8 +90,9 @@ impl Rotation {
         let held = self.held.iter().filter(|((holder, _), _)| *holder == lane);
         let rows = held.flat_map(|((lane, clock), tables)| {
             let first = self.row_blocks[self.row_block(*lane, *clock)].start;
-            let with_numbers = self.rotating.iter().zip(tables);
-            with_numbers.filter_map(move |(table, values)| Some((*table, first, values.as_ref()?.bytes())))
+            let tables_and_values = self.rotating.iter().zip(tables);
+            tables_and_values
+                .filter_map(move |(table, values)| Some((*table, first, values.as_ref()?.bytes())))
         });
         // An empty row block may start at the same row as the next one.
         rows.filter(|(.., bytes)| !bytes.is_empty()).collect()

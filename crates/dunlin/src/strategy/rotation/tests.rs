@@ -39,7 +39,7 @@ fn rotation(workers: usize, lanes: usize, rank: usize, clock: u64) -> (Rotation,
 /// Returns the bytes of all received and held data.
 fn held_bytes(rotation: &Rotation) -> usize {
     let held = rotation.held.values().flatten().flatten().map(|values| values.bytes().len());
-    let copies = rotation.copies.numbers.values().map(|numbers| numbers.len());
+    let copies = rotation.copies.bodies.values().map(|numbers| numbers.len());
     let arrived = rotation.merged.arrived.iter().map(|(_, _, part)| part.body.len());
     let pieces = rotation.pieces.values().flatten().map(|piece| piece.body.len());
     held.chain(copies).chain(arrived).chain(pieces).sum()
@@ -71,7 +71,7 @@ fn near(rng: &mut Stream, value: u64) -> u64 {
 }
 
 /// Returns compactly encoded random counts, sometimes corrupted.
-pub(in crate::strategy) fn some_counts(rng: &mut Stream, bytes: usize) -> Part {
+pub(in crate::strategy) fn random_counts(rng: &mut Stream, bytes: usize) -> Part {
     let zeros = [1, 2, 40][rng.below(3)];
     let one = |rng: &mut Stream| if rng.below(zeros) == 0 { rng.below(300) as i32 - 100 } else { 0 };
     let counts: Vec<i32> = (0..bytes / 4).map(|_| one(rng)).collect();
@@ -90,7 +90,7 @@ pub(in crate::strategy) fn some_counts(rng: &mut Stream, bytes: usize) -> Part {
 
 /// Returns a random packet that is often almost valid.
 fn packet(rng: &mut Stream, rotation: &Rotation, from: usize) -> Message {
-    let clock = near(rng, rotation.done[0]);
+    let clock = near(rng, rotation.clocks[0]);
     let table = rng.below(5) as u16;
     let last = rotation.hosted.end as u64 - 1;
     let lane = if rng.below(2) == 0 { last } else { near(rng, 2) } as u32;
@@ -122,7 +122,7 @@ fn packet(rng: &mut Stream, rotation: &Rotation, from: usize) -> Message {
         _ => body_bytes(rotation, usize::from(table.min(3)), intended),
     };
     let part = match table == 2 || rng.below(20) == 0 {
-        true => some_counts(rng, length),
+        true => random_counts(rng, length),
         false => Part { entries: Vec::new(), body: Buffer::zeroed(length).into() },
     };
     if let Packet::Visit { entries, .. } | Packet::Copy { entries, .. } = &mut packet {
@@ -155,7 +155,7 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
             message.from = from;
             let before = (
                 rotation.held.len(),
-                rotation.copies.numbers.len(),
+                rotation.copies.bodies.len(),
                 rotation.merged.arrived.len(),
                 rotation.merged.laps,
             );
@@ -164,14 +164,14 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
                 Ok(()) => {
                     accepted[0] += usize::from(rotation.held.len() > before.0);
                     accepted[3] += usize::from(rotation.pieces.len() > pieces);
-                    accepted[1] += usize::from(rotation.copies.numbers.len() > before.1);
+                    accepted[1] += usize::from(rotation.copies.bodies.len() > before.1);
                     accepted[2] += usize::from(
                         rotation.merged.arrived.len() > before.2 || rotation.merged.laps > before.3,
                     );
                 }
-                Err(Error::Comm(dunlin_comm::Error::BadMessage { from: named, .. })) => {
+                Err(Error::Comm(dunlin_comm::Error::BadMessage { from: sender, .. })) => {
                     rejected += 1;
-                    assert_eq!(named, from, "seed {seed}");
+                    assert_eq!(sender, from, "seed {seed}");
                 }
                 Err(other) => panic!("seed {seed}: {other}"),
             }
@@ -307,7 +307,7 @@ fn lane_waits_for_its_receiver() {
     assert_eq!(deliver(&mut rotation, &done(3, 9)), "");
     assert!(deliver(&mut rotation, &done(3, 9)).contains("an impossible report"), "duplicate");
     assert!(rotation.has_room(0, 10) && !rotation.has_room(0, 11));
-    rotation.done[0] = 9;
+    rotation.clocks[0] = 9;
     assert!(rotation.has_room(1, 10) && !rotation.has_room(1, 11));
     let free = Rotation { receiver_clock: None, ..rotation };
     assert!(

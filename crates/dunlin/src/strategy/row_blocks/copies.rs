@@ -14,40 +14,40 @@ pub(in crate::strategy) type Part<'a> = (usize, usize, &'a [u8]);
 #[derive(Debug, Default)]
 pub(in crate::strategy) struct Copies {
     /// The clock or lap that follows that point.
-    before: u64,
+    sync_point: u64,
     /// Bytes by row block and rotating table.
-    pub(in crate::strategy) numbers: BTreeMap<(usize, usize), Arc<Buffer>>,
+    pub(in crate::strategy) bodies: BTreeMap<(usize, usize), Arc<Buffer>>,
 }
 
 impl Copies {
     /// Returns whether this copy has arrived.
-    pub(in crate::strategy) fn has(&self, before: u64, row_block: usize, slot: usize) -> bool {
-        self.before == before && self.numbers.contains_key(&(row_block, slot))
+    pub(in crate::strategy) fn has(&self, sync_point: u64, row_block: usize, slot: usize) -> bool {
+        self.sync_point == sync_point && self.bodies.contains_key(&(row_block, slot))
     }
 
     /// Stores a copy, discarding any from another synchronization point.
     pub(in crate::strategy) fn insert(
         &mut self,
-        before: u64,
+        sync_point: u64,
         (row_block, slot): (usize, usize),
         numbers: Arc<Buffer>,
     ) {
-        if self.before != before {
-            self.numbers.clear();
-            self.before = before;
+        if self.sync_point != sync_point {
+            self.bodies.clear();
+            self.sync_point = sync_point;
         }
-        self.numbers.insert((row_block, slot), numbers);
+        self.bodies.insert((row_block, slot), numbers);
     }
 
-    /// Returns the number of copies for this point, excluding the row blocks for which `own` is true.
-    pub(in crate::strategy) fn count(&self, before: u64, own: impl Fn(usize) -> bool) -> usize {
-        match self.before == before {
-            true => self.numbers.keys().filter(|(row_block, _)| !own(*row_block)).count(),
+    /// Returns the number of copies for this point, excluding the row blocks for which `local` is true.
+    pub(in crate::strategy) fn count(&self, sync_point: u64, local: impl Fn(usize) -> bool) -> usize {
+        match self.sync_point == sync_point {
+            true => self.bodies.keys().filter(|(row_block, _)| !local(*row_block)).count(),
             false => 0,
         }
     }
 
-    /// Assembles the tables `rotating` from the copies and the local parts `own`, then clears the copies.
+    /// Assembles the tables `rotating` from the copies and the local parts `local`, then clears the copies.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if rows do not fit their table.
@@ -56,7 +56,7 @@ impl Copies {
         params: &mut Params,
         rotating: &[usize],
         row_blocks: &[Range<usize>],
-        own: impl Iterator<Item = Part<'a>>,
+        local: impl Iterator<Item = Part<'a>>,
     ) -> Result<()> {
         for table in rotating {
             let replica = &mut params.replicas[*table];
@@ -70,9 +70,9 @@ impl Copies {
                 false => Err(Error::Data(format!("rows of table {} do not fit", replica.spec.name))),
             }
         };
-        for ((row_block, slot), numbers) in std::mem::take(&mut self.numbers) {
+        for ((row_block, slot), numbers) in std::mem::take(&mut self.bodies) {
             set((row_block, slot, numbers.bytes()))?;
         }
-        { own }.try_for_each(set)
+        { local }.try_for_each(set)
     }
 }

@@ -22,7 +22,7 @@ use std::ops::Range;
 
 /// A lane's copy of one merged table during a lap.
 #[derive(Clone, Debug)]
-struct Values {
+struct TableCopy {
     values: Storage,
     base: Storage,
     touched: Vec<u8>,
@@ -31,7 +31,7 @@ struct Values {
 /// A lane's copy of all merged tables during a lap.
 #[derive(Clone, Debug)]
 struct View {
-    tables: Vec<Values>,
+    tables: Vec<TableCopy>,
     /// Number of laps that were merged when the view was created.
     merged: u64,
 }
@@ -65,9 +65,9 @@ impl MergedTables {
         (laps, ahead): (u64, u64),
         replays: bool,
     ) -> MergedTables {
-        let is_whole = |table: &usize| params.replicas[*table].spec.axis == Axis::Whole;
+        let is_merged = |table: &usize| params.replicas[*table].spec.axis == Axis::Whole;
         let mut merged = MergedTables {
-            tables: (0..params.replicas.len()).filter(is_whole).collect(),
+            tables: (0..params.replicas.len()).filter(is_merged).collect(),
             laps,
             ahead,
             placement: lanes.hosting.clone(),
@@ -103,14 +103,14 @@ impl MergedTables {
         format!("the end of lap {} on all lanes", self.laps)
     }
 
-    /// Creates the view of `lane` in `lap` unless it exists, from the tables after `wanted` laps or else the
+    /// Creates the view of `lane` in `lap` unless it exists, from the tables after `replayed_laps` laps or else the
     /// current ones. Returns the number of laps that were merged when the view was created.
     pub(in crate::strategy) fn open(
         &mut self,
         params: &Params,
         lane: usize,
         lap: u64,
-        wanted: Option<u64>,
+        replayed_laps: Option<u64>,
     ) -> u64 {
         if self.tables.is_empty() {
             return 0;
@@ -118,17 +118,17 @@ impl MergedTables {
         if let Some(view) = self.views.get(&(lane, lap)) {
             return view.merged;
         }
-        let merged = wanted.unwrap_or(self.laps);
-        let then = self.history.as_ref().and_then(|history| history.get(&merged));
-        let own = lap.checked_sub(1).filter(|before| merged <= *before);
-        let own = own.and_then(|before| self.views.get(&(lane, before)));
-        let start = |(place, table): (usize, &usize)| {
+        let merged = replayed_laps.unwrap_or(self.laps);
+        let snapshot = self.history.as_ref().and_then(|history| history.get(&merged));
+        let previous_view = lap.checked_sub(1).filter(|previous_lap| merged <= *previous_lap);
+        let previous_view = previous_view.and_then(|previous_lap| self.views.get(&(lane, previous_lap)));
+        let start = |(index, table): (usize, &usize)| {
             let replica = &params.replicas[*table];
-            let mut values = then.map_or(&replica.values, |then| &then[place]).clone();
-            if let Some(own) = own {
-                add_update(&mut values, &own.tables[place], replica);
+            let mut values = snapshot.map_or(&replica.values, |snapshot| &snapshot[index]).clone();
+            if let Some(previous_view) = previous_view {
+                add_update(&mut values, &previous_view.tables[index], replica);
             }
-            Values { base: values.clone(), values, touched: vec![0; replica.spec.rows] }
+            TableCopy { base: values.clone(), values, touched: vec![0; replica.spec.rows] }
         };
         let tables = self.tables.iter().enumerate().map(start).collect();
         self.views.insert((lane, lap), View { tables, merged });
@@ -182,7 +182,7 @@ impl MergedTables {
         entries: Vec<Entry>,
         geometry: &[Geometry],
     ) -> Result<()> {
-        let is_new = !self.arrived.iter().any(|(then, other, _)| (*then, *other) == (lap, lanes));
+        let is_new = !self.arrived.iter().any(|(other_lap, other, _)| (*other_lap, *other) == (lap, lanes));
         let is_current = lap.checked_sub(self.laps).is_some_and(|ahead| ahead <= 2 * self.ahead);
         if !is_current || !is_new || !self.nodes_of(message.from).contains(&lanes) {
             let Node { start, end } = lanes;
@@ -216,13 +216,13 @@ impl MergedTables {
     ) {
         while !self.tables.is_empty() {
             let lap = self.laps;
-            let now = self.arrived.iter().filter(|(other, ..)| *other == lap);
-            let lanes: usize = now.map(|(_, lanes, _)| (lanes.end - lanes.start) as usize).sum();
+            let updates = self.arrived.iter().filter(|(other, ..)| *other == lap);
+            let lanes: usize = updates.map(|(_, lanes, _)| (lanes.end - lanes.start) as usize).sum();
             if lanes < self.placement.lanes() {
                 return;
             }
-            let now = self.arrived.extract_if(.., |(other, ..)| *other == lap);
-            let mut parts: Vec<(Node, Part)> = now.map(|(_, lanes, part)| (lanes, part)).collect();
+            let updates = self.arrived.extract_if(.., |(other, ..)| *other == lap);
+            let mut parts: Vec<(Node, Part)> = updates.map(|(_, lanes, part)| (lanes, part)).collect();
             parts.sort_by_key(|(node, _)| node.start);
             params.add(&parts, geometry);
             self.record_merge_errors(params, report);
@@ -256,15 +256,15 @@ fn swap(view: &mut View, tables: &[usize], params: &mut Params) {
 }
 
 /// Adds to `values` the changes made to `view` since its creation.
-fn add_update(values: &mut Storage, view: &Values, replica: &Replica) {
+fn add_update(values: &mut Storage, view: &TableCopy, replica: &Replica) {
     let stride = replica.spec.stride();
     with_type!(replica.spec.element, T => {
         let slots = (T::slot_mut(values), T::slot(&view.values), T::slot(&view.base));
-        let (Some(values), Some(now), Some(then)) = slots else { return };
-        let (values, now, then) = (values.as_mut_slice(), now.as_slice(), then.as_slice());
+        let (Some(values), Some(current), Some(base)) = slots else { return };
+        let (values, current, base) = (values.as_mut_slice(), current.as_slice(), base.as_slice());
         let rows = view.touched.iter().enumerate().filter(|(_, touched)| **touched == 1);
         for at in rows.flat_map(|(row, _)| row * stride..(row + 1) * stride) {
-            values[at] = Element::plus(values[at], Element::minus(now[at], then[at]));
+            values[at] = Element::plus(values[at], Element::minus(current[at], base[at]));
         }
     });
 }

@@ -10,9 +10,9 @@ pub(in crate::strategy) fn random_usage(
     specs: &[&TableSpec],
 ) -> FeatureUsage {
     let touched = |rng: &mut Stream| {
-        let rare = 1 + rng.below(6);
+        let one_in = 1 + rng.below(6);
         let mut set = IndexSet::new(bound);
-        (0..bound).filter(|_| rng.below(rare) == 0).for_each(|feature| set.insert(feature));
+        (0..bound).filter(|_| rng.below(one_in) == 0).for_each(|feature| set.insert(feature));
         set
     };
     let mut touched: Vec<IndexSet> = (0..workers).map(|_| touched(rng)).collect();
@@ -36,8 +36,8 @@ fn each_feature_is_routed_to_its_next_user() {
         let mut last = vec![home; bound];
         for hop in 0..workers {
             let from = (home + workers - hop) % workers;
-            let own = usage.features_for(from, home);
-            for feature in (0..bound).filter(|feature| own.contains(*feature)) {
+            let features = usage.features_for(from, home);
+            for feature in (0..bound).filter(|feature| features.contains(*feature)) {
                 assert_eq!(arrived[from][feature], Some(last[feature]), "seed {seed}: feature {feature}");
                 last[feature] = from;
             }
@@ -83,14 +83,16 @@ fn extract_and_paste_round_trip() {
         let values = Buffer::from(&(0..bytes).map(|_| rng.next() as u8).collect::<Vec<_>>()[..]);
         let piece = usage.extract(slot, &rows, set, values.bytes());
         assert_eq!(piece.len(), usage.bytes(slot, &rows, set), "seed {seed}");
-        let mut back = Buffer::zeroed(bytes);
-        usage.paste(slot, &rows, set, &piece, back.bytes_mut());
+        let mut restored = Buffer::zeroed(bytes);
+        usage.paste(slot, &rows, set, &piece, restored.bytes_mut());
         let (size, by_columns) = (spec.element.bytes(), spec.axis == Axis::Output);
-        for (at, (back, value)) in back.bytes().chunks(size).zip(values.bytes().chunks(size)).enumerate() {
+        for (at, (restored, value)) in
+            restored.bytes().chunks(size).zip(values.bytes().chunks(size)).enumerate()
+        {
             let (row, column) = (at / spec.stride(), at % spec.stride());
             let feature = if by_columns { column } else { rows.start + row };
             let is_in = column < spec.width && set.contains(feature);
-            assert_eq!(back, if is_in { value } else { &[0; 8][..size] }, "seed {seed}: {row}, {column}");
+            assert_eq!(restored, if is_in { value } else { &[0; 8][..size] }, "seed {seed}: {row}, {column}");
         }
     }
 }
@@ -98,13 +100,13 @@ fn extract_and_paste_round_trip() {
 #[test]
 fn sparse_transfer_is_enabled_only_when_it_saves_bytes() {
     let plain = TableSpec::new("items", 100, 32);
-    let few = |count: usize| {
+    let first_features = |count: usize| {
         let mut set = IndexSet::new(100);
         (0..count).for_each(|feature| set.insert(feature));
         set
     };
     let usage = |counts: [usize; 2], spec: &TableSpec, is_one_host: bool| {
-        FeatureUsage::new(counts.map(few).into(), 100, &[spec], is_one_host)
+        FeatureUsage::new(counts.map(first_features).into(), 100, &[spec], is_one_host)
     };
     assert!(usage([80, 100], &plain, false).is_none(), "both workers touch most features");
     assert!(usage([60, 100], &plain, false).is_some() && usage([60, 100], &plain, true).is_none());
