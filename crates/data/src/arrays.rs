@@ -38,9 +38,9 @@ impl RowsMetadata<'_> {
         self.options.layout.is_dense((self.count, self.columns), entries, self.reference)
     }
 
-    /// Partitions the rows into blocks. `build_contents` builds the contents for a range of rows: dense for `None`,
-    /// otherwise sparse with the given number of entries. `locate` returns the row and column of a stored
-    /// value.
+    /// Partitions the rows into blocks. `build_contents` builds the contents for a range of rows: dense for
+    /// `None`, otherwise sparse with the given number of entries. `locate` returns the row and column of a
+    /// stored value.
     fn into_data(
         self,
         build_contents: impl Fn(Range<usize>, Option<usize>) -> Contents,

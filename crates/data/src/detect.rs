@@ -1,9 +1,9 @@
 //! Format detection from a file's name and first lines.
 
 use super::input::{Input, base_name};
+use super::messages::excerpt;
 use super::parse::tokens;
 use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
-use crate::messages::excerpt;
 use dunlin_error::Result;
 use dunlin_text::{Hints, Separator, rows, sniff};
 
@@ -87,7 +87,8 @@ fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Optio
     (is_csv || csv::looks_like(lines) || is_delimited(lines)).then_some(Format::Csv)
 }
 
-/// Returns true if the first line and most others are svmlight rows. A few may be malformed: the reader reports those by line.
+/// Returns true if the first line and most others are svmlight rows. A few may be malformed: the reader
+/// reports those by line.
 fn is_svmlight(lines: &[&[u8]]) -> bool {
     // A row without features is only a label, and is no evidence either way.
     let is_bare_label =
@@ -107,8 +108,8 @@ fn is_delimited(lines: &[&[u8]]) -> bool {
     })
 }
 
-/// Returns true for a label followed mostly by `index:value` pairs. Times of day in a table, such as `10:00:00` or `10:00,7`, are
-/// not pairs.
+/// Returns true for a label followed mostly by `index:value` pairs. Times of day in a table, such as
+/// `10:00:00` or `10:00,7`, are not pairs.
 fn is_svmlight_row(line: &[u8]) -> bool {
     let is_pair = |token: &&[u8]| {
         let value = super::parse::parse_digits(token, 0).and_then(|(_, end)| token[end..].strip_prefix(b":"));

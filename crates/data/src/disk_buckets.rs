@@ -53,10 +53,11 @@ impl Buckets {
         Ok(())
     }
 
-    /// Replaces the contents of `out` with all numbers in a bucket, and frees the bucket's memory.
+    /// Replaces the contents of `out` with all values in a bucket, and frees the bucket's memory.
     ///
     /// # Errors
-    /// Returns [`dunlin_error::Error::Damaged`] or [`dunlin_error::Error::Io`] if the scratch file cannot be read back.
+    /// Returns [`dunlin_error::Error::Damaged`] or [`dunlin_error::Error::Io`] if the scratch file cannot be
+    /// read back.
     pub(crate) fn take(&mut self, bucket: usize, out: &mut Vec<u32>) -> Result<()> {
         let Bucket { buffer, chunks } = std::mem::take(&mut self.buckets[bucket]);
         let total = chunks.iter().map(|(_, length)| length).sum::<usize>() + buffer.len();

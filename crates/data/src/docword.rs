@@ -5,11 +5,11 @@
 //! line n is word n.
 
 use super::input::{Input, base_name, find_maybe_compressed};
+use super::messages::{excerpt, with_separators};
 use super::parse::{Parsed, is_blank, parse_digits, parse_integer, skip_blanks, tokens};
 use super::partition::{ChunkQueue, partition_by_weight};
 use super::row_builder::offsets;
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
-use crate::messages::{excerpt, with_separators};
 use dunlin_error::{Error, Result};
 use std::collections::HashMap;
 use std::io::Write;
@@ -33,7 +33,8 @@ pub(crate) fn max_rows(entries: u64) -> u64 {
     BASE_ROW_LIMIT.saturating_add(entries.saturating_mul(ROWS_PER_ENTRY))
 }
 
-/// A builder for blocks of documents. Call [`DocumentsBuilder::word`] for each word, then [`DocumentsBuilder::end_document`].
+/// A builder for blocks of documents. Call [`DocumentsBuilder::word`] for each word, then
+/// [`DocumentsBuilder::end_document`].
 #[derive(Debug, Default)]
 pub(crate) struct DocumentsBuilder {
     lengths: Vec<u64>,
@@ -113,7 +114,7 @@ impl DocumentsBuilder {
             total_weight: 0.0,
         };
         let mut blocks = Vec::new();
-        for (id, range) in cut(&self.tokens, options.blocks).into_iter().enumerate() {
+        for (id, range) in partition_by_weight(&self.tokens, options.blocks).into_iter().enumerate() {
             let offsets = offsets(self.lengths[range.clone()].iter().copied());
             let count = offsets.last().copied().unwrap_or(0) as usize;
             let (words, counts) = (self.words.take(count)?, self.counts.take(count)?);
@@ -220,7 +221,7 @@ impl ReadState {
         }
         check_declared_sizes(header, found, lacks_vocabulary).map_err(|message| input.file_error(message))?;
         for _ in self.builder.lengths.len() as u64 - earlier_documents..header.documents {
-            end(&mut self.builder, earlier_documents).map_err(|message| input.error(message))?;
+            end_document(&mut self.builder, earlier_documents).map_err(|message| input.error(message))?;
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Compaction of large feature IDs, such as hashed words.
 //!
 //! If few of the large IDs occur, the unused ones are removed, because a model would otherwise store weights
-//! for all of them. IDs below [`FIRST_REMAPPED`] are their own column index. The larger IDs that occur follow in
-//! ascending order.
+//! for all of them. IDs below [`FIRST_REMAPPED`] are their own column index. The larger IDs that occur follow
+//! in ascending order.
 
 /// The smallest feature ID that may be remapped.
 pub(crate) const FIRST_REMAPPED: u32 = 1 << 16;
@@ -23,8 +23,8 @@ impl UsedIds {
         self.0[page].get_or_insert_with(|| Box::new([0; 1024]))[bit / 64] |= 1 << (bit % 64);
     }
 
-    /// Returns the IDs in the set if they are rare among those from [`FIRST_REMAPPED`] to `width`, and an empty list
-    /// otherwise.
+    /// Returns the IDs in the set if they are rare among those from [`FIRST_REMAPPED`] to `width`, and an
+    /// empty list otherwise.
     pub(crate) fn ids_if_sparse(&self, width: usize) -> Vec<u32> {
         let words = || {
             let pages = self.0.iter().enumerate().filter_map(|(page, bits)| Some((page, bits.as_ref()?)));
@@ -52,8 +52,8 @@ pub(crate) fn column_index(used_ids: &[u32], column: u32) -> Option<u32> {
     used_ids.binary_search(&column).ok().map(|at| FIRST_REMAPPED + at as u32)
 }
 
-/// Returns the feature ID of a column index. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on, and is empty if IDs
-/// are not remapped.
+/// Returns the feature ID of a column index. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on, and is
+/// empty if IDs are not remapped.
 pub(crate) fn feature_id(used_ids: &[u32], index: usize) -> usize {
     let at = index.checked_sub(FIRST_REMAPPED as usize).and_then(|at| used_ids.get(at));
     at.map_or(index, |id| *id as usize)

@@ -119,8 +119,8 @@ pub(crate) fn find_labels(images: &str) -> Option<PathBuf> {
     files.filter(is_labels_file).min()
 }
 
-/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `reference` is
-/// given.
+/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `reference`
+/// is given.
 ///
 /// # Errors
 /// Returns [`Error::Data`] if the dimensions do not match, or if a file is missing or truncated.

@@ -3,10 +3,10 @@
 
 mod memory_guard;
 
+use super::messages::similar_names;
 use super::multi_file::{RemainingFiles, skip_header};
 use super::parse::Parsed;
 use crate::location::require_local;
-use crate::messages::similar_names;
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 use memory_guard::MemoryGuard;
@@ -21,7 +21,8 @@ const MAX_LINE_BYTES: usize = 256 << 20;
 const SNIFF_BYTES: usize = 64 << 10;
 /// Bytes read between two checks of the memory usage.
 const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
-/// The memory that detecting a table's form takes for each field, in bytes: a `String` for each of two candidate separators.
+/// The memory that detecting a table's form takes for each field, in bytes: a `String` for each of two
+/// candidate separators.
 const SNIFF_BYTES_PER_FIELD: usize = 128;
 
 /// A source of bytes with a name for messages and a line counter.

@@ -15,12 +15,12 @@
 
 use super::docword::{self, DocumentsBuilder, max_rows};
 use super::input::Input;
+use super::messages::{excerpt, with_separators};
 use super::parse::{Parsed, is_blank, parse_digits, parse_integer, parse_real, skip_blanks, tokens};
 use super::precision::PrecisionCheck;
 use super::ratings::RatingsBuilder;
 use super::row_builder::{LabelIndex, RowBuilder};
 use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
-use crate::messages::{excerpt, with_separators};
 use dunlin_error::{Error, Result};
 
 /// The case-insensitive prefix of a MatrixMarket file.
@@ -465,11 +465,11 @@ impl Matrix<'_> {
                 (found, tokens) = (found + 1, tokens + value as u64);
                 docword::check_tokens(tokens, found).map_err(row_error)?;
                 match (*column as usize) < columns {
-                    true => builder.token(*column, value as u32),
+                    true => builder.word(*column, value as u32),
                     false => notes.dropped_entries += 1,
                 }
             }
-            builder.end_document().map_err(|token| row_error(format!("word {token} occurs twice")))
+            builder.end_document().map_err(|word| row_error(format!("word {word} occurs twice")))
         })?;
         let (source, width) = (self.source, self.sizes.columns as usize);
         drop(self.listed);

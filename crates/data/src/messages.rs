@@ -65,7 +65,7 @@ pub(crate) fn similar_names<'a>(query: &str, names: impl Iterator<Item = &'a str
 /// Creates an error for an unknown name, with a suggestion and the list of valid names.
 pub(crate) fn unknown_name_error(what: &str, name: &str, known: &[&str]) -> Error {
     let similar = similar_names(name, known.iter().copied());
-    let hint = similar.first().map(|near| format!("did you mean {similar_names}? ")).unwrap_or_default();
+    let hint = similar.first().map(|closest| format!("did you mean {closest}? ")).unwrap_or_default();
     Error::Usage(format!("unknown {what} {name:?}; {hint}valid names: {}", known.join(", ")))
 }
 

@@ -1,7 +1,7 @@
 //! Options for reading data, and the notes that reading produces.
 
+use super::messages::count_with_noun;
 use super::{ClassWeights, Data, DetectedFormat, Kind, Pairing, SpillTarget};
-use crate::messages::count_with_noun;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Hints};
 use serde::{Deserialize, Serialize};
@@ -143,8 +143,8 @@ pub struct ReadOptions {
     /// The names of the columns to skip.
     #[serde(default)]
     pub ignore: Vec<String>,
-    /// Pairs of a role and a column name. The roles are `user`, `item`, `rating` and `time` for ratings, and `numeric` for columns
-    /// of a table in which any value other than a number counts as missing.
+    /// Pairs of a role and a column name. The roles are `user`, `item`, `rating` and `time` for ratings, and
+    /// `numeric` for columns of a table in which any value other than a number counts as missing.
     #[serde(default)]
     pub columns: Vec<(String, String)>,
     /// The names of the columns to one-hot encode. `auto` selects all text columns.
@@ -264,7 +264,7 @@ impl ReadOptions {
     /// that column names are never numbers.
     pub(crate) fn hints(&self, has_text_header: bool) -> Hints {
         let decimals = self.decimal_comma.map(|comma| if comma { Decimals::Comma } else { Decimals::Point });
-        Hints { header: self.header, decimals, has_text_header }
+        Hints { header: self.header, decimals, worded: has_text_header }
     }
 }
 
@@ -352,7 +352,8 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Returns one message for each part of the data that was dropped, unknown to the model, or read in an unexpected way.
+    /// Returns one message for each part of the data that was dropped, unknown to the model, or read in an
+    /// unexpected way.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.dropped_entries > 0 {

@@ -6,9 +6,9 @@
 //! counts twice.
 
 use super::input::Input;
+use super::messages::{excerpt, with_separators};
 use super::pairs::PairList;
 use super::parse::{Parsed, parse_integer};
-use crate::messages::{excerpt, with_separators};
 use dunlin_error::{Error, Result};
 use dunlin_text::{FieldSplitter, Hints, Separator, sniff};
 use std::collections::HashMap;

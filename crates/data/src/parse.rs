@@ -1,7 +1,6 @@
 //! Allocation-free parsing of numbers and tokens from bytes.
 
-use crate::messages::excerpt;
-use crate::messages::excerpt;
+use super::messages::excerpt;
 
 /// The result of parsing a line. The reader adds the file name and line number to an error.
 pub(crate) type Parsed<T> = std::result::Result<T, String>;

@@ -24,7 +24,7 @@ pub fn partition_by_weight(weights: &[u64], blocks: usize) -> Vec<Range<usize>> 
     partition_rows(weights.len(), |row| weights[row], blocks)
 }
 
-/// Partitions `rows` rows as [`partition_by_weight()`] does, given a function that returns the weight of a row.
+/// Partitions `rows` rows as [`partition_by_weight`] does, given a function that returns the weight of a row.
 pub(crate) fn partition_rows(
     rows: usize,
     weight_of: impl Fn(usize) -> u64,
@@ -206,7 +206,7 @@ mod tests {
             let mut queue = ChunkQueue::new(scratch);
             let count = 3 * CHUNK_LEN + 17;
             (0..count).for_each(|value| queue.push(value));
-            let spilled = queue.full.iter().filter(|location| matches!(location, Chunk::Spilled(_))).count();
+            let spilled = queue.full.iter().filter(|chunk| matches!(chunk, Chunk::Spilled(_))).count();
             assert_eq!(spilled, if scratch.is_some() { 3 } else { 0 });
             let mut rng = dunlin_rng::stream(1, "pile", &[]);
             let mut next = 0;

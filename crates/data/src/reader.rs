@@ -3,12 +3,12 @@
 
 use super::detect::detect;
 use super::input::Input;
+use super::messages::count_with_noun;
 use super::options::NUMERIC;
 use super::{
     Data, Format, Kind, Missing, Notes, ReadOptions, Schema, columnar, csv, docword, idx, matrix_market,
     multi_file, pair_rows, ratings, sample, svmlight, synth,
 };
-use crate::messages::count_with_noun;
 use dunlin_error::{Error, Result};
 use std::io::Read;
 use std::path::Path;
@@ -89,7 +89,8 @@ impl<'a> Reader<'a> {
         Reader { reference: Some(training), purpose: Purpose::Evaluation, ..self.with_schema(schema) }
     }
 
-    /// Reads rows with the features and categories of `training`. A table's labels are ignored and its empty rows are kept.
+    /// Reads rows with the features and categories of `training`. A table's labels are ignored and its empty
+    /// rows are kept.
     pub fn for_prediction(self, training: &'a Data, schema: &'a Schema) -> Reader<'a> {
         Reader { reference: Some(training), purpose: Purpose::Prediction, ..self.with_schema(schema) }
     }
@@ -265,8 +266,8 @@ pub fn read(source: &str, options: &ReadOptions, reference: Option<&Data>) -> Re
 /// The source is a path (`.gz` and `.zst` are decompressed), `-` for standard input, a directory of IDX
 /// files, `sample:NAME` for a built-in sample, or `synth:KIND?key=value&...` for synthetic data.
 ///
-/// To read test data, pass the training data as `reference`; IDs, words and classes are then mapped to those of
-/// the training data. Use a [`Reader`] to also apply its encoding and number format.
+/// To read test data, pass the training data as `reference`; IDs, words and classes are then mapped to those
+/// of the training data. Use a [`Reader`] to also apply its encoding and number format.
 ///
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input, [`Error::Usage`] for an invalid source,

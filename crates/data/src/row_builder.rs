@@ -6,11 +6,11 @@ mod labels;
 mod target_origin;
 
 use super::feature_remap;
+use super::messages::with_separators;
 use super::partition::{ChunkQueue, partition_rows};
 use super::{
     Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Shape, SparseRows, UNKNOWN,
 };
-use crate::messages::with_separators;
 pub use class_weights::ClassWeights;
 use dunlin_error::{Error, Result};
 pub use labels::LabelKind;
@@ -23,7 +23,8 @@ pub(crate) const LAST_COLUMN: u64 = i32::MAX as u64 - 1;
 /// The maximum number of values when the dense layout is requested explicitly (16 GiB).
 const MAX_DENSE_VALUES: f64 = (1u64 << 32) as f64;
 
-/// A builder for blocks of feature rows. Call [`RowBuilder::entry`] for each entry, then [`RowBuilder::end_row`].
+/// A builder for blocks of feature rows. Call [`RowBuilder::entry`] for each entry, then
+/// [`RowBuilder::end_row`].
 #[derive(Debug, Default)]
 pub(crate) struct RowBuilder {
     lengths: Vec<u32>,
@@ -39,8 +40,8 @@ pub(crate) struct RowBuilder {
     entries: u64,
     /// The number of columns: the largest index seen, plus one.
     width: usize,
-    /// The feature IDs from [`feature_remap::FIRST_REMAPPED`] on that occur in these rows. `training_ids` lists those of the
-    /// training data.
+    /// The feature IDs from [`feature_remap::FIRST_REMAPPED`] on that occur in these rows. `training_ids`
+    /// lists those of the training data.
     large_ids: feature_remap::UsedIds,
     training_ids: Vec<u32>,
     /// Entries in this and later columns are dropped, and counted in `dropped`.
@@ -130,9 +131,9 @@ impl RowBuilder {
         self.means = means.to_vec();
     }
 
-    /// Converts the labels to regression targets. `class_indices` holds the value of each distinct label.
-    pub(crate) fn set_targets(&mut self, class_indices: &[impl Into<f64> + Copy]) {
-        self.targets = self.labels.iter().map(|label| class_indices[*label as usize].into()).collect();
+    /// Converts the labels to regression targets. `values` holds the value of each distinct label.
+    pub(crate) fn set_targets(&mut self, values: &[impl Into<f64> + Copy]) {
+        self.targets = self.labels.iter().map(|label| values[*label as usize].into()).collect();
         self.labels.fill(0);
     }
 
@@ -265,8 +266,8 @@ impl RowBuilder {
         Ok(())
     }
 
-    /// Returns warnings about surprising properties of the rows. `original_width` is the number of columns before unused
-    /// ones were removed.
+    /// Returns warnings about surprising properties of the rows. `original_width` is the number of columns
+    /// before unused ones were removed.
     fn remarks(
         &self,
         original_width: usize,

@@ -1,7 +1,7 @@
 //! The built-in sample datasets: a small set of real handwritten digits, and synthetic ratings and documents.
 
+use super::messages::unknown_name_error;
 use super::{Loaded, Reader};
-use crate::messages::unknown_name_error;
 use dunlin_error::Result;
 
 const DIGITS: &[u8] = include_bytes!("../samples/optdigits.train.svm.gz");
@@ -20,8 +20,8 @@ pub const SAMPLES: [(&str, &str); 6] = [
 /// Reads the sample called `name`.
 ///
 /// # Errors
-/// Returns [`dunlin_error::Error::Usage`] if there is no such sample, or [`dunlin_error::Error::Data`] if it is not of the
-/// required kind.
+/// Returns [`dunlin_error::Error::Usage`] if there is no such sample, or [`dunlin_error::Error::Data`] if it
+/// is not of the required kind.
 pub(crate) fn read(name: &str, reader: Reader) -> Result<Loaded> {
     let digits = |bytes: &'static [u8]| reader.read_stream(&format!("sample:{name}.svm"), Box::new(bytes));
     match name {

@@ -2,7 +2,8 @@
 //!
 //! A scratch file is unlinked as soon as it is created, so no other run can open it, and the operating system
 //! frees its space when the last handle closes, even after a crash. Files are append-only. Each chunk
-//! ([`ChunkLocation`]) starts at a multiple of 4096 bytes and has an XXH3 checksum that is verified on every read:
+//! ([`ChunkLocation`]) starts at a multiple of 4096 bytes and has an XXH3 checksum that is verified on every
+//! read:
 //!
 //! ```text
 //! | chunk 0, its parts concatenated | zero padding to 4096 | chunk 1 ...
@@ -126,8 +127,8 @@ impl ScratchFile {
 
     #[cold]
     fn write_error(&self, at: u64, source: std::io::Error) -> Error {
-        let purpose = format!("spilling data that exceed --memory to {}, at byte {at}", self.path);
-        Error::Io { purpose, source }
+        let what = format!("spilling data that exceed --memory to {}, at byte {at}", self.path);
+        Error::Io { what, source }
     }
 
     #[cold]
@@ -138,7 +139,7 @@ impl ScratchFile {
                  the run; restart the run",
                 self.path
             )),
-            _ => Error::Io { purpose: format!("reading {} at byte {at}", self.path), source },
+            _ => Error::Io { what: format!("reading {} at byte {at}", self.path), source },
         }
     }
 }

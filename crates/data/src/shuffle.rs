@@ -18,7 +18,8 @@ pub fn shuffle_rows(data: Data) -> Data {
     Data { shape, names, blocks: shuffled }
 }
 
-/// Calls `emit` with each block that [`shuffle_rows`] would return, so that only one new block is in memory at a time.
+/// Calls `emit` with each block that [`shuffle_rows`] would return, so that only one new block is in memory
+/// at a time.
 pub fn for_each_shuffled(mut blocks: Vec<Block>, mut emit: impl FnMut(Block)) {
     let mut order: Vec<(usize, usize)> = Vec::with_capacity(blocks.last().map_or(0, |block| block.end_row));
     for (block_index, block) in blocks.iter().enumerate() {
@@ -114,8 +115,8 @@ pub(crate) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
     if dense.classes.is_empty() { Contents::Sparse(sparse) } else { Contents::Dense(dense) }
 }
 
-/// Applies [`shuffle_rows`] to blocks on disk. It distributes the rows into one bucket per destination block, then
-/// orders each bucket.
+/// Applies [`shuffle_rows`] to blocks on disk. It distributes the rows into one bucket per destination block,
+/// then orders each bucket.
 ///
 /// # Errors
 /// Returns [`Error::Data`] for more than 2^32 rows, and [`Error::Io`] or [`Error::Damaged`] if a scratch file

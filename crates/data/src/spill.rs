@@ -43,8 +43,8 @@ impl ReadOptions {
 /// memory. The blocks of the returned data are empty, and the store has their contents in the same order.
 ///
 /// # Errors
-/// Returns the errors of [`super::read_with_notes`], [`Error::Usage`] if rows are to be paired, and [`Error::Io`]
-/// if a scratch file fails.
+/// Returns the errors of [`super::read_with_notes`], [`Error::Usage`] if rows are to be paired, and
+/// [`Error::Io`] if a scratch file fails.
 ///
 /// # Blocking
 /// Blocks until standard input ends, if that is the source.

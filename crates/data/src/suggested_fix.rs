@@ -10,8 +10,8 @@ const MARKER: &str = "; add";
 
 /// The reading options that resolve an error.
 ///
-/// Errors cross process boundaries as text, so a fix is part of the message: `...; add --ignore id --missing mean`.
-/// [`Fix::split`] recovers it, and each front end renders it in its own syntax.
+/// Errors cross process boundaries as text, so a fix is part of the message: `...; add --ignore id --missing
+/// mean`. [`Fix::split`] recovers it, and each front end renders it in its own syntax.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Fix {

@@ -1,7 +1,7 @@
 //! Summary statistics of a dataset, and a description of how its text was interpreted.
 
+use super::messages::with_separators;
 use super::{Contents, Data, Kind, Notes, UNKNOWN};
-use crate::messages::with_separators;
 use dunlin_text::{DetectedEncoding, EncodingSource};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -194,7 +194,7 @@ impl fmt::Display for Summary {
             Kind::Documents => ("documents", "documents", "words", "entries", "counts"),
         };
         let line =
-            |out: &mut fmt::Formatter<'_>, noun: &str, value: String| writeln!(out, "{noun:<16} {value}");
+            |out: &mut fmt::Formatter<'_>, name: &str, value: String| writeln!(out, "{name:<16} {value}");
         let count = |count: usize| with_separators(count as u64);
         line(out, "kind", title.into())?;
         line(out, rows, count(self.rows))?;

@@ -6,6 +6,7 @@
 
 use super::feature_remap;
 use super::input::Input;
+use super::messages::excerpt;
 use super::parse::{
     Parsed, bad_label, bad_number, is_blank, parse_digits, parse_float, parse_label, parse_real, skip_blanks,
     token_end,
@@ -14,7 +15,6 @@ use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::{Reader, Replay};
 use super::row_builder::{LAST_COLUMN, LabelIndex, RowBuilder};
 use super::{Contents, Data, Names, Notes};
-use crate::messages::excerpt;
 use dunlin_error::{Error, Result};
 use std::io::Write;
 
@@ -83,7 +83,8 @@ enum Label {
     Target(f64),
 }
 
-/// Parses one row into `entries` and returns its label, which is a target if there are no `labels`. A blank line has none.
+/// Parses one row into `entries` and returns its label, which is a target if there are no `labels`. A blank
+/// line has none.
 fn parse_row(
     line: &[u8],
     first_index: u64,

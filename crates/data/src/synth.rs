@@ -11,9 +11,9 @@ mod lda;
 mod mf;
 mod softmax;
 
+use super::messages::unknown_name_error;
 use super::reader::{check_kind, check_options_apply};
 use super::{Data, Kind, Notes, ReadOptions};
-use crate::messages::unknown_name_error;
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
 
@@ -45,8 +45,8 @@ const COMMON: [(&str, &str); 2] = [("seed", "1"), ("part", "train")];
 pub fn generators() -> Vec<(String, &'static str)> {
     let source = |generator: &&Generator| {
         let keys: Vec<String> =
-            generator.parameters.iter().chain(&COMMON).map(|(key, value)| format!("{key}={value}")).collect();
-        (format!("synth:{}?{}", generator.name, parameters.join("&")), generator.description)
+            generator.keys.iter().chain(&COMMON).map(|(key, value)| format!("{key}={value}")).collect();
+        (format!("synth:{}?{}", generator.name, keys.join("&")), generator.description)
     };
     GENERATORS.iter().map(source).collect()
 }
@@ -76,7 +76,7 @@ struct Parameters {
 
 impl Parameters {
     fn parse(source: String, generator: &Generator, query: &str) -> Result<Parameters> {
-        let defaults = generator.parameters.iter().chain(&COMMON);
+        let defaults = generator.keys.iter().chain(&COMMON);
         let mut values: Vec<(&str, String)> =
             defaults.map(|(key, value)| (*key, value.to_string())).collect();
         let mut given: Vec<&str> = Vec::new();

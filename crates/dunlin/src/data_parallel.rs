@@ -7,9 +7,9 @@
 //! ```text
 //! batch ─▶ gradient ─ gradients() ─▶ optimizer ─ stepped() ─▶ next batch
 //! ```
-//! During the backward pass, `reduce_finished()` starts reducing the finished part of the gradient. In lockstep, a
-//! failure may leave one rank with the result of a reduction that another was still waiting for. The first
-//! then forwards it, so that no step is applied by only some ranks.
+//! During the backward pass, `reduce_finished()` starts reducing the finished part of the gradient. In
+//! lockstep, a failure may leave one rank with the result of a reduction that another was still waiting for.
+//! The first then forwards it, so that no step is applied by only some ranks.
 
 mod overlap;
 mod recovery;
@@ -39,7 +39,8 @@ pub struct View {
     pub members: Vec<usize>,
 }
 
-/// The longest that rank 0 waits for a rank to reconnect. There are no heartbeats then, so a second failure costs this long.
+/// The longest that rank 0 waits for a rank to reconnect. There are no heartbeats then, so a second failure
+/// costs this long.
 const MAX_RECOVERY_WAIT: Duration = Duration::from_secs(120);
 
 /// How long a collective waits for a busy rank.
@@ -158,8 +159,8 @@ impl DataParallel {
         DataParallel::join_with_timeout(hosts, strategy, format, seed, DEFAULT_TIMEOUT)
     }
 
-    /// Joins like [`DataParallel::join`]. `timeout` limits every later wait for a rank that is alive but busy, for
-    /// example with an evaluation.
+    /// Joins like [`DataParallel::join`]. `timeout` limits every later wait for a rank that is alive but
+    /// busy, for example with an evaluation.
     ///
     /// # Errors
     /// Returns the errors of [`DataParallel::join`].
@@ -241,7 +242,8 @@ impl DataParallel {
         DataParallel { min_ranks, ..self }
     }
 
-    /// Makes joining workers wait for [`DataParallel::admit`] instead of the next call of [`DataParallel::gradients`].
+    /// Makes joining workers wait for [`DataParallel::admit`] instead of the next call of
+    /// [`DataParallel::gradients`].
     #[must_use]
     pub fn with_manual_admission(self) -> DataParallel {
         DataParallel { may_admit: false, ..self }
@@ -311,7 +313,8 @@ impl DataParallel {
                 || scaled.any(|(scaled, value)| *scaled != value * samples)
         });
         if final_from.is_none() && self.strategy == StrategySpec::AllReduce {
-            std::mem::swap(&mut self.gradient, &mut self.last_reduction); // Preserve the last reduction in `last_reduction`.
+            // Preserve the last reduction in `last_reduction`.
+            std::mem::swap(&mut self.gradient, &mut self.last_reduction);
         }
         self.admit_pending(parameters)?;
         loop {

@@ -122,8 +122,8 @@ impl Placement {
         Placement::balance(work, speeds, work.len())
     }
 
-    /// Returns the best placement like [`Placement::balanced`], with at most `max_lanes` lanes per worker, or `None` if
-    /// the lanes do not fit.
+    /// Returns the best placement like [`Placement::balanced`], with at most `max_lanes` lanes per worker, or
+    /// `None` if the lanes do not fit.
     ///
     /// # Examples
     /// ```
@@ -162,8 +162,8 @@ impl Placement {
     }
 }
 
-/// Returns each worker's fraction of the work: proportional to `speeds` but capped at `max_fraction`, with the excess
-/// shared by the others. The caps must sum to at least 1.
+/// Returns each worker's fraction of the work: proportional to `speeds` but capped at `max_fraction`, with
+/// the excess shared by the others. The caps must sum to at least 1.
 fn capped_fractions(speeds: &[f64], max_fraction: f64) -> Vec<f64> {
     let mut is_full = vec![false; speeds.len()];
     loop {
@@ -205,8 +205,8 @@ fn proportional_cuts(cumulative: &[f64], speeds: &[f64], max_lanes: usize) -> Ve
     cuts
 }
 
-/// Returns the minimum cost and the increasing boundaries that achieve it, each within [`SEARCH_WINDOW`] of `initial_cuts`.
-/// `step(cost, worker, start, end)` extends the cost up to `start` by one worker.
+/// Returns the minimum cost and the increasing boundaries that achieve it, each within [`SEARCH_WINDOW`] of
+/// `initial_cuts`. `step(cost, worker, start, end)` extends the cost up to `start` by one worker.
 fn cheapest_cuts(
     initial_cuts: &[usize],
     step: impl Fn(f64, usize, usize, usize) -> f64,

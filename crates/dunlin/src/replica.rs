@@ -76,8 +76,8 @@ pub trait ReplicaSync: Send {
     #[doc(alias = "reset")]
     fn renew(&mut self, _kept: &mut Vec<f32>, _is_copy: bool) {}
 
-    /// Handles a message from another lane. Called by [`handle_pending`], including for messages still in flight
-    /// after all lanes have stopped.
+    /// Handles a message from another lane. Called by [`handle_pending`], including for messages still in
+    /// flight after all lanes have stopped.
     ///
     /// # Errors
     /// Returns [`dunlin_comm::Error::BadMessage`] for a message that this algorithm does not send.

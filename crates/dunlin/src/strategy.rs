@@ -162,8 +162,8 @@ pub trait Strategy: Send {
         done: Option<Sums>,
     ) -> Result<()>;
 
-    /// Synchronizes the workers and completes the tables on the ranks given by `target`. All workers call this
-    /// once their lanes have completed `clock` clocks.
+    /// Synchronizes the workers and completes the tables on the ranks given by `target`. All workers call
+    /// this once their lanes have completed `clock` clocks.
     ///
     /// # Blocking
     /// Waits for all workers.

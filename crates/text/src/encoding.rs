@@ -224,7 +224,7 @@ impl fmt::Display for DecodeError {
 impl std::error::Error for DecodeError {}
 
 impl DecodeError {
-    /// Creates the error for `bytes`, whose first bytes are invalid in the encoding `found`.
+    /// Creates the error for `bytes`, whose start is invalid in the encoding `found`.
     #[cold]
     pub(crate) fn at(bytes: &[u8], found: DetectedEncoding) -> DecodeError {
         let line = &bytes[..memchr::memchr(b'\n', bytes).unwrap_or(bytes.len())];

@@ -1,8 +1,8 @@
 //! Format detection for text files: compression, encoding, line endings, separators and headers.
 //!
-//! Bytes pass through [`decompress`], which decompresses them, and then through [`DecodingReader`], which converts them
-//! to UTF-8 with `\n` line endings. [`sniff`] detects the separator, the number format and the header from
-//! the first lines. It returns a [`Dialect`], or [`AmbiguousDialect`] if there are two interpretations. [`rows`] splits a
+//! Bytes pass through [`decompress`] and then through [`DecodingReader`], which converts them to UTF-8 with
+//! `\n` line endings. [`sniff`] detects the separator, the number format and the header from the first lines.
+//! It returns a [`Dialect`], or [`AmbiguousDialect`] if there are two interpretations. [`rows`] splits a
 //! small text into rows; readers of large files use [`FieldSplitter`] or split lines themselves.
 //!
 //! # Examples

@@ -97,7 +97,8 @@ fn header_names(rows: &[Row], width: usize) -> Vec<String> {
     names
 }
 
-/// Returns the number of header rows if there are several: group names above the column names, or units below them.
+/// Returns the number of header rows if there are several: group names above the column names, or units below
+/// them.
 fn stacked_header_rows(rows: &[Row], width: usize, decimals: Decimals) -> Option<usize> {
     // `$12` and `5 kg` are values; `(kg)` and `m2` can be headings.
     let is_value =

@@ -7,8 +7,8 @@ use dunlin_error::{Error, Result};
 impl Data {
     /// Builds a dataset from ratings whose users and items are indices into the rows and columns of `names`.
     ///
-    /// For test data, pass the training data as `reference`. `names` is then ignored, and [`UNKNOWN`] marks a user
-    /// or item not seen in training.
+    /// For test data, pass the training data as `reference`. `names` is then ignored, and [`UNKNOWN`] marks a
+    /// user or item not seen in training.
     ///
     /// # Errors
     /// Returns [`Error::Data`] with the index of an invalid rating.

@@ -75,7 +75,8 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         (offsets, indices, values)
     }
 
-    /// Returns the origins that keep the variation of all columns in single precision; empty if none is needed.
+    /// Returns the origins that keep the variation of all columns in single precision; empty if none is
+    /// needed.
     fn origins(&self, options: &ReadOptions) -> Result<Vec<f64>> {
         let first_row = &self.indices[self.entries(0..self.rows().min(1))];
         let mut precision = PrecisionCheck::new(first_row.iter().map(|column| *column as u32));

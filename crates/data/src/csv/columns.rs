@@ -508,8 +508,8 @@ impl<'a> Columns<'a> {
     }
 }
 
-/// Returns the origin of a column: 0, or its first value if single precision would change one of `values` by more than a millionth
-/// of their range.
+/// Returns the origin of a column: 0, or its first value if single precision would change one of `values` by
+/// more than a millionth of their range.
 fn origin(values: &[f64]) -> f64 {
     let (min, max) = values
         .iter()

@@ -49,7 +49,8 @@ pub(super) fn regression_targets(labels: &LabelSet, plan: &Plan) -> Option<Vec<f
     values.iter().any(|value| value.fract() != 0.0).then_some(values)
 }
 
-/// Returns whether a field of a text label column is a missing value. Markers that are plausible class names are not.
+/// Returns whether a field of a text label column is a missing value. Markers that are plausible class names
+/// are not.
 pub(crate) fn is_missing_class(field: &str) -> bool {
     let is_name = || ["none", "nil", "missing", "-", "."].iter().any(|name| field.eq_ignore_ascii_case(name));
     is_missing(field) && !is_name() && !matches!(field, "Na" | "Nan")
@@ -60,8 +61,9 @@ fn has_leading_zero(label: &str) -> bool {
     matches!(label.as_bytes(), [b'0', b'0'..=b'9', ..])
 }
 
-/// Maps labels to classes: integers if all labels are, else text in alphabetical order, or the classes of the training data.
-/// Also returns the class names, if they are text, and up to ten labels that were not seen in training.
+/// Maps labels to classes: integers if all labels are, else text in alphabetical order, or the classes of the
+/// training data. Also returns the class names, if they are text, and up to ten labels that were not seen in
+/// training.
 pub(super) fn resolve_classes(
     labels: &LabelSet,
     plan: &Plan,

@@ -1,4 +1,5 @@
-//! The separator, header and first row of a table. For new data, the training schema resolves what a few rows cannot.
+//! The separator, header and first row of a table. For new data, the training schema resolves what a few rows
+//! cannot.
 
 use super::columns::unique_names;
 use crate::Kind;
@@ -171,7 +172,8 @@ fn sniff_with_schema(
     }
 }
 
-/// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for titles.
+/// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for
+/// titles.
 pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
     let above: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     let is_row = |line: &&&str| {

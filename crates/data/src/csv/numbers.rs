@@ -74,7 +74,7 @@ impl<'a> FormattedNumber<'a> {
         if self.digits.trim_start_matches(['+', '-']).starts_with(zero_group) {
             return None;
         }
-        plain(&self.digits, decimals).map(|value| if self.is_negative { -value } else { value })
+        parse_unitless(&self.digits, decimals).map(|value| if self.is_negative { -value } else { value })
     }
 
     /// Returns the value under whichever decimal mark fits.
@@ -114,7 +114,8 @@ pub(crate) struct DecimalEvidence {
     pub(super) comma: bool,
     /// Whether some number contains a comma, in either role.
     pub(super) has_commas: bool,
-    /// A field such as `1,234` or `1.234`, whose value depends on the decimal mark; one with a comma if there is one.
+    /// A field such as `1,234` or `1.234`, whose value depends on the decimal mark; one with a comma if there
+    /// is one.
     pub(super) ambiguous: Option<String>,
 }
 

@@ -195,8 +195,8 @@ impl<'a> RowParser<'a> {
         if self.plan.roles.len() == 1 { self.empty_row(true) } else { Ok(()) }
     }
 
-    /// Handles a row without values. It needs a prediction like any other, but files often end in such rows, which must not cause
-    /// an error.
+    /// Handles a row without values. It needs a prediction like any other, but files often end in such rows,
+    /// which must not cause an error.
     fn empty_row(&mut self, is_blank_line: bool) -> Parsed<()> {
         if self.reader.purpose != Purpose::Prediction {
             return Ok(());
@@ -403,7 +403,8 @@ impl<'a> RowParser<'a> {
         Ok(Loaded { data, notes, schema })
     }
 
-    /// Records the means, which new data may need even if the training data is complete, and imputes missing values.
+    /// Records the means, which new data may need even if the training data is complete, and imputes missing
+    /// values.
     fn impute_means(&mut self) {
         if !self.sums.is_empty() {
             let mean = |(sum, count): &(f64, u64)| (sum / (*count).max(1) as f64) as f32;
@@ -500,7 +501,8 @@ impl fmt::Display for SkippedValues {
     }
 }
 
-/// Returns whether releases without a schema took `field`, such as the color `#00A`, for the spreadsheet error `#N/A`.
+/// Returns whether releases without a schema took `field`, such as the color `#00A`, for the spreadsheet
+/// error `#N/A`.
 fn is_legacy_marker(field: &str) -> bool {
     field.len() > 3 && field.starts_with('#') && field.ends_with('A')
 }

@@ -86,8 +86,9 @@ impl ColumnProfile {
         }
     }
 
-    /// Returns the unit of the column's numbers, or an empty string. A suffix such as `kg` could also be part of a category's name,
-    /// so it counts only if there are many distinct values or the user `declared` the column numeric.
+    /// Returns the unit of the column's numbers, or an empty string. A suffix such as `kg` could also be part
+    /// of a category's name, so it counts only if there are many distinct values or the user `declared` the
+    /// column numeric.
     pub(super) fn unit(&self, declared: bool) -> &str {
         let Some((unit, count)) = self.units.iter().rev().max_by_key(|(_, count)| *count) else { return "" };
         let is_majority = 2 * count > self.values;
@@ -151,7 +152,8 @@ impl ColumnProfile {
     }
 }
 
-/// Returns whether `field` starts with a date such as `2024-05-01`, `1/5/24`, `20240501T000000` or `May 1, 2024`.
+/// Returns whether `field` starts with a date such as `2024-05-01`, `1/5/24`, `20240501T000000` or `May 1,
+/// 2024`.
 fn is_date(field: &str) -> bool {
     const MONTHS: [&str; 12] =
         ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -190,8 +192,8 @@ impl Profile {
         Profile { columns }
     }
 
-    /// Profiles up to `max_rows` rows, or returns `None` if the input cannot be reopened. It stops at malformed input, which the
-    /// parser reports.
+    /// Profiles up to `max_rows` rows, or returns `None` if the input cannot be reopened. It stops at
+    /// malformed input, which the parser reports.
     pub(super) fn scan(replay: &Replay, layout: &Layout, max_rows: u64) -> Option<Profile> {
         let mut input = replay.reopen().ok()?;
         layout.skip_header(&mut input).ok()?;

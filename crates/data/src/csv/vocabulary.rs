@@ -41,7 +41,8 @@ impl Vocabulary {
     }
 }
 
-/// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a thousand.
+/// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a
+/// thousand.
 fn split_number(value: &str) -> Option<(&str, &str)> {
     let (integer, fraction) = value.split_once(['.', ',']).unwrap_or((value, ""));
     let digits = integer.strip_prefix('-').unwrap_or(integer);

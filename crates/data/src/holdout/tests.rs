@@ -39,7 +39,7 @@ fn split_is_a_partition_independent_of_blocks() {
         let config = HoldOut { share: 0.1, seed: 3 };
         let original = read(source, &options(source, 1), None).unwrap();
         let all = format_samples(&original);
-        let mut first_values = None;
+        let mut first_parts = None;
         for blocks in [1, 7, 64] {
             let options = options(source, blocks);
             let (training, validation) =
@@ -72,11 +72,7 @@ fn split_is_a_partition_independent_of_blocks() {
                 "{source}"
             );
             assert_eq!(training.blocks.last().unwrap().end_row, training.shape.rows);
-            assert_eq!(
-                &parts,
-                first_values.get_or_insert_with(|| parts.clone()),
-                "{source}, {blocks} blocks"
-            );
+            assert_eq!(&parts, first_parts.get_or_insert_with(|| parts.clone()), "{source}, {blocks} blocks");
 
             let (metadata, _, store) = read_to_disk(source, &options, None, &scratch).unwrap();
             let ((metadata, store), validation_on_disk) =

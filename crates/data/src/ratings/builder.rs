@@ -149,8 +149,8 @@ impl RatingStats {
 }
 
 /// Assigns test ratings to the training blocks that hold their users. Ratings of unknown users go at the end
-/// of the last block. If `reference` comes from a saved model, which has no blocks, all ratings form one block in
-/// file order.
+/// of the last block. If `reference` comes from a saved model, which has no blocks, all ratings form one
+/// block in file order.
 pub(crate) fn assign_to_training_blocks(ratings: Ratings, reference: &Data) -> (Data, Notes) {
     let users = reference.shape.rows;
     let notes = Notes {

@@ -1,4 +1,5 @@
-//! The header, number format and columns of a ratings file. For new data, the training schema resolves what a few rows cannot.
+//! The header, number format and columns of a ratings file. For new data, the training schema resolves what a
+//! few rows cannot.
 
 use super::columns::{
     ABSENT, ColumnPositions, ROLES, assign_roles_by_name, column_names, detect_columns, is_identifier,
@@ -168,7 +169,8 @@ fn detect_dialect(
     if is_row { sniff(head, &Hints { header: Some(false), ..hints }) } else { detected }
 }
 
-/// Finds the columns: as in the training file if they are present and the options name no others, and otherwise from scratch.
+/// Finds the columns: as in the training file if they are present and the options name no others, and
+/// otherwise from scratch.
 fn find_columns(
     file: &str,
     dialect: &Dialect,

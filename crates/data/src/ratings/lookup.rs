@@ -1,7 +1,8 @@
 //! Matching the IDs in new data with those of a model.
 //!
-//! Tools rewrite numeric IDs: pandas turns `1` into `1.0` if the column has a missing value, spreadsheets drop leading zeros, and R
-//! writes `1e+05`. An ID without an exact match therefore matches the known ID of equal value, if there is only one.
+//! Tools rewrite numeric IDs: pandas turns `1` into `1.0` if the column has a missing value, spreadsheets
+//! drop leading zeros, and R writes `1e+05`. An ID without an exact match therefore matches the known ID of
+//! equal value, if there is only one.
 
 use super::ids::Ids;
 use crate::Names;
@@ -43,7 +44,8 @@ impl KnownIds {
     }
 }
 
-/// Returns an integer as plain digits, and other text without the `'` that [`tsv_cell`](crate::tsv_cell) adds.
+/// Returns an integer as plain digits, and other text without the `'` that [`tsv_cell`](crate::tsv_cell)
+/// adds.
 fn canonical(id: &str) -> Cow<'_, str> {
     if let Some(formula) = id.strip_prefix('\'').filter(|rest| is_formula(rest)) {
         return formula.into();

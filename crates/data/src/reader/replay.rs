@@ -52,8 +52,8 @@ impl<'a> Replay<'a> {
         Replay { once: Some(Box::new(self.open)), is_complete: false, ..closed }
     }
 
-    /// Opens the input for the first pass. An `explicit` encoding always applies. The encoding of the `training` data applies
-    /// if it can decode the input and the input is not valid Unicode.
+    /// Opens the input for the first pass. An `explicit` encoding always applies. The encoding of the
+    /// `training` data applies if it can decode the input and the input is not valid Unicode.
     pub(super) fn open(&mut self, explicit: Option<&str>, training: Option<&str>) -> Result<Input> {
         let applies = |name: &&str| !is_utf16(name) && !self.decodes(None) && self.decodes(Some(name));
         self.encoding = explicit.or_else(|| training.filter(applies)).map(String::from);

@@ -96,8 +96,8 @@ impl TargetStats {
     }
 }
 
-/// Returns the classes in ascending order and the class index of each of `values`. If `reference` is given, its
-/// classes are used.
+/// Returns the classes in ascending order and the class index of each of `values`. If `reference` is given,
+/// its classes are used.
 pub(crate) fn index_classes(values: &[i64], reference: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
     let classes = reference.map_or_else(
         || {

@@ -1,7 +1,8 @@
 //! Origins for regression targets that are far from zero, such as Unix times.
 //!
-//! Blocks store targets in single precision, which rounds a Unix time to a multiple of 128 seconds. Relative to the middle of their
-//! range, targets are accurate to 2⁻²⁵ of that range. The model trains on the differences, and prediction adds the origin back.
+//! Blocks store targets in single precision, which rounds a Unix time to a multiple of 128 seconds. Relative
+//! to the middle of their range, targets are accurate to 2⁻²⁵ of that range. The model trains on the
+//! differences, and prediction adds the origin back.
 
 use crate::{Data, Names, ReadOptions, Shape};
 
@@ -25,7 +26,8 @@ impl ReadOptions {
 }
 
 impl Names {
-    /// Returns the offset that was subtracted from the targets in the blocks and in `shape`; see [`ReadOptions::shift_targets`].
+    /// Returns the offset that was subtracted from the targets in the blocks and in `shape`; see
+    /// [`ReadOptions::shift_targets`].
     ///
     /// It is stored in [`Names::origins`], after the origins of all features.
     pub fn target_origin(&self, shape: &Shape) -> f64 {
@@ -40,7 +42,8 @@ impl Names {
     }
 }
 
-/// Returns the origin and the single-precision targets relative to it. Test data use the origin of the training data `reference`.
+/// Returns the origin and the single-precision targets relative to it. Test data use the origin of the
+/// training data `reference`.
 pub(crate) fn shift_targets(
     targets: &[f64],
     options: &ReadOptions,

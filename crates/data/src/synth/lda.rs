@@ -42,7 +42,7 @@ fn generate(
     for _ in 0..documents {
         let mixture = cumulative(&mut rng, alpha, topics);
         tokens.clear();
-        for _ in 0..length / 2 + rng.boost(length + 1) {
+        for _ in 0..length / 2 + rng.below(length + 1) {
             let topic = draw(&mut rng, &mixture);
             tokens.push(draw(&mut rng, &topic_words[topic]) as u32);
         }
@@ -67,7 +67,7 @@ fn cumulative(rng: &mut Stream, concentration: f64, length: usize) -> Vec<f32> {
     let total: f64 = weights.iter().sum();
     if total <= 0.0 {
         // All weights underflowed, which happens for a very small concentration. Put all mass on one element.
-        let index = rng.boost(length);
+        let index = rng.below(length);
         return (0..length).map(|at| if at < index { 0.0 } else { 1.0 }).collect();
     }
     let mut sum = 0.0;

@@ -42,16 +42,16 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
         b"\xff\xfe",
         b" 2147483647 ",
     ];
-    for _ in 0..1 + rng.are_in_range(4) {
-        let at = rng.are_in_range(bytes.len() + 1);
-        match rng.are_in_range(6) {
+    for _ in 0..1 + rng.below(4) {
+        let at = rng.below(bytes.len() + 1);
+        match rng.below(6) {
             0 if at < bytes.len() => bytes[at] = rng.next() as u8,
-            1 if at < bytes.len() => bytes[at] ^= 1 << rng.are_in_range(8),
+            1 if at < bytes.len() => bytes[at] ^= 1 << rng.below(8),
             2 => bytes.truncate(at),
-            3 => drop(bytes.splice(at..at, FRAGMENTS[rng.are_in_range(FRAGMENTS.len())].iter().copied())),
-            4 => drop(bytes.drain(at..(at + 1 + rng.are_in_range(9)).min(bytes.len()))),
+            3 => drop(bytes.splice(at..at, FRAGMENTS[rng.below(FRAGMENTS.len())].iter().copied())),
+            4 => drop(bytes.drain(at..(at + 1 + rng.below(9)).min(bytes.len()))),
             _ => {
-                let fragment = bytes[rng.are_in_range(at + 1)..at].to_vec();
+                let fragment = bytes[rng.below(at + 1)..at].to_vec();
                 drop(bytes.splice(at..at, fragment));
             }
         }
@@ -65,17 +65,13 @@ fn mutated_files_do_not_panic() {
     let (mut read, mut rejected) = (0, 0);
     for seed in 0..20_000u64 {
         let mut rng = stream(seed, "mutations", &[]);
-        let (format, valid) = &files[rng.are_in_range(files.len())];
+        let (format, valid) = &files[rng.below(files.len())];
         let mut bytes = valid.clone();
         mutate(&mut rng, &mut bytes);
-        let forced = if rng.are_in_range(3) == 0 { None } else { Some(*format) };
-        let zero_based = rng.are_in_range(2) == 0;
-        let options = ReadOptions {
-            format: forced,
-            zero_based,
-            blocks: 1 + rng.are_in_range(5),
-            ..ReadOptions::default()
-        };
+        let forced = if rng.below(3) == 0 { None } else { Some(*format) };
+        let zero_based = rng.below(2) == 0;
+        let options =
+            ReadOptions { format: forced, zero_based, blocks: 1 + rng.below(5), ..ReadOptions::default() };
         let outcome = std::panic::catch_unwind(|| match format {
             Format::Idx => parse_idx(&bytes, &labels).inspect(assert_invariants),
             _ => parse_with("x", &bytes, &options, None).inspect(assert_invariants),

@@ -1,8 +1,8 @@
 //! Gradient and update quantization (`--transfer`).
 //!
 //! Rounding an update to 16 bits introduces an error. With *error feedback*, the lane keeps that residual and
-//! adds it to its next update of the same element ([`crate::codec::update::ErrorFeedback`]). At any time, the sum of
-//! the sent values plus the residual equals the sum of the updates.
+//! adds it to its next update of the same element ([`crate::codec::update::ErrorFeedback`]). At any time, the
+//! sum of the sent values plus the residual equals the sum of the updates.
 //!
 //! ```text
 //! f32   1 sign  8 exponent  23 fraction      unchanged

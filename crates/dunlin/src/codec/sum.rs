@@ -195,7 +195,6 @@ pub fn add_neighbours(
             return (node, part);
         }
         let mut writer = Writer::new(geometry, spare.pop().unwrap_or_default());
-        #[doc(alias = "tree_sum")]
         add_up(&group, lanes, geometry, &mut writer);
         spare.extend(group.into_iter().filter_map(|(_, part)| Arc::into_inner(part.body)));
         (node, writer.finish())

@@ -16,7 +16,8 @@ pub(super) struct BackgroundReduce {
 }
 
 impl DataParallel {
-    /// Returns whether [`DataParallel::reduce_finished`] overlaps communication for a model with this many parameters.
+    /// Returns whether [`DataParallel::reduce_finished`] overlaps communication for a model with this many
+    /// parameters.
     pub fn can_overlap(&self, parameters: usize) -> bool {
         self.is_exact() && self.mailbox.uses_buckets && !self.is_overlap_disabled && parameters > BUCKET_LEN
     }
@@ -39,7 +40,8 @@ impl DataParallel {
             return Ok(());
         }
         let final_from = self.final_from.unwrap_or_else(|| {
-            std::mem::swap(&mut self.gradient, &mut self.last_reduction); // Preserve the last reduction in `last_reduction`.
+            // Preserve the last reduction in `last_reduction`.
+            std::mem::swap(&mut self.gradient, &mut self.last_reduction);
             self.gradient.resize(gradient.len() + 2, 0.0);
             self.gradient[gradient.len()..].copy_from_slice(&[samples, 0.0]);
             gradient.len()

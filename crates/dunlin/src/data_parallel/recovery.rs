@@ -156,17 +156,17 @@ impl DataParallel {
             }
         }
         // Joining ranks start at the position of rank 0.
-        let sums = statuses
+        let counts = statuses
             .iter()
             .map(|status| if status.id.is_some() { status.reductions } else { statuses[0].reductions });
         match self.strategy.is_lockstep() {
-            true => self.forward_last_reduction(&sums.collect::<Vec<_>>(), point, parameters),
+            true => self.forward_last_reduction(&counts.collect::<Vec<_>>(), point, parameters),
             false => Ok(false),
         }
     }
 
-    /// Forwards the latest reduction from the most advanced rank to those that missed it. `reduction_counts` holds each
-    /// rank's reduction count. Returns true if this rank received it.
+    /// Forwards the latest reduction from the most advanced rank to those that missed it. `reduction_counts`
+    /// holds each rank's reduction count. Returns true if this rank received it.
     fn forward_last_reduction(
         &mut self,
         reduction_counts: &[u64],
@@ -174,8 +174,7 @@ impl DataParallel {
         parameters: &mut [f32],
     ) -> Result<bool> {
         let latest = reduction_counts.iter().copied().max().unwrap_or(0);
-        let donor =
-            reduction_counts.iter().position(|reduction_counts| *reduction_counts == latest).unwrap_or(0);
+        let donor = reduction_counts.iter().position(|count| *count == latest).unwrap_or(0);
         let (local_reductions, rank) = (self.reductions, self.comm()?.rank());
         if donor == rank {
             let is_in_gradient = self.strategy == StrategySpec::AllReduce && point == SyncPoint::Parameters;

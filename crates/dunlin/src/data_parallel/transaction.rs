@@ -1,8 +1,8 @@
 //! Sequences of collectives that take effect on all surviving ranks or on none.
 //!
-//! A transaction is any number of `try_*` calls followed by [`DataParallel::commit`], which is a barrier. A rank can pass the barrier only when
-//! every rank has all results. After a failure the survivors therefore keep their results if any of them has passed it, and otherwise
-//! all repeat the transaction.
+//! A transaction is any number of `try_*` calls followed by [`DataParallel::commit`], which is a barrier. A
+//! rank can pass the barrier only when every rank has all results. After a failure the survivors therefore
+//! keep their results if any of them has passed it, and otherwise all repeat the transaction.
 
 use super::{DataParallel, MembershipChange, SyncPoint, catch_change};
 use crate::{Error, Result};
@@ -47,8 +47,8 @@ impl DataParallel {
         Ok(self.attempt(|this| Ok(this.comm()?.all_reduce(values, Op::Sum)?))?.is_some())
     }
 
-    /// Sums like [`DataParallel::try_sum`], but in the transfer format. `residuals` carries the quantization error
-    /// from one call to the next.
+    /// Sums like [`DataParallel::try_sum`], but in the transfer format. `residuals` carries the quantization
+    /// error from one call to the next.
     ///
     /// # Errors
     /// Returns the errors of [`DataParallel::try_all_gather`], or [`Error::Usage`] if the two lengths differ.

@@ -226,8 +226,8 @@ impl LaneGroup<'_> {
     }
 
     /// Sums like [`LaneGroup::sum`], with quantized messages. Each lane reduces one shard and broadcasts it.
-    /// `residuals` holds each lane's residuals, which are added to its input and updated only if the reduction
-    /// succeeds.
+    /// `residuals` holds each lane's residuals, which are added to its input and updated only if the
+    /// reduction succeeds.
     ///
     /// # Blocking
     /// Waits for all lanes.

@@ -20,8 +20,8 @@ pub const BUCKET_LEN: usize = 256 << 10;
 /// The reduced buckets, in order.
 pub type ReducedBuckets = VecDeque<Vec<f32>>;
 
-/// Returns the buckets of an array of `length` elements in reduction order. All but the last have [`BUCKET_LEN`]
-/// elements.
+/// Returns the buckets of an array of `length` elements in reduction order. All but the last have
+/// [`BUCKET_LEN`] elements.
 pub fn buckets(length: usize) -> impl Iterator<Item = Range<usize>> {
     let end = move |index| length - index * BUCKET_LEN;
     (0..length.div_ceil(BUCKET_LEN)).map(move |index| end(index).saturating_sub(BUCKET_LEN)..end(index))

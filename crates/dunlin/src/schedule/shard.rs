@@ -100,7 +100,8 @@ impl Shard {
     }
 
     /// Appends up to `count` variables that are not `busy` to `out`, and marks them busy. `free` is the
-    /// number of available variables in the slice. If `includes_due` is true, the next due variable is included.
+    /// number of available variables in the slice. If `includes_due` is true, the next due variable is
+    /// included.
     pub(super) fn draw(
         &mut self,
         count: usize,

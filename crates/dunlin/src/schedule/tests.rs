@@ -289,10 +289,7 @@ fn restored_scheduler_continues_identically() {
                         .iter_mut()
                         .map(|scheduler| scheduler.draw(round, plan.candidates, &[]))
                         .collect();
-                    assert!(
-                        drawn.iter().all(|scheduler| *scheduler == drawn[0]),
-                        "{policy}, seed {seed}: {drawn:?}"
-                    );
+                    assert!(drawn.iter().all(|picks| *picks == drawn[0]), "{policy}, seed {seed}: {drawn:?}");
                     for scheduler in schedulers.iter_mut() {
                         let skipped = skipped.min(drawn[0].len());
                         scheduler.left_out(round, drawn[0][..skipped].iter().copied());

@@ -144,8 +144,8 @@ impl AsyncRotation {
     ///
     /// `row_blocks` holds [`tokens_per_lane`] x lanes row ranges. If `interleaves` is true, a lane may work
     /// on two laps at once. With a `script`, this worker must host all lanes and replays that order. For
-    /// partitioned tables, `partitioned` creates the requested rows; pass `None` if `params` holds the complete
-    /// tables on every worker.
+    /// partitioned tables, `partitioned` creates the requested rows; pass `None` if `params` holds the
+    /// complete tables on every worker.
     pub fn new(
         params: &Params,
         run: &Run,
@@ -226,6 +226,11 @@ impl AsyncRotation {
         self.arrivals += 1;
         self.queue.insert((token.lap, token.visited.count(), self.arrivals, number));
         self.held.insert(number, token);
+    }
+
+    /// Returns the oldest lap that some hosted lane has not finished.
+    fn oldest_lap(&self) -> u64 {
+        self.histories.iter().map(|history| history.lap).min().unwrap_or(0)
     }
 
     fn lap_of(&self, clock: u64) -> u64 {

@@ -9,23 +9,22 @@
 //! (`ps/bandwidth.rs`).
 
 mod bandwidth;
-mod pull;
-mod push;
 mod shards;
 
 pub use shards::{install_shards, place_shards};
 
 use super::allreduce::fold_sums;
+use super::server::{FROM_SHARD, FromShard, ToShard};
 use super::{GatherTarget, Lanes, Report, Strategy, StrategySpec, StrategyState, Task};
 use crate::codec::quantization::{Format, Transfer};
 use crate::codec::update::{Afterwards, ErrorFeedback};
-use crate::codec::{Part, add_neighbours};
+use crate::codec::{Entry, Part, add_neighbours};
 use crate::table::Geometry;
 use crate::table::{Axis, Params, Replica};
 use crate::{Result, Sums};
-use bandwidth::Budget;
+use bandwidth::{Budget, most_important, select_rows};
 use dunlin_comm::collective::Node;
-use dunlin_comm::{Buffer, Comm};
+use dunlin_comm::{Buffer, Comm, Message, Time};
 use std::sync::Arc;
 
 /// The consistency model of reads.
@@ -184,8 +183,8 @@ impl ParameterServer {
         &mut self.error_feedback[lane - self.hosted.start]
     }
 
-    /// In lockstep: applies the updates of clock `applied_clocks` once all shards have sent them, and returns the
-    /// model's sums.
+    /// In lockstep: applies the updates of clock `applied_clocks` once all shards have sent them, and returns
+    /// the model's sums.
     fn advance(&mut self, params: &mut Params) -> Option<Sums> {
         let current = self.combined.iter().filter(|(clock, ..)| *clock == self.applied_clocks);
         let lanes: usize = current.map(|(_, _, lanes, _)| (lanes.end - lanes.start) as usize).sum();
@@ -243,6 +242,201 @@ impl ParameterServer {
         match budget.available() {
             Some(bytes) => self.send_early(comm, params, (lane, clock), bytes),
             None => Ok(()),
+        }
+    }
+
+    /// Extracts the updates of `lane`, split by shard.
+    fn extract_updates(&mut self, params: &mut Params, lane: usize, afterwards: Afterwards) -> Vec<Part> {
+        let (shards, feedback) = (self.shard_ranks.len(), &mut self.error_feedback[lane - self.hosted.start]);
+        params.take_rounded(&self.geometry, shards, afterwards, feedback, &mut self.spare)
+    }
+
+    /// Encodes `part` in its wire format and records its size.
+    fn pack(&mut self, part: Part) -> Part {
+        self.report.update_bytes[0] += part.dense_bytes(&self.geometry) as u64;
+        let part = part.packed(&self.formats, &self.geometry);
+        self.report.update_bytes[1] += part.body.len() as u64;
+        part
+    }
+
+    fn send(
+        &mut self,
+        comm: &mut Comm,
+        shard: usize,
+        (lanes, clock): (Node, u64),
+        sums: Vec<(Node, Sums)>,
+        part: Part,
+    ) -> Result<()> {
+        let Part { entries, body } = self.pack(part);
+        if let Some(budget) = &mut self.budget {
+            budget.spend(comm, body.len());
+            budget.early_counts[shard] = 0;
+            self.report.managed.clock_bytes += body.len() as u64;
+        }
+        let head = ToShard::Push { shard: shard as u16, lanes, clock, sums, entries };
+        Ok(comm.call(self.shard_ranks[shard], Message::shared(&head, body))?)
+    }
+
+    /// Sends the most important updates that `lane` has written so far, up to `bytes`.
+    fn send_early(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        (lane, clock): (usize, u64),
+        bytes: f64,
+    ) -> Result<()> {
+        let chosen = most_important(params, &self.formats, bytes);
+        if chosen.iter().all(Vec::is_empty) {
+            return Ok(());
+        }
+        let others = select_rows(params, &chosen);
+        let parts = self.extract_updates(params, lane, Afterwards::Keep);
+        params.replicas.iter_mut().zip(others).for_each(|(replica, others)| replica.touched = others);
+        for (shard, part) in parts.into_iter().enumerate().filter(|(_, part)| !part.entries.is_empty()) {
+            let Some(budget) = &mut self.budget else { return Ok(()) };
+            let number = budget.early_counts[shard];
+            budget.early_counts[shard] += 1;
+            self.unconfirmed[shard].push(PendingUpdate { lane, clock, number, part: part.clone() });
+            let Part { entries, body } = self.pack(part);
+            self.report.managed.early_bytes += body.len() as u64;
+            self.budget.iter_mut().for_each(|budget| budget.spend(comm, body.len()));
+            let head = ToShard::Early { shard: shard as u16, lane: lane as u32, clock, number, entries };
+            comm.call(self.shard_ranks[shard], Message::shared(&head, body))?;
+        }
+        Ok(())
+    }
+
+    /// Handles one message from a shard.
+    fn handle_message(&mut self, mut message: Message, params: &mut Params) -> Result<()> {
+        match message.head()? {
+            FromShard::Combined { shard, clock, lanes, sums, entries } => {
+                let part = Part::received(&mut message, entries, &self.geometry)?;
+                self.sums.extend(sums);
+                self.combined.push((clock, shard, lanes, part));
+            }
+            FromShard::Fresh { shard, table, version, committed, early, answer, entries } => {
+                let (shard, table) = (usize::from(shard), usize::from(table));
+                let known = self.views.get(shard).is_some_and(|tables| table < tables.len());
+                if !known || committed.len() != self.lanes || ![0, self.lanes].contains(&early.len()) {
+                    return Err(message
+                        .bad(format!("invalid values of table {table} from shard {shard}"))
+                        .into());
+                }
+                let part = Part::received(&mut message, entries, &self.geometry)?;
+                let view = View { version, committed, early, is_pull_pending: false };
+                self.refresh(shard, table, view, answer, &part, params);
+            }
+            FromShard::Early { shard, version, entries } => {
+                let part = Part::received(&mut message, entries, &self.geometry)?;
+                let Some(views) = self.views.get(usize::from(shard)) else {
+                    return Err(message.bad(format!("updates from unknown shard {shard}")).into());
+                };
+                // Skip updates that newer values already include.
+                let is_new = |entry: &Entry| views[usize::from(entry.table)].version < version;
+                params.add_under(&part, is_new, &self.geometry);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies newer values of a table, then reapplies this worker's unconfirmed updates.
+    fn refresh(
+        &mut self,
+        shard: usize,
+        table: usize,
+        new: View,
+        answer: bool,
+        part: &Part,
+        params: &mut Params,
+    ) {
+        let view = &mut self.views[shard][table];
+        let is_pull_pending = view.is_pull_pending & !answer;
+        if new.version < view.version {
+            view.is_pull_pending = is_pull_pending;
+            return; // A newer push overtook this reply.
+        }
+        *view = View { is_pull_pending, ..new };
+        let is_mid_clock = self.budget.is_some(); // With a budget, a lane may be in the middle of a clock.
+        match is_mid_clock {
+            true => params.set_under(part, &self.geometry),
+            false => params.set(part, &self.geometry),
+        }
+        let in_part =
+            |entry: &Entry| part.entries.binary_search_by_key(&entry.key(), |entry| entry.key()).is_ok();
+        for update in self.unconfirmed[shard].iter().filter(|update| !view.includes(update)) {
+            match is_mid_clock {
+                true => params.add_under(&update.part, in_part, &self.geometry),
+                false => params.add_part(&update.part, in_part, &self.geometry),
+            }
+        }
+        let (views, tables) = (&self.views[shard], &self.shared_tables);
+        self.unconfirmed[shard].retain(|update| tables.iter().any(|table| !views[*table].includes(update)));
+    }
+
+    /// Returns the (shard, table) pairs whose values lack `wanted(table)` clocks of some lane.
+    fn stale_views(&self, wanted: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
+        let mut stale = Vec::new();
+        for (shard, tables) in self.views.iter().enumerate() {
+            for table in self.shared_tables.iter().copied() {
+                if tables[table].committed.iter().any(|committed| *committed < wanted(table)) {
+                    stale.push((shard, table));
+                }
+            }
+        }
+        stale
+    }
+
+    fn pull(&mut self, comm: &mut Comm, shard: usize, table: usize, wanted: u64) -> Result<()> {
+        let view = &mut self.views[shard][table];
+        if view.is_pull_pending {
+            return Ok(());
+        }
+        view.is_pull_pending = true;
+        let head = ToShard::Pull { shard: shard as u16, table: table as u16, wanted, version: view.version };
+        Ok(comm.call(self.shard_ranks[shard], Message::new(&head, Default::default()))?)
+    }
+
+    /// Waits for the next shard message and handles it.
+    fn wait(&mut self, comm: &mut Comm, params: &mut Params, what: &str) -> Result<()> {
+        let start = comm.now();
+        let message = comm.recv(FROM_SHARD, None, what);
+        self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
+        self.handle_message(message?, params)
+    }
+
+    /// Handles all pending shard messages.
+    fn poll_shards(&mut self, comm: &mut Comm, params: &mut Params) -> Result<()> {
+        comm.poll()?;
+        while let Some(message) = comm.recv_deadline(FROM_SHARD, None, Time(0))? {
+            self.handle_message(message, params)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every table includes `wanted(table)` clocks of every lane.
+    fn wait_until_fresh(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        pull: bool,
+        wanted: impl Fn(usize) -> u64,
+    ) -> Result<()> {
+        loop {
+            let stale = self.stale_views(&wanted);
+            let Some((shard, table)) = stale.first().copied() else { return Ok(()) };
+            if pull {
+                for (shard, table) in stale {
+                    self.pull(comm, shard, table, wanted(table))?;
+                }
+            }
+            let committed = self.views[shard][table].committed.iter().enumerate();
+            let slowest = committed.min_by_key(|(lane, clock)| (**clock, *lane)).unwrap_or((0, &0));
+            let (wanted, name) = (wanted(table), &params.replicas[table].spec.name);
+            let what = format!(
+                "clock {wanted} of table {name} at shard {shard}; lane {} is furthest behind, last seen at clock {}",
+                slowest.0, slowest.1
+            );
+            self.wait(comm, params, &what)?;
         }
     }
 }

@@ -148,7 +148,7 @@ impl Replicas {
                 bytes.len()
             ))
         };
-        let hosted = self.hosted.get_mut(index).ok_or_else(mismatch)?;
+        let lane_replica = self.hosted.get_mut(index).ok_or_else(mismatch)?;
         let tables = lane_replica.tables.len();
         match lane_replica.tables.get_mut(usize::from(table)) {
             Some(storage) if storage.bytes().len() == bytes.len() => {
@@ -177,9 +177,9 @@ impl Replicas {
             return;
         }
         self.deactivate(params);
-        for (replica, lane_replica) in params.replicas.iter_mut().zip(&mut self.hosted[index].tables) {
+        for (replica, storage) in params.replicas.iter_mut().zip(&mut self.hosted[index].tables) {
             let empty = Storage::zeroed(replica.spec.element, 0);
-            replica.values = std::mem::replace(hosted, empty);
+            replica.values = std::mem::replace(storage, empty);
         }
         self.active = Some(index);
     }
@@ -187,8 +187,8 @@ impl Replicas {
     /// Swaps the active lane's tables out of `params`.
     fn deactivate(&mut self, params: &mut Params) {
         let Some(index) = self.active.take() else { return };
-        for (replica, lane_replica) in params.replicas.iter_mut().zip(&mut self.hosted[index].tables) {
-            std::mem::swap(&mut replica.values, lane_replica);
+        for (replica, storage) in params.replicas.iter_mut().zip(&mut self.hosted[index].tables) {
+            std::mem::swap(&mut replica.values, storage);
         }
     }
 
@@ -332,8 +332,8 @@ impl Strategy for Replicas {
 
     fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, _: GatherTarget) -> Result<()> {
         self.with_replicas(comm, params, drain)?;
-        for (replica, lane_replica) in params.replicas.iter_mut().zip(&self.hosted[0].tables) {
-            replica.values.clone_from(lane_replica);
+        for (replica, storage) in params.replicas.iter_mut().zip(&self.hosted[0].tables) {
+            replica.values.clone_from(storage);
         }
         for (table, replica) in params.replicas.iter_mut().enumerate() {
             if replica.spec.saved && replica.spec.element == Type::F32 {

@@ -119,8 +119,8 @@ pub struct Rotation {
 impl Rotation {
     /// Creates the strategy for lanes that have completed `clock` clocks.
     ///
-    /// `row_blocks` holds [`blocks_per_lane`] x lanes row ranges. For partitioned tables, `partitioned` creates
-    /// the requested rows; pass `None` if `params` holds the complete tables on every worker.
+    /// `row_blocks` holds [`blocks_per_lane`] x lanes row ranges. For partitioned tables, `partitioned`
+    /// creates the requested rows; pass `None` if `params` holds the complete tables on every worker.
     pub fn new(
         params: &Params,
         lanes: &Lanes,

@@ -193,26 +193,21 @@ impl FeatureUsage {
     /// ring, worker w sends to w − 1, which always gets a message even if it is empty. `from` itself comes
     /// last if it is the home and keeps some features.
     pub(super) fn receivers(&self, from: usize, home: usize) -> Vec<(usize, IndexSet)> {
-        let (mut pieces, mut remaining, mut worker) = (Vec::new(), self.features_for(from, home), from);
-        loop {
-            worker = (worker + self.workers() - 1) % self.workers();
-            let piece = remaining.and(&self.features_for(worker, home));
-            remaining = remaining.without(&piece);
-            if pieces.is_empty() || !piece.is_empty() {
-                pieces.push((worker, piece));
-            }
-            if worker == home {
-                return pieces;
-            }
-        }
+        self.route(from, home, self.workers() - 1)
     }
 
     /// Returns the workers from which `to` receives a row block of `home`, and the features from each. This
     /// is the inverse of [`FeatureUsage::receivers`].
     pub(super) fn senders(&self, to: usize, home: usize) -> Vec<(usize, IndexSet)> {
-        let (mut pieces, mut remaining, mut worker) = (Vec::new(), self.features_for(to, home), to);
+        self.route(to, home, 1)
+    }
+
+    /// Walks the ring from `start` to `home` in steps of `step` workers, and assigns each feature of `start`
+    /// to the first worker that also has it.
+    fn route(&self, start: usize, home: usize, step: usize) -> Vec<(usize, IndexSet)> {
+        let (mut pieces, mut remaining, mut worker) = (Vec::new(), self.features_for(start, home), start);
         loop {
-            worker = (worker + 1) % self.workers();
+            worker = (worker + step) % self.workers();
             let piece = remaining.and(&self.features_for(worker, home));
             remaining = remaining.without(&piece);
             if pieces.is_empty() || !piece.is_empty() {
@@ -257,7 +252,8 @@ impl FeatureUsage {
         piece
     }
 
-    /// Writes a piece from [`FeatureUsage::extract`] back into `values`. Its size must equal [`FeatureUsage::bytes`].
+    /// Writes a piece from [`FeatureUsage::extract`] back into `values`. Its size must equal
+    /// [`FeatureUsage::bytes`].
     pub(super) fn paste(
         &self,
         slot: usize,

@@ -214,7 +214,7 @@ impl TablesFile {
         Ok(TablesFile { output, path: path.into(), layouts })
     }
 
-    /// Writes the padded rows `padded_rows` of `table`, starting at row `first`.
+    /// Writes `padded_rows` to `table`, starting at row `first`.
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Damaged`] if the rows are out of range.
@@ -303,9 +303,8 @@ mod tests {
                 *byte = if is_padding { 0 } else { next as u8 };
             }
         }
-        let dir = std::env::temp_dir().join(format!("dunlin-saved-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        let path = dir.join("model.safetensors");
+        let dir = dunlin_os::temp_dir::TempDir::new("tables-test").unwrap();
+        let path = dir.path().join("model.safetensors");
         let specs: Vec<&TableSpec> = params.replicas.iter().map(|replica| &replica.spec).collect();
         let mut file = TablesFile::create(&path, &specs).unwrap();
         for (table, replica) in params.replicas.iter().enumerate() {
@@ -330,6 +329,5 @@ mod tests {
         {
             assert_eq!(read.values.bytes(), written.values.bytes(), "{}", read.spec.name);
         }
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -62,7 +62,8 @@ impl Columns<'_> {
             || words.any(|word| ROW_NUMBERS.contains(&word)) && self.is_row_counter(at)
     }
 
-    /// Chooses the decimal mark: by the option, else by the numbers in the table, else by the training schema.
+    /// Chooses the decimal mark: by the option, else by the numbers in the table, else by the training
+    /// schema.
     pub(super) fn choose_decimals(&self, plan: &mut Plan, profile: &Profile) {
         let is_numeric = |at: &usize| {
             let column = &profile.columns[*at];
@@ -95,7 +96,7 @@ impl Columns<'_> {
         }
     }
 
-    /// Gives `columns` decimal marks of their own if one of them contradicts the mark of the `table_has_comma`.
+    /// Gives `columns` decimal marks of their own if one of them contradicts the mark of the table.
     fn choose_column_decimals(
         &self,
         plan: &mut Plan,

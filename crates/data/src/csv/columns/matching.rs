@@ -19,8 +19,8 @@ pub(in crate::csv) fn feature_columns(training: &Data) -> impl Iterator<Item = &
     numeric.chain(training.names.categories.iter().map(|category| &category.column))
 }
 
-/// Returns the column names of a table without a header: all training columns, all but the label, or only the features, whichever
-/// has this `width`.
+/// Returns the column names of a table without a header: all training columns, all but the label, or only the
+/// features, whichever has this `width`.
 pub(super) fn training_column_names(reader: Reader, width: usize) -> Option<Vec<String>> {
     let (reference, schema) = (reader.reference?, reader.schema?);
     let features: HashSet<&String> = feature_columns(reference).collect();

@@ -129,8 +129,8 @@ impl AsyncRotation {
         // A token that finished its lap on the sender has no visits in the new lap.
         let visited_sender = self.lanes_of(from).any(|lane| visited.contains(lane));
         let has_ended = visited.count() == 0 && *lap > self.first_lap;
-        let first = self.histories.iter().map(|history| history.lap).min().unwrap_or(0);
-        let is_current = *lap >= self.first_lap && lap.saturating_sub(first) <= 2;
+        let oldest = self.oldest_lap();
+        let is_current = *lap >= self.first_lap && lap.saturating_sub(oldest) <= 2;
         let matches_history = self.hosted.clone().zip(&self.histories);
         let matches_history =
             { matches_history }.all(|(lane, history)| history.has(*lap, row_block) == visited.contains(lane));
@@ -180,10 +180,10 @@ impl AsyncRotation {
         token: u32,
         (slot, entries): (usize, Vec<Entry>),
     ) -> Result<()> {
-        let first = self.histories.iter().map(|history| history.lap).min().unwrap_or(0);
+        let oldest = self.oldest_lap();
         let is_current = match self.partitioned {
             true => self.is_synced && lap == self.synced_lap,
-            false => lap > self.synced_lap && lap.checked_sub(first).is_some_and(|ahead| ahead <= 1),
+            false => lap > self.synced_lap && lap.checked_sub(oldest).is_some_and(|ahead| ahead <= 1),
         };
         let is_duplicate = self.copies.has(lap, token as usize, slot)
             || self.held.get(&token).is_some_and(|held| held.lap == lap && held.visited.count() == 0);

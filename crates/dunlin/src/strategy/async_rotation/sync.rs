@@ -104,9 +104,7 @@ impl AsyncRotation {
         let rows = tokens.chain(self.retained_at_home.values().map(|(_, values)| values)).flatten();
         rows.map(|values| values.bytes().len()).sum()
     }
-}
 
-impl AsyncRotation {
     /// Returns whether tokens return home at synchronization points.
     pub(super) fn returns_tokens_home(&self) -> bool {
         self.partitioned || self.usage.is_some()
@@ -158,10 +156,10 @@ impl AsyncRotation {
 
     /// Returns the held tokens that belong to other workers and have not started their next lap.
     pub(super) fn tokens_to_send_home(&self) -> Vec<u32> {
-        let tokens_to_send_home = self.held.iter().filter(|(number, token)| {
+        let tokens = self.held.iter().filter(|(number, token)| {
             token.visited.is_empty() && !self.hosted.contains(&self.home(**number as usize))
         });
-        tokens_to_send_home.map(|(number, _)| *number).collect()
+        tokens.map(|(number, _)| *number).collect()
     }
 
     /// Returns whether all tokens of this worker's lanes are here at the start of `lap`.
@@ -189,8 +187,8 @@ impl AsyncRotation {
 
     /// Handles the notice that the sender's tokens are home.
     pub(super) fn handle_settled(&mut self, message: &Message, lap: u64) -> Result<()> {
-        let first = self.histories.iter().map(|history| history.lap).min().unwrap_or(0);
-        let is_current = lap > self.synced_lap && lap.checked_sub(first).is_some_and(|ahead| ahead <= 1);
+        let oldest = self.oldest_lap();
+        let is_current = lap > self.synced_lap && lap.checked_sub(oldest).is_some_and(|ahead| ahead <= 1);
         let is_worker = !self.lanes_of(message.from).is_empty();
         match self.returns_tokens_home() && is_current && is_worker && self.settled.insert(message.from) {
             true => Ok(()),

@@ -5,26 +5,9 @@ use super::*;
 use crate::Error;
 use crate::codec::Part;
 use crate::rng::{Stream, stream};
-use crate::strategy::rotation::tests::random_counts;
+use crate::strategy::rotation::tests::{ROWS, params, random_counts};
 use crate::strategy::sparse_transfer::tests::random_usage;
-use crate::table::{Axis, Replica, Type};
 use dunlin_comm::Message;
-
-const ROWS: usize = 37;
-
-fn params(lanes: usize) -> Params {
-    let specs = [
-        TableSpec::new("users", 20, 3).axis(Axis::Example),
-        TableSpec::new("items", ROWS, 5),
-        TableSpec::new("counts", ROWS, 1).element(Type::I32),
-        TableSpec::new("bias", 3, 2).element(Type::F64).axis(Axis::Whole),
-    ];
-    let replicas = specs.map(|spec| {
-        let tracked = spec.axis == Axis::Whole;
-        Replica::new(spec, tracked)
-    });
-    Params { replicas: replicas.into(), lanes }
-}
 
 /// Returns the state of worker `rank` of `workers`, with three tokens per lane, after `lap` laps.
 fn tokens(workers: usize, lanes: usize, rank: usize, lap: u64) -> (AsyncRotation, Params) {

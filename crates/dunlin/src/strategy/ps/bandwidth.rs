@@ -111,7 +111,7 @@ pub(super) fn most_important(params: &Params, formats: &[Format], bytes: f64) ->
             });
         }
     }
-    rows.sort_unstable_by(|(remaining, ..), (right, ..)| right.total_cmp(remaining));
+    rows.sort_unstable_by(|(left, ..), (right, ..)| right.total_cmp(left));
     let mut chosen = vec![Vec::new(); params.replicas.len()];
     let mut remaining = bytes;
     for (_, table, row) in rows {

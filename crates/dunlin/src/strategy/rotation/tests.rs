@@ -8,9 +8,9 @@ use crate::rng::{Stream, stream};
 use crate::strategy::sparse_transfer::tests::random_usage;
 use crate::table::{Axis, Replica, Type};
 
-const ROWS: usize = 37;
+pub(in crate::strategy) const ROWS: usize = 37;
 
-fn params() -> Params {
+pub(in crate::strategy) fn params(lanes: usize) -> Params {
     let specs = [
         TableSpec::new("users", 20, 3).axis(Axis::Example),
         TableSpec::new("items", ROWS, 5),
@@ -21,12 +21,12 @@ fn params() -> Params {
         let tracked = spec.axis == Axis::Whole;
         Replica::new(spec, tracked)
     });
-    Params { replicas: replicas.into(), lanes: 1 }
+    Params { replicas: replicas.into(), lanes }
 }
 
 /// Returns the state of worker `rank` of `workers` with all of its lanes at `clock`.
 fn rotation(workers: usize, lanes: usize, rank: usize, clock: u64) -> (Rotation, Params) {
-    let params = Params { lanes, ..params() };
+    let params = params(lanes);
     let count = BLOCKS_PER_LANE * lanes;
     let row_blocks = (0..count).map(|block| ROWS * block / count..ROWS * (block + 1) / count).collect();
     let lanes = Lanes::new(Placement::even(lanes, workers), rank, clock);

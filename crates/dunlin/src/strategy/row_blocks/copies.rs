@@ -47,7 +47,7 @@ impl Copies {
         }
     }
 
-    /// Assembles the tables `rotating` from the copies and the local parts `local`, then clears the copies.
+    /// Assembles the tables `rotating` from the copies and the `local` parts, then clears the copies.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if rows do not fit their table.

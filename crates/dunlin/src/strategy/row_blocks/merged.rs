@@ -103,8 +103,8 @@ impl MergedTables {
         format!("the end of lap {} on all lanes", self.laps)
     }
 
-    /// Creates the view of `lane` in `lap` unless it exists, from the tables after `replayed_laps` laps or else the
-    /// current ones. Returns the number of laps that were merged when the view was created.
+    /// Creates the view of `lane` in `lap` unless it exists, from the tables after `replayed_laps` laps or
+    /// else the current ones. Returns the number of laps that were merged when the view was created.
     pub(in crate::strategy) fn open(
         &mut self,
         params: &Params,
