@@ -112,7 +112,7 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         (offsets, indices, values)
     }
 
-    fn into_data(&self, mut rows: RowsMetadata) -> Result<Data> {
+    fn into_data(self, mut rows: RowsMetadata) -> Result<Data> {
         rows.lengths = (0..self.rows()).map(|row| self.entries(row..row + 1).len() as u32).collect();
         rows.into_data(
             |range, entries| match entries {

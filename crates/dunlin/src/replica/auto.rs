@@ -150,7 +150,7 @@ impl Auto {
             if rolls_back {
                 replica.parameters.copy_from_slice(best);
                 // Reset the anchor and momentum of local SGD.
-                rest.iter_mut().take(best.len()).zip(&*best).for_each(|(start, best)| *start = *best);
+                local_state.iter_mut().take(best.len()).zip(&*best).for_each(|(start, best)| *start = *best);
                 local_state.iter_mut().skip(best.len()).for_each(|velocity| *velocity = 0.0);
             } else if mean < minimum {
                 best.copy_from_slice(replica.parameters);
