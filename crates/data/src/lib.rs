@@ -2,39 +2,42 @@
 //!
 //! A [`Reader`] turns a source into [`Data`], a fixed list of blocks whose IDs do not depend on the number of
 //! workers. Rows (users, documents) are partitioned so that all blocks have about the same number of entries,
-//! and each lane is assigned a contiguous range of blocks. A block is the unit of work, of random streams and
-//! of local state.
+//! and each lane (logical worker) is assigned a contiguous range of blocks. A block is the unit of work, of
+//! random streams and of local state.
 //!
-//! Class weights are multiplied into the row weights while reading, so models see only row weights.
+//! Test data are read with the training data as their *reference*, which fixes the mapping of features,
+//! classes, users and items to indices. Class weights are multiplied into the row weights while reading, so
+//! models see only row weights.
 //!
 //! # Code map
 //!
-//! - Entry points: `reader` for files and streams, `arrays` for data in memory.
+//! - Entry points: `reader` for files and streams, `arrays` for data in memory, and `writer`.
 //! - Formats: `csv`, `columnar`, `svmlight`, `ratings`, `docword`, `idx`, `matrix_market`, `pair_file` and
 //!   `synth`.
 //! - Input: `input` (files and decompression), `multi_file`, `detect` (format detection) and `parse` (numbers
 //!   and tokens).
-//! - Building blocks of rows: `labelled`, `pairs`, `partition`, `shuffle` and `holdout`.
-//! - Data larger than memory: `spill`, `store` (blocks on disk), `scratch` (bytes on disk) and `buckets`.
+//! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
+//!   `holdout`.
+//! - Data larger than memory: `spill`, `block_store`, `scratch_file` and `disk_buckets`.
 
 use serde::{Deserialize, Serialize};
 
 mod arrays;
-mod buckets;
-mod cells;
+mod block_store;
+mod column_partition;
 mod columnar;
+mod compat;
 mod csv;
 mod detect;
+mod disk_buckets;
 mod docword;
 mod feature_remap;
-mod files;
-mod fix;
 mod holdout;
 mod idx;
 mod input;
-mod labelled;
 pub mod location;
 mod matrix_market;
+mod messages;
 mod multi_file;
 mod options;
 mod pair_file;
@@ -43,46 +46,51 @@ mod parse;
 mod partition;
 mod precision;
 mod ratings;
-mod read;
 mod reader;
-mod rows;
+mod row_builder;
+mod row_view;
 mod sample;
 mod schema;
-mod scratch;
+mod scratch_file;
 mod shuffle;
+mod source_files;
 mod spill;
-mod store;
+mod suggested_fix;
 mod summary;
 mod svmlight;
 mod synth;
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;
 mod tsv;
 mod validate;
+mod writer;
 
-pub use arrays::{Csr, Labels, Weighted};
-pub use cells::{ColumnCounts, cut_columns, join_columns};
-pub use files::{below, files_of};
-pub use fix::Fix;
+pub use arrays::{Csr, Labels, WeightedLabels};
+pub use block_store::BlockStore;
+pub use column_partition::{ColumnCounts, extract_columns, partition_columns};
+pub use compat::*;
 pub use holdout::{HoldOut, hold_out, hold_out_on_disk};
-pub use labelled::{ClassWeights, LabelKind};
-pub use options::{Format, Layout, Missing, Notes, ReadOptions, Units};
-pub use pairs::{ByClass, PairList, Pairing, RowPairs, pair};
-pub use partition::cut;
-pub use read::{read, read_from, read_idx, read_noting, write};
-pub use reader::{Loaded, Reader};
-pub use rows::Rows;
+pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
+pub use pairs::{ClassIndex, PairList, Pairing, RowPairs, pair_rows};
+pub use partition::partition_by_weight;
+pub use reader::{Loaded, Reader, read, read_from, read_idx, read_with_notes};
+pub use row_builder::{ClassWeights, LabelKind};
+pub use row_view::Rows;
 pub use sample::SAMPLES;
 pub use schema::Schema;
-pub use scratch::{Piece, Scratch, ScratchFile};
+pub use scratch_file::{ChunkLocation, Scratch, ScratchFile};
 #[doc(hidden)]
 pub use shuffle::for_each_shuffled;
-pub use shuffle::{mix, mix_on_disk};
-pub use spill::{Shelf, read_to_disk};
-pub use store::Store;
-pub use summary::{Summary, Understood, summary, told};
+pub use shuffle::{shuffle_on_disk, shuffle_rows};
+pub use source_files::{source_files, to_relative_path};
+pub use spill::{SpillTarget, read_to_disk};
+pub use suggested_fix::Fix;
+pub use summary::{DetectedFormat, Summary, describe_data, summary};
 pub use synth::generators;
 pub use tsv::tsv_cell;
+pub use writer::write;
 
 /// The kind of data in a block. Each model declares the kind that it accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -341,6 +349,7 @@ pub struct Names {
     /// The original zero-based IDs of the features from 65,536 on, if so few of these IDs occur that the
     /// unused ones were removed.
     #[serde(default)]
+    #[doc(alias = "large_feature_ids")]
     pub far_columns: Vec<u32>,
     /// The name of the label column, if it has one.
     #[serde(default)]
@@ -384,9 +393,8 @@ impl Names {
     /// Returns the unescaped name of a column, or its number in the file.
     pub fn column_name(&self, column: usize) -> String {
         match self.columns.is_empty() {
-            true => {
-                (feature_remap::number(&self.far_columns, column) + self.first_column as usize).to_string()
-            }
+            true => (feature_remap::feature_id(&self.far_columns, column) + self.first_column as usize)
+                .to_string(),
             false => name_or_index(&self.columns, column),
         }
     }

@@ -13,23 +13,141 @@
 //! user, column = item, with the IDs in the file) or documents (row = document, integer counts). Duplicate
 //! entries are rejected, because summing them would be right for a stiffness matrix but wrong for ratings.
 
-mod header;
-
 use super::docword::{self, DocumentsBuilder, max_rows};
 use super::input::Input;
-use super::labelled::{Labels, Rows};
-use super::parse::{Parsed, digits, is_blank, real, show, skip_blanks, with_separators, words};
+use super::messages::{excerpt, with_separators};
+use super::parse::{Parsed, is_blank, parse_digits, parse_integer, parse_real, skip_blanks, tokens};
 use super::precision::PrecisionCheck;
 use super::ratings::RatingsBuilder;
+use super::row_builder::{LabelIndex, RowBuilder};
 use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
-use header::{Banner, Sizes, Symmetry, header};
 
 /// The case-insensitive prefix of a MatrixMarket file.
 const BANNER: &[u8] = b"%%MatrixMarket";
 /// Returns whether `head` is the start of a MatrixMarket file.
 pub(crate) fn looks_like(head: &[u8]) -> bool {
     head.get(..BANNER.len()).is_some_and(|start| start.eq_ignore_ascii_case(BANNER))
+}
+
+/// The maximum number of rows or columns.
+const MAX_DIMENSION: u64 = i32::MAX as u64;
+/// The maximum number of comment lines before the size line.
+const MAX_COMMENT_LINES: usize = 1_000_000;
+
+/// The rule that derives one triangle of the matrix from the other.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Symmetry {
+    General,
+    Symmetric,
+    Skew,
+}
+
+/// The layout, field type and symmetry declared on the first line.
+#[derive(Clone, Copy, Debug)]
+struct Banner {
+    is_array: bool,
+    is_pattern: bool,
+    is_integer: bool,
+    is_unsigned: bool,
+    symmetry: Symmetry,
+}
+
+/// The contents and line number of the size line.
+#[derive(Clone, Copy, Debug)]
+struct Sizes {
+    rows: u64,
+    columns: u64,
+    entries: u64,
+    line: u64,
+}
+
+/// Reads the banner, the comments and the size line.
+fn read_header(input: &mut Input) -> Result<(Banner, Sizes)> {
+    let Some(line) = input.next_line()? else { return Err(input.file_error("the file is empty")) };
+    let banner = parse_banner(line).map_err(|message| input.error(message))?;
+    let mut at = 1;
+    while let Some(line) = input.next_line()? {
+        at += 1;
+        let start = skip_blanks(line, 0);
+        if start < line.len() && line[start] != b'%' {
+            let sizes = parse_sizes(line, banner, at).map_err(|message| input.error(message))?;
+            return Ok((banner, sizes));
+        }
+        if at as usize > MAX_COMMENT_LINES {
+            return Err(input.error(format!("no size line within the first {MAX_COMMENT_LINES} lines")));
+        }
+    }
+    Err(input.error("unexpected end of file; expected the size line"))
+}
+
+fn parse_banner(line: &[u8]) -> Parsed<Banner> {
+    let lower = excerpt(line).to_ascii_lowercase();
+    let text = String::from_utf8_lossy(&line[..line.len().min(200)]).to_ascii_lowercase();
+    let mut fields = text.split_ascii_whitespace();
+    if fields.next() != Some("%%matrixmarket") {
+        return Err(format!("{lower:?}; a MatrixMarket file begins with %%MatrixMarket"));
+    }
+    let mut choice = |what: &str, allowed: &[&str]| {
+        let given = fields.next().unwrap_or("nothing").to_string();
+        let unsupported = || format!("unsupported {what} ({given}); expected one of: {}", allowed.join(", "));
+        allowed.iter().position(|word| *word == given).ok_or_else(unsupported)
+    };
+    choice("object", &["matrix"])?;
+    let is_array = choice("layout", &["coordinate", "array"])? == 1;
+    let field = choice("field", &["real", "integer", "unsigned-integer", "pattern"])?;
+    let symmetry = match choice("symmetry", &["general", "symmetric", "skew-symmetric"])? {
+        0 => Symmetry::General,
+        1 => Symmetry::Symmetric,
+        _ => Symmetry::Skew,
+    };
+    if let Some(extra) = fields.next() {
+        return Err(format!("unexpected {extra:?} after the symmetry; a banner has five words"));
+    }
+    let (is_integer, is_unsigned, is_pattern) = ([1, 2].contains(&field), field == 2, field == 3);
+    if is_pattern && (is_array || symmetry == Symmetry::Skew) {
+        return Err("pattern requires the coordinate layout and general or symmetric symmetry".into());
+    }
+    if is_unsigned && symmetry == Symmetry::Skew {
+        return Err(
+            "unsigned-integer cannot be skew-symmetric, because one triangle would be negative".into()
+        );
+    }
+    Ok(Banner { is_array, is_pattern, is_integer, is_unsigned, symmetry })
+}
+
+fn parse_sizes(line: &[u8], banner: Banner, at: u64) -> Parsed<Sizes> {
+    let (expected, syntax) = if banner.is_array {
+        (2, "rows columns")
+    } else {
+        (3, "rows columns entries, as integers of up to 18 digits")
+    };
+    let numbers: Vec<Option<u64>> = tokens(line).take(4).map(parse_integer).collect();
+    let numbers: Option<Vec<u64>> = numbers.into_iter().collect();
+    let Some(numbers) = numbers.filter(|numbers| numbers.len() == expected) else {
+        return Err(format!("invalid size line {:?}; expected {syntax}", excerpt(line)));
+    };
+    let (rows, columns) = (numbers[0], numbers[1]);
+    for (count, what) in [(rows, "rows"), (columns, "columns")] {
+        if count == 0 || count > MAX_DIMENSION {
+            return Err(format!("{count} {what}; expected 1 to {MAX_DIMENSION}"));
+        }
+    }
+    if banner.symmetry != Symmetry::General && rows != columns {
+        return Err(format!("{rows} rows and {columns} columns; a symmetric matrix must be square"));
+    }
+    let max_entries = match banner.symmetry {
+        Symmetry::General => rows * columns,
+        Symmetry::Symmetric => rows * (rows + 1) / 2,
+        Symmetry::Skew => rows * (rows - 1) / 2,
+    };
+    let entries = numbers.get(2).copied().unwrap_or(max_entries);
+    if entries > max_entries {
+        return Err(format!(
+            "{entries} entries; {rows} rows of {columns} columns can have at most {max_entries}"
+        ));
+    }
+    Ok(Sizes { rows, columns, entries, line: at })
 }
 
 /// The entries in file order, with zero-based indices.
@@ -47,16 +165,16 @@ struct Entries {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
 pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
-    let Reader { options, like, .. } = reader;
-    let kind = options.kind.or(like.map(|like| like.shape.kind)).unwrap_or(Kind::Labelled);
+    let Reader { options, reference, .. } = reader;
+    let kind = options.kind.or(reference.map(|reference| reference.shape.kind)).unwrap_or(Kind::Labelled);
     let needs_classes =
         options.kind == Some(Kind::Labelled) && !options.any_labels && options.pairing == Pairing::None;
-    if needs_classes && like.is_none() {
+    if needs_classes && reference.is_none() {
         return Err(input.file_error(
             "a MatrixMarket file has no labels, but this model requires class labels; use svmlight or csv",
         ));
     }
-    let (banner, sizes) = header(input)?;
+    let (banner, sizes) = read_header(input)?;
     let listed = if banner.is_array {
         read_array(input, banner, sizes)?
     } else {
@@ -64,35 +182,38 @@ pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
     };
     let matrix = Matrix { source: input.name(), banner, sizes, listed };
     matrix.check_declared_sizes()?;
-    let names = docword::vocabulary(input.name(), options, sizes.columns)?;
+    let names = docword::read_vocabulary(input.name(), options, sizes.columns)?;
     match kind {
         Kind::Labelled => matrix.into_rows(names, reader),
-        Kind::Ratings => matrix.into_ratings(options, like),
-        Kind::Documents => matrix.into_documents(names, options, like),
+        Kind::Ratings => matrix.into_ratings(options, reference),
+        Kind::Documents => matrix.into_documents(names, options, reference),
     }
 }
 
 /// Parses a value and checks it against the field type in the banner.
 #[inline(always)]
-fn value(word: &[u8], banner: Banner) -> Parsed<f64> {
-    let value = real(word, "value")?;
+fn parse_value(token: &[u8], banner: Banner) -> Parsed<f64> {
+    let value = parse_real(token, "value")?;
     if banner.is_integer && value.fract() != 0.0 {
-        return Err(format!("value {} is not an integer, but the banner declares integer", show(word)));
+        return Err(format!("value {} is not an integer, but the banner declares integer", excerpt(token)));
     }
     if banner.is_unsigned && value < 0.0 {
-        return Err(format!("value {} is negative, but the banner declares unsigned-integer", show(word)));
+        return Err(format!(
+            "value {} is negative, but the banner declares unsigned-integer",
+            excerpt(token)
+        ));
     }
     Ok(value)
 }
 
 /// Calls `visit` with each non-blank line, and checks the number of entries against the size line.
-fn each_entry(
+fn read_entries(
     input: &mut Input,
     sizes: Sizes,
     mut visit: impl FnMut(&[u8], &mut Entries) -> Parsed<()>,
 ) -> Result<Entries> {
     let (mut listed, mut blanks) = (Entries::default(), 0);
-    input.each_line(|line| {
+    input.for_each_line(|line| {
         let found = listed.values.len();
         if skip_blanks(line, 0) == line.len() {
             blanks += 1;
@@ -119,27 +240,30 @@ fn each_entry(
 
 fn read_coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries> {
     let index = |line: &[u8], at: usize, max: u64, what: &str| -> Parsed<(u32, usize)> {
-        let Some((index, end)) = digits(line, skip_blanks(line, at))
+        let Some((index, end)) = parse_digits(line, skip_blanks(line, at))
             .filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
         else {
-            let form = if banner.is_pattern { "row column" } else { "row column value" };
-            return Err(format!("invalid line {:?}; expected {form}, with indices from 1", show(line)));
+            let syntax = if banner.is_pattern { "row column" } else { "row column value" };
+            return Err(format!("invalid line {:?}; expected {syntax}, with indices from 1", excerpt(line)));
         };
         if index == 0 || index > max {
             return Err(format!("{what} {index} is out of range; expected 1 to {max} (line {})", sizes.line));
         }
         Ok((index as u32 - 1, end))
     };
-    each_entry(input, sizes, |line, listed| {
+    read_entries(input, sizes, |line, listed| {
         let (row, at) = index(line, 0, sizes.rows, "row")?;
         let (column, at) = index(line, at, sizes.columns, "column")?;
-        let mut rest = words(&line[at..]);
+        let mut rest = tokens(&line[at..]);
         let value = match banner.is_pattern {
             true => 1.0,
-            false => value(rest.next().unwrap_or(b""), banner)?,
+            false => parse_value(rest.next().unwrap_or(b""), banner)?,
         };
         if let Some(extra) = rest.next() {
-            return Err(format!("unexpected {:?} after the entry; expected one entry per line", show(extra)));
+            return Err(format!(
+                "unexpected {:?} after the entry; expected one entry per line",
+                excerpt(extra)
+            ));
         }
         if banner.symmetry == Symmetry::Skew && row == column {
             return Err(format!(
@@ -164,11 +288,11 @@ fn read_array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries
         Symmetry::Skew => column + 1,
     };
     let (mut row, mut column) = (first(0), 0);
-    each_entry(input, sizes, |line, listed| {
-        let mut fields = words(line);
-        let value = value(fields.next().unwrap_or(b""), banner)?;
+    read_entries(input, sizes, |line, listed| {
+        let mut fields = tokens(line);
+        let value = parse_value(fields.next().unwrap_or(b""), banner)?;
         if fields.next().is_some() {
-            return Err(format!("invalid line {:?}; an array has one value per line", show(line)));
+            return Err(format!("invalid line {:?}; an array has one value per line", excerpt(line)));
         }
         listed.rows.push(row as u32);
         listed.columns.push(column as u32);
@@ -208,16 +332,16 @@ impl Matrix<'_> {
         Ok(())
     }
 
-    /// Calls `each` with the row, column and value of every entry, including the mirrored triangle of a
+    /// Calls `visit` with the row, column and value of every entry, including the mirrored triangle of a
     /// symmetric matrix.
-    fn entries(&self, mut each: impl FnMut(u32, u32, f64)) {
+    fn for_each_entry(&self, mut visit: impl FnMut(u32, u32, f64)) {
         let listed = &self.listed;
         let positions = listed.rows.iter().zip(&listed.columns);
         for ((row, column), value) in positions.zip(&listed.values) {
-            each(*row, *column, *value);
+            visit(*row, *column, *value);
             match self.banner.symmetry {
-                Symmetry::Symmetric if row != column => each(*column, *row, *value),
-                Symmetry::Skew => each(*column, *row, -value),
+                Symmetry::Symmetric if row != column => visit(*column, *row, *value),
+                Symmetry::Skew => visit(*column, *row, -value),
                 _ => {}
             }
         }
@@ -225,14 +349,14 @@ impl Matrix<'_> {
 
     /// Calls `visit` with the entries of each row, ordered by column. It uses a counting sort by row, then
     /// sorts each row.
-    fn rows(&self, mut visit: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
+    fn for_each_row(&self, mut visit: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
         let rows = self.sizes.rows as usize;
         let mut starts = vec![0usize; rows + 1];
-        self.entries(|row, _, _| starts[row as usize + 1] += 1);
+        self.for_each_entry(|row, _, _| starts[row as usize + 1] += 1);
         (0..rows).for_each(|row| starts[row + 1] += starts[row]);
         let mut next = starts.clone();
         let mut sorted = vec![(0u32, 0.0f64); starts[rows]];
-        self.entries(|row, column, value| {
+        self.for_each_entry(|row, column, value| {
             let to = &mut next[row as usize];
             sorted[*to] = (column, value);
             *to += 1;
@@ -276,13 +400,13 @@ impl Matrix<'_> {
     }
 
     fn into_rows(self, names: Vec<String>, reader: Reader) -> Result<(Data, Notes)> {
-        let Reader { options, like, .. } = reader;
+        let Reader { options, reference, .. } = reader;
         let mut precision = PrecisionCheck::new([]);
-        let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
+        let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
         let placeholder_label = labels.position(0);
-        rows.at_least(self.sizes.columns as usize);
-        self.rows(|row, entries| {
-            if like.is_none() && !reader.legacy_rules {
+        rows.ensure_columns(self.sizes.columns as usize);
+        self.for_each_row(|row, entries| {
+            if reference.is_none() && !reader.legacy_rules {
                 precision.add_sparse(row, entries);
             }
             entries.iter().for_each(|(column, value)| rows.entry(*column, *value as f32));
@@ -294,37 +418,37 @@ impl Matrix<'_> {
         // Unnamed columns keep their one-based index from the file.
         let names = Names { columns: names, first_column: 1, ..Names::default() };
         let warning = precision.finish(source, options, |column| names.column_name(column))?;
-        let (data, mut notes) = rows.finish(source, &labels, names, options, like)?;
+        let (data, mut notes) = rows.finish(source, &labels, names, options, reference)?;
         notes.understood.remarks.extend(warning);
         Ok((data, notes))
     }
 
-    fn into_ratings(self, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-        let mut gatherer = RatingsBuilder::new(options, like);
-        self.rows(|row, entries| {
+    fn into_ratings(self, options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
+        let mut builder = RatingsBuilder::new(options, reference);
+        self.for_each_row(|row, entries| {
             let user = (row + 1).to_string();
             for (column, value) in entries {
                 let item = (u64::from(*column) + 1).to_string();
-                let added = gatherer.add(user.as_bytes(), item.as_bytes(), *value as f32);
+                let added = builder.add(user.as_bytes(), item.as_bytes(), *value as f32);
                 added.map_err(|message| Error::Data(format!("{}: {message}", self.source)))?;
             }
             Ok(())
         })?;
         let source = self.source;
         drop(self.listed);
-        gatherer.finish(source, options, like)
+        builder.finish(source, options, reference)
     }
 
     fn into_documents(
         self,
         names: Vec<String>,
         options: &ReadOptions,
-        like: Option<&Data>,
+        reference: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        let columns = like.map_or(self.sizes.columns as usize, |like| like.shape.columns);
+        let columns = reference.map_or(self.sizes.columns as usize, |reference| reference.shape.columns);
         let (mut builder, mut notes, mut found, mut tokens) =
             (DocumentsBuilder::default(), Notes::default(), 0, 0);
-        self.rows(|row, entries| {
+        self.for_each_row(|row, entries| {
             let row_error =
                 |message: String| Error::Data(format!("{}: row {}: {message}", self.source, row + 1));
             for (column, value) in entries
@@ -349,7 +473,7 @@ impl Matrix<'_> {
         })?;
         let (source, width) = (self.source, self.sizes.columns as usize);
         drop(self.listed);
-        Ok((builder.finish(source, width, names, options, like)?, notes))
+        Ok((builder.finish(source, width, names, options, reference)?, notes))
     }
 }
 

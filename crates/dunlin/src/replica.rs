@@ -42,6 +42,7 @@ pub struct Replica<'a> {
     /// Σ ∇f over the samples of the lane's batch. The last two elements are the sample count and Σ f.
     pub gradient: &'a mut [f32],
     /// The algorithm's state for this lane, which persists between steps and is initially empty.
+    #[doc(alias = "state")]
     pub kept: &'a mut Vec<f32>,
 }
 
@@ -75,8 +76,8 @@ pub trait ReplicaSync: Send {
     #[doc(alias = "reset")]
     fn renew(&mut self, _kept: &mut Vec<f32>, _is_copy: bool) {}
 
-    /// Handles a message from another lane. Called by [`handle_pending`], including for messages still in flight
-    /// after all lanes have stopped.
+    /// Handles a message from another lane. Called by [`handle_pending`], including for messages still in
+    /// flight after all lanes have stopped.
     ///
     /// # Errors
     /// Returns [`dunlin_comm::Error::BadMessage`] for a message that this algorithm does not send.

@@ -12,7 +12,7 @@ pub(super) struct Vocabulary {
 
 impl Vocabulary {
     /// Creates the vocabulary of a trained model.
-    pub(super) fn of<'a>(values: impl Iterator<Item = (&'a str, u32)>) -> Vocabulary {
+    pub(super) fn from_entries<'a>(values: impl Iterator<Item = (&'a str, u32)>) -> Vocabulary {
         let mut vocabulary = Vocabulary::default();
         for (value, index) in values {
             vocabulary.insert(value, index);
@@ -41,7 +41,8 @@ impl Vocabulary {
     }
 }
 
-/// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a thousand.
+/// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a
+/// thousand.
 fn split_number(value: &str) -> Option<(&str, &str)> {
     let (integer, fraction) = value.split_once(['.', ',']).unwrap_or((value, ""));
     let digits = integer.strip_prefix('-').unwrap_or(integer);

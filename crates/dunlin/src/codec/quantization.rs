@@ -1,8 +1,8 @@
 //! Gradient and update quantization (`--transfer`).
 //!
 //! Rounding an update to 16 bits introduces an error. With *error feedback*, the lane keeps that residual and
-//! adds it to its next update of the same element ([`crate::codec::update::ErrorFeedback`]). At any time, the sum of
-//! the sent values plus the residual equals the sum of the updates.
+//! adds it to its next update of the same element ([`crate::codec::update::ErrorFeedback`]). At any time, the
+//! sum of the sent values plus the residual equals the sum of the updates.
 //!
 //! ```text
 //! f32   1 sign  8 exponent  23 fraction      unchanged
@@ -40,6 +40,7 @@ pub enum Format {
 
 impl Format {
     /// Returns the format's name.
+    #[doc(alias = "name")]
     pub fn word(self) -> &'static str {
         match self {
             Format::F32 => "f32",
@@ -166,6 +167,7 @@ pub struct Transfer {
 
 impl Transfer {
     /// Returns whether the parameter server supports all of these formats.
+    #[doc(alias = "is_supported_by_parameter_server")]
     pub fn suits_servers(&self) -> bool {
         let suits = |format: &Format| !matches!(format, Format::Int8 | Format::Top);
         suits(&self.format) && self.tables.values().all(suits)

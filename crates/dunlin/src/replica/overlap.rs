@@ -20,8 +20,8 @@ pub const BUCKET_LEN: usize = 256 << 10;
 /// The reduced buckets, in order.
 pub type ReducedBuckets = VecDeque<Vec<f32>>;
 
-/// Returns the buckets of an array of `length` elements in reduction order. All but the last have [`BUCKET_LEN`]
-/// elements.
+/// Returns the buckets of an array of `length` elements in reduction order. All but the last have
+/// [`BUCKET_LEN`] elements.
 pub fn buckets(length: usize) -> impl Iterator<Item = Range<usize>> {
     let end = move |index| length - index * BUCKET_LEN;
     (0..length.div_ceil(BUCKET_LEN)).map(move |index| end(index).saturating_sub(BUCKET_LEN)..end(index))
@@ -86,13 +86,13 @@ impl OverlappedReduce<'_> {
     pub fn run<T>(self, work: impl FnOnce(&BucketSender) -> Result<T>) -> Result<T> {
         let (OverlappedReduce { comm, sums }, (sender, receiver)) = (self, BucketSender::new());
         std::thread::scope(|scope| {
-            let summed = scope.spawn(move || sum(comm, receiver));
-            let done = work(&sender);
+            let reduced = scope.spawn(move || sum(comm, receiver));
+            let result = work(&sender);
             drop(sender);
-            let summed = summed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            let done = done?;
-            *sums = summed?;
-            Ok(done)
+            let reduced = reduced.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let result = result?;
+            *sums = reduced?;
+            Ok(result)
         })
     }
 }

@@ -9,28 +9,27 @@
 //! (`ps/bandwidth.rs`).
 
 mod bandwidth;
-mod pull;
-mod push;
 mod shards;
 
 pub use shards::{install_shards, place_shards};
 
 use super::allreduce::fold_sums;
+use super::server::{FROM_SHARD, FromShard, ToShard};
 use super::{GatherTarget, Lanes, Report, Strategy, StrategySpec, StrategyState, Task};
 use crate::codec::quantization::{Format, Transfer};
 use crate::codec::update::{Afterwards, ErrorFeedback};
-use crate::codec::{Part, add_neighbours};
+use crate::codec::{Entry, Part, add_neighbours};
 use crate::table::Geometry;
 use crate::table::{Axis, Params, Replica};
 use crate::{Result, Sums};
-use bandwidth::Budget;
+use bandwidth::{Budget, most_important, select_rows};
 use dunlin_comm::collective::Node;
-use dunlin_comm::{Buffer, Comm};
+use dunlin_comm::{Buffer, Comm, Message, Time};
 use std::sync::Arc;
 
 /// The consistency model of reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Reads {
+enum Consistency {
     /// Reads contain exactly the earlier clocks.
     LockStep,
     /// Stale values are pulled.
@@ -63,17 +62,17 @@ struct PendingUpdate {
 }
 
 impl View {
-    /// Returns whether this view includes `own`.
-    fn has(&self, own: &PendingUpdate) -> bool {
-        let early = self.early.get(own.lane).copied().unwrap_or(0);
-        (own.clock, own.number) < (self.committed[own.lane], early)
+    /// Returns whether this view includes `update`.
+    fn includes(&self, update: &PendingUpdate) -> bool {
+        let early = self.early.get(update.lane).copied().unwrap_or(0);
+        (update.clock, update.number) < (self.committed[update.lane], early)
     }
 }
 
 /// The per-worker state of the parameter-server strategies.
 #[derive(Debug)]
 pub struct ParameterServer {
-    reads: Reads,
+    consistency: Consistency,
     staleness: Vec<u64>,
     geometry: Vec<Geometry>,
     lanes: usize,
@@ -83,12 +82,12 @@ pub struct ParameterServer {
     /// In lockstep: the model's sums of the current clock, first from hosted lanes and later from all lanes.
     sums: Vec<(Node, Sums)>,
     hosted: std::ops::Range<usize>,
-    /// The wire format of each table; `carries` holds each hosted lane's quantization residuals.
+    /// The wire format of each table; `error_feedback` holds each hosted lane's quantization residuals.
     formats: Vec<Format>,
-    carries: Vec<ErrorFeedback>,
+    error_feedback: Vec<ErrorFeedback>,
     /// In lockstep: the first clock not yet applied to the tables; `combined` holds the received sums as
     /// (clock, shard, lanes, update).
-    ready: u64,
+    applied_clocks: u64,
     combined: Vec<(u64, u16, Node, Part)>,
     /// Indexed by shard, then by table.
     views: Vec<Vec<View>>,
@@ -116,18 +115,19 @@ impl ParameterServer {
     ) -> ParameterServer {
         let geometry = params.geometry();
         install_shards(spec, comm, params, workers, lanes.total, &shard_ranks, clock);
-        let (reads, bound) = match spec {
-            StrategySpec::Ssp(staleness) => (Reads::Pull, Some(staleness)),
-            StrategySpec::Essp(staleness) => (Reads::Pushed, Some(staleness)),
-            StrategySpec::Asp => (Reads::Unbounded, None),
+        let (consistency, bound) = match spec {
+            StrategySpec::Ssp(staleness) => (Consistency::Pull, Some(staleness)),
+            StrategySpec::Essp(staleness) => (Consistency::Pushed, Some(staleness)),
+            StrategySpec::Asp => (Consistency::Unbounded, None),
             StrategySpec::Bsp
             | StrategySpec::AllReduce
             | StrategySpec::Rotation
             | StrategySpec::RotationAsync
             | StrategySpec::Scheduled(_)
-            | StrategySpec::Replicas(_) => (Reads::LockStep, None),
+            | StrategySpec::Replicas(_) => (Consistency::LockStep, None),
         };
-        let name = |replica: &Replica| bound.map_or(u64::MAX, |bound| bound.of(&replica.spec.name));
+        let staleness_bound =
+            |replica: &Replica| bound.map_or(u64::MAX, |bound| bound.of(&replica.spec.name));
         let shards = shard_ranks.len();
         let view = View {
             version: 0,
@@ -137,15 +137,15 @@ impl ParameterServer {
         };
         let shared = |table: &usize| params.replicas[*table].spec.axis != Axis::Example;
         ParameterServer {
-            reads,
-            staleness: params.replicas.iter().map(name).collect(),
+            consistency,
+            staleness: params.replicas.iter().map(staleness_bound).collect(),
             lanes: lanes.total,
             updates: vec![Vec::new(); shards],
             sums: Vec::new(),
             hosted: lanes.hosted.clone(),
             formats: vec![Format::F32; geometry.len()],
-            carries: lanes.hosted.clone().map(|_| ErrorFeedback::default()).collect(),
-            ready: clock,
+            error_feedback: lanes.hosted.clone().map(|_| ErrorFeedback::default()).collect(),
+            applied_clocks: clock,
             combined: Vec::new(),
             views: vec![vec![view; geometry.len()]; shards],
             unconfirmed: (0..shards).map(|_| Vec::new()).collect(),
@@ -162,8 +162,8 @@ impl ParameterServer {
     pub fn with_transfer(self, transfer: &Transfer, params: &Params) -> ParameterServer {
         let specs = || params.replicas.iter().map(|replica| &replica.spec);
         let formats = specs().map(|spec| transfer.of(spec)).collect();
-        let carries = self.hosted.clone().map(|_| ErrorFeedback::new(transfer, specs())).collect();
-        ParameterServer { formats, carries, ..self }
+        let error_feedback = self.hosted.clone().map(|_| ErrorFeedback::new(transfer, specs())).collect();
+        ParameterServer { formats, error_feedback, ..self }
     }
 
     /// Lets each of the `workers` workers send up to `bytes_per_second`, using spare bandwidth for early
@@ -178,22 +178,24 @@ impl ParameterServer {
     }
 
     /// Returns the quantization residuals of a hosted lane.
+    #[doc(alias = "error_feedback_mut")]
     pub fn carry_mut(&mut self, lane: usize) -> &mut ErrorFeedback {
-        &mut self.carries[lane - self.hosted.start]
+        &mut self.error_feedback[lane - self.hosted.start]
     }
 
-    /// In lockstep: applies the updates of clock `ready` once all shards have sent them, and returns the
-    /// model's sums.
+    /// In lockstep: applies the updates of clock `applied_clocks` once all shards have sent them, and returns
+    /// the model's sums.
     fn advance(&mut self, params: &mut Params) -> Option<Sums> {
-        let now = self.combined.iter().filter(|(clock, ..)| *clock == self.ready);
-        let lanes: usize = now.map(|(_, _, lanes, _)| (lanes.end - lanes.start) as usize).sum();
+        let current = self.combined.iter().filter(|(clock, ..)| *clock == self.applied_clocks);
+        let lanes: usize = current.map(|(_, _, lanes, _)| (lanes.end - lanes.start) as usize).sum();
         if lanes < self.lanes * self.shard_ranks.len() {
             return None;
         }
-        let ready = self.ready;
-        let mut now: Vec<_> = self.combined.extract_if(.., |(clock, ..)| *clock == ready).collect();
-        now.sort_by_key(|(_, shard, lanes, _)| (*shard, lanes.start));
-        for shard in now.chunk_by_mut(|left, right| left.1 == right.1) {
+        let applied_clocks = self.applied_clocks;
+        let mut current: Vec<_> =
+            self.combined.extract_if(.., |(clock, ..)| *clock == applied_clocks).collect();
+        current.sort_by_key(|(_, shard, lanes, _)| (*shard, lanes.start));
+        for shard in current.chunk_by_mut(|left, right| left.1 == right.1) {
             let parts: Vec<_> =
                 shard.iter_mut().map(|(_, _, lanes, part)| (*lanes, std::mem::take(part))).collect();
             params.add(&parts, &self.geometry); // Shards own disjoint chunks, so their order does not matter.
@@ -202,7 +204,7 @@ impl ParameterServer {
             self.spare.extend(buffers);
         }
         self.spare.truncate(2 * self.shard_ranks.len());
-        self.ready += 1;
+        self.applied_clocks += 1;
         Some(fold_sums(self.lanes, std::mem::take(&mut self.sums)))
     }
 
@@ -211,7 +213,7 @@ impl ParameterServer {
         for table in &self.shared_tables {
             let name = &params.replicas[*table].spec.name;
             let histogram = self.report.staleness.entry(name.clone()).or_default();
-            if self.reads == Reads::LockStep {
+            if self.consistency == Consistency::LockStep {
                 *histogram.entry(0).or_default() += (self.lanes - 1) as u64;
                 continue;
             }
@@ -242,18 +244,213 @@ impl ParameterServer {
             None => Ok(()),
         }
     }
+
+    /// Extracts the updates of `lane`, split by shard.
+    fn extract_updates(&mut self, params: &mut Params, lane: usize, afterwards: Afterwards) -> Vec<Part> {
+        let (shards, feedback) = (self.shard_ranks.len(), &mut self.error_feedback[lane - self.hosted.start]);
+        params.take_rounded(&self.geometry, shards, afterwards, feedback, &mut self.spare)
+    }
+
+    /// Encodes `part` in its wire format and records its size.
+    fn pack(&mut self, part: Part) -> Part {
+        self.report.update_bytes[0] += part.dense_bytes(&self.geometry) as u64;
+        let part = part.packed(&self.formats, &self.geometry);
+        self.report.update_bytes[1] += part.body.len() as u64;
+        part
+    }
+
+    fn send(
+        &mut self,
+        comm: &mut Comm,
+        shard: usize,
+        (lanes, clock): (Node, u64),
+        sums: Vec<(Node, Sums)>,
+        part: Part,
+    ) -> Result<()> {
+        let Part { entries, body } = self.pack(part);
+        if let Some(budget) = &mut self.budget {
+            budget.spend(comm, body.len());
+            budget.early_counts[shard] = 0;
+            self.report.managed.clock_bytes += body.len() as u64;
+        }
+        let head = ToShard::Push { shard: shard as u16, lanes, clock, sums, entries };
+        Ok(comm.call(self.shard_ranks[shard], Message::shared(&head, body))?)
+    }
+
+    /// Sends the most important updates that `lane` has written so far, up to `bytes`.
+    fn send_early(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        (lane, clock): (usize, u64),
+        bytes: f64,
+    ) -> Result<()> {
+        let chosen = most_important(params, &self.formats, bytes);
+        if chosen.iter().all(Vec::is_empty) {
+            return Ok(());
+        }
+        let others = select_rows(params, &chosen);
+        let parts = self.extract_updates(params, lane, Afterwards::Keep);
+        params.replicas.iter_mut().zip(others).for_each(|(replica, others)| replica.touched = others);
+        for (shard, part) in parts.into_iter().enumerate().filter(|(_, part)| !part.entries.is_empty()) {
+            let Some(budget) = &mut self.budget else { return Ok(()) };
+            let number = budget.early_counts[shard];
+            budget.early_counts[shard] += 1;
+            self.unconfirmed[shard].push(PendingUpdate { lane, clock, number, part: part.clone() });
+            let Part { entries, body } = self.pack(part);
+            self.report.managed.early_bytes += body.len() as u64;
+            self.budget.iter_mut().for_each(|budget| budget.spend(comm, body.len()));
+            let head = ToShard::Early { shard: shard as u16, lane: lane as u32, clock, number, entries };
+            comm.call(self.shard_ranks[shard], Message::shared(&head, body))?;
+        }
+        Ok(())
+    }
+
+    /// Handles one message from a shard.
+    fn handle_message(&mut self, mut message: Message, params: &mut Params) -> Result<()> {
+        match message.head()? {
+            FromShard::Combined { shard, clock, lanes, sums, entries } => {
+                let part = Part::received(&mut message, entries, &self.geometry)?;
+                self.sums.extend(sums);
+                self.combined.push((clock, shard, lanes, part));
+            }
+            FromShard::Fresh { shard, table, version, committed, early, answer, entries } => {
+                let (shard, table) = (usize::from(shard), usize::from(table));
+                let known = self.views.get(shard).is_some_and(|tables| table < tables.len());
+                if !known || committed.len() != self.lanes || ![0, self.lanes].contains(&early.len()) {
+                    return Err(message
+                        .bad(format!("invalid values of table {table} from shard {shard}"))
+                        .into());
+                }
+                let part = Part::received(&mut message, entries, &self.geometry)?;
+                let view = View { version, committed, early, is_pull_pending: false };
+                self.refresh(shard, table, view, answer, &part, params);
+            }
+            FromShard::Early { shard, version, entries } => {
+                let part = Part::received(&mut message, entries, &self.geometry)?;
+                let Some(views) = self.views.get(usize::from(shard)) else {
+                    return Err(message.bad(format!("updates from unknown shard {shard}")).into());
+                };
+                // Skip updates that newer values already include.
+                let is_new = |entry: &Entry| views[usize::from(entry.table)].version < version;
+                params.add_under(&part, is_new, &self.geometry);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies newer values of a table, then reapplies this worker's unconfirmed updates.
+    fn refresh(
+        &mut self,
+        shard: usize,
+        table: usize,
+        new: View,
+        answer: bool,
+        part: &Part,
+        params: &mut Params,
+    ) {
+        let view = &mut self.views[shard][table];
+        let is_pull_pending = view.is_pull_pending & !answer;
+        if new.version < view.version {
+            view.is_pull_pending = is_pull_pending;
+            return; // A newer push overtook this reply.
+        }
+        *view = View { is_pull_pending, ..new };
+        let is_mid_clock = self.budget.is_some(); // With a budget, a lane may be in the middle of a clock.
+        match is_mid_clock {
+            true => params.set_under(part, &self.geometry),
+            false => params.set(part, &self.geometry),
+        }
+        let in_part =
+            |entry: &Entry| part.entries.binary_search_by_key(&entry.key(), |entry| entry.key()).is_ok();
+        for update in self.unconfirmed[shard].iter().filter(|update| !view.includes(update)) {
+            match is_mid_clock {
+                true => params.add_under(&update.part, in_part, &self.geometry),
+                false => params.add_part(&update.part, in_part, &self.geometry),
+            }
+        }
+        let (views, tables) = (&self.views[shard], &self.shared_tables);
+        self.unconfirmed[shard].retain(|update| tables.iter().any(|table| !views[*table].includes(update)));
+    }
+
+    /// Returns the (shard, table) pairs whose values lack `wanted(table)` clocks of some lane.
+    fn stale_views(&self, wanted: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
+        let mut stale = Vec::new();
+        for (shard, tables) in self.views.iter().enumerate() {
+            for table in self.shared_tables.iter().copied() {
+                if tables[table].committed.iter().any(|committed| *committed < wanted(table)) {
+                    stale.push((shard, table));
+                }
+            }
+        }
+        stale
+    }
+
+    fn pull(&mut self, comm: &mut Comm, shard: usize, table: usize, wanted: u64) -> Result<()> {
+        let view = &mut self.views[shard][table];
+        if view.is_pull_pending {
+            return Ok(());
+        }
+        view.is_pull_pending = true;
+        let head = ToShard::Pull { shard: shard as u16, table: table as u16, wanted, version: view.version };
+        Ok(comm.call(self.shard_ranks[shard], Message::new(&head, Default::default()))?)
+    }
+
+    /// Waits for the next shard message and handles it.
+    fn wait(&mut self, comm: &mut Comm, params: &mut Params, what: &str) -> Result<()> {
+        let start = comm.now();
+        let message = comm.recv(FROM_SHARD, None, what);
+        self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
+        self.handle_message(message?, params)
+    }
+
+    /// Handles all pending shard messages.
+    fn poll_shards(&mut self, comm: &mut Comm, params: &mut Params) -> Result<()> {
+        comm.poll()?;
+        while let Some(message) = comm.recv_deadline(FROM_SHARD, None, Time(0))? {
+            self.handle_message(message, params)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every table includes `wanted(table)` clocks of every lane.
+    fn wait_until_fresh(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        pull: bool,
+        wanted: impl Fn(usize) -> u64,
+    ) -> Result<()> {
+        loop {
+            let stale = self.stale_views(&wanted);
+            let Some((shard, table)) = stale.first().copied() else { return Ok(()) };
+            if pull {
+                for (shard, table) in stale {
+                    self.pull(comm, shard, table, wanted(table))?;
+                }
+            }
+            let committed = self.views[shard][table].committed.iter().enumerate();
+            let slowest = committed.min_by_key(|(lane, clock)| (**clock, *lane)).unwrap_or((0, &0));
+            let (wanted, name) = (wanted(table), &params.replicas[table].spec.name);
+            let what = format!(
+                "clock {wanted} of table {name} at shard {shard}; lane {} is furthest behind, last seen at clock {}",
+                slowest.0, slowest.1
+            );
+            self.wait(comm, params, &what)?;
+        }
+    }
 }
 
 impl Strategy for ParameterServer {
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         let Some((lane, clock)) = lanes.slowest() else { return Ok(Task::Reached) };
-        match self.reads {
-            Reads::LockStep => {
-                while clock > self.ready {
+        match self.consistency {
+            Consistency::LockStep => {
+                while clock > self.applied_clocks {
                     if let Some(sums) = self.advance(params) {
                         return Ok(Task::EndClock(sums));
                     }
-                    let what = format!("the end of clock {} on all lanes", self.ready);
+                    let what = format!("the end of clock {} on all lanes", self.applied_clocks);
                     self.wait(comm, params, &what)?;
                 }
                 if clock >= until {
@@ -261,13 +458,13 @@ impl Strategy for ParameterServer {
                 }
             }
             _ if clock >= until => return Ok(Task::Reached),
-            Reads::Pull | Reads::Pushed => {
+            Consistency::Pull | Consistency::Pushed => {
                 self.poll_shards(comm, params)?;
                 let bounds = self.staleness.clone();
-                let pull = self.reads == Reads::Pull;
+                let pull = self.consistency == Consistency::Pull;
                 self.wait_until_fresh(comm, params, pull, |table| clock.saturating_sub(bounds[table]))?;
             }
-            Reads::Unbounded => {
+            Consistency::Unbounded => {
                 self.poll_shards(comm, params)?;
                 for shard in 0..self.shard_ranks.len() {
                     for table in self.shared_tables.clone() {
@@ -292,8 +489,8 @@ impl Strategy for ParameterServer {
     ) -> Result<()> {
         let Some(sums) = done else { return self.send_within_budget(comm, params, lane, clock) };
         let shards = self.shard_ranks.len();
-        if self.reads != Reads::LockStep {
-            let parts = self.take(params, lane, Afterwards::Keep);
+        if self.consistency != Consistency::LockStep {
+            let parts = self.extract_updates(params, lane, Afterwards::Keep);
             for (shard, part) in parts.into_iter().enumerate() {
                 self.send(comm, shard, (Node::leaf(lane), clock), Vec::new(), part.clone())?;
                 self.unconfirmed[shard].push(PendingUpdate { lane, clock, number: u32::MAX, part });
@@ -302,7 +499,7 @@ impl Strategy for ParameterServer {
         }
         let last = self.updates[0].len() + 1 == self.hosted.len();
         let afterwards = if last { Afterwards::Leave } else { Afterwards::Restore };
-        let parts = self.take(params, lane, afterwards);
+        let parts = self.extract_updates(params, lane, afterwards);
         for (updates, part) in self.updates.iter_mut().zip(parts) {
             updates.push((Node::leaf(lane), part));
         }
@@ -323,7 +520,7 @@ impl Strategy for ParameterServer {
             let managed = &mut self.report.managed;
             [managed.budget_bytes, managed.used_bytes] = budget.totals;
         }
-        if self.reads == Reads::LockStep {
+        if self.consistency == Consistency::LockStep {
             return Ok(()); // `next` reports the clock as reached only after all updates are applied.
         }
         // A reply to an earlier pull may be too stale. It is handled like any other, and the pull is
@@ -338,7 +535,7 @@ impl Strategy for ParameterServer {
 
     fn keep(&self, lane: usize) -> StrategyState<'_> {
         StrategyState {
-            carries: self.carries[lane - self.hosted.start].bytes().collect(),
+            carries: self.error_feedback[lane - self.hosted.start].bytes().collect(),
             ..StrategyState::default()
         }
     }

@@ -44,8 +44,8 @@ impl AsyncRotation {
     /// Returns [`dunlin_comm::Error::BadMessage`] if the message is impossible in this run.
     pub(super) fn handle_message(&mut self, mut message: Message, params: &mut Params) -> Result<()> {
         match message.head()? {
-            Packet::Visit { slot, tokens, waiting, entries } => {
-                self.handle_visit(&mut message, usize::from(slot), (tokens, entries), &waiting)
+            Packet::Visit { slot, tokens, queue_lengths, entries } => {
+                self.handle_visit(&mut message, usize::from(slot), (tokens, entries), &queue_lengths)
             }
             Packet::Merge { lap, lanes, entries } => {
                 self.merged.handle_updates(&mut message, (lap, lanes), entries, &self.geometry)
@@ -70,12 +70,12 @@ impl AsyncRotation {
         message: &mut Message,
         slot: usize,
         (heads, entries): (Vec<Head>, Vec<Entry>),
-        waiting: &[u32],
+        queue_lengths: &[u32],
     ) -> Result<()> {
         let from = message.from;
         let lanes = self.lanes_of(from);
-        if lanes.is_empty() || lanes.len() != waiting.len() || heads.is_empty() {
-            let (tokens, counts, lanes) = (heads.len(), waiting.len(), lanes.len());
+        if lanes.is_empty() || lanes.len() != queue_lengths.len() || heads.is_empty() {
+            let (tokens, counts, lanes) = (heads.len(), queue_lengths.len(), lanes.len());
             let what =
                 format!("{tokens} tokens with {counts} queue lengths, from a rank with {lanes} other lanes");
             return Err(message.bad(what).into());
@@ -99,7 +99,7 @@ impl AsyncRotation {
             self.partial.insert(from, partial);
             return Ok(());
         }
-        self.waiting[lanes].copy_from_slice(waiting);
+        self.queue_lengths[lanes].copy_from_slice(queue_lengths);
         for (head, values) in partial.heads.into_iter().zip(partial.tokens) {
             let Head { token, lane, lap, visited } = head;
             self.arrive(from, token, Token { lap, visited, lane: lane as usize, values });
@@ -129,8 +129,8 @@ impl AsyncRotation {
         // A token that finished its lap on the sender has no visits in the new lap.
         let visited_sender = self.lanes_of(from).any(|lane| visited.contains(lane));
         let has_ended = visited.count() == 0 && *lap > self.first_lap;
-        let first = self.histories.iter().map(|history| history.lap).min().unwrap_or(0);
-        let is_current = *lap >= self.first_lap && lap.saturating_sub(first) <= 2;
+        let oldest = self.oldest_lap();
+        let is_current = *lap >= self.first_lap && lap.saturating_sub(oldest) <= 2;
         let matches_history = self.hosted.clone().zip(&self.histories);
         let matches_history =
             { matches_history }.all(|(lane, history)| history.has(*lap, row_block) == visited.contains(lane));
@@ -180,10 +180,10 @@ impl AsyncRotation {
         token: u32,
         (slot, entries): (usize, Vec<Entry>),
     ) -> Result<()> {
-        let first = self.histories.iter().map(|history| history.lap).min().unwrap_or(0);
+        let oldest = self.oldest_lap();
         let is_current = match self.partitioned {
             true => self.is_synced && lap == self.synced_lap,
-            false => lap > self.synced_lap && lap.checked_sub(first).is_some_and(|ahead| ahead <= 1),
+            false => lap > self.synced_lap && lap.checked_sub(oldest).is_some_and(|ahead| ahead <= 1),
         };
         let is_duplicate = self.copies.has(lap, token as usize, slot)
             || self.held.get(&token).is_some_and(|held| held.lap == lap && held.visited.count() == 0);
