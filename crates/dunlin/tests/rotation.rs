@@ -6,7 +6,7 @@ use dunlin::Sums;
 use dunlin::algorithm::{Algorithm, Unit};
 use dunlin::comm::Cluster;
 use dunlin::comm::collective::{Node, TreeReducer};
-use dunlin::data::{Block, Contents, cut_columns};
+use dunlin::data::{Block, Contents, partition_columns};
 use dunlin::placement::{block_order, share};
 use dunlin::rng::stream;
 use dunlin::run::{CheckpointPolicy, Run, Stop};
@@ -36,7 +36,7 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
     }
     let mut params = Params { replicas, lanes };
     let row_blocks = 2 * lanes;
-    let ranges = cut_columns(data.blocks.iter(), data.shape.columns, row_blocks);
+    let ranges = partition_columns(data.blocks.iter(), data.shape.columns, row_blocks);
     let cells: Vec<Vec<Block>> = data.blocks.into_iter().map(|block| block.cells(&ranges).unwrap()).collect();
     let mut locals: Vec<Option<u64>> = cells.iter().map(|_| None).collect();
     let mut views = vec![bias(&params); lanes];
@@ -169,7 +169,7 @@ fn cells_hold_every_entry_once() {
         let mut rng = stream(seed, "cells-test", &[]);
         let data = ratings();
         let count = 1 + rng.below(60);
-        let ranges = cut_columns(data.blocks.iter(), 40, count);
+        let ranges = partition_columns(data.blocks.iter(), 40, count);
         assert_eq!(ranges.len(), count, "seed {seed}");
         assert!(ranges.windows(2).all(|pair| pair[0].end == pair[1].start), "seed {seed}: {ranges:?}");
         assert_eq!((ranges[0].start, ranges[count - 1].end), (0, 40), "seed {seed}");

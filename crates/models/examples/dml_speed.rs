@@ -8,7 +8,7 @@
 
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
-use dunlin::data::{Contents, DenseRows, Kind, Names, Pairing, pair};
+use dunlin::data::{Contents, DenseRows, Kind, Names, Pairing, pair_rows};
 use dunlin::{Block, Data, Shape};
 use dunlin_models::dml::{Config, Dml};
 use std::error::Error;
@@ -76,7 +76,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let test = data(read_matrix::<f32>(format!("{prefix}.test"))?.iter());
         let pairs = read_matrix::<usize>(format!("{prefix}.pairs"))?;
         let paired_data = data(pairs.iter().flatten().map(|row| &train[*row]));
-        let paired_data = pair(paired_data, prefix, &Pairing::Adjacent, 1, false)?;
+        let paired_data = pair_rows(paired_data, prefix, &Pairing::Adjacent, 1, false)?;
         let train = data(train.iter());
 
         let clock = Clock::start();

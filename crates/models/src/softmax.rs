@@ -51,7 +51,7 @@ use crate::linear::{
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
-use dunlin::data::{ClassWeights, Names, ReadOptions, Units};
+use dunlin::data::{ClassWeights, Names, ReadOptions, ScaleSensitivity};
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use evaluate::Evaluation;
@@ -225,7 +225,7 @@ impl Settings for Config {
     /// Lets the reader shift features if an unpenalized intercept can absorb the shift.
     fn reading(&self, options: &mut ReadOptions) {
         options.from_origins = self.bias.may_be_free();
-        options.units = Units::Weights;
+        options.units = ScaleSensitivity::Weights;
         options.class_weight = self.class_weight.clone();
     }
 }

@@ -4,7 +4,7 @@ use crate::errors::to_py_err;
 use crate::options::with_flags;
 use crate::table::Table;
 use dunlin::data::{
-    Block, Csr, Data, Kind, Labels, Names, Ratings, ReadOptions, Reader, Schema, Weighted, pair,
+    Block, Csr, Data, Kind, Labels, Names, Ratings, ReadOptions, Reader, Schema, WeightedLabels, pair_rows,
 };
 use dunlin::{Error, Result};
 use numpy::{PyReadonlyArray1, PyReadonlyArray2};
@@ -117,7 +117,8 @@ pub(crate) fn read(
                 Purpose::Evaluation(reference, _) | Purpose::Prediction(reference, _) => Some(reference),
             };
             let rows = from_arrays(py, arrays, input, options, reference)?;
-            let data = py.detach(|| pair(rows, "X", &options.pairing, options.blocks, reference.is_some()));
+            let data =
+                py.detach(|| pair_rows(rows, "X", &options.pairing, options.blocks, reference.is_some()));
             Ok(Dataset { data: data.map_err(to_py_err)?, schema: Schema::default(), warnings: Vec::new() })
         }
     }
@@ -198,7 +199,7 @@ fn from_arrays(
         }
     };
     let labels = match weights {
-        None => Weighted::from(labels),
+        None => WeightedLabels::from(labels),
         Some(weights) if options.kind == Some(Kind::Labelled) => labels.weighted(weights.as_slice()?),
         Some(_) => {
             let text = "this model does not support sample weights; remove them";
@@ -243,7 +244,7 @@ fn from_arrays(
 fn sparse<T: Copy + Into<f64>>(
     (offsets, columns, values): (&[i64], &[i32], &[T]),
     width: usize,
-    labels: Weighted,
+    labels: WeightedLabels,
     options: &ReadOptions,
     reference: Option<&Data>,
 ) -> Result<Data> {

@@ -1,7 +1,7 @@
 //! `dunlin data`: summarizes a dataset, or writes synthetic data to a file for use by other programs.
 
 use crate::flags::ReadArgs;
-use dunlin::data::{Format, ReadOptions, read_noting, summary, told, write};
+use dunlin::data::{Format, ReadOptions, describe_data, read_with_notes, summary, write};
 use dunlin::{Error, Result};
 use dunlin_runtime::console::print_line;
 use std::io::{BufWriter, Write};
@@ -31,7 +31,7 @@ impl DataCommand {
     pub(crate) fn run(self) -> Result<()> {
         self.write.iter().try_for_each(|path| dunlin_runtime::output_paths::check_file("--write", path))?;
         let options = ReadOptions { targets: self.targets, ..self.reading.apply_to(ReadOptions::default())? };
-        let (data, notes) = read_noting(&self.source, &options, None)?;
+        let (data, notes) = read_with_notes(&self.source, &options, None)?;
         if let Some(path) = &self.write {
             let format = match data.shape.kind {
                 dunlin::data::Kind::Labelled => Format::Svmlight,
@@ -49,7 +49,7 @@ impl DataCommand {
         }
         let summary = summary(&data);
         if !self.json {
-            return print_line(&format!("{summary}\nread as          {}", told(&data, &notes)));
+            return print_line(&format!("{summary}\nread as          {}", describe_data(&data, &notes)));
         }
         let mut object = serde_json::json!(summary);
         let understood = serde_json::json!(notes.understood);

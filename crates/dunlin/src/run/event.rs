@@ -6,7 +6,7 @@ use crate::util::stats::Report;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A summary of the training data as it was parsed. The fields of [`Understood`](crate::data::Understood) are
+/// A summary of the training data as it was parsed. The fields of [`Understood`](crate::data::DetectedFormat) are
 /// repeated here because postcard cannot serialize a flattened struct.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataFacts {

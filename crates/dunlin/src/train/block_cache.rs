@@ -6,7 +6,7 @@
 //! [`PREFETCH_BLOCKS`] more are in memory, in recycled buffers. Files are not memory-mapped, because mapped
 //! pages would count against the budget and a truncated file would crash the process.
 
-use crate::data::{Block, Contents, Store};
+use crate::data::{Block, BlockStore, Contents};
 use crate::run::memory::{BLOCKS_IN_MEMORY, PREFETCH_BLOCKS};
 use crate::{Error, Result};
 use std::cell::RefCell;
@@ -81,7 +81,7 @@ impl Blocks {
 /// Idle blocks in a form that can be sent to another thread.
 pub(super) enum Detached {
     Memory(Vec<Block>),
-    Disk(Arc<Store>, Range<usize>),
+    Disk(Arc<BlockStore>, Range<usize>),
 }
 
 impl Blocks {
@@ -111,7 +111,7 @@ pub(super) fn merge_caches(blocks: &mut [&mut Blocks]) {
         Blocks::Memory(_) => None,
         Blocks::Disk(cache, range) => Some((&*cache.store, range.clone())),
     });
-    let Some(store) = Store::gathered(parts) else { return };
+    let Some(store) = BlockStore::gathered(parts) else { return };
     let (joined, mut start) = (Rc::new(BlockCache::new(store)), 0);
     for blocks in blocks {
         if let Blocks::Disk(cache, range) = &mut **blocks {
@@ -149,7 +149,7 @@ impl Drop for BlockGuard<'_> {
 
 /// A prefetching cache of on-disk blocks.
 pub(super) struct BlockCache {
-    store: Arc<Store>,
+    store: Arc<BlockStore>,
     state: RefCell<State>,
 }
 
@@ -173,7 +173,7 @@ struct Prefetcher {
 }
 
 impl Prefetcher {
-    fn new(store: Arc<Store>) -> Prefetcher {
+    fn new(store: Arc<BlockStore>) -> Prefetcher {
         let (requests, request_receiver) = channel::<(usize, Option<Contents>)>();
         let (result_sender, results) = channel();
         let work = move || {
@@ -199,7 +199,7 @@ impl Drop for Prefetcher {
 }
 
 impl BlockCache {
-    pub(super) fn new(store: Store) -> BlockCache {
+    pub(super) fn new(store: BlockStore) -> BlockCache {
         BlockCache { store: Arc::new(store), state: RefCell::default() }
     }
 
@@ -237,7 +237,7 @@ impl BlockCache {
 
 impl State {
     /// Submits reads until the prefetch window is full.
-    fn submit_reads(&mut self, store: &Arc<Store>) {
+    fn submit_reads(&mut self, store: &Arc<BlockStore>) {
         while self.in_flight.len() + self.prefetched.len() < PREFETCH_BLOCKS {
             let is_requested = |index: &usize| {
                 self.in_flight.contains(index)
@@ -278,7 +278,7 @@ mod tests {
     fn get_returns_the_right_block_regardless_of_the_prefetch_order() {
         let options = ReadOptions { blocks: 20, ..ReadOptions::default() };
         let data = read("synth:mf?n=2000&users=200&items=50", &options, None).unwrap();
-        let mut store = Store::new(&Scratch::new(&std::env::temp_dir())).unwrap();
+        let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
         data.blocks.iter().for_each(|block| store.push(block).unwrap());
         let cache = Rc::new(BlockCache::new(store));
         let blocks = Blocks::Disk(cache.clone(), 5..20);
@@ -311,7 +311,7 @@ mod tests {
         let options = ReadOptions { blocks: 9, ..ReadOptions::default() };
         let data = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap();
         let cache = |blocks: &[Block]| {
-            let mut store = Store::new(&Scratch::new(&std::env::temp_dir())).unwrap();
+            let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
             blocks.iter().for_each(|block| store.push(block).unwrap());
             Rc::new(BlockCache::new(store))
         };

@@ -9,7 +9,7 @@ mod disk;
 mod memory;
 
 use super::lane::Lane;
-use crate::data::{Block, ColumnCounts, Data, Scratch, Shape, Store};
+use crate::data::{Block, BlockStore, ColumnCounts, Data, Scratch, Shape};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::{Error, Result};
@@ -87,7 +87,7 @@ impl BlockPool {
         Ok(Some((header, BlockPool { backing: Backing::Memory(blocks), column_ranges: Mutex::default() })))
     }
 
-    pub(super) fn on_disk(train: Store, test: Option<Store>, scratch: &Scratch) -> BlockPool {
+    pub(super) fn on_disk(train: BlockStore, test: Option<BlockStore>, scratch: &Scratch) -> BlockPool {
         BlockPool {
             backing: Backing::Disk(OnDisk::new(train, test, scratch)),
             column_ranges: Mutex::default(),
@@ -129,7 +129,7 @@ impl BlockPool {
     }
 
     /// Adds on-disk validation data.
-    pub(super) fn with_validation_on_disk(mut self, store: Store) -> Result<BlockPool> {
+    pub(super) fn with_validation_on_disk(mut self, store: BlockStore) -> Result<BlockPool> {
         match &mut self.backing {
             Backing::Memory(_) => return Err(mixed_storage_error()),
             Backing::Disk(disk) => disk.set_validation(store.marked(VALIDATION)),
@@ -146,7 +146,7 @@ impl BlockPool {
     }
 
     /// Creates a store for the blocks of an incoming lane, if the blocks are on disk.
-    pub(super) fn new_store(&self) -> Result<Option<Store>> {
+    pub(super) fn new_store(&self) -> Result<Option<BlockStore>> {
         match &self.backing {
             Backing::Memory(_) => Ok(None),
             Backing::Disk(disk) => disk.new_store().map(Some),

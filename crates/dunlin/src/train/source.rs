@@ -8,7 +8,9 @@ use super::lane_migration::may_migrate;
 use super::recovery::RecoveryState;
 use super::tables::is_partitioned;
 use crate::algorithm::Cut;
-use crate::data::{Block, Data, Names, Schema, Scratch, Shape, Store, Understood, mix, mix_on_disk};
+use crate::data::{
+    Block, BlockStore, Data, DetectedFormat, Names, Schema, Scratch, Shape, shuffle_on_disk, shuffle_rows,
+};
 use crate::model::DynAlgorithm;
 use crate::run::Run;
 use crate::run::event::DataFacts;
@@ -27,7 +29,7 @@ pub struct Source {
     pub(super) names: Names,
     pub(super) pool: BlockPool,
     pub(super) fingerprint: String,
-    detected_format: Understood,
+    detected_format: DetectedFormat,
     schema: Schema,
     /// State preserved from a run that was aborted by a worker failure.
     pub(super) recovery: RecoveryState,
@@ -40,7 +42,7 @@ impl Source {
     /// Labeled training rows are shuffled deterministically, because files are often sorted by class and
     /// lanes that each see only some classes converge slowly.
     pub fn new(train: Data, test: Option<Data>) -> Source {
-        let train = mix(train);
+        let train = shuffle_rows(train);
         let for_each_block = |hash: &mut dyn FnMut(&Block)| -> Result<()> {
             train.blocks.iter().for_each(hash);
             Ok(())
@@ -53,14 +55,14 @@ impl Source {
     /// longer than the shuffle. Use it only for in-process runs without a run directory, where nothing
     /// compares fingerprints.
     pub fn without_fingerprint(train: Data, test: Option<Data>) -> Source {
-        Source::from_shuffled(mix(train), test, String::new())
+        Source::from_shuffled(shuffle_rows(train), test, String::new())
     }
 
     fn from_shuffled(train: Data, test: Option<Data>, fingerprint: String) -> Source {
         let (shape, names) = (train.shape.clone(), train.names.clone());
         let pool = BlockPool::in_memory(train, test);
         let (detected_format, recovery, stop) =
-            (Understood::default(), RecoveryState::default(), StopToken::default());
+            (DetectedFormat::default(), RecoveryState::default(), StopToken::default());
         Source { shape, names, pool, fingerprint, detected_format, schema: Schema::default(), recovery, stop }
     }
 
@@ -70,11 +72,11 @@ impl Source {
     /// # Errors
     /// Returns [`Error::Io`] or [`Error::Damaged`] if a scratch file cannot be used.
     pub fn on_disk(
-        (train, store): (Data, Store),
-        test: Option<(Data, Store)>,
+        (train, store): (Data, BlockStore),
+        test: Option<(Data, BlockStore)>,
         scratch: &Scratch,
     ) -> Result<Source> {
-        let (Data { shape, names, .. }, store) = mix_on_disk(train, store, scratch)?;
+        let (Data { shape, names, .. }, store) = shuffle_on_disk(train, store, scratch)?;
         let pool = BlockPool::on_disk(store, test.map(|(_, store)| store), scratch);
         let fingerprint = fingerprint_of(|hash| {
             pool.for_each_block(0..pool.blocks(), &mut |block| {
@@ -83,7 +85,7 @@ impl Source {
             })
         })?;
         let (detected_format, recovery, stop) =
-            (Understood::default(), RecoveryState::default(), StopToken::default());
+            (DetectedFormat::default(), RecoveryState::default(), StopToken::default());
         Ok(Source {
             shape,
             names,
@@ -109,7 +111,7 @@ impl Source {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the training data is in memory.
-    pub fn validated_on_disk(self, store: Store) -> Result<Source> {
+    pub fn validated_on_disk(self, store: BlockStore) -> Result<Source> {
         Ok(Source { pool: self.pool.with_validation_on_disk(store)?, ..self })
     }
 
@@ -146,13 +148,13 @@ impl Source {
             return Ok(None);
         };
         let (detected_format, recovery, stop) =
-            (Understood::default(), RecoveryState::default(), StopToken::default());
+            (DetectedFormat::default(), RecoveryState::default(), StopToken::default());
         Ok(Some(Source { shape, names, pool, fingerprint, detected_format, schema, recovery, stop }))
     }
 
     /// Attaches the detected format of the training data, which is reported in the
     /// [`Outcome`](crate::run::event::Outcome).
-    pub fn read_as(self, detected_format: Understood) -> Source {
+    pub fn read_as(self, detected_format: DetectedFormat) -> Source {
         Source { detected_format, ..self }
     }
 
@@ -205,7 +207,7 @@ impl Source {
         let Shape { rows, columns, classes, .. } = &self.shape;
         let labels =
             (0..classes.len().min(20)).map(|class| self.names.class_name(&self.shape, class)).collect();
-        let Understood { header, label, encoding, remarks } = self.detected_format.clone();
+        let DetectedFormat { header, label, encoding, remarks } = self.detected_format.clone();
         let (rows, columns, classes) = (*rows, *columns, classes.len());
         DataFacts { rows, columns, classes, labels, header, label, encoding, remarks }
     }

@@ -7,7 +7,7 @@
 //! rank 0 ── chunk ──▶ rank 2 ── chunk ──▶ rank 3 ── chunk ──▶ ...    each rank forwards, writes and acknowledges
 //! ```
 
-use crate::data::{Pairing, below, files_of};
+use crate::data::{Pairing, source_files, to_relative_path};
 use crate::run::Run;
 use crate::util::channel::STAGING;
 use crate::util::humanize::format_bytes;
@@ -74,7 +74,11 @@ pub fn stage_inputs(
     let dir = TempDir::new("data")?;
     let staged = StagedInputs { run: with_staged_paths(run, dir.path()), dir };
     for name in &names {
-        next.receive_file(comm, chain[position - 1], &staged.dir.path().join(below(Path::new(name))))?;
+        next.receive_file(
+            comm,
+            chain[position - 1],
+            &staged.dir.path().join(to_relative_path(Path::new(name))),
+        )?;
     }
     next.wait(comm, 0).map(|()| Some(staged))
 }
@@ -84,9 +88,9 @@ pub fn stage_inputs(
 /// # Errors
 /// Returns [`Error::Data`] if a file is missing.
 pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
-    let mut files = files_of(&run.train, &run.read)?;
+    let mut files = source_files(&run.train, &run.read)?;
     if let Some(test) = &run.test {
-        files.extend(files_of(test, &run.read)?);
+        files.extend(source_files(test, &run.read)?);
     }
     files.sort();
     files.dedup();
@@ -96,7 +100,7 @@ pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
 /// Returns `run` with its input paths moved under `dir`.
 fn with_staged_paths(run: &Run, dir: &Path) -> Run {
     let is_file = |line: &str| !line.starts_with("synth:") && !line.starts_with("sample:");
-    let staged_path = |path: &Path| dir.join(below(path));
+    let staged_path = |path: &Path| dir.join(to_relative_path(path));
     let staged_line = |line: &str| match is_file(line) {
         true => staged_path(Path::new(line)).to_string_lossy().into_owned(),
         false => line.into(),

@@ -18,7 +18,7 @@ use dunlin::comm::Job;
 use dunlin::comm::cluster::run_sim;
 use dunlin::comm::link::sim;
 use dunlin::comm::{Cluster, Comm, Processes, SimConfig};
-use dunlin::data::{Block, Contents, Data, Kind, Names, Ratings, Scratch, Shape, Store};
+use dunlin::data::{Block, BlockStore, Contents, Data, Kind, Names, Ratings, Scratch, Shape};
 use dunlin::rng::stream;
 use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{Run, Stop};
@@ -313,7 +313,7 @@ impl Trained {
 /// Stores `data` on disk as `--memory` does, in `dir` or else in the system's temporary directory.
 pub fn on_disk(data: Data, dir: Option<&Path>) -> Result<Source> {
     let scratch = Scratch::new(dir.unwrap_or(&std::env::temp_dir()));
-    let mut store = Store::new(&scratch)?;
+    let mut store = BlockStore::new(&scratch)?;
     data.blocks.iter().try_for_each(|block| store.push(block))?;
     let blocks = (0..store.len()).map(|index| store.stub(index).clone()).collect();
     Source::on_disk((Data { blocks, ..data }, store), None, &scratch)

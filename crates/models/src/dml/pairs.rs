@@ -1,7 +1,7 @@
 //! Pairs of rows of a block, and their differences.
 
 use dunlin::algorithm::Unit;
-use dunlin::data::{ByClass, Contents, DenseRows, PairList, RowPairs, SparseRows};
+use dunlin::data::{ClassIndex, Contents, DenseRows, PairList, RowPairs, SparseRows};
 use dunlin::rng::{Stream, stream};
 use dunlin::{Block, Shape};
 use serde::{Deserialize, Serialize};
@@ -73,7 +73,7 @@ impl Pairs {
     /// Samples `count` pairs of labeled rows, alternating between similar and dissimilar. Skips impossible
     /// draws, which occur if there is only one class or no class has two rows.
     pub(super) fn sample(rows: &Rows, count: usize, rng: &mut Stream) -> Pairs {
-        let by_class = ByClass::new(rows.classes());
+        let by_class = ClassIndex::new(rows.classes());
         let paired: Vec<usize> = (0..by_class.len()).filter(|at| by_class.has_alike(*at)).collect();
         let mut pairs = Pairs::default();
         for draw in 0..count {

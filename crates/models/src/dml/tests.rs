@@ -4,7 +4,7 @@ use super::*;
 use crate::testing::{context, metric};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
-use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair};
+use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair_rows};
 use dunlin::placement::share;
 
 /// Returns the default settings with the `descent` solver.
@@ -525,7 +525,7 @@ fn pairs_follow_the_labels() {
 
 /// Pairs adjacent rows of `data` and partitions the pairs into `blocks` blocks.
 fn adjacent(data: Data, blocks: usize) -> Data {
-    pair(data, "test", &Pairing::Adjacent, blocks, false).unwrap()
+    pair_rows(data, "test", &Pairing::Adjacent, blocks, false).unwrap()
 }
 
 #[test]
@@ -584,7 +584,7 @@ fn test_metrics_are_independent_of_block_boundaries() {
     let values: Vec<f32> = order.into_iter().flat_map(|row| row.1).collect();
     let measured = |input_blocks: usize, blocks: usize| {
         let test =
-            pair(data(&values, &classes, input_blocks), "test", &Pairing::Labels, blocks, true).unwrap();
+            pair_rows(data(&values, &classes, input_blocks), "test", &Pairing::Labels, blocks, true).unwrap();
         let metrics = model.metrics(Some(&test));
         ["test_pair_loss", "test_pair_accuracy"]
             .map(|name| metrics.iter().find(|metric| metric.0 == name).unwrap().1)

@@ -1,7 +1,7 @@
 //! Settings of [`DsSoftmax`](super::DsSoftmax).
 
 use dunlin::algorithm::Settings;
-use dunlin::data::{ReadOptions, Units};
+use dunlin::data::{ReadOptions, ScaleSensitivity};
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`DsSoftmax`](super::DsSoftmax).
@@ -49,6 +49,6 @@ impl Default for Config {
 
 impl Settings for Config {
     fn reading(&self, options: &mut ReadOptions) {
-        options.units = Units::Weights;
+        options.units = ScaleSensitivity::Weights;
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::factors::check_initial;
 use dunlin::algorithm::Settings;
-use dunlin::data::{ReadOptions, Units};
+use dunlin::data::{ReadOptions, ScaleSensitivity};
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`Kmeans`](super::Kmeans).
@@ -38,7 +38,7 @@ impl Settings for Config {
     fn reading(&self, options: &mut ReadOptions) {
         options.any_labels = true;
         options.from_origins = true;
-        options.units = Units::Distances;
+        options.units = ScaleSensitivity::Distances;
     }
 }
 

@@ -5,7 +5,7 @@ use super::plbfgs::{Loss, Objective, Plbfgs};
 use super::settings::{Extended, Standardize};
 use super::{Bias, quasi_newton};
 use dunlin::algorithm::{StrategyKind, TrainingContext};
-use dunlin::data::{ReadOptions, Units};
+use dunlin::data::{ReadOptions, ScaleSensitivity};
 use dunlin::{Error, Result, Shape};
 
 /// Dual ascent needs passes in proportion to lanes × curvature of the loss × C ‖x‖². Up to this value it
@@ -47,7 +47,7 @@ impl<C> Extended<C> {
     /// Turns off the reader's warning about features in small units if they will be standardized.
     pub(crate) fn allow_any_units(&self, is_solver_auto: bool, bias: Bias, options: &mut ReadOptions) {
         if is_solver_auto && self.standardize_with(bias) != Standardize::Never {
-            options.units = Units::NoMatter;
+            options.units = ScaleSensitivity::NoMatter;
         }
     }
 

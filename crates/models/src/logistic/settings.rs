@@ -2,7 +2,7 @@
 
 use crate::linear::Bias;
 use dunlin::algorithm::Settings;
-use dunlin::data::{ClassWeights, ReadOptions, Units};
+use dunlin::data::{ClassWeights, ReadOptions, ScaleSensitivity};
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`Logistic`](super::Logistic).
@@ -72,7 +72,7 @@ impl Settings for Config {
     fn reading(&self, options: &mut ReadOptions) {
         let has_intercept = self.bias == Bias::Auto && self.penalty == Penalty::L2;
         options.from_origins = has_intercept || self.bias == Bias::Free;
-        options.units = Units::Weights;
+        options.units = ScaleSensitivity::Weights;
         options.class_weight = self.class_weight.clone();
     }
 }

@@ -1,7 +1,7 @@
 //! Training hyperparameters that all neural networks share.
 
 use dunlin::algorithm::Settings;
-use dunlin::data::{ClassWeights, ReadOptions, Units};
+use dunlin::data::{ClassWeights, ReadOptions, ScaleSensitivity};
 use dunlin::{Error, Result, Shape};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -47,7 +47,7 @@ impl<O: ModelSettings> Settings for Config<O> {
     /// Allows columns to be shifted and to have any units, because the network standardizes its inputs.
     fn reading(&self, options: &mut ReadOptions) {
         options.from_origins = true;
-        options.units = Units::NoMatter;
+        options.units = ScaleSensitivity::NoMatter;
         options.class_weight = self.training.class_weight.clone();
         self.model.reading(options);
     }

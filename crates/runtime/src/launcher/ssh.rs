@@ -27,7 +27,7 @@ use crate::output_paths::check_directory;
 use crate::run_dir::{check_no_foreign_files, contains_run};
 use crate::timeouts::Timeouts;
 use dunlin::checkpoint;
-use dunlin::data::below;
+use dunlin::data::to_relative_path;
 use dunlin::run::Run;
 use dunlin::table::io::checksum_of_file;
 use dunlin::train::INTERRUPTED;
@@ -164,7 +164,8 @@ impl RemoteCluster {
             deployment.describe(),
             plural(hosts.len(), "machine")
         ));
-        let remote_out = out.as_deref().map(|out| below(out).display().to_string()).unwrap_or_default();
+        let remote_out =
+            out.as_deref().map(|out| to_relative_path(out).display().to_string()).unwrap_or_default();
         supervisor::train(&hosts, &deployment, (out.as_deref(), &remote_out), &Timeouts::from_env()?)
     }
 }
@@ -174,7 +175,7 @@ impl RemoteCluster {
 fn check_download_target(out: &Path, run: &Run) -> Result<()> {
     // The run directory would be the remote working directory, which also holds the data and the shared
     // secret.
-    if below(out).file_name().is_none() {
+    if to_relative_path(out).file_name().is_none() {
         return Err(Error::Usage(format!(
             "--out {}: with --hosts, the path must end in a directory name, such as {}",
             out.display(),
@@ -190,7 +191,7 @@ fn check_download_target(out: &Path, run: &Run) -> Result<()> {
 fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
     let mut uploads = BTreeMap::new();
     for file in files {
-        let other = uploads.insert(Path::new(".").join(below(file)), file);
+        let other = uploads.insert(Path::new(".").join(to_relative_path(file)), file);
         if let Some(other) = other.filter(|other| other.canonicalize().ok() != file.canonicalize().ok()) {
             return Err(Error::Usage(format!(
                 "{} and {} would have the same path on the hosts; use absolute paths for both",
@@ -229,7 +230,7 @@ fn remote_argument(argument: &str, files: &[PathBuf], out: Option<&Path>) -> Str
     let holds_files = || files.iter().any(|file| file.starts_with(directory));
     let is_outside = path.is_absolute() || path.components().any(|part| part == Component::ParentDir);
     match is_outside && (out == Some(path) || holds_files()) {
-        true => format!("{flag}{}", below(path).display()),
+        true => format!("{flag}{}", to_relative_path(path).display()),
         false => argument.into(),
     }
 }

@@ -3,7 +3,9 @@
 use crate::console::log_line;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::run_metadata::RunMetadata;
-use dunlin::data::{Data, Kind, Loaded, Notes, Reader, Scratch, Shape, hold_out, hold_out_on_disk, told};
+use dunlin::data::{
+    Data, Kind, Loaded, Notes, Reader, Scratch, Shape, describe_data, hold_out, hold_out_on_disk,
+};
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Error, Result};
@@ -63,7 +65,7 @@ fn is_stream(source: &str) -> bool {
 fn source_in_memory(run: &Run, reader: Reader, log_warnings: bool, log_format: bool) -> Result<Source> {
     let Loaded { data: train, notes, schema, .. } = reader.read(&run.train)?;
     if log_format {
-        log_line(&format!("dunlin: {}: {}", file_list(&run.train), told(&train, &notes)));
+        log_line(&format!("dunlin: {}: {}", file_list(&run.train), describe_data(&train, &notes)));
     }
     let full_shape = train.shape.clone();
     let (train, validation) = match run.held_out() {
@@ -121,7 +123,7 @@ fn source_on_disk(run: &Run, reader: Reader, log_warnings: bool, log_format: boo
     let scratch = Scratch::new(&directory);
     let (Loaded { data: train, notes, schema, .. }, blocks) = reader.read_to_disk(&run.train, &scratch)?;
     if log_format {
-        log_line(&format!("dunlin: {}: {}", file_list(&run.train), told(&train, &notes)));
+        log_line(&format!("dunlin: {}: {}", file_list(&run.train), describe_data(&train, &notes)));
     }
     let full_shape = train.shape.clone();
     let ((train, blocks), validation) = match run.held_out() {

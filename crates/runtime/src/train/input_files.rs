@@ -1,6 +1,6 @@
 //! Comparison of a worker's input files with the leader's. A run trains on the leader's files only.
 
-use dunlin::data::{ReadOptions, files_of};
+use dunlin::data::{ReadOptions, source_files};
 use dunlin::run::Run;
 use dunlin::table::io::checksum_of_file;
 use dunlin::{Error, Result};
@@ -71,7 +71,7 @@ pub(super) fn checksum_of_input(path: &Path) -> Result<String> {
 fn local_files(source: &str) -> Vec<PathBuf> {
     let expand = |name: &str| match Path::new(name).is_file() {
         true => vec![name.into()],
-        false => files_of(name, &ReadOptions::default()).unwrap_or_else(|_| subdirectories(name)),
+        false => source_files(name, &ReadOptions::default()).unwrap_or_else(|_| subdirectories(name)),
     };
     source.lines().flat_map(expand).collect()
 }

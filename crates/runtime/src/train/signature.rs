@@ -1,7 +1,7 @@
 //! Digests of everything that determines a run's result, for comparison between hosts.
 
 use super::input_files::checksum_of_input;
-use dunlin::data::files_of;
+use dunlin::data::source_files;
 use dunlin::run::Run;
 use dunlin::table::io::checksum;
 use dunlin::{Error, Result};
@@ -58,7 +58,7 @@ impl Signature {
         signature.insert("--out", &json!(directory));
         for (name, source) in [("the training data", Some(&run.train)), ("the test data", run.test.as_ref())]
         {
-            let Some(Ok(files)) = source.map(|source| files_of(source, &run.read)) else { continue };
+            let Some(Ok(files)) = source.map(|source| source_files(source, &run.read)) else { continue };
             if let Ok(checksums) =
                 files.iter().map(|file| checksum_of_input(file)).collect::<Result<Vec<_>>>()
             {

@@ -22,7 +22,7 @@ mod table;
 
 use super::{Availability, MOST_MACHINES, Trace};
 use crate::{Error, Result};
-use dunlin_text::{Decimals, number};
+use dunlin_text::{Decimals, parse_number};
 pub(crate) use polls::{days, time_of_day};
 use std::io::BufRead;
 pub(crate) use table::{Table, read_text};
@@ -168,7 +168,7 @@ fn column_order(names: &[String]) -> Option<Vec<usize>> {
 }
 
 fn detect_format(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn RowParser>> {
-    let is_number = |field: &&str| number(field, Decimals::Point).is_some();
+    let is_number = |field: &&str| parse_number(field, Decimals::Point).is_some();
     let is_word = |field: &str| field.starts_with(|c: char| c.is_ascii_alphabetic());
     match fields {
         [_, change, _] | [_, change, _, _] if is_word(change) => {
@@ -203,7 +203,7 @@ fn integer(field: &str, column: &str) -> std::result::Result<u64, String> {
     let is_ambiguous = field.rsplit_once('.').is_some_and(|(_, decimals)| decimals.len() == 3);
     let is_integer =
         |value: &f64| value.fract() == 0.0 && (0.0..=MAX_EXACT_INTEGER).contains(value) && !is_ambiguous;
-    let formatted = || number(field, Decimals::Point).filter(is_integer).map(|value| value as u64);
+    let formatted = || parse_number(field, Decimals::Point).filter(is_integer).map(|value| value as u64);
     field
         .parse()
         .ok()

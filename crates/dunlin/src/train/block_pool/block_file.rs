@@ -63,7 +63,7 @@ impl FileWriter {
     }
 }
 
-/// Writes the data to `path`, shuffling the training rows like [`mix`](crate::data::mix).
+/// Writes the data to `path`, shuffling the training rows like [`mix`](crate::data::shuffle_rows).
 ///
 /// # Errors
 /// Returns [`Error::Io`] if the file cannot be written.

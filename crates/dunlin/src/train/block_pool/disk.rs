@@ -3,7 +3,7 @@
 
 use super::{ClaimOptions, consumed_error, lock};
 use crate::Result;
-use crate::data::{Block, Scratch, Store};
+use crate::data::{Block, BlockStore, Scratch};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::train::block_cache::{BlockCache, Blocks};
@@ -14,10 +14,10 @@ use std::rc::Rc;
 use std::sync::Mutex;
 
 /// Training blocks, test blocks and validation blocks.
-type Stores = (Store, [Option<Store>; 2]);
+type Stores = (BlockStore, [Option<BlockStore>; 2]);
 
 /// Returns the size of the largest block in bytes.
-fn largest(store: &Store) -> usize {
+fn largest(store: &BlockStore) -> usize {
     (0..store.len()).map(|index| store.block_bytes(index)).max().unwrap_or(0)
 }
 
@@ -38,7 +38,7 @@ pub(in crate::train) struct OnDisk {
 }
 
 impl OnDisk {
-    pub(super) fn new(train: Store, test: Option<Store>, scratch: &Scratch) -> OnDisk {
+    pub(super) fn new(train: BlockStore, test: Option<BlockStore>, scratch: &Scratch) -> OnDisk {
         OnDisk {
             scratch: scratch.clone(),
             blocks: train.len(),
@@ -49,7 +49,7 @@ impl OnDisk {
         }
     }
 
-    pub(super) fn set_validation(&mut self, store: Store) {
+    pub(super) fn set_validation(&mut self, store: BlockStore) {
         (self.held_out[1], self.largest) = (true, self.largest.max(largest(&store)));
         if let Some((_, [_, validation])) = &mut *lock(&self.stores) {
             *validation = Some(store);
@@ -83,8 +83,8 @@ impl OnDisk {
     }
 
     /// Creates a store for the blocks of an incoming lane.
-    pub(super) fn new_store(&self) -> Result<Store> {
-        Store::new(&self.scratch)
+    pub(super) fn new_store(&self) -> Result<BlockStore> {
+        BlockStore::new(&self.scratch)
     }
 
     /// Claims the blocks of the `hosted` lanes, arranges them, splits them into cells and writes them to a
@@ -97,7 +97,7 @@ impl OnDisk {
         may_migrate: bool,
     ) -> Result<Vec<Lane>> {
         let (train, held_out) = self.stores()?;
-        let (mut private_store, mut written) = (Store::new(&self.scratch)?, Vec::new());
+        let (mut private_store, mut written) = (BlockStore::new(&self.scratch)?, Vec::new());
         for number in hosted.clone() {
             if may_migrate && !private_store.is_empty() {
                 private_store.begin_file(&self.scratch)?;

@@ -4,7 +4,7 @@
 use super::block_file::BlockRef;
 use super::{ClaimOptions, consumed_error, lock};
 use crate::Result;
-use crate::data::{Block, Data, join_columns};
+use crate::data::{Block, Data, extract_columns};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::train::block_cache::Blocks;
@@ -163,14 +163,14 @@ impl InMemory {
             // Keep only this lane's columns of blocks that are read from a file.
             let mut parts = Vec::new();
             for slot in train.iter().filter(|slot| matches!(slot, Slot::Disk(_))) {
-                parts.push(slot.read(|block| join_columns(&[block], lane_columns.clone(), id))??);
+                parts.push(slot.read(|block| extract_columns(&[block], lane_columns.clone(), id))??);
             }
             let resident = train
                 .iter()
                 .filter_map(|slot| if let Slot::Memory(block) = slot { Some(block) } else { None });
             match parts.is_empty() {
-                true => join_columns(&resident.collect::<Vec<_>>(), lane_columns, id)?,
-                false => join_columns(&parts.iter().collect::<Vec<_>>(), 0..lane_columns.len(), id)?,
+                true => extract_columns(&resident.collect::<Vec<_>>(), lane_columns, id)?,
+                false => extract_columns(&parts.iter().collect::<Vec<_>>(), 0..lane_columns.len(), id)?,
             }
         };
         algorithm.arrange(&mut block, options.seed);

@@ -8,7 +8,7 @@
 //! several messages. Under a memory limit at most [`MAX_IN_FLIGHT`] chunks are in flight, regardless of the
 //! lane's size; otherwise all are sent at once.
 
-use crate::data::{Block, Store};
+use crate::data::{Block, BlockStore};
 use crate::model::LocalState;
 use crate::placement::share;
 use crate::strategy::async_rotation::order;
@@ -157,7 +157,7 @@ struct IncomingLane {
     /// The received cells; only stubs if their contents are in `store`.
     train: Vec<Block>,
     held_out: Vec<Block>,
-    store: Option<Store>,
+    store: Option<BlockStore>,
 }
 
 impl IncomingLane {

@@ -1,7 +1,10 @@
 //! Reads delimited text through `dunlin_text`, which handles decompression, decoding and splitting.
 
 use crate::{Error, Result};
-use dunlin_text::{Decimals, Decoded, Encoding, Form, Hints, Row, is_missing, number, rows, sniff, unpack};
+use dunlin_text::{
+    Decimals, DecodingReader, Dialect, Encoding, Hints, Row, decompress, is_missing, parse_number, rows,
+    sniff,
+};
 use std::io::{Cursor, ErrorKind, Read};
 
 /// Maximum input size in bytes, enough for any trace of [`MOST_INTERVALS`](crate::trace::MOST_INTERVALS)
@@ -18,8 +21,8 @@ pub(crate) fn read_text(reader: impl Read, name: &str) -> Result<(String, Vec<St
     let failed = |error: std::io::Error| Error::data(format!("{name}: cannot be read: {error}"));
     let mut bytes = Vec::new();
     reader.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(failed)?;
-    let unpacked = unpack(Box::new(Cursor::new(bytes))).map_err(failed)?;
-    let mut decoded = Decoded::new(unpacked.reader, None).map_err(failed)?;
+    let unpacked = decompress(Box::new(Cursor::new(bytes))).map_err(failed)?;
+    let mut decoded = DecodingReader::new(unpacked.reader, None).map_err(failed)?;
     let mut text = Vec::new();
     if let Err(error) = decoded.by_ref().take(MAX_BYTES + 1).read_to_end(&mut text) {
         let line = 1 + text.iter().filter(|byte| **byte == b'\n').count();
@@ -44,7 +47,7 @@ pub(crate) fn read_text(reader: impl Read, name: &str) -> Result<(String, Vec<St
 pub(crate) struct Table<'a> {
     name: &'a str,
     text: &'a str,
-    form: Form,
+    form: Dialect,
 }
 
 impl<'a> Table<'a> {
@@ -107,6 +110,6 @@ impl<'a> Table<'a> {
 
     /// Parses a field as a number.
     pub(crate) fn number(&self, field: &str) -> Option<f64> {
-        number(field, self.form.decimals)
+        parse_number(field, self.form.decimals)
     }
 }
