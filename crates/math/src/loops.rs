@@ -82,3 +82,10 @@ pub fn greatest(values: &[f32]) -> f32 {
     let all = maxima.into_iter().chain(blocks.remainder().iter().copied());
     all.fold(f32::NEG_INFINITY, |max, value| if value > max { value } else { max })
 }
+
+/// Adds `values` to the start of `sums`, element by element. It is never inlined, so it is vectorized even if the
+/// calling crate is optimized for size.
+#[inline(never)]
+pub fn accumulate(sums: &mut [f32], values: &[f32]) {
+    sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
+}

@@ -42,12 +42,14 @@ pub fn run<K: Kernel>(level: Isa, kernel: K) -> K::Out {
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt,lzcnt")]
+#[inline(never)]
 fn with_avx2<K: Kernel>(kernel: K) -> K::Out {
     kernel.run(avx2::Avx2::enabled())
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,bmi1,bmi2,popcnt,lzcnt")]
+#[inline(never)]
 fn with_avx512<K: Kernel>(kernel: K) -> K::Out {
     kernel.run(avx512::Avx512::enabled())
 }
@@ -60,6 +62,13 @@ pub trait Simd: Copy {
     const WIDE: bool;
     /// Whether this level is so rarely used that kernels need not specialize by size.
     const IS_RARE: bool = false;
+
+    /// Runs `kernel` at this level in a function of its own. Use it for each size that a kernel specializes for,
+    /// because compilation time grows faster than the length of a function.
+    #[inline(always)]
+    fn run_outlined<K: Kernel>(self, kernel: K) -> K::Out {
+        kernel.run(self)
+    }
 
     /// Loads a vector.
     #[doc(alias = "load")]

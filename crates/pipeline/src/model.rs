@@ -45,7 +45,7 @@ impl Gradient {
     /// Adds the next values of the lane's gradient, in layer order.
     pub fn put(&mut self, chunk: &[f32]) {
         let Some(offset) = &mut self.offset else { return self.values.extend_from_slice(chunk) };
-        self.values.iter_mut().skip(*offset).zip(chunk).for_each(|(sum, value)| *sum += value);
+        dunlin_math::loops::accumulate(self.values.get_mut(*offset..).unwrap_or_default(), chunk);
         *offset += chunk.len();
     }
 

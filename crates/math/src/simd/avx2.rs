@@ -79,6 +79,11 @@ impl Simd for Avx2 {
     const WIDE: bool = false;
 
     #[inline(always)]
+    fn run_outlined<K: super::Kernel>(self, kernel: K) -> K::Out {
+        with_features!(super::with_avx2(kernel))
+    }
+
+    #[inline(always)]
     fn floats(self, lanes: &[f32; 16]) -> [__m256; 2] {
         let [low, high] = halves(lanes);
         with_features!([_mm256_loadu_ps(low.as_ptr()), _mm256_loadu_ps(high.as_ptr())])

@@ -43,6 +43,11 @@ impl Simd for Avx512 {
     const WIDE: bool = true;
 
     #[inline(always)]
+    fn run_outlined<K: super::Kernel>(self, kernel: K) -> K::Out {
+        with_features!(super::with_avx512(kernel))
+    }
+
+    #[inline(always)]
     fn floats(self, lanes: &[f32; 16]) -> __m512 {
         with_features!(_mm512_loadu_ps(lanes.as_ptr()))
     }

@@ -127,14 +127,14 @@ impl Kernel for Search<'_> {
             let search_tile = Tile { rows, selected, centers, first, best_so_far: self.best_so_far };
             // The guards are constants, so unreachable tile sizes are not compiled.
             match end - first {
-                8 if S::WIDE => search_tile.run::<S, 8>(simd),
-                7 if S::WIDE => search_tile.run::<S, 7>(simd),
-                6 if S::WIDE => search_tile.run::<S, 6>(simd),
-                5 if S::WIDE => search_tile.run::<S, 5>(simd),
-                4 if !S::IS_RARE => search_tile.run::<S, 4>(simd),
-                3 if !S::IS_RARE => search_tile.run::<S, 3>(simd),
-                2 if !S::IS_RARE => search_tile.run::<S, 2>(simd),
-                _ => search_tile.run::<S, 1>(simd),
+                8 if S::WIDE => simd.run_outlined(FixedTile::<8>(search_tile)),
+                7 if S::WIDE => simd.run_outlined(FixedTile::<7>(search_tile)),
+                6 if S::WIDE => simd.run_outlined(FixedTile::<6>(search_tile)),
+                5 if S::WIDE => simd.run_outlined(FixedTile::<5>(search_tile)),
+                4 if !S::IS_RARE => simd.run_outlined(FixedTile::<4>(search_tile)),
+                3 if !S::IS_RARE => simd.run_outlined(FixedTile::<3>(search_tile)),
+                2 if !S::IS_RARE => simd.run_outlined(FixedTile::<2>(search_tile)),
+                _ => simd.run_outlined(FixedTile::<1>(search_tile)),
             }
         }
     }
@@ -147,6 +147,18 @@ struct Tile<'a, 'b> {
     centers: &'a Centers<'a>,
     first: usize,
     best_so_far: &'b mut [ApproximateNearest],
+}
+
+/// A [`Tile`] of `V` center vectors.
+struct FixedTile<'a, 'b, const V: usize>(Tile<'a, 'b>);
+
+impl<const V: usize> Kernel for FixedTile<'_, '_, V> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run<S: Simd>(self, simd: S) {
+        self.0.run::<S, V>(simd);
+    }
 }
 
 /// The number of rows whose partial products are buffered between panels.

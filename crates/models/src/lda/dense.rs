@@ -57,28 +57,35 @@ impl Kernel for Dense<'_> {
         let has_partial_vector = !self.sweep.word_topic.stride().is_multiple_of(16);
         match (vectors, has_partial_vector) {
             _ if S::IS_RARE => sweep_dynamic(simd, self, vectors, has_partial_vector),
-            (1, true) => sweep_fixed::<S, 1>(simd, self, true),
-            (1, false) => sweep_fixed::<S, 1>(simd, self, false),
-            (2, true) => sweep_fixed::<S, 2>(simd, self, true),
-            (2, false) => sweep_fixed::<S, 2>(simd, self, false),
-            (3, true) => sweep_fixed::<S, 3>(simd, self, true),
-            (3, false) => sweep_fixed::<S, 3>(simd, self, false),
-            (4, false) => sweep_fixed::<S, 4>(simd, self, false),
-            (5, false) => sweep_fixed::<S, 5>(simd, self, false),
-            (6, false) => sweep_fixed::<S, 6>(simd, self, false),
-            (7, false) => sweep_fixed::<S, 7>(simd, self, false),
-            (8, false) => sweep_fixed::<S, 8>(simd, self, false),
+            (1, true) => simd.run_outlined(FixedSweep::<1, true>(self)),
+            (1, false) => simd.run_outlined(FixedSweep::<1, false>(self)),
+            (2, true) => simd.run_outlined(FixedSweep::<2, true>(self)),
+            (2, false) => simd.run_outlined(FixedSweep::<2, false>(self)),
+            (3, true) => simd.run_outlined(FixedSweep::<3, true>(self)),
+            (3, false) => simd.run_outlined(FixedSweep::<3, false>(self)),
+            (4, false) => simd.run_outlined(FixedSweep::<4, false>(self)),
+            (5, false) => simd.run_outlined(FixedSweep::<5, false>(self)),
+            (6, false) => simd.run_outlined(FixedSweep::<6, false>(self)),
+            (7, false) => simd.run_outlined(FixedSweep::<7, false>(self)),
+            (8, false) => simd.run_outlined(FixedSweep::<8, false>(self)),
             _ => sweep_dynamic(simd, self, vectors, has_partial_vector),
         }
     }
 }
 
-#[inline(always)]
-fn sweep_fixed<S: Simd, const N: usize>(simd: S, kernel: Dense, has_partial_vector: bool) {
-    let zero = simd.splat(0.0);
-    let (mut factor, mut sums, mut row, mut topics) =
-        ([zero; N], [zero; N], [zero; N], [[Topic::default(); 16]; N]);
-    sweep(simd, kernel, has_partial_vector, [&mut factor, &mut sums, &mut row], &mut topics);
+/// The dense sampler for `N` vectors of topics, the last of which may be partial.
+struct FixedSweep<'a, const N: usize, const HAS_PARTIAL_VECTOR: bool>(Dense<'a>);
+
+impl<const N: usize, const HAS_PARTIAL_VECTOR: bool> Kernel for FixedSweep<'_, N, HAS_PARTIAL_VECTOR> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run<S: Simd>(self, simd: S) {
+        let zero = simd.splat(0.0);
+        let (mut factor, mut sums, mut row, mut topics) =
+            ([zero; N], [zero; N], [zero; N], [[Topic::default(); 16]; N]);
+        sweep(simd, self.0, HAS_PARTIAL_VECTOR, [&mut factor, &mut sums, &mut row], &mut topics);
+    }
 }
 
 #[inline(always)]

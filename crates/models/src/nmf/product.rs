@@ -40,6 +40,9 @@ macro_rules! chunks {
     }};
 }
 
+/// The widest chunk of dense rows. No dense code is generated for wider chunks.
+const MAX_DENSE_WIDTH: usize = 24;
+
 /// Chunks wider than this saturate a core without interleaving rows.
 const MAX_INTERLEAVED_WIDTH: usize = 32;
 
@@ -80,6 +83,7 @@ impl Products<'_> {
         let count = self.rows.count();
         let needs_prefetch = size_of_val(self.factors) > CACHE_BYTES;
         match self.rows {
+            Rows::Dense { .. } if const { W > MAX_DENSE_WIDTH } => unreachable!("dense chunks are narrower"),
             Rows::Dense { width, values, .. } => {
                 let fours = count / 4 * 4;
                 for row in (0..fours).step_by(4) {
@@ -230,6 +234,7 @@ impl AddProducts<'_, '_, '_> {
                     }
                 }
             }
+            Rows::Dense { .. } if const { W > MAX_DENSE_WIDTH } => unreachable!("dense chunks are narrower"),
             Rows::Dense { width, values, .. } => {
                 let mut tile = [[0.0f64; W]; TILE];
                 for first in (0..count).step_by(TILE) {

@@ -77,9 +77,7 @@ pub(super) fn fold(mut sums: Sums, lane_count: u32) -> Sums {
     sums.sort_by_key(|(node, _)| *node);
     let mut reducer = TreeReducer::new(lane_count as usize);
     for (node, sum) in sums {
-        reducer.push(node, sum, |left, right| {
-            left.iter_mut().zip(&right).for_each(|(left, right)| *left += right)
-        });
+        reducer.push(node, sum, |left, right| dunlin_math::loops::accumulate(left, &right));
     }
     reducer.into_parts()
 }
