@@ -20,20 +20,23 @@
 //!   visits.
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! (`linear/plbfgs.rs`), which its `auto` prefers on one lane (`linear/selection.rs`), and has an intercept by
+//! default. On several lanes it prefers conjugate gradients (`ds_softmax/pcg.rs`), whose epochs do not grow
+//! with the lanes, unless the model is too wide for their working vectors.
 //!
 //! # Dual ascent on several lanes
 //!
 //! Probability mass has to move between class blocks that are never resident together. On several lanes,
 //! `dual` is therefore an augmented Lagrangian method with a reserve class in each lane
-//! (`ds_softmax/reserve.rs`), not an ascent on pairs of class blocks. As a result, the number of passes grows
-//! only slowly with the number of lanes, but the dual objective is no longer proven to increase. It remains a
+//! (`ds_softmax/reserve.rs`), not an ascent on pairs of class blocks. The number of passes grows with the
+//! number of lanes, and the dual objective is no longer proven to increase. It remains a
 //! valid lower bound, and a safeguard shortens multiplier steps that are too long.
 
 mod details;
 mod dual;
 mod evaluate;
 mod local;
+mod pcg;
 mod reserve;
 mod settings;
 mod stochastic;
@@ -57,11 +60,12 @@ use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSp
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
 use evaluate::{finish, initial_statistics, macro_f1};
 use reserve::MultiplierUpdate;
+use settings::ModelSettings;
 pub use settings::{Config, Solver};
 use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, Extended<Config>>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, ModelSettings>();
 
 /// Doubly separable multinomial logistic regression.
 #[derive(Clone, Debug)]
@@ -77,6 +81,8 @@ pub struct DsSoftmax {
     isa: Isa,
     /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
+    /// Whether conjugate gradients are in use. [`Solver`] has no variant for them either.
+    uses_pcg: bool,
 }
 
 /// Index of the weight table, which has shape (classes, features + bias).
@@ -93,6 +99,9 @@ impl DsSoftmax {
         let weights = TableSpec::new("weights", self.classes, self.width()).axis(Axis::Output);
         if let Some(solver) = &self.plbfgs {
             return Plan::new(solver.tables(weights));
+        }
+        if self.uses_pcg {
+            return pcg::plan(weights, self.rows);
         }
         let tables =
             if self.has_newton_tables { self.problem().tables(weights, self.width()) } else { vec![weights] };
@@ -226,10 +235,12 @@ impl BaseConfig for Config {
     }
 }
 
-impl Build<DsSoftmax> for Extended<Config> {
+impl Build<DsSoftmax> for ModelSettings {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        let bias = if self.is_bias_auto && !self.is_legacy { Bias::Auto } else { self.base.bias.into() };
-        let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
+        let ModelSettings { linear, is_pcg } = self;
+        let bias =
+            if linear.is_bias_auto && !linear.is_legacy { Bias::Auto } else { linear.base.bias.into() };
+        let (config, shape) = (&Config { bias: bias.is_enabled(), ..linear.base.clone() }, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.passes) {
@@ -240,10 +251,12 @@ impl Build<DsSoftmax> for Extended<Config> {
         }
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
-        let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?.map(Plbfgs::transposed);
+        let objective = linear.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
+        let is_auto = config.solver == Solver::Auto && !is_pcg;
+        let plbfgs = linear.select(objective, is_auto, context)?.map(Plbfgs::transposed);
+        let uses_pcg = *is_pcg || (is_auto && !linear.is_legacy && pcg::is_preferred(context));
         let has_newton_tables = match config.solver {
-            Solver::Auto if plbfgs.is_some() || (context.lanes > 1 && !self.is_legacy) => false,
+            Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !linear.is_legacy) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };
@@ -253,7 +266,7 @@ impl Build<DsSoftmax> for Extended<Config> {
         let bias = match bias {
             // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table,
             // at zero.
-            Bias::Auto if context.lanes > 1 && is_normalized_text(shape) => Bias::None,
+            Bias::Auto if context.lanes > 1 && !uses_pcg && is_normalized_text(shape) => Bias::None,
             _ => bias.resolve("ds-softmax", has_newton_tables || plbfgs.is_some())?,
         };
         let model = DsSoftmax {
@@ -264,6 +277,7 @@ impl Build<DsSoftmax> for Extended<Config> {
             classes,
             isa: isa::level(),
             plbfgs,
+            uses_pcg,
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
@@ -285,7 +299,7 @@ impl Algorithm for DsSoftmax {
     type Local = Local;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        Extended::from(config).build(context)
+        ModelSettings { linear: Extended::from(config), is_pcg: false }.build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
@@ -302,6 +316,10 @@ impl Algorithm for DsSoftmax {
         };
         if let Some(solver) = &self.plbfgs {
             solver.begin(unit.block, params);
+            return Ok(local);
+        }
+        if self.uses_pcg {
+            self.pcg_begin(unit, params, &mut local)?;
             return Ok(local);
         }
         if self.uses_newton(unit) {
@@ -333,6 +351,9 @@ impl Algorithm for DsSoftmax {
             solver.evaluate(unit.block, params, &mut Vec::new(), sums);
             return Ok(());
         }
+        if self.uses_pcg {
+            return self.pcg_visit(unit, unit.epoch + 1, params, local);
+        }
         if self.uses_newton(unit) {
             return self.problem().evaluate(unit, params, sums);
         }
@@ -358,6 +379,9 @@ impl Algorithm for DsSoftmax {
                 _ => square(weights.flat()),
             };
             sums.add("square_norm", penalized);
+            if self.uses_pcg && local.is_some() {
+                self.measure_gradient(params, sums);
+            }
         }
         let Some((_, labels)) = Rows::new(unit.block) else { return };
         let mut statistics = std::mem::take(&mut sums.carried);
@@ -409,7 +433,10 @@ impl Algorithm for DsSoftmax {
         if self.config.solver != Solver::Stochastic {
             let c = self.config.c;
             let shift = c * train.get("shift") + 0.5 * c * c * train.get("shift_square");
-            let dual = bound.unwrap_or(c * train.get("entropy") - penalty - shift);
+            let dual = match self.uses_pcg {
+                true => pcg::lower_bound(primal, train, self.classes),
+                false => bound.unwrap_or(c * train.get("entropy") - penalty - shift),
+            };
             metrics.push(("dual_objective", dual));
             metrics.push(("relative_gap", (primal - dual).max(0.0) / primal.abs().max(f64::MIN_POSITIVE)));
         }

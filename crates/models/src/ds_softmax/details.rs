@@ -19,14 +19,14 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "bias",
             "auto, true or false",
             "adds an intercept: true is penalized like a weight; auto: unpenalized with solver=plbfgs or newton, else true, \
-             but zero for normalized sparse rows on several lanes",
+             but zero for normalized sparse rows on several lanes unless the solver is pcg",
         )
         .before("false"),
         setting(
             "solver",
-            "auto, plbfgs, newton, dual or stochastic",
-            "plbfgs and newton as for softmax (one lane only), dual ascent, or the stochastic steps of the DS-MLR paper; auto: as for \
-             softmax on one lane, else dual",
+            "auto, pcg, plbfgs, newton, dual or stochastic",
+            "preconditioned conjugate gradients, plbfgs and newton as for softmax (one lane only), dual ascent, or the stochastic \
+             steps of the DS-MLR paper; auto: as for softmax on one lane, else pcg, or dual for wide data and for text on few lanes",
         ),
         TOLERANCE,
         setting(
@@ -42,16 +42,16 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     tables: &[
         table("weights", "classes x (features + bias)", "one row per class; blocks of classes rotate between lanes"),
         table("trial", "(features + bias) x classes", "solver=plbfgs or newton: the point being evaluated; working memory, not saved"),
-        table("gradient", "(features + bias) x classes", "solver=plbfgs or newton: the gradient of the loss; working memory, not saved"),
+        table("gradient", "(features + bias) x classes", "solver=plbfgs or newton: the gradient of the loss; pcg: of the objective, transposed; working memory, not saved"),
         table("point", "(features + bias) x classes", "solver=newton: the last accepted point; working memory, not saved"),
-        table("slope", "(features + bias) x classes", "solver=newton: the gradient at the accepted point; working memory, not saved"),
-        table("direction", "(features + bias) x classes", "solver=newton: the search direction; working memory, not saved"),
+        table("slope", "(features + bias) x classes", "solver=newton: the gradient at the accepted point; pcg: the previous gradient, transposed; working memory, not saved"),
+        table("direction", "(features + bias) x classes", "solver=newton, or transposed for pcg: the search direction; working memory, not saved"),
         table("steps", "10 (features + bias) x classes", "solver=newton: recent steps; working memory, not saved"),
         table("changes", "10 (features + bias) x classes", "solver=newton: recent gradient changes; working memory, not saved"),
-        table("curvature", "1 x triangle of (features + bias)", "solver=newton: the Hessian approximation; working memory, not saved"),
+        table("curvature", "1 x triangle of (features + bias)", "solver=newton: the Hessian approximation; pcg: classes x 3, total curvature and progress; working memory, not saved"),
         table("factor", "1 x triangle of (features + bias)", "solver=newton: the Cholesky factor of the Hessian; working memory, not saved"),
-        table("search_state", "1 x fields", "solver=plbfgs or newton: line search state; working memory, not saved"),
-        TABLE_NOTES[0],
+        table("search_state", "1 x fields", "solver=plbfgs, newton or pcg (3 rows): line search state; working memory, not saved"),
+        table("moments", "(features + bias) x 2 classes", "solver=plbfgs: curvature-weighted feature sums; pcg: the same as classes x 2 (features + bias); working memory, not saved"),
         TABLE_NOTES[1],
         TABLE_NOTES[2],
         TABLE_NOTES[3],
@@ -66,7 +66,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         metric(
             "dual_objective",
             "a lower bound on the optimum, C Σ entropy of the dual variables − ½|W|²; higher is better; \
-             increases monotonically on one lane; not reported by solver=stochastic",
+             increases monotonically with solver=dual on one lane; not reported by solver=stochastic",
         ),
         metric(
             "relative_gap",

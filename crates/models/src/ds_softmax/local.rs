@@ -17,7 +17,8 @@ pub struct Local {
     pub parts: Vec<Part>,
     /// The dual solver's reserve class, unless all classes are resident at once.
     pub reserve: Option<Reserve>,
-    /// For the stochastic solver: −ln Σ_k exp(w_k·x) of each row, from the previous epoch.
+    /// For the stochastic solver: −ln Σ_k exp(w_k·x) of each row, from the previous epoch. For conjugate
+    /// gradients: each row's normalizers at the trial steps.
     pub offsets: Vec<f32>,
 }
 

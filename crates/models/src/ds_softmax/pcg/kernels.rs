@@ -1,0 +1,250 @@
+//! The passes of conjugate gradients over the rows of a data block.
+
+use super::line_search::{Line, STEPS};
+use super::{DIRECTION, GRADIENT, MOMENTS, update_class_state};
+use crate::ds_softmax::tile::Tile;
+use crate::ds_softmax::{DsSoftmax, WEIGHTS};
+use crate::kernel::Rows;
+use bytemuck::{Pod, Zeroable};
+use dunlin::{Block, Params};
+use dunlin_math::isa::{Kernel, run_at};
+use dunlin_math::loops::{exp, ln};
+use std::ops::Range;
+
+/// Number of classes processed together. Fewer would read every row more often, and more would overflow the
+/// fast caches.
+const CLASSES_PER_TILE: usize = 64;
+
+/// Smaller probabilities count as 0, because their products could be subnormal numbers, which are slow.
+const MIN_PROBABILITY: f32 = 1e-25;
+
+/// The state of a row at each trial step. The true class is kept apart from the others, so that 1 minus its
+/// probability stays accurate when it is tiny.
+#[repr(C)]
+#[derive(Clone, Copy, Pod, Zeroable)]
+pub(super) struct RowState {
+    /// The maximum margin of the other classes. [`RowState::finish`] replaces it with the log-sum-exp of all
+    /// margins.
+    shifts: [f32; STEPS],
+    /// Σ exp(margin − shift) over the other classes, which is their total probability after
+    /// [`RowState::finish`].
+    masses: [f32; STEPS],
+    /// Σ exp(margin − shift) d·x over the other classes.
+    moments: [f32; STEPS],
+    /// w·x and d·x of the true class.
+    label: [f32; 2],
+}
+
+impl RowState {
+    /// The state before any class is added.
+    pub(super) const EMPTY: RowState =
+        RowState { shifts: [f32::MIN; STEPS], masses: [0.0; STEPS], moments: [0.0; STEPS], label: [0.0; 2] };
+
+    /// Returns the finished state for equal probabilities of `classes` classes.
+    pub(super) fn at_zero_weights(classes: usize) -> RowState {
+        let classes = classes as f32;
+        let shifts = [ln(classes); STEPS];
+        RowState { shifts, masses: [1.0 - 1.0 / classes; STEPS], ..RowState::EMPTY }
+    }
+
+    /// Adds classes with margins w·x and `rates` d·x. `label` is the index of the true class, or out of range.
+    #[inline(always)]
+    fn add(&mut self, steps: [f32; STEPS], margins: &[f32], rates: &[f32], label: usize) {
+        if label < margins.len() {
+            self.label = [margins[label], rates[label]];
+        }
+        let RowState { mut shifts, mut masses, mut moments, .. } = *self;
+        for (class, (margin, rate)) in margins.iter().zip(rates).enumerate() {
+            if class != label {
+                for trial in 0..STEPS {
+                    let score = steps[trial].mul_add(*rate, *margin);
+                    shifts[trial] = if score > shifts[trial] { score } else { shifts[trial] };
+                }
+            }
+        }
+        for trial in 0..STEPS {
+            let factor = probability(self.shifts[trial] - shifts[trial]);
+            masses[trial] *= factor;
+            moments[trial] *= factor;
+        }
+        for (class, (margin, rate)) in margins.iter().zip(rates).enumerate() {
+            if class != label {
+                for trial in 0..STEPS {
+                    let term = probability(steps[trial].mul_add(*rate, *margin) - shifts[trial]);
+                    masses[trial] += term;
+                    moments[trial] = term.mul_add(*rate, moments[trial]);
+                }
+            }
+        }
+        (self.shifts, self.masses, self.moments) = (shifts, masses, moments);
+    }
+
+    /// Normalizes the state once all classes are added, and adds `c` times the row's loss to `line`.
+    pub(super) fn finish(&mut self, steps: [f32; STEPS], c: f64, line: &mut Line) {
+        let [margin, rate] = self.label.map(f64::from);
+        for (trial, step) in steps.into_iter().enumerate() {
+            let (score, mass) = (margin + f64::from(step) * rate, f64::from(self.masses[trial]));
+            let log_odds = f64::from(self.shifts[trial]) + libm::log(mass) - score;
+            let smaller = libm::exp(-log_odds.abs());
+            let loss = log_odds.max(0.0) + libm::log1p(smaller);
+            let others = if log_odds > 0.0 { 1.0 } else { smaller } / (1.0 + smaller);
+            line.values[trial] += c * loss;
+            line.slopes[trial] += c * others * (f64::from(self.moments[trial]) / mass - rate);
+            self.shifts[trial] = (score + loss) as f32;
+            self.masses[trial] = if others < f64::from(MIN_PROBABILITY) { 0.0 } else { others as f32 };
+        }
+    }
+}
+
+/// Returns exp(`log`), or 0 below [`MIN_PROBABILITY`].
+#[inline(always)]
+fn probability(log: f32) -> f32 {
+    let value = exp(log);
+    if value < MIN_PROBABILITY { 0.0 } else { value }
+}
+
+/// The rows of a block together with a tile of classes.
+struct Visit<'a> {
+    rows: Rows<'a>,
+    labels: &'a [u32],
+    classes: Range<usize>,
+    /// The weights of `classes`. In a search lap, their directions follow.
+    tile: &'a Tile,
+    /// The row of the bias, if there is one.
+    bias: Option<usize>,
+}
+
+/// A kernel that adds the classes of a visit to the state of every row.
+struct TrialScores<'a> {
+    visit: Visit<'a>,
+    steps: [f32; STEPS],
+    states: &'a mut [RowState],
+}
+
+impl Kernel for TrialScores<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        let Visit { mut rows, labels, classes, tile, bias } = self.visit;
+        let (mut scores, count) = (vec![0.0; tile.width], classes.len());
+        for (row, (state, label)) in self.states.iter_mut().zip(labels).enumerate() {
+            let next = rows.stored_columns(row + 1);
+            let (columns, values) = rows.row(row);
+            tile.dot(columns, values, bias, &mut scores);
+            tile.prefetch(next);
+            let label = (*label as usize).wrapping_sub(classes.start);
+            state.add(self.steps, &scores[..count], &scores[count..2 * count], label);
+        }
+    }
+}
+
+/// A kernel that accumulates the gradient and the curvature of the loss, without the factor C. It returns Σ h
+/// for each class.
+struct Gradient<'a> {
+    visit: Visit<'a>,
+    /// The index of the step that was taken.
+    trial: usize,
+    states: &'a [RowState],
+    /// Receives the gradient of each class, followed by Σ h x of each class.
+    sums: &'a mut Tile,
+    /// Receives Σ h x².
+    squares: &'a mut Tile,
+}
+
+impl Kernel for Gradient<'_> {
+    type Out = Vec<f64>;
+
+    #[inline(always)]
+    fn run(self) -> Vec<f64> {
+        let Visit { mut rows, labels, classes, tile, bias } = self.visit;
+        let count = classes.len();
+        let (mut margins, mut curvatures) = (vec![0.0; tile.width], vec![0.0; tile.width]);
+        let (mut factors, mut totals) = (vec![0.0; self.sums.width], vec![0.0; count]);
+        let mut squared_values = Vec::new();
+        for (row, (state, label)) in self.states.iter().zip(labels).enumerate() {
+            let next = rows.stored_columns(row + 1);
+            let (columns, values) = rows.row(row);
+            tile.dot(columns, values, bias, &mut margins);
+            tile.prefetch(next);
+            let (normalizer, others) = (state.shifts[self.trial], state.masses[self.trial]);
+            for ((residual, h), margin) in factors[..count].iter_mut().zip(&mut curvatures).zip(&margins) {
+                let log = margin - normalizer;
+                *residual = probability(if log > 0.0 { 0.0 } else { log });
+                *h = (*residual * (1.0 - *residual)).max(0.0);
+            }
+            let label = (*label as usize).wrapping_sub(classes.start);
+            if label < count {
+                (factors[label], curvatures[label]) = (-others, others * (1.0 - others));
+            }
+            factors[count..2 * count].copy_from_slice(&curvatures[..count]);
+            totals.iter_mut().zip(&curvatures).for_each(|(total, h)| *total += f64::from(*h));
+            squared_values.clear();
+            squared_values.extend(values.iter().map(|value| value * value));
+            for (chunk, factors) in factors.chunks(16).enumerate() {
+                self.sums.add(columns, values, bias, factors, 16 * chunk);
+            }
+            for (chunk, curvatures) in curvatures.chunks(16).enumerate() {
+                self.squares.add(columns, &squared_values, bias, curvatures, 16 * chunk);
+            }
+        }
+        totals
+    }
+}
+
+/// Returns the resident classes, split into tiles.
+fn tiles(params: &Params) -> impl Iterator<Item = Range<usize>> + use<> {
+    let Range { start, end } = params.table::<f32>(WEIGHTS).range();
+    (start..end).step_by(CLASSES_PER_TILE).map(move |first| first..end.min(first + CLASSES_PER_TILE))
+}
+
+impl DsSoftmax {
+    /// Adds the margins of the resident classes at each of `steps` to the `states` of the rows of `block`.
+    pub(super) fn add_trial_scores(
+        &self,
+        block: &Block,
+        params: &Params,
+        steps: [f32; STEPS],
+        states: &mut [RowState],
+    ) {
+        for classes in tiles(params) {
+            let Some((rows, labels)) = Rows::new(block) else { return };
+            let mut tile = Tile::new(self.width(), 2 * classes.len());
+            for (table, offset) in [(WEIGHTS, 0), (DIRECTION, classes.len())] {
+                let table = params.table::<f32>(table);
+                let start = (classes.start - table.range().start) * table.stride();
+                tile.gather(&table.flat()[start..], table.stride(), classes.len(), offset);
+            }
+            let visit = Visit { rows, labels, classes, tile: &tile, bias: self.bias() };
+            run_at(self.isa, TrialScores { visit, steps, states: &mut *states });
+        }
+    }
+
+    /// Adds the rows of `block` to the gradient and the curvature of the resident classes. The weights must be
+    /// those of step number `trial`.
+    pub(super) fn add_gradient(&self, block: &Block, params: &mut Params, trial: usize, states: &[RowState]) {
+        let (width, c) = (self.width(), self.config.c);
+        for classes in tiles(params) {
+            let Some((rows, labels)) = Rows::new(block) else { return };
+            let count = classes.len();
+            let tile = self.tile(params, classes.start, count);
+            let (mut sums, mut squares) = (Tile::new(width, 2 * count), Tile::new(width, count));
+            let visit = Visit { rows, labels, classes: classes.clone(), tile: &tile, bias: self.bias() };
+            let totals =
+                run_at(self.isa, Gradient { visit, trial, states, sums: &mut sums, squares: &mut squares });
+            let mut terms = vec![0.0; count * width];
+            for (source, offset, table, column) in
+                [(&sums, 0, GRADIENT, 0), (&sums, count, MOMENTS, 0), (&squares, 0, MOMENTS, width)]
+            {
+                source.scatter(&mut terms, width, count, offset, c as f32);
+                let mut table = params.table_mut::<f32>(table);
+                for (class, terms) in classes.clone().zip(terms.chunks_exact(width)) {
+                    table.row_mut(class)[column..].iter_mut().zip(terms).for_each(|(sum, term)| *sum += term);
+                }
+            }
+            for (class, total) in classes.zip(totals) {
+                update_class_state(params, class, |state| state.curvature += c * total);
+            }
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Tests of conjugate gradients against scikit-learn and full-batch L-BFGS, and with the engine's features.
+
+use super::line_search::{Line, Search};
+use crate::ds_softmax::{ModelSettings, WEIGHTS};
+use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
+use dunlin::comm::{Cluster, SimConfig};
+use dunlin::data::{HoldOut, Scratch, hold_out, read, read_to_disk};
+use dunlin::model::SavedModel;
+use dunlin::run::event::{Event, Outcome};
+use dunlin::run::{Run, Slow};
+use dunlin::train::Source;
+use dunlin::util::temp_dir::TempDir;
+use dunlin::{Error, Shape};
+
+const DIGITS: &str = "sample:digits";
+/// More classes than fit in one tile.
+const CLASSES: &str = "synth:softmax?n=1500&columns=60&nonzeros=8&classes=70";
+
+/// The optima for [`DIGITS`] with a penalized intercept, by C. They come from scikit-learn's
+/// `LogisticRegression(C=c, fit_intercept=False, solver="newton-cg", tol=1e-10)` with an added column of ones.
+const DIGITS_OPTIMA: [(&str, f64); 2] = [("0.01", 1.941_102_84), ("1", 12.852_229_2)];
+
+fn configure(model: &str, train: &str, lanes: usize, settings: &[(&str, &str)]) -> Run {
+    let mut run = Run { lanes, ..crate::run(model, train).unwrap() };
+    run.settings = crate::find(model).unwrap().settings(settings.iter().copied()).unwrap();
+    (run.read.blocks, run.stop.epochs) = (lanes, 200);
+    run
+}
+
+fn load(run: &Run) -> Source {
+    Source::new(read(&run.train, &run.read, None).unwrap(), None)
+}
+
+struct Trained {
+    outcome: Outcome,
+    model: SavedModel,
+    /// The objective and its lower bound at each evaluation.
+    history: Vec<(f64, f64)>,
+}
+
+fn train_on(run: &Run, source: &Source) -> Trained {
+    let mut history = Vec::new();
+    let mut record = |event: &Event| {
+        if let Event::Evaluated { metrics, .. } = event {
+            history.push((metrics["train_objective"], metrics["dual_objective"]));
+        }
+    };
+    let cluster = Cluster::Threads(run.workers);
+    let (outcome, model) = crate::find(&run.model).unwrap().fit(&cluster, run, source, &mut record).unwrap();
+    Trained { outcome, model, history }
+}
+
+fn train(run: &Run) -> Trained {
+    train_on(run, &load(run))
+}
+
+fn weights(model: &SavedModel) -> Vec<u32> {
+    model.params.table::<f32>(WEIGHTS).flat().iter().map(|weight| weight.to_bits()).collect()
+}
+
+impl Trained {
+    /// Checks that the objective never rose and that `optimum` always lay between it and the bound.
+    fn assert_brackets(&self, optimum: f64) {
+        for (primal, dual) in &self.history {
+            assert!(*dual <= optimum * (1.0 + 2e-6), "the bound {dual} is above {optimum}");
+            assert!(*primal >= optimum * (1.0 - 2e-6), "the objective {primal} is below {optimum}");
+        }
+        for pair in self.history.windows(2) {
+            assert!(pair[1].0 <= pair[0].0 * (1.0 + 1e-6), "the objective rose: {pair:?}");
+        }
+    }
+
+    fn assert_converged(&self, optimum: f64, tolerance: f64) {
+        self.assert_brackets(optimum);
+        assert_eq!(self.outcome.reason, "converged", "{:?}", self.outcome.metrics);
+        let found = self.outcome.metrics["train_objective"];
+        assert!(found <= optimum * (1.0 + tolerance + 2e-6), "got {found}, expected {optimum}");
+    }
+}
+
+/// Returns the optimum for [`CLASSES`], computed by the full-batch L-BFGS of `softmax`.
+fn classes_optimum(bias: &str) -> f64 {
+    let settings = [("solver", "lbfgs"), ("c", "1"), ("bias", bias), ("tolerance", "1e-7")];
+    let mut run = configure("softmax", CLASSES, 1, &settings);
+    run.stop.epochs = 300;
+    train(&run).outcome.metrics["train_objective"]
+}
+
+#[test]
+fn auto_converges_on_unscaled_digits_with_any_number_of_lanes() {
+    // With 8 and 32 lanes, most of the class blocks are empty.
+    let limits = [([2, 32], 50), ([2, 8], 150)];
+    for ((c, optimum), (lane_counts, max_epochs)) in DIGITS_OPTIMA.into_iter().zip(limits) {
+        for lanes in lane_counts {
+            let trained = train(&configure("ds-softmax", DIGITS, lanes, &[("c", c)]));
+            trained.assert_converged(optimum, 1e-3);
+            let epochs = trained.outcome.epochs;
+            assert!(epochs <= max_epochs, "c = {c}, {lanes} lanes: {epochs} epochs");
+        }
+    }
+}
+
+#[test]
+fn epochs_do_not_depend_on_the_lanes() {
+    for bias in ["true", "false"] {
+        let optimum = classes_optimum(bias);
+        let epochs = [1, 8, 32].map(|lanes| {
+            let trained =
+                train(&configure("ds-softmax", CLASSES, lanes, &[("solver", "pcg"), ("bias", bias)]));
+            trained.assert_converged(optimum, 1e-3);
+            trained.outcome.epochs
+        });
+        assert!(epochs == [epochs[0]; 3] && epochs[0] <= 16, "bias = {bias}: {epochs:?}");
+    }
+}
+
+#[test]
+fn reaches_a_tight_tolerance_with_several_blocks_per_lane_and_either_rotation() {
+    let optimum = classes_optimum("true");
+    for (strategy, lanes) in [("rotation", 1), ("rotation", 3), ("rotation:async", 3)] {
+        let mut run = configure("ds-softmax", CLASSES, lanes, &[("solver", "pcg"), ("tolerance", "1e-8")]);
+        (run.strategy, run.workers, run.read.blocks) = (strategy.parse().unwrap(), lanes, 3 * lanes);
+        train(&run).assert_converged(optimum, 1e-8);
+    }
+}
+
+#[test]
+fn objective_never_rises_with_extreme_c_or_beyond_convergence() {
+    for c in ["1e-9", "1e4", "1e9"] {
+        let mut run =
+            configure("ds-softmax", DIGITS, 4, &[("solver", "pcg"), ("c", c), ("tolerance", "1e-300")]);
+        run.stop.epochs = 120;
+        let trained = train(&run);
+        let &(last, _) = trained.history.last().unwrap();
+        trained.assert_brackets(last);
+        assert!(c == "1e-9" || trained.outcome.metrics["train_accuracy"] == 1.0, "c = {c}");
+    }
+}
+
+#[test]
+fn workers_and_resuming_do_not_change_the_model() {
+    let mut run = configure("ds-softmax", CLASSES, 6, &[("tolerance", "1e-9")]);
+    run.stop.epochs = 8;
+    let expected = train(&run);
+    assert_eq!(weights(&train(&Run { workers: 4, ..run.clone() }).model), weights(&expected.model));
+    // Stop after a search lap and after a gradient lap.
+    for epochs in [3, 4] {
+        let directory = TempDir::new("pcg").unwrap();
+        let mut first = Run { workers: 2, out: Some(directory.path().into()), ..run.clone() };
+        (first.checkpoint.epochs, first.stop.epochs) = (1, epochs);
+        train(&first);
+        let resumed = train(&Run { workers: 3, resume: true, stop: run.stop.clone(), ..first });
+        assert!(resumed.history.len() < expected.history.len(), "the run did not resume");
+        assert_eq!(weights(&resumed.model), weights(&expected.model), "after {epochs} epochs");
+        assert_eq!(resumed.outcome.metrics, expected.outcome.metrics, "after {epochs} epochs");
+    }
+}
+
+#[test]
+fn resumes_under_the_other_rotation() {
+    let optimum = classes_optimum("true");
+    for (before, after) in [("rotation", "rotation:async"), ("rotation:async", "rotation")] {
+        let directory = TempDir::new("pcg").unwrap();
+        let mut run = configure("ds-softmax", CLASSES, 3, &[]);
+        (run.strategy, run.workers, run.out) = (before.parse().unwrap(), 3, Some(directory.path().into()));
+        (run.checkpoint.epochs, run.stop.epochs) = (1, 3);
+        train(&run);
+        (run.strategy, run.resume, run.stop.epochs) = (after.parse().unwrap(), true, 16);
+        train(&run).assert_converged(optimum, 1e-3);
+    }
+}
+
+#[test]
+fn lane_migration_does_not_change_the_model() {
+    let mut run = configure("ds-softmax", CLASSES, 12, &[]);
+    run.stop.epochs = 6;
+    let expected = train(&run);
+    let slow = vec![Slow::Rank { rank: 1, factor: 3.0 }];
+    let run = Run { workers: 3, slow, compute_ns: 1e5, rehost: true, ..run };
+    let mut has_migrated = false;
+    let mut record = |event: &Event| has_migrated |= matches!(event, Event::Rehosted { .. });
+    let cluster = Cluster::Sim(SimConfig::new(3, 1));
+    let (_, model) =
+        crate::find("ds-softmax").unwrap().fit(&cluster, &run, &load(&run), &mut record).unwrap();
+    assert!(has_migrated);
+    assert_eq!(weights(&model), weights(&expected.model));
+}
+
+#[test]
+fn memory_limit_does_not_change_the_saved_model() {
+    let run = configure("ds-softmax", CLASSES, 4, &[]);
+    let expected = train(&run);
+    let directory = TempDir::new("pcg").unwrap();
+    let scratch = Scratch::new(directory.path());
+    let (data, _, store) = read_to_disk(CLASSES, &run.read, None, &scratch).unwrap();
+    let source = Source::on_disk((data, store), None, &scratch).unwrap();
+    let run = Run { workers: 2, memory: Some(1 << 30), out: Some(directory.path().into()), ..run };
+    let outcome = crate::train(&Cluster::Threads(2), &run, &source).unwrap();
+    assert_eq!(outcome.metrics, expected.outcome.metrics);
+    let (shape, names) = (source.shape(), source.names());
+    crate::find("ds-softmax").unwrap().save(directory.path(), &run, (shape, names), None).unwrap();
+    let saved = SavedModel::load(directory.path(), crate::MODELS).unwrap();
+    assert_eq!(weights(&saved), weights(&expected.model));
+    let metrics = saved.evaluate(&read(CLASSES, &run.read, Some(&saved.like())).unwrap()).unwrap();
+    let accuracy = metrics.iter().find(|(name, _)| *name == "test_accuracy").unwrap().1;
+    assert_eq!(accuracy, outcome.metrics["train_accuracy"]);
+}
+
+#[test]
+fn converges_with_validation_rows_held_out() {
+    let mut run = configure("ds-softmax", CLASSES, 4, &[]);
+    run.validation = Some(0.2);
+    let data = read(CLASSES, &run.read, None).unwrap();
+    let (training, validation) = hold_out(data, HoldOut { share: 0.2, seed: 0 }, &run.read).unwrap();
+    let trained = train_on(&run, &Source::new(training, None).validated_on(validation).unwrap());
+    assert_eq!(trained.outcome.reason, "converged");
+}
+
+#[test]
+fn wrong_row_count_and_overflowing_features_are_errors() {
+    let run = configure("ds-softmax", CLASSES, 2, &[("solver", "pcg")]);
+    let mut data = read(CLASSES, &run.read, None).unwrap();
+    data.shape.rows += 1;
+    let error = crate::train(&Cluster::Threads(1), &run, &Source::new(data, None)).unwrap_err();
+    assert!(error.to_string().contains("do not add up to the 1501 rows"), "{error}");
+
+    let data = crate::linear::testing::data(&vec![vec![3e30, 1.0]; 4], &[0, 1, 1, 1], 2, 2, true);
+    let error = crate::train(&Cluster::Threads(1), &run, &Source::new(data, None)).unwrap_err();
+    assert!(error.to_string().contains("scale the features down"), "{error}");
+}
+
+#[test]
+fn auto_chooses_by_lanes_shape_and_rules() {
+    let digits = read(DIGITS, &crate::run("ds-softmax", DIGITS).unwrap().read, None).unwrap().shape;
+    let uses_pcg = |shape: &Shape, lanes: usize, settings: &[(&str, &str)]| {
+        let settings = crate::find("ds-softmax").unwrap().settings(settings.iter().copied()).unwrap();
+        let settings: ModelSettings = serde_json::from_value(settings).unwrap();
+        let context = TrainingContext { lanes, ..TrainingContext::alone(StrategyKind::Rotation, shape) };
+        settings.build(&context).map(|(model, _)| model.uses_pcg)
+    };
+    let text = Shape { rows: 50_000, columns: 2000, entries: 2_000_000, mean_square: 1.0, ..digits.clone() };
+    let wide_text = Shape { columns: 50_000, ..text.clone() };
+    let wide = Shape { columns: 1_000_000, ..digits.clone() };
+    let cases = [(&digits, 1), (&digits, 2), (&text, 2), (&text, 8), (&wide_text, 8), (&wide, 8)];
+    let choices = cases.map(|(shape, lanes)| uses_pcg(shape, lanes, &[]).unwrap());
+    assert_eq!(choices, [false, true, false, true, false, false]);
+    assert!(!uses_pcg(&digits, 8, &[("auto_rules", "1")]).unwrap());
+    assert!(!uses_pcg(&digits, 8, &[("solver", "dual")]).unwrap());
+    assert!(uses_pcg(&wide, 1, &[("solver", "pcg")]).unwrap());
+    assert!(matches!(
+        uses_pcg(&digits, 8, &[("solver", "pcg"), ("standardise", "true")]),
+        Err(Error::Usage(_))
+    ));
+}
+
+#[test]
+fn line_search_recovers_from_any_expected_step() {
+    for best in [1e-9, 0.3, 1e4] {
+        let mut search = Search::FIRST;
+        let mut taken = 0.0;
+        for _ in 0..20 {
+            // A parabola whose values overflow far from its minimum.
+            let offsets = search.steps().map(|step| f64::from(step) - best);
+            let values = offsets.map(|offset| if offset > 1e3 * best { f64::NAN } else { offset * offset });
+            let (choice, next) = search.choose(&Line { values, slopes: offsets.map(|offset| 2.0 * offset) });
+            assert!(values[choice] <= values[0], "{best}: {values:?}");
+            assert_eq!(next.is_restart(), choice == 0);
+            (taken, search) = (f64::from(search.steps()[choice]), next);
+        }
+        assert!((taken / best - 1.0).abs() < 0.05, "got {taken}, expected {best}");
+    }
+}
