@@ -5,7 +5,7 @@ use crate::common::TestDir;
 const MODELS: [&str; 3] = [
     "mf --train synth:mf?n=6000&users=300&items=90",
     "lda --train synth:lda?docs=300&words=200&length=30 --set topics=8",
-    "ds-softmax --train synth:softmax?n=900&columns=40&nonzeros=8&classes=24 --set solver=dual",
+    "ds-softmax --train synth:softmax?n=900&columns=40&nonzeros=8&classes=24",
 ];
 
 fn command(model: &str, extra_flags: &str) -> String {

@@ -109,7 +109,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     for (name, model, metric, floor, epochs) in [
         ("mf", &mf[..], "train_rmse", 0.0, 30),
         // This solver converges after about 25 epochs, but under rotation:async the count depends on timing.
-        ("dual", &format!("{softmax} --set solver=dual"), "train_objective", 1.0, 100),
+        ("dual", softmax, "train_objective", 1.0, 100),
         ("paper", &format!("{softmax} --set solver=stochastic"), "train_objective", 1.0, 30),
     ] {
         let run = |out: &str, epochs: usize, strategy: &str, extra_flags: &str| {

@@ -308,6 +308,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns the number of epochs between changes of the parameters. The engine rejects runs that would stop
+    /// before the first change, or mistake an epoch without one for a lack of progress.
+    fn epochs_per_update(&self) -> usize {
+        1
+    }
+
     /// Returns the coordinate-descent interface, for models that allow [`StrategyKind::Scheduled`].
     fn scheduled(&self) -> Option<&dyn Scheduled<Self::Local>> {
         None

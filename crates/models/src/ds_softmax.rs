@@ -21,8 +21,7 @@
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
 //! (`linear/plbfgs.rs`), which its `auto` prefers on one lane (`linear/selection.rs`), and has an intercept by
-//! default. On several lanes it prefers conjugate gradients (`ds_softmax/pcg.rs`), whose epochs do not grow
-//! with the lanes, unless the model is too wide for their working vectors.
+//! default. It also offers conjugate gradients (`ds_softmax/pcg.rs`), whose epochs do not grow with the lanes.
 //!
 //! # Dual ascent on several lanes
 //!
@@ -254,7 +253,7 @@ impl Build<DsSoftmax> for ModelSettings {
         let objective = linear.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
         let is_auto = config.solver == Solver::Auto && !is_pcg;
         let plbfgs = linear.select(objective, is_auto, context)?.map(Plbfgs::transposed);
-        let uses_pcg = *is_pcg || (is_auto && !linear.is_legacy && pcg::is_preferred(context));
+        let uses_pcg = *is_pcg;
         let has_newton_tables = match config.solver {
             Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !linear.is_legacy) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
@@ -300,6 +299,10 @@ impl Algorithm for DsSoftmax {
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
         ModelSettings { linear: Extended::from(config), is_pcg: false }.build(context)
+    }
+
+    fn epochs_per_update(&self) -> usize {
+        if self.uses_pcg { 2 } else { 1 }
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {

@@ -33,6 +33,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn model(&self) -> Model;
     /// Returns the plan from the algorithm's constructor.
     fn plan(&self) -> &Plan;
+    /// Calls [`Algorithm::epochs_per_update`].
+    fn epochs_per_update(&self) -> usize;
     /// Calls [`Algorithm::survey`].
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize>;
     /// Calls [`Algorithm::arrange`].
@@ -106,6 +108,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn plan(&self) -> &Plan {
         &self.plan
+    }
+
+    fn epochs_per_update(&self) -> usize {
+        self.algorithm.epochs_per_update()
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {

@@ -105,7 +105,8 @@ impl<'a> EarlyStopping<'a> {
     }
 }
 
-/// Checks that evaluations can be compared and that the best model can be retained.
+/// Checks that the run can stop where it asks to, that evaluations can be compared and that the best model can
+/// be retained.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if there is no metric to compare or the model is never fully in memory.
@@ -115,6 +116,21 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
         Some(patience) => format!("--patience {patience}"),
         None => "--keep best".into(),
     };
+    let period = state.algorithm.epochs_per_update();
+    let slow_solver = format!("this solver changes the model only every {period} epochs");
+    if (1..period).contains(&run.stop.epochs) {
+        return Err(Error::Usage(format!(
+            "--epochs {}: {slow_solver}; use --epochs {period} or more",
+            run.stop.epochs
+        )));
+    }
+    if run
+        .patience
+        .as_ref()
+        .is_some_and(|patience| (1..period).contains(&patience.evaluations.saturating_mul(run.eval_every)))
+    {
+        return Err(Error::Usage(format!("{option}: {slow_solver}; add --eval-every {period}")));
+    }
     let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
     if run.compares() && !is_named && state.source.pool.held_out() == [false, false] {
         return Err(Error::Usage(format!(

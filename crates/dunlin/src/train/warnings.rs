@@ -38,7 +38,9 @@ pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Ou
     }
     let fix = match run.strategy.is_stale() {
         true => "stale reads need a slow first-order solver, so use --strategy allreduce",
-        false if run.rotates() => "several lanes need a slow solver, so use --lanes 1 or train softmax",
+        false if run.rotates() && run.settings["solver"] != "pcg" => {
+            "use --set solver=pcg, increase --epochs, or train softmax"
+        }
         false => "standardize the features, strengthen the penalty or increase --epochs",
     };
     Some(Event::Warning { text: format!("{text}; the model may be far from the optimum: {fix}") })

@@ -31,9 +31,8 @@ mod tests;
 
 use super::{DsSoftmax, Local, WEIGHTS};
 use crate::kernel::Rows;
-use crate::linear::selection::is_normalized_text;
 use crate::softmax::lbfgs::inner;
-use dunlin::algorithm::{Plan, TrainingContext};
+use dunlin::algorithm::Plan;
 use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Sums, TableSpec, Unit};
 use kernels::RowState;
@@ -51,12 +50,6 @@ const CLASS_STATE: usize = 5;
 /// lap n − 1 and clears the row of lap n + 1.
 const SEARCH_STATE: usize = 6;
 
-/// Number of working values per weight.
-const WORKING_VECTORS: usize = 5;
-/// Up to this number of weights, the working memory is negligible.
-const MAX_SMALL_WEIGHTS: usize = 1 << 20;
-/// On normalized text, `dual` needs fewer epochs below this number of lanes.
-const MIN_TEXT_LANES: usize = 4;
 /// β is dropped if it would cancel more than this fraction of the descent along −z.
 const MAX_LOST_DESCENT: f64 = 0.9;
 
@@ -106,17 +99,6 @@ fn update_lap_sums(params: &mut Params, lap: usize, update: impl FnOnce(&mut Lap
     let mut table = params.table_mut::<f64>(SEARCH_STATE);
     let (fields, total) = table.row_mut(lap % 3).split_at_mut(LAP_FIELDS);
     update(bytemuck::from_bytes_mut(bytemuck::cast_slice_mut(fields)), total);
-}
-
-/// Returns whether `auto` prefers this solver to `dual`. Its working vectors must be small, or no larger than
-/// the dual variables, which number rows × classes.
-pub(super) fn is_preferred(context: &TrainingContext) -> bool {
-    let TrainingContext { shape, lanes, .. } = *context;
-    let is_tall = WORKING_VECTORS * shape.columns <= shape.rows;
-    match is_normalized_text(shape) {
-        true => lanes >= MIN_TEXT_LANES && is_tall,
-        false => lanes > 1 && (is_tall || shape.columns * shape.classes.len() <= MAX_SMALL_WEIGHTS),
-    }
 }
 
 /// Returns the plan for the table `weights` and `rows` training rows.

@@ -73,7 +73,7 @@ impl<C> Extended<C> {
         }
         let (situation, fix, fallback) = match context.strategy {
             StrategyKind::Rotation if context.lanes > 1 => {
-                (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", "dual")
+                (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", "pcg")
             }
             StrategyKind::AllReduce | StrategyKind::Bsp | StrategyKind::Rotation => {
                 let is_chosen = is_required || !has_better_solver(&objective, context);

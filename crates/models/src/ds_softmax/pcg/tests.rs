@@ -1,8 +1,7 @@
 //! Tests of conjugate gradients against scikit-learn and full-batch L-BFGS, and with the engine's features.
 
 use super::line_search::{Line, Search};
-use crate::ds_softmax::{ModelSettings, WEIGHTS};
-use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
+use crate::ds_softmax::WEIGHTS;
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{HoldOut, Scratch, hold_out, read, read_to_disk};
 use dunlin::model::SavedModel;
@@ -10,7 +9,6 @@ use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{Run, Slow};
 use dunlin::train::Source;
 use dunlin::util::temp_dir::TempDir;
-use dunlin::{Error, Shape};
 
 const DIGITS: &str = "sample:digits";
 /// More classes than fit in one tile.
@@ -87,12 +85,12 @@ fn classes_optimum(bias: &str) -> f64 {
 }
 
 #[test]
-fn auto_converges_on_unscaled_digits_with_any_number_of_lanes() {
+fn converges_on_unscaled_digits_with_any_number_of_lanes() {
     // With 8 and 32 lanes, most of the class blocks are empty.
     let limits = [([2, 32], 50), ([2, 8], 150)];
     for ((c, optimum), (lane_counts, max_epochs)) in DIGITS_OPTIMA.into_iter().zip(limits) {
         for lanes in lane_counts {
-            let trained = train(&configure("ds-softmax", DIGITS, lanes, &[("c", c)]));
+            let trained = train(&configure("ds-softmax", DIGITS, lanes, &[("solver", "pcg"), ("c", c)]));
             trained.assert_converged(optimum, 1e-3);
             let epochs = trained.outcome.epochs;
             assert!(epochs <= max_epochs, "c = {c}, {lanes} lanes: {epochs} epochs");
@@ -139,7 +137,7 @@ fn objective_never_rises_with_extreme_c_or_beyond_convergence() {
 
 #[test]
 fn workers_and_resuming_do_not_change_the_model() {
-    let mut run = configure("ds-softmax", CLASSES, 6, &[("tolerance", "1e-9")]);
+    let mut run = configure("ds-softmax", CLASSES, 6, &[("solver", "pcg"), ("tolerance", "1e-9")]);
     run.stop.epochs = 8;
     let expected = train(&run);
     assert_eq!(weights(&train(&Run { workers: 4, ..run.clone() }).model), weights(&expected.model));
@@ -161,7 +159,7 @@ fn resumes_under_the_other_rotation() {
     let optimum = classes_optimum("true");
     for (before, after) in [("rotation", "rotation:async"), ("rotation:async", "rotation")] {
         let directory = TempDir::new("pcg").unwrap();
-        let mut run = configure("ds-softmax", CLASSES, 3, &[]);
+        let mut run = configure("ds-softmax", CLASSES, 3, &[("solver", "pcg")]);
         (run.strategy, run.workers, run.out) = (before.parse().unwrap(), 3, Some(directory.path().into()));
         (run.checkpoint.epochs, run.stop.epochs) = (1, 3);
         train(&run);
@@ -172,7 +170,7 @@ fn resumes_under_the_other_rotation() {
 
 #[test]
 fn lane_migration_does_not_change_the_model() {
-    let mut run = configure("ds-softmax", CLASSES, 12, &[]);
+    let mut run = configure("ds-softmax", CLASSES, 12, &[("solver", "pcg")]);
     run.stop.epochs = 6;
     let expected = train(&run);
     let slow = vec![Slow::Rank { rank: 1, factor: 3.0 }];
@@ -188,7 +186,7 @@ fn lane_migration_does_not_change_the_model() {
 
 #[test]
 fn memory_limit_does_not_change_the_saved_model() {
-    let run = configure("ds-softmax", CLASSES, 4, &[]);
+    let run = configure("ds-softmax", CLASSES, 4, &[("solver", "pcg")]);
     let expected = train(&run);
     let directory = TempDir::new("pcg").unwrap();
     let scratch = Scratch::new(directory.path());
@@ -208,7 +206,7 @@ fn memory_limit_does_not_change_the_saved_model() {
 
 #[test]
 fn converges_with_validation_rows_held_out() {
-    let mut run = configure("ds-softmax", CLASSES, 4, &[]);
+    let mut run = configure("ds-softmax", CLASSES, 4, &[("solver", "pcg")]);
     run.validation = Some(0.2);
     let data = read(CLASSES, &run.read, None).unwrap();
     let (training, validation) = hold_out(data, HoldOut { share: 0.2, seed: 0 }, &run.read).unwrap();
@@ -230,27 +228,16 @@ fn wrong_row_count_and_overflowing_features_are_errors() {
 }
 
 #[test]
-fn auto_chooses_by_lanes_shape_and_rules() {
-    let digits = read(DIGITS, &crate::run("ds-softmax", DIGITS).unwrap().read, None).unwrap().shape;
-    let uses_pcg = |shape: &Shape, lanes: usize, settings: &[(&str, &str)]| {
-        let settings = crate::find("ds-softmax").unwrap().settings(settings.iter().copied()).unwrap();
-        let settings: ModelSettings = serde_json::from_value(settings).unwrap();
-        let context = TrainingContext { lanes, ..TrainingContext::alone(StrategyKind::Rotation, shape) };
-        settings.build(&context).map(|(model, _)| model.uses_pcg)
-    };
-    let text = Shape { rows: 50_000, columns: 2000, entries: 2_000_000, mean_square: 1.0, ..digits.clone() };
-    let wide_text = Shape { columns: 50_000, ..text.clone() };
-    let wide = Shape { columns: 1_000_000, ..digits.clone() };
-    let cases = [(&digits, 1), (&digits, 2), (&text, 2), (&text, 8), (&wide_text, 8), (&wide, 8)];
-    let choices = cases.map(|(shape, lanes)| uses_pcg(shape, lanes, &[]).unwrap());
-    assert_eq!(choices, [false, true, false, true, false, false]);
-    assert!(!uses_pcg(&digits, 8, &[("auto_rules", "1")]).unwrap());
-    assert!(!uses_pcg(&digits, 8, &[("solver", "dual")]).unwrap());
-    assert!(uses_pcg(&wide, 1, &[("solver", "pcg")]).unwrap());
-    assert!(matches!(
-        uses_pcg(&digits, 8, &[("solver", "pcg"), ("standardise", "true")]),
-        Err(Error::Usage(_))
-    ));
+fn runs_that_would_end_between_updates_are_rejected() {
+    let mut run = configure("ds-softmax", CLASSES, 2, &[("solver", "pcg")]);
+    let error_of =
+        |run: &Run| crate::train(&Cluster::Threads(1), run, &load(run)).err().map(|error| error.to_string());
+    run.stop.epochs = 1;
+    assert!(error_of(&run).unwrap().contains("use --epochs 2"));
+    (run.stop.epochs, run.patience) = (4, Some("1,train_objective".parse().unwrap()));
+    assert!(error_of(&run).unwrap().contains("add --eval-every 2"));
+    run.eval_every = 2;
+    assert_eq!(error_of(&run), None);
 }
 
 #[test]
