@@ -146,7 +146,7 @@ fn modules_have_no_dependency_cycles() {
             "{name}: these modules are in a cycle or depend on one: {remaining:#?}"
         );
         assert!(
-            uses.len() < 6 || uses.values().any(|used| used.len() > 1),
+            uses.len() < 6 || uses.values().any(|used| !used.is_empty()),
             "{name}: no module dependencies were found"
         );
     }

@@ -108,8 +108,8 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     let strategies = ["rotation", "rotation:async"];
     for (name, model, metric, floor, epochs) in [
         ("mf", &mf[..], "train_rmse", 0.0, 30),
-        // This solver converges after about 25 epochs, but under rotation:async the count depends on timing.
         ("dual", softmax, "train_objective", 1.0, 100),
+        ("pcg", &format!("{softmax} --set solver=pcg"), "train_objective", 1.0, 30),
         ("paper", &format!("{softmax} --set solver=stochastic"), "train_objective", 1.0, 30),
     ] {
         let run = |out: &str, epochs: usize, strategy: &str, extra_flags: &str| {
@@ -137,7 +137,12 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
             let worst = uninterrupted.iter().map(&value).fold(floor, f64::max);
             assert!(value(&continued) < 1.02 * worst, "{out}: {} and {worst}", value(&continued));
             assert!(value(&continued) < value(&json_after), "{out}: {continued}");
-            assert_eq!(continued["reason"], uninterrupted[0]["reason"], "{out}: {continued}");
+            if (name, second) == ("dual", "rotation:async") {
+                // The epochs that this solver needs to reach its tolerance depend on the timing of the visits.
+                assert!(continued["metrics"]["relative_gap"].as_f64().unwrap() < 0.01, "{out}: {continued}");
+            } else {
+                assert_eq!(continued["reason"], uninterrupted[0]["reason"], "{out}: {continued}");
+            }
         }
     }
 }
