@@ -4,21 +4,23 @@
 //! f = mean over a batch of −ln p(class)        p = softmax(last layer)
 //! ```
 //!
-//! A row of weight v counts as v rows. For regression, f is half the squared error of the standardized
-//! target (see `task`).
+//! A row of weight v counts as v rows. For regression, f is half the squared error of the standardized target
+//! (see `task`).
 //!
 //! All parameters are stored in one flat table, so that synchronization strategies, optimizers and
 //! checkpoints need no knowledge of layers.
 //!
 //! A model only supplies its list of layers ([`Architecture`]). The rest is shared: `layers` defines the
 //! layer interface, `pass` runs the forward and backward passes, `input` builds and scales batches,
-//! `optimizer` applies updates, and `settings` holds the hyperparameters.
+//! `optimizer` applies updates, `lr_schedule` computes the learning rate, and `settings` holds the
+//! hyperparameters.
 
 pub(crate) mod convolution;
 pub(crate) mod dense;
 pub(crate) mod details;
 mod input;
 pub(crate) mod layers;
+mod lr_schedule;
 mod optimizer;
 mod pass;
 pub(crate) mod pool;
@@ -180,7 +182,8 @@ impl<A: Architecture> Network<A> {
         });
     }
 
-    /// Returns the rows for this visit: a slice of the block's rows, which are reshuffled every epoch.
+    /// Returns the row indices of this visit's batch, which is a slice of the block's rows. The rows are
+    /// reshuffled every epoch.
     fn batch(unit: &Unit) -> Vec<usize> {
         let mut order: Vec<usize> = (0..unit.block.rows()).collect();
         unit.rng("network batches").shuffle(&mut order);
@@ -239,7 +242,8 @@ impl<A: Architecture> Algorithm for Network<A> {
             max_rows = max_rows.max(rows);
         }
         scale.finish(A::IS_IMAGE);
-        let _ = self.start.set((scale, targets.scale(), seed)); // already set if the data was scanned before
+        // A repeated survey computes the same values, so the first result can stay.
+        let _ = self.start.set((scale, targets.scale(), seed));
         Ok(max_rows.div_ceil((self.batch / lanes).max(1)))
     }
 

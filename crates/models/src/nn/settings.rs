@@ -57,7 +57,8 @@ impl<O: ModelSettings> Settings for Config<O> {
     }
 }
 
-/// Deserializes a string that may have been parsed as a number.
+/// Deserializes a string setting. A value such as `10`, which the settings parser turns into a number, is
+/// converted back to text.
 pub(crate) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<String, D::Error> {
     let value = Value::deserialize(deserializer)?;
     Ok(value.as_str().map_or_else(|| value.to_string(), String::from))
@@ -91,7 +92,8 @@ impl From<AutoNumber> for Value {
 }
 
 impl AutoNumber {
-    /// Returns the batch size for `rows` training rows. `auto` is 1% of the rows, clamped to 8 to 64.
+    /// Returns the batch size for `rows` training rows. `auto` is 1% of the rows, but at least 8 and at most
+    /// 64, and never more than `rows`.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] unless the batch size is an integer from 1 to `rows`.
@@ -203,31 +205,6 @@ impl Training {
             Optimizer::AdamW => &["first_moment", "second_moment"],
             Optimizer::RmsProp => &["second_moment"],
             Optimizer::Sgd => &["velocity"],
-        }
-    }
-
-    /// Returns the learning rate in `epoch` of `epochs`, after `steps` steps.
-    pub(super) fn rate_at(&self, epoch: f64, epochs: usize, steps: f64) -> f64 {
-        let default_rate = if self.optimiser == Optimizer::Sgd { 0.05 } else { 1e-3 };
-        let warmup_factor = if self.warmup == 0 { 1.0 } else { (steps / self.warmup as f64).min(1.0) };
-        self.rate.0.unwrap_or(default_rate) * warmup_factor * self.schedule_at(epoch, epochs).unwrap_or(1.0)
-    }
-
-    fn schedule_at(&self, epoch: f64, epochs: usize) -> Option<f64> {
-        let progress = (epoch / epochs.max(1) as f64).min(1.0);
-        match self.schedule.as_str() {
-            "constant" => Some(1.0),
-            // The floor keeps the rate positive throughout the last epoch.
-            "linear" => Some((1.0 - progress).max(0.01)),
-            "cosine" => Some((0.5 + 0.5 * libm::cos(std::f64::consts::PI * progress)).max(0.01)),
-            list => {
-                let milestones: Option<Vec<f64>> =
-                    list.split(',').map(|text| text.trim().parse().ok()).collect();
-                Some(libm::pow(
-                    0.1,
-                    milestones?.iter().filter(|milestone| **milestone <= epoch).count() as f64,
-                ))
-            }
         }
     }
 }
