@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
 
-/// A level of vector instructions; each includes those below it.
+/// A *level* of vector instructions. Each level includes the instructions of the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Isa {
@@ -99,10 +99,10 @@ pub fn run<K: Kernel>(kernel: K) -> K::Out {
     run_narrow(level(), kernel).unwrap_or_else(K::run)
 }
 
-/// Runs `kernel` like [`run_vectorised`], capped at AVX2.
+/// Runs `kernel` like [`run_vectorised`], but with at most AVX2.
 ///
 /// # Errors
-/// Returns the kernel without running it if the effective level on x86-64 is portable.
+/// Returns the kernel without running it if, on x86-64, `level` or the CPU allows only [`Isa::Portable`].
 #[cfg_attr(target_arch = "x86_64", allow(unsafe_code))]
 pub fn run_narrow<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
     #[cfg(target_arch = "x86_64")]
@@ -123,8 +123,8 @@ pub fn run_at<K: Kernel>(level: Isa, kernel: K) -> K::Out {
     run_narrow(level, kernel).unwrap_or_else(K::run)
 }
 
-/// Runs `kernel` at `level`, up to AVX-512. This compiles the kernel once more, so use it only for kernels
-/// that process at least sixteen values at a time and measurably benefit.
+/// Runs `kernel` at `level`, up to AVX-512. This compiles an additional AVX-512 copy of the kernel, so use it
+/// only for kernels that process at least sixteen values at a time and measurably benefit.
 pub fn run_wide<K: Kernel>(level: Isa, kernel: K) -> K::Out {
     run_vectorised(level, kernel).unwrap_or_else(K::run)
 }
@@ -133,7 +133,7 @@ pub fn run_wide<K: Kernel>(level: Isa, kernel: K) -> K::Out {
 /// with the baseline instructions.
 ///
 /// # Errors
-/// Returns the kernel without running it if the effective level on x86-64 is portable.
+/// Returns the kernel without running it if, on x86-64, `level` or the CPU allows only [`Isa::Portable`].
 #[cfg_attr(target_arch = "x86_64", allow(unsafe_code))]
 pub fn run_vectorised<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
     #[cfg(target_arch = "x86_64")]

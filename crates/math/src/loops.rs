@@ -7,7 +7,7 @@ pub fn exp(x: f32) -> f32 {
     let clamped = x.clamp(-87.0, 88.0);
     let shifted = clamped.mul_add(std::f32::consts::LOG2_E, ROUND);
     let exponent = shifted - ROUND;
-    // ln 2 in two parts; the first has so few bits that power x part is exact.
+    // ln 2 is split into two terms. The first has so few bits that its product with `exponent` is exact.
     let remainder = exponent.mul_add(-355.0 / 512.0, clamped);
     let remainder = exponent.mul_add(2.121_944_4e-4, remainder);
     let series = (1.0f32 / 720.0).mul_add(remainder, 1.0 / 120.0);
@@ -27,7 +27,7 @@ pub fn ln(x: f32) -> f32 {
     let bits = x.to_bits().wrapping_sub(0x3f35_04f3);
     let exponent = (bits as i32) >> 23;
     let mantissa = f32::from_bits((bits & 0x007f_ffff).wrapping_add(0x3f35_04f3));
-    let ratio = (mantissa - 1.0) / (mantissa + 1.0); // ln m = 2 artanh(ratio)
+    let ratio = (mantissa - 1.0) / (mantissa + 1.0); // ln(mantissa) = 2 artanh(ratio)
     let square = ratio * ratio;
     let series = (2.0f32 / 7.0).mul_add(square, 0.4);
     let series = series.mul_add(square, 2.0 / 3.0).mul_add(square, 2.0);

@@ -28,7 +28,8 @@ struct PackedMatrix {
 }
 
 impl PackedMatrix {
-    /// Packs a matrix in which element d of line l is `values[l * strides[0] + d * strides[1]]`.
+    /// Packs a matrix in which element d of line l is `values[l * strides[0] + d * strides[1]]`. `depth` is
+    /// the length of a line, which is the inner dimension of the product.
     fn pack<const W: usize>(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) {
         let [line_stride, depth_stride] = strides;
         (self.lines, self.depth, self.width) = (lines, depth, W);
@@ -142,7 +143,7 @@ impl simd::Kernel for Tiles<'_> {
 }
 
 impl Tiles<'_> {
-    /// Multiplies in tiles of R rows and V vectors.
+    /// Multiplies in tiles of `R` rows by `V` vectors of 16 columns each.
     #[inline(always)]
     fn multiply<S: Simd, const R: usize, const V: usize>(self, simd: S) {
         let Tiles { left, right, out, stride } = self;

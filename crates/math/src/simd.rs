@@ -73,7 +73,7 @@ pub trait Simd: Copy {
     /// Loads a vector.
     #[doc(alias = "load")]
     fn floats(self, lanes: &[f32; 16]) -> Self::Floats;
-    /// Loads max(count, 0) as floats. A stale view can contain negative counts.
+    /// Loads max(count, 0) as floats. A stale copy of a count table can contain negative counts.
     fn counts(self, counts: &[i32; 16]) -> Self::Floats;
     /// Stores a vector.
     fn store(self, floats: Self::Floats, lanes: &mut [f32; 16]);
@@ -106,9 +106,9 @@ pub trait Simd: Copy {
     /// Sets element `at` of the concatenated vectors.
     #[doc(alias = "insert")]
     fn put(self, vectors: &mut [Self::Floats], at: usize, value: f32);
-    /// Locates a sample in two-level cumulative sums and returns `16 * vector + lane`. `lane` is the first
-    /// lane in which `prefix_sums > threshold`, capped at `last`. `vector` is the number of `sums` that are
-    /// at most `remainder` in that lane.
+    /// Finds the index that a random draw selects from two-level cumulative sums, and returns it as
+    /// `16 * vector + lane`. `lane` is the first lane in which `prefix_sums > threshold`, capped at `last`.
+    /// `vector` is the number of `sums` that are at most `remainder` in that lane.
     #[doc(alias = "searchsorted")]
     fn hit(
         self,

@@ -1,8 +1,8 @@
 //! Distance metric learning: a linear map L under which rows of the same class are close and other rows are
 //! far apart.
 //!
-//! Given P pairs of rows with scaled difference δ, each similar (S) or dissimilar (D), the `descent` solver
-//! minimizes
+//! Let δ be the scaled difference of two rows of d features. Given P pairs, each similar (S) or dissimilar
+//! (D), the `descent` solver minimizes
 //!
 //! ```text
 //! J(L) = 1/P [ Σ_S |L δ|² + λ Σ_D max(0, margin − |L δ|²) ] + μ/(2d) [ tr(LᵀL) − log det(LᵀL) − d ]
@@ -10,19 +10,27 @@
 //!
 //! The first term is the per-pair hinge loss of Xing et al. (2002). The second, enabled by default, is the
 //! LogDet divergence of the metric LᵀL from the identity, the regularizer of information-theoretic metric
-//! learning (Davis et al. 2007). It matters most when there are few pairs. There are two update rules:
+//! learning (Davis et al. 2007). It matters most when there are few pairs. Its weight μ is the setting
+//! `prior`.
 //!
-//! - `prior` μ > 0: L is square, and steps follow the relative gradient ∇J LᵀL = G L with G = 2/P Σ w z zᵀ +
-//!   μ/d (L Lᵀ − I) and z = L δ (Amari 1998). This needs no inverse and converges in a few epochs.
-//! - μ = 0: plain stochastic gradient descent on the pair loss, for any rank. The cost is proportional to the
-//!   stored entries.
+//! If μ = 0, the solver runs plain stochastic gradient descent on the pair loss, for any rank. The cost is
+//! proportional to the number of stored entries. If μ > 0, L is square, and steps follow the relative
+//! gradient (Amari 1998), which needs no inverse and converges in a few epochs:
+//!
+//! ```text
+//! ∇J LᵀL = G L        G = 2/P Σ w z zᵀ + μ/d (L Lᵀ − I)        z = L δ
+//! ```
+//!
+//! Here w is the derivative of a pair's loss with respect to |z|², which is 1, −λ or 0.
 //!
 //! δ is scaled to unit variance per feature and by 1/√(2d), so that the mean squared distance of two random
-//! rows is 1. Centering is unnecessary because it cancels. Each lane takes full steps on its own pairs, so
-//! updates are averaged; summing them would multiply the step size by the number of lanes.
+//! rows is 1. Centering is unnecessary because the mean cancels in a difference. Each lane takes full steps
+//! on its own pairs, so updates are averaged; summing them would multiply the step size by the number of
+//! lanes.
 //!
-//! The `closed` solver computes the metric from covariances (`dml/closed_form.rs`). `nca`, the default of the
-//! registry entry for labeled rows, optimizes nearest-neighbor classification directly (`dml/nca.rs`).
+//! The `closed` solver computes the metric from covariances (`dml/closed_form.rs`). The `nca` solver
+//! optimizes nearest-neighbor classification directly (`dml/nca.rs`). It is the default for labeled rows when
+//! the model is built through its entry in the model registry.
 
 mod closed_form;
 mod details;
@@ -53,14 +61,15 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Dml, 
 
 const MAP: usize = 0;
 const MOMENTS: usize = 1;
-/// Tables of the closed-form solver: XᵀX, and the row sum and row count of each class.
+/// The tables of the closed-form solver: `SQUARES` holds XᵀX, and `CLASSES` holds the row sum and row count
+/// of each class.
 const SQUARES: usize = 2;
 const CLASSES: usize = 3;
 
 /// Up to this many features, `nca` pads L with zeros to a square matrix, which is the shape that `rank = 0`
 /// requests.
 const MAX_PADDED_FEATURES: usize = 4096;
-/// The largest fraction of rows that may have no other row in their block.
+/// The largest allowed fraction of rows that are alone in their block, which `descent` cannot pair.
 const MAX_UNPAIRED: f64 = 0.05;
 
 /// The distance metric learning model; see the module documentation.
@@ -136,9 +145,9 @@ impl Dml {
     pub fn scales(&self, params: &Params) -> Vec<f32> {
         let (moments, count) = (params.table::<f64>(MOMENTS), self.shape.rows.max(1) as f64);
         let variance = |feature: usize| {
-            let [sum, squares] = [moments.row(feature)[0] / count, moments.row(feature)[1] / count];
-            let variance = squares - sum * sum;
-            if variance > 1e-9 * squares { variance } else { 0.0 }
+            let [mean, mean_square] = [moments.row(feature)[0] / count, moments.row(feature)[1] / count];
+            let variance = mean_square - mean * mean;
+            if variance > 1e-9 * mean_square { variance } else { 0.0 }
         };
         let variances: Vec<f64> = (0..self.shape.columns).map(variance).collect();
         let non_constant_features =
@@ -164,7 +173,7 @@ impl Dml {
         (0..self.rank * scales.len()).map(element).collect()
     }
 
-    /// Returns the learned metric LᵀL, (features, features), where L is [`Dml::map`].
+    /// Returns the learned metric LᵀL, of shape (features, features), where L is [`Dml::map`].
     pub fn metric(&self, params: &Params) -> Vec<f64> {
         let (map, features) = (self.map(params), self.shape.columns);
         let mut metric = vec![0.0; features * features];
@@ -254,9 +263,9 @@ impl Dml {
         let has_explicit_pairs = self.config.pairs_file.is_some() || self.config.source == Source::Adjacent;
         let [mut similar, mut dissimilar] = [false; 2];
         let mut seen = vec![false; self.shape.classes.len()];
-        let (mut count, mut unpaired_rows, mut result) = (0, 0, Ok(()));
+        let (mut block_count, mut unpaired_rows, mut result) = (0, 0, Ok(()));
         let mut visit = |block: &Block| {
-            count += 1;
+            block_count += 1;
             unpaired_rows += usize::from(block.rows() == 1);
             if result.is_err() || (similar && dissimilar && !self.trains_on_pairs()) {
                 return ControlFlow::Break(());
@@ -307,7 +316,7 @@ impl Dml {
             (false, true) => "similar pair",
             (true, false) => "dissimilar pair",
         };
-        Err(self.missing_pairs_error(kind, count))
+        Err(self.missing_pairs_error(kind, block_count))
     }
 
     /// Returns the error for a missing `kind` of pair, with advice that fits the pair source.
@@ -417,8 +426,9 @@ impl Algorithm for Dml {
         self.check_pairs(lanes, seed, blocks).map(|()| 1)
     }
 
-    /// Adds the block to the moments, samples its pairs and initializes a square L to the identity. With
-    /// explicit pairs, a row counts once per pair. The closed form is solved in a second round.
+    /// Adds the block to the feature moments, samples its pairs and initializes a square L to the identity.
+    /// With explicit pairs, a row is added to the moments once for each pair that contains it. The closed
+    /// form is solved in a second round.
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Pairs>) -> Result<Pairs> {
         if let Some(pairs) = local {
             if unit.block.id == 0 {
@@ -464,8 +474,8 @@ impl Algorithm for Dml {
         Ok(self.training_pairs(unit.block, &rows, unit.seed))
     }
 
-    /// Trains on the block's pairs. Adds the sums `pair_loss`, measured before each batch's update, and
-    /// `pairs`.
+    /// Trains on the block's pairs. Adds their loss, measured before each batch's update, to the sum
+    /// `pair_loss`, and their count to the sum `pairs`.
     fn step(&self, unit: &Unit, params: &mut Params, pairs: &mut Pairs, sums: &mut Sums) -> Result<()> {
         let Some(rows) = Rows::of(unit.block).filter(|_| !self.is_closed_form) else { return Ok(()) };
         if let Some(nca) = &self.nca {

@@ -1,9 +1,11 @@
-//! Kernels shared by the models that approximate rows as x ≈ H a.
+//! Kernels shared by the models that approximate each row x as H a, where the columns of H are K factors and
+//! a holds the row's K coefficients. X and A are the matrices of all rows and of all coefficients.
 //!
-//! The factors H are stored feature-major, with shape (features, K). Both products therefore touch only
-//! a row's stored entries, dense or sparse, and vectorize along K: b = Hᵀx sums rows of H, and XᵀA adds
-//! x·a to rows of a table. K is processed in panels of compile-time width. Products use single precision
-//! and the same summation order on every instruction set; totals over rows use double precision.
+//! H is stored feature-major, with shape (features, K). The products Hᵀx and XᵀA therefore touch only a row's
+//! stored entries, dense or sparse, and vectorize along K: Hᵀx is a weighted sum of rows of H, and XᵀA adds
+//! multiples of a to the rows of a table. The K columns are processed in *panels*, groups of columns whose
+//! width is known at compile time. Products use single precision and the same summation order on every
+//! instruction set; totals over rows use double precision.
 
 mod reseed;
 
@@ -19,8 +21,8 @@ use std::collections::BTreeSet;
 /// this density.
 const SPARSE_DENSITY_THRESHOLD: f64 = 0.4;
 
-/// Returns whether several workers on one machine are faster than one for `factors` factors. Workers split
-/// the entries, but each must process and exchange the sums of all features.
+/// Returns whether several workers on one machine are faster than one worker, for a model with `factors`
+/// factors. Workers split the entries, but each must process and exchange the sums of all features.
 pub(crate) fn gains_from_workers(shape: &Shape, factors: usize) -> bool {
     shape.entries * factors >= 5_000_000 && shape.entries >= 500 * shape.columns
 }

@@ -1,21 +1,27 @@
 //! Recommendation from implicit feedback by weighted alternating least squares (Hu, Koren and Volinsky 2008).
 //!
-//! If user u interacted with item i c times, the pair has preference 1 and confidence 1 + α c. All other
-//! pairs have preference 0 and confidence 1. Counts of the same pair are summed, so a return (−1) cancels
-//! a purchase, and a total of 0 or less means no interaction. The factors p_u and q_i minimize
+//! Let c_ui count the interactions of user u with item i. A pair with c_ui > 0 has preference 1 and
+//! confidence 1 + α c_ui. All other pairs have preference 0 and confidence 1. Counts of the same pair are
+//! summed, so a returned product (−1) cancels its purchase, and a total of 0 or less means no interaction.
+//! The user factors p_u and the item factors q_i minimize
 //!
 //! ```text
 //! Σ_{u,i} (1 + α c_ui) ([c_ui > 0] − p_u · q_i)² + λ (Σ |p_u|² + Σ |q_i|²)
 //! ```
 //!
 //! Each epoch updates the users with the items fixed, and then the items. A few conjugate-gradient steps
-//! solve each row's linear system. The term over all pairs, G = Σ q qᵀ, is common to all rows, so only
-//! observed pairs remain, and an epoch costs O(counts · rank + (users + items) · rank²).
+//! solve the linear system of each user or item. The Gram matrix of the fixed factors, G = Σ q qᵀ, accounts
+//! for the unobserved pairs and is shared by all systems. Only observed pairs are therefore visited, and an
+//! epoch costs
 //!
-//! Each lane holds its users' counts in one block and solves for those users locally. An item's system
-//! has terms in every lane. The first clock of an epoch therefore updates the users and computes the
-//! items' residuals, and each further clock is one conjugate-gradient step: the lanes sum their
-//! matrix-vector products, and [`Algorithm::end_clock`] applies the step.
+//! ```text
+//! O(counts · rank + (users + items) · rank²)
+//! ```
+//!
+//! Each lane holds its users' counts in one block and solves for those users locally. An item's system has
+//! terms in every lane. The first clock of an epoch therefore updates the users and computes the items'
+//! residuals, and each further clock is one conjugate-gradient step: the lanes sum their matrix-vector
+//! products, and [`Algorithm::end_clock`] applies the step.
 
 mod details;
 mod rows;
@@ -50,7 +56,7 @@ const ITEM_SUMS: usize = 2;
 const ITEM_RESIDUAL: usize = 3;
 /// Each item's search direction.
 const ITEM_DIRECTION: usize = 4;
-/// Σ p pᵀ over all users.
+/// The Gram matrix of the user factors, Σ p pᵀ.
 const USER_GRAM: usize = 5;
 /// The number of distinct pairs, if λ depends on it. It is saved because new users are solved with the same λ.
 const PAIRS: usize = 6;
@@ -97,7 +103,7 @@ impl Implicit {
         Plan { in_parts: true, ..Plan::new(tables) }
     }
 
-    /// Returns λ.
+    /// Returns the weight λ of the L2 penalty.
     pub(crate) fn penalty(&self, params: &Params) -> f32 {
         let pairs = if self.counts_pairs {
             params.table::<f64>(PAIRS).row(0)[0] as usize
@@ -190,7 +196,9 @@ impl Algorithm for Implicit {
         Ok(sides)
     }
 
-    /// Adds `residual` in the first clock of an epoch, and `product` in the others.
+    /// Updates the users and adds to the items' residuals in the first clock of an epoch, and adds to the
+    /// items' matrix-vector products in the other clocks. The sums `residual` and `product` tell `end_clock`
+    /// which of the two was done, and `last` marks the last clock of the epoch.
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Sides, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
         if unit.visits != CLOCKS {
@@ -200,7 +208,8 @@ impl Algorithm for Implicit {
             )));
         }
         if local.by_user.is_empty() {
-            *local = self.sides(unit.block, ratings); // after a resume or a lane migration
+            // The lists are not serialized, so they are rebuilt after a resume or a lane migration.
+            *local = self.sides(unit.block, ratings);
         }
         let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);
         let mut users = Rows::from_table(params.table(USERS), range.clone(), rank);
@@ -231,7 +240,7 @@ impl Algorithm for Implicit {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let is_start = sums.get("residual") > 0.0;
         if !is_start && sums.get("product") == 0.0 {
-            return Ok(()); // only `begin` has run
+            return Ok(()); // Only `begin` has run so far.
         }
         let rank = self.config.rank;
         let read = |table: usize| Rows::from_table(params.table(table), 0..self.items, rank);
@@ -324,10 +333,10 @@ impl Algorithm for Implicit {
     /// Writes `users.tsv` and `items.tsv` with the original ID and the factors.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let factors: String = (0..self.config.rank).map(|factor| format!("\tfactor_{factor}")).collect();
-        for (side, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
-            let (table, mut text) = (params.table::<f32>(side), format!("id{factors}\n"));
+        for (table_index, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
+            let (table, mut text) = (params.table::<f32>(table_index), format!("id{factors}\n"));
             for row in table.range() {
-                text += &if side == USERS { names.row(row) } else { names.column(row) };
+                text += &if table_index == USERS { names.row(row) } else { names.column(row) };
                 table.row(row).iter().for_each(|factor| text += &format!("\t{factor}"));
                 text.push('\n');
             }

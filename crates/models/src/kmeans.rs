@@ -7,18 +7,21 @@
 //! A row of weight v counts as v rows in means, cluster sizes, sampling and n. Labels are ignored.
 //!
 //! `batch` = 0 selects Lloyd's algorithm. During a clock, every lane assigns its rows to their nearest
-//! centers and adds them to double-precision totals, or moves only the rows that changed cluster. `end_clock`
-//! divides the totals of all lanes. Rows whose nearest center cannot have changed are skipped
-//! (`kmeans/bounds.rs`), with bitwise identical results.
+//! centers and adds them to double-precision totals per cluster. If the totals of the previous clock were
+//! kept, it moves only the rows that changed cluster. `end_clock` divides each cluster's sum over all lanes
+//! by its row count. Rows whose nearest center cannot have changed are skipped (`kmeans/bounds.rs`), with
+//! bitwise identical results.
 //!
-//! `batch` > 0 selects mini-batch k-means (Sculley 2010), with one mini-batch per clock. A center is the
-//! running mean of all rows ever assigned to it, c ← c + (Σ x − m c) / N for m rows of a batch. The initial
-//! center counts as one row.
+//! `batch` > 0 selects mini-batch k-means (Sculley 2010), with one mini-batch per clock. A center c is the
+//! running mean of all N rows ever assigned to it, where the initial center counts as one row. A batch that
+//! assigns m rows x to it updates it to c + (Σ x − m c) / N.
 //!
 //! Centers are initialized by greedy k-means++ (Arthur and Vassilvitskii 2007) or from random rows
-//! (`kmeans/init.rs`). With Lloyd's algorithm, a cluster that becomes empty is excluded from assignment. In
-//! the next clock every lane proposes its row that is farthest from its center, and in the clock after that
-//! the farthest proposals seed the empty clusters, one row each.
+//! (`kmeans/init.rs`). A *trial* is one of the candidates that greedy k-means++ draws for each center.
+//!
+//! With Lloyd's algorithm, a cluster that becomes empty is excluded from assignment. In the next clock every
+//! lane proposes its row that is farthest from its center, and in the clock after that the farthest proposals
+//! seed the empty clusters, one row each.
 //!
 //! `kmeans/kernel.rs` and `kmeans/centers.rs` find the nearest centers in single precision. `kmeans/exact.rs`
 //! resolves near ties in double precision, so the data need not be centered.
@@ -63,7 +66,8 @@ pub const SIZES: usize = 1;
 /// The row sum and row count of each cluster, (clusters, features + 1). They are kept for the next clock if
 /// few rows changed cluster.
 const TOTALS: usize = 2;
-/// Each lane's proposals, as a priority and a row index per trial. A priority of 0 means no proposal.
+/// The rows that each lane proposes as centers, stored as a priority and a row index per trial. A priority of
+/// 0 means no proposal.
 const PROPOSALS: usize = 3;
 /// The rows that seed empty clusters in this clock, (1, clusters): the row index + 1, or 0 for none.
 const RESEEDS: usize = 4;
@@ -78,16 +82,18 @@ const TRIALS: usize = 7;
 const ROUND: usize = 0;
 /// During initialization: the most recently sampled row.
 const CHOSEN: usize = 1;
-/// After initialization, in the same slot: the age of the totals in clocks, or 0 if the next clock recomputes
-/// them.
+/// After initialization, this replaces [`CHOSEN`]. It is the number of clocks since the totals were computed
+/// from scratch, or 0 if the next clock recomputes them.
 const TOTALS_AGE: usize = 1;
 /// The fraction of rows that changed cluster in the last clock.
 const MOVED: usize = 2;
-/// With a tolerance: 1 if the squared movements of the centers in the last clock were within it.
+/// 1 if the squared movements of the centers in the last clock summed to at most `tolerance`. This column
+/// exists only if a tolerance is set.
 const WITHIN_TOLERANCE: usize = 3;
 
-/// Totals are recomputed after a clock in which more than this fraction of the rows moved, and after this
-/// many clocks. Their rounding error thus comes from at most a few additions per row.
+/// Totals are recomputed after a clock in which more than `MAX_MOVED_FRACTION` of the rows changed cluster,
+/// and at least every `MAX_TOTALS_AGE` clocks. Their rounding error thus comes from at most a few additions
+/// per row.
 const MAX_MOVED_FRACTION: f64 = 0.125;
 const MAX_TOTALS_AGE: f64 = 16.0;
 
@@ -114,9 +120,10 @@ pub struct Kmeans {
 /// The per-row state of a block.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Assigned {
-    /// ‖x‖² of every row.
+    /// The squared norm ‖x‖² of every row.
     squares: Vec<f64>,
-    /// The cluster of every row; K before the first pass.
+    /// The cluster index of every row. Before the first pass, it is the number of clusters, meaning
+    /// unassigned.
     clusters: Vec<u32>,
     /// During initialization: the squared distance from the nearest center chosen so far.
     min_distances: Vec<f64>,
@@ -135,7 +142,7 @@ impl Kmeans {
         let (clusters, features) = (self.config.clusters, self.features);
         let shared_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).element(Type::F64);
-        // Checkpoints of runs with one trial have a row for every possible lane.
+        // With one trial, keep `MAX_LANES` rows for compatibility with existing checkpoints.
         let proposal_rows = if self.trials > 1 { lanes } else { MAX_LANES };
         let mut tables = vec![
             TableSpec::new("centres", features, clusters),
@@ -244,23 +251,24 @@ impl Kmeans {
     }
 }
 
-/// Records a proposal of `lane` if its weight is the lane's highest so far.
-fn propose(params: &mut Params, lane: usize, trial: usize, weight: f64, row: usize) {
+/// Records that `lane` proposes `row`, if `priority` is the lane's highest so far in this trial.
+fn propose(params: &mut Params, lane: usize, trial: usize, priority: f64, row: usize) {
     let mut table = params.table_mut::<f64>(PROPOSALS);
-    if weight > table.row(lane)[2 * trial] {
-        table.row_mut(lane)[2 * trial..][..2].copy_from_slice(&[weight, row as f64]);
+    if priority > table.row(lane)[2 * trial] {
+        table.row_mut(lane)[2 * trial..][..2].copy_from_slice(&[priority, row as f64]);
     }
 }
 
-/// Removes and returns the proposals of all lanes, by descending weight and then by ascending row.
+/// Removes the proposals of all lanes for `trial` and returns them as (priority, row), by descending priority
+/// and then by ascending row.
 fn take_proposals(params: &mut Params, trial: usize) -> Vec<(f64, usize)> {
     let mut table = params.table_mut::<f64>(PROPOSALS);
     let mut proposals = Vec::new();
     for lane in 0..table.rows() {
-        if let [weight, row] = table.row(lane)[2 * trial..][..2]
-            && weight > 0.0
+        if let [priority, row] = table.row(lane)[2 * trial..][..2]
+            && priority > 0.0
         {
-            proposals.push((weight, row as usize));
+            proposals.push((priority, row as usize));
             table.row_mut(lane)[2 * trial..][..2].fill(0.0);
         }
     }
@@ -273,10 +281,7 @@ impl Build<Kmeans> for Options {
         let usage = |text: String| Err(Error::Usage(format!("kmeans: {text}")));
         let (clusters, rows, features) = (self.config.clusters, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
-            return usage(format!(
-                "expected rows of features (Labelled), but the data is of kind {:?}",
-                shape.kind
-            ));
+            return usage(format!("expected rows of features, but the data is of kind {:?}", shape.kind));
         }
         if clusters == 0 || clusters > rows {
             return usage(format!("clusters = {clusters}; allowed: 1 to the number of rows, {rows}"));
@@ -322,7 +327,7 @@ impl Algorithm for Kmeans {
     }
 
     /// Returns the number of clocks per epoch: 1 for Lloyd's algorithm, and otherwise the number of
-    /// mini-batches.
+    /// mini-batches. If rows have weights, it also samples the rows that become the initial centers.
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
         if self.is_weighted {
             // A repeated survey samples the same rows, so the first result can stay.
@@ -469,11 +474,14 @@ impl Algorithm for Kmeans {
         let Some(rows) = Rows::of(block) else {
             return Err(Error::Data(format!("kmeans: block {} contains no feature rows", block.id)));
         };
-        let (squares, centers) = (rows.squares(), Kmeans::prepare_centers(params));
-        for (row, assignment) in nearest(self.isa, rows, &squares, &centers).iter().enumerate() {
+        let (squared_norms, centers) = (rows.squares(), Kmeans::prepare_centers(params));
+        for (row, assignment) in nearest(self.isa, rows, &squared_norms, &centers).iter().enumerate() {
             out(
                 row,
-                &[assignment.cluster as f32, centers.distance(rows, row, squares[row], assignment) as f32],
+                &[
+                    assignment.cluster as f32,
+                    centers.distance(rows, row, squared_norms[row], assignment) as f32,
+                ],
             );
         }
         Ok(())

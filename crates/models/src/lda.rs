@@ -1,19 +1,29 @@
 //! Latent Dirichlet allocation by collapsed Gibbs sampling.
 //!
-//! Documents are mixtures of topics, and topics are distributions over words. Both have symmetric
-//! Dirichlet priors (α over topics, β over words). Every sweep resamples each token's topic from
-//! p(k) ∝ (n_dk + α)(n_wk + β) / (n_k + Vβ), where the counts exclude the token itself (Griffiths and
-//! Steyvers 2004, equation 5). The word-topic counts and topic totals are shared tables; topic
-//! assignments are stored with their block.
+//! Documents are mixtures of topics, and topics are distributions over words. Both have symmetric Dirichlet
+//! priors (α over topics, β over words). A *token* is one occurrence of a word in a document, and a *sweep*
+//! resamples the topic k of every token (Griffiths and Steyvers 2004, equation 5):
+//!
+//! ```text
+//! p(k) ∝ (n_dk + α) (n_wk + β) / (n_k + Vβ)
+//! ```
+//!
+//! Here n_dk, n_wk and n_k count the other tokens of topic k in the token's document d, of its word w, and
+//! overall. V is the vocabulary size and K the number of topics. In log-likelihoods, w stands for all words
+//! and z for their topics. The submodules use the same symbols.
+//!
+//! The word-topic counts and topic totals are shared tables; topic assignments are stored with their block.
+//! When the rows of the word-topic table rotate among lanes, a block is processed one *cell* at a time: a
+//! cell holds the block's tokens whose words lie in one row block of that table.
 //!
 //! Two samplers draw from this distribution exactly. `dense` computes every topic's weight with SIMD.
-//! `sparse` visits only a document's nonzero counts, so a thousand topics cost little more than a
-//! hundred. `mh` takes two Metropolis-Hastings steps with the same stationary distribution, at a cost
+//! `sparse` visits only a document's nonzero counts, so a thousand topics cost little more than a hundred. A
+//! third, `mh`, takes two Metropolis-Hastings steps with the same stationary distribution, at a cost
 //! independent of the number of topics.
 //!
-//! The samplers are in `dense`, `sparse` and `mh`. They use the 16-wide vectors of
-//! `dunlin_math::simd`, which give bitwise identical results on every CPU. `quality` computes
-//! likelihoods and the topic proportions of new documents.
+//! Each sampler is in the module of its name. They use the 16-wide vectors of `dunlin_math::simd`, which give
+//! bitwise identical results on every CPU. `quality` computes likelihoods and the topic proportions of new
+//! documents.
 
 mod assignments;
 mod dense;
@@ -118,7 +128,8 @@ pub struct Lda {
 }
 
 impl Settings for Config {
-    /// Requires 100,000 tokens. With fewer, two lanes are barely faster than one.
+    /// Returns whether the data has at least 100,000 tokens. With fewer, two lanes are barely faster than
+    /// one.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.samples >= 100_000)
     }
@@ -261,8 +272,11 @@ impl Algorithm for Lda {
         Ok(())
     }
 
-    /// Writes `topics.txt`: the ten most probable words of each topic, with p(word | topic) = (n_wk + β) /
-    /// (n_k + Vβ).
+    /// Writes `topics.txt`, which lists the ten most probable words of each topic with their probabilities:
+    ///
+    /// ```text
+    /// p(word | topic) = (n_wk + β) / (n_k + Vβ)
+    /// ```
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let (totals, beta) = (params.table::<i32>(TOTALS).row(0), self.config.beta);
         let line = |(topic, words): (usize, Vec<(i32, usize)>)| {
@@ -283,7 +297,8 @@ const DENSE_BASE_TOPICS: usize = 128;
 /// The topic count up to which the dense sampler is fastest for very long documents, whose long topic lists
 /// slow the sparse sampler.
 const DENSE_MAX_TOPICS: usize = 768;
-/// The topic count up to which `auto` prefers `sparse` to `mh`: it is slower per token but converges sooner.
+/// The topic count up to which `auto` prefers `sparse` to `mh`. `sparse` is slower per token but converges
+/// sooner.
 const SPARSE_MAX_TOPICS: usize = 20_000;
 
 impl Lda {

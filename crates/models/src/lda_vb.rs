@@ -1,20 +1,24 @@
 //! Latent Dirichlet allocation by online variational Bayes (Hoffman, Blei and Bach 2010).
 //!
-//! Documents are mixtures θ of topics, and topics are distributions β over words. Both have symmetric
-//! Dirichlet priors. The posterior is approximated by q(θ_d) = Dirichlet(γ_d) and q(β_k) = Dirichlet(λ_k),
-//! and training maximizes a lower bound on log p(words):
+//! Document d is a mixture θ_d of topics, and topic k is a distribution β_k over words. Both have symmetric
+//! Dirichlet priors, whose weights are the settings `alpha` and `beta`. The posterior is approximated by
+//! q(θ_d) = Dirichlet(γ_d) and q(β_k) = Dirichlet(λ_k). Training maximizes a lower bound on log p(words):
 //!
 //! ```text
-//! E-step, per document:  γ_k = α + Σ_w n_w φ_wk,  φ_wk ∝ exp(E[log θ_k] + E[log β_wk]),  until γ converges
-//! M-step, per clock:     λ = (1 − ρ) λ + ρ (β + D / |batch| Σ_d n_dw φ_dwk),  ρ = (τ₀ + t)^−κ,  t = 0, 1, …
+//! E-step, per document, until γ converges:
+//!     γ_dk = alpha + Σ_w n_dw φ_dwk        φ_dwk ∝ exp(E[log θ_dk] + E[log β_wk])
+//! M-step, per clock t = 0, 1, …:
+//!     λ_wk ← (1 − ρ) λ_wk + ρ (beta + D / |batch| Σ_d n_dw φ_dwk)        ρ = (τ₀ + t)^−κ
 //! ```
 //!
-//! A clock that covers all documents uses ρ = 1. This is batch variational Bayes, whose bound never
-//! decreases with `start=warm`. Lanes add their expected counts to a working table, and `end_clock`
-//! applies the sum.
+//! Here n_dw is the count of word w in document d, D is the number of documents, and τ₀ and κ are the
+//! settings `tau0` and `kappa`.
 //!
-//! `document` implements the E-step, `topics` the M-step and `bound` the lower bound. Held-out
-//! evaluation is shared with `lda`.
+//! A clock that covers all documents uses ρ = 1. This is batch variational Bayes, whose bound never decreases
+//! with `start=warm`. Lanes add their expected counts to a working table, and `end_clock` applies the sum.
+//!
+//! `document` implements the E-step, `topics` the M-step and `bound` the lower bound. Held-out evaluation is
+//! shared with `lda`.
 
 mod bound;
 mod details;
@@ -44,7 +48,8 @@ pub const LAMBDA: usize = 0;
 pub const TOTALS: usize = 1;
 /// The expected word-topic counts of the current clock, with shape (words, topics).
 const STATISTICS: usize = 2;
-/// exp E[log β], followed by the logarithm of the row's scale, with shape (words, topics + 1).
+/// The table of shape (words, topics + 1) in which each row holds a word's exp E[log β], divided by a scale
+/// factor, followed by the logarithm of that factor.
 const WEIGHTS: usize = 3;
 /// The table with the columns [`CLOCKS`] and [`STARTED`].
 const STATE: usize = 4;
@@ -73,7 +78,8 @@ pub struct Config {
     pub batch: usize,
     /// Maximum number of E-step iterations per document, 1 to 10,000. Default 100.
     pub e_step_rounds: usize,
-    /// The E-step ends once the mean |change of γ_k| in a round is at most this, in tokens; at least 0. Default 0.001.
+    /// The E-step ends once an iteration changes γ by at most this many tokens, on average over the topics;
+    /// at least 0. Default 0.001.
     pub tolerance: f64,
     /// Initialization of a document's γ: `cold` or `warm`. Default `cold`.
     pub start: Start,
@@ -149,7 +155,7 @@ impl LdaVb {
     fn posterior(&self) -> Posterior {
         let Config { alpha, e_step_rounds, tolerance, topics, .. } = self.config;
         let options =
-            EStepOptions { alpha: alpha as f32, rounds: e_step_rounds, tolerance: tolerance as f32 };
+            EStepOptions { alpha: alpha as f32, max_iterations: e_step_rounds, tolerance: tolerance as f32 };
         Posterior::new(options, topics)
     }
 
@@ -299,8 +305,8 @@ impl Algorithm for LdaVb {
         Ok(())
     }
 
-    /// Writes `topics.txt`: the ten most probable words of each topic, with the posterior mean of p(word |
-    /// topic), λ_wk / Σ_v λ_vk.
+    /// Writes `topics.txt`, which lists the ten most probable words of each topic. A word's probability is
+    /// its posterior mean, λ_wk / Σ_v λ_vk.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let totals = params.table::<f64>(TOTALS).row(0);
         let line = |(topic, words): (usize, Vec<(f32, usize)>)| {

@@ -1,20 +1,21 @@
 //! Biased matrix factorization by stochastic gradient descent.
 //!
-//! The rating r of item i by user u is predicted as r̂ = mean + b_u + b_i + p_u · q_i. Each rating
-//! triggers one gradient step on ½ (r − r̂)² + ½ λ (b_u² + b_i² + |p_u|² + |q_i|²), so the penalty
-//! applies once per rating. With error e = r − r̂ and learning rate η:
+//! User u has the factors p_u and the bias b_u, and item i has the factors q_i and the bias b_i. Each rating
+//! r triggers one gradient step on its loss, so the penalty λ applies once per rating. With learning rate η:
 //!
 //! ```text
-//! p_u ← (1 − η λ) p_u + η e q_i      b_u ← (1 − η λ) b_u + η e      (q_i and b_i likewise)
+//! error:  e = r − (mean + b_u + b_i + p_u · q_i)
+//! loss:   ½ e² + ½ λ (b_u² + b_i² + |p_u|² + |q_i|²)
+//! step:   p_u ← (1 − η λ) p_u + η e q_i      b_u ← (1 − η λ) b_u + η e      (q_i and b_i likewise)
 //! ```
 //!
-//! These formulas assume ratings from 1 to 5. Other ratings are learned as if divided by a scale s
-//! (the `unit` setting): factors use the learning rate η / s, and |p_u|² and |q_i|² are multiplied by s
-//! in the penalty. Ratings from 0 to 100 therefore train like ratings from 0 to 5. Tables, predictions
-//! and metrics stay in the original units.
+//! These formulas assume ratings from 1 to 5. Other ratings are learned as if divided by a scale s (the
+//! `unit` setting): factors use the learning rate η / s, and |p_u|² and |q_i|² are multiplied by s in the
+//! penalty. Ratings from 0 to 100 therefore train like ratings from 0 to 5. Tables, predictions and metrics
+//! stay in the original units.
 //!
-//! Each user row belongs to one lane. Item rows are shared, and the lanes' updates are summed. Summed
-//! updates diverge if a clock is too long; [`Mf::suggested_clocks`] computes the clocks needed per epoch.
+//! Each user row belongs to one lane. Item rows are shared, and the lanes' updates are summed. Summed updates
+//! diverge if a clock is too long; [`Mf::suggested_clocks`] computes the clocks needed per epoch.
 //!
 //! A row stores the factors followed by the bias, so that one fetch retrieves both.
 
@@ -46,8 +47,8 @@ const ITEM_SUMS: usize = 2;
 
 /// The maximum combined table size that is assumed to fit in the CPU cache.
 const CACHED_BYTES: usize = 4 << 20;
-/// The size of a group of user rows that are processed together: an L1 cache for small tables, or part of an
-/// L2 cache for large ones.
+/// The size of a group of user rows that are processed together. The first value, the size of an L1 cache,
+/// applies if the tables fit in [`CACHED_BYTES`]. The second, part of an L2 cache, applies otherwise.
 const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
 
 /// Biased matrix factorization. See the module documentation.
@@ -87,12 +88,12 @@ impl Mf {
         counts.into_iter().max().unwrap_or(0)
     }
 
-    /// Returns the number of clocks per epoch that keeps the summed updates of `lanes` lanes a contraction.
+    /// Returns the number of clocks per epoch that keeps the summed updates of `lanes` lanes from diverging.
     ///
     /// The condition is lanes · (1 − (1 − rate)^n) ≤ 1.5, where n is the number of updates of the most
     /// frequent item per lane and clock. `hottest` is the maximum of [`Mf::hottest_updates_per_epoch`] over
-    /// all lanes. The result is 1 if any clock length is safe, and `hottest` (one update per clock) if
-    /// there are too many lanes to meet the condition.
+    /// all lanes. The result is 1 if any clock length is safe, and `hottest` (one update per clock) if there
+    /// are too many lanes to meet the condition.
     pub fn suggested_clocks(&self, lanes: usize, hottest: usize) -> usize {
         let max_gain_per_lane = 1.5 / lanes as f64;
         let rate = self.config.rate_at(0).min(1.0);
@@ -108,7 +109,7 @@ impl Mf {
     }
 
     fn specs(&self) -> [TableSpec; 2] {
-        // A rating is a product of two factors, so factors scale with √unit and biases with the unit.
+        // Predictions contain a product of two factors, so factors scale with √unit and biases with the unit.
         let (unit, scale) = (f64::from(self.unit), self.config.scale / (self.config.rank as f64).sqrt());
         let init = match self.config.bias {
             true => Init::UniformAnd { scale: scale * unit.sqrt(), last: scale * unit },
@@ -127,15 +128,22 @@ impl Mf {
         (self.users + self.items) * stride * size_of::<f32>() <= CACHED_BYTES
     }
 
-    /// Returns Σ (unit · |factors|² + bias²) over `ids`, which must lie within `rows` of table `side`.
-    fn weighted_squared_norms(&self, model: &Model, side: usize, rows: Range<usize>, ids: &[u32]) -> f64 {
+    /// Returns Σ (unit · |factors|² + bias²) over `ids`, which must lie within `rows` of the table with index
+    /// `table_index`.
+    fn weighted_squared_norms(
+        &self,
+        model: &Model,
+        table_index: usize,
+        rows: Range<usize>,
+        ids: &[u32],
+    ) -> f64 {
         let mut counts = vec![0; rows.len()];
         for id in ids {
             if let Some(count) = counts.get_mut((*id as usize).wrapping_sub(rows.start)) {
                 *count += 1;
             }
         }
-        kernel::weighted_squared_norms(self.level, model, side, rows.start, &counts)
+        kernel::weighted_squared_norms(self.level, model, table_index, rows.start, &counts)
     }
 
     fn model<'a>(&self, params: &'a Params) -> Model<'a> {
@@ -161,12 +169,12 @@ struct Model<'a> {
 }
 
 impl Model<'_> {
-    /// Returns the factors and bias of a row of table `side`, or no factors and 0 for an unseen ID.
-    fn row(&self, side: usize, row: u32) -> (&[f32], f32) {
-        if row as usize >= self.rows[side] {
-            return (&[], 0.0); // includes UNKNOWN
+    /// Returns the factors and bias of a row of the user or item table, or no factors and 0 for an unseen ID.
+    fn row(&self, table_index: usize, row: u32) -> (&[f32], f32) {
+        if row as usize >= self.rows[table_index] {
+            return (&[], 0.0); // This includes the ID `UNKNOWN`.
         }
-        let (factors, bias) = self.tables[side].row(row as usize).split_at(self.rank);
+        let (factors, bias) = self.tables[table_index].row(row as usize).split_at(self.rank);
         (factors, bias.first().copied().unwrap_or(0.0))
     }
 }
@@ -189,8 +197,8 @@ pub(crate) fn ratings(block: &Block) -> Option<&Ratings> {
 }
 
 impl Settings for Config {
-    /// Estimates the work as rank + 1 products per rating. With two lanes, a pass over 60,000 ratings at rank
-    /// 32 takes as long as its synchronization.
+    /// Estimates the work as rank + 1 products per rating. The threshold is about 60,000 ratings at rank 32,
+    /// where a pass on two lanes takes as long as its synchronization.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.entries * (self.rank + 1) >= 2_000_000)
     }
@@ -401,13 +409,15 @@ impl Algorithm for Mf {
     /// `mean_target` in the model card.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let model = self.model(params);
-        let name = |side: usize, row: usize| if side == USERS { names.row(row) } else { names.column(row) };
-        for (side, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
+        let name = |table_index: usize, row: usize| {
+            if table_index == USERS { names.row(row) } else { names.column(row) }
+        };
+        for (table_index, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
             let factors: String = (0..self.config.rank).map(|factor| format!("\tfactor_{factor}")).collect();
             let mut text = format!("id\tbias{factors}\n");
-            for row in 0..model.rows[side] {
-                let (factors, bias) = model.row(side, row as u32);
-                text += &format!("{}\t{bias}", name(side, row));
+            for row in 0..model.rows[table_index] {
+                let (factors, bias) = model.row(table_index, row as u32);
+                text += &format!("{}\t{bias}", name(table_index, row));
                 factors.iter().for_each(|factor| text += &format!("\t{factor}"));
                 text.push('\n');
             }

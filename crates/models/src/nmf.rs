@@ -1,5 +1,5 @@
-//! Non-negative matrix factorization, which approximates each row by a non-negative combination of a few
-//! components.
+//! Non-negative matrix factorization, which approximates each row of the data X by a non-negative combination
+//! of K components. The rows of H are the components, and each row of W holds the weights of a data row.
 //!
 //! ```text
 //! F(W, H) = ½ ‖X − W H‖² + l1 (Σ W + Σ H) + ½ l2 (‖W‖² + ‖H‖²),   W ≥ 0 (rows, K), H ≥ 0 (K, features)
@@ -7,11 +7,15 @@
 //!
 //! A clock is one pass over all rows. Every lane updates the weights W of its rows for fixed H, and
 //! accumulates WᵀW and WᵀX. `end_clock` then updates H from the sums of all lanes. Both updates solve the
-//! same kind of problem (`nmf/sweep.rs`) with `inner` sweeps, which share a single pass over X (Gillis and
-//! Glineur 2012).
+//! same kind of problem (`nmf/sweep.rs`). Each makes `inner` *sweeps* over the K components, which share a
+//! single pass over X (Gillis and Glineur 2012).
 //!
 //! `hals` minimizes exactly over one component at a time (Cichocki and Phan 2009), and `multiplicative` uses
-//! the updates of Lee and Seung (2001). X is never densified: ‖X − W H‖² = ‖X‖² − 2 ⟨WᵀX, H⟩ + ⟨WᵀW, H Hᵀ⟩.
+//! the updates of Lee and Seung (2001). A sparse X is never densified, because the error is computed as
+//!
+//! ```text
+//! ‖X − W H‖² = ‖X‖² − 2 ⟨WᵀX, H⟩ + ⟨WᵀW, H Hᵀ⟩
+//! ```
 //!
 //! W and H start as absolute values of normal noise, scaled to the mean of X, like scikit-learn's `random`
 //! initialization. A component that is unused or all zero is replaced by the worst-fitting row
@@ -40,18 +44,19 @@ use sweep::{Problem, sweep};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Nmf, Options>();
 
-/// The index of the table of components, Hᵀ: (features, K).
+/// The index of the table of components, Hᵀ, of shape (features, K).
 pub const COMPONENTS: usize = 0;
-/// WᵀX during a clock, transposed: (features, K).
+/// The table that accumulates XᵀW during a clock, of shape (features, K).
 const TOTALS: usize = 1;
-/// WᵀW during a clock: (K, K).
-const SQUARES: usize = 2;
-/// H Hᵀ: (K, K).
+/// The table that accumulates WᵀW during a clock, of shape (K, K).
+const WEIGHT_GRAM: usize = 2;
+/// The table that holds H Hᵀ, of shape (K, K).
 const GRAM: usize = 3;
-/// The row that will replace an unused component: (features, 1).
+/// The table that holds the row that will replace an unused component, of shape (features, 1).
 const RESEED_ROW: usize = 4;
-/// Scalar state: Σ X, ‖X‖², the objective, ‖X − W H‖², the number of unused components, the error of the row
-/// in [`RESEED_ROW`], and a flag that is 1 after initialization.
+/// The table of scalar state, whose columns are the constants below. They hold Σ X, ‖X‖², the objective, the
+/// squared error of the factorization, the number of unused components, the error of the row in
+/// [`RESEED_ROW`], and a flag that is 1 after initialization.
 const STATE: usize = 5;
 
 const TOTAL: usize = 0;
@@ -86,7 +91,7 @@ pub struct Nmf {
     features: usize,
 }
 
-/// The weights W of a block's rows: (rows, K).
+/// The weights W of a block's rows, of shape (rows, K).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Weights(Vec<f32>);
 
@@ -114,8 +119,8 @@ impl Nmf {
         Problem { gram, width: self.config.components, solver, sweeps, l1, l2 }
     }
 
-    /// Fits weights to `rows` for fixed H. Returns the weights, (rows, K), and H x for each row, (rows,
-    /// stride).
+    /// Fits weights to `rows` for fixed H. Returns the weights, of shape (rows, K), and the product H x for
+    /// each row x, of shape (rows, stride).
     fn fit(&self, rows: Rows, params: &Params) -> (Vec<f32>, Vec<f32>) {
         let width = self.config.components;
         let linear = products(rows, params.table(COMPONENTS), width);
@@ -126,7 +131,8 @@ impl Nmf {
         (weights, linear)
     }
 
-    /// Returns ‖x − wH‖² for every row.
+    /// Returns the squared error ‖x − wH‖² of every row x with weights w. `linear` holds the products H x,
+    /// and `gram` is H Hᵀ.
     fn errors<'a>(
         &self,
         rows: Rows<'a>,
@@ -162,13 +168,13 @@ impl Nmf {
             }
         }
         self.update_gram(params);
-        let square = params.table::<f64>(STATE).row(0)[SQUARED_NORM];
+        let squared_norm = params.table::<f64>(STATE).row(0)[SQUARED_NORM];
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
-        (state[OBJECTIVE], state[ERROR], state[INITIALIZED]) = (0.5 * square, square, 1.0);
+        (state[OBJECTIVE], state[ERROR], state[INITIALIZED]) = (0.5 * squared_norm, squared_norm, 1.0);
     }
 
-    /// Returns √(mean of X / K).
+    /// Returns the scale of the random initial values, √(mean(X) / K).
     fn scale(&self, params: &Params) -> f64 {
         let total = params.table::<f64>(STATE).row(0)[TOTAL];
         (total / self.rows as f64 / self.features as f64 / self.config.components as f64).sqrt()
@@ -188,10 +194,10 @@ impl Nmf {
     /// Updates H from WᵀX and WᵀW.
     fn update_components(&self, params: &mut Params) {
         let totals = params.table::<f64>(TOTALS);
-        let (stride, squares) = (totals.stride(), to_f32(&flat(params.table(SQUARES))));
+        let (stride, weight_gram) = (totals.stride(), to_f32(&flat(params.table(WEIGHT_GRAM))));
         let linear = to_f32(totals.flat());
         let [l1, l2] = self.component_penalties.map(|penalty| penalty as f32);
-        let problem = Problem { l1, l2, ..self.problem(&squares, self.config.solver, self.config.inner) };
+        let problem = Problem { l1, l2, ..self.problem(&weight_gram, self.config.solver, self.config.inner) };
         let mut components = params.table_mut::<f32>(COMPONENTS);
         let width = components.stride();
         sweep(&problem, &linear, stride, components.flat_mut(), width);
@@ -207,13 +213,13 @@ impl Nmf {
                 total += f64::from(*value);
             }
         }
-        let (squares, gram) = (flat(params.table(SQUARES)), flat(params.table(GRAM)));
-        let quadratic: f64 = squares.iter().zip(&gram).map(|(left, right)| left * right).sum();
-        let width = self.config.components + 1;
+        let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(GRAM)));
+        let quadratic: f64 = weight_gram.iter().zip(&gram).map(|(left, right)| left * right).sum();
+        let diagonal_step = self.config.components + 1;
         let penalty = |[l1, l2]: [f64; 2], sum: f64, gram: &[f64]| {
-            l1 * sum + 0.5 * l2 * gram.iter().step_by(width).sum::<f64>()
+            l1 * sum + 0.5 * l2 * gram.iter().step_by(diagonal_step).sum::<f64>()
         };
-        let penalties = penalty([self.config.l1, self.config.l2], sums.get("weights"), &squares)
+        let penalties = penalty([self.config.l1, self.config.l2], sums.get("weights"), &weight_gram)
             + penalty(self.component_penalties, total, &gram);
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
@@ -225,11 +231,11 @@ impl Nmf {
         }
     }
 
-    /// Replaces the first unused component with the seed row, if there is one.
+    /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored.
     fn reseed(&self, params: &mut Params) {
-        let width = self.config.components + 1;
-        let (squares, gram) = (flat(params.table(SQUARES)), flat(params.table(GRAM)));
-        let diagonals = squares.iter().step_by(width).zip(gram.iter().step_by(width));
+        let diagonal_step = self.config.components + 1;
+        let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(GRAM)));
+        let diagonals = weight_gram.iter().step_by(diagonal_step).zip(gram.iter().step_by(diagonal_step));
         let unused: Vec<usize> =
             diagonals.enumerate().filter(|(_, (w, h))| **w <= 0.0 || **h <= 0.0).map(|(k, _)| k).collect();
         params.table_mut::<f64>(STATE).row_mut(0)[UNUSED] = unused.len() as f64;
@@ -251,10 +257,7 @@ impl Build<Nmf> for Options {
         let usage = |text: String| Err(Error::Usage(format!("nmf: {text}")));
         let (components, rows, features) = (config.components, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
-            return usage(format!(
-                "expected rows of features (Labelled), but the data is of kind {:?}",
-                shape.kind
-            ));
+            return usage(format!("expected rows of features, but the data is of kind {:?}", shape.kind));
         }
         if components == 0 || components > rows.min(features) {
             return usage(format!(
@@ -352,8 +355,8 @@ impl Algorithm for Nmf {
         let stride = params.table::<f32>(COMPONENTS).stride();
         let linear = products(rows, params.table(COMPONENTS), width);
         let gram_f64 = flat(params.table(GRAM));
-        let problem = to_f32(&gram_f64);
-        let problem = self.problem(&problem, self.config.solver, self.config.inner);
+        let gram_f32 = to_f32(&gram_f64);
+        let problem = self.problem(&gram_f32, self.config.solver, self.config.inner);
         sweep(&problem, &linear, stride, &mut local.0, width);
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
             let min_error = RESEED.error(params);
@@ -366,7 +369,7 @@ impl Algorithm for Nmf {
         }
         add_products(rows, &local.0, &mut params.table_mut(TOTALS));
         let weights = Rows::Dense { width, values: &local.0, count: rows.count() };
-        add_products(weights, &local.0, &mut params.table_mut(SQUARES));
+        add_products(weights, &local.0, &mut params.table_mut(WEIGHT_GRAM));
         sums.add("rows", rows.count() as f64);
         sums.add("weights", local.0.iter().map(|weight| f64::from(*weight)).sum());
         Ok(())
@@ -385,7 +388,7 @@ impl Algorithm for Nmf {
         self.update_objective(sums, params)?;
         self.reseed(params);
         params.table_mut::<f64>(TOTALS).flat_mut().fill(0.0);
-        params.table_mut::<f64>(SQUARES).flat_mut().fill(0.0);
+        params.table_mut::<f64>(WEIGHT_GRAM).flat_mut().fill(0.0);
         Ok(())
     }
 

@@ -70,7 +70,7 @@ impl Factors {
         &self.values[row * self.width..][..self.width]
     }
 
-    /// Returns Σ y yᵀ over all rows, with shape (width, width).
+    /// Returns the Gram matrix Σ y yᵀ, summed over all rows y, with shape (width, width).
     pub fn gram(&self) -> Vec<f32> {
         let (width, count) = (self.width, self.count());
         let mut gram = vec![0.0; width * width];
@@ -94,15 +94,15 @@ pub fn best<'a>(
     let (count, width) = (items.count(), items.width);
     let mut product = Product::new(isa::level());
     product.right(&items.values, [width, 1], count, width);
-    let step = (MAX_BUFFERED_SCORES / count.max(1)).max(1);
+    let users_per_batch = (MAX_BUFFERED_SCORES / count.max(1)).max(1);
     let mut scores = Vec::new();
-    for start in (0..users.count()).step_by(step) {
-        let part = start..(start + step).min(users.count());
+    for start in (0..users.count()).step_by(users_per_batch) {
+        let batch = start..(start + users_per_batch).min(users.count());
         scores.clear();
-        scores.resize(part.len() * count, 0.0);
-        product.left(&users.values[start * width..], [width, 1], part.len(), width);
+        scores.resize(batch.len() * count, 0.0);
+        product.left(&users.values[start * width..], [width, 1], batch.len(), width);
         product.add_to(&mut scores, count);
-        for (user, scores) in part.zip(scores.chunks_exact_mut(count.max(1))) {
+        for (user, scores) in batch.zip(scores.chunks_exact_mut(count.max(1))) {
             for item in seen(user).iter().filter(|item| (**item as usize) < count) {
                 scores[*item as usize] = f32::NEG_INFINITY;
             }
@@ -128,7 +128,8 @@ pub fn items_of(ratings: &Ratings, user: u32) -> &[u32] {
 /// average precision = Σ hit_i · (hits up to i) / i ÷ m
 /// ```
 ///
-/// Positions i run from 1 to k, and m = min(k, |relevant|).
+/// Positions i run from 1 to k, hit_i is 1 if the item at position i is relevant and 0 otherwise, and m is
+/// the smaller of k and the number of relevant items.
 #[doc(alias = "ranking_metrics")]
 pub fn quality(best: &[Scored], relevant: &[u32], k: usize) -> [f64; 4] {
     let gain = |position: usize| 1.0 / (position as f64 + 2.0).log2();
@@ -150,7 +151,7 @@ const SUMS: [&str; 4] = ["precision", "recall", "ndcg", "map"];
 
 /// Adds the [`quality`] of each test user's recommendations to `sums`, and the user count as `users`.
 ///
-/// A user counts if one of their test items is known to the model and absent from their training ratings
+/// A user is included if one of their test items is known to the model and absent from their training ratings
 /// in `train_block`. `row(user)` returns a user's factors.
 pub fn measure<'a>(
     (test, train_block): (&Ratings, Option<&Block>),
@@ -159,10 +160,10 @@ pub fn measure<'a>(
     k: usize,
     sums: &mut Sums,
 ) {
-    let none = Ratings::default();
+    let no_ratings = Ratings::default();
     let seen = match train_block.map(|block| &block.contents) {
         Some(Contents::Ratings(ratings)) => ratings,
-        _ => &none,
+        _ => &no_ratings,
     };
     let pairs = test.users.iter().zip(&test.items).zip(&test.ratings);
     let known = pairs.filter(|((user, item), _)| **user != UNKNOWN && **item != UNKNOWN);
@@ -174,14 +175,14 @@ pub fn measure<'a>(
     let positive =
         duplicates.filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
     let relevant: Vec<(u32, u32)> = positive.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
-    let (mut test_users, mut lists) = (Vec::new(), Vec::new());
+    let (mut test_users, mut relevant_by_user) = (Vec::new(), Vec::new());
     for user_pairs in relevant.chunk_by(|a, b| a.0 == b.0) {
         let seen_items = items_of(seen, user_pairs[0].0);
-        let new: Vec<u32> =
+        let unseen_items: Vec<u32> =
             user_pairs.iter().map(|pair| pair.1).filter(|item| !seen_items.contains(item)).collect();
-        if !new.is_empty() {
+        if !unseen_items.is_empty() {
             test_users.push(user_pairs[0].0);
-            lists.push(new);
+            relevant_by_user.push(unseen_items);
         }
     }
     let values = test_users.iter().flat_map(|user| row(*user)).copied().collect();
@@ -193,7 +194,10 @@ pub fn measure<'a>(
         k,
         |at| items_of(seen, test_users[at]),
         |at, best| {
-            totals.iter_mut().zip(quality(&best, &lists[at], k)).for_each(|(total, value)| *total += value);
+            totals
+                .iter_mut()
+                .zip(quality(&best, &relevant_by_user[at], k))
+                .for_each(|(total, value)| *total += value);
         },
     );
     SUMS.iter().zip(totals).for_each(|(name, total)| sums.add(name, total));
@@ -210,7 +214,8 @@ pub fn means(sums: &Sums) -> Option<[f64; 4]> {
 mod tests {
     use super::*;
 
-    /// With k = 4, two of three relevant items (7 and 3) are at positions 1 and 3.
+    /// With k = 4, the list contains two of the three relevant items: item 7 at position 1 and item 3 at
+    /// position 3.
     #[test]
     fn ranking_metrics_match_their_definitions() {
         let list: Vec<Scored> = [7, 5, 3, 9, 4].map(|item| Scored { item, score: 1.0 / item as f32 }).into();

@@ -23,7 +23,8 @@ pub struct Recommender {
     /// The global mean rating.
     mean: f32,
     objective: Objective,
-    /// For [`Objective::Implicit`], the initial normal-equation sums of every new user, Σ q qᵀ.
+    /// The initial normal-equation sums of every new user. For [`Objective::Implicit`], they contain the Gram
+    /// matrix of the item factors; otherwise they are 0.
     sums: Vec<f32>,
 }
 
@@ -32,7 +33,7 @@ pub struct Recommender {
 enum Objective {
     /// Squared rating errors, with these per-rating penalties on factors and biases.
     Explicit([f64; 2]),
-    /// Confidence-weighted errors over all pairs, with α and λ.
+    /// Confidence-weighted errors over all pairs, with the confidence scale α and the L2 penalty λ.
     Implicit([f64; 2]),
 }
 
@@ -47,8 +48,8 @@ impl Recommender {
             "mf" => {
                 let config: mf::Config = settings(saved)?;
                 let unit = if config.unit > 0.0 { config.unit } else { f64::from(mf::unit(shape)) };
-                let weights = [config.regularisation * unit, config.regularisation];
-                (config.rank, shape.mean_target as f32, Objective::Explicit(weights))
+                let penalties = [config.regularisation * unit, config.regularisation];
+                (config.rank, shape.mean_target as f32, Objective::Explicit(penalties))
             }
             "implicit" => {
                 let options: implicit::Options = settings(saved)?;
@@ -62,10 +63,10 @@ impl Recommender {
                 return Err(Error::Usage(text));
             }
         };
-        let table = |number: usize| {
-            let table = saved.params.table::<f32>(number);
+        let table = |index: usize| {
+            let table = saved.params.table::<f32>(index);
             let values: Vec<f32> = table.range().flat_map(|row| table.row(row)).copied().collect();
-            Factors { width: saved.params.replicas[number].spec.width, values }
+            Factors { width: saved.params.replicas[index].spec.width, values }
         };
         let (users, items) = (table(0), table(1));
         let layout = Layout::new(rank, items.width > rank);
@@ -97,15 +98,15 @@ impl Recommender {
                 sums[layout.right() + i] += target * x(i);
             }
         };
-        let weights = match self.objective {
-            Objective::Explicit(weights) => {
+        let penalties = match self.objective {
+            Objective::Explicit(penalties) => {
                 for (item, rating) in ratings {
                     let item = self.items.row(*item as usize);
                     let bias = if has_bias { item[self.rank] } else { 0.0 };
                     add(item, 1.0, rating - self.mean - bias);
                 }
                 sums[layout.count()] = ratings.len() as f32;
-                weights
+                penalties
             }
             Objective::Implicit([alpha, penalty]) => {
                 let mut counts: BTreeMap<u32, f32> = BTreeMap::new();
@@ -118,7 +119,7 @@ impl Recommender {
                 [penalty; 2]
             }
         };
-        solve(layout, &sums, weights, &mut row);
+        solve(layout, &sums, penalties, &mut row);
         row
     }
 

@@ -1,14 +1,21 @@
 //! Sparse coding, which approximates each row by a few atoms of a learned dictionary (Mairal, Bach, Ponce and
-//! Sapiro 2009).
+//! Sapiro 2009). The K *atoms* d_k are the columns of the dictionary D, and a row's *code* a holds its K
+//! coefficients. For n rows x_i, the objective is
 //!
 //! ```text
 //! F(D) = 1/n Σ_i min_a ½ ‖x_i − D a‖² + λ ‖a‖₁,   D (features, K), ‖d_k‖ ≤ 1
 //! ```
 //!
 //! A clock is one mini-batch over all lanes. Every lane computes the codes of its rows by coordinate descent
-//! on DᵀD (`sparse_coding/code.rs`), and accumulates A += a aᵀ and B += x aᵀ. From the sums of all lanes,
-//! `end_clock` minimizes ½ tr(DᵀD A) − tr(DᵀB) over one atom at a time, d_k ← (b_k − D a_k) / A_kk + d_k, and
-//! projects the atom onto the unit ball. It then scales A and B by (1 − 1/t)^ρ, where t is the clock.
+//! on DᵀD (`sparse_coding/code.rs`), and accumulates the sums A = Σ a aᵀ and B = Σ x aᵀ. From the sums of all
+//! lanes, `end_clock` minimizes ½ tr(DᵀD A) − tr(DᵀB) over one atom at a time, and projects the atom onto the
+//! unit ball. With the columns a_k of A and b_k of B, the update is
+//!
+//! ```text
+//! d_k ← d_k + (b_k − D a_k) / A_kk
+//! ```
+//!
+//! Before clock t, counted from 1, A and B are scaled by (1 − 1/t)^ρ, where ρ is the setting `forgetting`.
 //!
 //! The algorithm needs a strategy that calls `end_clock`. Without it, D could only follow its gradient
 //! without the curvature A, which is a different algorithm and needs a step size.
@@ -38,15 +45,15 @@ use serde::{Deserialize, Serialize};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<SparseCoding>();
 
-/// The index of the table of atoms: (features, K).
+/// The index of the table of atoms, of shape (features, K).
 pub const ATOMS: usize = 0;
-/// B: (features, K).
+/// The table that holds B = Σ x aᵀ, of shape (features, K).
 const TOTALS: usize = 1;
-/// A: (K, K).
-const SQUARES: usize = 2;
-/// DᵀD: (K, K).
+/// The table that holds A = Σ a aᵀ, of shape (K, K).
+const CODE_GRAM: usize = 2;
+/// The table that holds DᵀD, of shape (K, K).
 const GRAM: usize = 3;
-/// The row that will replace an unused atom: (features, 1).
+/// The table that holds the row that will replace an unused atom, of shape (features, 1).
 const RESEED_ROW: usize = 4;
 /// Scalar state: the clock count, the number of unused atoms and the error of the row in [`RESEED_ROW`].
 const STATE: usize = 5;
@@ -147,8 +154,8 @@ impl SparseCoding {
     /// Updates the atoms one at a time, in a transposed (K, features) copy. Returns the unused atoms.
     fn update_atoms(&self, params: &mut Params) -> Vec<usize> {
         let (width, features) = (self.config.atoms, self.features);
-        let squares = flat(params.table(SQUARES));
-        let largest = squares.iter().step_by(width + 1).copied().fold(0.0, f64::max);
+        let code_gram = flat(params.table(CODE_GRAM));
+        let largest = code_gram.iter().step_by(width + 1).copied().fold(0.0, f64::max);
         let mut atoms = vec![0.0f64; width * features];
         let mut totals = vec![0.0f64; width * features];
         for feature in 0..features {
@@ -160,12 +167,12 @@ impl SparseCoding {
             }
         }
         let mut unused = Vec::new();
-        for (k, squares) in squares.chunks_exact(width).enumerate() {
-            if squares[k] <= UNUSED_THRESHOLD * largest {
+        for (k, code_gram) in code_gram.chunks_exact(width).enumerate() {
+            if code_gram[k] <= UNUSED_THRESHOLD * largest {
                 unused.push(k);
                 continue;
             }
-            code::update_atom(k, squares, &totals[k * features..][..features], &mut atoms, features);
+            code::update_atom(k, code_gram, &totals[k * features..][..features], &mut atoms, features);
         }
         let mut table = params.table_mut::<f32>(ATOMS);
         for feature in 0..features {
@@ -175,7 +182,8 @@ impl SparseCoding {
         unused
     }
 
-    /// Replaces the first unused atom with the seed row, if there is one, and clears its entries in A and B.
+    /// Replaces the first unused atom with the row in [`RESEED_ROW`], if one is stored, and clears the atom's
+    /// entries in A and B.
     fn reseed(&self, params: &mut Params, unused: &[usize]) {
         params.table_mut::<f64>(STATE).row_mut(0)[UNUSED] = unused.len() as f64;
         let Some(row) = RESEED.take(params) else { return };
@@ -187,9 +195,9 @@ impl SparseCoding {
         }
         let mut totals = params.table_mut::<f64>(TOTALS);
         (0..self.features).for_each(|feature| totals.row_mut(feature)[first] = 0.0);
-        let mut squares = params.table_mut::<f64>(SQUARES);
-        (0..self.config.atoms).for_each(|other| squares.row_mut(other)[first] = 0.0);
-        squares.row_mut(first).fill(0.0);
+        let mut code_gram = params.table_mut::<f64>(CODE_GRAM);
+        (0..self.config.atoms).for_each(|other| code_gram.row_mut(other)[first] = 0.0);
+        code_gram.row_mut(first).fill(0.0);
     }
 
     fn update_gram(&self, params: &mut Params) {
@@ -224,10 +232,7 @@ impl Algorithm for SparseCoding {
         let usage = |text: String| Err(Error::Usage(format!("sparse-coding: {text}")));
         let (atoms, rows, features) = (config.atoms, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
-            return usage(format!(
-                "expected rows of features (Labelled), but the data is of kind {:?}",
-                shape.kind
-            ));
+            return usage(format!("expected rows of features, but the data is of kind {:?}", shape.kind));
         }
         if atoms == 0 || atoms > rows {
             return usage(format!("atoms = {atoms}; allowed: 1 to the number of rows, {rows}"));
@@ -300,9 +305,9 @@ impl Algorithm for SparseCoding {
         }
         add_products(rows, &codes.values, &mut params.table_mut(TOTALS));
         let width = self.config.atoms;
-        let mut squares = params.table_mut::<f64>(SQUARES);
+        let mut code_gram = params.table_mut::<f64>(CODE_GRAM);
         for (row, gram_row) in gram(&codes.values, width, width).chunks_exact(width).enumerate() {
-            squares.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
+            code_gram.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
         }
         sums.add("rows", rows.count() as f64);
         Ok(())
@@ -316,7 +321,7 @@ impl Algorithm for SparseCoding {
             state.row_mut(0)[CLOCKS] += 1.0;
             let decay = 1.0 - 1.0 / (state.row(0)[CLOCKS] + 1.0);
             let decay = libm::pow(decay, self.config.forgetting);
-            for table in [TOTALS, SQUARES] {
+            for table in [TOTALS, CODE_GRAM] {
                 params.table_mut::<f64>(table).flat_mut().iter_mut().for_each(|value| *value *= decay);
             }
         }

@@ -1,7 +1,7 @@
-//! Deterministic random streams, the only source of randomness in Dunlin. Streams are identified by a label
-//! and keys, never by worker.
+//! Deterministic random streams, the only source of randomness in Dunlin. A stream is identified by a label
+//! and keys, never by the worker that uses it.
 //!
-//! A stream is xoshiro256++ seeded from a hash of (seed, purpose, keys). Any rank can recreate any stream at
+//! A stream is xoshiro256++ seeded from a hash of (seed, label, keys). Any rank can recreate any stream at
 //! any time, so there is no state to checkpoint or send.
 
 use rand_core::{Rng, SeedableRng};

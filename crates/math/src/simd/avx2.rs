@@ -1,7 +1,7 @@
 //! The AVX2 implementation, with sixteen lanes in two registers.
 //!
-//! There are too few registers for all vectors, so they stay in memory. Setting an element loads, blends and
-//! stores one whole register, so that the next wide load does not stall.
+//! There are too few registers for the array of vectors that `put` modifies, so the array stays in memory.
+//! `put` loads, blends and stores one whole register, so that the next vector load does not stall.
 #![allow(unsafe_code)]
 
 use super::Simd;
@@ -188,7 +188,7 @@ impl Simd for Avx2 {
         last: usize,
     ) -> usize {
         // For each lane, the negated count of sums that are at most `remainder`.
-        let mut vectors = [[0i32; 8]; 2];
+        let mut negated_counts = [[0i32; 8]; 2];
         let mut above = 1 << last;
         for half in 0..2 {
             with_features!({
@@ -197,13 +197,13 @@ impl Simd for Avx2 {
                     let not_above = _mm256_cmp_ps::<_CMP_LE_OQ>(sum[half], remainder[half]);
                     count = _mm256_add_epi32(count, _mm256_castps_si256(not_above));
                 }
-                _mm256_storeu_si256(vectors[half].as_mut_ptr().cast(), count);
+                _mm256_storeu_si256(negated_counts[half].as_mut_ptr().cast(), count);
                 let lanes =
                     _mm256_movemask_ps(_mm256_cmp_ps::<_CMP_GT_OQ>(prefix_sums[half], threshold[half]));
                 above |= lanes << (8 * half);
             });
         }
         let lane = (above.trailing_zeros() & 15) as usize;
-        lane.wrapping_sub((16 * vectors.as_flattened()[lane]) as isize as usize)
+        lane.wrapping_sub((16 * negated_counts.as_flattened()[lane]) as isize as usize)
     }
 }

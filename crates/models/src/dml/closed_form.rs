@@ -1,8 +1,14 @@
 //! The closed-form solver, which computes the metric from covariances without pairs or gradient steps.
 //!
-//! Let S be the within-class covariance and T the total covariance. The metric M = LᵀL that minimizes tr(M
-//! S) + tr(M⁻¹ T) is the geometric mean S⁻¹ # T, the solution of M S M = T (Zadeh, Hosseini and Sra 2016). It
-//! is computed by the arithmetic-harmonic mean iteration on S⁻¹ and T, which converges in about ten steps.
+//! Let S be the within-class covariance and T the total covariance. The metric M = LᵀL minimizes
+//!
+//! ```text
+//! tr(M S) + tr(M⁻¹ T)
+//! ```
+//!
+//! The solution satisfies M S M = T. It is the matrix geometric mean of S⁻¹ and T, written S⁻¹ # T (Zadeh,
+//! Hosseini and Sra 2016). It is computed by the arithmetic-harmonic mean iteration, which converges in about
+//! ten steps.
 
 use super::pairs::Rows;
 use super::{CLASSES, Dml, MAP, MOMENTS, SQUARES, log_determinant};
@@ -12,8 +18,8 @@ use dunlin::{Error, Params, Result};
 use dunlin_math::isa;
 use dunlin_math::isa::{Kernel, run_at};
 
-/// The fraction of the mean variance that is added to each variance, because few rows estimate small
-/// variances poorly.
+/// The fraction of the mean variance that is added to each variance, because small variances are estimated
+/// poorly when there are few rows.
 const RIDGE: f64 = 0.1;
 /// A lower bound on the mean variance of S, relative to that of T, for data in which every row equals its
 /// class mean.
@@ -89,7 +95,8 @@ impl Dml {
             }
             between += sums[size] / rows * embedding.iter().map(|value| value * value).sum::<f64>();
         }
-        // `solve` makes the two variances sum to the margin, and their difference is the between-class variance.
+        // `solve` scales L so that the within-class and total variances sum to the margin. Their difference
+        // is the between-class variance.
         (self.config.margin - between).max(0.0) / (self.config.margin + between)
     }
 
@@ -134,7 +141,8 @@ pub(super) fn metric(mut within: Vec<f64>, mut total: Vec<f64>, size: usize) -> 
     // The iteration tracks both matrices and their inverses.
     let (mut left, mut right) = (inverse(&within, size)?, total);
     let (mut left_inverse, mut right_inverse) = (within, inverse(&right, size)?);
-    // c · S⁻¹ and T / c have the same geometric mean and are closer together.
+    // For any c > 0, the matrices c · S⁻¹ and T / c have the same geometric mean. Choosing c to equalize
+    // their traces brings them closer together.
     let balance = (mean(&right) / mean(&left)).sqrt();
     for (matrix, factor) in [
         (&mut left, balance),

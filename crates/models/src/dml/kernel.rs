@@ -34,7 +34,7 @@ pub(super) struct Differences {
     offsets: Vec<usize>,
     columns: Vec<u32>,
     values: Vec<f32>,
-    /// The embeddings, (pairs, stride).
+    /// The embeddings, of shape (pairs, stride).
     embeddings: Vec<f32>,
     /// The derivative of each pair's loss with respect to |z|²: 1, −λ or 0.
     weights: Vec<f32>,
@@ -137,7 +137,7 @@ fn train_batches(pass: &Pass, table: &mut TableMut<f32>) -> f64 {
 }
 
 impl Differences {
-    /// Computes the scaled differences of `pairs`, skipping features without a scale.
+    /// Computes the scaled differences of `pairs`, omitting the entries that are 0.
     #[inline(always)]
     fn fill(&mut self, pass: &Pass, pairs: impl Iterator<Item = [u32; 2]>) {
         self.columns.clear();
@@ -202,7 +202,8 @@ impl Pass<'_> {
     }
 }
 
-/// Applies L ← L − η · 2/b Σ w z δᵀ, with η = rate · features.
+/// Applies L ← L − η · 2/b Σ w z δᵀ for a batch of b pairs, where η = rate · features and w is a pair's entry
+/// in `batch.weights`.
 #[inline(always)]
 fn plain_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>) {
     let stride = table.stride();
@@ -217,8 +218,14 @@ fn plain_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>) {
     }
 }
 
-/// Applies L ← L − η G L, with G = 2/b Σ w z zᵀ + μ/d (L Lᵀ − I) and η = rate · d / (1 + μ). The step is
-/// clipped so that the norm of η G is at most [`MAX_STEP_NORM`]. Returns false if G is not finite.
+/// Applies the relative gradient step L ← L − η G L for a batch of b pairs with d features, where
+///
+/// ```text
+/// G = 2/b Σ w z zᵀ + μ/d (L Lᵀ − I)        η = rate · d / (1 + μ)
+/// ```
+///
+/// μ is `pass.prior`, and w is a pair's entry in `batch.weights`. The step is clipped so that the norm of η G
+/// is at most [`MAX_STEP_NORM`]. Returns false if G is not finite.
 #[inline(always)]
 fn relative_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>, gram: &mut [f32]) -> bool {
     let (stride, features) = (table.stride(), table.rows());

@@ -1,15 +1,18 @@
 //! Neighborhood components analysis (Goldberger et al. 2004) with a log loss and weight decay.
 //!
-//! Row i picks neighbor j with probability p_ij ∝ exp(−|A x_i − A x_j|²). With p_i the probability of picking its own class, the
-//! solver minimizes, for n rows of d features,
+//! The solver learns a linear map A. Row i picks row j as its neighbor with probability p_ij, and p_i is the
+//! probability that it picks a row of its own class. For n rows of d features, the solver minimizes J:
 //!
 //! ```text
+//! p_ij ∝ exp(−|A x_i − A x_j|²)
 //! J(A) = −1/n Σ_i ln((p_i + ε) / (1 + ε)) + γ √d / (2n) · |A|²
 //! ```
 //!
-//! Neighbors come from an evenly spaced sample of the shuffled rows, the *references*, which every lane holds. The result therefore
-//! does not depend on which rows share a block. Each clock sums the gradient over all lanes and takes one normalized step with
-//! momentum. The saved map L is A, scaled to match `margin`.
+//! The constant ε bounds the loss of an outlier, and γ is the weight decay coefficient.
+//!
+//! Neighbors come from an evenly spaced sample of the shuffled rows, the *references*, which every lane
+//! holds. The result therefore does not depend on which rows share a block. Each clock sums the gradient over
+//! all lanes and takes one normalized step with momentum. The saved map L is A, scaled to match `margin`.
 
 mod init;
 mod loss;
@@ -22,7 +25,8 @@ use dunlin::{Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use loss::{Neighbors, Query};
 use matrix::Matrix;
 
-/// A, transposed, for rows that are centered and multiplied by [`SCALES`]: (features, rank).
+/// The table that holds Aᵀ, of shape (features, rank). A applies to rows that are centered and multiplied by
+/// [`SCALES`].
 const WEIGHTS: usize = 2;
 const GRADIENT: usize = 3;
 const VELOCITY: usize = 4;
@@ -37,7 +41,8 @@ const STATE: usize = 10;
 /// L without its zero padding, which makes the training pairs cheaper to evaluate.
 pub(super) const COMPACT_MAP: usize = 11;
 
-/// Positions in [`STATE`]: clocks completed, including initialization, and the current scatter ratio.
+/// Columns of [`STATE`]: the number of completed clocks, including initialization, and the current scatter
+/// ratio (the within-class variance of the embeddings divided by their total variance).
 const CLOCKS: usize = 0;
 const SCATTER_RATIO: usize = 1;
 
@@ -98,7 +103,7 @@ impl Nca {
         ]
     }
 
-    /// Returns the index of a block's row among the references, if it is one.
+    /// Returns the index of a block's row among the references, or `None` if the row is not a reference.
     fn reference(&self, block: &Block, row: usize) -> Option<usize> {
         let index = |row: usize| (block.first_row + row) * self.references / self.rows;
         (index(row + 1) > index(row)).then(|| index(row))
@@ -186,7 +191,8 @@ impl Nca {
         WEIGHT_DECAY * (self.features as f64).sqrt() / self.rows as f64
     }
 
-    /// Returns J, with the loss averaged over the references, and their scatter ratio.
+    /// Returns the objective J, with the loss averaged over the references, and the scatter ratio of the
+    /// references.
     pub(super) fn metrics(&self, train: &Sums, params: &Params) -> [f64; 2] {
         let penalty = 0.5 * self.weight_decay() * Matrix::read(params, WEIGHTS).norm().powi(2);
         let ratio = params.table::<f64>(STATE).row(0)[SCATTER_RATIO];

@@ -38,16 +38,16 @@ impl Pairs {
         self.similar.push(similar);
     }
 
-    /// Builds the pairs of a block with explicit pairs, the first of which has index `first` among the
-    /// dataset's `total`.
+    /// Builds the pairs of a block from its explicit `list`. The dataset has `total` pairs, and `first` is
+    /// the index of this block's first pair among them.
     ///
     /// The given `fraction` of all pairs is held out at even intervals, independently of block boundaries.
-    /// The reader has already shuffled them.
+    /// The reader has already shuffled the pairs.
     pub(super) fn from_list(list: &RowPairs, first: usize, total: usize, fraction: f64, seed: u64) -> Pairs {
         let offset = stream(seed, "dml-held-out", &[]).below(total.max(1));
         let is_held_out = |at: usize| {
-            let number = (first + at + offset) % total.max(1);
-            (fraction * (number + 1) as f64).floor() > (fraction * number as f64).floor()
+            let index = (first + at + offset) % total.max(1);
+            (fraction * (index + 1) as f64).floor() > (fraction * index as f64).floor()
         };
         let (held_out_indices, mut order): (Vec<usize>, Vec<usize>) =
             (0..list.pairs.len()).partition(|at| is_held_out(*at));

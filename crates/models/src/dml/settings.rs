@@ -10,8 +10,9 @@ use std::path::PathBuf;
 /// The maximum number of elements of L, which take 1 GiB.
 const MAX_ELEMENTS: usize = 1 << 28;
 
-/// `auto` selects `closed` below this many rows or rows per feature, or in this range of feature counts.
-/// Above the range, the closed form would need gigabytes.
+/// `auto` selects `closed` if there are fewer than `FEW_ROWS` rows, fewer than `FEW_ROWS_PER_FEATURE` rows
+/// per feature, or a feature count in `MANY_FEATURES`. It never does so above that range, where the closed
+/// form would need gigabytes.
 const FEW_ROWS: usize = 1000;
 const FEW_ROWS_PER_FEATURE: usize = 10;
 const MANY_FEATURES: std::ops::RangeInclusive<usize> = 200..=4096;
@@ -188,8 +189,8 @@ pub(super) struct Options {
     config: Config,
     #[serde(default)]
     solver: Method,
-    /// The maximum number of candidate neighbors. Saved settings without this key get 0, with which `auto`
-    /// never selects `nca`.
+    /// The maximum number of candidate neighbors. Saved settings that lack this key get the value 0, which
+    /// keeps `auto` from selecting `nca`.
     #[serde(default)]
     pub(super) references: usize,
 }

@@ -146,14 +146,14 @@ fn low_rank_without_the_prior_learns_too() {
 fn sparse_and_dense_rows_train_identically() {
     for (rank, prior) in [(0, 1.0), (3, 0.0)] {
         let config = Config { rank, prior, ..FULL_RANK };
-        let mut zeros = synthetic(90, 7, 2, 5);
-        for block in &mut zeros.blocks {
+        let mut with_zeros = synthetic(90, 7, 2, 5);
+        for block in &mut with_zeros.blocks {
             if let Contents::Dense(rows) = &mut block.contents {
                 rows.values.iter_mut().step_by(3).for_each(|value| *value = 0.0);
             }
         }
         let (mut dense, mut sparse) =
-            (new_model(&config, zeros.clone(), 1), new_model(&config, sparse(zeros), 1));
+            (new_model(&config, with_zeros.clone(), 1), new_model(&config, sparse(with_zeros), 1));
         (0..2).for_each(|_| [&mut dense, &mut sparse].map(|model| model.epoch().unwrap()).fill(()));
         assert_eq!(bits(&table(&dense)), bits(&table(&sparse)));
         let block = &sparse.blocks()[0];
@@ -175,7 +175,7 @@ fn sparse_and_dense_rows_train_identically() {
 }
 
 #[test]
-fn the_metric_is_the_square_of_the_map_and_distances_start_at_one() {
+fn metric_is_the_gram_matrix_of_the_map_and_initial_distances_average_one() {
     let config = Config { pairs: 20_000, held_out: 0.0, ..descent() };
     let model = new_model(&config, synthetic(400, 6, 1, 9), 1);
     let (map, metric) = (model.algorithm.map(&model.params), model.algorithm.metric(&model.params));

@@ -12,8 +12,8 @@ pub(crate) fn worst_row(errors: impl Iterator<Item = f64>, min_error: f64) -> Op
     errors.enumerate().reduce(largest).filter(|(_, error)| *error > min_error)
 }
 
-/// The location of a stored seed row: a (features, 1) table for the row, and one cell of a single-row table
-/// for its error.
+/// The place where a row is stored until it reinitializes a component. The row is in a table of shape
+/// (features, 1), and its error is in one column of a single-row table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReseedSlot {
     /// The index of the table that stores the row.

@@ -60,12 +60,12 @@ impl Rows {
         self.values.as_flattened().iter().all(|value| value.is_finite())
     }
 
-    /// Returns Σ |y|² over all rows.
+    /// Returns the sum of the squared norms of all rows.
     pub(super) fn squared_norm(&self) -> f64 {
         self.values.as_flattened().iter().map(|value| f64::from(value * value)).sum()
     }
 
-    /// Returns Σ y yᵀ over all rows.
+    /// Returns the Gram matrix Σ y yᵀ, summed over all rows y.
     pub(super) fn gram(&self) -> Rows {
         let (stride, count) = (self.chunks * CHUNK_LEN, self.count());
         let (values, mut gram) = (self.values.as_flattened(), Rows::new(self.rank, self.rank));

@@ -59,9 +59,14 @@ impl Config {
 
     /// Returns λ, the amount by which the penalty shrinks every singular value of the learned matrix.
     ///
-    /// The automatic value is the noise level of a random matrix of this size and density,
-    /// √(counts per user) + √(counts per item) (Bai and Yin 1993), capped at a quarter of the top singular
-    /// value, counts / √(users · items). Both are multiplied by √(1 + α) to account for the confidence.
+    /// The automatic value is the noise level of a random matrix of this size and density (Bai and Yin 1993),
+    /// capped at a quarter of the top singular value, and scaled to account for the confidence:
+    ///
+    /// ```text
+    /// noise level        = √(pairs / users) + √(pairs / items)
+    /// top singular value = pairs / √(users · items)
+    /// λ                  = √(1 + α) · min(noise level, top singular value / 4)
+    /// ```
     pub(super) fn penalty(&self, shape: &Shape, pairs: usize) -> f32 {
         if self.regularisation > 0.0 {
             return self.regularisation as f32;

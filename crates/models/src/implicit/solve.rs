@@ -1,8 +1,10 @@
-//! Kernels for one side of ALS: weighted sums over the other side's rows, and conjugate gradients per row.
+//! Kernels for one half of an ALS epoch, which solves for the users with the items fixed, or vice versa.
+//! Below, x is a factor row being solved for, y is a fixed factor row, and w = α · count is the weight of
+//! their pair.
 //!
-//! Rows are padded to chunks of [`CHUNK_LEN`] values and processed in panels of up to [`MAX_PANEL_CHUNKS`] chunks, which
-//! stay in registers. Sums have a fixed order and multiply-adds are fused, so results are bitwise
-//! identical on all instruction sets.
+//! Rows are padded to chunks of [`CHUNK_LEN`] values and processed in panels of up to [`MAX_PANEL_CHUNKS`]
+//! chunks, which stay in registers. Sums have a fixed order and multiply-adds are fused, so results are
+//! bitwise identical on all instruction sets.
 
 use super::rows::{CHUNK_LEN, Chunk, CountLists, Rows};
 use dunlin_math::simd::{Kernel, Simd};
@@ -25,7 +27,7 @@ macro_rules! by_chunks {
     };
 }
 
-/// Computes out_n = x · (row n of `rows`) for every n in `ids`.
+/// Sets `out[n]` to the dot product of `x` with row `ids[n]` of `rows`, for every n.
 #[inline(always)]
 fn dots<S: Simd>(simd: S, rows: &Rows, ids: &[u32], x: &[Chunk], out: &mut [f32]) {
     let mut start = 0;
@@ -72,7 +74,7 @@ fn dot<S: Simd>(simd: S, left: &[Chunk], right: &[Chunk]) -> f32 {
     simd.total(sum)
 }
 
-/// Computes out += Σ weight_n · (row n of `rows`) over `ids` and `weights`.
+/// Adds `weights[n]` times row `ids[n]` of `rows` to `out`, for every n.
 #[inline(always)]
 fn add_weighted_rows<S: Simd>(simd: S, rows: &Rows, ids: &[u32], weights: &[f32], out: &mut [Chunk]) {
     let mut start = 0;
@@ -109,12 +111,12 @@ fn add_weighted_panel<S: Simd, const C: usize>(
     }
 }
 
-/// A sum over a row's observed pairs, where w = α · count and y is a fixed row of the other side.
+/// The kind of sum to compute over the observed pairs of a row x.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Part {
-    /// Σ (1 + w − w x·y) y.
+    /// Their contribution to the residual of the linear system, Σ (1 + w − w x·y) y.
     Residual,
-    /// Σ w (x·y) y.
+    /// Their contribution to the product of the system matrix with x, Σ w (x·y) y.
     Product,
 }
 
@@ -170,8 +172,13 @@ fn add_partial_sum<S: Simd>(
     add_weighted_rows(simd, fixed, ids, scratch, sums);
 }
 
-/// A kernel that improves every row x of `unknowns` by [`CG_STEPS`] conjugate-gradient steps on (G + Σ w y yᵀ + λ I)
-/// x = Σ (1 + w) y, where `gram` is G = Σ y yᵀ over all rows of the other side.
+/// A kernel that improves every row x of `unknowns` by [`CG_STEPS`] conjugate-gradient steps on the system
+///
+/// ```text
+/// (G + Σ w y yᵀ + λ I) x = Σ (1 + w) y
+/// ```
+///
+/// The sums are over the observed pairs of x. `gram` is G, the Gram matrix of all rows of `fixed`.
 pub(super) struct SolveRows<'a> {
     pub(super) lists: &'a CountLists,
     pub(super) unknowns: &'a mut Rows,
@@ -253,10 +260,10 @@ fn cg_step<S: Simd>(
 }
 
 #[inline(always)]
-fn zip_apply(to: &mut [Chunk], start: &[Chunk], op: impl Fn(f32, f32) -> f32) {
-    for (to, start) in to.iter_mut().zip(start) {
+fn zip_apply(target: &mut [Chunk], operand: &[Chunk], op: impl Fn(f32, f32) -> f32) {
+    for (target, operand) in target.iter_mut().zip(operand) {
         for i in 0..CHUNK_LEN {
-            to[i] = op(to[i], start[i]);
+            target[i] = op(target[i], operand[i]);
         }
     }
 }

@@ -18,10 +18,10 @@ fn clicks(users: usize, items: usize, blocks: usize) -> (Data, Data) {
             if item != user % items && rng.unit() > probability {
                 continue;
             }
-            let to = if item != user % items && rng.below(5) == 0 { &mut test } else { &mut train };
-            to.users.push(user as u32);
-            to.items.push(item as u32);
-            to.ratings.push(1.0 + rng.below(3) as f32);
+            let split = if item != user % items && rng.below(5) == 0 { &mut test } else { &mut train };
+            split.users.push(user as u32);
+            split.items.push(item as u32);
+            split.ratings.push(1.0 + rng.below(3) as f32);
         }
     }
     let names = |count: usize| (0..count).map(|name| name.to_string()).collect();
@@ -126,11 +126,11 @@ fn ranking_metrics_exclude_training_items() {
         order.sort_by(|a, b| dot(&users[user], &items[*b]).total_cmp(&dot(&users[user], &items[*a])));
         let hits: Vec<f64> =
             order.iter().take(6).map(|item| f64::from(u8::from(held_out[user][*item] > 0.0))).collect();
-        let expected = held_out[user].iter().filter(|count| **count > 0.0).count();
-        let max_hits = expected.min(6);
+        let relevant_items = held_out[user].iter().filter(|count| **count > 0.0).count();
+        let max_hits = relevant_items.min(6);
         let hits_up_to = |position: usize| hits[..=position].iter().sum::<f64>();
         sums[0] += hits_up_to(5) / 6.0;
-        sums[1] += hits_up_to(5) / expected as f64;
+        sums[1] += hits_up_to(5) / relevant_items as f64;
         let gain = |position: usize| 1.0 / (position as f64 + 2.0).log2();
         sums[2] += (0..6).map(|position| hits[position] * gain(position)).sum::<f64>()
             / (0..max_hits).map(gain).sum::<f64>();
@@ -163,9 +163,9 @@ fn duplicate_pairs_are_summed_and_negative_counts_cancel() {
         [table(&model.params, USERS), table(&model.params, ITEMS)]
     };
     assert_eq!(trained(twice), trained(once.clone()));
-    let returned =
+    let with_negative_count =
         Ratings { users: vec![0, 1, 0, 0], items: vec![2, 1, 0, 0], ratings: vec![3.0, 1.0, 1.0, -2.0] };
-    assert_eq!(trained(returned), trained(once));
+    assert_eq!(trained(with_negative_count), trained(once));
 }
 
 #[test]

@@ -2,9 +2,9 @@
 //!
 //! When a row is compared with all centers, it stores an upper bound on the distance to its assigned center
 //! and a lower bound on the distance to any other. Neither distance can change by more than the centers have
-//! moved since, so most rows can be skipped once the centers settle. The bounds are stored relative to the
-//! cumulative drift, d − drift for the assigned center and d + drift for the others, so skipped rows need no
-//! update.
+//! moved since, so most rows can be skipped once the centers settle. A center's *drift* is its cumulative
+//! movement. The upper bound is stored minus the drift of the assigned center, and the lower bound plus the
+//! drift of the others, so skipped rows need no update.
 
 use super::centers::Centers;
 use super::kernel::Nearest;
@@ -28,8 +28,8 @@ impl Drifts {
     }
 
     /// Adds one clock's movements, given their squares.
-    pub(super) fn add(&mut self, squares: &[f64]) {
-        let shifts: Vec<f64> = squares.iter().map(|square| square.sqrt()).collect();
+    pub(super) fn add(&mut self, squared_shifts: &[f64]) {
+        let shifts: Vec<f64> = squared_shifts.iter().map(|square| square.sqrt()).collect();
         // The largest movement of another center is the overall largest, except for the center that made it.
         let farthest_moved =
             (0..shifts.len()).reduce(|best, k| if shifts[k] > shifts[best] { k } else { best });
@@ -62,19 +62,20 @@ impl Bounds {
         rows.filter(may_have_changed).collect()
     }
 
-    /// Updates the bounds of the rows `selected` from the search results `results`. `squares` holds ‖x‖² for the
+    /// Updates the bounds of the rows `selected` from the search results `results`. `squared_norms` holds ‖x‖² for the
     /// whole block.
     pub(super) fn update(
         &mut self,
-        (rows, squares): (Rows, &[f64]),
+        (rows, squared_norms): (Rows, &[f64]),
         (selected, results): (&[u32], &[Nearest]),
         centers: &Centers,
         drifts: &Drifts,
     ) {
-        self.0.resize(squares.len(), [f64::INFINITY, 0.0]);
+        self.0.resize(squared_norms.len(), [f64::INFINITY, 0.0]);
         for (row, result) in selected.iter().map(|row| *row as usize).zip(results) {
-            let margin = |score: f32| f64::from(centers.margin(squares[row] as f32, score, rows.stored(row)));
-            let distance = |score: f64| (squares[row] + 2.0 * score).max(0.0).sqrt();
+            let margin =
+                |score: f32| f64::from(centers.margin(squared_norms[row] as f32, score, rows.stored(row)));
+            let distance = |score: f64| (squared_norms[row] + 2.0 * score).max(0.0).sqrt();
             let (score, cluster) = (result.score, result.cluster as usize);
             let nearest = distance(score + margin(score as f32));
             let next = distance(f64::from(result.next) - margin(result.next));

@@ -19,11 +19,12 @@ pub(super) fn rounding_error(terms: usize) -> f32 {
 pub(super) struct Centers<'a> {
     flat: Cow<'a, [f32]>,
     stride: usize,
-    /// ½‖c‖² of each center; infinite for empty clusters and for padding.
+    /// Half the squared norm of each center, or infinity for empty clusters and for padding.
     pub(super) half_norms: Vec<[f32; 16]>,
     /// `half_norms` in double precision, computed on first use.
     exact_half_norms: OnceCell<Vec<f64>>,
-    /// Twice the largest rounding error of `half_norms`, in absolute terms and relative to ½‖c‖².
+    /// Twice the rounding error of `half_norms`: first as an absolute error for the largest center, and then
+    /// as a fraction of ½‖c‖².
     half_norm_error: [f32; 2],
 }
 
@@ -90,11 +91,14 @@ impl<'a> Centers<'a> {
         vectors.first_chunk()
     }
 
-    /// Returns how much the scores of two centers may differ through rounding alone, for a row with ‖x‖² =
-    /// `squared_norm` and `entries` stored values, if one center has this `score`.
+    /// Returns how much the scores ½‖c‖² − x·c of two centers may differ through rounding alone, if one of
+    /// them is `score`. The row x has the given `squared_norm` and `entries` stored values.
     ///
-    /// The other center matters only if it is closer to x. Then ‖c‖ ≤ ‖x‖ + d with d² = ‖x‖² + 2 `score`, so
-    /// ‖c‖² ≤ 4 (‖x‖² + `score`) and ‖x‖ ‖c‖ ≤ 5/2 ‖x‖² + 2 `score`.
+    /// The other center c matters only if it is closer to x. With d² = ‖x‖² + 2 score, this gives
+    ///
+    /// ```text
+    /// ‖c‖ ≤ ‖x‖ + d        ‖c‖² ≤ 4 (‖x‖² + score)        ‖x‖ ‖c‖ ≤ 5/2 ‖x‖² + 2 score
+    /// ```
     #[inline(always)]
     pub(super) fn margin(&self, squared_norm: f32, score: f32, entries: usize) -> f32 {
         let score = if score > 0.0 { score } else { 0.0 };

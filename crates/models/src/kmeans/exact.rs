@@ -17,28 +17,28 @@ const CANCELLATION_THRESHOLD: f64 = 1.0 / 32.0;
 pub(super) struct ApproximateNearest {
     /// The center with the minimum score; ties go to the lowest index.
     pub(super) cluster: u32,
-    /// ½‖c‖² − x·c.
+    /// The score ½‖c‖² − x·c of that center.
     pub(super) score: f32,
     /// The minimum score of the other centers.
     pub(super) next: f32,
 }
 
 /// Returns the nearest center of each row in `selected`, repeating the search in double precision where rounding
-/// may have decided the result in `approximate`. `squares` holds ‖x‖² for all rows.
+/// may have decided the result in `approximate`. `squared_norms` holds ‖x‖² for all rows.
 pub(super) fn resolve_ties(
     rows: Rows,
     selected: &[u32],
-    squares: &[f64],
+    squared_norms: &[f64],
     centers: &Centers,
     approximate: &[ApproximateNearest],
 ) -> Vec<Nearest> {
-    isa::run(ResolveTies { rows, selected, squares, centers, approximate })
+    isa::run(ResolveTies { rows, selected, squared_norms, centers, approximate })
 }
 
 struct ResolveTies<'a> {
     rows: Rows<'a>,
     selected: &'a [u32],
-    squares: &'a [f64],
+    squared_norms: &'a [f64],
     centers: &'a Centers<'a>,
     approximate: &'a [ApproximateNearest],
 }
@@ -51,7 +51,7 @@ impl isa::Kernel for ResolveTies<'_> {
         let (mut scores, mut nearest) = (Vec::new(), Vec::with_capacity(self.approximate.len()));
         for (row, approximate) in self.selected.iter().map(|row| *row as usize).zip(self.approximate) {
             let ApproximateNearest { cluster, score, next } = *approximate;
-            let margin = self.centers.margin(self.squares[row] as f32, score, self.rows.stored(row));
+            let margin = self.centers.margin(self.squared_norms[row] as f32, score, self.rows.stored(row));
             if next > score + margin || !score.is_finite() {
                 nearest.push(Nearest { cluster, score: f64::from(score), next });
                 continue;

@@ -6,7 +6,8 @@ use crate::nmf::product::products;
 use dunlin::data::Rows;
 use dunlin::{Block, Params};
 
-/// Rows of [`TRIALS`]: each candidate's row number, its squared norm, and how much it would lower the objective.
+/// Rows of [`TRIALS`]: each candidate's row index, its squared norm, and how much it would lower the
+/// objective.
 const ROW: usize = 0;
 const SQUARED_NORM: usize = 1;
 const GAIN: usize = 2;

@@ -1,15 +1,16 @@
 //! Initialization of the centers, in rounds of `begin`.
 //!
 //! k-means++ samples center k + 1 with probability D² / Σ D², where D² is a row's squared distance from the
-//! nearest of the centers 0..=k. The sampling is distributed as an exponential race. In one round, every
-//! block updates its D², draws an exponential time with rate Σ D² from the random stream of (block, round),
-//! and proposes one of its rows, sampled by D². The earliest time wins. This is equivalent to sampling by D²
-//! among all rows, and depends only on the block boundaries. In the next round, the block that holds the
-//! winner publishes it. With several trials there is one race per trial, and a third round compares the
-//! winners (`kmeans/greedy.rs`).
+//! nearest of the centers 0..=k. The sampling is distributed over blocks as a *race* between exponential
+//! random variables. In one round, every block updates its D², draws an exponential time with rate Σ D² from
+//! the random stream of (block, round), and proposes one of its rows, sampled in proportion to D². The
+//! proposal with the earliest time wins. This is equivalent to sampling among all rows, and the result
+//! depends on the block boundaries but not on the lanes. In the next round, the block that holds the winning
+//! row writes it to a shared table. With several trials there is one race per trial, and a third round
+//! compares the winners (`kmeans/greedy.rs`).
 //!
 //! With sample weights v, D² becomes v D². The first center, or all centers of a random initialization, are
-//! sampled by v before the first round.
+//! sampled in proportion to v before the first round.
 
 use super::exact::distances;
 use super::{
@@ -94,22 +95,23 @@ fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newe
     distances(rows, 0..squares.len(), &center, |row, distance| {
         min_distances[row] = min_distances[row].min(distance);
     });
-    let mut weight = 0.0;
+    let mut total_weight = 0.0;
     let running_sum = |(row, min_distance): (usize, &f64)| {
-        weight += unit.block.weight(row) * min_distance;
-        weight
+        total_weight += unit.block.weight(row) * min_distance;
+        total_weight
     };
     let cumulative: Vec<f64> = min_distances.iter().enumerate().map(running_sum).collect();
-    if weight <= 0.0 {
+    if total_weight <= 0.0 {
         return;
     }
     let mut rng = unit.rng("kmeans race");
     for trial in 0..trials {
-        // 1 − unit() is positive. A time of 0 would beat every weight, so it is excluded.
+        // The argument of the logarithm is positive. The time must be positive too, because the priority is
+        // divided by it.
         let time = (-libm::log(1.0 - rng.unit())).max(f64::MIN_POSITIVE);
-        let target = rng.unit() * weight;
-        let row = cumulative.partition_point(|sum| *sum <= target && *sum < weight);
-        propose(params, unit.lane, trial, weight / time, unit.block.first_row + row);
+        let target = rng.unit() * total_weight;
+        let row = cumulative.partition_point(|sum| *sum <= target && *sum < total_weight);
+        propose(params, unit.lane, trial, total_weight / time, unit.block.first_row + row);
     }
 }
 

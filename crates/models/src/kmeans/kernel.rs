@@ -76,30 +76,30 @@ pub(super) fn move_rows(
 pub(super) struct Nearest {
     /// The index of the center; ties go to the lowest.
     pub(super) cluster: u32,
-    /// ½‖c‖² − x·c; not finite after an overflow.
+    /// The score ½‖c‖² − x·c of that center, which is not finite after an overflow.
     pub(super) score: f64,
     /// The minimum single-precision score of the other centers; infinite if there are none.
     pub(super) next: f32,
 }
 
-/// Returns the nearest center of every row. `squares` holds their ‖x‖².
-pub(super) fn nearest(level: Isa, rows: Rows, squares: &[f64], centers: &Centers) -> Vec<Nearest> {
+/// Returns the nearest center of every row. `squared_norms` holds their ‖x‖².
+pub(super) fn nearest(level: Isa, rows: Rows, squared_norms: &[f64], centers: &Centers) -> Vec<Nearest> {
     let all: Vec<u32> = (0..rows.count() as u32).collect();
-    nearest_for_rows(level, rows, &all, squares, centers)
+    nearest_for_rows(level, rows, &all, squared_norms, centers)
 }
 
-/// Returns the nearest center of each row in `selected`. `squares` holds ‖x‖² for all rows.
+/// Returns the nearest center of each row in `selected`. `squared_norms` holds ‖x‖² for all rows.
 pub(super) fn nearest_for_rows(
     level: Isa,
     rows: Rows,
     selected: &[u32],
-    squares: &[f64],
+    squared_norms: &[f64],
     centers: &Centers,
 ) -> Vec<Nearest> {
     let initial = ApproximateNearest { cluster: 0, score: f32::INFINITY, next: f32::INFINITY };
     let mut best_so_far = vec![initial; selected.len()];
     simd::run(level, Search { rows, selected, centers, best_so_far: &mut best_so_far });
-    resolve_ties(rows, selected, squares, centers, &best_so_far)
+    resolve_ties(rows, selected, squared_norms, centers, &best_so_far)
 }
 
 struct Search<'a> {
@@ -315,7 +315,7 @@ impl Tile<'_, '_> {
             std::array::from_fn(|r| &values[selected[r] as usize * width..][features.clone()][..count]);
         let fours: [&[[f32; 4]]; R] = rows.map(|row| row.as_chunks().0);
         let (feature_rows, stride) = self.centers.feature_rows(features);
-        // Unroll four features, so that more of the instructions are multiplications.
+        // Unroll the loop over four features, so that a larger share of the instructions are multiplications.
         for (at, feature_rows) in feature_rows.chunks_exact(4 * stride).enumerate() {
             for feature in 0..4 {
                 let mut values = [0.0; R];
@@ -339,7 +339,8 @@ impl Tile<'_, '_> {
         }
     }
 
-    /// Adds the rows' `values` for one feature times the tile's centers in `feature_row` to `sums`.
+    /// Multiplies each row's value for one feature (`values`) by the values of the tile's centers for that
+    /// feature (`feature_row`), and adds the products to `sums`.
     #[inline(always)]
     fn add_feature<S: Simd, const V: usize, const R: usize>(
         &self,

@@ -22,7 +22,8 @@ pub struct Config {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Start {
-    /// Greedy k-means++: each center is the best of several rows drawn by squared distance. Takes 3 K − 2 clocks.
+    /// Greedy k-means++: each center is the best of several rows, drawn in proportion to their squared
+    /// distance from the earlier centers. Initializing K centers takes 3 K − 2 clocks.
     Plusplus,
     /// Rows sampled at random, which takes one clock.
     Random,
@@ -42,8 +43,8 @@ impl Settings for Config {
     }
 }
 
-/// The default number of candidates per center. It fills one SIMD vector, and exceeds scikit-learn's 2 + ln K
-/// for any K up to a million.
+/// The default number of candidates per center. It fills one SIMD vector, and exceeds scikit-learn's default
+/// of 2 + ln(clusters) for up to a million clusters.
 const DEFAULT_TRIALS: usize = 16;
 const MAX_TRIALS: usize = 64;
 
@@ -55,7 +56,7 @@ pub(super) struct Options {
     pub(super) config: Config,
     /// The number of candidates that k-means++ compares for each center. Saved settings without this key get
     /// 1.
-    #[serde(default = "one")]
+    #[serde(default = "default_trials_for_saved_settings")]
     pub(super) trials: usize,
     /// Training stops once the squared movements of all centers sum to at most this value.
     pub(super) tolerance: f64,
@@ -63,7 +64,7 @@ pub(super) struct Options {
     pub(super) initial: Option<Vec<Vec<f32>>>,
 }
 
-fn one() -> usize {
+fn default_trials_for_saved_settings() -> usize {
     1
 }
 
@@ -99,7 +100,7 @@ impl Options {
 impl Settings for Options {
     fn reading(&self, options: &mut ReadOptions) {
         self.config.reading(options);
-        // Initial centers are in the coordinates of the file.
+        // Initial centers are given in the coordinates of the file, so the reader must not shift the columns.
         options.from_origins = self.initial.is_none();
     }
 }

@@ -36,7 +36,7 @@ pub struct Cell {
     pub(super) order: Order,
 }
 
-/// Counts n_dk of a block's documents over all its cells.
+/// The topic counts n_dk of a block's documents, summed over all cells of the block.
 #[derive(Clone, Debug, Default)]
 pub(super) enum DocumentCounts {
     /// No cache: with a single cell, the samplers compute the counts themselves.
@@ -87,8 +87,8 @@ impl Assignments {
         };
     }
 
-    /// Returns the offset of `cell`'s tokens for each document, in an array ordered by document and then by
-    /// cell.
+    /// Returns, for each document, the offset of its tokens from `cell` in an array of all tokens that is
+    /// ordered by document and then by cell.
     pub(super) fn starts(&self, cell: usize) -> Vec<u32> {
         let mut start = 0;
         let documents = 0..self.cells.first().map_or(0, |cell| cell.lengths.len());

@@ -1,14 +1,17 @@
 //! The dense sampler, which computes every topic's weight for every token, 16 topics at a time.
 //!
-//! Topic k = 16 v + i is in SIMD lane i of vector v. Weights are accumulated over the vectors and then
-//! across the lanes; one uniform number selects first the lane and then the vector. The document factor
-//! (n_dk + α) / (n_k + Vβ) is cached in vectors, and two of its elements change per token.
+//! Topic k = 16 v + i is in SIMD lane i of vector v. Weights are accumulated over the vectors and then across
+//! the lanes; one uniform random number selects first the lane and then the vector. Each topic's *document
+//! factor* (n_dk + α) / (n_k + Vβ) is cached in vectors, and two of these factors change per token.
 //!
-//! Sampling is a long dependency chain, so `ahead` overlaps it with the next token: that token is removed
-//! from the counts and its weights w are computed before the current token has a topic. Assigning topic k
-//! then increases w_k by some δ, which is equivalent to sampling from w plus one extra outcome of weight δ
-//! that stands for k. If α > Vβ, δ can be negative, and the weights are recomputed. Vectors are always
-//! written in full, because a narrow store followed by a wide load of the same address stalls.
+//! Sampling is a long dependency chain, so the `ahead` variant overlaps it with the next token: that token is
+//! removed from the counts and its weights w are computed before the current token has a topic. Assigning
+//! topic k to the current token then increases w_k by some δ. The next token is therefore sampled from w plus
+//! one extra outcome of weight δ that also selects k. If α > Vβ, δ can be negative, and the weights are
+//! recomputed.
+//!
+//! Vectors are always written in full, because a narrow store followed by a wide load of the same address
+//! stalls.
 
 use super::prior::Prior;
 use dunlin::TableMut;
@@ -26,9 +29,9 @@ pub(super) struct Sweep<'a> {
     pub(super) documents: &'a Documents,
     /// The topic of each token, in the order of `documents` with each word repeated by its count.
     pub(super) topics: &'a mut [u16],
-    /// n_wk: (words, topics).
+    /// The word-topic counts n_wk, of shape (words, topics).
     pub(super) word_topic: TableMut<'a, i32>,
-    /// n_k.
+    /// The number of tokens of each topic, n_k.
     pub(super) totals: &'a mut [i32],
     /// The sweep's random numbers, one per token.
     pub(super) rng: Stream,
@@ -39,7 +42,8 @@ pub(super) struct Sweep<'a> {
 /// The dense sampler over a [`Sweep`].
 pub(super) struct Dense<'a> {
     pub(super) sweep: Sweep<'a>,
-    /// n_dk with shape (documents, ⌈topics / 16⌉, 16), if the documents also have tokens in other cells.
+    /// The document-topic counts n_dk, of shape (documents, ⌈topics / 16⌉, 16). They are given only if the
+    /// documents also have tokens in other cells.
     pub(super) counts: Option<&'a mut [[i32; 16]]>,
     /// Whether to prepare the next token while sampling the current one. This is faster and yields different
     /// samples from the same distribution.
@@ -99,11 +103,11 @@ fn sweep_dynamic<S: Simd>(simd: S, kernel: Dense, vectors: usize, has_partial_ve
 /// A topic's counts for the current document, excluding the tokens being sampled.
 #[derive(Clone, Copy, Default)]
 struct Topic {
-    /// n_k.
+    /// The topic's number of tokens, n_k.
     total: i32,
-    /// n_dk.
+    /// The topic's number of tokens in the document, n_dk.
     in_document: i32,
-    /// (n_dk + α) / (n_k + Vβ).
+    /// The document factor, (n_dk + α) / (n_k + Vβ).
     factor: f32,
     /// The factor with one more token, precomputed to keep the division off the critical path.
     next_factor: f32,
@@ -111,11 +115,11 @@ struct Topic {
 
 /// The sampling state of a document. Vectors have one element per topic and are zero-padded.
 struct DocumentSampler<'a, S: Simd> {
-    /// (n_dk + α) / (n_k + Vβ), as in `topics`.
+    /// A vectorized copy of the document factors in `topics`.
     factor: &'a mut [S::Floats],
     /// The next token's weights, accumulated over the vectors.
     sums: &'a mut [S::Floats],
-    /// n_wk + β of the next token's word, excluding the tokens being sampled.
+    /// The smoothed counts n_wk + β of the next token's word, excluding the tokens being sampled.
     row: &'a mut [S::Floats],
     topics: &'a mut [[Topic; 16]],
     /// The number of topics.

@@ -1,20 +1,27 @@
 //! The Metropolis-Hastings sampler, whose cost per token is independent of topic count and document length.
 //!
-//! A token's topic k has weight p(k) = (n_dk + α) w_k with w_k = (n_wk + β) / (n_k + Vβ), where all counts
-//! exclude the token. Each token takes two steps that preserve this distribution:
+//! A token's topic k has the following weight, where all counts exclude the token:
 //!
-//! - The document proposal q(j) ∝ n_dj + α picks the topic of another token in the document, or a uniform
-//!   topic. The move from k to j is accepted with probability min(1, w_j / w_k); the rest of p cancels.
-//! - The word proposal q(j) ∝ l_wj + c picks the topic of another occurrence of the word in the block, or
-//!   a uniform topic. It is accepted with probability min(1, p(j) q(k) / (p(k) q(j))). Here l_wk counts
-//!   the word within the block only, and c is β times the block's fraction of all tokens.
+//! ```text
+//! p(k) = (n_dk + α) w_k        w_k = (n_wk + β) / (n_k + Vβ)
+//! ```
+//!
+//! Each token takes two steps that preserve this distribution. Each step proposes a move from k to a topic j:
+//!
+//! - The document proposal q(j) ∝ n_dj + α picks the topic of another token in the document, or a uniformly
+//!   random topic. It is accepted with probability min(1, w_j / w_k), because the rest of p cancels.
+//! - The word proposal q(j) ∝ l_wj + c picks the topic of another occurrence of the word in the block, or a
+//!   uniformly random topic. Here l_wj counts the word's tokens of topic j within the block only, and c is β
+//!   times the block's fraction of all tokens.
+//!   It is accepted with probability min(1, p(j) q(k) / (p(k) q(j))).
 //!
 //! The proposals are those of LightLDA (Yuan et al. 2015), drawn by picking another token as in WarpLDA
 //! (Chen, Li, Zhu and Chen 2016). No count or proposal is stale, so the sampler is exact.
 //!
-//! A block is processed word by word. Random numbers do not depend on the counts, so batches of tokens
-//! are pipelined: the first stage prefetches the proposing tokens, the second prefetches the counts of
-//! their current topics, and the third reads the actual proposals and takes the steps.
+//! A block is processed word by word. Random numbers do not depend on the counts, so batches of tokens are
+//! pipelined. The first stage *plans* the steps: it draws the random numbers and prefetches the tokens whose
+//! topics will be proposed. The second prefetches the counts of those topics, and the third reads the actual
+//! proposals and takes the steps.
 
 mod counts;
 mod plan;
@@ -44,7 +51,7 @@ pub(super) struct Token {
     document: u32,
 }
 
-/// The tokens of one word.
+/// The range of [`Order::tokens`] that holds the tokens of one word.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Run {
     word: u32,
@@ -113,8 +120,8 @@ impl FullDocuments {
     }
 }
 
-/// Takes both steps for every token of a cell. `starts` and `lengths` locate the cell's tokens in each
-/// document. `full_documents` covers all cells, or is `None` if this is the only cell.
+/// Takes both Metropolis-Hastings steps for every token of a cell. `starts` and `lengths` locate the cell's
+/// tokens in each document. `full_documents` covers all cells, or is `None` if this is the only cell.
 pub(super) fn sweep(
     isa: Isa,
     sweep: Sweep,
@@ -190,13 +197,13 @@ impl Kernel for Mh<'_> {
 /// The cached values of one topic during a sweep.
 #[derive(Clone, Copy)]
 struct Topic {
-    /// n_k.
+    /// The topic's number of tokens, n_k.
     total: i32,
-    /// 1 / (n_k + Vβ).
+    /// The reciprocal 1 / (n_k + Vβ).
     inverse: f32,
-    /// 1 / (n_k − 1 + Vβ).
+    /// The reciprocal with one token excluded, 1 / (n_k − 1 + Vβ).
     inverse_minus_one: f32,
-    /// l_wk of the current word.
+    /// The number of the current word's tokens in this block that have this topic, l_wk.
     local: u32,
 }
 
@@ -253,9 +260,10 @@ impl<'a> State<'a> {
         self.run = run;
     }
 
-    /// Returns w_k and l_wk + c, excluding one token if `exclude_one` is true.
+    /// Returns the topic's word weight w_k and its word proposal weight l_wk + c. If `exclude_one` is true,
+    /// one token is excluded from the counts.
     #[inline(always)]
-    fn in_word(&self, row: &[i32], topic: u16, exclude_one: bool) -> (f32, f32) {
+    fn word_weights(&self, row: &[i32], topic: u16, exclude_one: bool) -> (f32, f32) {
         let Topic { inverse, inverse_minus_one, local, .. } = self.by_topic[usize::from(topic)];
         let count = (row[usize::from(topic)] - i32::from(exclude_one)).max(0) as f32;
         let inverse = if exclude_one { inverse_minus_one } else { inverse };
@@ -270,16 +278,16 @@ impl<'a> State<'a> {
         let (token, span) = (plan.token.0 as usize, self.counts.spans[plan.token.1 as usize]);
         let old = sweep.topics[token];
 
-        let (weight, in_block) = self.in_word(row, old, true);
+        let (weight, in_block) = self.word_weights(row, old, true);
         let proposed = plan.by_document.topic(sweep.topics);
-        let (proposed_weight, proposed_in_block) = self.in_word(row, proposed, proposed == old);
+        let (proposed_weight, proposed_in_block) = self.word_weights(row, proposed, proposed == old);
         let accepted = plan.uniforms[0] * weight < proposed_weight;
         let topic = if accepted { proposed } else { old };
         let (weight, in_block) =
             if accepted { (proposed_weight, proposed_in_block) } else { (weight, in_block) };
 
         let proposed = plan.by_word.topic(sweep.topics);
-        let (proposed_weight, proposed_in_block) = self.in_word(row, proposed, proposed == old);
+        let (proposed_weight, proposed_in_block) = self.word_weights(row, proposed, proposed == old);
         let in_document =
             |topic| (self.counts.get(span, topic) - u32::from(topic == old)) as f32 + self.prior.alpha;
         let current_mass = in_document(topic) * weight * proposed_in_block;

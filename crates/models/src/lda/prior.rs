@@ -3,11 +3,11 @@
 /// The pseudo-counts that the priors add.
 #[derive(Clone, Copy)]
 pub(super) struct Prior {
-    /// α.
+    /// The pseudo-count α of each topic in a document.
     pub(super) alpha: f32,
-    /// β.
+    /// The pseudo-count β of each word in a topic.
     pub(super) beta: f32,
-    /// V β.
+    /// The sum of β over the vocabulary, Vβ.
     pub(super) words_beta: f32,
 }
 

@@ -33,7 +33,11 @@ impl LogRisingFactorial {
 }
 
 impl Lda {
-    /// Returns log p(z) = Σ_d lgamma(Kα) − lgamma(Kα + n_d) + Σ_k lgamma(n_dk + α) − lgamma(α).
+    /// Returns the log-probability of the topic assignments, where n_d is the length of document d:
+    ///
+    /// ```text
+    /// log p(z) = Σ_d [ lgamma(Kα) − lgamma(Kα + n_d) + Σ_k (lgamma(n_dk + α) − lgamma(α)) ]
+    /// ```
     pub(super) fn documents_loglik(&self, local: &Assignments) -> f64 {
         let (topics, alpha) = (self.config.topics, self.config.alpha);
         let (rising, prior_sum) = (LogRisingFactorial::new(alpha), topics as f64 * alpha);
@@ -50,7 +54,11 @@ impl Lda {
         total
     }
 
-    /// Returns log p(w | z) = Σ_k lgamma(Vβ) − lgamma(Vβ + n_k) + Σ_w lgamma(n_wk + β) − lgamma(β).
+    /// Returns the log-probability of the words given their topics:
+    ///
+    /// ```text
+    /// log p(w | z) = Σ_k [ lgamma(Vβ) − lgamma(Vβ + n_k) + Σ_w (lgamma(n_wk + β) − lgamma(β)) ]
+    /// ```
     pub(super) fn words_loglik(&self, params: &Params) -> f64 {
         let (rising, prior_sum) =
             (LogRisingFactorial::new(self.config.beta), self.words as f64 * self.config.beta);
@@ -83,14 +91,19 @@ impl Lda {
     }
 }
 
-/// A solver for a document's topic proportions θ under fixed topics φ. Starting from uniform proportions, it
-/// iterates θ_k ∝ α + Σ_w x_w θ_k φ_wk / Σ_j θ_j φ_wj 50 times.
+/// A solver for a document's topic proportions θ, given the fixed probability φ_wk of each word w in each
+/// topic k. Starting from uniform proportions, it applies this update [`EM_ITERATIONS`] times, where x_w is
+/// the word's count in the document:
+///
+/// ```text
+/// θ_k ∝ α + Σ_w x_w θ_k φ_wk / Σ_j θ_j φ_wj
+/// ```
 pub(crate) struct DocumentFitter<F> {
     words: usize,
     alpha: f32,
     /// Appends a word's φ, one value per topic.
     append_phi: F,
-    /// φ of the document's known words: (words, topics).
+    /// The probabilities φ of the document's words that were seen in training, of shape (words, topics).
     phi: Vec<f32>,
     /// Positions of those words in the document.
     known: Vec<usize>,
@@ -130,9 +143,13 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
                 held_out.push((count - observed_count) as f32);
             }
             self.fit(&documents.words[entries], &observed);
-            for (at, count) in self.known.iter().enumerate() {
-                let held_out_count = f64::from(held_out[*count]);
-                total += if held_out_count > 0.0 { held_out_count * self.log_likelihood(at) } else { 0.0 };
+            for (known_index, position) in self.known.iter().enumerate() {
+                let held_out_count = f64::from(held_out[*position]);
+                total += if held_out_count > 0.0 {
+                    held_out_count * self.log_likelihood(known_index)
+                } else {
+                    0.0
+                };
                 tokens += held_out_count;
             }
         }
@@ -177,7 +194,7 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
         }
     }
 
-    /// Returns log Σ_k θ_k φ_kw for the known word at index `at`.
+    /// Returns log Σ_k θ_k φ_wk for the word w at index `at` of `known`.
     fn log_likelihood(&self, at: usize) -> f64 {
         let topics = self.theta.len();
         f64::from(dot(&self.theta, &self.phi[at * topics..][..topics]) + f32::MIN_POSITIVE).ln()

@@ -18,10 +18,10 @@ use dunlin_math::simd::{Kernel, Simd};
 /// The number of vectors of q per group sum. Group sums avoid scanning all of q when sampling from it.
 const GROUP_VECTORS: usize = 8;
 
-/// The prefetch distance, in visits.
+/// The prefetch distance, in (document, word) pairs.
 const PREFETCH_DISTANCE: usize = 6;
 
-/// One word in one document.
+/// The occurrences of one word in one document, which the sampler visits together.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Visit {
     word: u32,
@@ -148,7 +148,7 @@ impl Lists {
     }
 }
 
-/// Σ n_dk q_k over a document's list, in four interleaved accumulators.
+/// The sum Σ n_dk q_k over a document's list, kept in four interleaved accumulators.
 struct DocumentSums {
     /// The running sums after each group of four topics.
     cumulative: Vec<[f32; 4]>,
@@ -177,13 +177,14 @@ impl DocumentSums {
     fn index(&self, threshold: f32) -> usize {
         let [a, b, c, _] = self.cumulative[self.used - 1];
         let (first_bound, second_bound, third_bound) = (a, a + b, (a + b) + c);
-        let sum = usize::from(threshold >= first_bound)
+        let accumulator = usize::from(threshold >= first_bound)
             + usize::from(threshold >= second_bound)
             + usize::from(threshold >= third_bound);
-        let rest = threshold - [0.0, first_bound, second_bound, third_bound][sum];
-        let below =
-            self.cumulative[..self.used - 1].iter().map(|cumulative| usize::from(cumulative[sum] <= rest));
-        4 * below.sum::<usize>() + sum
+        let rest = threshold - [0.0, first_bound, second_bound, third_bound][accumulator];
+        let below = self.cumulative[..self.used - 1]
+            .iter()
+            .map(|cumulative| usize::from(cumulative[accumulator] <= rest));
+        4 * below.sum::<usize>() + accumulator
     }
 }
 
@@ -198,9 +199,9 @@ pub(super) struct Sparse<'a> {
 
 /// The sampling state of the current word.
 struct Word<'a> {
-    /// n_wk.
+    /// The word's count in each topic, n_wk.
     counts: &'a mut [i32],
-    /// Σ q_k.
+    /// The sum of q_k over all topics.
     mass: f64,
 }
 
@@ -208,11 +209,11 @@ struct Word<'a> {
 struct State<'a> {
     lists: &'a mut Lists,
     document_sums: DocumentSums,
-    /// q_k of the current word. The array covers every `u16`, so indexing needs no bounds check.
+    /// The weights q_k of the current word. The array covers every `u16`, so indexing needs no bounds check.
     q: Box<[f32; 65_536]>,
     /// Elementwise sums of q over [`GROUP_VECTORS`] vectors.
     groups: Vec<[f32; 16]>,
-    /// 1 / (n_k + Vβ); 0 in the padding.
+    /// The reciprocal 1 / (n_k + Vβ) of each topic, and 0 in the padding.
     inverse: Vec<[f32; 16]>,
 }
 

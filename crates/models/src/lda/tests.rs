@@ -207,7 +207,7 @@ fn a_word_outside_the_vocabulary_is_an_error() {
 }
 
 #[test]
-fn test_documents_are_completed_and_predicted() {
+fn test_documents_get_held_out_likelihood_and_topic_proportions() {
     let rows = synthetic_corpus(200, 50, 6);
     let (train, mut test) = (data(&rows[..150], 50, 2), data(&rows[150..], 50, 1));
     let mut serial = Serial::<Lda>::new(&config(5, Sampler::Auto), train, 1, 1, 2).unwrap();
@@ -279,11 +279,11 @@ fn draw_dense(weights: &[f32], delta: f32, uniform: f32) -> Option<usize> {
 
 /// Dense counts as floats.
 struct Counts {
-    /// n_dk.
+    /// The document-topic counts n_dk.
     in_document: Vec<Vec<f32>>,
-    /// n_wk.
+    /// The word-topic counts n_wk.
     in_word: Vec<Vec<f32>>,
-    /// n_k.
+    /// The topic totals n_k.
     topic_totals: Vec<f32>,
     alpha: f32,
     beta: f32,
@@ -395,8 +395,13 @@ fn all_instruction_sets_are_bitwise_identical() {
     }
 }
 
-/// A state's long-run frequency equals its probability, p(z) ∝ Π_d Γ(n_dk + α) Π_k Π_w Γ(n_wk + β) / Γ(n_k +
-/// Vβ). Five tokens and three topics give 243 states, few enough to enumerate. With a large α, an extra token
+/// The long-run frequency of a state z, an assignment of topics to all tokens, equals its probability:
+///
+/// ```text
+/// p(z) ∝ Π_k [ Π_d Γ(n_dk + α) · Π_w Γ(n_wk + β) / Γ(n_k + Vβ) ]
+/// ```
+///
+/// Five tokens and three topics give 243 states, few enough to enumerate. With a large α, an extra token
 /// lowers a topic's weight, which exercises the fallback path of `ahead`.
 #[test]
 fn every_state_is_as_frequent_as_its_probability() {
@@ -450,7 +455,7 @@ fn every_state_is_as_frequent_as_its_probability() {
 /// Word 0 occurs once, in document 0, so its token comes first in both traversal orders and is sampled under
 /// the same counts in every trial.
 #[test]
-fn both_samplers_draw_from_the_formula() {
+fn gibbs_samplers_draw_from_the_conditional_distribution() {
     let mut rows = synthetic_corpus(30, 40, 8);
     rows.iter_mut().for_each(|row| row.retain(|(word, _)| *word > 0));
     rows[0].insert(0, (0, 1));
@@ -570,8 +575,8 @@ fn rotation_preserves_the_posterior() {
         let first = train_with_rotation(&config, 1);
         let (error, count) = first.report.merge_error["totals"];
         assert!(error > 0.0 && error < 0.5 * count as f64, "{error} over {count} laps and lanes");
-        // The posterior must match single-lane training. Single runs differ by 0.045, and means of twelve by
-        // 0.018.
+        // The mean log-likelihood must match single-lane training. Random variation is about 0.045 between
+        // single runs, and 0.018 between means of twelve runs.
         let (mut mean, mut one_lane) = (0.0, 0.0);
         for seed in 1..=12 {
             mean += train_with_rotation(&config, seed).metrics["train_loglik_per_token"] / 12.0;

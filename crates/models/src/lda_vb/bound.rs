@@ -12,8 +12,12 @@ use libm::lgamma;
 const LOG_SPACE_THRESHOLD: f64 = 1e-9;
 
 impl LdaVb {
-    /// Adds Σ_d Σ_w n_dw log Σ_k exp(E[log θ_dk] + E[log β_wk]) + E[log p(θ_d)] − E[log q(θ_d)] at the γ that the
-    /// E-step finds from `warm_gamma`.
+    /// Adds the documents' term of the bound, at the γ that the E-step finds when it starts from
+    /// `warm_gamma`:
+    ///
+    /// ```text
+    /// Σ_d ( Σ_w n_dw log Σ_k exp(E[log θ_dk] + E[log β_wk]) + E[log p(θ_d)] − E[log q(θ_d)] )
+    /// ```
     pub(super) fn add_documents_bound(
         &self,
         documents: &Documents,
@@ -42,12 +46,14 @@ impl LdaVb {
         let (prior, lambda) = (self.config.beta, params.table::<f32>(LAMBDA));
         let (totals, prior_sum) = (params.table::<f64>(TOTALS).row(0), self.words as f64 * prior);
         let (prior_f32, log_prior) = (prior as f32, lgamma(prior));
-        let logs: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
+        let digamma_totals: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
         let mut bound: f64 = totals.iter().map(|total| lgamma(prior_sum) - lgamma(*total)).sum();
         for word in 0..lambda.rows() {
-            for (value, log) in lambda.row(word).iter().zip(&logs).filter(|(value, _)| **value != prior_f32) {
+            for (value, digamma_total) in
+                lambda.row(word).iter().zip(&digamma_totals).filter(|(value, _)| **value != prior_f32)
+            {
                 let value = f64::from(*value);
-                bound += (prior - value) * (digamma(value) - log) + lgamma(value) - log_prior;
+                bound += (prior - value) * (digamma(value) - digamma_total) + lgamma(value) - log_prior;
             }
         }
         bound
@@ -58,51 +64,55 @@ impl LdaVb {
 struct DocumentBound<'a> {
     params: &'a Params,
     alpha: f64,
-    /// lgamma(α) and lgamma(K α).
+    /// The constants lgamma(α) and lgamma(topics · α).
     priors: [f64; 2],
-    /// ψ of the topics' totals.
-    logs: Vec<f64>,
+    /// The digamma function of each topic's total, ψ(Σ_w λ_wk).
+    digamma_totals: Vec<f64>,
 }
 
 impl<'a> DocumentBound<'a> {
     fn new(model: &LdaVb, params: &'a Params) -> DocumentBound<'a> {
         let alpha = model.config.alpha;
-        let logs = params.table::<f64>(TOTALS).row(0).iter().map(|total| digamma(*total)).collect();
+        let digamma_totals = params.table::<f64>(TOTALS).row(0).iter().map(|total| digamma(*total)).collect();
         let priors = [lgamma(alpha), lgamma(alpha * model.config.topics as f64)];
-        DocumentBound { params, alpha, priors, logs }
+        DocumentBound { params, alpha, priors, digamma_totals }
     }
 
     fn document(&self, words: &[u32], counts: &[u32], gamma: &[f32]) -> f64 {
         let total: f64 = gamma.iter().map(|gamma| f64::from(*gamma)).sum();
         let digamma_total = digamma(total);
-        let logs: Vec<f64> = gamma.iter().map(|gamma| digamma(f64::from(*gamma)) - digamma_total).collect();
+        let log_theta: Vec<f64> =
+            gamma.iter().map(|gamma| digamma(f64::from(*gamma)) - digamma_total).collect();
         let mut bound = self.priors[1] - lgamma(total);
-        for (gamma, log) in gamma.iter().zip(&logs) {
+        for (gamma, log_term) in gamma.iter().zip(&log_theta) {
             let gamma = f64::from(*gamma);
-            bound += (self.alpha - gamma) * log + lgamma(gamma) - self.priors[0];
+            bound += (self.alpha - gamma) * log_term + lgamma(gamma) - self.priors[0];
         }
-        let largest = logs.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-        let theta: Vec<f64> = logs.iter().map(|log| (log - largest).exp()).collect();
+        let largest = log_theta.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+        let theta: Vec<f64> = log_theta.iter().map(|log_term| (log_term - largest).exp()).collect();
         let weights = self.params.table::<f32>(WEIGHTS);
         for (word, count) in words.iter().zip(counts) {
             let (word_weights, scale) = weights.row(*word as usize).split_at(theta.len());
             let sum: f64 =
                 theta.iter().zip(word_weights).map(|(theta, weight)| theta * f64::from(*weight)).sum();
-            let log = match sum > LOG_SPACE_THRESHOLD {
+            let log_term = match sum > LOG_SPACE_THRESHOLD {
                 true => sum.ln() + largest + f64::from(scale[0]),
-                false => self.log_sum_exp(*word as usize, &logs),
+                false => self.log_sum_exp(*word as usize, &log_theta),
             };
-            bound += f64::from(*count) * log;
+            bound += f64::from(*count) * log_term;
         }
         bound
     }
 
     /// Returns log Σ_k exp(E[log θ_k] + E[log β_wk]), computed in log space.
-    fn log_sum_exp(&self, word: usize, theta: &[f64]) -> f64 {
+    fn log_sum_exp(&self, word: usize, log_theta: &[f64]) -> f64 {
         let lambda = self.params.table::<f32>(LAMBDA).row(word);
-        let topics = lambda.iter().zip(&self.logs).zip(theta);
-        let values: Vec<f64> =
-            topics.map(|((lambda, log), theta)| theta + digamma(f64::from(*lambda)) - log).collect();
+        let topics = lambda.iter().zip(&self.digamma_totals).zip(log_theta);
+        let values: Vec<f64> = topics
+            .map(|((lambda, digamma_total), log_theta)| {
+                log_theta + digamma(f64::from(*lambda)) - digamma_total
+            })
+            .collect();
         let largest = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         largest + values.iter().map(|value| (value - largest).exp()).sum::<f64>().ln()
     }

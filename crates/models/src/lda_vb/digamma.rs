@@ -2,8 +2,13 @@
 
 /// Returns ψ(x) for x > 0, accurate to about 1e-13.
 ///
-/// Applies ψ(x) = ψ(x + 1) − 1 / x until x ≥ 8, and then the series
-/// ln x − 1 / 2x − Σ B_2n / (2n x^2n) (Abramowitz and Stegun, 6.3.5 and 6.3.18).
+/// Applies the recurrence until x ≥ 8, and then the asymptotic series, in which B are the Bernoulli numbers
+/// (Abramowitz and Stegun, 6.3.5 and 6.3.18):
+///
+/// ```text
+/// ψ(x) = ψ(x + 1) − 1 / x
+/// ψ(x) ≈ ln x − 1 / (2x) − Σ_n B_2n / (2n x^2n)
+/// ```
 pub(super) fn digamma(x: f64) -> f64 {
     let (mut x, mut correction) = (x, 0.0);
     while x < 8.0 {
@@ -20,9 +25,12 @@ pub(super) fn digamma(x: f64) -> f64 {
 /// Returns exp ψ(x) for 0 ≤ x ≤ 1e30, without branches so that loops vectorize.
 ///
 /// The relative error is below 3e-6 for x ≥ 0.07, and below 2e-7 / x otherwise. Results below 1e-37 are 0.
+/// With z = x + 5.5, it evaluates
 ///
-/// Uses exp ψ(x) = exp ψ(x + 6) · exp(−Σ_{i<6} 1 / (x + i)) and, with z = y − ½,
-/// exp ψ(y) = z + 1 / 24 z − 37 / 5760 z³ + 10313 / 2903040 z⁵ − …
+/// ```text
+/// exp ψ(x)     = exp ψ(x + 6) · exp(−Σ_{i<6} 1 / (x + i))
+/// exp ψ(x + 6) ≈ z + 1 / (24 z) − 37 / (5760 z³) + 10313 / (2903040 z⁵)
+/// ```
 #[inline(always)]
 pub(super) fn exp_digamma(x: f32) -> f32 {
     let reciprocal = 1.0 / (x + 5.5);
@@ -43,7 +51,7 @@ fn exp(x: f32) -> f32 {
     let clamped = x.max(-86.0);
     let shifted = clamped * std::f32::consts::LOG2_E + ROUND;
     let exponent = shifted - ROUND;
-    // ln 2 in two parts: the first has few bits, so that its product is exact.
+    // ln 2 is split into two terms. The first has so few bits that its product with `exponent` is exact.
     let rest = (clamped - exponent * 0.693_359_4) + exponent * 2.121_944_4e-4;
     let mut sum = 1.0 / 720.0;
     for term in [1.0 / 120.0, 1.0 / 24.0, 1.0 / 6.0, 0.5, 1.0, 1.0] {

@@ -1,4 +1,7 @@
 //! The E-step: fixed-point iteration for a document's posterior q(θ) = Dirichlet(γ) under fixed topics.
+//!
+//! In the formulas of this module, x_w is the count of word w in the document, and ψ is the digamma function.
+//! θ_k and β_wk are short for exp E[log θ_k] and exp E[log β_wk].
 
 use super::digamma::{digamma, exp_digamma};
 use dunlin::data::Documents;
@@ -6,9 +9,9 @@ use dunlin::{Table, TableMut};
 use dunlin_math::isa::Kernel;
 
 /// The SIMD width, which is also the number of accumulators.
-const LANES: usize = 8;
+const SIMD_WIDTH: usize = 8;
 /// The number of words processed in one pass over the topics.
-const GROUP: usize = 4;
+const WORDS_PER_GROUP: usize = 4;
 /// The threshold for the largest exp E[log θ] below which a document's values are rescaled.
 const RESCALE_THRESHOLD: f32 = 1e-6;
 /// The lower bound on exp E[log θ] and exp E[log β], which keeps every word's total weight positive.
@@ -20,7 +23,7 @@ pub(super) struct EStepOptions {
     /// Prior weight of every topic.
     pub(super) alpha: f32,
     /// The maximum number of iterations.
-    pub(super) rounds: usize,
+    pub(super) max_iterations: usize,
     /// The mean change of γ at which the iteration stops.
     pub(super) tolerance: f32,
 }
@@ -32,10 +35,10 @@ pub(super) struct Posterior {
     /// α for each topic, zero-padded to a multiple of the SIMD width.
     prior: Vec<f32>,
     gamma: Vec<f32>,
-    /// exp ψ(γ), up to a constant factor.
+    /// The topic weights exp ψ(γ), up to a constant factor.
     theta: Vec<f32>,
     next: Vec<f32>,
-    /// exp E[log β] of the document's words, padded with zeros to whole vectors and groups.
+    /// The weights exp E[log β] of the document's words, padded with zeros to whole vectors and groups.
     words: Vec<f32>,
     /// The counts of those words.
     counts: Vec<f32>,
@@ -43,7 +46,7 @@ pub(super) struct Posterior {
 
 impl Posterior {
     pub(super) fn new(options: EStepOptions, topics: usize) -> Posterior {
-        let width = topics.next_multiple_of(LANES);
+        let width = topics.next_multiple_of(SIMD_WIDTH);
         let mut prior = vec![0.0; width];
         prior[..topics].fill(options.alpha);
         let zeros = || vec![0.0; width];
@@ -67,7 +70,7 @@ impl Posterior {
     /// Loads a document. `weights` returns a word's row, which starts with exp E[log β] for each topic.
     #[inline(always)]
     fn load<'a>(&mut self, words: &[u32], counts: &[u32], weights: impl Fn(usize) -> &'a [f32]) {
-        let (width, padded) = (self.theta.len(), words.len().next_multiple_of(GROUP));
+        let (width, padded) = (self.theta.len(), words.len().next_multiple_of(WORDS_PER_GROUP));
         self.words.clear();
         self.words.resize(padded * width, 0.0);
         for (row, word) in self.words.chunks_exact_mut(width).zip(words) {
@@ -86,7 +89,7 @@ impl Posterior {
             None => self.gamma[..self.topics].fill(1.0),
         }
         self.update_theta();
-        for _ in 0..self.options.rounds {
+        for _ in 0..self.options.max_iterations {
             let change = self.iterate();
             self.update_theta();
             if change <= self.options.tolerance * self.topics as f32 {
@@ -100,25 +103,27 @@ impl Posterior {
     fn iterate(&mut self) -> f32 {
         let width = self.theta.len();
         self.next.fill(0.0);
-        for (rows, counts) in self.words.chunks_exact(GROUP * width).zip(self.counts.as_chunks::<GROUP>().0) {
+        for (rows, counts) in
+            self.words.chunks_exact(WORDS_PER_GROUP * width).zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0)
+        {
             let scales = scales(rows, counts, &self.theta);
-            let (next, _) = self.next.as_chunks_mut::<LANES>();
+            let (next, _) = self.next.as_chunks_mut::<SIMD_WIDTH>();
             let rows = split(rows, width);
             for (at, next) in next.iter_mut().enumerate() {
                 let part = rows.map(|row| row[at]);
-                for lane in 0..LANES {
+                for lane in 0..SIMD_WIDTH {
                     next[lane] += (scales[0] * part[0][lane] + scales[1] * part[1][lane])
                         + (scales[2] * part[2][lane] + scales[3] * part[3][lane]);
                 }
             }
         }
-        let (gamma, _) = self.gamma.as_chunks_mut::<LANES>();
-        let (theta, _) = self.theta.as_chunks::<LANES>();
-        let (next, _) = self.next.as_chunks::<LANES>();
-        let (prior, _) = self.prior.as_chunks::<LANES>();
-        let mut change = [0.0f32; LANES];
+        let (gamma, _) = self.gamma.as_chunks_mut::<SIMD_WIDTH>();
+        let (theta, _) = self.theta.as_chunks::<SIMD_WIDTH>();
+        let (next, _) = self.next.as_chunks::<SIMD_WIDTH>();
+        let (prior, _) = self.prior.as_chunks::<SIMD_WIDTH>();
+        let mut change = [0.0f32; SIMD_WIDTH];
         for (((gamma, theta), next), prior) in gamma.iter_mut().zip(theta).zip(next).zip(prior) {
-            for lane in 0..LANES {
+            for lane in 0..SIMD_WIDTH {
                 let new = prior[lane] + theta[lane] * next[lane];
                 change[lane] += (new - gamma[lane]).abs();
                 gamma[lane] = new;
@@ -130,11 +135,11 @@ impl Posterior {
     /// Computes θ = exp ψ(γ), rescaled if all values are small.
     #[inline(always)]
     fn update_theta(&mut self) {
-        let mut largest = [0.0f32; LANES];
-        let (gamma, _) = self.gamma.as_chunks::<LANES>();
-        let (theta, _) = self.theta.as_chunks_mut::<LANES>();
+        let mut largest = [0.0f32; SIMD_WIDTH];
+        let (gamma, _) = self.gamma.as_chunks::<SIMD_WIDTH>();
+        let (theta, _) = self.theta.as_chunks_mut::<SIMD_WIDTH>();
         for (theta, gamma) in theta.iter_mut().zip(gamma) {
-            for lane in 0..LANES {
+            for lane in 0..SIMD_WIDTH {
                 theta[lane] = exp_digamma(gamma[lane]).max(FLOOR);
                 largest[lane] = if theta[lane] > largest[lane] { theta[lane] } else { largest[lane] };
             }
@@ -145,12 +150,15 @@ impl Posterior {
         }
     }
 
-    /// Adds the expected tokens of every word and topic, x_w θ_k β_wk / Σ_j θ_j β_wj.
+    /// Adds the expected count of every (word, topic) pair, x_w θ_k β_wk / Σ_j θ_j β_wj.
     #[inline(always)]
     fn add_statistics(&self, words: &[u32], statistics: &mut TableMut<f32>) {
         let width = self.theta.len();
-        let groups = self.words.chunks_exact(GROUP * width).zip(self.counts.as_chunks::<GROUP>().0);
-        for ((rows, counts), words) in groups.zip(words.chunks(GROUP)) {
+        let groups = self
+            .words
+            .chunks_exact(WORDS_PER_GROUP * width)
+            .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0);
+        for ((rows, counts), words) in groups.zip(words.chunks(WORDS_PER_GROUP)) {
             let scales = scales(rows, counts, &self.theta);
             for ((row, scale), word) in rows.chunks_exact(width).zip(scales).zip(words) {
                 let sums = statistics.row_mut(*word as usize);
@@ -164,8 +172,10 @@ impl Posterior {
     /// Returns Σ_w x_w log(Σ_k γ_k β_wk / Σ_k γ_k), with exp E[log β] in place of β.
     #[inline(always)]
     fn log_likelihood(&self) -> f64 {
-        let groups =
-            self.words.chunks_exact(GROUP * self.gamma.len()).zip(self.counts.as_chunks::<GROUP>().0);
+        let groups = self
+            .words
+            .chunks_exact(WORDS_PER_GROUP * self.gamma.len())
+            .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0);
         let total: f32 = self.gamma.iter().sum();
         let mut sum = 0.0;
         for (rows, counts) in groups {
@@ -189,24 +199,24 @@ pub(super) fn scaled_exp(values: &[f64], out: &mut [f32]) -> f64 {
 
 /// Splits four rows of length `width` into vectors.
 #[inline(always)]
-fn split(rows: &[f32], width: usize) -> [&[[f32; LANES]]; GROUP] {
-    let row = |at: usize| rows[at * width..][..width].as_chunks::<LANES>().0;
+fn split(rows: &[f32], width: usize) -> [&[[f32; SIMD_WIDTH]]; WORDS_PER_GROUP] {
+    let row = |at: usize| rows[at * width..][..width].as_chunks::<SIMD_WIDTH>().0;
     [row(0), row(1), row(2), row(3)]
 }
 
 /// Returns x_w / Σ_k θ_k β_wk for four words, or 0 for padding.
 #[inline(always)]
-fn scales(rows: &[f32], counts: &[f32; GROUP], theta: &[f32]) -> [f32; GROUP] {
+fn scales(rows: &[f32], counts: &[f32; WORDS_PER_GROUP], theta: &[f32]) -> [f32; WORDS_PER_GROUP] {
     let rows = split(rows, theta.len());
-    let mut sums = [[0.0f32; LANES]; GROUP];
-    for (at, theta) in theta.as_chunks::<LANES>().0.iter().enumerate() {
+    let mut sums = [[0.0f32; SIMD_WIDTH]; WORDS_PER_GROUP];
+    for (at, theta) in theta.as_chunks::<SIMD_WIDTH>().0.iter().enumerate() {
         for (sum, row) in sums.iter_mut().zip(rows) {
-            for lane in 0..LANES {
+            for lane in 0..SIMD_WIDTH {
                 sum[lane] += theta[lane] * row[at][lane];
             }
         }
     }
-    let mut scales = [0.0; GROUP];
+    let mut scales = [0.0; WORDS_PER_GROUP];
     for ((scale, sum), count) in scales.iter_mut().zip(sums).zip(counts) {
         *scale = (count / (horizontal_sum(sum) + f32::MIN_POSITIVE)).min(1e30);
     }
@@ -214,7 +224,7 @@ fn scales(rows: &[f32], counts: &[f32; GROUP], theta: &[f32]) -> [f32; GROUP] {
 }
 
 #[inline(always)]
-fn horizontal_sum(sums: [f32; LANES]) -> f32 {
+fn horizontal_sum(sums: [f32; SIMD_WIDTH]) -> f32 {
     let [a, b, c, d, e, f, g, h] = sums;
     ((a + e) + (c + g)) + ((b + f) + (d + h))
 }
@@ -232,7 +242,7 @@ pub(super) struct Step<'a> {
     /// Whether `warm_gamma` has been initialized.
     pub(super) started: bool,
     pub(super) statistics: TableMut<'a, f32>,
-    /// exp E[log β], with one row per word.
+    /// The weights exp E[log β], with one row per word.
     pub(super) weights: TableMut<'a, f32>,
 }
 

@@ -40,7 +40,7 @@ fn bound(run: &Serial<LdaVb>) -> f64 {
 }
 
 /// Returns E[log β], with shape (words, topics).
-fn reference_logs(lambda: &[Vec<f64>]) -> Vec<Vec<f64>> {
+fn reference_log_beta(lambda: &[Vec<f64>]) -> Vec<Vec<f64>> {
     let topics = lambda[0].len();
     let totals: Vec<f64> = (0..topics).map(|k| lambda.iter().map(|row| row[k]).sum()).collect();
     let row = |row: &Vec<f64>| (0..topics).map(|k| digamma(row[k]) - digamma(totals[k])).collect();
@@ -81,7 +81,7 @@ fn reference_clock(
     config: &Config,
     rho: f64,
 ) {
-    let logs = reference_logs(lambda);
+    let logs = reference_log_beta(lambda);
     let scale = corpus_size as f64 / rows.len() as f64;
     lambda.iter_mut().flatten().for_each(|value| *value = (1.0 - rho) * *value + rho * config.beta);
     for row in rows {
@@ -95,7 +95,7 @@ fn reference_clock(
 
 /// Returns the bound of equation 4, with explicit φ.
 fn reference_bound(rows: &Rows, lambda: &[Vec<f64>], config: &Config) -> f64 {
-    let (logs, topics) = (reference_logs(lambda), config.topics);
+    let (logs, topics) = (reference_log_beta(lambda), config.topics);
     let dirichlet = |parameters: &[f64], logs: &[f64], prior: f64| {
         let terms = parameters
             .iter()

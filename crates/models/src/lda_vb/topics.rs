@@ -9,7 +9,7 @@ use dunlin_math::isa::{self, Kernel};
 /// The threshold for the largest exp E[log β] below which a word's values are rescaled.
 const RESCALE_THRESHOLD: f32 = 1e-9;
 
-/// A kernel that computes λ = (1 − ρ) λ + ρ (β + scale · statistics) and zeroes the statistics.
+/// A kernel that sets λ to `keep · λ + prior + scale · statistics` and zeroes the statistics.
 struct Blend<'a> {
     lambda: TableMut<'a, f32>,
     statistics: TableMut<'a, f32>,
@@ -51,9 +51,9 @@ pub(super) fn blend(params: &mut Params, rho: f64, beta: f64, scale: f64) {
 struct ComputeWeights<'a> {
     lambda: TableMut<'a, f32>,
     weights: TableMut<'a, f32>,
-    /// ψ of the totals.
-    logs: &'a [f64],
-    /// exp(−ψ) of the totals.
+    /// The digamma function of each topic's total, ψ(Σ_w λ_wk).
+    digamma_totals: &'a [f64],
+    /// The reciprocal of the exponential of each value in `digamma_totals`.
     inverse: &'a [f32],
 }
 
@@ -72,7 +72,7 @@ impl Kernel for ComputeWeights<'_> {
             }
             log_scale.fill(0.0);
             if !finite || !word_row.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
-                log_scale.fill(rescaled_weights(lambda, self.logs, word_row) as f32);
+                log_scale.fill(rescaled_weights(lambda, self.digamma_totals, word_row) as f32);
             }
         }
     }
@@ -80,9 +80,12 @@ impl Kernel for ComputeWeights<'_> {
 
 /// Computes a word's rescaled weights in double precision and returns the logarithm of the scale.
 #[cold]
-fn rescaled_weights(lambda: &[f32], logs: &[f64], weights: &mut [f32]) -> f64 {
-    let values: Vec<f64> =
-        lambda.iter().zip(logs).map(|(lambda, log)| digamma(f64::from(*lambda)) - log).collect();
+fn rescaled_weights(lambda: &[f32], digamma_totals: &[f64], weights: &mut [f32]) -> f64 {
+    let values: Vec<f64> = lambda
+        .iter()
+        .zip(digamma_totals)
+        .map(|(lambda, digamma_total)| digamma(f64::from(*lambda)) - digamma_total)
+        .collect();
     scaled_exp(&values, weights)
 }
 
@@ -94,8 +97,8 @@ pub(super) fn refresh(params: &mut Params) {
         totals.iter_mut().zip(lambda.row(word)).for_each(|(sum, lambda)| *sum += f64::from(*lambda));
     }
     params.table_mut::<f64>(TOTALS).row_mut(0).copy_from_slice(&totals);
-    let logs: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
-    let inverse: Vec<f32> = logs.iter().map(|log| (-log).exp() as f32).collect();
+    let digamma_totals: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
+    let inverse: Vec<f32> = digamma_totals.iter().map(|log| (-log).exp() as f32).collect();
     let [lambda, weights] = params.tables_mut([LAMBDA, WEIGHTS]);
-    isa::run(ComputeWeights { lambda, weights, logs: &logs, inverse: &inverse });
+    isa::run(ComputeWeights { lambda, weights, digamma_totals: &digamma_totals, inverse: &inverse });
 }

@@ -1,4 +1,4 @@
-//! Alternating least squares: with one side fixed, each row of the other solves a small linear system.
+//! Alternating least squares: with the items fixed, each user solves a small linear system, and vice versa.
 //!
 //! Let x = (q_i, 1) and t = r − mean − b_i for each of the n ratings of user u. The factors and bias
 //!
@@ -7,8 +7,11 @@
 //! ```
 //!
 //! minimize the objective for that user (Zhou, Wilkinson, Schreiber and Pan 2008, weighted λ). Items are
-//! symmetric. A user's sums accumulate in the lane that owns the user while item rows rotate through it.
-//! An item's sums rotate with its row, and the lane that adds its last rating solves the system.
+//! solved in the same way. A row's *sums* are Σ x xᵀ, Σ t x and n. A user's sums accumulate in the lane that
+//! owns the user while item rows rotate through it. An item's sums rotate with its row, and the lane that
+//! adds its last rating solves the system.
+//!
+//! A *cell* is the part of a block whose items lie in one row block of the item table.
 
 use super::{ITEM_SUMS, ITEMS, Mf, USERS};
 use dunlin::data::Ratings;
@@ -50,8 +53,8 @@ impl Layout {
         self.chunk(self.padded / CHUNK_LEN)
     }
 
-    /// Returns the offset of row [`CHUNK_LEN`] · `chunk` of Σ x xᵀ. Rows of chunk c have `padded` − [`CHUNK_LEN`] · c
-    /// columns.
+    /// Returns the offset of the first row of Σ x xᵀ in the given `chunk` of [`CHUNK_LEN`] rows. The rows of
+    /// chunk c have `padded - CHUNK_LEN * c` columns.
     #[inline(always)]
     fn chunk(&self, chunk: usize) -> usize {
         CHUNK_LEN * (chunk * self.padded - CHUNK_LEN * chunk * chunk.saturating_sub(1) / 2)
@@ -76,8 +79,8 @@ impl Order {
     }
 }
 
-/// A kernel that accumulates the normal equations of the rows `row_ids` of one side, with the rows
-/// `fixed_ids` of the other side held fixed.
+/// A kernel that accumulates the normal equations of the users or items `row_ids`, with the corresponding
+/// items or users `fixed_ids` held fixed.
 struct Accumulate<'a, Fixed, Sums> {
     layout: Layout,
     ratings: &'a Ratings,
@@ -169,7 +172,7 @@ pub(crate) fn solve(layout: Layout, sums: &[f32], penalties: [f64; 2], row: &mut
             } else {
                 let pivot = remainder + ridges[usize::from(i == layout.rank)];
                 let min_pivot = 1e-6 * f64::from(sums[layout.at(i, i)]);
-                if pivot > min_pivot { pivot.sqrt().recip() } else { 0.0 } // the diagonal stores reciprocals
+                if pivot > min_pivot { pivot.sqrt().recip() } else { 0.0 } // The diagonal stores reciprocals.
             };
         }
         let products = (0..i).map(|k| factor[i * size + k] * x[k]);
@@ -182,8 +185,7 @@ pub(crate) fn solve(layout: Layout, sums: &[f32], penalties: [f64; 2], row: &mut
     row[..size].iter_mut().zip(&x).for_each(|(value, x)| *value = *x as f32);
 }
 
-/// Per-block state of the ALS solver. A *cell* is the part of a block whose items lie in one row block of the
-/// item table.
+/// Per-block state of the ALS solver.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Sides {
     /// Sums of the block's users, accumulated during an epoch. Empty between epochs.

@@ -13,7 +13,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "solver",
             "sgd or als",
             "stochastic gradient descent, or alternating least squares (no learning rate; each epoch \
-             solves one side)",
+             solves for either the users or the items)",
         ),
         setting("rank", "1 to 4096", "factors per user and item; 8, 16, 32, 64 and 128 are the fastest"),
         setting("rate", "above 0", "learning rate"),

@@ -101,19 +101,23 @@ fn predict_with<D: Dot, const WITH_PENALTY: bool>(
     mut out: impl FnMut(usize, f32, f32),
 ) {
     for (at, (user, item)) in users.iter().zip(items).enumerate() {
-        let ((p, b), (q, c)) = (model.row(0, *user), model.row(1, *item));
+        let ((p, user_bias), (q, item_bias)) = (model.row(0, *user), model.row(1, *item));
         let product = if p.len() == q.len() { D::dot(p, q) } else { 0.0 };
-        let penalty =
-            if WITH_PENALTY { model.unit * (D::dot(p, p) + D::dot(q, q)) + b * b + c * c } else { 0.0 };
-        out(at, model.mean + b + c + product, penalty);
+        let penalty = if WITH_PENALTY {
+            model.unit * (D::dot(p, p) + D::dot(q, q)) + user_bias * user_bias + item_bias * item_bias
+        } else {
+            0.0
+        };
+        out(at, model.mean + user_bias + item_bias + product, penalty);
     }
 }
 
-/// Returns Σ `counts` · (unit · |factors|² + bias²) over the rows of table `side`, starting at `first`.
+/// Returns Σ count · (unit · |factors|² + bias²) over rows of the user or item table. `counts` holds the
+/// count of each row, starting at row `first`.
 pub(super) fn weighted_squared_norms(
     level: Isa,
     model: &Model,
-    side: usize,
+    table_index: usize,
     first: usize,
     counts: &[u32],
 ) -> f64 {
@@ -122,24 +126,24 @@ pub(super) fn weighted_squared_norms(
         #[allow(unsafe_code)]
         // SAFETY: as in `run`; the wider level includes these features.
         Isa::Avx2 | Isa::Avx512 if Isa::detected() >= level => unsafe {
-            squared_norms_avx2(model, side, first, counts)
+            squared_norms_avx2(model, table_index, first, counts)
         },
-        _ => squared_norms_with::<Portable>(model, side, first, counts),
+        _ => squared_norms_with::<Portable>(model, table_index, first, counts),
     }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma")]
-fn squared_norms_avx2(model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
-    squared_norms_with::<Avx>(model, side, first, counts)
+fn squared_norms_avx2(model: &Model, table_index: usize, first: usize, counts: &[u32]) -> f64 {
+    squared_norms_with::<Avx>(model, table_index, first, counts)
 }
 
 #[inline(always)]
-fn squared_norms_with<D: Dot>(model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
+fn squared_norms_with<D: Dot>(model: &Model, table_index: usize, first: usize, counts: &[u32]) -> f64 {
     let mut sum = 0.0;
     for (at, count) in counts.iter().enumerate() {
         if *count > 0 {
-            let (factors, bias) = model.row(side, (first + at) as u32);
+            let (factors, bias) = model.row(table_index, (first + at) as u32);
             sum += f64::from(*count) * f64::from(model.unit * D::dot(factors, factors) + bias * bias);
         }
     }
@@ -207,7 +211,7 @@ fn any_rank<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
         let (p, p_bias) = users.row_mut(*user as usize).split_at_mut(pass.rank);
         let (q, q_bias) = items.row_mut(*item as usize).split_at_mut(pass.rank);
         let bias = match (p_bias.first(), q_bias.first()) {
-            (Some(b), Some(c)) => pass.mean + b + c,
+            (Some(user_bias), Some(item_bias)) => pass.mean + user_bias + item_bias,
             _ => pass.mean,
         };
         let error = (rating - bias) - D::dot(p, q);
@@ -234,8 +238,11 @@ fn prefetch_row<const W: usize>(table: &TableMut<f32>, row: u32) {
     }
 }
 
-/// Computes p ← keep · p + step · q and q ← keep · q + step · p from the old values, and b ← keep · b +
-/// bias_step for both biases.
+/// Updates the factors p and q from their old values, and both biases b:
+///
+/// ```text
+/// p ← keep · p + step · q        q ← keep · q + step · p        b ← keep · b + bias_step
+/// ```
 #[inline(always)]
 fn update<const F: usize, const W: usize>(p: &mut [f32; W], q: &mut [f32; W], steps: [f32; 2], keep: f32) {
     let [step, bias_step] = steps;

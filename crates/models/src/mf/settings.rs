@@ -3,8 +3,9 @@
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
-/// Ratings are left unscaled if half of the largest standard deviation that their mean and range allow lies
-/// in this range. Learning rates that suit five stars also suit up to ten.
+/// Ratings are left unscaled if half of their maximum possible standard deviation, given their mean and
+/// range, lies in this interval. It includes ratings of up to ten stars, which train well with the same
+/// learning rates as five stars.
 const UNSCALED_RANGE: std::ops::RangeInclusive<f64> = 0.25..=4.5;
 
 /// The minimum scale as a fraction of the rating range. A single outlier barely changes the standard

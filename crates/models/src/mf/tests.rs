@@ -152,7 +152,7 @@ fn predictions_agree_on_all_levels() {
 
 /// Checks one step against central differences (in f64) of ½ (r − r̂)² + ½ λ (squared parameters).
 #[test]
-fn the_step_is_the_gradient() {
+fn sgd_step_matches_the_numerical_gradient() {
     let config =
         Config { rank: 5, rate: 1e-3, schedule: Schedule::Constant, scale: 2.0, ..Config::default() };
     let rows = [(0, 0, 1.5f32), (0, 1, 4.0)];
@@ -189,7 +189,7 @@ fn the_step_is_the_gradient() {
 }
 
 #[test]
-fn lanes_converge() {
+fn converges_on_one_two_and_four_lanes() {
     for lanes in [1, 2, 4] {
         let config = Config { rank: 8, ..Config::default() };
         let train = synthetic(200, 60, 20, 16, 11);
@@ -457,5 +457,5 @@ fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
     (train.shape.min_target, train.shape.max_target) = (1.0, 10_000.0);
     let mut model = Serial::<Mf>::new(&Config::default(), train, 1, 1, 1).unwrap();
     (0..5).for_each(|_| model.epoch().unwrap());
-    assert!(metric(&model, None, "train_rmse") < 500.0); // the RMSE of predicting the mean
+    assert!(metric(&model, None, "train_rmse") < 500.0); // Predicting the mean gives an RMSE of about 500.
 }

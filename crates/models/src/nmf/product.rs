@@ -2,8 +2,9 @@
 //!
 //! Every result is one chain of fused multiply-adds over ascending features or rows. Zeros in x do not affect
 //! a chain, so dense and sparse rows give bitwise identical results. Several rows or features are interleaved
-//! to hide the latency of each chain, which does not change the results either. Columns of H and W are
-//! processed in chunks of compile-time width, whose sums stay in registers.
+//! to hide the latency of each chain, which does not change the results either. The K components are
+//! processed in chunks, whose sums stay in registers. The const parameter `W` is the width of a chunk, not
+//! the weight matrix.
 
 use dunlin::data::Rows;
 use dunlin::table::prefetch;
@@ -11,7 +12,7 @@ use dunlin::{Table, TableMut};
 use dunlin_math::isa::{self, Kernel, run_at};
 
 /// The number of dense rows whose weights stay in cache while all features are processed.
-const TILE: usize = 128;
+const TILE_ROWS: usize = 128;
 
 /// Tables larger than this do not fit in the L2 cache, so their rows are prefetched.
 const CACHE_BYTES: usize = 512 << 10;
@@ -51,7 +52,8 @@ fn padded_width(width: usize, stride: usize) -> usize {
     width.next_multiple_of(8).min(stride)
 }
 
-/// Returns H x for all rows, given Hᵀ as (features, K). The result is (rows, stride), padded with zeros.
+/// Returns H x for all rows x, given Hᵀ of shape (features, K). The result has shape (rows, stride) and is
+/// padded with zeros.
 pub(crate) fn products(rows: Rows, factors: Table<f32>, width: usize) -> Vec<f32> {
     let stride = factors.stride();
     let mut out = vec![0.0; rows.count() * stride];
@@ -187,8 +189,8 @@ fn add_scaled<const W: usize>(sums: &mut [f32; W], factor: Option<&[f32; W]>, va
     }
 }
 
-/// Adds Xᵀ W, (features, K), to `totals`, for weights W of shape (rows, K). It uses double precision, in
-/// which every product is exact, because the objective is a small difference between these sums and ‖X‖².
+/// Adds XᵀW, of shape (features, K), to `totals`, for weights W of shape (rows, K). The objective is a small
+/// difference between these sums and ‖X‖², so they use double precision, in which every product is exact.
 pub(crate) fn add_products(rows: Rows, weights: &[f32], totals: &mut TableMut<f64>) {
     let width = weights.len() / rows.count().max(1);
     run_at(isa::level(), AddProducts { rows, weights, width, totals });
@@ -236,9 +238,9 @@ impl AddProducts<'_, '_, '_> {
             }
             Rows::Dense { .. } if const { W > MAX_DENSE_WIDTH } => unreachable!("dense chunks are narrower"),
             Rows::Dense { width, values, .. } => {
-                let mut tile = [[0.0f64; W]; TILE];
-                for first in (0..count).step_by(TILE) {
-                    let end = (first + TILE).min(count);
+                let mut tile = [[0.0f64; W]; TILE_ROWS];
+                for first in (0..count).step_by(TILE_ROWS) {
+                    let end = (first + TILE_ROWS).min(count);
                     for (weights, row) in tile.iter_mut().zip(first..end) {
                         *weights = self.weights_of::<W>(row, at);
                     }

@@ -1,4 +1,8 @@
-//! The subproblem of both factors: for each row, minimize ½ wᵀG w − bᵀw + l1 Σ w + ½ l2 ‖w‖² over w ≥ 0.
+//! The subproblem that updates both W and H. For each row w of W or of Hᵀ, it minimizes
+//!
+//! ```text
+//! ½ wᵀG w − bᵀw + l1 Σ w + ½ l2 ‖w‖²    over w ≥ 0
+//! ```
 //!
 //! For the weights, G = H Hᵀ and b = H x for a data row x. For the components, G = WᵀW and b = Wᵀx for a
 //! feature column x. Rows are processed [`TILE`] at a time, transposed so that a vector holds the same
@@ -13,7 +17,7 @@ const TILE: usize = 64;
 /// The parts of the subproblem that all rows share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Problem<'a> {
-    /// G: (width, width).
+    /// The Gram matrix G, of shape (width, width).
     pub(super) gram: &'a [f32],
     pub(super) width: usize,
     pub(super) solver: Solver,
@@ -86,8 +90,11 @@ fn transpose(rows: &[f32], stride: usize, out: &mut [[f32; TILE]]) {
     }
 }
 
-/// Applies w_k ← max(0, (b_k − l1 − Σ_{j≠k} G_kj w_j) / (G_kk + l2)) for each k in turn. Sets w_k to 0 if its
-/// curvature is 0.
+/// Applies this update for each k in turn, or sets w_k to 0 if the denominator is 0:
+///
+/// ```text
+/// w_k ← max(0, (b_k − l1 − Σ_{j≠k} G_kj w_j) / (G_kk + l2))
+/// ```
 #[inline(always)]
 fn hals(problem: &Problem, linear: &[[f32; TILE]], tile: &mut [[f32; TILE]]) {
     for (k, gram) in problem.gram.chunks_exact(problem.width).enumerate() {

@@ -8,18 +8,19 @@ use dunlin::rng::stream;
 
 const SEED: u64 = 5;
 
-/// Returns `count` rows of `width` columns, each a combination of `groups` sparse parts plus noise.
-fn synthetic(count: usize, width: usize, groups: usize, noise: f64) -> Vec<Vec<f32>> {
+/// Returns `count` rows of `width` columns, each a combination of `component_count` sparse components plus
+/// noise.
+fn synthetic(count: usize, width: usize, component_count: usize, noise: f64) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let mut sparse_value = |density: f64| if rng.unit() < density { 1.0 + rng.unit() } else { 0.0 };
     let components: Vec<Vec<f64>> =
-        (0..groups).map(|_| (0..width).map(|_| sparse_value(0.4)).collect()).collect();
+        (0..component_count).map(|_| (0..width).map(|_| sparse_value(0.4)).collect()).collect();
     let weights: Vec<Vec<f64>> =
-        (0..count).map(|_| (0..groups).map(|_| sparse_value(0.5)).collect()).collect();
+        (0..count).map(|_| (0..component_count).map(|_| sparse_value(0.5)).collect()).collect();
     let mut rng = stream(SEED, "test noise", &[]);
     let mut value = |row: usize, column: usize| {
         let exact: f64 =
-            weights[row].iter().zip(&components).map(|(weight, part)| weight * part[column]).sum();
+            weights[row].iter().zip(&components).map(|(weight, component)| weight * component[column]).sum();
         if exact > 0.0 { (exact + noise * rng.unit()) as f32 } else { 0.0 }
     };
     (0..count).map(|row| (0..width).map(|column| value(row, column)).collect()).collect()
@@ -39,7 +40,7 @@ fn serial(config: &Config, data: Data, lanes: usize) -> Serial<Nmf> {
 
 type Matrix = Vec<Vec<f64>>;
 
-/// Returns W, (rows, K), and Hᵀ, (features, K).
+/// Returns W, of shape (rows, K), and Hᵀ, of shape (features, K).
 fn factors(run: &Serial<Nmf>) -> (Matrix, Matrix) {
     let width = run.algorithm.config.components;
     let to_f64 = |row: &[f32]| row.iter().map(|value| f64::from(*value)).collect::<Vec<f64>>();
@@ -64,7 +65,8 @@ fn transposed(rows: &Matrix) -> Matrix {
     (0..rows[0].len()).map(|column| rows.iter().map(|row| row[column]).collect()).collect()
 }
 
-/// Updates `left`, (rows, K), for fixed `right`, (columns, K), entry by entry in double precision.
+/// Updates `left`, of shape (rows, K), for fixed `right`, of shape (columns, K). It works entry by entry in
+/// double precision.
 fn reference_update(rows: &Matrix, config: &Config, left: &mut Matrix, right: &Matrix) {
     for _ in 0..config.inner {
         for (row, weight) in rows.iter().zip(left.iter_mut()) {
@@ -117,8 +119,8 @@ fn clocks_match_a_double_precision_reference() {
                 let actual = 70.0 * metric(&run, "train_objective");
                 let context = format!("{settings:?}, {lanes} lanes, clock {clock}");
                 assert!((actual / exact - 1.0).abs() < 1e-4, "{context}: {actual}, {exact}");
-                let (trained_weights, parts) = factors(&run);
-                let exact = reference_objective(&rows, &settings, &trained_weights, &parts);
+                let (trained_weights, trained_components) = factors(&run);
+                let exact = reference_objective(&rows, &settings, &trained_weights, &trained_components);
                 assert!(
                     (actual / exact - 1.0).abs() < 1e-5,
                     "{context}: reported {actual}, expected {exact}"
@@ -144,11 +146,16 @@ fn objective_decreases_to_a_stationary_point() {
         let (weights, components) = factors(&run);
         for (row, weight) in rows.iter().zip(&weights) {
             for k in 0..4 {
-                let residual =
-                    |(value, part): (&f32, &Vec<f64>)| part[k] * (dot(weight, part) - f64::from(*value));
+                let residual = |(value, component): (&f32, &Vec<f64>)| {
+                    component[k] * (dot(weight, component) - f64::from(*value))
+                };
                 let gradient: f64 = row.iter().zip(&components).map(residual).sum();
                 let gradient = gradient + settings.l1 + settings.l2 * weight[k];
-                let scale = row.iter().zip(&components).map(|(x, part)| part[k] * f64::from(*x)).sum::<f64>();
+                let scale = row
+                    .iter()
+                    .zip(&components)
+                    .map(|(x, component)| component[k] * f64::from(*x))
+                    .sum::<f64>();
                 assert!(gradient > -0.01 * (1.0 + scale), "{gradient} at w = {}", weight[k]);
                 assert!(weight[k] == 0.0 || gradient < 0.01 * (1.0 + scale), "{gradient} of {scale}");
             }
@@ -161,7 +168,7 @@ fn objective_decreases_to_a_stationary_point() {
 fn one_component_is_the_first_singular_pair() {
     let rows = synthetic(50, 9, 3, 0.2);
     let mut direction = vec![1.0f64; 9];
-    let mut singular = 0.0;
+    let mut squared_singular_value = 0.0;
     for _ in 0..300 {
         let image: Vec<f64> =
             rows.iter().map(|row| row.iter().zip(&direction).map(|(x, v)| f64::from(*x) * v).sum()).collect();
@@ -170,13 +177,14 @@ fn one_component_is_the_first_singular_pair() {
         direction = (0..9).map(transposed_product).collect();
         let length = dot(&direction, &direction).sqrt();
         direction.iter_mut().for_each(|value| *value /= length);
-        singular = length;
+        squared_singular_value = length;
     }
-    let square: f64 = rows.iter().flatten().map(|value| f64::from(*value).powi(2)).sum();
+    let squared_norm: f64 = rows.iter().flatten().map(|value| f64::from(*value).powi(2)).sum();
     for solver in [Solver::Hals, Solver::Multiplicative] {
         let mut run = serial(&Config { solver, ..config(1) }, data(&rows, 5, true), 2);
         train(&mut run, 60);
-        let (actual, exact) = (metric(&run, "train_objective"), 0.5 * (square - singular) / 50.0);
+        let (actual, exact) =
+            (metric(&run, "train_objective"), 0.5 * (squared_norm - squared_singular_value) / 50.0);
         assert!((actual / exact - 1.0).abs() < 1e-4, "{solver:?}: {actual}, {exact}");
     }
 }
@@ -218,8 +226,8 @@ fn unused_component_is_reseeded() {
         train(&mut run, 1);
         assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED], 1.0);
         train(&mut run, 1);
-        let length = run.params.table::<f64>(GRAM).row(1)[1];
-        assert!(length > 0.0, "{lanes} lanes: the component was reseeded");
+        let squared_norm = run.params.table::<f64>(GRAM).row(1)[1];
+        assert!(squared_norm > 0.0, "{lanes} lanes: the component was reseeded");
         let before = metric(&run, "train_objective");
         train(&mut run, 3);
         assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED], 0.0);
@@ -298,7 +306,7 @@ fn predictions_are_the_optimal_weights() {
             let predicted: Vec<f64> = predicted.iter().map(|value| f64::from(*value)).collect();
             let error = |weight: &[f64]| -> f64 {
                 let residual = rows[row].iter().zip(&components);
-                residual.map(|(value, part)| (f64::from(*value) - dot(weight, part)).powi(2)).sum()
+                residual.map(|(value, component)| (f64::from(*value) - dot(weight, component)).powi(2)).sum()
             };
             assert!(error(&predicted) <= error(&weights[row]) * (1.0 + 1e-3) + 1e-4, "row {row}");
             errors += 0.5 * error(&predicted) / 60.0;

@@ -1,7 +1,8 @@
 //! Two-dimensional convolution layer.
 //!
-//! Each image is unfolded into one column per window (im2col), so that the convolution is the matrix
-//! product (outputs, window) x (window, positions).
+//! A *window* is the set of input values that the kernel covers at one output position. Each image is
+//! unfolded into one column per window (im2col), so that the convolution is the product of the weights, of
+//! shape (outputs, window), and the unfolded image, of shape (window, positions).
 
 use super::layers::{Layer, Tensor, Workspace};
 
@@ -138,7 +139,7 @@ impl Layer for Convolution {
                     grad_input[pixel..pixel + count]
                         .iter_mut()
                         .zip(grads)
-                        .for_each(|(sum, grad_output)| *sum += grad_output);
+                        .for_each(|(sum, grad)| *sum += grad);
                 });
             }
         }

@@ -39,7 +39,7 @@ pub(crate) const fn with_training_settings(model_setting: Setting) -> [Setting; 
     [model_setting, a, b, c, d, e, f, g, h, i, j]
 }
 
-/// The tables.
+/// The descriptions of the tables.
 pub(crate) const TABLES: [TableNote; 8] = [
     table(
         "parameters",
@@ -69,7 +69,7 @@ pub(crate) const TABLES: [TableNote; 8] = [
     table("average", "1 x parameters", "with average above 0: the moving average of the parameters"),
 ];
 
-/// The metrics.
+/// The descriptions of the metrics.
 pub(crate) const METRICS: [MetricNote; 4] = [
     metric(
         "train_objective",

@@ -45,8 +45,9 @@ pub(crate) trait Layer: Send + Sync + Debug {
     /// Computes `output`, with shape (rows, outputs), from `input`, with shape (rows, inputs).
     fn forward(&self, workspace: &mut Workspace, parameters: &[f32], input: &[f32], output: &mut [f32]);
 
-    /// Backpropagates the output gradient `grad_output`, which may be overwritten. Adds the parameter gradient to
-    /// `gradient` and writes the input gradient to `grad_input`, if given.
+    /// Backpropagates the output gradient `grad_output`, which may be overwritten. `values` holds the input
+    /// and the output of the forward pass. Adds the parameter gradient to `gradient` and writes the input
+    /// gradient to `grad_input`, if given.
     fn backward(
         &self,
         workspace: &mut Workspace,
@@ -88,8 +89,8 @@ pub(super) fn parts(layers: &[Box<dyn Layer>]) -> Vec<(String, Vec<usize>)> {
 
 /// Initializes all parameters.
 ///
-/// Regression uses PyTorch's default, ±1/√inputs for weights and biases. With zero biases every ReLU bends
-/// at the origin, and curved functions of few features are learned slowly.
+/// Regression uses PyTorch's default, ±1/√inputs for weights and biases. With zero biases, the kink of every
+/// ReLU would be at the origin, and nonlinear functions of few features would be learned slowly.
 pub(super) fn initialize(
     layers: &[Box<dyn Layer>],
     seed: u64,
@@ -103,8 +104,8 @@ pub(super) fn initialize(
             .into_iter()
             .map(move |tensor| if is_regression { Tensor { init_bound, ..tensor } } else { tensor })
     });
-    for (number, tensor) in tensors.enumerate() {
-        let mut rng = stream(seed, "network start", &[number as u64]);
+    for (index, tensor) in tensors.enumerate() {
+        let mut rng = stream(seed, "network start", &[index as u64]);
         let (values, rest) = parameters.split_at_mut(tensor.length());
         values.iter_mut().for_each(|value| *value = (tensor.init_bound * (2.0 * rng.unit() - 1.0)) as f32);
         parameters = rest;

@@ -1,4 +1,5 @@
-//! Optimizer update rules. The gradient g is a sum over n samples:
+//! Optimizer update rules for the parameters θ, with learning rate η, weight decay λ and momentum μ. The
+//! gradient g is a sum over n samples, and v, m and s are the optimizer's state:
 //!
 //! ```text
 //! sgd       g ← g/n + λθ        v ← μ v + g              θ ← θ − η (g + μ v)
@@ -51,7 +52,7 @@ impl Step<'_> {
             rate: rate as f32,
             momentum: training.momentum as f32,
             decay: training.weight_decay as f32,
-            // 1 / (1 − 0.9^t) and 1 / (1 − 0.999^t).
+            // Adam's bias corrections for the first and second moments.
             corrections: [0.9, 0.999].map(|beta| (1.0 / (1.0 - libm::pow(beta, steps))) as f32),
         };
         if training.optimiser == Optimizer::AdamW {
@@ -169,7 +170,8 @@ impl Kernel for AdamW<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Coefficients { scale, rate, decay, corrections: [mean, square], .. } = self.coefficients;
+        let Coefficients { scale, rate, decay, corrections: [first_correction, second_correction], .. } =
+            self.coefficients;
         let moments = self.first.iter_mut().zip(self.second);
         for ((parameter, gradient), (first, second)) in
             self.parameters.iter_mut().zip(self.gradient).zip(moments)
@@ -177,7 +179,7 @@ impl Kernel for AdamW<'_> {
             let grad = *gradient * scale;
             *first = 0.9 * *first + 0.1 * grad;
             *second = 0.999 * *second + 0.001 * grad * grad;
-            let step = *first * mean / ((*second * square).sqrt() + EPSILON);
+            let step = *first * first_correction / ((*second * second_correction).sqrt() + EPSILON);
             *parameter = (1.0 - rate * decay) * *parameter - rate * step;
             *gradient = 0.0;
         }

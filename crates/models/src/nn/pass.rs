@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct BatchStats {
     pub(super) rows: f64,
-    /// Rows whose class occurred in training.
+    /// The total weight of the rows whose class occurred in training.
     pub(super) known: f64,
-    /// Correctly classified rows, or for regression the squared errors in the target's unit.
+    /// The total weight of the correctly classified rows or, for regression, the weighted sum of squared
+    /// errors in the target's original unit.
     pub(super) score: f64,
     pub(super) loss: f64,
 }
@@ -76,24 +77,25 @@ impl Pass {
         rows: impl Iterator<Item = usize>,
         classes: usize,
     ) -> BatchStats {
-        let (mut stats, known) = (BatchStats::default(), block.classes());
+        let (mut stats, labels) = (BatchStats::default(), block.classes());
         self.probabilities(classes);
         for (row, probabilities) in rows.zip(self.grads[0].chunks_exact_mut(classes)) {
             let weight = block.weight(row);
             stats.rows += weight;
-            let Some(probability) = probabilities.get(known[row] as usize).copied() else { continue }; // `UNKNOWN`
+            // The class is `UNKNOWN`.
+            let Some(probability) = probabilities.get(labels[row] as usize).copied() else { continue };
             stats.known += weight;
             // Ties go to the first class.
             let max_probability = greatest(probabilities);
             let predicted = probabilities.iter().position(|probability| *probability == max_probability);
-            stats.score += weight * f64::from(predicted == Some(known[row] as usize));
+            stats.score += weight * f64::from(predicted == Some(labels[row] as usize));
             stats.loss -= weight * libm::log(f64::from(probability).max(f64::from(f32::MIN_POSITIVE)));
             if probability.is_nan() {
                 stats.loss = f64::NAN;
             }
-            probabilities[known[row] as usize] -= 1.0;
+            probabilities[labels[row] as usize] -= 1.0;
             if weight != 1.0 {
-                probabilities.iter_mut().for_each(|grad_output| *grad_output *= weight as f32);
+                probabilities.iter_mut().for_each(|grad| *grad *= weight as f32);
             }
         }
         stats
@@ -104,7 +106,8 @@ impl Pass {
         self.outputs.last().map_or(&[], |output| output)
     }
 
-    /// Compares the outputs for `rows` of `block` with their targets; the regression counterpart of [`Pass::loss`].
+    /// Computes the squared-error loss and its gradient for `rows` of `block`. This is the regression
+    /// counterpart of [`Pass::loss`].
     pub(super) fn squared_loss(
         &mut self,
         block: &Block,
@@ -124,8 +127,8 @@ impl Pass {
         stats
     }
 
-    /// Adds the loss gradient to `gradient`. Must follow [`Pass::loss`]. After each layer, calls
-    /// `on_layer_done` with the offset from which the gradient is final.
+    /// Adds the loss gradient to `gradient`. Must follow [`Pass::loss`] or [`Pass::squared_loss`]. After each
+    /// layer, calls `on_layer_done` with the offset from which the gradient is final.
     pub(super) fn backward(
         &mut self,
         layers: &[Box<dyn Layer>],

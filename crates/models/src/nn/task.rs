@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Task {
-    /// Classification, but labels that look like quantities are an error.
+    /// Classification, except that labels that look like regression targets are rejected.
     #[default]
     Auto,
     Classification,
@@ -19,7 +19,7 @@ impl Task {
     /// Returns the number of outputs of the last layer.
     ///
     /// # Errors
-    /// [`Error::Data`] if the labels do not suit the task.
+    /// Returns [`Error::Data`] if the labels do not suit the task.
     pub(super) fn outputs(self, model: &str, shape: &Shape) -> Result<usize> {
         if self == Task::Regression {
             return Ok(1);

@@ -59,10 +59,10 @@ fn lenet_gradients_match_pytorch() {
     let mut gradient = vec![0.0; parameters.len()];
     pass.backward(&layers, &parameters, &mut gradient, 3, |_, _| {});
     let mut rest = &gradient[..];
-    for (number, (name, sizes)) in layers::parts(&layers).iter().enumerate() {
+    for (index, (name, sizes)) in layers::parts(&layers).iter().enumerate() {
         let (tensor_gradient, others) = rest.split_at(sizes.iter().product());
         assert!(tensor_gradient.iter().any(|value| *value != 0.0), "{name}");
-        assert_near(checksum(tensor_gradient, number), expected("lenet", &number.to_string()));
+        assert_near(checksum(tensor_gradient, index), expected("lenet", &index.to_string()));
         rest = others;
     }
 }

@@ -1,8 +1,14 @@
-//! The per-row lasso on the Gram matrix, and the update of an atom.
+//! The per-row lasso on the Gram matrix G = DᵀD, and the update of an atom.
 //!
-//! Codes start at 0. The solver maintains the residual correlations r = Dᵀx − DᵀD a, so the optimal a_k for
-//! fixed other coordinates is soft(r_k + G_kk a_k, λ) / G_kk. Only a coordinate that changes costs a pass
-//! over r. Full sweeps find the nonzero coordinates, and sweeps over only those make them converge.
+//! Codes start at 0. The solver maintains the residual correlations r = Dᵀx − G a. With the other coordinates
+//! fixed, the optimal coordinate k is then
+//!
+//! ```text
+//! a_k ← soft_threshold(r_k + G_kk a_k, λ) / G_kk
+//! ```
+//!
+//! Only a coordinate that changes costs a pass over r. Sweeps over all coordinates find the nonzero ones, and
+//! inner sweeps over only the nonzero ones make them converge.
 
 use dunlin_math::isa::{self, Kernel};
 
@@ -14,9 +20,9 @@ const MAX_SWEEPS: usize = 200;
 /// The codes of a batch of rows.
 #[derive(Debug)]
 pub(super) struct Codes {
-    /// The coefficients, (rows, K).
+    /// The coefficients, of shape (rows, K).
     pub(super) values: Vec<f32>,
-    /// a·Dᵀx + a·r of each row.
+    /// The part of each row's squared norm that its code explains, a·Dᵀx + a·r.
     explained: Vec<f64>,
 }
 
@@ -27,8 +33,8 @@ impl Codes {
     }
 }
 
-/// Returns the codes of the rows whose products Dᵀx are in `linear`, `stride` apart. `gram` is DᵀD, (width,
-/// width).
+/// Returns the codes of the rows whose products Dᵀx are in `linear`, `stride` apart. `gram` is DᵀD, of shape
+/// (width, width).
 pub(super) fn codes(
     linear: &[f32],
     stride: usize,
@@ -128,15 +134,21 @@ impl Lasso<'_> {
     }
 }
 
-/// Sets atom `k` of `atoms`, (K, features), to (b − D a) / A_kk + d and projects it onto the unit ball.
-/// `squares` is a, row k of A, and `total` is b.
-pub(super) fn update_atom(k: usize, squares: &[f64], total: &[f64], atoms: &mut [f64], features: usize) {
-    isa::run(UpdateAtom { k, squares, total, atoms, features });
+/// Updates atom `k` as described in the parent module and projects it onto the unit ball. `atoms` has shape
+/// (K, features), `code_gram_row` is row k of A, and `total` is column k of B.
+pub(super) fn update_atom(
+    k: usize,
+    code_gram_row: &[f64],
+    total: &[f64],
+    atoms: &mut [f64],
+    features: usize,
+) {
+    isa::run(UpdateAtom { k, code_gram_row, total, atoms, features });
 }
 
 struct UpdateAtom<'a> {
     k: usize,
-    squares: &'a [f64],
+    code_gram_row: &'a [f64],
     total: &'a [f64],
     atoms: &'a mut [f64],
     features: usize,
@@ -146,15 +158,16 @@ impl Kernel for UpdateAtom<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let UpdateAtom { k, squares, total, atoms, features } = self;
+        let UpdateAtom { k, code_gram_row, total, atoms, features } = self;
         let mut residual = total.to_vec();
-        for (atom, weight) in atoms.chunks_exact(features).zip(squares).filter(|(_, weight)| **weight != 0.0)
+        for (atom, weight) in
+            atoms.chunks_exact(features).zip(code_gram_row).filter(|(_, weight)| **weight != 0.0)
         {
             for (residual, atom) in residual.iter_mut().zip(atom) {
                 *residual -= weight * atom;
             }
         }
-        let inverse = 1.0 / squares[k];
+        let inverse = 1.0 / code_gram_row[k];
         let atom = &mut atoms[k * features..][..features];
         atom.iter_mut().zip(&residual).for_each(|(atom, residual)| *atom += residual * inverse);
         let mut sums = [0.0f64; 8];

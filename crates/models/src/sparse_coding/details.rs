@@ -22,7 +22,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "forgetting",
             "at least 0",
-            "ρ: after clock t, earlier codes are down-weighted by (1 − 1/t)^ρ; 0 disables forgetting",
+            "ρ: before clock t (from 1), earlier codes are down-weighted by (1 − 1/t)^ρ; 0 disables \
+             forgetting",
         ),
         setting(
             "tolerance",

@@ -8,14 +8,14 @@ use dunlin::placement::{block_order, share};
 
 const SEED: u64 = 5;
 
-/// Returns `count` rows of `width` columns, each a sum of two or three of `groups` random directions.
-fn synthetic(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
+/// Returns `count` rows of `width` columns, each a sum of two or three of `atom_count` random directions.
+fn synthetic(count: usize, width: usize, atom_count: usize) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
-    let atoms: Vec<Vec<f64>> = (0..groups).map(|_| (0..width).map(|_| rng.normal()).collect()).collect();
+    let atoms: Vec<Vec<f64>> = (0..atom_count).map(|_| (0..width).map(|_| rng.normal()).collect()).collect();
     let mut row = || -> Vec<f32> {
         let mut sum = vec![0.0; width];
         for _ in 0..2 + rng.below(2) {
-            let (atom, weight) = (&atoms[rng.below(groups)], 1.0 + rng.unit());
+            let (atom, weight) = (&atoms[rng.below(atom_count)], 1.0 + rng.unit());
             sum.iter_mut().zip(atom).for_each(|(sum, atom)| *sum += weight * atom);
         }
         sum.into_iter().map(|value| if value.abs() < 0.3 { 0.0 } else { value as f32 }).collect()
@@ -115,9 +115,9 @@ fn clocks_match_a_double_precision_reference() {
         let mut run = serial(&settings, data(&rows, 8, true), lanes, clocks);
         let mut dictionary = atoms(&run);
         for (atom, length) in dictionary.iter().map(|atom| (atom, dot(atom, atom))) {
-            assert!((length - 1.0).abs() < 1e-5, "atoms start at rows of length 1: {atom:?}");
+            assert!((length - 1.0).abs() < 1e-5, "initial atoms must have unit norm: {atom:?}");
         }
-        let (mut squares, mut totals) = (vec![vec![0.0; 6]; 6], vec![vec![0.0; 9]; 6]);
+        let (mut code_gram, mut code_data_products) = (vec![vec![0.0; 6]; 6], vec![vec![0.0; 9]; 6]);
         let mut clock = 0.0;
         for epoch in 0..3 {
             for part in 0..clocks {
@@ -128,24 +128,29 @@ fn clocks_match_a_double_precision_reference() {
                         for row in &rows[share(48, 8, owned.start + position)] {
                             let code = reference_code(row, &dictionary, 0.5);
                             for k in 0..6 {
-                                (0..6).for_each(|j| squares[k][j] += code[k] * code[j]);
-                                (0..9).for_each(|at| totals[k][at] += code[k] * f64::from(row[at]));
+                                (0..6).for_each(|j| code_gram[k][j] += code[k] * code[j]);
+                                (0..9)
+                                    .for_each(|at| code_data_products[k][at] += code[k] * f64::from(row[at]));
                             }
                         }
                     }
                 }
-                for k in (0..6).filter(|k| squares[*k][*k] > 1e-9) {
+                for k in (0..6).filter(|k| code_gram[*k][*k] > 1e-9) {
                     let mut new = dictionary[k].clone();
                     for at in 0..9 {
-                        let model: f64 = (0..6).map(|j| squares[k][j] * dictionary[j][at]).sum();
-                        new[at] += (totals[k][at] - model) / squares[k][k];
+                        let model: f64 = (0..6).map(|j| code_gram[k][j] * dictionary[j][at]).sum();
+                        new[at] += (code_data_products[k][at] - model) / code_gram[k][k];
                     }
                     let length = dot(&new, &new).sqrt().max(1.0);
                     dictionary[k] = new.into_iter().map(|value| value / length).collect();
                 }
                 clock += 1.0;
                 let keep = f64::powf(1.0 - 1.0 / (clock + 1.0), forgetting);
-                squares.iter_mut().chain(&mut totals).flatten().for_each(|value| *value *= keep);
+                code_gram
+                    .iter_mut()
+                    .chain(&mut code_data_products)
+                    .flatten()
+                    .for_each(|value| *value *= keep);
             }
             train(&mut run, 1);
             for (atom, reference) in atoms(&run).iter().zip(&dictionary) {
@@ -177,7 +182,7 @@ fn one_atom_finds_the_line() {
     train(&mut run, 5);
     let atom = &atoms(&run)[0];
     assert!((atom[0] - 0.6).abs() < 1e-5 && (atom[2] - 0.8).abs() < 1e-5, "{atom:?}");
-    // ½ λ² + λ (t − λ) for t = 1..20: mean λ · 10.5 − ½ λ²
+    // A row of norm t has the objective ½ λ² + λ (t − λ). The mean over t = 1..=20 is 10.5 λ − ½ λ².
     let exact = 0.5 * 10.5 - 0.125;
     let actual = metric(&run, "train_objective");
     assert!((actual / exact - 1.0).abs() < 1e-4, "{actual}, {exact}");

@@ -21,7 +21,7 @@ fn run(model: &str, workers: usize) -> (Run, Data) {
 /// Held-out rows give the same metrics as validation data and as test data, even alongside a separate test
 /// set.
 #[test]
-fn validation_data_are_measured_as_test_data_are() {
+fn validation_metrics_match_test_metrics_on_the_same_rows() {
     for model in MODELS {
         let metrics = |workers: usize, is_test: bool| {
             let (run, all) = run(model.name, workers);

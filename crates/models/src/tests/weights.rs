@@ -209,7 +209,7 @@ fn kmeans() {
         });
         let [(actual, centers), (expected, others)] = results;
         if start == "random" && (actual / expected - 1.0).abs() > 0.1 {
-            continue; // two of the three started in one cluster
+            continue; // Two of the three random centers started in the same cluster.
         }
         assert!((actual / expected - 1.0).abs() < 1e-5, "{start}: {actual}, expected {expected}");
         for ((size, center), (count, other)) in centers.iter().zip(&others) {

@@ -15,7 +15,8 @@ const POWER_ITERATIONS: usize = 3;
 /// leave-one-out loss.
 ///
 /// `standard` holds the scales for unit variance. They suit columns in different units but amplify rarely
-/// used pixels and words, so `per_feature` also tries unit range and the original units.
+/// used pixels and words. If `per_feature` is true, scaling to unit range and keeping the original units are
+/// therefore also tried.
 pub(super) fn select_scaling(
     rows: &Matrix,
     labels: &[i32],
@@ -41,7 +42,7 @@ pub(super) fn select_scaling(
         let scales: Vec<f32> = options.iter().map(|scales| scales[option]).collect();
         let mut sample = rows.clone();
         sample.scale_columns(&scales);
-        // Makes the mean squared distance 1.
+        // This factor makes the mean squared distance between two rows 1.
         let normalizer = ((0.5 * sample.height() as f64).sqrt() / sample.norm()) as f32;
         if !normalizer.is_normal() {
             continue;

@@ -5,7 +5,7 @@ use dunlin_math::isa::{self, Kernel};
 use dunlin_math::loops::{exp, greatest, sum};
 use std::collections::BTreeMap;
 
-/// ε, which bounds the loss of an outlier or a mislabeled row.
+/// The constant ε of the objective, which bounds the loss of an outlier or a mislabeled row.
 const SMOOTHING: f32 = 0.01;
 /// Neighbors this far below the largest logit get probability 0, which avoids slow subnormal numbers.
 const MIN_LOGIT: f32 = -25.0;
@@ -13,31 +13,32 @@ const MIN_LOGIT: f32 = -25.0;
 /// A row that picks a neighbor.
 pub(super) struct Query {
     pub(super) label: i32,
-    /// Neighbors that it may not pick.
+    /// The indices of the neighbors that this row may not pick.
     pub(super) excluded: Vec<usize>,
 }
 
 /// The embeddings and labels of the candidate neighbors.
 pub(super) struct Neighbors {
     embeddings: Matrix,
-    squares: Vec<f32>,
+    squared_norms: Vec<f32>,
     labels: Vec<i32>,
 }
 
 impl Neighbors {
     pub(super) fn new(embeddings: Matrix, labels: Vec<i32>) -> Neighbors {
-        let squares = embeddings.rows().map(|row| dot(row, row) as f32).collect();
-        Neighbors { embeddings, squares, labels }
+        let squared_norms = embeddings.rows().map(|row| dot(row, row) as f32).collect();
+        Neighbors { embeddings, squared_norms, labels }
     }
 
     /// Returns the negative squared distance of each embedding from each neighbor, up to a constant per row.
     pub(super) fn logits(&self, embeddings: &Matrix) -> Matrix {
         let mut logits = embeddings.times_transposed(&self.embeddings).scaled(2.0);
-        logits.center(&self.squares);
+        logits.center(&self.squared_norms);
         logits
     }
 
-    /// Returns the summed loss, and replaces `logits` with its derivatives with respect to the squared distances.
+    /// Returns the summed loss, and overwrites `logits` with the derivatives of the loss with respect to the
+    /// squared distances.
     pub(super) fn loss(&self, logits: &mut Matrix, queries: &[Query]) -> f64 {
         isa::run(Softmax { logits, queries, labels: &self.labels })
     }

@@ -39,9 +39,9 @@ pub(super) struct Plan {
 pub(super) struct ProposalDistribution {
     /// The weight of one topic.
     pub(super) weight: f32,
-    /// Weight of all topics, in units of 2⁻³².
+    /// The total weight of all topics, in fixed point with 32 fractional bits.
     mass: u64,
-    /// Topics per unit of `mass`, in units of 2⁻⁶⁴.
+    /// The number of topics divided by `mass`, in fixed point with 64 fractional bits.
     per_mass: u64,
     topics: u32,
 }
@@ -54,8 +54,9 @@ impl ProposalDistribution {
         ProposalDistribution { weight, mass, per_mass: per_mass as u64, topics: topics as u32 }
     }
 
-    /// Samples a proposal from random `bits`. Returns (index, [`NONE`]) for one of the `others` + 1 tokens
-    /// except the one at index `current`, or (0, topic) for a uniform topic.
+    /// Samples a proposal from random `bits`, for the token at index `current` among `others + 1` tokens.
+    /// Returns (index, [`NONE`]) if it picks another token, or (0, topic) if it picks a uniformly random
+    /// topic.
     #[inline(always)]
     pub(super) fn draw(&self, bits: u32, others: u32, current: u32) -> (u32, u16) {
         let others = u64::from(others) << 32;

@@ -70,8 +70,8 @@ fn log_joint(rows: &[Row], words: usize, config: &Config, topics: &[u16]) -> f64
     sum
 }
 
-/// Returns the posterior of every assignment. Assignment c is encoded by the digits of c, least significant
-/// first.
+/// Returns the posterior probability of every assignment of topics to tokens. The digits of an assignment's
+/// index in base `config.topics` are the tokens' topics, least significant first.
 fn posterior(rows: &[Row], words: usize, config: &Config) -> Vec<f64> {
     let tokens: u32 = rows.concat().iter().map(|(_, count)| *count).sum();
     let states = config.topics.pow(tokens);
@@ -168,10 +168,10 @@ fn hashed_counts_match_reference_for_any_length() {
 fn proposals_follow_token_and_topic_weights() {
     let mut rng = stream(6, "source-test", &[]);
     for (others, current, weight) in [(0, 0, 0.1f32), (1, 1, 0.5), (7, 3, 2.0), (9, 0, 0.001)] {
-        let source = plan::ProposalDistribution::new(weight, 5);
+        let distribution = plan::ProposalDistribution::new(weight, 5);
         let (mut token_frequencies, mut topics, draws) = (vec![0.0; others as usize + 1], [0.0; 5], 100_000);
         for _ in 0..draws {
-            match source.draw((rng.next() >> 32) as u32, others, current) {
+            match distribution.draw((rng.next() >> 32) as u32, others, current) {
                 (index, NONE) => token_frequencies[index as usize] += 1.0 / f64::from(draws),
                 (_, topic) => topics[usize::from(topic)] += 1.0 / f64::from(draws),
             }
@@ -187,7 +187,7 @@ fn proposals_follow_token_and_topic_weights() {
 }
 
 #[test]
-fn the_order_visits_every_token_by_its_word() {
+fn order_groups_all_tokens_by_word() {
     let documents = documents(&[&[(0, 2), (2, 3)], &[(2, 1)], &[(0, 1), (1, 1), (2, 2)]]);
     // Other cells have two tokens of the first document.
     let order = Order::new(&documents, &[0, 7, 8]);
