@@ -226,7 +226,7 @@ fn corrupt_checkpoint_is_skipped() {
     let is_warning = |line: &&str| line.starts_with("dunlin: warning: ") && line.contains("checkpoint");
     let warnings: Vec<&str> = output.err.lines().filter(is_warning).collect();
     assert_eq!(warnings.len(), 1, "{output}");
-    for part in ["epochs-000004/lane-0001.bin", "checksum", "an older checkpoint, of epoch 3"] {
+    for part in ["epochs-000004/lane-0001.bin", "checksum", "an older checkpoint, taken after epoch 3"] {
         assert!(warnings[0].contains(part), "{part}: {output}");
     }
     damage(&dir, "p/checkpoints/epochs-000003/tables.safetensors");

@@ -1,5 +1,10 @@
 //! The [`Algorithm`] trait, which defines what a model computes independently of the synchronization strategy
 //! and the cluster backend.
+//!
+//! A *lane* is a logical worker that owns a range of data blocks. A *clock* is one step of all lanes, after
+//! which their updates to the shared tables are combined. Under the `rotation` strategies, tables are split
+//! into *row blocks* that circulate among the lanes. A *visit* is the stay of one row block at one lane, and
+//! in each epoch every row block visits every lane once.
 
 pub mod metadata;
 pub mod serial;
@@ -21,29 +26,30 @@ use std::ops::ControlFlow;
 pub struct Unit<'a> {
     /// The data.
     pub block: &'a Block,
-    /// The epoch, counted from 0. In `begin`, the initialization round.
+    /// The epoch, counted from 0. In `begin`, this is the index of the initialization round instead.
     pub epoch: usize,
     /// The clock within the run, counted from 0. All lanes have the same number of clocks per epoch. Under
-    /// `rotation:async`, where a lane may work on two epochs at once, this is the clocks of all earlier
-    /// epochs plus [`Unit::visit`].
+    /// `rotation:async`, where a lane may work on two epochs at once, this is the number of clocks in all
+    /// earlier epochs plus [`Unit::visit`].
     pub clock: usize,
     /// The lane that owns the block.
     pub lane: usize,
     /// Number of lanes.
     pub lanes: usize,
-    /// Under `rotation`, the visiting row block; otherwise 0. `block` then holds only the entries in that row
-    /// block's columns, so a data block yields one unit per row block and epoch.
+    /// Under `rotation`, the index of the visiting row block; otherwise 0. If the table rows correspond to
+    /// features, `block` holds only the data entries of the features in that row block. A data block yields
+    /// one unit per row block and epoch.
     pub row_block: usize,
     /// The index of this visit among the lane's [`Unit::visits`] in this epoch, counted from 0. A model may
     /// initialize an accumulation over all row blocks at the first visit and finalize it at the last. For
-    /// models that process blocks in parts ([`Plan::in_parts`]), the index of the visit to the block.
-    /// Otherwise 0.
+    /// models that process blocks in parts ([`Plan::in_parts`]), it is the index of the part. In all other
+    /// cases it is 0.
     pub visit: usize,
-    /// Number of row-block visits per epoch, or of visits to the block. It is 1 if all rows are available and
-    /// blocks are processed whole.
+    /// Under `rotation`, the number of row-block visits per epoch. For models that process blocks in parts,
+    /// the number of parts of this block. In all other cases it is 1.
     pub visits: usize,
-    /// During evaluation: true for exactly one of the units that see the current table rows. That unit adds
-    /// terms that depend only on the tables, such as a penalty, so that each row counts once.
+    /// Whether this unit should add the evaluation terms that depend only on the tables, such as a penalty.
+    /// It is true for exactly one of the units that see a given table row, so that each row counts once.
     pub counts_rows: bool,
     /// When evaluating a test block: the training block with the same rows, if it is known and the model
     /// requests it ([`ModelInfo::measures_beside`]).
@@ -93,9 +99,9 @@ impl<'a> Unit<'a> {
 pub const ANY_TABLE_STRATEGY: &[StrategyKind] =
     &[StrategyKind::Bsp, StrategyKind::Ssp, StrategyKind::Essp, StrategyKind::Asp, StrategyKind::AllReduce];
 
-/// [`ANY_TABLE_STRATEGY`] plus `rotation`, for models whose work on an entry touches one row of each rotating
-/// table. `rotation` is the fastest for such models, because rows move once per lap instead of updates moving
-/// every clock.
+/// [`ANY_TABLE_STRATEGY`] plus `rotation`, for models whose work on a data entry touches one row of each
+/// rotating table. `rotation` is the fastest for such models, because each table row is sent to each lane
+/// once per epoch, whereas the other strategies send updates in every clock.
 pub const ANY_STRATEGY: &[StrategyKind] = &[
     StrategyKind::Rotation,
     StrategyKind::Bsp,
@@ -105,7 +111,8 @@ pub const ANY_STRATEGY: &[StrategyKind] = &[
     StrategyKind::AllReduce,
 ];
 
-/// A function that passes each block of a lane to a callback until the callback breaks.
+/// A function that takes a lane index and a callback, and passes each block of that lane to the callback
+/// until the callback returns [`ControlFlow::Break`].
 pub type LaneBlocks<'a> = dyn FnMut(usize, &mut dyn FnMut(&Block) -> ControlFlow<()>) -> Result<()> + 'a;
 
 /// The data shape and run setup that are known when an algorithm is constructed.
@@ -140,16 +147,16 @@ pub enum Cut {
     /// Each lane has some rows with all columns.
     #[default]
     Rows,
-    /// Each lane has some columns of all rows, in one block whose ID is the lane number. The block holds all
-    /// rows with their targets, but only the columns [`share`](crate::placement::share)(columns, lanes,
-    /// lane), renumbered from 0. Test data is still partitioned by rows.
+    /// Each lane has some columns of all rows, in one block whose ID is the lane index. The block holds all
+    /// rows with their targets, but only the column range that [`share`](crate::placement::share) assigns to
+    /// the lane, renumbered from 0. Test data is still partitioned by rows.
     Columns,
 }
 
 /// The properties of a constructed algorithm that the engine needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// The shared tables. A table's number is its index in this list.
+    /// The shared tables. Models refer to a table by its index in this list.
     pub tables: Vec<TableSpec>,
     /// The partitioning of the data.
     pub cut: Cut,
@@ -164,9 +171,10 @@ pub struct Plan {
     /// worker's data does not touch then need not be sent to it, and read as zero there. Units with
     /// [`Unit::counts_rows`] may read everything.
     pub keeps_to_its_features: bool,
-    /// Whether a clock may process part of a block. With more clocks per epoch than blocks per lane, each
-    /// block is then visited several times ([`Unit::visits`]) and the model uses different samples each time;
-    /// `begin` only inspects them. Otherwise, clocks without a block do nothing.
+    /// Whether a clock may process part of a block. If so, and there are more clocks per epoch than blocks
+    /// per lane, `step` is called several times per block and epoch ([`Unit::visits`]) and must use different
+    /// samples each time. `begin` should then only inspect the samples. If not, the clocks for which no block
+    /// is left do nothing.
     pub in_parts: bool,
     /// The tables to replicate, if the model allows each lane its own parameters.
     pub replicas: Option<Replicated>,
@@ -179,10 +187,11 @@ pub struct Plan {
 /// gradient that the strategy produced for that lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replicated {
-    /// The table of parameters θ, which strategies average.
+    /// The index of the table of parameters, which strategies average.
     pub parameters: usize,
-    /// The table of the gradient, Σ ∇f over samples, which `step` adds to and `end_clock` resets to 0. Its
-    /// last two elements are the sample count and Σ f.
+    /// The index of the table that holds the sum of the per-sample gradients. `step` adds to it and
+    /// `end_clock` resets it to 0. Its last two elements are the sample count and the sum of the per-sample
+    /// losses.
     pub gradient: usize,
 }
 
@@ -308,8 +317,8 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the number of epochs between changes of the parameters. The engine rejects runs that would stop
-    /// before the first change, or mistake an epoch without one for a lack of progress.
+    /// Returns the number of epochs between changes of the parameters. The engine rejects runs that would
+    /// stop before the first change, and runs whose `--patience` could expire between two changes.
     fn epochs_per_update(&self) -> usize {
         1
     }

@@ -1,26 +1,27 @@
 //! Atomic checkpoints of the tables, local state, random streams and data position.
 //!
-//! A checkpoint is taken at a synchronization point. Random streams are keyed and the block order of an epoch
-//! is drawn from them, so (seed, epoch, clock) captures both. Blocks do not depend on the worker count, so a
-//! run can resume with a different number of workers.
+//! A checkpoint is taken at a synchronization point, where all lanes have completed the same clock. Random
+//! streams and the block order of an epoch are derived from the seed, the epoch and the clock, so storing
+//! these three values captures both. Blocks do not depend on the worker count, so a run can resume with a
+//! different number of workers.
 //!
 //! ```text
 //! RUN/checkpoints/epochs-000012/        or epochs-000012+00003, three clocks later
 //!   tables.safetensors     the shared tables, including solver state
 //!   best.safetensors       the best model so far, if it is retained
-//!   lane-0000.bin ...      a lane's local states, example-axis rows and residuals (postcard)
+//!   lane-0000.bin ...      a lane's local states, table rows and quantization residuals (postcard)
 //!   manifest.json          name, size and xxh3 of each file; written last (`checkpoint/manifest.rs`)
 //! ```
 //! [`CheckpointWriter`] writes the files to a hidden directory while training continues, then syncs and
 //! renames it. The two newest checkpoints are kept.
 
 mod manifest;
-mod remote;
+mod peer_transfer;
 pub mod run_metadata;
 mod writer;
 
 pub use manifest::{FileEntry, Manifest};
-pub use remote::find;
+pub use peer_transfer::find;
 pub use writer::{CheckpointWriter, Done};
 pub(crate) use writer::{delete, write_start};
 
@@ -68,9 +69,10 @@ impl Position {
 pub struct LaneState {
     /// Serialized local state, by block ID.
     pub locals: Vec<(u32, Vec<u8>)>,
-    /// Rows of example-axis and partitioned tables, as (table, first row, padded bytes).
+    /// The lane's rows of per-example tables and of tables that are partitioned across workers, as (table
+    /// index, first row, bytes). The bytes include the padding of each row.
     pub rows: Vec<(u16, u64, Vec<u8>)>,
-    /// The lane's quantization residuals or its replica, as (table, padded bytes).
+    /// The lane's quantization residuals or its replica, as (table index, bytes including row padding).
     pub carries: Vec<(u16, Vec<u8>)>,
 }
 
@@ -133,8 +135,8 @@ pub struct VerifiedCheckpoint {
     _temp_dir: Option<TempDir>,
 }
 
-/// Returns the newest intact checkpoint in the run directory `out`, and the problems of any newer ones.
-/// Returns `None` if there are no checkpoints.
+/// Returns the newest intact checkpoint in the run directory `out`, and an error message for each newer one
+/// that was skipped. Returns `None` if there are no checkpoints.
 ///
 /// # Errors
 /// Returns [`Error::Damaged`] if checkpoints exist but none is intact. Returns [`Error::Usage`] if the newest
@@ -209,8 +211,8 @@ impl VerifiedCheckpoint {
         })
     }
 
-    /// Loads the state of `lane`. Its rows are passed to `store_rows` as (table, first row, padded bytes),
-    /// which returns false if they do not fit.
+    /// Loads the state of `lane`. Each range of its table rows is passed to `store_rows(table, first_row,
+    /// bytes)`, which returns false if the rows do not fit the table.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] naming the file.

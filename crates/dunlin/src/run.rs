@@ -1,4 +1,4 @@
-//! The configuration of a run: everything that determines what is computed, sufficient to repeat it.
+//! The configuration of a run: everything needed to reproduce it.
 
 pub mod best_model;
 mod early_stopping;
@@ -22,8 +22,8 @@ use std::fmt::{Display, Formatter};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// Default seconds between checkpoints when there is a run directory. Little work is lost, and the cost is
-/// negligible.
+/// Default seconds between checkpoints when there is a run directory. At this interval a failure loses little
+/// work, and the cost of checkpointing is negligible.
 pub const CHECKPOINT_SECONDS: f64 = 300.0;
 
 /// The configuration of a training run. It is stored unchanged in the run directory.
@@ -72,7 +72,7 @@ pub struct Run {
     pub slow: Vec<Slow>,
     /// Simulated compute time per sample, in nanoseconds.
     pub compute_ns: f64,
-    /// Timeout of any wait, in seconds.
+    /// The stall timeout: the maximum time in seconds that a rank may block on communication.
     pub stall_timeout: f64,
     /// The run directory, if results are saved.
     pub out: Option<PathBuf>,
@@ -178,8 +178,9 @@ impl From<Until> for String {
 pub struct CheckpointPolicy {
     /// Epochs between checkpoints, each written at the next evaluation; 0 disables them.
     pub epochs: usize,
-    /// Seconds of training between checkpoints, each written at the next clock; `None` disables them. Runs
-    /// with long clocks checkpoint more often, so that they can be interrupted at any time.
+    /// Seconds of training between checkpoints, each written at the next clock; `None` disables them. If
+    /// clocks or evaluations are long, additional checkpoints are written before them, so that an interrupted
+    /// run can exit without waiting for them to end.
     pub seconds: Option<f64>,
 }
 

@@ -1,11 +1,19 @@
 //! The training loop, shared by every model, strategy and cluster backend.
 //!
-//! Each worker hosts a contiguous range of lanes, and each lane owns a contiguous range of blocks. Between
-//! two *synchronization points*, the strategy alone decides which lanes wait for which. At a synchronization
+//! Each worker hosts a contiguous range of lanes (logical workers), and each lane owns a contiguous range of
+//! data blocks. An epoch consists of *clocks*, in each of which every lane takes one step. Between two
+//! *synchronization points*, the strategy alone decides which lanes wait for which. At a synchronization
 //! point all lanes have completed the same clock and the tables are complete and identical on every worker.
 //! Evaluation, checkpointing, lane migration and termination therefore happen only there. A point is either
 //! scheduled (every `--eval-every` epochs) or requested through the stop protocol (`train/stop_protocol.rs`),
 //! for example after an interrupt or when a time limit expires.
+//!
+//! The rotation strategies add these terms:
+//!
+//! - A *row block* is a range of table rows that circulates among the lanes.
+//! - A *lap* is the period in which every row block visits every lane once. An epoch is one lap.
+//! - A *cell* holds the entries of one data block whose columns belong to one row block.
+//! - Rotating tables are *partitioned* if no worker ever holds them in full during training.
 //!
 //! `worker.rs` contains the control flow. It passes the shared `TrainingState` (`state.rs`) to these modules,
 //! each of which keeps its own state private:

@@ -13,7 +13,7 @@ use std::thread::spawn;
 use std::time::Duration;
 
 /// The number of parameters. It exceeds the number of ranks, so that each rank owns a shard of the center
-/// variable.
+/// variable of EASGD and Downpour.
 const LENGTH: usize = 301;
 
 /// The target of each rank, repeated along the parameters.

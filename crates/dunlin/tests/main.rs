@@ -3,12 +3,12 @@
 
 #![allow(clippy::unwrap_used, reason = "test code")]
 
+mod bandwidth;
 mod common;
 mod contract;
 mod corpus;
 mod data_parallel;
 mod determinism;
-mod managed;
 mod migration;
 mod noloco;
 mod quantization;
@@ -25,5 +25,5 @@ use dunlin::comm::{child, job};
 /// The entry point of the child processes that multi-process tests start.
 #[test]
 fn entry_of_child_processes() {
-    child(&[job::<common::TestJob>(), job::<managed::CountJob>(), job::<rotation_ledger::LedgerJob>()]);
+    child(&[job::<common::TestJob>(), job::<bandwidth::CountJob>(), job::<rotation_ledger::LedgerJob>()]);
 }

@@ -194,7 +194,7 @@ fn faults_preserve_on_disk_lanes_or_name_the_failed_rank() {
 }
 
 fn check_under_faults(base: &Run, seeds: u64) {
-    // On this slow network, a migration takes as long as several laps.
+    // On this slow network, a migration takes as long as several epochs.
     let network = Network { bandwidth_bits_per_second: 2e5, ..Network::default() };
     let config = SimConfig { network, ..SimConfig::new(4, 3) };
     let expected = train_on(&Cluster::Sim(config), base).unwrap();

@@ -2,9 +2,15 @@
 //! several local steps, then exchange their progress in random pairs and apply a modified Nesterov step that
 //! pulls each pair together. There is no global barrier.
 //!
+//! Lane i has parameters θ_i, slow parameters φ_i and momentum δ_i. With means taken over the pair, an
+//! exchange computes:
+//!
 //! ```text
-//! Δ_i = θ_i − φ_i      δ_i ← α δ_i + β mean Δ − γ (φ_i − mean φ)      φ_i ← φ_i + δ_i      θ_i ← φ_i
-//! means over the pair ```
+//! Δ_i = θ_i − φ_i
+//! δ_i ← α δ_i + β mean(Δ) − γ (φ_i − mean(φ))
+//! φ_i ← φ_i + δ_i
+//! θ_i ← φ_i
+//! ```
 
 use crate::replicas::simulate;
 use dunlin::Result;

@@ -94,7 +94,8 @@ fn change(lane: usize, step: u64, index: usize) -> f32 {
     stream(7, "change", &[lane as u64, step, index as u64]).normal() as f32 * 0.1
 }
 
-/// Asserts for each parameter that `sum` over all lanes equals the initial value plus all updates.
+/// Asserts for each parameter that `sum` over all lanes equals the initial total plus all updates.
+/// `initial_copies(lanes)` is the number of copies of the initial value in that total.
 fn assert_conserves(
     strategy: &str,
     sum: impl Fn(&[FinalState], usize) -> f64,

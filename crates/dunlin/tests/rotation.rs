@@ -1,5 +1,8 @@
 //! Tests that `rotation` is bitwise identical to a serial loop over lanes and row blocks, on any number of
-//! workers and every cluster backend, and visits each (data block, row block) pair exactly once per lap.
+//! workers and every cluster backend.
+//!
+//! A *lap* is the period in which every row block visits every lane once. A *cell* holds the entries of one
+//! data block whose columns belong to one row block.
 
 use crate::common::{Tiny, Trained, clusters, hash, ratings, run, train_on};
 use dunlin::Sums;
@@ -13,7 +16,8 @@ use dunlin::run::{CheckpointPolicy, Run, Stop};
 use dunlin::table::{Axis, Params, Replica, Storage};
 use dunlin_os::temp_dir::TempDir;
 
-/// The index of the merged table, `bias`.
+/// The index of `bias`, the only table that does not rotate or stay with one lane. The lanes' updates to it
+/// are merged after each lap.
 const BIAS: usize = 3;
 
 fn bias(params: &Params) -> Vec<f64> {

@@ -1,5 +1,7 @@
 //! Tests of `rotation:async`. Every execution equals some serial order that can be replayed bit for bit, and
 //! no fault causes lost updates, duplicated updates or a hang.
+//!
+//! A *lap* is one visit of every row block to every lane.
 
 use crate::common::{Trained, run, simulate_run, train_on};
 use dunlin::comm::link::sim::Stragglers;
@@ -20,33 +22,33 @@ fn visits(text: &str) -> Vec<[u64; 3]> {
     text.lines().skip(2).map(line).collect()
 }
 
-/// Asserts that each pair is visited once per lap and that no lane is two laps ahead of its oldest unfinished
-/// lap. Returns the number of visits that were one lap ahead.
-fn check_order(context: &str, text: &str, lanes: u64, tokens: u64, laps: u64) -> usize {
+/// Asserts that each row block visits each lane once per lap, and that no lane is two laps ahead of its
+/// oldest unfinished lap. Returns the number of visits that were one lap ahead.
+fn check_order(context: &str, text: &str, lanes: u64, row_blocks: u64, laps: u64) -> usize {
     let visits = visits(text);
     let all: BTreeSet<[u64; 3]> = visits.iter().copied().collect();
-    assert_eq!((visits.len(), all.len() as u64), (all.len(), lanes * tokens * laps), "{context}");
-    let mut early = 0;
+    assert_eq!((visits.len(), all.len() as u64), (all.len(), lanes * row_blocks * laps), "{context}");
+    let mut visits_ahead = 0;
     for lane in 0..lanes {
         let mut visited: BTreeMap<u64, u64> = BTreeMap::new();
         for [_, _, lap] in visits.iter().filter(|visit| visit[0] == lane) {
             let unfinished =
-                (0..laps).find(|lap| visited.get(lap).is_none_or(|visited| *visited < tokens)).unwrap();
+                (0..laps).find(|lap| visited.get(lap).is_none_or(|visited| *visited < row_blocks)).unwrap();
             assert!(
                 *lap <= unfinished + 1,
                 "{context}: lane {lane} is in lap {lap} before finishing lap {unfinished}"
             );
-            early += usize::from(*lap > unfinished);
+            visits_ahead += usize::from(*lap > unfinished);
             *visited.entry(*lap).or_default() += 1;
         }
     }
-    early
+    visits_ahead
 }
 
 #[test]
 fn replay_reproduces_any_run() {
     let dir = TempDir::new("replay").unwrap();
-    let (mut early, mut orders) = (0, BTreeSet::new());
+    let (mut visits_ahead, mut orders) = (0, BTreeSet::new());
     for seed in 0..40u64 {
         let mut rng = stream(seed, "replay-test", &[]);
         let lanes = 3 + rng.below(4);
@@ -73,15 +75,19 @@ fn replay_reproduces_any_run() {
         };
         let context = format!("seed {seed}, {lanes} lanes, evaluated every {eval_every}");
         let text = std::fs::read_to_string(&order).unwrap();
-        let tokens = (40 / lanes).min(8) * lanes;
-        early += check_order(&context, &text, lanes as u64, tokens as u64, 5 + evaluation_laps);
+        let row_blocks = (40 / lanes).min(8) * lanes;
+        visits_ahead += check_order(&context, &text, lanes as u64, row_blocks as u64, 5 + evaluation_laps);
         let replay = Run { workers: 1, replay: Some(order), ..base };
         let replayed = train_on(&Cluster::Threads(1), &replay).unwrap();
         assert_eq!(replayed.hash, trained.hash, "{context}: the tables differ");
         assert_eq!(replayed.metric_bits, trained.metric_bits, "{context}: the metrics differ");
         orders.insert(text);
     }
-    assert!(early > 100 && orders.len() > 30, "{early} visits a lap ahead, {} orders", orders.len());
+    assert!(
+        visits_ahead > 100 && orders.len() > 30,
+        "{visits_ahead} visits a lap ahead, {} orders",
+        orders.len()
+    );
 }
 
 #[test]

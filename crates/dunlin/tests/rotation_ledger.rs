@@ -1,6 +1,6 @@
-//! Counts the visits of `rotation` and `rotation:async`. Each (data block, row block) pair must be visited
-//! exactly once per lap, and each row must contain the writes of its previous visitor, on any number of
-//! workers and every cluster backend.
+//! Counts the visits of `rotation` and `rotation:async`. Each (data block, row block) pair, or *cell*, must
+//! be visited exactly once per *lap*, which is an epoch or the initialization round. Each row must contain
+//! the writes of its previous visitor. Both must hold on any number of workers and every cluster backend.
 
 use crate::common::{clusters, run};
 use dunlin::Sums;
@@ -29,7 +29,7 @@ struct Ledger {
 #[serde(deny_unknown_fields, default)]
 struct Settings {
     rows: usize,
-    /// Adds a merged table, which makes lanes wait at the end of a lap.
+    /// Adds a table that does not rotate. Merging its updates makes lanes wait at the end of a lap.
     merged: bool,
     /// Uses dense data, which cannot be split by column.
     dense: bool,
@@ -165,8 +165,8 @@ pub(crate) struct LedgerJob(Vec<u8>);
 
 impl Job for LedgerJob {
     const NAME: &'static str = "ledger";
-    /// The visits by pair, the visits by row, the merged visits, the completed epochs and the number of
-    /// cells.
+    /// The visits counted in local state, the visits counted in table rows, the visits counted in the merged
+    /// table, the completed epochs and the number of cells.
     type Out = [f64; 5];
     fn body(&self, comm: &mut Comm) -> dunlin::comm::Result<[f64; 5]> {
         let body = |error: &dyn std::fmt::Display| dunlin::comm::Error::Body(error.to_string());
@@ -248,7 +248,7 @@ fn stopped_run_ends_all_lanes_at_the_same_lap() {
 }
 
 fn stops_at_the_end_of_a_lap(strategy: &str) {
-    let mut early = 0;
+    let mut stopped_early = 0;
     for seed in 0..300u64 {
         let mut rng = stream(seed, "stopped", &[]);
         let (workers, merged) = (2 + rng.below(2), rng.below(4) == 0);
@@ -264,9 +264,9 @@ fn stops_at_the_end_of_a_lap(strategy: &str) {
         let context = format!("{strategy}, seed {seed}, {workers} workers, {lanes} lanes, merged {merged}");
         let results = results.unwrap_or_else(|error| panic!("{context}: {error}"));
         check(strategy, &context, results[0], lanes, &settings);
-        early += usize::from(results[0][3] < 40.0);
+        stopped_early += usize::from(results[0][3] < 40.0);
     }
-    assert!(early > 100, "{early} of 300 were stopped early");
+    assert!(stopped_early > 100, "{stopped_early} of 300 were stopped early");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests of `scheduled` on a small lasso with correlated columns. Every policy must reach the optimum, with
-//! identical results on any number of workers and every cluster backend, at any depth, and after a resume.
+//! identical results on any number of workers and every cluster backend, at any pipeline depth, and after a
+//! resume.
 
 use crate::common::lasso::optimum;
 use crate::common::{Trained, clusters, run, simulate_run, train_on};
@@ -103,7 +104,7 @@ fn six_lanes_are_identical_on_every_cluster() {
     }
 }
 
-/// Uses too many ranks for the direct exchange of small arrays.
+/// With this many ranks, the all-reduce no longer exchanges small arrays directly between all ranks.
 #[test]
 fn many_ranks_match_one_rank() {
     let lanes = 12; // one per block

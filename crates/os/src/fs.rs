@@ -68,13 +68,16 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// The time for which [`lock`] waits in any case, because readers briefly take the lock to test it.
+/// The minimum time for which [`lock`] retries, because readers briefly take the lock to test whether it is
+/// held.
 const READER_GRACE: Duration = Duration::from_millis(50);
 
-/// Locks `file` exclusively until it is closed, and returns `false` if another process keeps the lock.
+/// Locks `file` exclusively until it is closed. Returns `false` if another process still holds the lock when
+/// the wait ends.
 ///
-/// While the lock is taken, `keep_waiting` is called with the time that has passed. A file system without
-/// locks counts as unlocked, so there the user must ensure that there is only one writer.
+/// While another process holds the lock, `keep_waiting` is called with the time waited so far, and the wait
+/// ends when it returns `false`. On a file system without locks this function returns `true`, so there the
+/// user must ensure that there is only one writer.
 ///
 /// # Errors
 /// Returns any other error of the operating system.

@@ -47,7 +47,7 @@ fn group_files(line: &str) -> Vec<PathBuf> {
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
     let (root, name) = match controllers {
         "" => ("/sys/fs/cgroup", "memory.max"),
-        some if some.split(',').any(|controller| controller == "memory") => {
+        list if list.split(',').any(|controller| controller == "memory") => {
             ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
         }
         _ => return Vec::new(),
@@ -95,7 +95,8 @@ mod system {
         })
     }
 
-    /// Unlike `getrusage`, this does not include the peak of the process that started this one.
+    /// Returns the peak resident memory in bytes. Unlike `getrusage`, this does not include the peak of the
+    /// process that started this one.
     pub(super) fn peak_resident() -> Option<u64> {
         size_field(&std::fs::read_to_string("/proc/self/status").ok()?, "VmHWM:")
     }

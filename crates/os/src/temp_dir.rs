@@ -32,8 +32,9 @@ impl TempDir {
             let mut parts = name.rsplit('-').map(|part| part.parse::<u64>().ok());
             let (Some(Some(number)), Some(Some(process))) = (parts.next(), parts.next()) else { continue };
             let process = process as u32;
-            let is_own = name.starts_with("dunlin-") && name.ends_with(&name_suffix(process, number));
-            if is_own && has_exited(process) {
+            let is_from_this_host =
+                name.starts_with("dunlin-") && name.ends_with(&name_suffix(process, number));
+            if is_from_this_host && has_exited(process) {
                 let _ = std::fs::remove_dir_all(old.path()); // This fails for another user's directory, which is fine.
             }
         }

@@ -1,7 +1,7 @@
 //! Time and sleeping. No other module reads a clock.
 //!
-//! A [`Time`] counts nanoseconds since the cluster started. The link decides whether that is wall-clock time
-//! or the simulator's virtual time, and code above the link cannot tell the difference.
+//! A [`Time`] counts nanoseconds since the cluster started. The transport (the *link*) decides whether that
+//! is wall-clock time or the simulator's virtual time, and the code that uses it cannot tell the difference.
 
 use std::ops::{Add, Sub};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -73,7 +73,8 @@ pub fn unix_time() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |d| d.as_secs_f64())
 }
 
-/// Sleeps for `duration` of wall-clock time. For links, tests and straggler injection, not for rank code.
+/// Sleeps for `duration` of wall-clock time. It is meant for transports, tests and straggler injection. Code
+/// that runs on a rank should call `Comm::pause` instead, which also works in the simulator.
 #[expect(clippy::disallowed_methods, reason = "only this module sleeps")]
 pub fn sleep(duration: Duration) {
     std::thread::sleep(duration)

@@ -14,8 +14,8 @@ pub struct Setting {
     pub range: &'static str,
     /// Its effect.
     pub meaning: &'static str,
-    /// The value that runs from before this setting existed implicitly used, in `--set` syntax. If the
-    /// meaning of `auto` has changed, this is the value that it used to select.
+    /// The value that reproduces the behavior of releases that did not have this setting, in `--set` syntax.
+    /// If the meaning of `auto` has changed, this is the value that `auto` used to select.
     pub before: Option<&'static str>,
     /// A hint shown at the start of runs that keep the default, for settings where the default matters.
     pub hint: Option<&'static str>,
@@ -195,8 +195,9 @@ impl ModelInfo {
     }
 }
 
-/// Completes the settings `stored` that an earlier run stored. A missing setting gets its [`Setting::before`]
-/// value or else its default. If `is_old` is true, so does `auto`.
+/// Completes and migrates the settings that an earlier run stored. A missing setting gets its
+/// [`Setting::before`] value, or else its default. If `is_old` is true, the value `auto` is also replaced by
+/// the [`Setting::before`] value, if there is one.
 pub(crate) fn migrate_settings(stored: &Value, defaults: Value, settings: &[Setting], is_old: bool) -> Value {
     let legacy_value = |name: &str| {
         let text = settings.iter().find(|setting| setting.name == name)?.before?;

@@ -1,8 +1,8 @@
 //! A single-threaded reference implementation of lanes, clocks and merges.
 //!
 //! With one lane this is the serial algorithm. With more, every lane computes a clock on its own copy of the
-//! tables, and the updates are summed along the lane tree. Tests check that the engine produces bitwise
-//! identical results.
+//! tables, and the updates are summed along a fixed binary tree over the lanes, as in the engine. Tests check
+//! that the engine produces bitwise identical results.
 
 use crate::Sums;
 use crate::algorithm::{Algorithm, Measured, Plan, TrainingContext, Unit};
@@ -118,8 +118,8 @@ impl<A: Algorithm> Serial<A> {
         &self.data.blocks
     }
 
-    /// Runs one clock: starting from the same tables, every lane calls `work` on part `part` of `parts` of
-    /// its blocks.
+    /// Runs one clock. Each lane's blocks are divided into `parts` parts. Starting from the same tables,
+    /// every lane calls `work` on the blocks of the part with index `part`.
     fn run_clock(
         &mut self,
         epoch: usize,
@@ -165,8 +165,9 @@ impl<A: Algorithm> Serial<A> {
     }
 }
 
-/// Returns a lane's updates as values − start, divided by the lane count for averaged tables, and resets the
-/// values. Example-axis tables are left unchanged, because each row belongs to one lane.
+/// Returns a lane's update to each table, which is the current values minus those in `start`, and resets the
+/// values to `start`. Updates to averaged tables are divided by the lane count. Tables with one row per
+/// training example are left unchanged, because each row belongs to one lane.
 fn take_updates(replicas: &mut [Replica], start: &[Replica], lanes: usize) -> Vec<Storage> {
     let mut updates = Vec::new();
     for (replica, start) in replicas.iter_mut().zip(start) {

@@ -26,7 +26,8 @@ pub enum StrategyKind {
     Rotation,
     /// Rounds that update variables chosen by a scheduler.
     Scheduled,
-    /// Per-lane parameters that are averaged by some algorithm.
+    /// Every lane has its own replica of the parameters, and the replicas are synchronized by local SGD,
+    /// gossip or a similar algorithm.
     Replicas,
 }
 
@@ -253,7 +254,7 @@ impl FromStr for StrategySpec {
 }
 
 fn parse_staleness(text: &str, options: Option<&str>) -> Result<Staleness> {
-    let number = |part: &str| {
+    let parse_clocks = |part: &str| {
         let allowed = "staleness must be an integer from 0 to 1000000 clocks, e.g. ssp:4 or ssp:4,totals=0";
         let clocks = part.parse().ok().filter(|clocks| *clocks <= 1_000_000);
         clocks.ok_or_else(|| Error::Usage(format!("strategy {text}: \"{part}\"; {allowed}")))
@@ -261,8 +262,8 @@ fn parse_staleness(text: &str, options: Option<&str>) -> Result<Staleness> {
     let mut staleness = Staleness { clocks: DEFAULT_STALENESS, tables: BTreeMap::new() };
     for part in options.iter().flat_map(|options| options.split(',')) {
         match part.split_once('=') {
-            Some((table, clocks)) => drop(staleness.tables.insert(table.into(), number(clocks)?)),
-            None => staleness.clocks = number(part)?,
+            Some((table, clocks)) => drop(staleness.tables.insert(table.into(), parse_clocks(clocks)?)),
+            None => staleness.clocks = parse_clocks(part)?,
         }
     }
     Ok(staleness)

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// The current format version.
 const FORMAT: u32 = 5;
 
-/// The oldest readable format. It has no checksum of its own, and `auto` has its former meanings.
+/// The oldest readable format. Its manifests have no checksum of their own, and a setting with the value
+/// `auto` must be migrated to the value that `auto` selected at the time.
 const OLDEST_FORMAT: u32 = 4;
 
 /// The placeholder for the checksum while it is computed.
@@ -72,7 +73,8 @@ impl Manifest {
         Manifest { version, xxh3, program, run, data, position, clocks_per_epoch, ended, best, files }
     }
 
-    /// Returns whether the format predates a change in the meaning of `auto`.
+    /// Returns whether the manifest has the older format, in which the setting value `auto` had a different
+    /// meaning.
     pub fn is_old(&self) -> bool {
         self.version < FORMAT
     }
@@ -90,7 +92,7 @@ impl Manifest {
     }
 
     /// Parses and verifies the output of [`Manifest::to_text`] in any supported format. `source` names the
-    /// source in errors.
+    /// origin of the text in error messages.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] for an unsupported format, or [`Error::Damaged`] for invalid contents.

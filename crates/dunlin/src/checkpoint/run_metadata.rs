@@ -8,8 +8,8 @@ use serde_json::Value;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// The current format of `run.json`. In the first format, which had no number, `auto` may have had other
-/// meanings.
+/// The current format version of `run.json`. In the first format, which had no version field, the setting
+/// value `auto` may have had a different meaning.
 const FORMAT: u32 = 2;
 
 /// The contents of `run.json`.

@@ -13,7 +13,7 @@
 //! Ranks that do not share rank 0's disk send it their files synchronously, which pauses training. The
 //! simulator does everything synchronously, because thread timing would break its determinism.
 
-use super::remote::{fetch, serve_files};
+use super::peer_transfer::{fetch, serve_files};
 use super::{FileEntry, Manifest, Position, list};
 use crate::table::io::{checksum, write_atomically};
 use crate::util::channel::{NEVER, SAVED};
@@ -145,8 +145,8 @@ impl CheckpointWriter {
     /// Advances the write without blocking. On rank 0, returns the result once the checkpoint is complete.
     ///
     /// # Errors
-    /// On rank 0, returns the first rank's error once all have reported. Other ranks return only worker
-    /// failures.
+    /// Once all ranks have reported, rank 0 returns the error of the lowest rank whose write failed. Other
+    /// ranks return an error only on a worker failure.
     pub fn poll(&mut self, comm: &mut Comm) -> Result<Option<Done>> {
         if let Some(files) = self.files.take_if(|files| files.is_done()) {
             self.send_report(comm, files.take())?;

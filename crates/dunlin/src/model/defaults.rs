@@ -9,11 +9,13 @@ use crate::{Error, Result};
 /// Default blocks per lane: enough to divide an epoch into clocks, and few enough to amortize the per-block
 /// overhead.
 const BLOCKS_PER_LANE: usize = 32;
-/// Default blocks per lane for ratings on several lanes. An item that most users rate needs many short
-/// clocks, or the summed updates diverge: several hundred if one of 500 items has a sixth of all ratings.
+/// Default blocks per lane for ratings on several lanes. If most users rate the same item, the summed updates
+/// to it diverge unless an epoch has many short clocks, and each clock needs a block. For example, several
+/// hundred clocks are needed if one of 500 items has a sixth of all ratings.
 const RATINGS_BLOCKS_PER_LANE: usize = 256;
 
-/// Default blocks per lane under `rotation`, which splits every block into cells.
+/// Default blocks per lane under `rotation`. It is lower because every block is split further by column, into
+/// one piece per row block.
 const ROTATED_BLOCKS_PER_LANE: usize = 8;
 
 impl Model {
@@ -36,7 +38,7 @@ pub fn default_eval_every(strategy: &StrategySpec) -> usize {
     if strategy.is_stale() || *strategy == StrategySpec::RotationAsync { 5 } else { 1 }
 }
 
-/// Default lanes per worker under `allreduce:backup`, where a straggler skips some of them.
+/// Default lanes per worker under `allreduce:backup`, where a straggler skips some of its lanes.
 const BACKUP_LANES_PER_WORKER: usize = 4;
 
 /// Returns the number of lanes: `requested`, or the default for the strategy.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::path::Path;
 
-/// Name of the file of a model's card.
+/// Name of the file that holds a model's metadata, its [`Card`].
 const CARD: &str = "model.json";
 
 /// Name of the file with the names of rows, columns and classes.
@@ -178,8 +178,8 @@ impl SavedModel {
         Ok(SavedModel { card, names, params, algorithm, schema })
     }
 
-    /// Returns the shape and names of the training data, without blocks, as a reference for reading further
-    /// data.
+    /// Returns the shape and names of the training data, without blocks. Readers use it as a reference, so
+    /// that test data gets the same column and class indices.
     pub fn like(&self) -> Data {
         Data { shape: self.card.shape.clone(), names: self.names.clone(), blocks: Vec::new() }
     }
@@ -252,8 +252,9 @@ impl SavedModel {
         self.evaluate_beside(data, None)
     }
 
-    /// Returns the test metrics on `data`, for models that also need the training data with the same blocks
-    /// ([`measures_beside`](crate::algorithm::metadata::ModelInfo::measures_beside)).
+    /// Returns the test metrics on `data`, for models that also need the training data
+    /// ([`measures_beside`](crate::algorithm::metadata::ModelInfo::measures_beside)). Each block of `trained`
+    /// must cover the same rows as the block of `data` with the same index.
     ///
     /// # Errors
     /// Returns the errors of [`SavedModel::evaluate`].
@@ -357,7 +358,7 @@ fn write_model(
     (names, schema): (&Names, &Schema),
     trained: Option<(&dyn DynAlgorithm, &Params)>,
 ) -> Result<()> {
-    let tables = out.join(io::MODEL);
+    let tables_path = out.join(io::MODEL);
     card.xxh3 = Some(match trained {
         Some((algorithm, params)) => {
             let mut written = Ok(());
@@ -368,10 +369,10 @@ fn write_model(
             });
             written?;
             let tensors = io::to_bytes(params, |replica| replica.spec.saved)?;
-            write_atomically(&tables, &tensors)?;
+            write_atomically(&tables_path, &tensors)?;
             io::checksum(&tensors)
         }
-        None => io::checksum_of_file(&tables)?,
+        None => io::checksum_of_file(&tables_path)?,
     });
     write_atomically(&out.join(NAMES), &json(&NamesFile { names, schema })?)?;
     write_atomically(&out.join(CARD), &pretty_json(&card)?)

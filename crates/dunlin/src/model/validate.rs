@@ -84,8 +84,8 @@ impl Model {
         Err(Error::Usage(format!("{name} does not support {strategy}; supported strategies: {allowed}")))
     }
 
-    /// Checks what [`Run::check_strategy`] leaves to the model: under `allreduce`, only gradients can be
-    /// quantized.
+    /// Checks the part of `--transfer` that depends on the model, which [`Run::check_strategy`] cannot check.
+    /// Under `allreduce`, quantization is supported only for models that exchange gradients between replicas.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] with the strategies that would work.

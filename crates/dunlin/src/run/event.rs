@@ -1,13 +1,14 @@
-//! The typed events of a run. The console, the event log and reports read nothing else, so live monitoring is
-//! a replay of an unfinished run.
+//! The typed events of a run. The console output, the event log and reports are all derived from these events
+//! alone, so the same code can monitor a live run and replay a finished one.
 
 use crate::run::Run;
 use crate::util::stats::Report;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A summary of the training data as it was parsed. The fields of [`Understood`](crate::data::DetectedFormat) are
-/// repeated here because postcard cannot serialize a flattened struct.
+/// A summary of the training data as it was parsed. The fields of
+/// [`DetectedFormat`](crate::data::DetectedFormat) are repeated here because postcard cannot serialize a
+/// flattened struct.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataFacts {
     /// Number of rows, users or documents.
@@ -153,8 +154,8 @@ pub struct WorkerTimes {
     /// Its in-memory data at a synchronization point, in MB.
     #[serde(default)]
     pub data_mb: f64,
-    /// Its share of the model in MB: row blocks under rotation, and otherwise the tables with their base
-    /// copies.
+    /// Its share of the model in MB. This counts the row blocks that it holds under rotation, and otherwise
+    /// the tables and the start-of-clock copies from which updates are computed.
     #[serde(default)]
     pub model_mb: f64,
     /// Its process ID, so that each process's memory is counted once.

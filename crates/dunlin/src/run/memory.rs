@@ -25,8 +25,8 @@ pub(crate) const PREFETCH_BLOCKS: usize = 2;
 /// Number of on-disk blocks that a worker holds in memory: the current one and the prefetched ones.
 pub(crate) const BLOCKS_IN_MEMORY: usize = PREFETCH_BLOCKS + 1;
 
-/// Additional blocks in memory during a migration: one serialized block with room to grow, and those in
-/// flight on either side.
+/// Additional blocks in memory during a lane migration: one serialized block, whose buffer may be larger than
+/// the block, and the blocks in flight at the sender or the receiver.
 pub(crate) const MIGRATION_BLOCKS: usize = 5;
 
 /// The inputs of a memory estimate, other than the [`Run`].
@@ -201,11 +201,13 @@ fn table_bytes(
     }
     match strategy {
         _ if lanes == 1 => (full_size, 0.0),
-        // One visiting row block and one in transit, in addition to the table.
+        // In addition to the table, a worker holds one visiting row block and one in transit.
         StrategySpec::Rotation if spec.axis.rotates() => (full_size, 2.0 * full_size * share),
-        // Values and base; the local update and the sum of all updates.
+        // The table is held twice: its current values and a copy from the start of the clock. The exchange
+        // needs the local update and the sum of all updates.
         StrategySpec::Rotation | StrategySpec::AllReduce => (2.0 * full_size, 2.0 * full_size),
-        // Values and base; an update in flight; this worker's shard with its pending updates.
+        // The table is held twice, as above. The exchange needs an update in flight, and this worker's
+        // parameter-server shard with its pending updates.
         _ => (2.0 * full_size, full_size + 2.0 * full_size * share),
     }
 }
@@ -217,7 +219,7 @@ pub struct Estimate {
     pub program: f64,
     /// Per-row bookkeeping and the block under construction. This is freed before training starts.
     pub reading: f64,
-    /// Blocks of data in memory at a time.
+    /// The data blocks that are in memory at the same time.
     pub data: f64,
     /// The model's tables.
     pub tables: f64,
@@ -255,7 +257,7 @@ impl Estimate {
         )
     }
 
-    /// Explains why the run does not fit, given the estimate for 1,000 workers.
+    /// Explains why no number of workers fits the budget. `self` must be the estimate for 1,000 workers.
     fn infeasibility_reason(&self, run: &Run) -> String {
         let training = self.data + self.tables + self.exchange + self.locals;
         if self.reading > training {
@@ -281,7 +283,7 @@ impl Estimate {
 mod tests {
     use super::*;
 
-    /// Four workers on one machine each have values, a base and updates in flight.
+    /// Each of four workers on one machine has the table, its start-of-clock copy and updates in flight.
     #[test]
     fn every_copy_of_a_table_is_counted() {
         let needs = Needs { tables: vec![TableSpec::new("t", 1 << 20, 16)], local_bytes: 0.0, ..needs(0, 0) };

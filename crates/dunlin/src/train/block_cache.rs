@@ -1,10 +1,11 @@
 //! A worker's blocks, held in memory or on disk with prefetching.
 //!
-//! With `--memory`, each worker writes the blocks of its own lanes to a private file, already arranged and
-//! split into cells. A background thread prefetches them in the order given to [`Blocks::prefetch`]. Any
-//! other block is read on demand, so a wrong prediction only costs time. The current block and
-//! [`PREFETCH_BLOCKS`] more are in memory, in recycled buffers. Files are not memory-mapped, because mapped
-//! pages would count against the budget and a truncated file would crash the process.
+//! With `--memory`, each worker writes the blocks of its own lanes to a private file. The model has already
+//! reordered their rows, and under rotation they are already split by column into *cells*, one per row block.
+//! A background thread prefetches them in the order given to [`Blocks::prefetch`]. Any other block is read on
+//! demand, so a wrong prediction only costs time. The current block and [`PREFETCH_BLOCKS`] more are in
+//! memory, in recycled buffers. Files are not memory-mapped, because mapped pages would count against the
+//! budget and a truncated file would crash the process.
 
 use crate::data::{Block, BlockStore, Contents};
 use crate::run::memory::{BLOCKS_IN_MEMORY, PREFETCH_BLOCKS};
@@ -112,11 +113,11 @@ pub(super) fn merge_caches(blocks: &mut [&mut Blocks]) {
         Blocks::Disk(cache, range) => Some((&*cache.store, range.clone())),
     });
     let Some(store) = BlockStore::gathered(parts) else { return };
-    let (joined, mut start) = (Rc::new(BlockCache::new(store)), 0);
+    let (merged, mut start) = (Rc::new(BlockCache::new(store)), 0);
     for blocks in blocks {
         if let Blocks::Disk(cache, range) = &mut **blocks {
             let length = range.len();
-            (*cache, *range) = (Rc::clone(&joined), start..start + length);
+            (*cache, *range) = (Rc::clone(&merged), start..start + length);
             start += length;
         }
     }

@@ -1,8 +1,10 @@
-//! The pool of blocks, in memory or on disk, that the ranks of a process share until each has claimed those
-//! of its lanes.
+//! The pool of blocks, in memory or on disk, that the ranks of a process share until each rank has claimed
+//! the blocks of its lanes.
 //!
-//! A lane keeps its test and validation blocks in one list and distinguishes them by block ID, so code that
-//! moves or splits blocks need not know the difference.
+//! Under rotation, a claimed block may be split by column into *cells*, one per row block of the model.
+//!
+//! A lane keeps its test and validation blocks (its *held-out* blocks) in one list and distinguishes them by
+//! block ID, so code that moves or splits blocks need not know the difference.
 
 mod block_file;
 mod disk;
@@ -110,11 +112,19 @@ impl BlockPool {
         }
     }
 
-    /// Returns whether test data and validation data exist.
-    pub(super) fn held_out(&self) -> [bool; 2] {
+    /// Returns whether there is test data.
+    pub(super) fn has_test(&self) -> bool {
         match &self.backing {
-            Backing::Memory(memory) => memory.held_out(),
-            Backing::Disk(disk) => disk.held_out,
+            Backing::Memory(memory) => memory.has_test(),
+            Backing::Disk(disk) => disk.has_test,
+        }
+    }
+
+    /// Returns whether there is validation data.
+    pub(super) fn has_validation(&self) -> bool {
+        match &self.backing {
+            Backing::Memory(memory) => memory.has_validation(),
+            Backing::Disk(disk) => disk.has_validation,
         }
     }
 
@@ -191,8 +201,8 @@ impl BlockPool {
         }
     }
 
-    /// Claims the blocks of the `hosted` lanes, arranged and split into cells. On disk, each lane that may
-    /// migrate gets its own file.
+    /// Claims the blocks of the `hosted` lanes, splits them into cells and lets the model reorder their rows.
+    /// On disk, each lane that may migrate gets its own file.
     pub(super) fn take_lanes(
         &self,
         algorithm: &dyn DynAlgorithm,
@@ -208,8 +218,8 @@ impl BlockPool {
         }
     }
 
-    /// Builds the `hosted` lanes from their share of the columns of all rows. The rows stay in the pool for
-    /// other lanes.
+    /// Builds the `hosted` lanes of a run that is partitioned by columns. Each lane copies its column range
+    /// across all rows. The rows stay in the pool for other lanes.
     pub(super) fn take_columns(
         &self,
         algorithm: &dyn DynAlgorithm,

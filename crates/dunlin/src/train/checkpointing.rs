@@ -1,6 +1,8 @@
 //! Checkpoint scheduling, and the state of the checkpoint in progress.
 //!
-//! State is copied at a synchronization point and written by a background thread while training continues.
+//! State is copied at a synchronization point and written by a background thread while training continues. A
+//! checkpoint *opportunity* is a clock at which all lanes can stop, and a *gap* is the time between two
+//! consecutive opportunities.
 
 use super::Observer;
 use super::early_stopping::BestModel;
@@ -57,15 +59,17 @@ impl CheckpointTimer {
         }
     }
 
-    /// Returns whether a checkpoint should precede the next gap, `since` seconds after the last one. At the
-    /// end of an epoch the gap may be an evaluation.
+    /// Returns whether the next gap is long enough that a checkpoint should precede it. `since` is the number
+    /// of seconds since the last checkpoint. At the end of an epoch the gap may be an evaluation.
     fn precedes_long_gap(&self, since: f64, is_epoch_end: bool) -> bool {
-        let next =
+        let next_gap_seconds =
             if is_epoch_end { self.gap_seconds.max(self.evaluation_seconds) } else { self.gap_seconds };
-        next >= LONG_GAP_SECONDS && since >= LONG_GAP_SECONDS.max(LONG_GAP_COST_RATIO * self.write_seconds)
+        next_gap_seconds >= LONG_GAP_SECONDS
+            && since >= LONG_GAP_SECONDS.max(LONG_GAP_COST_RATIO * self.write_seconds)
     }
 
-    /// Returns whether a recovery checkpoint is due, `since` seconds after the last one.
+    /// Returns whether a recovery checkpoint is due. `since` is the number of seconds since the last
+    /// checkpoint.
     fn is_recovery_due(&self, since: f64) -> bool {
         since >= RECOVERY_INTERVAL_SECONDS.max(RECOVERY_COST_RATIO * self.write_seconds)
     }
@@ -146,7 +150,7 @@ impl<'a> Checkpointer<'a> {
         self.timer.evaluation_seconds = seconds;
     }
 
-    /// Returns whether a timed checkpoint is due at the times in `now` and no write is in progress. In the
+    /// Returns whether a time-based checkpoint is due at position `now` and no write is in progress. In the
     /// simulator, only an explicitly requested interval counts.
     pub(super) fn is_due(&self, comm: &Comm, now: Position, is_epoch_end: bool) -> bool {
         let Some(every) = self.run.checkpoint.seconds else { return false };
@@ -167,12 +171,12 @@ impl<'a> Checkpointer<'a> {
     }
 
     /// Waits for the previous checkpoint, copies the current state and starts writing it in the background.
-    /// `end` is the stop reason if the run ends here.
+    /// `stop_reason` is set if the run ends here.
     pub(super) fn save(
         &mut self,
         state: &mut TrainingState,
         best_model: &BestModel,
-        end: Option<&str>,
+        stop_reason: Option<&str>,
     ) -> Result<()> {
         let Some(out) = self.run.checkpoint_dir() else { return Ok(()) };
         let start = state.comm.now();
@@ -188,7 +192,9 @@ impl<'a> Checkpointer<'a> {
             parts.push((checkpoint::TABLES.into(), tables));
             parts.extend(best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables.to_vec())));
         }
-        let ended = end.filter(|end| ["converged", "until", "patience"].contains(end)).map(String::from);
+        let ended = stop_reason
+            .filter(|stop_reason| ["converged", "until", "patience"].contains(stop_reason))
+            .map(String::from);
         let manifest =
             Manifest::new(self.run, &state.source.fingerprint, state.position, state.plan.clocks_per_epoch);
         let manifest = Manifest { ended, best: best_model.best.clone(), ..manifest };
@@ -214,14 +220,14 @@ impl<'a> Checkpointer<'a> {
 
     /// Waits at a synchronization point until all ranks know that the checkpoint in progress is complete.
     pub(super) fn wait(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<()> {
-        let is_expected = comm.broadcast(0, Message::new(&self.writer.is_some(), Buffer::new()))?;
+        let is_rank0_writing = comm.broadcast(0, Message::new(&self.writer.is_some(), Buffer::new()))?;
         if let Some(writer) = self.writer.take() {
             let outcome = writer.wait(comm);
             if let Some(done) = self.tolerate_recovery_failure(outcome, observer)? {
                 self.report(done, observer);
             }
         }
-        if is_expected.head()? {
+        if is_rank0_writing.head()? {
             self.mark_complete();
             comm.barrier()?;
         }

@@ -32,7 +32,8 @@ pub(super) struct ClusterStatus {
     pub(super) bytes_sent: u64,
     /// Training time in seconds, by rank 0's clock.
     pub(super) seconds: f64,
-    /// Lane counters of each worker, if lanes may migrate.
+    /// For each worker, the compute time and samples of each of its lanes. Empty lists mean that lanes cannot
+    /// migrate now.
     pub(super) lane_loads: Vec<Vec<LaneLoad>>,
     /// Whether any process was interrupted.
     pub(super) is_interrupted: bool,

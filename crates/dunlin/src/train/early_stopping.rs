@@ -57,8 +57,8 @@ impl<'a> EarlyStopping<'a> {
         self.run.patience.as_ref().is_some_and(|patience| since >= patience.evaluations)
     }
 
-    /// Returns whether a checkpoint at `position` was written just before an evaluation that must be
-    /// recorded.
+    /// Returns whether the checkpoint at `position` was written just before a scheduled evaluation. The
+    /// resumed run must then perform that evaluation first, because early stopping has not yet counted it.
     pub(super) fn lacks_evaluation(&self, position: Position) -> bool {
         let is_due =
             position.epochs.is_multiple_of(self.run.eval_every) || position.epochs == self.run.stop.epochs;
@@ -77,8 +77,8 @@ impl<'a> EarlyStopping<'a> {
     }
 
     /// Adopts the best model of a run that is resumed or recovered. `has_tables` is whether its tables were
-    /// retained. If the run must save them but they are missing, there is nothing to revert to and tracking
-    /// restarts.
+    /// retained. If the run must save the best model but those tables are missing, the best evaluation is
+    /// discarded and tracking restarts.
     pub(super) fn restore(&mut self, BestModel { best, tables }: BestModel, has_tables: bool) {
         let is_missing = self.run.keeps_best() && self.run.out.is_some() && !has_tables;
         self.best_model = BestModel { best: best.filter(|_| !is_missing), tables };
@@ -105,11 +105,11 @@ impl<'a> EarlyStopping<'a> {
     }
 }
 
-/// Checks that the run can stop where it asks to, that evaluations can be compared and that the best model can
-/// be retained.
+/// Checks that `--epochs` and `--patience` give the solver time to update the model, that there is a metric
+/// by which to compare evaluations, and that the best model can be retained.
 ///
 /// # Errors
-/// Returns [`Error::Usage`] if there is no metric to compare or the model is never fully in memory.
+/// Returns [`Error::Usage`] with the option to change if any of these checks fails.
 pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
     let run = state.run;
     let option = match &run.patience {
@@ -117,10 +117,10 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
         None => "--keep best".into(),
     };
     let period = state.algorithm.epochs_per_update();
-    let slow_solver = format!("this solver changes the model only every {period} epochs");
+    let update_period_note = format!("this solver changes the model only every {period} epochs");
     if (1..period).contains(&run.stop.epochs) {
         return Err(Error::Usage(format!(
-            "--epochs {}: {slow_solver}; use --epochs {period} or more",
+            "--epochs {}: {update_period_note}; use --epochs {period} or more",
             run.stop.epochs
         )));
     }
@@ -129,10 +129,11 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
         .as_ref()
         .is_some_and(|patience| (1..period).contains(&patience.evaluations.saturating_mul(run.eval_every)))
     {
-        return Err(Error::Usage(format!("{option}: {slow_solver}; add --eval-every {period}")));
+        return Err(Error::Usage(format!("{option}: {update_period_note}; add --eval-every {period}")));
     }
     let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
-    if run.compares() && !is_named && state.source.pool.held_out() == [false, false] {
+    let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
+    if run.compares() && !is_named && !has_held_out {
         return Err(Error::Usage(format!(
             "{option}: there is no held-out data to measure improvement on; add --validation 0.1 or \
              --test, or name a metric, such as --patience 3,train_objective"
@@ -164,7 +165,8 @@ pub(super) fn are_metrics_known(state: &TrainingState) -> bool {
         return true;
     }
     let empty = Sums::default();
-    let held_out = state.source.pool.held_out().map(|exists| exists.then_some(&empty));
+    let pool = &state.source.pool;
+    let held_out = [pool.has_test().then_some(&empty), pool.has_validation().then_some(&empty)];
     let names = compute_metrics(state, &empty, held_out).metrics;
     requested_metrics(state.run).all(|(_, metric)| names.contains_key(metric))
 }
@@ -178,11 +180,11 @@ pub(super) fn check_metric_names(state: &TrainingState, metrics: &MetricValues) 
     let Some((option, metric)) = missing else { return Ok(()) };
     let names: Vec<String> = metrics.keys().cloned().collect();
     let suggestion = crate::util::humanize::did_you_mean(metric, &names);
-    let hint = match state.source.pool.held_out() {
-        [false, false] => "; test metrics need --test, validation metrics need --validation",
-        [false, true] => "; test metrics need --test",
-        [true, false] => "; validation metrics need --validation",
-        [true, true] => "",
+    let hint = match (state.source.pool.has_test(), state.source.pool.has_validation()) {
+        (false, false) => "; test metrics need --test, validation metrics need --validation",
+        (false, true) => "; test metrics need --test",
+        (true, false) => "; validation metrics need --validation",
+        (true, true) => "",
     };
     let names = names.join(", ");
     Err(Error::Usage(format!("{option}: no such metric{suggestion} (available: {names}{hint})")))

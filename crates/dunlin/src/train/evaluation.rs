@@ -1,8 +1,8 @@
 //! Evaluation and divergence detection.
 //!
-//! The model is evaluated on complete tables or, if they are partitioned, in one lap of the row blocks. Such
-//! a lap uses the training strategy without changing anything, so no second mechanism for moving rows is
-//! needed.
+//! The model is evaluated on complete tables or, if they are partitioned across workers, in one *lap*, in
+//! which every row block visits every lane once. An evaluation lap uses the training strategy to move the
+//! rows but does not modify them, so no second mechanism for moving rows is needed.
 
 use super::block_pool::is_validation;
 use super::cluster_status::ClusterStatus;
@@ -104,7 +104,8 @@ fn split_index(block: &Block) -> usize {
     1 + usize::from(is_validation(block))
 }
 
-/// State that a lane's training and held-out blocks carry between the visits of an evaluation lap.
+/// The [`Sums::carried`] values of each block, kept between the visits of an evaluation lap. The first list
+/// is for a lane's training blocks and the second for its held-out blocks.
 struct CarriedState([Vec<Vec<f32>>; 2]);
 
 impl CarriedState {
@@ -123,16 +124,16 @@ pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) 
     };
     let mut reduce = |split: usize| -> Result<Sums> {
         let lanes = state.lanes.iter().zip(&sums);
-        let numbered = lanes.map(|(lane, sums)| (Node::leaf(lane.number), sums[split].clone()));
-        reduce_sums(state.comm, state.run.lanes, numbered.collect())
+        let leaves = lanes.map(|(lane, sums)| (Node::leaf(lane.number), sums[split].clone()));
+        reduce_sums(state.comm, state.run.lanes, leaves.collect())
     };
     let mut train = reduce(0)?;
-    let [test, validation] = state.source.pool.held_out();
-    let test = test.then(|| reduce(1)).transpose()?;
-    let validation = validation.then(|| reduce(2)).transpose()?;
+    let (has_test, has_validation) = (state.source.pool.has_test(), state.source.pool.has_validation());
+    let test = has_test.then(|| reduce(1)).transpose()?;
+    let validation = has_validation.then(|| reduce(2)).transpose()?;
     if let (Some(sums), Some(model)) = (statistics, state.algorithm.scheduled()) {
-        let numbers = sums.slice::<f64>(0, model.survey_numbers()).unwrap_or_default();
-        model.judge(numbers, &state.params, &mut train);
+        let values = sums.slice::<f64>(0, model.survey_numbers()).unwrap_or_default();
+        model.judge(values, &state.params, &mut train);
     }
     Ok(compute_metrics(state, &train, [test.as_ref(), validation.as_ref()]))
 }
@@ -176,12 +177,12 @@ fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
         let mut counts = [0; 3];
         for index in 0..lane.held_out.len() {
             let block = lane.held_out.get(index)?;
-            let slot = split_index(&block);
-            let has_training_block = needs_training_block && counts[slot] < lane.blocks.len();
-            let beside = has_training_block.then(|| lane.blocks.get(counts[slot])).transpose()?;
-            counts[slot] += 1;
+            let split = split_index(&block);
+            let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
+            let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
+            counts[split] += 1;
             let unit = Unit { beside: beside.as_deref(), ..Unit::alone(&block) };
-            state.algorithm.measure(&unit, &state.params, None, &mut sums[slot]);
+            state.algorithm.measure(&unit, &state.params, None, &mut sums[split]);
         }
         Ok(sums)
     };
@@ -206,7 +207,8 @@ fn evaluate_by_lap(state: &mut TrainingState, stop_protocol: &StopProtocol) -> R
                 state.strategy.wrote(state.comm, &mut state.params, lane, clock, Some(Sums::default()))?;
                 *state.clocks.clock_mut(lane) += 1;
             }
-            // An evaluation lap cannot be stopped, so declare it started immediately.
+            // No stop request may end an evaluation lap early, and the whole lap is already marked as
+            // started. The strategy's bound on the next clock is therefore not needed.
             Task::LookAround => drop(state.strategy.furthest(&state.clocks)),
             Task::EndClock(_) | Task::LeaveOut(_) => {
                 return Err(Error::Usage("evaluation by lap requires a rotation strategy".into()));
@@ -251,7 +253,7 @@ fn evaluate_row_block(
     Ok(())
 }
 
-/// Returns the unit of work for visit number `visit` out of `visits`.
+/// Returns the unit of work for the visit with index `visit`, out of `visits` visits in total.
 fn evaluation_unit<'b>(
     state: &TrainingState,
     lane: &Lane,

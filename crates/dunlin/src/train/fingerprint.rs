@@ -18,8 +18,8 @@ pub(super) fn fingerprint_of(
     Ok(format!("{:016x}", hasher.finish()))
 }
 
-/// Serializes a block with postcard, omitting the trailing zero that encodes an empty weight list. This keeps
-/// the fingerprints in checkpoints from before sample weights valid.
+/// Serializes a block with postcard, omitting the trailing zero that encodes an empty weight list.
+/// Checkpoints written before sample weights were added therefore keep valid fingerprints.
 pub(super) fn serialize_block(block: &Block, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
     let serialize_rows = |contents: &Contents, bytes: Vec<u8>| {
         let mut bytes = postcard::to_extend(contents, bytes)?;

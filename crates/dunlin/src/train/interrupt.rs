@@ -1,9 +1,9 @@
 //! Handling of stop requests.
 //!
 //! Once all lanes finish their current clock, the run is checkpointed and only then evaluated. The requester
-//! may not be able to wait long: cloud providers preempt an instance about 30 seconds after the notice. A run
-//! with long clocks or evaluations therefore checkpoints before them (`train/checkpointing.rs`), and a signal
-//! handler can call [`give_up`] to abandon a clock that takes too long, losing only that clock.
+//! may not be able to wait long: cloud providers preempt an instance about 30 seconds after the preemption
+//! notice. A run therefore checkpoints before long clocks and evaluations (`train/checkpointing.rs`), and a
+//! signal handler can call [`give_up`] to abandon a clock that takes too long, losing only that clock.
 
 use super::state::TrainingState;
 use crate::checkpoint::{self, Manifest, Position};
@@ -120,7 +120,8 @@ pub(super) struct InterruptGuard {
 }
 
 impl InterruptGuard {
-    /// Registers the run if this worker represents its process. `checkpoint` is the latest complete one.
+    /// Registers the run, unless all ranks share one process and this is not rank 0. `checkpoint` is the
+    /// position of the latest complete checkpoint.
     pub(super) fn begin(state: &TrainingState, checkpoint: Option<Position>) -> InterruptGuard {
         let (run, rank) = (state.run, state.comm.rank());
         let is_registered = rank == 0 || !state.comm.locality().is_one_process();

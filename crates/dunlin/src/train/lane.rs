@@ -10,14 +10,16 @@ use std::ops::Range;
 /// One lane on this worker.
 pub(super) struct Lane {
     pub(super) number: usize,
-    /// Training blocks. Under feature rotation these are cells: cell r of block b has index b x cells + r.
+    /// Training blocks. If row blocks of features rotate, each data block is split by column into one *cell*
+    /// per row block, and this list holds the cells. Cell `r` of block `b` then has the index `b * cells +
+    /// r`.
     pub(super) blocks: Blocks,
     /// Cells per training block.
     pub(super) cells: usize,
     /// The model's local state of each block.
     pub(super) locals: Vec<Option<LocalState>>,
-    /// Test and validation blocks, indexed like `blocks`. They are split into cells only for evaluation by
-    /// lap.
+    /// Test and validation blocks, indexed like `blocks`. They are split into cells only if the tables are
+    /// partitioned, because evaluation then sees one row block at a time.
     pub(super) held_out: Blocks,
     /// Cells per held-out block.
     pub(super) held_out_cells: usize,

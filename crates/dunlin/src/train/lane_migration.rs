@@ -1,15 +1,16 @@
 //! Lane migration: at a synchronization point, lanes move from slow workers to faster ones.
 //!
-//! Migration does not change the trained model. A lane consists of its data cells, their local states and its
-//! rows of per-lane tables, and all of these move with it. Its random streams depend only on seed, block and
-//! epoch, and its position in the ring and in the reduction tree is its lane number. Nothing is in flight at
-//! a synchronization point: all lanes have completed the same clock, the clock determines where each row
-//! block is, and merged tables agree. Migration is therefore a resume without a disk. The old owner sends the
+//! Migration does not change the trained model. A lane consists of its data blocks, their local states and
+//! its rows of per-lane tables, and all of these move with it. Its random streams depend only on seed, block
+//! and epoch, and its position in the rotation ring and in the reduction tree depends only on its lane index.
+//! Nothing is in flight at a synchronization point: all lanes have completed the same clock, the clock
+//! determines where each row block is, and the tables that do not rotate are identical on all workers.
+//! Migration is therefore like resuming from a checkpoint, but without the disk. The old owner sends the
 //! lane's checkpoint state and data, and all workers rebuild the strategy from the tables, the clock and the
 //! new placement.
 //!
 //! ```text
-//! rank 0: lane counters ── new placement ──▶ all
+//! rank 0 ── new placement ──▶ all
 //! old owner ── State, Train, HeldOut, Visits ..., End ──▶ new owner          for every lane that moves
 //! ```
 //! The transfers cannot deadlock. Without a memory limit, a worker sends all outgoing lanes before it waits.
@@ -44,8 +45,8 @@ const MAX_LANE_FILES: usize = 256;
 
 /// Returns whether lanes of `run` may migrate, which requires rotation and more lanes than workers.
 pub(super) fn may_migrate(run: &Run) -> bool {
-    let has_files = !run.has_memory_limit() || run.lanes <= MAX_LANE_FILES;
-    run.rehost && run.rotates() && run.workers > 1 && run.lanes > run.workers && has_files
+    let fits_file_limit = !run.has_memory_limit() || run.lanes <= MAX_LANE_FILES;
+    run.rehost && run.rotates() && run.workers > 1 && run.lanes > run.workers && fits_file_limit
 }
 
 /// A worker's migration state: the decision when to migrate, and what must survive a migration.
@@ -53,7 +54,8 @@ pub(super) struct Migrator<'a> {
     run: &'a Run,
     /// Used on rank 0 only.
     load_balancer: LoadBalancer,
-    /// Cells per training block and per held-out block, which incoming lanes must match.
+    /// The number of cells (column ranges) per training block and per held-out block, which incoming lanes
+    /// must match.
     cells: (usize, usize),
     /// Statistics of the strategies that earlier migrations replaced.
     earlier_report: Report,
@@ -83,8 +85,8 @@ impl<'a> Migrator<'a> {
         may_migrate(self.run) && position.clock == 0 && position.epochs < self.run.stop.epochs
     }
 
-    /// Returns a new placement if lanes should migrate, given the lane counters of each worker. Called on
-    /// rank 0.
+    /// Returns a new placement if lanes should migrate. `loads` holds the load of each lane, grouped by
+    /// worker. Called on rank 0.
     pub(super) fn rebalance(
         &mut self,
         loads: &[Vec<LaneLoad>],
@@ -99,7 +101,7 @@ impl<'a> Migrator<'a> {
         rebalance
     }
 
-    /// Returns the counters of the hosted lanes, or none if lanes cannot migrate now.
+    /// Returns the load of each hosted lane, or an empty list if lanes cannot migrate now.
     pub(super) fn lane_loads(&self, state: &TrainingState) -> Vec<LaneLoad> {
         match self.is_allowed_at(state.position) {
             true => state.lanes.iter().map(|lane| lane.load).collect(),
@@ -141,8 +143,8 @@ impl<'a> Migrator<'a> {
     /// Sends the lanes that leave this worker and receives those that arrive.
     fn move_lanes(&self, state: &mut TrainingState, old: &Placement, new: &Placement) -> Result<()> {
         let (rank, has_memory_limit) = (state.comm.rank(), state.run.has_memory_limit());
-        let numbered = std::mem::take(&mut state.lanes).into_iter().map(|lane| (lane.number, lane));
-        let mut lanes: BTreeMap<usize, Lane> = numbered.collect();
+        let indexed = std::mem::take(&mut state.lanes).into_iter().map(|lane| (lane.number, lane));
+        let mut lanes: BTreeMap<usize, Lane> = indexed.collect();
         lanes
             .keys()
             .filter(|lane| new.owner(**lane) == rank)

@@ -14,16 +14,17 @@ use serde::{Deserialize, Serialize};
 pub(super) enum Part {
     /// The local state of a block, as serialized by the model.
     Local { block: u32 },
-    /// Padded rows of an example-axis or partitioned table, starting at row `first`.
+    /// Rows of a per-example or partitioned table, including their padding, starting at row `first`.
     Rows { table: u16, first: u64 },
-    /// The lane's padded quantization residuals or replica of a table.
+    /// The lane's quantization residuals for a table, or its replica of that table, including row padding.
     Residuals { table: u16 },
 }
 
 /// A callback that receives the parts of a lane in order.
 pub(super) type VisitPart<'a> = &'a mut dyn FnMut(Part, &[u8]) -> Result<()>;
 
-/// A callback that receives a table index, a first row and padded rows.
+/// A callback that receives a table index, the index of the first row, and the bytes of the rows including
+/// their padding.
 pub(super) type VisitRows<'a> = &'a mut dyn FnMut(u16, u64, &[u8]) -> Result<()>;
 
 /// A serializer of lane state, which is spread over the lane itself, the tables and the strategy.
@@ -74,8 +75,8 @@ impl<'a> LaneSerializer<'a> {
         partitioned.try_for_each(|(table, first, bytes)| visit(table as u16, first as u64, bytes))
     }
 
-    /// Visits the lane's example-axis rows in one range per block, so that each range is about as small as a
-    /// block.
+    /// Visits the lane's rows of tables with one row per training example. The rows are divided into as many
+    /// ranges as the lane has blocks, so that each range is about as small as a block.
     pub(super) fn visit_example_rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
         let parts = lane.locals.len().max(1);
         for (table, replica) in self.params.replicas.iter().enumerate() {

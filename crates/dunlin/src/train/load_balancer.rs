@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 /// Minimum compute time of the slowest worker per interval. Shorter intervals are dominated by noise.
 const MIN_INTERVAL_SECONDS: f64 = 0.05;
 
-/// Relative reduction in lap time required for the first migration. The requirement grows by this amount with
-/// each migration, so that the placement stabilizes when speeds fluctuate.
+/// The relative reduction in epoch time required for the first migration. The requirement grows by this
+/// amount with each migration, so that the placement stabilizes when speeds fluctuate.
 const MIN_GAIN: f64 = 0.05;
 
 /// Upper limit on the required gain.
@@ -31,7 +31,7 @@ pub(super) struct LaneLoad {
 /// The load balancer, which runs on rank 0.
 #[derive(Debug, Default)]
 pub(super) struct LoadBalancer {
-    /// Per-lane counters at the start of the current interval; empty means zero.
+    /// The load of each lane at the start of the current interval; empty means zero.
     baseline: Vec<LaneLoad>,
     /// The previous interval.
     previous: Option<Interval>,
@@ -86,8 +86,8 @@ impl LoadBalancer {
         ))
     }
 
-    /// Records the lane counters of each worker at a synchronization point, and returns a new placement if
-    /// lanes should migrate.
+    /// Records the load of each lane, grouped by worker, at a synchronization point. Returns a new placement
+    /// if lanes should migrate.
     pub(super) fn rebalance(
         &mut self,
         lane_loads: &[Vec<LaneLoad>],
@@ -164,8 +164,8 @@ impl LoadBalancer {
 mod tests {
     use super::*;
 
-    /// Returns the counters after `laps` laps with 100 samples per lane. `seconds(worker, lap)` is the time
-    /// per lane.
+    /// Returns the lane loads after `laps` epochs with 100 samples per lane. `seconds(worker, lap)` is the
+    /// time that each lane of `worker` takes in epoch `lap`.
     fn lane_loads(
         placement: &Placement,
         laps: usize,

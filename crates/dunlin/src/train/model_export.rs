@@ -86,7 +86,8 @@ fn is_model_wanted(state: &mut TrainingState) -> Result<bool> {
     Ok(state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head()?)
 }
 
-/// Gathers the rows of example-axis tables, which stay with their lanes, on rank 0.
+/// Gathers on rank 0 the tables with one row per training example. During training, those rows stay with
+/// their lanes.
 fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
     let mut local_rows: Vec<(u16, u64, Vec<u8>)> = Vec::new();
     for lane in &state.lanes {
@@ -143,8 +144,8 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
     state.observer.finished(None, state.source)
 }
 
-/// Calls `visit` with the table, first row and padded bytes of every row range that belongs to a local
-/// lane.
+/// Calls `visit` with the table index, first row and bytes (including padding) of every row range that
+/// belongs to a local lane.
 fn for_each_row_range(
     state: &mut TrainingState,
     mut visit: impl FnMut(&mut Comm, u16, u64, &[u8]) -> Result<()>,

@@ -21,8 +21,8 @@ pub(super) struct Plan {
     pub(super) clocks_per_epoch: usize,
     /// Row ranges that rotate between lanes; empty unless the strategy rotates.
     pub(super) row_blocks: Vec<Range<usize>>,
-    /// Whether the row blocks correspond to data columns, in which case the data is split along them. Row
-    /// blocks of classes leave the data unsplit.
+    /// Whether the row blocks correspond to data columns, in which case the data is split along them. If the
+    /// row blocks correspond to classes, the data is not split.
     pub(super) splits_data: bool,
     /// The variable schedule, if the strategy is `scheduled`.
     pub(super) schedule: Option<schedule::Plan>,
@@ -103,7 +103,8 @@ impl Plan {
         Plan { clocks_per_epoch: count, row_blocks: (0..count).map(part).collect(), ..Plan::default() }
     }
 
-    /// Plans an epoch of clocks over each lane's blocks. The model requests `requested` clocks per epoch.
+    /// Plans a run without rotation or scheduling, whose epochs divide each lane's blocks among clocks.
+    /// `requested` is the number of clocks per epoch that the model asks for.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the user requests more clocks than a lane has blocks.
@@ -143,7 +144,8 @@ impl Plan {
 }
 
 /// Returns the number of row blocks in the resumed checkpoint, if it used rotation. Local state may be kept
-/// per row block, so the count must not change. Checkpoints that will be rejected later are ignored.
+/// per row block, so the count must not change. Returns `None` for a checkpoint with a different lane count,
+/// which the compatibility check rejects later.
 fn resumed_row_blocks(run: &Run, resumed: Option<&Manifest>) -> Option<usize> {
     let resumed = resumed.filter(|resumed| resumed.run.rotates() && resumed.run.lanes == run.lanes)?;
     let count = resumed.clocks_per_epoch;

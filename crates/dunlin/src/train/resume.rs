@@ -73,8 +73,8 @@ pub(super) fn restore(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint
     Ok(())
 }
 
-/// Returns a hint if the block count differs from that of the run `previous`. Its default depends on the
-/// lanes and the strategy.
+/// Returns a hint for the error message if the block count differs from that of the run `previous`. The
+/// default block count depends on the lanes and the strategy, so it can change without `--blocks`.
 fn block_count_hint(state: &TrainingState, previous: &Run) -> String {
     match previous.read.blocks == state.run.read.blocks {
         true => String::new(),
@@ -184,8 +184,8 @@ fn restore_lanes(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint) -> 
     Ok(())
 }
 
-/// Returns whether per-lane strategy state is restored. It is not if the strategy changes to or from one
-/// with replicas; all lanes then continue from the mean.
+/// Returns whether per-lane strategy state is restored. It is dropped if the strategy changes to or from one
+/// with replicas; all lanes then continue from the mean of the replicas.
 fn restores_strategy_state(state: &TrainingState, checkpoint: &VerifiedCheckpoint) -> bool {
     let previous = &checkpoint.manifest.run;
     let uses_replicas = [previous, state.run].into_iter().any(|run| has_replicas(run, &*state.algorithm));

@@ -1,4 +1,7 @@
-//! The push, pull and apply phases of a `scheduled` round, run on the blocks of this worker's lanes.
+//! The phases of a `scheduled` round, run on the blocks of this worker's lanes.
+//!
+//! *Push* computes each lane's partial sums for the scheduled variables. *Pull* computes the new values of
+//! those variables from the sums of all lanes. *Apply* updates each block's local state with the changes.
 
 use super::lane::Lane;
 use super::state::TrainingState;
@@ -20,8 +23,9 @@ pub(super) fn run_round(state: &mut TrainingState, lane: usize) -> Result<Sums> 
     };
     prepare(&*model, rounds, &mut state.lanes[index], &state.params)?;
     let (round, _) = rounds.current();
-    // Columns read in this round: one per picked variable, and one per candidate (n candidates form n²/2
-    // pairs).
+    // Estimate the columns read in this round, for the simulator's compute time: one per picked variable, and
+    // one per candidate in the correlation check. Since n candidates form about n²/2 pairs, n is the square
+    // root of twice the number of pairs.
     let columns = round.picks.len() as f64 + (2.0 * round.pairs.len() as f64).sqrt();
     if state.run.lanes == 1 {
         run_sequentially(&*model, rounds, &mut state.lanes[index], &mut state.params)?;
@@ -58,8 +62,8 @@ pub(super) fn pull(state: &mut TrainingState) -> bool {
     true
 }
 
-/// Computes the model's statistics over all variables at a synchronization point, reduced along the lane
-/// tree.
+/// Computes the model's statistics over all variables at a synchronization point, and sums them over all
+/// lanes in an order that does not depend on the placement.
 pub(super) fn reduce_statistics(state: &mut TrainingState) -> Result<Option<Arc<Buffer>>> {
     let (Some(model), Some(rounds)) = (state.algorithm.scheduled(), state.strategy.rounds()) else {
         return Ok(None);

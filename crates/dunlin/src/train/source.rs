@@ -260,7 +260,8 @@ impl Source {
         Ok(())
     }
 
-    /// Joins the barriers of [`Source::take_lanes`] on a worker that already has its lanes.
+    /// Enters the same barriers as [`Source::take_lanes`]. A worker that already has its lanes calls this, so
+    /// that workers that are claiming theirs do not wait forever.
     ///
     /// # Blocking
     /// Waits for all other ranks.
@@ -269,8 +270,8 @@ impl Source {
         if algorithm.plan().cut == Cut::Columns { Ok(comm.barrier()?) } else { Ok(()) }
     }
 
-    /// Takes the blocks of the `hosted` lanes. If `cells` is given, splits them into cells along those column
-    /// ranges.
+    /// Takes the blocks of the `hosted` lanes. If `cells` is given, splits each block into one piece (a
+    /// *cell*) per column range in it.
     ///
     /// # Blocking
     /// Waits for the other ranks, because ranks in one process share the blocks.
@@ -335,7 +336,8 @@ mod tests {
                     ControlFlow::Continue(())
                 })
             });
-            assert_eq!((blocks.unwrap(), loaded.pool.held_out()), (fingerprint, [true, false]), "{source}");
+            assert_eq!(blocks.unwrap(), fingerprint, "{source}");
+            assert!(loaded.pool.has_test() && !loaded.pool.has_validation(), "{source}");
         }
     }
 

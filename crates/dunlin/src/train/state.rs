@@ -38,7 +38,8 @@ pub(super) struct TrainingState<'a> {
     pub(super) restored: RestoredState,
     /// Number of clocks before the first epoch, used by the initialization rounds of `Algorithm::begin`.
     pub(super) init_clocks: u64,
-    /// Clocks spent in evaluation laps. The strategy counts them although they train nothing.
+    /// Clocks spent rotating partitioned tables for evaluation. The strategy counts these clocks although
+    /// they train nothing.
     pub(super) evaluation_clocks: u64,
     /// Row-block visits to the hosted lanes, recorded for `--log-order`.
     pub(super) visits: Vec<Visit>,
@@ -88,7 +89,8 @@ impl<'a> TrainingState<'a> {
         self.init_clocks + (position.epochs * self.plan.clocks_per_epoch + position.clock) as u64
     }
 
-    /// Returns the number of clocks that the slowest hosted lane has completed, including evaluation laps.
+    /// Returns the number of clocks that the slowest hosted lane has completed, including
+    /// `evaluation_clocks`.
     pub(super) fn slowest_clock(&self) -> u64 {
         self.clocks.slowest().map_or(0, |(_, clock)| clock)
     }
@@ -103,7 +105,8 @@ impl<'a> TrainingState<'a> {
         LaneSerializer::new(&*self.algorithm, &self.params, &*self.strategy)
     }
 
-    /// Charges virtual time for a unit of work and lets this rank's service handle pending messages.
+    /// In the simulator, advances virtual time by the cost of processing `samples` samples. Also lets this
+    /// rank's service handle pending messages, except on a cluster of threads.
     pub(super) fn charge_compute(&mut self, samples: f64) -> Result<()> {
         if self.comm.locality() == Locality::Simulator {
             self.comm.pause(Duration::from_nanos((samples * self.run.compute_ns) as u64));

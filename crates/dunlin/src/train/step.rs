@@ -12,8 +12,8 @@ use crate::{Result, Sums};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Runs one clock of `lane` and adds its duration to `times`. `strategy_clock` is the strategy's count, which
-/// includes evaluation laps.
+/// Runs one clock of `lane` and adds its duration to `times`. `strategy_clock` is the clock as the strategy
+/// counts it, which includes the clocks spent rotating tables for evaluation.
 pub(super) fn run_clock(
     state: &mut TrainingState,
     times: &mut WorkerTimes,
@@ -91,7 +91,7 @@ fn train_lane(
     let Due { blocks: due, visits: [visit, visits] } = due_work(state, blocks, part);
     prefetch(state, slot, row_block, clock, &order[due.clone()]);
     let last = due.end.wrapping_sub(1);
-    for (number, index) in due.clone().zip(order[due].iter().copied()) {
+    for (position, index) in due.clone().zip(order[due].iter().copied()) {
         let (lanes, seed) = (state.run.lanes, state.run.seed);
         let Lane { blocks, locals, cells, .. } = &mut state.lanes[slot];
         let block = blocks.get(index * *cells + row_block % *cells)?;
@@ -99,7 +99,7 @@ fn train_lane(
         let unit = Unit { row_block, visit, visits, ..base };
         let Some(local) = &mut locals[index] else { continue };
         let mut work = |unit: &Unit| state.algorithm.step(unit, &mut state.params, local, &mut sums);
-        match state.strategy.ahead(state.comm).filter(|_| number == last) {
+        match state.strategy.ahead(state.comm).filter(|_| position == last) {
             Some(overlap) => overlap.run(|sender| work(&Unit { leaving: Some(sender), ..unit }))?,
             None => work(&unit)?,
         }
@@ -108,14 +108,14 @@ fn train_lane(
         drop(block);
         state.lanes[slot].load.samples += samples;
         state.charge_compute(samples)?;
-        if number < last {
+        if position < last {
             state.strategy.wrote(state.comm, &mut state.params, lane, strategy_clock, None)?;
         }
     }
     Ok(sums)
 }
 
-/// Returns the work of a lane with `blocks` blocks in clock `part` of an epoch.
+/// Returns the work that a lane with `blocks` blocks does in the clock with index `part` within an epoch.
 fn due_work(state: &TrainingState, blocks: usize, part: usize) -> Due {
     match state.plan.row_blocks.len() {
         0 => due(blocks, state.plan.clocks_per_epoch, part, state.algorithm.plan().in_parts),

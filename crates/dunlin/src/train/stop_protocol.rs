@@ -1,17 +1,17 @@
 //! The protocol by which all lanes agree to stop at a common clock while they are at different clocks and
 //! waiting for each other.
 //!
-//! A rank that needs to stop sends a request to rank 0, which tells every rank to hold. A holding rank starts
-//! no clock beyond the latest that it has already started, and reports that clock. Rank 0 broadcasts the
-//! maximum, and all ranks continue up to it. The protocol takes only one round trip to every rank, because
-//! its messages are handled by the rank's service, like shard messages, even while the rank is blocked on a
-//! peer.
+//! A rank that needs to stop sends a request to rank 0, which tells every rank to *hold*. A holding rank
+//! starts no clock beyond the latest that it has already started, and reports that clock. Rank 0 broadcasts
+//! the maximum, and all ranks continue up to it. One such exchange is a *round*. It takes only one round trip
+//! to every rank, because each rank's [`Service`] handles the messages even while the rank is blocked on a
+//! peer, as it does for parameter-server messages.
 //!
 //! ```text
 //! rank 2 ── Request ──▶ rank 0 ── Hold ──▶ all ── Started(clock) ──▶ rank 0 ── Stop(latest) ──▶ all
 //! ```
-//! Any synchronization point, scheduled or requested, satisfies all earlier requests: rank 0 ends the round
-//! there.
+//! Any synchronization point, scheduled or requested, satisfies all earlier requests, so rank 0 ends the
+//! current round there.
 
 use crate::Result;
 use crate::util::channel::WAKE;
@@ -19,7 +19,7 @@ use dunlin_comm::{Buffer, Channel, Comm, Locality, Message, Outbox, Service};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// First byte of protocol messages. No shard message starts with it.
+/// The first byte of protocol messages. No message to a parameter-server shard starts with it.
 const MESSAGE_TAG: u8 = 0xff;
 
 /// A message of the stop protocol.

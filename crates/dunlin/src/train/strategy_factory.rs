@@ -198,7 +198,8 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
     Ok(Box::new(rotation.with_sparse_transfer(usage)))
 }
 
-/// Exchanges the features that each worker's data uses. Returns `None` if row blocks are sent in full.
+/// Tells all workers which features each worker's data uses, so that only those table rows need to be sent to
+/// it. Returns `None` if row blocks are sent in full.
 fn feature_usage(state: &mut TrainingState) -> Result<Option<FeatureUsage>> {
     if state.run.workers == 1
         || state.comm.locality() == Locality::Threads

@@ -17,19 +17,19 @@ pub(super) fn has_replicas(run: &Run, algorithm: &dyn DynAlgorithm) -> bool {
     run.lanes > 1 && algorithm.plan().replicas.is_some() && kinds.contains(&run.strategy.kind())
 }
 
-/// Creates and initializes all tables. Example-axis tables are initialized only in `rows`, and partitioned
-/// tables are left empty.
+/// Creates and initializes all tables. Tables with one row per training example are initialized only in
+/// `rows`, and partitioned tables are left empty.
 pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<usize>) -> Params {
     let replicas = algorithm.plan().tables.iter().cloned().enumerate().map(|(table, spec)| {
-        let example = spec.axis == Axis::Example;
+        let is_per_example = spec.axis == Axis::Example;
         let rotates = run.strategy.rotates() && spec.axis.rotates();
-        let is_shared = run.lanes > 1 && !example && !rotates && !has_replicas(run, algorithm);
+        let is_shared = run.lanes > 1 && !is_per_example && !rotates && !has_replicas(run, algorithm);
         let mut replica = Replica::new(spec, is_shared);
         if rotates && is_partitioned(run, algorithm) {
             replica.values = Storage::zeroed(replica.spec.element, 0);
             return replica;
         }
-        let rows = if example { rows.clone() } else { 0..replica.spec.rows };
+        let rows = if is_per_example { rows.clone() } else { 0..replica.spec.rows };
         if replica.tracked {
             replica.map();
         }

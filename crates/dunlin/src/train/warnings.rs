@@ -16,10 +16,11 @@ pub(super) fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
     })
 }
 
-/// Returns the event that reports a run that used up its epochs without converging.
+/// Returns the event that reports a run that reached its epoch limit without converging.
 ///
-/// It is a warning, which `--quiet` does not suppress, if the model is far from the optimum although the run had
-/// at least its default epochs. Otherwise it is a remark. The Python package matches the first two words.
+/// It is a warning, which `--quiet` does not suppress, if the model is far from the optimum although the run
+/// had at least the model's default number of epochs. Otherwise it is a remark. The Python package recognizes
+/// the message by its prefix "not converged".
 pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Outcome) -> Option<Event> {
     if outcome.reason != EPOCHS_USED_UP {
         return None;

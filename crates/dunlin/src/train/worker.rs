@@ -29,8 +29,8 @@ use std::time::Duration;
 /// Minimum time between progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Minimum time that workers wait for rank 0 to write the model. It reports no progress meanwhile, but still
-/// sends heartbeats.
+/// The minimum timeout with which workers wait for rank 0 to write the model. Rank 0 reports no progress
+/// meanwhile, but still sends heartbeats.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// One worker of a run. It decides when each of its components acts on the [`TrainingState`].
@@ -108,8 +108,9 @@ impl<'a> Worker<'a> {
         self.early_stopping.commit();
         self.state.clocks.clocks.fill(clock);
         install_strategy(&mut self.state)?;
-        // Merged tables agree on all workers only at the end of a lap, and the schedule pipeline is empty
-        // only at the end of a stretch of rounds. A run can stop only at those clocks.
+        // A run can stop only at clocks where all workers hold the same tables: under rotation, after every
+        // row block has visited every lane, and under `scheduled`, when the scheduler's pipeline is empty.
+        // `stops` is the first such clock and the distance between them.
         let schedule_stops =
             self.state.plan.schedule.as_ref().map(|plan| (self.state.init_clocks, plan.stretch() as u64));
         let stops = schedule_stops.unwrap_or((0, self.state.plan.row_blocks.len() as u64));
@@ -123,8 +124,8 @@ impl<'a> Worker<'a> {
         self.checkpointer.start_timer(stops.1, clock, self.running_since);
         if !is_resumed {
             let clocks_per_round = self.state.plan.row_blocks.len().max(1);
-            for round in (0..=self.state.init_clocks).step_by(clocks_per_round).skip(1) {
-                self.run_to(round)?;
+            for round_end in (0..=self.state.init_clocks).step_by(clocks_per_round).skip(1) {
+                self.run_to(round_end)?;
             }
             self.start_seconds = self.training_seconds();
         }
@@ -186,7 +187,7 @@ impl<'a> Worker<'a> {
         state.observer.event(&event);
         for problem in skipped_checkpoints {
             let position = state.position.describe();
-            let text = format!("{problem}; resuming from an older checkpoint, of {position}");
+            let text = format!("{problem}; resuming from an older checkpoint, taken after {position}");
             state.observer.event(&Event::Warning { text });
         }
         for text in state.plan.warning.take().into_iter().chain(label_warning(state.run, &state.source.shape))
@@ -215,8 +216,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Trains until all lanes have completed `until` clocks, or fewer if the workers agree to stop earlier,
-    /// and then completes the tables. Returns the number of clocks completed.
+    /// Trains until all lanes have completed `until` clocks, or fewer if the workers agree to stop earlier.
+    /// Then brings the tables up to date on every worker. Returns the number of clocks completed.
     fn run_to(&mut self, until: u64) -> Result<u64> {
         let mut until = until + self.state.evaluation_clocks;
         loop {
@@ -309,8 +310,8 @@ impl<'a> Worker<'a> {
             self.state.observer.check()?;
         }
         self.checkpoint_before_evaluation(&status, is_stopped)?;
-        // A point within an epoch exists only to checkpoint or to stop, and only a stop justifies an
-        // evaluation.
+        // A synchronization point within an epoch exists only to checkpoint or to stop. The model is
+        // evaluated there only if the run stops.
         let decision = match self.state.position.clock == 0 || is_stopped {
             true => {
                 let converged = self.evaluate_and_report(status)?;
@@ -320,7 +321,7 @@ impl<'a> Worker<'a> {
         };
         let may_rebalance = self.state.comm.rank() == 0
             && self.migrator.is_allowed_at(self.state.position)
-            && decision.end.is_none();
+            && decision.stop_reason.is_none();
         let rebalance = if may_rebalance {
             self.migrator.rebalance(&lane_loads, &self.state.clocks.hosting, self.state.observer)
         } else {
@@ -329,19 +330,19 @@ impl<'a> Worker<'a> {
         let decision = Decision {
             rebalance,
             stop_round: self.stop_protocol.end_round(),
-            complete: self.checkpointer.complete(),
+            last_complete_checkpoint: self.checkpointer.complete(),
             ..decision
         };
         let decision: Decision =
             self.state.comm.broadcast(0, Message::new(&decision, Buffer::new()))?.head()?;
         self.stop_protocol.finish_round(decision.stop_round);
-        self.checkpointer.set_complete(decision.complete);
-        if decision.end.is_some() {
+        self.checkpointer.set_complete(decision.last_complete_checkpoint);
+        if decision.stop_reason.is_some() {
             InterruptGuard::mark_saving();
         }
         if decision.checkpoint {
             let best_model = self.early_stopping.best_model();
-            self.checkpointer.save(&mut self.state, best_model, decision.end.as_deref())?;
+            self.checkpointer.save(&mut self.state, best_model, decision.stop_reason.as_deref())?;
         }
         if let Some(rebalance) = decision.rebalance {
             self.migrator.migrate(&mut self.state, rebalance)?;
@@ -352,7 +353,7 @@ impl<'a> Worker<'a> {
         self.checkpointer.restart_timer(clock, self.running_since);
         self.last_sync = self.state.position;
         self.early_stopping.commit();
-        Ok(decision.end)
+        Ok(decision.stop_reason)
     }
 
     /// Exchanges the status of all workers.
@@ -365,8 +366,9 @@ impl<'a> Worker<'a> {
         ClusterStatus::gather(state, &mut self.times, report, lane_loads, is_checkpoint_due)
     }
 
-    /// Starts any checkpoint that is due before the potentially slow evaluation. Aborts the run if workers
-    /// are waiting to join.
+    /// Starts any checkpoint that is due, before the potentially slow evaluation. If workers are waiting to
+    /// join, returns an error with the status [`RankFailure::JOINING`], so that the caller restarts the
+    /// cluster with them.
     fn checkpoint_before_evaluation(&mut self, status: &ClusterStatus, is_stopped: bool) -> Result<()> {
         let state = &mut self.state;
         let has_pending_join = status.has_pending_join && !is_stopped && state.run.out.is_some();
@@ -429,7 +431,7 @@ impl<'a> Worker<'a> {
         let reached = |until: &Until| value(until).is_some_and(|value| until.reached(value));
         // A stop may have been requested during the evaluation.
         let is_stopped = is_stopped || state.source.stop.is_stopped();
-        let end = if stop.until.as_ref().is_some_and(reached) {
+        let stop_reason = if stop.until.as_ref().is_some_and(reached) {
             Some("until")
         } else if converged == Some(true) {
             Some("converged")
@@ -447,13 +449,13 @@ impl<'a> Worker<'a> {
         // Short runs skip the final checkpoint unless the user requested checkpoints.
         let wants_final =
             policy.is_asked() || policy.seconds.is_some_and(|every| state.position.seconds >= every);
-        let is_final = end.is_some() || state.position.epochs >= stop.epochs;
-        let is_requested = end == Some("interrupted") || (wants_final && is_final);
+        let is_final = stop_reason.is_some() || state.position.epochs >= stop.epochs;
+        let is_requested = stop_reason == Some("interrupted") || (wants_final && is_final);
         let is_saved = self.checkpointer.is_started_at(state.position);
         let has_run_dir = state.run.out.is_some();
         let checkpoint =
             !is_saved && ((has_run_dir && is_requested) || (state.run.checkpoint_dir().is_some() && is_due));
-        Ok(Decision { end: end.map(String::from), checkpoint, ..Decision::default() })
+        Ok(Decision { stop_reason: stop_reason.map(String::from), checkpoint, ..Decision::default() })
     }
 
     /// Saves the model and returns the outcome. `reason` is "epochs" if the epoch limit was reached.
@@ -512,7 +514,8 @@ impl<'a> Worker<'a> {
         Ok(outcome)
     }
 
-    /// Preserves state in the source for the next run in this process, if `error` is recoverable.
+    /// If `error` is recoverable, preserves the lanes in the run's [`Source`](super::Source) for the next run
+    /// in this process.
     fn preserve_after(mut self, error: &Error) {
         if !recovery::is_recoverable(error) || self.state.comm.locality().is_one_process() {
             return;
@@ -536,7 +539,7 @@ impl<'a> Worker<'a> {
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Decision {
     /// The stop reason, if the run ends.
-    end: Option<String>,
+    stop_reason: Option<String>,
     /// Whether to write a checkpoint.
     checkpoint: bool,
     /// The new lane placement, if lanes migrate.
@@ -544,7 +547,7 @@ struct Decision {
     /// The round of the stop protocol that ends here.
     stop_round: u64,
     /// The latest complete checkpoint.
-    complete: Option<Position>,
+    last_complete_checkpoint: Option<Position>,
 }
 
 /// Returns the stop reason for a run that reached its epoch limit, given whether the model has converged.

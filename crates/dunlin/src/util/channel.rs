@@ -2,15 +2,15 @@
 
 use dunlin_comm::Channel;
 
-/// Values and sums from shards to workers.
+/// Values and sums that parameter-server shards send to workers.
 pub const FROM_SHARD: Channel = Channel(Channel::USER.0);
 /// Start, ready and stop messages between rank 0 and dedicated servers, and the streaming of the final model.
 pub const CONTROL: Channel = Channel(Channel::USER.0 + 1);
 /// Reports to rank 0 that a rank's checkpoint files are on disk.
 pub const SAVED: Channel = Channel(Channel::USER.0 + 2);
-/// A channel without messages, for serving requests while waiting.
+/// A channel on which nothing is ever sent. A rank waits on it in order to keep serving requests while idle.
 pub const NEVER: Channel = Channel(Channel::USER.0 + 3);
-/// Wakes a rank that is holding in the stop protocol.
+/// Wakes a rank that is waiting for the stop protocol to choose the common stop clock.
 pub const WAKE: Channel = Channel(Channel::USER.0 + 4);
 /// Rotating row blocks, whose ownership passes to the receiver.
 pub const ROTATION: Channel = Channel(Channel::KEPT.0);

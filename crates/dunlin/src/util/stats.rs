@@ -19,9 +19,14 @@ pub struct Report {
     pub staleness: BTreeMap<String, BTreeMap<i64, u64>>,
     /// Bytes of updates before and after encoding.
     pub update_bytes: [u64; 2],
-    /// Per merged table, the distance between the lanes' views and the merged result at the end of a lap: the
-    /// sum of Σ |view − merged| / Σ |merged| over hosted lanes and laps, and the number of terms. This is the
-    /// error Δ of the topic sums in STRADS (Zheng et al. 2014), at its maximum.
+    /// The relative error of the lanes' local copies, for each table that is merged only periodically. Under
+    /// rotation, it is measured after every row block has visited every lane, where it is largest:
+    ///
+    /// ```text
+    /// error = Σ |local − merged| / Σ |merged|        (sums over the elements of the table)
+    /// ```
+    /// The pair holds the sum of these errors over all hosted lanes and merges, and the number of terms. This
+    /// is the error Δ of the topic sums in STRADS (Zheng et al. 2014).
     #[serde(default)]
     pub merge_error: BTreeMap<String, (f64, u64)>,
     /// Use of the `--bandwidth` budget; all zero without one.

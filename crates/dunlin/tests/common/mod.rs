@@ -179,7 +179,7 @@ pub fn ratings() -> Data {
     Data { shape, names: Names::default(), blocks }
 }
 
-/// Petuum's clock test: each lane counts its clocks in its own cell and checks all other cells on every read.
+/// Petuum's clock test: each lane counts its clocks in its own table row and checks all rows on every read.
 pub struct ClockTest {
     lanes: usize,
     bound: i64,
@@ -206,7 +206,7 @@ impl Algorithm for ClockTest {
     type Local = i64;
 
     fn new(settings: &ClockSettings, _: &TrainingContext) -> Result<(ClockTest, Plan)> {
-        // Each cell fills a chunk, so that all shards take part.
+        // Each row is wide enough to fill a chunk of the table, so that the rows are spread over all shards.
         let clocks = TableSpec::new("clocks", settings.lanes, 16_384).axis(Axis::Whole).element(Type::I32);
         let test = ClockTest { lanes: settings.lanes, bound: settings.bound, exact: settings.exact };
         Ok((test, Plan::new(vec![clocks])))
@@ -304,7 +304,7 @@ impl Trained {
     }
 
     /// Returns the metrics of [`Tiny`] that do not depend on the order of visits: the visit count of the
-    /// ratings, and a sum of one random number per cell and epoch.
+    /// ratings, and a sum of one random number per data block, row block and epoch.
     pub fn order_independent_metrics(&self) -> Vec<&(String, f64)> {
         self.metrics.iter().filter(|(name, _)| name != "train_objective").collect()
     }

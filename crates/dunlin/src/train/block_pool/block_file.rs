@@ -2,7 +2,10 @@
 //! processes together hold one copy of the data.
 //!
 //! ```text
-//! MAGIC | blocks, each in postcard | Header and the schema as a JSON string, in postcard | its offset, length and checksum: u64 each, little-endian
+//! magic    the 16 bytes of MAGIC
+//! blocks   one postcard record per block
+//! header   one postcard record: the Header, then the schema as a JSON string
+//! footer   offset, length and checksum of the header record, each a little-endian u64
 //! ```
 
 use super::VALIDATION;
@@ -63,7 +66,8 @@ impl FileWriter {
     }
 }
 
-/// Writes the data to `path`, shuffling the training rows like [`mix`](crate::data::shuffle_rows).
+/// Writes the data to `path`, shuffling the training rows like [`shuffle_rows`](crate::data::shuffle_rows).
+/// `held_out` is the test data followed by the validation data.
 ///
 /// # Errors
 /// Returns [`Error::Io`] if the file cannot be written.

@@ -29,8 +29,8 @@ pub(in crate::train) struct OnDisk {
     stores: Mutex<Option<Stores>>,
     /// Number of training blocks.
     pub(super) blocks: usize,
-    /// Whether test data and validation data exist.
-    pub(super) held_out: [bool; 2],
+    pub(super) has_test: bool,
+    pub(super) has_validation: bool,
     /// Size of the largest block in bytes.
     pub(super) largest: usize,
     /// Number of lanes that have claimed their blocks.
@@ -42,7 +42,8 @@ impl OnDisk {
         OnDisk {
             scratch: scratch.clone(),
             blocks: train.len(),
-            held_out: [test.is_some(), false],
+            has_test: test.is_some(),
+            has_validation: false,
             largest: largest(&train).max(test.as_ref().map_or(0, largest)),
             stores: Mutex::new(Some((train, [test, None]))),
             claimed: Mutex::new(0),
@@ -50,7 +51,7 @@ impl OnDisk {
     }
 
     pub(super) fn set_validation(&mut self, store: BlockStore) {
-        (self.held_out[1], self.largest) = (true, self.largest.max(largest(&store)));
+        (self.has_validation, self.largest) = (true, self.largest.max(largest(&store)));
         if let Some((_, [_, validation])) = &mut *lock(&self.stores) {
             *validation = Some(store);
         }
@@ -87,8 +88,9 @@ impl OnDisk {
         BlockStore::new(&self.scratch)
     }
 
-    /// Claims the blocks of the `hosted` lanes, arranges them, splits them into cells and writes them to a
-    /// private file. If lanes may migrate, each gets its own file, which is deleted when the lane leaves.
+    /// Claims the blocks of the `hosted` lanes, splits them into cells, lets the model reorder their rows and
+    /// writes them to a private file. If lanes may migrate, each gets its own file, which is deleted when the
+    /// lane leaves.
     pub(super) fn take_lanes(
         &self,
         algorithm: &dyn DynAlgorithm,

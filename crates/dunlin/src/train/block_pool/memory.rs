@@ -44,12 +44,12 @@ impl Slot {
 
 type Slots = Mutex<Vec<Slot>>;
 
-/// The blocks of a source that are in memory.
+/// A pool of blocks that are in memory or loaded on demand from a block file.
 #[derive(Debug)]
 pub(super) struct InMemory {
     train: Slots,
-    /// Test data and validation data.
-    held_out: [Option<Slots>; 2],
+    test: Option<Slots>,
+    validation: Option<Slots>,
     /// Whether lanes copy blocks instead of moving them.
     pub(super) is_reusable: bool,
 }
@@ -60,19 +60,23 @@ fn to_slots(data: Data) -> Slots {
 
 impl InMemory {
     pub(super) fn new(train: Data, test: Option<Data>) -> InMemory {
-        InMemory { train: to_slots(train), held_out: [test.map(to_slots), None], is_reusable: false }
+        InMemory { train: to_slots(train), test: test.map(to_slots), validation: None, is_reusable: false }
     }
 
     pub(super) fn set_validation(&mut self, data: Data) {
-        self.held_out[1] = Some(to_slots(data));
+        self.validation = Some(to_slots(data));
     }
 
     /// Creates a pool of blocks that are stored in a block file.
-    pub(super) fn from_block_file(train: Vec<BlockRef>, held_out: [Option<Vec<BlockRef>>; 2]) -> InMemory {
+    pub(super) fn from_block_file(
+        train: Vec<BlockRef>,
+        [test, validation]: [Option<Vec<BlockRef>>; 2],
+    ) -> InMemory {
         let to_slots = |blocks: Vec<BlockRef>| Mutex::new(blocks.into_iter().map(Slot::Disk).collect());
         InMemory {
             train: to_slots(train),
-            held_out: held_out.map(|blocks| blocks.map(to_slots)),
+            test: test.map(to_slots),
+            validation: validation.map(to_slots),
             is_reusable: false,
         }
     }
@@ -81,8 +85,12 @@ impl InMemory {
         lock(&self.train).len()
     }
 
-    pub(super) fn held_out(&self) -> [bool; 2] {
-        self.held_out.each_ref().map(Option::is_some)
+    pub(super) fn has_test(&self) -> bool {
+        self.test.is_some()
+    }
+
+    pub(super) fn has_validation(&self) -> bool {
+        self.validation.is_some()
     }
 
     pub(super) fn for_each_block(
@@ -98,7 +106,7 @@ impl InMemory {
         Ok(())
     }
 
-    /// Takes the share of `lane` from a list of blocks.
+    /// Takes the blocks in `list` that belong to `lane`.
     fn take(&self, list: &Slots, lanes: usize, lane: usize) -> Result<Vec<Block>> {
         let claimed: Vec<Slot> = {
             let mut slots = lock(list);
@@ -114,7 +122,7 @@ impl InMemory {
 
     fn take_held_out(&self, lane: usize, options: &ClaimOptions) -> Result<Vec<Block>> {
         let mut cells = Vec::new();
-        for list in self.held_out.iter().flatten() {
+        for list in self.test.iter().chain(&self.validation) {
             for block in self.take(list, options.lanes, lane)? {
                 cells.extend(options.held_out_cells_of(block)?);
             }
@@ -125,10 +133,10 @@ impl InMemory {
     pub(super) fn take_lane(
         &self,
         algorithm: &dyn DynAlgorithm,
-        number: usize,
+        lane: usize,
         options: &ClaimOptions,
     ) -> Result<Lane> {
-        let blocks = self.take(&self.train, options.lanes, number)?;
+        let blocks = self.take(&self.train, options.lanes, lane)?;
         let rows =
             blocks.first().map_or(0, |block| block.first_row)..blocks.last().map_or(0, |block| block.end_row);
         let (locals, mut cells) = (blocks.iter().map(|_| None).collect(), Vec::new());
@@ -137,29 +145,29 @@ impl InMemory {
         }
         cells.iter_mut().for_each(|cell| algorithm.arrange(cell, options.seed));
         Ok(Lane {
-            number,
+            number: lane,
             blocks: Blocks::Memory(cells),
             cells: options.cell_count(),
             locals,
-            held_out: Blocks::Memory(self.take_held_out(number, options)?),
+            held_out: Blocks::Memory(self.take_held_out(lane, options)?),
             held_out_cells: options.held_out_cell_count(),
             rows,
             load: LaneLoad::default(),
         })
     }
 
-    /// Builds a lane from its share of the `columns` columns of all rows. The rows stay in the pool for other
-    /// lanes.
+    /// Builds a lane from its column range, across all rows. `columns` is the total number of columns. The
+    /// rows stay in the pool for other lanes.
     pub(super) fn take_columns(
         &self,
         algorithm: &dyn DynAlgorithm,
-        number: usize,
+        lane: usize,
         options: &ClaimOptions,
         columns: usize,
     ) -> Result<Lane> {
         let mut block = {
             let (train, lane_columns, id) =
-                (lock(&self.train), share(columns, options.lanes, number), number as u32);
+                (lock(&self.train), share(columns, options.lanes, lane), lane as u32);
             // Keep only this lane's columns of blocks that are read from a file.
             let mut parts = Vec::new();
             for slot in train.iter().filter(|slot| matches!(slot, Slot::Disk(_))) {
@@ -175,12 +183,12 @@ impl InMemory {
         };
         algorithm.arrange(&mut block, options.seed);
         Ok(Lane {
-            number,
+            number: lane,
             rows: block.first_row..block.end_row,
             blocks: Blocks::Memory(vec![block]),
             cells: 1,
             locals: vec![None],
-            held_out: Blocks::Memory(self.take_held_out(number, options)?),
+            held_out: Blocks::Memory(self.take_held_out(lane, options)?),
             held_out_cells: 1,
             load: LaneLoad::default(),
         })
@@ -188,7 +196,7 @@ impl InMemory {
 
     pub(super) fn release(&self) {
         if !self.is_reusable {
-            let lists = self.held_out.iter().flatten().chain([&self.train]);
+            let lists = self.test.iter().chain(&self.validation).chain([&self.train]);
             lists.for_each(|list| lock(list).fill(Slot::Taken));
         }
     }

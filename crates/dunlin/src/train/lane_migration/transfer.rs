@@ -4,9 +4,10 @@
 //! old owner ── chunk, chunk, ... End ──▶ new owner
 //!           ◀── Ack, Ack, ... ──             under a memory limit, one per chunk
 //! ```
-//! A chunk is a data block or a part of the lane's state. Chunks larger than [`MAX_MESSAGE_BYTES`] span
-//! several messages. Under a memory limit at most [`MAX_IN_FLIGHT`] chunks are in flight, regardless of the
-//! lane's size; otherwise all are sent at once.
+//! A chunk is a part of the lane's state or one *cell* of its data. A cell is the part of a data block whose
+//! columns belong to one row block, or the whole block if the data is not split. Chunks larger than
+//! [`MAX_MESSAGE_BYTES`] span several messages. Under a memory limit at most [`MAX_IN_FLIGHT`] chunks are in
+//! flight, regardless of the lane's size; otherwise all are sent at once.
 
 use crate::data::{Block, BlockStore};
 use crate::model::LocalState;
@@ -154,7 +155,7 @@ struct IncomingLane {
     /// Cells per training block and per held-out block.
     cells: [usize; 2],
     locals: Vec<Option<LocalState>>,
-    /// The received cells; only stubs if their contents are in `store`.
+    /// The received training cells. If their contents are in `store`, these hold only the IDs and row ranges.
     train: Vec<Block>,
     held_out: Vec<Block>,
     store: Option<BlockStore>,
@@ -221,8 +222,9 @@ pub(super) fn send_lane(state: &mut TrainingState, lane: Lane, to: usize) -> Res
     transfer.end(state.comm)
 }
 
-/// Receives lane `number`, whose training and held-out blocks have the given numbers of cells. Under a memory
-/// limit, they are written to a per-lane file as they arrive.
+/// Receives the lane with index `number` from worker `from`. Each of its training blocks has `cells` cells,
+/// and each held-out block has `held_out_cells`. Under a memory limit, the cells are written to a per-lane
+/// file as they arrive.
 pub(super) fn receive_lane(
     state: &mut TrainingState,
     number: usize,
@@ -297,7 +299,7 @@ fn decode_block(
     }
 }
 
-/// Stores received rows of an example-axis or partitioned table.
+/// Stores received rows of a per-example or partitioned table.
 fn store_rows(state: &mut TrainingState, message: &Message, table: u16, first: u64) -> Result<()> {
     let (table, first, bytes) = (usize::from(table), first as usize, message.body.bytes());
     let is_valid = match state.params.replicas.get_mut(table) {

@@ -85,14 +85,14 @@ impl ReplicaSnapshot {
 pub(in crate::train) struct RecoveryPlan {
     progress: RunProgress,
     best_tables: Option<Arc<Vec<u8>>>,
-    /// Number of clocks that count as completed for all of them.
+    /// Number of clocks that count as completed for all of these lanes.
     pub(in crate::train) clock: u64,
     /// The state of each lane, and whether it was copied from another lane.
     lanes: BTreeMap<usize, (LaneState, bool)>,
 }
 
-/// Returns, for each lane, the lane whose state it adopts. `lane_progress` holds the progress of the
-/// surviving lanes.
+/// Returns each lane's *donor*, the lane whose state it continues from. A lane with usable state is its own
+/// donor. `lane_progress` holds the progress of the surviving lanes.
 fn donors(
     lane_progress: &BTreeMap<usize, LaneProgress>,
     lanes: usize,
@@ -189,7 +189,7 @@ impl RecoveryPlan {
             self.progress;
         state.position = position;
         checkpointer.restore(started_checkpoint, complete_checkpoint);
-        // A new rank 0 has no best model to revert to.
+        // If rank 0 was replaced, it lacks the tables of the best model, so tracking may restart.
         early_stopping.restore(BestModel { best, tables: self.best_tables }, has_tables);
         for (lane, (number, (saved, is_copy))) in state.lanes.iter_mut().zip(self.lanes) {
             if lane.number != number {

@@ -1,5 +1,6 @@
-//! Tests of managed communication. Updates sent before the end of their clock are visible early, applied
-//! exactly once and within the staleness bound, and they speed up convergence on a slow network.
+//! Tests of `--bandwidth`, which sends updates before the end of a clock. Such updates must be visible early,
+//! be applied exactly once and respect the staleness bound, and they must speed up convergence on a slow
+//! network.
 
 use crate::common::{NoSettings, ratings, run};
 use dunlin::Sums;
@@ -136,7 +137,7 @@ fn check_counts(run: &Run, outcome: &Outcome, context: &str) -> f64 {
 /// Injects broken connections, rank failures and stragglers.
 #[test]
 fn early_updates_apply_exactly_once_within_the_staleness_bound() {
-    let (mut succeeded, mut early) = (0, 0.0);
+    let (mut succeeded, mut mid_clock_reads) = (0, 0.0);
     for seed in 0..150u64 {
         let strategy = ["ssp:2", "essp:2", "asp", "ssp:0"][seed as usize % 4];
         let transfer = ["f32", "bf16", "f16"][seed as usize / 4 % 3];
@@ -161,7 +162,7 @@ fn early_updates_apply_exactly_once_within_the_staleness_bound() {
         match outcome {
             Ok(results) => {
                 succeeded += 1;
-                early += check_counts(&run, &results[0], &context);
+                mid_clock_reads += check_counts(&run, &results[0], &context);
                 let managed = results[0].report.managed;
                 assert!(managed.clock_bytes > 0 && managed.budget_bytes > 0.0, "{context}: {managed:?}");
             }
@@ -173,8 +174,8 @@ fn early_updates_apply_exactly_once_within_the_staleness_bound() {
         }
     }
     assert!(
-        succeeded > 80 && early > 1000.0,
-        "{succeeded} runs succeeded, with {early} reads within a clock"
+        succeeded > 80 && mid_clock_reads > 1000.0,
+        "{succeeded} runs succeeded, with {mid_clock_reads} reads within a clock"
     );
 }
 
@@ -221,9 +222,9 @@ fn early_updates_reach_the_target_sooner_on_a_slow_network() {
                 stop: Stop { epochs: 200, until, seconds: None },
                 ..run("tiny-mf", "ssp:4", 4, LANES, 200)
             };
-            let managed = Run { bandwidth: Some(625_000), ..plain.clone() };
-            let [(without, _), (with, loss)] = [plain, managed].map(|run| seconds_to_target(&run, seed));
-            assert!(with < 0.6 * without, "seed {seed}: {with} s, {without} s without");
+            let with_budget = Run { bandwidth: Some(625_000), ..plain.clone() };
+            let [(without, _), (with, loss)] = [plain, with_budget].map(|run| seconds_to_target(&run, seed));
+            assert!(with < 0.6 * without, "seed {seed}: {with} s with early updates, {without} s without");
             assert!(loss < 0.6, "seed {seed}: {loss}");
         }
     }

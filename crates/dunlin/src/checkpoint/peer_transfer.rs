@@ -46,7 +46,7 @@ pub(super) fn serve_files(
     Ok(())
 }
 
-/// Downloads `files` from rank `from` into `dir`, then reports that it has finished.
+/// Downloads `files` from rank `from` into `dir`, then tells that rank that no more requests will follow.
 ///
 /// # Blocking
 /// Waits for that rank.
@@ -92,9 +92,9 @@ fn read_chunk(dir: &Path, name: &str, offset: u64, limit: u64) -> Result<Vec<u8>
     read().map_err(Error::io(format!("cannot read {}", path.display())))
 }
 
-/// Returns rank 0's checkpoint to resume from, or `None` if there is none. On rank 0, also returns the
-/// problems of any newer ones. All ranks must call this. Those that do not see the checkpoint at the same
-/// path download the files that `wanted` accepts.
+/// Returns rank 0's checkpoint to resume from, or `None` if there is none. On rank 0, also returns an error
+/// message for each newer checkpoint that was skipped. All ranks must call this. A rank that does not see the
+/// checkpoint at the same path downloads the files that `wanted` accepts.
 ///
 /// # Blocking
 /// Waits for rank 0, which waits for all other ranks.
