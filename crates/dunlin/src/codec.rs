@@ -74,13 +74,13 @@ impl Encoding {
 /// The location of a chunk in the body of a [`Part`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Table number.
+    /// Index of the table.
     pub table: u16,
-    /// Chunk number.
+    /// Index of the chunk within the table.
     pub chunk: u32,
     /// Byte offset of the chunk.
     pub offset: u32,
-    /// Its encoding.
+    /// The encoding of the chunk.
     pub encoding: Encoding,
 }
 

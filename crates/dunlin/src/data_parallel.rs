@@ -39,8 +39,8 @@ pub struct View {
     pub members: Vec<usize>,
 }
 
-/// The longest that rank 0 waits for a rank to reconnect. There are no heartbeats then, so a second failure
-/// costs this long.
+/// The longest that rank 0 waits for a rank to reconnect during recovery. No heartbeats are sent in that
+/// phase, so a second failure is detected only after this time.
 const MAX_RECOVERY_WAIT: Duration = Duration::from_secs(120);
 
 /// How long a collective waits for a busy rank.
@@ -52,7 +52,7 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// A callback that serializes the training state for joining ranks.
 type StateProvider = Box<dyn FnMut() -> Result<Vec<u8>> + Send>;
 
-/// This rank's replica.
+/// One rank's handle on a fault-tolerant data-parallel group.
 pub struct DataParallel {
     hosts: Hosts,
     /// This rank's ID, which is its rank at the start.
@@ -62,13 +62,14 @@ pub struct DataParallel {
     /// The source of the state sent to joining ranks; `received_state` is the state that this rank received.
     state_provider: Option<StateProvider>,
     received_state: Option<Vec<u8>>,
-    /// `None` while the thread in `background` owns the handle.
+    /// The communicator; `None` while the thread in `background` owns it.
     comm: Option<Comm>,
     background: Option<BackgroundReduce>,
     /// Whether any rank has modified a gradient after its overlapped reduction started. All ranks agree on
     /// this.
     is_overlap_disabled: bool,
-    /// The index from which `gradient` holds the upcoming step; `reduced` holds its reduced buckets.
+    /// During a backward pass, the index from which `gradient` holds final values for the upcoming step.
+    /// `reduced` holds the buckets of that range that are already reduced.
     final_from: Option<usize>,
     reduced: ReducedBuckets,
     placement: Placement,
@@ -78,7 +79,8 @@ pub struct DataParallel {
     format: Format,
     seed: u64,
     sync_state: Vec<f32>,
-    /// The summed gradient, sample count and loss: first of this rank's batch, then of all ranks.
+    /// The gradient summed over samples, followed by the sample count and the loss. It covers this rank's
+    /// batch before the reduction, and the batches of all ranks after it.
     gradient: Vec<f32>,
     /// The result of the last reduction of gradients or parameters; `reductions` counts the reductions.
     last_reduction: Vec<f32>,
@@ -298,7 +300,7 @@ impl DataParallel {
     }
 
     /// Replaces `gradient`, a mean over `samples` local samples, with the gradient that the optimizer should
-    /// apply. Returns the number of samples behind it.
+    /// apply. Returns the number of samples over which the new gradient is averaged.
     ///
     /// # Blocking
     /// Waits for the other ranks under a lockstep strategy.
@@ -437,7 +439,8 @@ impl DataParallel {
     /// Synchronizes at `point`. Returns false if a membership change interrupted it and it must be retried.
     fn synchronize(&mut self, point: SyncPoint, parameters: &mut [f32]) -> Result<bool> {
         let (step, before) = (self.step, self.mailbox.sums);
-        // Pairs at different steps would deadlock.
+        // Under `gossip:pairs`, a rank that is behind skips the exchange until it has caught up, because
+        // partners at different steps would deadlock.
         if step < self.latest_step
             && matches!(self.strategy, StrategySpec::Replicas(ReplicaSpec::Pairs { .. }))
         {

@@ -99,8 +99,8 @@ impl Placement {
         self.cuts.partition_point(|cut| *cut <= lane).saturating_sub(1)
     }
 
-    /// Returns the duration of a lap: the maximum over all workers of the total `work` of its lanes divided
-    /// by its speed.
+    /// Returns the time that the slowest worker needs to run each of its lanes once (a *lap*). A worker's
+    /// time is the total `work` of its lanes divided by its speed.
     #[doc(alias = "makespan")]
     pub fn lap(&self, work: &[f64], speeds: &[f64]) -> f64 {
         let worker_seconds =
@@ -206,7 +206,8 @@ fn proportional_cuts(cumulative: &[f64], speeds: &[f64], max_lanes: usize) -> Ve
 }
 
 /// Returns the minimum cost and the increasing boundaries that achieve it, each within [`SEARCH_WINDOW`] of
-/// `initial_cuts`. `step(cost, worker, start, end)` extends the cost up to `start` by one worker.
+/// `initial_cuts`. Given the `cost` of the lanes before `start`, `step(cost, worker, start, end)` returns the
+/// cost after assigning the lanes `start..end` to `worker`.
 fn cheapest_cuts(
     initial_cuts: &[usize],
     step: impl Fn(f64, usize, usize, usize) -> f64,
@@ -220,7 +221,8 @@ fn cheapest_cuts(
                 ..=(initial_cuts[cut] + SEARCH_WINDOW).min(lanes - (workers - cut))
         }
     };
-    // For each boundary and candidate position: (position, cost, previous boundary).
+    // For each boundary, its candidate positions as (position, minimum cost, position of the previous
+    // boundary).
     let mut paths: Vec<Vec<(usize, f64, usize)>> = vec![vec![(0, 0.0, 0)]];
     for worker in 0..workers {
         let best = |end: usize| {

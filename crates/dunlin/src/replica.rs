@@ -39,7 +39,8 @@ pub struct Replica<'a> {
     pub lane: usize,
     /// The parameters θ.
     pub parameters: &'a mut [f32],
-    /// Σ ∇f over the samples of the lane's batch. The last two elements are the sample count and Σ f.
+    /// The sum of the loss gradients over the samples of the lane's batch. The last two elements are the
+    /// sample count and the sum of the losses.
     pub gradient: &'a mut [f32],
     /// The algorithm's state for this lane, which persists between steps and is initially empty.
     #[doc(alias = "state")]

@@ -1,18 +1,21 @@
 //! Scheduled coordinate descent: `schedule`, `push`, `pull` (STRADS: Lee et al. 2014, Kim et al. 2016).
 //!
-//! A round picks some variables ([`Scheduler`]). Every block contributes to their partial sums (`push`), the
-//! contributions of all lanes are added up, the update rule is applied to the totals (`pull`), and every
-//! block updates its dependent state (`apply`). All workers have the same sums and random streams, so each
-//! runs the scheduler itself and picks are never sent.
+//! A *round* selects some variables, its *picks* ([`Scheduler`]). Every block contributes to their partial
+//! sums (`push`), the contributions of all lanes are added up, the update rule is applied to the totals
+//! (`pull`), and every block updates its dependent state (`apply`). All workers have the same sums and random
+//! streams, so each runs the scheduler itself and picks are never sent.
 //!
 //! ```text
 //! candidates ──drawn by priority──▶ Independence ──▶ picks ──push, summed over lanes──▶ pull ──▶ changes ──▶ priorities
 //!      └── x_j'x_k of candidates of a later round, in the same sums ──▶ Independence
 //! ```
+//! Throughout this module, x_j is the data column of variable j, and x_j'x_k is the dot product of two
+//! columns. A *stretch* is the sequence of rounds between two points at which the run can stop.
+//!
 //! Correlated variables overshoot when updated together. The picks of `dependency` and `workingset` therefore
-//! have pairwise correlations below θ, and each pick's correlations with all others sum to less than 1. The
-//! Gram matrix of a round is then diagonally dominant, and a parallel update has the same descent guarantee
-//! as sequential ones.
+//! have pairwise correlations below a threshold θ, and each pick's correlations with all others sum to less
+//! than 1. The Gram matrix of a round is then diagonally dominant, and a parallel update has the same descent
+//! guarantee as sequential ones.
 //!
 //! This module contains only I/O-free state machines. Read [`Scheduled`] first, then `spec`, `tree`, `shard`,
 //! `scheduler`, `independence` and `pipeline`.
@@ -81,8 +84,9 @@ pub trait Scheduled<Local> {
     }
 
     /// Adds the contribution of `block` to the partial sums of `variables`, which have
-    /// [`Scheduled::partials`] consecutive elements each. For the lasso this is x_j'r over the block's rows.
-    /// With an [`Exchange`], that determines the length of `partial`.
+    /// [`Scheduled::partials`] consecutive elements each. For the lasso this is the dot product of each
+    /// variable's column with the residual, over the block's rows. If the model has an [`Exchange`],
+    /// [`Exchange::numbers`] determines the length of `partial`.
     fn push(&self, variables: &[u32], block: &Block, params: &Params, local: &Local, partial: &mut [f64]);
 
     /// Applies the update rule to the sums over all blocks, writes the variables to the tables and appends
@@ -105,8 +109,9 @@ pub trait Scheduled<Local> {
         0
     }
 
-    /// Adds the contribution of `block` to those statistics. They hold what an optimality bound needs from
-    /// all variables at once, such as every column's x_j'r for the duality gap of the lasso.
+    /// Adds the contribution of `block` to the statistics counted by [`Scheduled::survey_numbers`]. They hold
+    /// what an optimality bound needs from all variables at once, such as the dot product of every column
+    /// with the residual for the duality gap of the lasso.
     fn survey(&self, _block: &Block, _params: &Params, _local: &Local, _out: &mut [f64]) {}
 
     /// Derives training measures from the statistics, summed along the lane tree, and adds them to `train`.

@@ -2,11 +2,20 @@
 //! tables, but not about models.
 //!
 //! The training loop calls [`Strategy::next`] for a task, performs it and reports back through
-//! [`Strategy::wrote`]. `next` is the only place where the loop waits. A *clock* counts a lane's units of
-//! work since the start of the run, including the initialization rounds of `Algorithm::begin`.
+//! [`Strategy::wrote`]. `next` is the only place where the loop waits.
 //!
-//! Under rotation, a *lap* is one visit of every row block to every lane. A table is *partitioned* if its row
-//! blocks are distributed over the workers and no worker holds all of it.
+//! The submodules share these terms:
+//!
+//! - A *clock* counts a lane's units of work since the start of the run, including the initialization rounds
+//!   of `Algorithm::begin`.
+//! - A worker's *hosted* lanes are the lanes that it executes.
+//! - The *lane tree* is a fixed binary tree whose leaves are the lanes. Sums over lanes follow it, so that
+//!   they do not depend on the placement of the lanes.
+//! - At a *synchronization point*, all lanes stop for an evaluation or a checkpoint ([`Strategy::meet`]).
+//! - Under rotation, a *lap* is one visit of every row block to every lane, and a *slot* is the index of a
+//!   table among the rotating tables.
+//! - A table is *partitioned* if its row blocks are distributed over the workers and no worker holds all of
+//!   it.
 
 pub mod allreduce;
 pub mod async_rotation;
@@ -97,7 +106,7 @@ pub enum Task {
 pub enum GatherTarget {
     /// Every worker, with bitwise identical values. Partitioned tables stay partitioned.
     Everywhere,
-    /// Rank 0, including partitioned tables. Must follow a synchronization with `Everywhere`.
+    /// Rank 0, on which partitioned tables are gathered too. Must follow a synchronization with `Everywhere`.
     Rank0,
 }
 
@@ -162,8 +171,8 @@ pub trait Strategy: Send {
         done: Option<Sums>,
     ) -> Result<()>;
 
-    /// Synchronizes the workers and completes the tables on the ranks given by `target`. All workers call
-    /// this once their lanes have completed `clock` clocks.
+    /// Synchronizes the workers, so that the ranks given by `target` hold the complete, current tables. All
+    /// workers call this once their lanes have completed `clock` clocks.
     ///
     /// # Blocking
     /// Waits for all workers.

@@ -193,7 +193,8 @@ impl TableSpec {
 pub struct Replica {
     /// The table's declaration.
     pub spec: TableSpec,
-    /// rows x stride elements, or only the rows of a visiting row block ([`Replica::first`]).
+    /// The elements of all rows, including padding, or only those of a visiting row block
+    /// ([`Replica::first`]).
     pub values: Storage,
     /// The first row in `values`; 0 unless a row block is visiting.
     pub first: usize,
@@ -237,7 +238,7 @@ impl Replica {
 }
 
 impl TableSpec {
-    /// Returns the initial values of `rows`, given that this is table number `table`.
+    /// Returns the initial values of `rows`. `table` is the index of this table in the model.
     #[doc(alias = "initial_values")]
     pub fn started(&self, table: usize, seed: u64, rows: std::ops::Range<usize>) -> Storage {
         let mut values = Storage::zeroed(self.element, rows.len() * self.stride());
@@ -314,14 +315,14 @@ impl Replica {
 /// A rank's copies of all tables, as passed to a model's methods.
 #[derive(Debug)]
 pub struct Params {
-    /// The copies, by table number.
+    /// The copies, by table index.
     pub replicas: Vec<Replica>,
     /// Number of lanes whose updates are combined in a clock.
     pub lanes: usize,
 }
 
 impl Params {
-    /// Returns a read handle for table number `table`.
+    /// Returns a read handle for the table at index `table`.
     ///
     /// # Panics
     /// Panics if the table does not exist or its elements are not `T`, which is a bug in the model.
@@ -333,7 +334,7 @@ impl Params {
         Table { values: values.as_slice(), offset: replica.first * stride, stride, width }
     }
 
-    /// Returns a write handle for table number `table`.
+    /// Returns a write handle for the table at index `table`.
     ///
     /// # Panics
     /// Panics like [`Params::table`].

@@ -109,7 +109,7 @@ struct Unpack<'a> {
 impl Kernel for Unpack<'_> {
     type Out = ();
 
-    /// Adds into zeroed memory, so that all-zero pages are never mapped.
+    /// Adds to the zeroed counts instead of copying, so that pages that hold only zeros are never mapped.
     #[inline(always)]
     fn run(self) {
         for entry in &self.part.entries {

@@ -72,7 +72,7 @@ impl Part {
     }
 }
 
-/// The index that precedes the elements of a chunk.
+/// The row bitmap or the positions that precede the elements of a sparse chunk.
 enum ChunkIndex<'a> {
     Nothing,
     Bits(&'a [u8]),

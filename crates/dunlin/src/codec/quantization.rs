@@ -31,10 +31,11 @@ pub enum Format {
     Bf16,
     /// IEEE 754 binary16.
     F16,
-    /// One byte per value, scaled by the largest of 256 consecutive values / 127. Only for replica
-    /// strategies.
+    /// One byte per value. Each group of 256 consecutive values has its own scale, which is its largest
+    /// magnitude divided by 127. Only for replica strategies.
     Int8,
-    /// The largest 1% of the values; the others are deferred. Only for replica strategies.
+    /// Only the 1% of the values with the largest magnitudes are sent; the others stay in the residual. Only
+    /// for replica strategies.
     Top,
 }
 
@@ -135,22 +136,22 @@ impl HalfFloat for F16 {
 
     #[inline(always)]
     fn nearest(value: f32) -> u16 {
-        let (sign, size) = (value.to_bits() >> 16 & 0x8000, value.to_bits() & 0x7fff_ffff);
-        let normal = size.wrapping_add(0xfff + (size >> 13 & 1)).wrapping_sub(112 << 23) >> 13;
+        let (sign, magnitude) = (value.to_bits() >> 16 & 0x8000, value.to_bits() & 0x7fff_ffff);
+        let normal = magnitude.wrapping_add(0xfff + (magnitude >> 13 & 1)).wrapping_sub(112 << 23) >> 13;
         // Below 2^-14 the step is 2^-24, the same as for an f32 just above 0.5, so adding 0.5 rounds
         // correctly.
-        let small = (f32::from_bits(size) + 0.5).to_bits().wrapping_sub(0.5f32.to_bits());
-        let finite = if size < 113 << 23 { small } else { normal };
-        let rounded = if size < 0x7f80_0000 { finite } else { 0x7c00 } | sign;
+        let subnormal = (f32::from_bits(magnitude) + 0.5).to_bits().wrapping_sub(0.5f32.to_bits());
+        let finite = if magnitude < 113 << 23 { subnormal } else { normal };
+        let rounded = if magnitude < 0x7f80_0000 { finite } else { 0x7c00 } | sign;
         if value.is_nan() { 0x7e00 } else { rounded as u16 }
     }
 
     #[inline(always)]
     fn widen(bits: u16) -> f32 {
-        let (sign, size) = (u32::from(bits & 0x8000) << 16, u32::from(bits & 0x7fff) << 13);
-        let scaled = f32::from_bits(size) * f32::from_bits((127 + 112) << 23); // Exact, even below 2^-14.
-        let size = if size >= 0x7c00 << 13 { size | 0x7f80_0000 } else { scaled.to_bits() };
-        f32::from_bits(size | sign)
+        let (sign, magnitude) = (u32::from(bits & 0x8000) << 16, u32::from(bits & 0x7fff) << 13);
+        let scaled = f32::from_bits(magnitude) * f32::from_bits((127 + 112) << 23); // Exact, even below 2^-14.
+        let magnitude = if magnitude >= 0x7c00 << 13 { magnitude | 0x7f80_0000 } else { scaled.to_bits() };
+        f32::from_bits(magnitude | sign)
     }
 }
 

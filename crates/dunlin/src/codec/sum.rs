@@ -1,4 +1,5 @@
-//! Summation of parts along the lane tree, one chunk at a time.
+//! Summation of parts, one chunk at a time, along the *lane tree*: a fixed binary tree whose leaves are the
+//! lanes. The tree determines the order of the additions.
 
 use super::{Entry, Numbers, Part, Sink, Writer, set_bits};
 use crate::table::Element;

@@ -66,7 +66,7 @@ impl Params {
             (0..shards).map(|_| Writer::new(geometry, spare.pop().unwrap_or_default())).collect();
         let lanes = self.lanes;
         let mut scratch = Buffer::new();
-        for (number, (replica, table)) in self.replicas.iter_mut().zip(geometry).enumerate() {
+        for (table_index, (replica, table)) in self.replicas.iter_mut().zip(geometry).enumerate() {
             if !replica.tracked || replica.spec.axis == Axis::Example {
                 continue;
             }
@@ -74,9 +74,9 @@ impl Params {
                 if !replica.touched[table.rows(chunk)].contains(&1) {
                     continue;
                 }
-                let part = &mut parts[shard_of(number, chunk, shards)];
+                let part = &mut parts[shard_of(table_index, chunk, shards)];
                 with_type!(table.element, T => isa::run(ExtractChunk::<T> {
-                    replica, table, number, chunk, lanes, afterwards, feedback: feedback.residuals_mut(number), part,
+                    replica, table, table_index, chunk, lanes, afterwards, feedback: feedback.residuals_mut(table_index), part,
                     scratch: &mut scratch, element: PhantomData,
                 }));
             }
@@ -131,8 +131,8 @@ impl Params {
         writer.finish()
     }
 
-    /// Makes the current values the base of the next clock. Use it after writes that are identical on all
-    /// ranks.
+    /// Makes the current values the base, from which the updates of the next clock are measured. Use it after
+    /// writes that are identical on all ranks.
     #[doc(alias = "commit")]
     pub fn settle(&mut self) {
         for replica in
@@ -242,9 +242,9 @@ fn touched_rows<'a>(
 ) -> impl Iterator<Item = (Range<usize>, Range<usize>)> + 'a {
     let (elements, stride) = (table.elements(chunk), table.stride);
     let rows = table.rows(chunk).filter(|row| touched[*row] == 1).enumerate();
-    rows.map(move |(number, row)| {
+    rows.map(move |(compact_row, row)| {
         let table_range = (row * stride).max(elements.start)..((row + 1) * stride).min(elements.end);
-        let start = if compact { number * stride } else { table_range.start - elements.start };
+        let start = if compact { compact_row * stride } else { table_range.start - elements.start };
         (table_range.clone(), start..start + table_range.len())
     })
 }
@@ -253,8 +253,8 @@ fn touched_rows<'a>(
 struct ExtractChunk<'a, 'w, T> {
     replica: &'a mut Replica,
     table: &'a Geometry,
-    /// Number of the table.
-    number: usize,
+    /// Index of the table.
+    table_index: usize,
     chunk: usize,
     lanes: usize,
     afterwards: Afterwards,
@@ -273,7 +273,7 @@ impl<T: Element> Kernel for ExtractChunk<'_, '_, T> {
         let ExtractChunk {
             replica,
             table,
-            number,
+            table_index,
             chunk,
             lanes,
             afterwards,
@@ -310,10 +310,10 @@ impl<T: Element> Kernel for ExtractChunk<'_, '_, T> {
                 let mut bits = vec![0u8; rows.len().div_ceil(8)];
                 let touched = touched[rows].iter().enumerate().filter(|(_, touched)| **touched == 1);
                 touched.for_each(|(row, _)| bits[row / 8] |= 1 << (row % 8));
-                part.rows(number, chunk, &bits, &*update);
+                part.rows(table_index, chunk, &bits, &*update);
                 true
             }
-            false => !part.chunk(number, chunk, &*update).is_dense(),
+            false => !part.chunk(table_index, chunk, &*update).is_dense(),
         };
         // Sparse updates are reverted now, so that a sparse sum can be applied without scanning the whole
         // chunk.

@@ -178,7 +178,7 @@ fn choose_encoding<T: Element>(numbers: &[T], stride: usize) -> Encoding {
     best.0
 }
 
-/// Counts the nonzero elements among at most 65,535.
+/// Counts the nonzero elements of `numbers`, which must have at most 65,535 elements.
 #[inline(always)]
 fn count_nonzero<T: Element>(numbers: &[T]) -> usize {
     let zero = T::zeroed();

@@ -138,7 +138,8 @@ impl DataParallel {
         parameters: &mut [f32],
     ) -> Result<bool> {
         self.sync = new_sync(&self.strategy)?;
-        // Each rank now owns a different part of any shared center.
+        // After a membership change, each rank owns a different shard of the center variable of `easgd` and
+        // `downpour`.
         self.sync.renew(&mut self.sync_state, true);
         let joining: Vec<usize> = (0..statuses.len()).filter(|rank| statuses[*rank].id.is_none()).collect();
         if self.comm()?.rank() == 0 && can_admit(statuses) && !joining.is_empty() {
@@ -155,7 +156,7 @@ impl DataParallel {
                 comm.send(*rank, MIGRATION, sync_state.clone())?;
             }
         }
-        // Joining ranks start at the position of rank 0.
+        // Joining ranks start with the reduction count of rank 0.
         let counts = statuses
             .iter()
             .map(|status| if status.id.is_some() { status.reductions } else { statuses[0].reductions });

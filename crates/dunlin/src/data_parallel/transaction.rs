@@ -13,7 +13,7 @@ use dunlin_comm::{Buffer, Message};
 #[derive(Default)]
 pub(super) struct Transactions {
     pub(super) committed: u64,
-    /// The highest count of any rank at the last rendezvous.
+    /// The highest `committed` count of any rank at the last rendezvous.
     pub(super) committed_anywhere: u64,
     /// The membership change that interrupted the current transaction.
     interruption: Option<MembershipChange>,

@@ -1,5 +1,7 @@
 //! `allreduce`: every lane takes the step that one lane would take on all of their batches combined.
 //!
+//! With g_i the gradient and θ_i the parameters of lane i:
+//!
 //! ```text
 //! g_i ← Σ_j g_j        invariant: θ_1 = θ_2 = ... bit for bit
 //! ```

@@ -22,26 +22,29 @@ use dunlin_comm::Time;
 const TARGET_SYNC_FRACTION: f32 = 0.05;
 /// Maximum number of local steps between synchronizations.
 const MAX_LOCAL_STEPS: f32 = 64.0;
-/// Fraction of time that indicates stragglers, when spent waiting for one lane, or synchronizing at half of
-/// [`MAX_LOCAL_STEPS`] local steps, where the network cannot be the cause.
+/// The fraction of time above which stragglers are assumed. It applies to the time spent waiting for the
+/// slowest lane. It also applies to all synchronization time once the interval has reached half of
+/// [`MAX_LOCAL_STEPS`], because the network alone cannot explain that much.
 const STRAGGLER_FRACTION: f32 = 0.3;
 /// Minimum number of steps between reviews of timing and loss.
 const REVIEW_STEPS: f32 = 50.0;
 /// Steps before the first review.
 const FIRST_REVIEW_STEPS: f32 = 4.0;
-/// The factor over the minimum loss, and the number of consecutive reviews, that trigger a rollback.
+/// A rollback is triggered when the loss exceeds its minimum by the factor in the first element, for as many
+/// consecutive reviews as the second element specifies.
 const ROLLBACK_TRIGGER: (f32, f32) = (1.2, 3.0);
 
 /// Cost of one synchronization, in steps, above which gossip would be too stale to use.
 const MAX_GOSSIP_LATENCY_STEPS: f32 = 100.0;
 
-/// Indices of the scalars at the start of a lane's state. They are followed by the best θ and the local SGD
-/// state.
+/// Indices of the scalars at the start of a lane's state. The scalars are followed by the parameters with the
+/// lowest loss so far, and then by the local SGD state.
 #[derive(Clone, Copy)]
 enum Slot {
     /// The gossip weight.
     Weight,
-    /// T. It is 0 in the initial lockstep phase and infinite for gossip.
+    /// The number of steps between synchronizations (T). It is 0 in the initial lockstep phase and infinite
+    /// for gossip.
     Interval,
     /// The step of the last synchronization; `LastReview` is that of the last review.
     LastSync,
@@ -83,15 +86,15 @@ impl Auto {
         group: &mut LaneGroup,
         work: impl FnOnce(&mut LaneGroup) -> Result<()>,
     ) -> Result<()> {
-        let (start, meetings) = (group.comm.now(), group.post.meetings);
-        let since = self.last_sync.filter(|(_, count)| *count == meetings);
+        let (start, sync_points) = (group.comm.now(), group.post.meetings);
+        let since = self.last_sync.filter(|(_, count)| *count == sync_points);
         work(group)?;
         let end = group.comm.now();
         if let Some((last_end, _)) = since {
             self.seconds[0] += start.since(last_end).as_secs_f64();
             self.seconds[1] += end.since(start).as_secs_f64();
         }
-        self.last_sync = Some((end, meetings));
+        self.last_sync = Some((end, sync_points));
         Ok(())
     }
 
@@ -149,7 +152,7 @@ impl Auto {
             let (best, local_state) = best.split_at_mut(replica.parameters.len());
             if rolls_back {
                 replica.parameters.copy_from_slice(best);
-                // Reset the anchor and momentum of local SGD.
+                // Reset the state of local SGD: the parameters of its last averaging round, and its momentum.
                 local_state.iter_mut().take(best.len()).zip(&*best).for_each(|(start, best)| *start = *best);
                 local_state.iter_mut().skip(best.len()).for_each(|velocity| *velocity = 0.0);
             } else if mean < minimum {
@@ -166,7 +169,7 @@ impl Auto {
     }
 }
 
-/// Fractions of the total time of all lanes, and the mean loss.
+/// The timings since the last review, as fractions of the total time of all workers, and the mean loss.
 struct Measurements {
     /// Time spent synchronizing.
     syncing: f32,

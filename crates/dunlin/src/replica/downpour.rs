@@ -1,13 +1,19 @@
-//! `downpour`, an asynchronous parameter server (Dean et al. 2012): lanes push their progress to a center c
-//! and pull its value.
+//! `downpour`, an asynchronous parameter server (Dean et al. 2012): lanes push their progress to the shared
+//! parameters c, called the *center*, and pull their current value.
+//!
+//! Let θ_i be the parameters of lane i, and b_i the value of c that the lane last read:
 //!
 //! ```text
-//! send u = θ_i − b_i        c ← c + u / lanes        on the reply c:  θ_i ← c + (θ_i − θ_i when sent),  b_i ← c
+//! the lane sends          u = θ_i − b_i
+//! the shard computes      c ← c + u / lanes, and replies with c
+//! the lane then computes  θ_i ← c + (θ_i − θ_i when u was sent),  b_i ← c
 //! ```
-//! b_i is the value of c that the lane last read, so every step counts once. Without the division, many lanes
-//! overshoot: 32 lanes learned nothing. Invariant: c − Σ u / lanes. Each lane owns a shard of c. No lane
-//! waits: a shard with an outstanding reply is skipped, and later receives everything learned in the
-//! meantime.
+//! Subtracting b_i makes every step count exactly once. Without the division, many lanes overshoot: 32 lanes
+//! learned nothing. The invariant is that c − Σ u / lanes stays constant, where the sum is over all applied
+//! updates.
+//!
+//! Each lane owns a shard of c. No lane waits: a shard with an outstanding reply is skipped, and later
+//! receives everything learned in the meantime.
 //!
 //! A lane sends its optimizer's step rather than its gradient. That is equivalent for plain SGD, and works
 //! with any optimizer.
@@ -20,7 +26,8 @@ use std::collections::BTreeMap;
 /// read.
 const REPLY_TAG: f64 = -1.0;
 
-/// The per-worker state of Downpour. Each lane keeps its shard of c, followed by b.
+/// The per-worker state of Downpour. Each lane's own state holds its shard of the center, followed by the
+/// values of the center that it last read.
 #[derive(Debug, Default)]
 pub struct Downpour {
     /// Exchange state by lane.
@@ -30,7 +37,7 @@ pub struct Downpour {
 /// The state of a lane's exchanges with the shards.
 #[derive(Debug)]
 struct ExchangeState {
-    /// θ as of the last update sent.
+    /// The lane's parameters as of the last update that it sent to each shard.
     sent: Vec<f32>,
     /// Whether each shard has an outstanding reply.
     is_pending: Vec<bool>,
@@ -50,8 +57,8 @@ impl Downpour {
     }
 }
 
-/// Initializes a lane's shard of c and its b from its parameters, before the first step or after they were
-/// lost in a failure.
+/// Initializes a lane's shard of the center, and its last-read values of the center, from its parameters.
+/// This is needed before the first step, and after they were lost in a failure.
 fn init_state(group: &LaneGroup, replica: &mut Replica) {
     if replica.kept.is_empty() {
         let part = group.part(replica.parameters.len(), replica.lane);

@@ -1,4 +1,5 @@
-//! `easgd`, elastic averaging SGD (Zhang et al. 2015): replicas are pulled toward a center variable c.
+//! `easgd`, elastic averaging SGD (Zhang et al. 2015): the parameters θ_i of each lane i are pulled toward a
+//! center variable c.
 //!
 //! ```text
 //! every T steps    u ← β (θ_i − c)        c ← c + u        θ_i ← θ_i − u        invariant: c + Σ θ_i
@@ -15,7 +16,7 @@ const ELASTICITY: f32 = 0.8;
 
 /// The tag of a message with parameters, which is answered by [`REPLY_TAG`].
 const REQUEST_TAG: f64 = 0.0;
-/// The tag of a message with u.
+/// The tag of a reply, which holds the elastic update u.
 const REPLY_TAG: f64 = 1.0;
 
 /// The per-worker state of EASGD. Each lane keeps its shard of the center.

@@ -79,8 +79,8 @@ impl LaneMessage {
 
 impl Mailbox {
     /// Creates the messaging state. Gradients are reduced in buckets if each worker has one lane and some
-    /// workers are remote. The workers vote on this, because one that is reached under another address may
-    /// wrongly consider itself local.
+    /// workers are on another host. Buckets are used if any worker reports a remote peer, because a worker
+    /// that is reached under another address may wrongly conclude that all peers are local.
     ///
     /// # Blocking
     /// Waits for all workers.

@@ -1,21 +1,22 @@
 //! `allreduce:every=T`, local SGD: lanes train independently for T steps and then average their parameters.
 //!
 //! With an outer optimizer (DiLoCo, Douillard et al. 2023), the mean displacement of the lanes is treated as
-//! a gradient with momentum:
+//! a gradient with momentum. Let θ_i be the parameters of lane i, ϑ the parameters after the last averaging
+//! round (the *anchor*), m the momentum buffer, μ the momentum factor and η the outer learning rate:
 //!
 //! ```text
 //! every T steps    Δ ← mean (ϑ − θ_i)        m ← μ m + Δ        ϑ ← ϑ − η (Δ + μ m)        θ_i ← ϑ
 //! ```
-//! ϑ holds the parameters after the last averaging round. The defaults are μ = 0.9 and η = 0.7; μ = 0 and η =
-//! 1 give plain averaging, θ_i ← mean θ_i. Invariants: all θ_i are bitwise identical after a round, and plain
-//! averaging preserves Σ θ_i.
+//! The defaults are μ = 0.9 and η = 0.7. Plain averaging is the case μ = 0, η = 1.
+//!
+//! Invariants: all θ_i are bitwise identical after a round, and plain averaging preserves Σ θ_i.
 
 use super::{LaneGroup, Replica, ReplicaSync};
 use crate::Result;
 use crate::codec::quantization::Format;
 
-/// The per-worker state of local SGD. With an outer optimizer or quantization, each lane keeps ϑ, m and its
-/// residuals.
+/// The per-worker state of local SGD. With an outer optimizer or quantization, each lane keeps the anchor,
+/// the momentum buffer and its quantization residuals.
 #[derive(Debug, Default)]
 pub struct LocalSgd {
     /// Steps between averaging rounds (T).

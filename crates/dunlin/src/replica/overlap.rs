@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// Elements per bucket. A bucket is 1 MB, which takes an ordinary network ten times as long as a round trip.
+/// Elements per bucket. A bucket is 1 MB, which takes about ten round-trip times to send on an ordinary
+/// network.
 pub const BUCKET_LEN: usize = 256 << 10;
 
 /// The reduced buckets, in order.

@@ -9,7 +9,7 @@ const MAX_CACHE_SLOTS: usize = 1 << 18;
 #[derive(Clone, Debug)]
 pub(super) struct Independence {
     theta: f32,
-    /// x_j'x_j of each variable; NaN if unknown.
+    /// The squared norm of each variable's column; NaN if unknown.
     squared_norms: Vec<f64>,
     keys: Vec<Pair>,
     cosines: Vec<f32>,
@@ -22,7 +22,8 @@ pub(super) struct Candidates {
     pub(super) round: u64,
     pub(super) variables: Vec<u32>,
     others: Vec<u32>,
-    /// |correlation| of each candidate with each of `others`, then with each earlier candidate.
+    /// For each candidate, its absolute correlation with each of `others`, and then with each earlier
+    /// candidate.
     cosines: Vec<f32>,
     /// The indices in `cosines` that are still unknown, with their pairs.
     missing: Vec<(usize, Pair)>,

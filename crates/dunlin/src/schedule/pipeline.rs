@@ -17,9 +17,10 @@ pub struct Round {
 
 /// The sequencing of rounds: their variables, their requested products and when the next may start.
 ///
-/// At depth d, d rounds are in flight, so the partial sums of round t lack the changes of rounds t − d + 1 to
-/// t − 1. A round's candidates are drawn d rounds earlier, so that their products are reduced with the
-/// partial sums of that earlier round. The pipeline is empty at the end of each stretch ([`Plan::stretch`]).
+/// At depth d, d rounds are in flight, so the partial sums of a round lack the changes of the d − 1 rounds
+/// before it. A round's candidates are drawn d rounds earlier, so that their products are reduced with the
+/// partial sums of that earlier round. The pipeline drains at regular intervals, so that the run can stop;
+/// the rounds between two such points form a *stretch* ([`Plan::stretch`]).
 #[derive(Debug)]
 pub struct Pipeline {
     plan: Plan,

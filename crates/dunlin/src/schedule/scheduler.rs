@@ -1,4 +1,4 @@
-//! The scheduler, whose shards take turns.
+//! The scheduler. Each of its shards owns a slice of the variables, and the shards supply the rounds in turn.
 
 use super::shard::{HEADER_LEN, Shard};
 use super::{Change, Plan};
@@ -7,8 +7,9 @@ use crate::rng::stream;
 /// Number of two-value rows in a shard's saved header.
 const HEADER_ROWS: usize = HEADER_LEN / 2;
 
-/// In one of this many rounds, the next due variable is updated regardless of priority. It is not the first
-/// round, which updates nothing at the start of a stretch.
+/// Once in this many rounds of a shard, its next variable in cyclic order (the *due* variable) is drawn
+/// regardless of priority. This happens in the second round of each period, because the first round of a
+/// stretch updates nothing.
 const FORCED_UPDATE_PERIOD: u64 = 4;
 
 /// A deterministic variable scheduler: ranks that record the same changes draw the same variables. Each round
@@ -73,10 +74,10 @@ impl Scheduler {
         self.shards.partition_point(|shard| shard.range().end <= variable as usize)
     }
 
-    /// Returns a candidate's precedence; higher values are picked first. The first component is maximal for
-    /// variables that were never updated and for each shard's next due variable, and otherwise counts skips
-    /// once they are frequent. The second is the size of the last change. Policies without priorities return
-    /// a constant.
+    /// Returns a candidate's precedence as (urgency, size of its last change); higher values are picked
+    /// first. The urgency is maximal for variables that were never updated and for each shard's next variable
+    /// in cyclic order. Otherwise it is the number of times that the variable was skipped, or 0 while that
+    /// number is small. Policies without priorities return a constant.
     pub fn rank(&self, variable: u32) -> (u16, f64) {
         self.shards[self.shard_of(variable)].rank(variable)
     }

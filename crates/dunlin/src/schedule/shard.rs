@@ -1,4 +1,8 @@
 //! The scheduler of one slice of the variables.
+//!
+//! A *sweep* is one pass over the slice or over its working set. A variable is *due* when it is next in
+//! cyclic order. If correlations are checked, the priority policies draw the due variable from time to time,
+//! so that none starves.
 
 use super::{Change, Plan, Policy, SumTree};
 use crate::rng::{Stream, stream};
@@ -52,7 +56,7 @@ pub(super) struct Shard {
     list: Vec<u32>,
     /// Skipped variables that are due, longest waiting first.
     deferred: VecDeque<u32>,
-    /// |δβ| of each variable in the slice, for the priority policies.
+    /// The absolute last change of each variable in the slice, for the priority policies.
     weights: SumTree,
     flags: Vec<u8>,
     /// Number of skips since each variable's last update, for the priority policies.
@@ -62,7 +66,8 @@ pub(super) struct Shard {
     /// Whether candidates may be skipped because of correlation.
     checks_correlation: bool,
     sweeps: u64,
-    /// Sum of |δβ| in the current sweep of the working set; `first_sweep_change` is that of the first sweep.
+    /// Sum of the absolute changes in the current sweep of the working set; `first_sweep_change` is that of
+    /// the first sweep.
     sweep_change: f64,
     first_sweep_change: f64,
 }
@@ -156,8 +161,8 @@ impl Shard {
         }
     }
 
-    /// Draws without replacement in proportion to |δβ_j| + η, by zeroing the weights of drawn variables until
-    /// the end. Enough variables must be free.
+    /// Draws without replacement, in proportion to each variable's absolute last change plus η. The weights
+    /// of drawn variables are zeroed during the draw and restored afterward. Enough variables must be free.
     fn draw_by_priority(
         &mut self,
         target_len: usize,
@@ -187,7 +192,8 @@ impl Shard {
         taken.into_iter().for_each(|(index, weight)| self.weights.set(index, weight));
     }
 
-    /// Returns η, a fraction of the mean |δβ|. If nothing has changed, the draw is uniform.
+    /// Returns η, the weight added to every variable, which is a fraction of the mean absolute change. If
+    /// nothing has changed, the draw is uniform.
     fn current_eta(&self) -> f64 {
         match self.weights.total() {
             total if total > 0.0 => (self.eta * total / self.range.len() as f64).max(f64::MIN_POSITIVE),
@@ -306,7 +312,7 @@ impl Shard {
         self.range.clone()
     }
 
-    /// Saves the (weight, flags) of each variable and the header.
+    /// Writes each variable's weight and packed flags to `variables`, and the shard's own state to `header`.
     pub(super) fn save(&self, variables: &mut [[f64; 2]], header: &mut [f64]) {
         for (index, numbers) in variables.iter_mut().enumerate() {
             let weight = if index < self.weights.len() { self.weights.get(index) } else { 0.0 };
@@ -336,9 +342,10 @@ impl Shard {
         (self.sweeps, self.sweep_change, self.first_sweep_change) =
             (sweeps as u64, sweep_change, first_sweep_change);
         let all = (self.range.start as u32..).zip(variables);
-        let marked = |flag: u8| all.clone().filter(move |(_, [_, number])| flags(*number) & flag != 0);
+        let marked =
+            |flag: u8| all.clone().filter(move |(_, [_, packed_flags])| flags(*packed_flags) & flag != 0);
         let mut waiting: Vec<_> = marked(DEFERRED).collect();
-        waiting.sort_by_key(|(_, [_, number])| (number / QUEUE_POSITION_UNIT) as u64);
+        waiting.sort_by_key(|(_, [_, packed_flags])| (packed_flags / QUEUE_POSITION_UNIT) as u64);
         self.deferred = waiting.into_iter().map(|(variable, _)| variable).collect();
         if first == 0.0 {
             self.is_first_sweep = false;
@@ -346,20 +353,23 @@ impl Shard {
         }
         let length = if self.list.is_empty() { self.range.len() } else { self.list.len() };
         self.cursor = (cursor as usize).min(length.saturating_sub(1));
-        for (index, [weight, number]) in variables.iter().enumerate() {
+        for (index, [weight, packed_flags]) in variables.iter().enumerate() {
             if index < self.weights.len() {
                 self.weights.set(index, *weight);
             }
-            self.flags.get_mut(index).into_iter().for_each(|slot| *slot = flags(*number) & (ACTIVE | SEEN));
-            let skips = (number % QUEUE_POSITION_UNIT / SKIP_COUNT_UNIT) as u8;
+            self.flags
+                .get_mut(index)
+                .into_iter()
+                .for_each(|slot| *slot = flags(*packed_flags) & (ACTIVE | SEEN));
+            let skips = (packed_flags % QUEUE_POSITION_UNIT / SKIP_COUNT_UNIT) as u8;
             self.skips.get_mut(index).into_iter().for_each(|slot| *slot = skips);
         }
     }
 }
 
 /// Extracts the flags from a variable's saved value.
-fn flags(number: f64) -> u8 {
-    (number % SKIP_COUNT_UNIT) as u8
+fn flags(packed_flags: f64) -> u8 {
+    (packed_flags % SKIP_COUNT_UNIT) as u8
 }
 
 /// Returns the index visited at `turn` in a permutation of `0..length` that keeps neighbors far apart,

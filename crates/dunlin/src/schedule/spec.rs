@@ -13,7 +13,7 @@ pub enum Policy {
     RoundRobin,
     /// Variables drawn uniformly at random in each round.
     Random,
-    /// Variables drawn in proportion to their last change: p(j) ∝ |δβ_j| + η.
+    /// Variables drawn in proportion to the absolute value of their last change, plus a constant η.
     Priority,
     /// Like `Priority`, restricted to nearly uncorrelated variables.
     Dependency,
@@ -61,7 +61,7 @@ pub struct Schedule {
     pub shards: Option<u32>,
     /// The bound on the correlation of two variables in a round, in millionths.
     pub theta: Option<u32>,
-    /// η in millionths of the mean of |δβ|.
+    /// The constant η that is added to every priority, in millionths of the mean absolute change.
     pub eta: Option<u32>,
 }
 
@@ -214,11 +214,11 @@ pub struct Plan {
     pub shards: usize,
     /// The bound on the correlation of two variables in a round; `None` disables the check.
     pub theta: Option<f64>,
-    /// η in units of the mean of |δβ|.
+    /// The constant η that is added to every priority, as a multiple of the mean absolute change.
     pub eta: f64,
 }
 
-/// Maximum number of rounds in a stretch, after which the pipeline drains and the run can stop.
+/// Maximum number of updating rounds before the pipeline drains and the run can stop; see [`Plan::stretch`].
 const MAX_STRETCH_ROUNDS: usize = 256;
 
 impl Plan {
@@ -230,7 +230,8 @@ impl Plan {
     }
 
     /// Returns the number of clocks in a *stretch*, the span between two points at which the pipeline is
-    /// empty. If correlations are checked, the first clock only computes those of the first candidates.
+    /// empty. If correlations are checked, the first clock updates nothing and only computes the correlations
+    /// of the first candidates.
     pub fn stretch(&self) -> usize {
         self.stretches().1 + usize::from(self.theta.is_some())
     }

@@ -13,7 +13,7 @@ fn changes(variables: &[u32], delta: impl Fn(u32) -> f64) -> Vec<Change> {
     variables.iter().map(change).collect()
 }
 
-/// Returns a scheduler that has seen every variable change by `delta`, and the next round.
+/// Returns a scheduler that has seen every variable change by `delta`, and the index of the next round.
 fn warmed_up(plan: &Plan, seed: u64, delta: impl Fn(u32) -> f64) -> (Scheduler, u64) {
     let mut scheduler = Scheduler::new(plan, seed);
     let mut seen = BTreeSet::new();
@@ -133,11 +133,11 @@ fn working_set_is_updated_more_often() {
         let delta = |variable: u32| if active(variable) { 0.99f64.powi(round as i32) } else { 0.0 };
         scheduler.finished(&changes(&drawn, delta));
     }
-    let (min, max) = (
+    let (min_active_updates, max_inactive_updates) = (
         (0..100u32).filter(|v| active(*v)).map(|v| counts[v as usize]).min().unwrap(),
         (0..100u32).filter(|v| !active(*v)).map(|v| counts[v as usize]).max().unwrap(),
     );
-    assert!(min > 4 * max && max >= 2, "{counts:?}");
+    assert!(min_active_updates > 4 * max_inactive_updates && max_inactive_updates >= 2, "{counts:?}");
 }
 
 /// Returns column products for groups of five, with correlation 0.9 within a group and `between` across
@@ -225,7 +225,7 @@ fn hub_variable_is_updated_early_and_regularly() {
     for (seed, hub) in [(0, 0), (1, 17), (2, 59)] {
         let plan = plan("dependency,want=16,theta=0.3", variables, 2);
         let mut pipeline = Pipeline::new(&plan, seed, &[]);
-        let mut last = vec![0; variables];
+        let mut last_updated = vec![0; variables];
         for number in 0..2000 {
             if let Some(round) = pipeline.oldest().cloned() {
                 let cosine = |(left, right): &Pair| match (left == right, *left == hub || *right == hub) {
@@ -238,14 +238,14 @@ fn hub_variable_is_updated_early_and_regularly() {
                 pipeline.end(&products, &changes(&round.picks, moves));
             }
             for variable in &pipeline.begin(number).picks {
-                last[*variable as usize] = number;
+                last_updated[*variable as usize] = number;
             }
             // In addition, the first round of each stretch of five updates nothing.
-            let max = 5 * variables as u64 + 20;
-            let late = (0..variables).find(|variable| number - last[*variable] > max);
-            assert_eq!(late, None, "seed {seed}, round {number}: {last:?}");
-            let is_tried = number < 20 || last.iter().all(|round| *round > 0);
-            assert!(is_tried, "seed {seed}, round {number}: not updated yet, {last:?}");
+            let max_gap = 5 * variables as u64 + 20;
+            let late = (0..variables).find(|variable| number - last_updated[*variable] > max_gap);
+            assert_eq!(late, None, "seed {seed}, round {number}: {last_updated:?}");
+            let all_were_updated = number < 20 || last_updated.iter().all(|round| *round > 0);
+            assert!(all_were_updated, "seed {seed}, round {number}: not updated yet, {last_updated:?}");
         }
     }
 }

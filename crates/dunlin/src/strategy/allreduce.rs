@@ -22,7 +22,8 @@ pub struct AllReduce {
     geometry: Vec<Geometry>,
     lanes: usize,
     hosted: usize,
-    /// Updates of the hosted lanes in the current clock, split as for shards so that no part is too large.
+    /// Updates of the hosted lanes in the current clock. They are split in the same way as for
+    /// parameter-server shards, so that no part is too large for a message.
     updates: Vec<Vec<(Node, Part)>>,
     spare: Vec<Buffer>,
     sums: Vec<(Node, Sums)>,
@@ -52,7 +53,8 @@ impl AllReduce {
             let updates = std::mem::take(updates);
             groups.push(add_neighbours(updates, self.lanes, &self.geometry, &mut self.spare));
         }
-        // The update size in bytes, followed by one flag per updated table.
+        // This worker's counters: the size of its updates in bytes, followed by one flag per table that is 1
+        // if the table was updated.
         let mut local = vec![0; 1 + self.geometry.len()];
         for (_, part) in groups.iter().flatten() {
             local[0] += part.body.len() as u64;
@@ -64,16 +66,16 @@ impl AllReduce {
             params.add(&parts, &self.geometry);
             return Ok(sums);
         }
-        for (number, table) in self.geometry.iter().enumerate() {
+        for (table_index, table) in self.geometry.iter().enumerate() {
             // Skip tables that no lane wrote. Models also use tables for the results of `end_clock`.
-            if params.replicas[number].spec.axis == Axis::Example || totals[1 + number] == 0 {
+            if params.replicas[table_index].spec.axis == Axis::Example || totals[1 + table_index] == 0 {
                 continue;
             }
             with_type!(table.element, T => {
-                let length = params.replicas[number].spec.rows * table.stride;
-                let parts = densify::<T>(&groups, number, length, &self.geometry);
+                let length = params.replicas[table_index].spec.rows * table.stride;
+                let parts = densify::<T>(&groups, table_index, length, &self.geometry);
                 let total = comm.all_reduce_tree::<T>(parts, self.lanes, length, Op::Sum)?;
-                let Replica { values, base, left, .. } = &mut params.replicas[number];
+                let Replica { values, base, left, .. } = &mut params.replicas[table_index];
                 left.clear(); // Every row is overwritten below.
                 if let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) {
                     let total = total.slice::<T>(0, length).unwrap_or_default();
@@ -130,10 +132,10 @@ fn gather_parts(
     Ok(parts)
 }
 
-/// Returns the updates of table `number` as one dense array per group of lanes.
+/// Returns the updates of table `table_index` as one dense array per group of lanes.
 fn densify<T: Element>(
     groups: &[Vec<(Node, Part)>],
-    number: usize,
+    table_index: usize,
     length: usize,
     geometry: &[Geometry],
 ) -> Vec<(Node, Buffer)> {
@@ -142,8 +144,8 @@ fn densify<T: Element>(
         if arrays.len() == group {
             arrays.push((*node, Buffer::zeroed(length * size_of::<T>())));
         }
-        for entry in part.entries.iter().filter(|entry| usize::from(entry.table) == number) {
-            let range = geometry[number].elements(entry.chunk as usize);
+        for entry in part.entries.iter().filter(|entry| usize::from(entry.table) == table_index) {
+            let range = geometry[table_index].elements(entry.chunk as usize);
             let target = arrays[group].1.slice_mut::<T>(range.start * size_of::<T>(), range.len());
             if let (Some(target), Some(numbers)) = (target, part.numbers::<T>(entry, geometry)) {
                 numbers.copy_to(target);
@@ -174,9 +176,9 @@ fn gather_sums(
     let mut all: Vec<(Node, Sums)> = Vec::with_capacity(lanes);
     let mut totals = vec![0; local.1.len()];
     for message in comm.all_gather(Message::new(local, Buffer::new()))? {
-        let (sums, numbers) = message.head::<(Vec<(Node, Sums)>, Vec<u64>)>()?;
+        let (sums, counters) = message.head::<(Vec<(Node, Sums)>, Vec<u64>)>()?;
         all.extend(sums);
-        totals.iter_mut().zip(numbers).for_each(|(total, number)| *total += number);
+        totals.iter_mut().zip(counters).for_each(|(total, counter)| *total += counter);
     }
     Ok((fold_sums(lanes, all), totals))
 }

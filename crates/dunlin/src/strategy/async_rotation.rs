@@ -1,17 +1,21 @@
-//! `rotation:async`: the rows of the rotating tables are split into R = t·V small row blocks, called
-//! *tokens*, that move between the V lanes without a barrier inside an epoch (NOMAD, Yun et al. 2014;
-//! asynchronous DS-MLR, Raman et al. 2019).
+//! `rotation:async`: the rows of the rotating tables are split into small row blocks, several per lane, that
+//! move between the lanes without a barrier inside an epoch (NOMAD, Yun et al. 2014; asynchronous DS-MLR,
+//! Raman et al. 2019).
 //!
-//! A token carries its lap number and the lanes that it has visited in that lap. It moves to an unvisited
-//! lane with a short queue, and starts the next lap once it has visited all lanes. Every (data block, row
-//! block) pair is therefore visited exactly once per lap, and no row is ever in two places. The order depends
-//! on timing: the result equals that of *some* serial order, which differs between runs except in the
-//! simulator. The order can be logged and replayed ([`order`]).
+//! As in NOMAD, a circulating row block is called a *token*; it is unrelated to the word tokens of a
+//! document. A token completes a *lap* when it has visited every lane once. Its *home* is the lane where it
+//! starts, or that lane's worker.
+//!
+//! A token carries its lap index and the lanes that it has visited in that lap. It moves to an unvisited lane
+//! with a short queue, and starts the next lap once it has visited all lanes. Every (data block, row block)
+//! pair is therefore visited exactly once per lap, and no row is ever in two places. The order depends on
+//! timing: the result equals that of *some* serial order, which differs between runs except in the simulator.
+//! The order can be logged and replayed ([`order`]).
 //!
 //! A lane may run one lap ahead of its slowest token, but never two: tokens of lap k + 2 wait until the lane
-//! has seen all of lap k. This bounds memory without a barrier. A token of the oldest lap never waits for
-//! another, which rules out deadlock. For models that accumulate state over the visits of a lap, a lane works
-//! on one lap at a time.
+//! has seen all tokens of lap k. This bounds memory without a barrier. A token of the oldest lap never waits
+//! for another, which rules out deadlock. For models that accumulate state over the visits of a lap, a lane
+//! works on one lap at a time.
 //!
 //! At a synchronization point, all earlier laps are complete and no token has started the next. Every worker
 //! then sends the others a copy of the tokens that it holds. If tables are partitioned, tokens instead return
@@ -47,7 +51,7 @@ use sparse::PendingFill;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use token::{Head, Token, VisitHistory};
+use token::{Token, TokenHeader, VisitHistory};
 
 /// Tokens per lane, if there are enough rows. There must be enough that a temporarily slow lane leaves work
 /// for the others, and few enough that a visit is worth its message.
@@ -63,16 +67,17 @@ pub fn tokens_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
 /// A message between workers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Packet {
-    /// The rows, or pieces, of some tokens in one rotating table, and the queue length of each of the
-    /// sender's lanes. Tables are sent in order.
-    Visit { slot: u16, tokens: Vec<Head>, queue_lengths: Vec<u32>, entries: Vec<Entry> },
+    /// The rows of some tokens in the rotating table at index `slot`, and the queue length of each of the
+    /// sender's lanes. Under sparse transfer, only some of the rows are included. Tables are sent in order.
+    Visit { slot: u16, tokens: Vec<TokenHeader>, queue_lengths: Vec<u32>, entries: Vec<Entry> },
     /// The updates of `lanes` to the merged tables in `lap`.
     Merge { lap: u64, lanes: Node, entries: Vec<Entry> },
     /// A copy of a token's rows in a rotating table, as of the start of `lap`.
     Copy { lap: u64, token: u32, slot: u16, entries: Vec<Entry> },
     /// All tokens of the sender's lanes have returned home before `lap`.
     Settled { lap: u64 },
-    /// To a token's home: the token has moved to `lane`, whose worker does not touch these features.
+    /// Sent to a token's home when the token moves to `lane`. It holds the features that the sender touches
+    /// and the worker of `lane` does not.
     Rest { token: u32, lane: u32, slot: u16, entries: Vec<Entry> },
     /// From a token's home to its new holder: the features that the holder touches and the previous worker,
     /// `left`, does not.
@@ -96,8 +101,8 @@ pub struct AsyncRotation {
     histories: Vec<VisitHistory>,
     /// Tokens that are waiting on this worker.
     held: BTreeMap<u32, Token>,
-    /// Their priority order, as (lap, lanes visited, arrival, token). The token with the most visits left
-    /// comes first.
+    /// The priority order of the held tokens, as (lap, lanes visited, arrival, token). Within the oldest lap,
+    /// the token with the most visits left comes first.
     queue: BTreeSet<(u64, usize, u64, u32)>,
     arrivals: u64,
     /// The active token, whose rows are in the model's tables.
@@ -106,14 +111,14 @@ pub struct AsyncRotation {
     partial: BTreeMap<usize, PartialTokens>,
     /// The features that each worker touches, if sparse transfer is enabled.
     usage: Option<FeatureUsage>,
-    /// Under sparse transfer, this home's tokens that are elsewhere: their current worker, and the rows left
-    /// behind.
+    /// Under sparse transfer, the tokens whose home is this worker and that are currently elsewhere. Each
+    /// maps to its current worker and the rows that it left behind.
     retained_at_home: BTreeMap<u32, (usize, Vec<Storage>)>,
     /// Received tokens that are still waiting for their home's `Fill`.
     unfilled: BTreeMap<u32, (usize, Token)>,
     /// `Fill` messages received for incoming tokens, by token and rotating table.
     fills: BTreeMap<(u32, usize), (usize, Arc<Buffer>)>,
-    /// `Fill` messages to send for this home's tokens.
+    /// `Fill` messages to send for the tokens whose home is this worker.
     pending_fills: Vec<PendingFill>,
     /// Outgoing tokens, by receiver.
     outbox: Vec<Vec<(u32, Token)>>,
@@ -221,11 +226,11 @@ impl AsyncRotation {
         (0..self.outbox.len()).filter(move |worker| *worker != rank)
     }
 
-    fn hold(&mut self, number: u32, token: Token) {
+    fn hold(&mut self, token_id: u32, token: Token) {
         self.queue_lengths[token.lane] += 1;
         self.arrivals += 1;
-        self.queue.insert((token.lap, token.visited.count(), self.arrivals, number));
-        self.held.insert(number, token);
+        self.queue.insert((token.lap, token.visited.count(), self.arrivals, token_id));
+        self.held.insert(token_id, token);
     }
 
     /// Returns the oldest lap that some hosted lane has not finished.
@@ -244,14 +249,15 @@ impl AsyncRotation {
 
     /// Returns the queue entry of the first token that its lane may start now.
     fn first_runnable(&self, lap_limit: u64) -> Option<(u64, usize, u64, u32)> {
-        let is_allowed = |(lap, _, _, number): &&(u64, usize, u64, u32)| {
-            self.held.get(number).is_some_and(|token| self.allows(token.lane, *lap))
+        let is_allowed = |(lap, _, _, token_id): &&(u64, usize, u64, u32)| {
+            self.held.get(token_id).is_some_and(|token| self.allows(token.lane, *lap))
         };
         self.queue.iter().take_while(|entry| entry.0 < lap_limit).find(is_allowed).copied()
     }
 
-    /// Dequeues the next visit before lap `lap_limit`. In a replay, also returns the number of laps that were
-    /// merged when its view was created.
+    /// Dequeues the next visit before lap `lap_limit`, and returns the token with its index. In a replay,
+    /// also returns the number of laps that had been merged when the lane created its view of the merged
+    /// tables.
     fn dequeue(&mut self, lap_limit: u64) -> Result<Option<(u32, Token, Option<u64>)>> {
         let lap_limit = lap_limit.min(self.declared_lap.saturating_add(1));
         let (entry, lane, merged) = match self.script.take() {
@@ -259,8 +265,8 @@ impl AsyncRotation {
             Some(mut script) => {
                 let visit = script.take(|visit| self.can_replay(visit, lap_limit));
                 self.script = Some(script);
-                let number = visit.map(|visit| visit.row_block as u32);
-                let entry = self.queue.iter().find(|entry| Some(entry.3) == number).copied();
+                let token_id = visit.map(|visit| visit.row_block as u32);
+                let entry = self.queue.iter().find(|entry| Some(entry.3) == token_id).copied();
                 (entry, visit.map(|visit| visit.lane), visit.map(|visit| visit.merged))
             }
         };
@@ -288,12 +294,12 @@ impl AsyncRotation {
     fn begin_visit(
         &mut self,
         params: &mut Params,
-        number: u32,
+        token_id: u32,
         mut token: Token,
         merged: Option<u64>,
     ) -> Task {
         self.is_synced = false;
-        let (lane, lap, row_block) = (token.lane, token.lap, number as usize);
+        let (lane, lap, row_block) = (token.lane, token.lap, token_id as usize);
         for (table, values) in self.rotating.iter().zip(std::mem::take(&mut token.values)) {
             let replica = &mut params.replicas[*table];
             replica.first = self.row_blocks[row_block].start;
@@ -303,7 +309,7 @@ impl AsyncRotation {
         self.merged.swap(params, lane, lap);
         let order = Visit { lane, row_block, lap, hop: token.visited.count(), merged };
         let visit = self.histories[lane - self.hosted.start].count(lap);
-        self.active = Some((number, token));
+        self.active = Some((token_id, token));
         let clock = lap * self.row_blocks.len() as u64 + visit as u64;
         Task::Work { lane, row_block, clock, visit: Some(order) }
     }
@@ -352,8 +358,8 @@ impl Strategy for AsyncRotation {
         }
         self.send_fills(comm)?;
         let lap_limit = self.lap_of(until);
-        if let Some((number, token, merged)) = self.dequeue(lap_limit)? {
-            return Ok(self.begin_visit(params, number, token, merged));
+        if let Some((token_id, token, merged)) = self.dequeue(lap_limit)? {
+            return Ok(self.begin_visit(params, token_id, token, merged));
         }
         self.flush_all(comm)?;
         if lanes.clocks.iter().all(|clock| *clock >= until) {
@@ -378,7 +384,7 @@ impl Strategy for AsyncRotation {
         clock: u64,
         done: Option<Sums>,
     ) -> Result<()> {
-        let Some((number, mut token)) = self.active.take_if(|_| done.is_some()) else { return Ok(()) };
+        let Some((token_id, mut token)) = self.active.take_if(|_| done.is_some()) else { return Ok(()) };
         for table in &self.rotating {
             let replica = &mut params.replicas[*table];
             let empty = Storage::zeroed(replica.spec.element, 0);
@@ -387,12 +393,12 @@ impl Strategy for AsyncRotation {
         self.merged.swap(params, lane, self.lap_of(clock));
         token.visited.insert(lane);
         let index = lane - self.hosted.start;
-        self.histories[index].record(token.lap, number as usize);
+        self.histories[index].record(token.lap, token_id as usize);
         if token.visited.count() == self.lanes {
             token.visited.clear();
             token.lap += 1;
         }
-        self.forward(comm, number, token)?;
+        self.forward(comm, token_id, token)?;
         self.end_laps(comm, params, lane)
     }
 

@@ -57,11 +57,11 @@ impl IndexSet {
     /// Returns the indices within `range` as ascending runs of consecutive values.
     pub(crate) fn runs(&self, range: Range<usize>) -> Vec<Range<usize>> {
         let mut runs = Vec::new();
-        let mut at = range.start;
-        while let Some(start) = self.next(at, true).filter(|start| *start < range.end) {
+        let mut position = range.start;
+        while let Some(start) = self.next(position, true).filter(|start| *start < range.end) {
             let end = self.next(start, false).unwrap_or(range.end).min(range.end);
             runs.push(start..end);
-            at = end;
+            position = end;
         }
         runs
     }
@@ -102,18 +102,18 @@ mod tests {
                 let one_in = 1 + rng.below(5);
                 let flags: Vec<bool> = (0..bound).map(|_| rng.below(one_in) == 0).collect();
                 let mut set = IndexSet::new(bound);
-                (0..bound).filter(|at| flags[*at]).for_each(|at| set.insert(at));
+                (0..bound).filter(|index| flags[*index]).for_each(|index| set.insert(index));
                 (flags, set)
             };
             let ((a, one), (b, other)) = (draw(), draw());
             let matches = |set: &IndexSet, expected: &dyn Fn(usize) -> bool| {
-                (0..bound).all(|at| set.contains(at) == expected(at)) && set.is_below(bound)
+                (0..bound).all(|index| set.contains(index) == expected(index)) && set.is_below(bound)
             };
             assert!(
-                matches(&one, &|at| a[at]) && matches(&one.and(&other), &|at| a[at] && b[at]),
+                matches(&one, &|index| a[index]) && matches(&one.and(&other), &|index| a[index] && b[index]),
                 "seed {seed}"
             );
-            assert!(matches(&one.without(&other), &|at| a[at] && !b[at]), "seed {seed}");
+            assert!(matches(&one.without(&other), &|index| a[index] && !b[index]), "seed {seed}");
             assert!(matches(&IndexSet::all(bound), &|_| true), "seed {seed}");
             assert_eq!(one.count(), a.iter().filter(|flag| **flag).count(), "seed {seed}");
             assert_eq!(one.is_empty(), one.count() == 0, "seed {seed}");
@@ -121,7 +121,7 @@ mod tests {
             let range = start..start + rng.below(bound - start + 1);
             let runs = one.runs(range.clone());
             let listed: Vec<usize> = runs.iter().cloned().flatten().collect();
-            assert_eq!(listed, range.filter(|at| a[*at]).collect::<Vec<_>>(), "seed {seed}");
+            assert_eq!(listed, range.filter(|index| a[*index]).collect::<Vec<_>>(), "seed {seed}");
             assert!(runs.windows(2).all(|pair| pair[0].end < pair[1].start), "seed {seed}");
         }
     }

@@ -30,13 +30,13 @@ use std::sync::Arc;
 /// The consistency model of reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Consistency {
-    /// Reads contain exactly the earlier clocks.
+    /// Reads contain all updates of earlier clocks, and none of the current clock (`bsp`).
     LockStep,
-    /// Stale values are pulled.
+    /// The worker pulls new values when its copy is too stale (`ssp`).
     Pull,
-    /// The worker waits for values that the shards push.
+    /// The worker waits for values that the shards push (`essp`).
     Pushed,
-    /// Values are pulled without waiting.
+    /// Values are pulled without waiting (`asp`).
     Unbounded,
 }
 
@@ -45,8 +45,8 @@ enum Consistency {
 struct View {
     version: u64,
     committed: Vec<u64>,
-    /// Per lane, the number of early messages included from the first uncommitted clock; empty if there are
-    /// none.
+    /// Per lane, the number of early messages that this view includes from the lane's first uncommitted
+    /// clock; empty if there are none. An *early* message holds updates sent before the end of a clock.
     early: Vec<u32>,
     is_pull_pending: bool,
 }

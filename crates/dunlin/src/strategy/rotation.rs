@@ -1,9 +1,10 @@
-//! `rotation`: the rows of the rotating tables are split into R = m·V blocks that circulate around a ring of
-//! V lanes (DSGD, Gemulla et al. 2011; the word rotation of STRADS, Lee et al. 2014).
+//! `rotation`: the rows of the rotating tables are split into row blocks that circulate around a ring of
+//! lanes (DSGD, Gemulla et al. 2011; the word rotation of STRADS, Lee et al. 2014). With V lanes and m row
+//! blocks per lane, there are R = m·V row blocks.
 //!
-//! At sub-step s, lane l holds row block (m·l + s) mod R and processes its data entries in the corresponding
-//! columns. The block then moves to lane l − 1, which needs it at sub-step s + m. Every (data block, row
-//! block) pair is thus visited once per epoch of R sub-steps. No row is ever in two places, nothing is
+//! At clock s, lane l holds row block (m·l + s) mod R and processes its data entries in the corresponding
+//! columns. The block then moves to lane l − 1, which needs it at clock s + m. Every (data block, row block)
+//! pair is thus visited once in R clocks, which make up one *lap*. No row is ever in two places, nothing is
 //! copied, and m − 1 blocks per lane are in transit while one is processed. Row blocks are row ranges with
 //! roughly equal numbers of entries.
 //!
@@ -11,9 +12,9 @@
 //! if the receiver's data touches only part of it (`strategy/sparse_transfer.rs`). Over a network, counts use
 //! their most compact encoding.
 //!
-//! Example-axis tables stay with their lane. Tables on the `Whole` axis are merged once per lap
-//! (`row_blocks/merged.rs`), and only they make lanes wait for each other at the end of a lap. Unless ranks
-//! share memory, a lane runs at most m sub-steps ahead of its receiver (`rotation/backpressure.rs`).
+//! Tables with one row per training example stay with their lane. Tables on the `Whole` axis are merged once
+//! per lap (`row_blocks/merged.rs`), and only they make lanes wait for each other at the end of a lap. Unless
+//! ranks share memory, a lane runs at most m clocks ahead of its receiver (`rotation/backpressure.rs`).
 //!
 //! The order in which lanes visit a block does not depend on their placement, so the same number of lanes
 //! gives bitwise identical results.

@@ -47,7 +47,8 @@ pub struct Scheduled {
     exchange: Option<Box<dyn Exchange>>,
     plan: Plan,
     pipeline: Pipeline,
-    /// The strategy for the `start_clocks` initialization clocks, of which `started` have ended.
+    /// The strategy that runs the initialization clocks. There are `start_clocks` of them, and `started`
+    /// counts those that have ended.
     init_strategy: Box<dyn Strategy>,
     start_clocks: u64,
     started: u64,

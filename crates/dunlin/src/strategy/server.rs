@@ -58,7 +58,7 @@ pub enum ToShard {
     Pull {
         /// The receiving shard.
         shard: u16,
-        /// Table number.
+        /// Index of the table.
         table: u16,
         /// Number of clocks that the reply must include.
         wanted: u64,
@@ -87,7 +87,7 @@ pub enum FromShard {
     Fresh {
         /// The sending shard.
         shard: u16,
-        /// Table number.
+        /// Index of the table.
         table: u16,
         /// The version to pass with the next pull.
         version: u64,
@@ -331,9 +331,9 @@ impl Shard {
         version: u64,
         answer: bool,
     ) -> (usize, Channel, Message) {
-        let number = usize::from(table);
-        let newer = self.changed[number].iter().enumerate().filter(|(_, changed)| **changed > version);
-        let wanted = newer.map(|(chunk, _)| (number, chunk));
+        let table_index = usize::from(table);
+        let newer = self.changed[table_index].iter().enumerate().filter(|(_, changed)| **changed > version);
+        let wanted = newer.map(|(chunk, _)| (table_index, chunk));
         let part = self.values.as_ref().map(|values| values.read(wanted, &self.geometry));
         let Part { entries, body } = part.unwrap_or_default();
         let (shard, version) = (self.number as u16, self.version);

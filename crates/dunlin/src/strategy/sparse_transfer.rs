@@ -25,8 +25,8 @@ use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::iter::once;
 use std::ops::Range;
 
-/// The fraction of features above which a worker receives full row blocks: within one host, where extraction
-/// costs about as much as it saves, and over a network.
+/// The fraction of touched features above which a worker receives full row blocks. The first value applies
+/// within one host, where extraction costs about as much as it saves, and the second over a network.
 const MAX_TOUCHED_FRACTION: [f64; 2] = [0.5, 0.75];
 
 /// Minimum bytes of a row block per worker. Below this, sending the full block is faster than sending pieces.
@@ -43,10 +43,10 @@ const WORD_BYTES: usize = 4;
 struct Layout {
     /// Whether features are columns rather than rows.
     by_columns: bool,
-    /// Words per row with padding; `width` excludes the padding.
+    /// Four-byte words per row, including padding; `width` excludes the padding.
     stride: usize,
     width: usize,
-    /// Words per element.
+    /// Four-byte words per element.
     element: usize,
 }
 
@@ -189,8 +189,8 @@ impl FeatureUsage {
         }
     }
 
-    /// Returns the workers to which `from` sends a row block of `home`, and the features for each. On the
-    /// ring, worker w sends to w − 1, which always gets a message even if it is empty. `from` itself comes
+    /// Returns the workers to which `from` sends a row block whose home is `home`, and the features for each.
+    /// The next worker on the ring, `from - 1`, always gets a message, even an empty one. `from` itself comes
     /// last if it is the home and keeps some features.
     pub(super) fn receivers(&self, from: usize, home: usize) -> Vec<(usize, IndexSet)> {
         self.route(from, home, self.workers() - 1)

@@ -22,8 +22,8 @@ pub const MODEL: &str = "model.safetensors";
 pub fn to_bytes(params: &Params, keep: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
     let selected = params.replicas.iter().filter(|replica| keep(replica));
     let tensors = selected.flat_map(|replica| {
-        let numbered = tensors_of(&replica.spec).into_iter();
-        numbered.map(move |(name, shape, first)| (name, Tensor { replica, shape, first }))
+        let table_tensors = tensors_of(&replica.spec).into_iter();
+        table_tensors.map(move |(name, shape, first)| (name, Tensor { replica, shape, first }))
     });
     safetensors::serialize(tensors, None).map_err(|e| damaged("model", e))
 }
@@ -42,8 +42,8 @@ fn tensors_of(spec: &TableSpec) -> Vec<(&str, Vec<usize>, usize)> {
     tensors
 }
 
-/// A tensor view of a table or one of its parts. Serialization copies it once, or twice if rows are padded; a
-/// checkpoint pauses training for that long.
+/// A tensor view of a table or one of its parts. Serialization copies it once, or twice if rows are padded,
+/// and training pauses for these copies during a checkpoint.
 struct Tensor<'a> {
     replica: &'a Replica,
     shape: Vec<usize>,

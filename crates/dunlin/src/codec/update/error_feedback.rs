@@ -24,7 +24,7 @@ impl ErrorFeedback {
         ErrorFeedback { tables: specs.map(table).collect() }
     }
 
-    /// Returns the table number and padded residual bytes of each quantized table.
+    /// Returns the index of each quantized table and the bytes of its residuals, including row padding.
     pub fn bytes(&self) -> impl Iterator<Item = (u16, &[u8])> {
         let tables = self.tables.iter().enumerate();
         tables.filter_map(|(table, residuals)| {

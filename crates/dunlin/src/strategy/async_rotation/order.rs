@@ -24,7 +24,7 @@ pub struct Visit {
     pub lane: usize,
     /// The row block.
     pub row_block: usize,
-    /// The lap number.
+    /// The index of the lap.
     pub lap: u64,
     /// Number of lanes that the row block had already visited in this lap.
     pub hop: usize,

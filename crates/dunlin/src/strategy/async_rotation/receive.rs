@@ -1,13 +1,17 @@
 //! Validation and handling of incoming messages.
 //!
 //! No lane is ever two laps ahead of another. Let m be the oldest lap of any token. Every lane has finished
-//! lap m − 1, and a lane runs at most one lap beyond its oldest unfinished lap, which is m or m + 1. A valid
-//! token therefore belongs to one of three laps (in the last it must wait), lists exactly the local visits
-//! that this rank has recorded, and is not already on this rank. Merges belong to one of three laps, and
-//! copies to the start of the next lap. Anything else is rejected with the sender's rank, which bounds
-//! received data to two copies of the tables plus three updates per lane.
+//! the lap before m, so its oldest unfinished lap is m or m + 1, and it runs at most one lap beyond that.
+//!
+//! A valid token therefore belongs to this worker's oldest unfinished lap or to one of the next two; in the
+//! last case it must wait. It also lists exactly the local visits that this rank has recorded, and is not
+//! already on this rank. Updates of the merged tables likewise belong to one of three consecutive laps, and
+//! copies belong to the start of the next lap.
+//!
+//! Any other message is rejected with an error that names its sender. This bounds the received data to two
+//! copies of the tables plus three updates per lane.
 
-use super::token::{Head, Token};
+use super::token::{Token, TokenHeader};
 use super::{AsyncRotation, Packet};
 use crate::Result;
 use crate::codec::{Entry, unpack_counts};
@@ -18,13 +22,13 @@ use std::sync::Arc;
 /// Tokens from one sender for which only some tables have arrived.
 #[derive(Debug)]
 pub(super) struct PartialTokens {
-    pub(super) heads: Vec<Head>,
+    pub(super) heads: Vec<TokenHeader>,
     /// Rows by token and rotating table.
     tokens: Vec<Vec<Storage>>,
 }
 
 impl PartialTokens {
-    fn new(heads: Vec<Head>) -> PartialTokens {
+    fn new(heads: Vec<TokenHeader>) -> PartialTokens {
         PartialTokens { tokens: heads.iter().map(|_| Vec::new()).collect(), heads }
     }
 
@@ -69,7 +73,7 @@ impl AsyncRotation {
         &mut self,
         message: &mut Message,
         slot: usize,
-        (heads, entries): (Vec<Head>, Vec<Entry>),
+        (heads, entries): (Vec<TokenHeader>, Vec<Entry>),
         queue_lengths: &[u32],
     ) -> Result<()> {
         let from = message.from;
@@ -86,8 +90,8 @@ impl AsyncRotation {
             return Err(message.bad(what).into());
         }
         if slot == 0 {
-            for (at, head) in heads.iter().enumerate() {
-                if let Some(what) = self.rejection_reason(from, head, &heads[..at]) {
+            for (index, head) in heads.iter().enumerate() {
+                if let Some(what) = self.rejection_reason(from, head, &heads[..index]) {
                     return Err(message.bad(what).into());
                 }
             }
@@ -101,15 +105,15 @@ impl AsyncRotation {
         }
         self.queue_lengths[lanes].copy_from_slice(queue_lengths);
         for (head, values) in partial.heads.into_iter().zip(partial.tokens) {
-            let Head { token, lane, lap, visited } = head;
+            let TokenHeader { token, lane, lap, visited } = head;
             self.arrive(from, token, Token { lap, visited, lane: lane as usize, values });
         }
         Ok(())
     }
 
     /// Returns the reason to reject a token from rank `from`, which follows `others` in its message.
-    fn rejection_reason(&self, from: usize, head: &Head, others: &[Head]) -> Option<String> {
-        let Head { token, lane, lap, visited } = head;
+    fn rejection_reason(&self, from: usize, head: &TokenHeader, others: &[TokenHeader]) -> Option<String> {
+        let TokenHeader { token, lane, lap, visited } = head;
         let (row_block, lane) = (*token as usize, *lane as usize);
         let name = format!("row block {row_block} for lane {lane} in lap {lap}");
         if row_block >= self.row_blocks.len() {
@@ -144,24 +148,25 @@ impl AsyncRotation {
         &self,
         message: &mut Message,
         slot: usize,
-        heads: &[Head],
+        heads: &[TokenHeader],
         entries: Vec<Entry>,
     ) -> Result<Vec<Storage>> {
         let table = &self.geometry[self.rotating[slot]];
         let from = message.from;
-        let bytes = |head: &Head| self.visit_bytes(from, head.token, slot);
-        let expected_bytes = heads.iter().fold(0, |at: usize, head| at.next_multiple_of(8) + bytes(head));
+        let bytes = |head: &TokenHeader| self.visit_bytes(from, head.token, slot);
+        let expected_bytes =
+            heads.iter().fold(0, |offset: usize, head| offset.next_multiple_of(8) + bytes(head));
         let first = heads.first().map_or(0, |head| head.token);
         let what = format!("row block {first}, the first of {} tokens,", heads.len());
         let body = unpack_counts(message, entries, table.element, expected_bytes, &what)?;
         if let (None, [_]) = (&self.usage, heads) {
             return Ok(vec![Storage::from_buffer(table.element, Arc::unwrap_or_clone(body))]);
         }
-        let mut at = 0usize;
+        let mut offset = 0usize;
         let rows = heads.iter().map(|head| {
-            let start = at.next_multiple_of(8);
-            at = start + bytes(head);
-            let rows = Buffer::from(&body.bytes()[start..at]);
+            let start = offset.next_multiple_of(8);
+            offset = start + bytes(head);
+            let rows = Buffer::from(&body.bytes()[start..offset]);
             self.expand_rows(from, head.token, slot, rows)
         });
         Ok(rows.collect())

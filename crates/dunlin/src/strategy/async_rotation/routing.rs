@@ -1,6 +1,6 @@
 //! Routing and batching of outgoing tokens.
 
-use super::token::{Head, Token};
+use super::token::{Token, TokenHeader};
 use super::{AsyncRotation, Packet};
 use crate::Result;
 use crate::codec::Part;
@@ -38,9 +38,9 @@ impl AsyncRotation {
 
     /// Chooses the next lane for `token` among those not yet visited in this lap. Within a lap, local lanes
     /// come first because they need no message. Otherwise the shortest known queue wins.
-    pub(super) fn next_lane(&self, number: u32, token: &Token) -> usize {
+    pub(super) fn next_lane(&self, token_id: u32, token: &Token) -> usize {
         let hops = token.visited.count() as u64;
-        let first = stream(self.seed, "token", &[token.lap, u64::from(number), hops]).below(self.lanes);
+        let first = stream(self.seed, "token", &[token.lap, u64::from(token_id), hops]).below(self.lanes);
         let rank = self.placement.owner(self.hosted.start);
         let queue_lengths = self.mean_queue_lengths();
         let cost = |lane: &usize| {
@@ -68,17 +68,17 @@ impl AsyncRotation {
     }
 
     /// Queues `token` for its next lane, locally or in the outbox.
-    pub(super) fn forward(&mut self, comm: &mut Comm, number: u32, mut token: Token) -> Result<()> {
-        token.lane = self.next_lane(number, &token);
+    pub(super) fn forward(&mut self, comm: &mut Comm, token_id: u32, mut token: Token) -> Result<()> {
+        token.lane = self.next_lane(token_id, &token);
         let worker = self.placement.owner(token.lane);
         if self.hosted.contains(&token.lane) {
-            self.hold(number, token);
+            self.hold(token_id, token);
             return Ok(());
         }
         self.queue_lengths[token.lane] += 1;
         let mean_queue_length = self.mean_queue_lengths()[worker] >> 10;
         let outbox = &mut self.outbox[worker];
-        outbox.push((number, token));
+        outbox.push((token_id, token));
         let bytes: usize = outbox.iter().flat_map(|(_, token)| &token.values).map(|v| v.bytes().len()).sum();
         // Send immediately to a nearly idle worker. Batch for a busy one, which helps when visits are short.
         let is_due =
@@ -121,23 +121,23 @@ impl AsyncRotation {
 
     /// Sends `tokens` with one message per rotating table.
     fn send(&mut self, comm: &mut Comm, worker: usize, mut tokens: Vec<(u32, Token)>) -> Result<()> {
-        let head = |(number, token): &(u32, Token)| Head {
-            token: *number,
+        let head = |(token_id, token): &(u32, Token)| TokenHeader {
+            token: *token_id,
             lane: token.lane as u32,
             lap: token.lap,
             visited: token.visited.clone(),
         };
-        let heads: Vec<Head> = tokens.iter().map(head).collect();
+        let heads: Vec<TokenHeader> = tokens.iter().map(head).collect();
         let queue_lengths = self.queue_lengths[self.hosted.clone()].to_vec();
         for slot in 0..self.rotating.len() {
             let element = self.geometry[self.rotating[slot]].element;
             let mut rows = Vec::with_capacity(tokens.len());
-            for (number, token) in &mut tokens {
+            for (token_id, token) in &mut tokens {
                 let values = std::mem::replace(&mut token.values[slot], Storage::zeroed(element, 0));
                 self.report.update_bytes[0] += values.bytes().len() as u64;
                 rows.push(match self.usage {
                     None => values.into_buffer(),
-                    Some(_) => self.split_off(comm, (*number, token.lane), slot, values)?,
+                    Some(_) => self.split_off(comm, (*token_id, token.lane), slot, values)?,
                 });
             }
             let body = match rows.len() {

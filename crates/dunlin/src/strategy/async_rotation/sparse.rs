@@ -21,7 +21,7 @@ use crate::table::Storage;
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
 
-/// A pending `Fill` for the worker to which one of this home's tokens has moved.
+/// A `Fill` that this worker, as the home of a token, must send to the token's new holder.
 #[derive(Debug)]
 pub(super) struct PendingFill {
     to: usize,
@@ -119,24 +119,24 @@ impl AsyncRotation {
     }
 
     /// Accepts a token from worker `from`, and queues it once any features from its home have arrived.
-    pub(super) fn arrive(&mut self, from: usize, number: u32, mut token: Token) {
-        let (rank, home) = (self.rank(), self.home_worker(number));
+    pub(super) fn arrive(&mut self, from: usize, token_id: u32, mut token: Token) {
+        let (rank, home) = (self.rank(), self.home_worker(token_id));
         if self.usage.is_none() || from == home {
-            return self.hold(number, token);
+            return self.hold(token_id, token);
         }
         if rank != home {
-            self.unfilled.insert(number, (from, token));
-            return self.fill(number);
+            self.unfilled.insert(token_id, (from, token));
+            return self.fill(token_id);
         }
         // The token carries the features that `from` touches. All others are already here.
-        let set = self.touched_features(from, number);
-        let (_, retained) = self.retained_at_home.remove(&number).unwrap_or_default();
+        let set = self.touched_features(from, token_id);
+        let (_, retained) = self.retained_at_home.remove(&token_id).unwrap_or_default();
         for (slot, mut values) in retained.into_iter().enumerate() {
-            let piece = self.extract((number, slot, &set), &token.values[slot]);
-            self.paste((number, slot, &set), &piece, &mut values);
+            let piece = self.extract((token_id, slot, &set), &token.values[slot]);
+            self.paste((token_id, slot, &set), &piece, &mut values);
             token.values[slot] = values;
         }
-        self.hold(number, token);
+        self.hold(token_id, token);
     }
 
     /// Returns the features that the home of `token` sends here when the token arrives from worker `left`.
@@ -144,7 +144,7 @@ impl AsyncRotation {
         self.touched_features(self.rank(), token).without(&self.touched_features(left, token))
     }
 
-    /// Returns the size of that `Fill` in bytes.
+    /// Returns the size in bytes of the `Fill` for `token` when it arrives from worker `left`.
     pub(super) fn fill_bytes(&self, left: usize, token: u32, slot: usize) -> usize {
         self.piece_bytes((token, slot, &self.fill_features(left, token)))
     }
@@ -156,18 +156,18 @@ impl AsyncRotation {
     }
 
     /// Assembles and queues a token if all of its pieces have arrived.
-    fn fill(&mut self, number: u32) {
-        let has_arrived = |slot: usize| self.fills.contains_key(&(number, slot));
+    fn fill(&mut self, token_id: u32) {
+        let has_arrived = |slot: usize| self.fills.contains_key(&(token_id, slot));
         if !(0..self.rotating.len()).all(has_arrived) {
             return;
         }
-        let Some((left, mut token)) = self.unfilled.remove(&number) else { return };
-        let set = self.fill_features(left, number);
+        let Some((left, mut token)) = self.unfilled.remove(&token_id) else { return };
+        let set = self.fill_features(left, token_id);
         for slot in 0..self.rotating.len() {
-            let Some((_, body)) = self.fills.remove(&(number, slot)) else { continue };
-            self.paste((number, slot, &set), &body, &mut token.values[slot]);
+            let Some((_, body)) = self.fills.remove(&(token_id, slot)) else { continue };
+            self.paste((token_id, slot, &set), &body, &mut token.values[slot]);
         }
-        self.hold(number, token);
+        self.hold(token_id, token);
     }
 
     /// Returns whether `token` is known to be coming from a worker other than `from`.
@@ -205,7 +205,8 @@ impl AsyncRotation {
         Ok(())
     }
 
-    /// Handles a `Rest` for one of this home's tokens that moved to `lane`, and queues the matching `Fill`.
+    /// Handles a `Rest` for a token whose home is this worker and that moved to `lane`, and queues the
+    /// matching `Fill`.
     pub(super) fn handle_rest(
         &mut self,
         message: &mut Message,

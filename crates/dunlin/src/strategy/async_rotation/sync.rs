@@ -20,7 +20,7 @@ use dunlin_comm::{Buffer, Comm, Message};
 use std::collections::BTreeSet;
 
 impl AsyncRotation {
-    /// Completes all tables that are not partitioned on every worker.
+    /// Brings all tables that are not partitioned up to date on every worker.
     pub(super) fn synchronize(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
         if self.is_synced {
             return Ok(()); // Nothing has changed since the last synchronization.
@@ -51,21 +51,21 @@ impl AsyncRotation {
     fn broadcast_copies(&self, comm: &mut Comm, lap: u64, copied: &mut BTreeSet<u32>) -> Result<()> {
         let others: Vec<usize> = self.others(comm.rank()).collect();
         let held = self.held.iter().filter(|(_, token)| token.lap == lap && token.visited.count() == 0);
-        for (number, _) in held {
-            if copied.insert(*number) {
-                self.send_copies(comm, &others, *number, lap)?;
+        for (token_id, _) in held {
+            if copied.insert(*token_id) {
+                self.send_copies(comm, &others, *token_id, lap)?;
             }
         }
         Ok(())
     }
 
     /// Sends `workers` a copy of a held token at the start of `lap`.
-    fn send_copies(&self, comm: &mut Comm, workers: &[usize], number: u32, lap: u64) -> Result<()> {
-        let values = self.held.get(&number).into_iter().flat_map(|token| &token.values);
+    fn send_copies(&self, comm: &mut Comm, workers: &[usize], token_id: u32, lap: u64) -> Result<()> {
+        let values = self.held.get(&token_id).into_iter().flat_map(|token| &token.values);
         for (slot, values) in values.enumerate().filter(|_| !workers.is_empty()) {
             let Part { entries, body } =
                 encode_rows(comm, values.element(), Buffer::from(values.bytes()).into());
-            let head = Packet::Copy { lap, token: number, slot: slot as u16, entries };
+            let head = Packet::Copy { lap, token: token_id, slot: slot as u16, entries };
             for worker in workers {
                 comm.send(*worker, ROTATION, Message::shared(&head, body.clone()))?;
             }
@@ -77,7 +77,7 @@ impl AsyncRotation {
     pub(super) fn gather_on_rank0(&mut self, comm: &mut Comm, params: &mut Params, lap: u64) -> Result<()> {
         let local: BTreeSet<u32> = self.held.keys().copied().collect();
         if comm.rank() > 0 {
-            return local.iter().try_for_each(|number| self.send_copies(comm, &[0], *number, lap));
+            return local.iter().try_for_each(|token_id| self.send_copies(comm, &[0], *token_id, lap));
         }
         while self.copies.count(lap, |_| false) < (self.row_blocks.len() - local.len()) * self.rotating.len()
         {
@@ -89,10 +89,10 @@ impl AsyncRotation {
     /// Assembles the rotating tables from the tokens `local` and the copies of all others.
     fn assemble(&mut self, params: &mut Params, local: &BTreeSet<u32>) -> Result<()> {
         let mut copies = std::mem::take(&mut self.copies);
-        let held = local.iter().filter_map(|number| Some((*number as usize, self.held.get(number)?)));
-        let held = held.flat_map(|(number, token)| {
+        let held = local.iter().filter_map(|token_id| Some((*token_id as usize, self.held.get(token_id)?)));
+        let held = held.flat_map(|(token_id, token)| {
             let tables = token.values.iter().enumerate();
-            tables.map(move |(slot, values)| (number, slot, values.bytes()))
+            tables.map(move |(slot, values)| (token_id, slot, values.bytes()))
         });
         copies.assemble(params, &self.rotating, &self.row_blocks, held)
     }
@@ -145,21 +145,21 @@ impl AsyncRotation {
 
     /// Sends tokens that belong to other workers home.
     fn send_home(&mut self, comm: &mut Comm) -> Result<()> {
-        for number in self.tokens_to_send_home() {
-            let Some(token) = self.held.remove(&number) else { continue };
-            self.queue.retain(|slot| slot.3 != number);
-            let lane = self.home(number as usize);
-            self.outbox[self.placement.owner(lane)].push((number, Token { lane, ..token }));
+        for token_id in self.tokens_to_send_home() {
+            let Some(token) = self.held.remove(&token_id) else { continue };
+            self.queue.retain(|entry| entry.3 != token_id);
+            let lane = self.home(token_id as usize);
+            self.outbox[self.placement.owner(lane)].push((token_id, Token { lane, ..token }));
         }
         self.flush_all(comm)
     }
 
     /// Returns the held tokens that belong to other workers and have not started their next lap.
     pub(super) fn tokens_to_send_home(&self) -> Vec<u32> {
-        let tokens = self.held.iter().filter(|(number, token)| {
-            token.visited.is_empty() && !self.hosted.contains(&self.home(**number as usize))
+        let tokens = self.held.iter().filter(|(token_id, token)| {
+            token.visited.is_empty() && !self.hosted.contains(&self.home(**token_id as usize))
         });
-        tokens.map(|(number, _)| *number).collect()
+        tokens.map(|(token_id, _)| *token_id).collect()
     }
 
     /// Returns whether all tokens of this worker's lanes are here at the start of `lap`.
@@ -177,9 +177,9 @@ impl AsyncRotation {
     pub(super) fn requeue_at_home(&mut self) {
         self.queue.clear();
         let tokens = self.row_blocks.len();
-        for (number, token) in std::mem::take(&mut self.held) {
-            let lane = if token.visited.is_empty() { self.home(number as usize) } else { token.lane };
-            self.hold(number, Token { lane, ..token });
+        for (token_id, token) in std::mem::take(&mut self.held) {
+            let lane = if token.visited.is_empty() { self.home(token_id as usize) } else { token.lane };
+            self.hold(token_id, Token { lane, ..token });
         }
         self.queue_lengths =
             (0..self.lanes).map(|lane| share(tokens, self.lanes, lane).len() as u32).collect();
@@ -205,9 +205,9 @@ impl AsyncRotation {
             return Vec::new();
         }
         let local = share(self.row_blocks.len(), self.lanes, lane);
-        let held = local.filter_map(|number| Some((number, self.held.get(&(number as u32))?)));
-        let rows = held.flat_map(|(number, token)| {
-            let first = self.row_blocks[number].start;
+        let held = local.filter_map(|token_id| Some((token_id, self.held.get(&(token_id as u32))?)));
+        let rows = held.flat_map(|(token_id, token)| {
+            let first = self.row_blocks[token_id].start;
             let tables = self.rotating.iter().zip(&token.values);
             tables.map(move |(table, values)| (*table, first, values.bytes()))
         });

@@ -56,7 +56,7 @@ fn rejection(
 }
 
 fn visit(slot: u16, heads: &[(u32, u32, u64, &[usize])], queue_lengths: usize) -> Packet {
-    let head = |(token, lane, lap, lanes): &(u32, u32, u64, &[usize])| Head {
+    let head = |(token, lane, lap, lanes): &(u32, u32, u64, &[usize])| TokenHeader {
         token: *token,
         lane: *lane,
         lap: *lap,
@@ -142,13 +142,15 @@ fn only_copies_and_merges_of_the_current_lap_are_accepted() {
 /// Marks a random subset of tokens as being on other workers, as under sparse transfer.
 fn send_away(tokens: &mut AsyncRotation, rng: &mut Stream, rank: usize) {
     let workers = tokens.placement.workers();
-    for number in tokens.held.keys().copied().collect::<Vec<_>>() {
+    for token_id in tokens.held.keys().copied().collect::<Vec<_>>() {
         if rng.below(2) == 0 {
             continue;
         }
-        let Some(token) = tokens.held.remove(&number) else { continue };
-        tokens.queue.retain(|slot| slot.3 != number);
-        tokens.retained_at_home.insert(number, ((rank + 1 + rng.below(workers - 1)) % workers, token.values));
+        let Some(token) = tokens.held.remove(&token_id) else { continue };
+        tokens.queue.retain(|entry| entry.3 != token_id);
+        tokens
+            .retained_at_home
+            .insert(token_id, ((rank + 1 + rng.below(workers - 1)) % workers, token.values));
     }
 }
 
@@ -156,16 +158,18 @@ fn send_away(tokens: &mut AsyncRotation, rng: &mut Stream, rank: usize) {
 fn length_of(rng: &mut Stream, tokens: &AsyncRotation, packet: &Packet, (from, slot): (usize, u16)) -> usize {
     let count = tokens.row_blocks.len();
     let table = usize::from(slot.min(1));
-    let known = |token: u32| token % count as u32;
+    let valid_token = |token: u32| token % count as u32;
     let bytes = |token: u32| body_bytes(tokens, table, token as usize % count);
-    let incoming_bytes = |token: u32| tokens.visit_bytes(from, known(token), table);
+    let incoming_bytes = |token: u32| tokens.visit_bytes(from, valid_token(token), table);
     match packet {
         _ if rng.below(6) == 0 => rng.below(4000),
         Packet::Visit { tokens, .. } => {
             tokens.iter().fold(0, |at: usize, head| at.next_multiple_of(8) + incoming_bytes(head.token))
         }
-        Packet::Rest { token, lane, .. } => tokens.rest_bytes(from, known(*token), *lane as usize, table),
-        Packet::Fill { token, left, .. } => tokens.fill_bytes(*left as usize, known(*token), table),
+        Packet::Rest { token, lane, .. } => {
+            tokens.rest_bytes(from, valid_token(*token), *lane as usize, table)
+        }
+        Packet::Fill { token, left, .. } => tokens.fill_bytes(*left as usize, valid_token(*token), table),
         Packet::Copy { token, .. } => bytes(*token),
         Packet::Merge { .. } | Packet::Settled { .. } => 0,
     }
@@ -176,26 +180,26 @@ fn packet(rng: &mut Stream, tokens: &AsyncRotation, from: usize) -> Message {
     let lap = (tokens.synced_lap + rng.below(6) as u64).saturating_sub(1);
     let slot = if rng.below(8) == 0 { rng.next() as u16 } else { rng.below(2) as u16 };
     let count = tokens.row_blocks.len();
-    let number = |rng: &mut Stream| rng.below(count + 1) as u32;
+    let random_token = |rng: &mut Stream| rng.below(count + 1) as u32;
     let mut packet = match rng.below(if tokens.usage.is_some() { 6 } else { 4 }) {
         4 => Packet::Rest {
-            token: number(rng),
+            token: random_token(rng),
             lane: rng.below(tokens.lanes + 1) as u32,
             slot,
             entries: Vec::new(),
         },
-        5 => Packet::Fill { token: number(rng), left: rng.below(4) as u32, slot, entries: Vec::new() },
+        5 => Packet::Fill { token: random_token(rng), left: rng.below(4) as u32, slot, entries: Vec::new() },
         0 => {
             let head = |rng: &mut Stream| {
                 let visited: Vec<usize> = (0..tokens.lanes).filter(|_| rng.below(3) == 0).collect();
                 let lane = rng.below(tokens.lanes + 1) as u32;
-                Head { token: number(rng), lane, lap, visited: set(tokens.lanes, &visited) }
+                TokenHeader { token: random_token(rng), lane, lap, visited: set(tokens.lanes, &visited) }
             };
             let heads = (0..1 + rng.below(2)).map(|_| head(rng)).collect();
             let queue_lengths = vec![rng.next() as u32; 1 + rng.below(3)];
             Packet::Visit { slot, tokens: heads, queue_lengths, entries: Vec::new() }
         }
-        1 => Packet::Copy { lap, token: number(rng), slot, entries: Vec::new() },
+        1 => Packet::Copy { lap, token: random_token(rng), slot, entries: Vec::new() },
         2 => Packet::Settled { lap },
         _ => {
             let start = rng.below(6) as u32;
@@ -253,7 +257,7 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
             match tokens.handle_message(message, &mut params) {
                 Ok(()) => {
                     if let Ok(Packet::Visit { slot: 0, tokens: heads, queue_lengths, .. }) = sent {
-                        let bytes = |head: &Head| tokens.visit_bytes(from, head.token, 1);
+                        let bytes = |head: &TokenHeader| tokens.visit_bytes(from, head.token, 1);
                         let length =
                             heads.iter().fold(0, |at: usize, head| at.next_multiple_of(8) + bytes(head));
                         let second_table =
@@ -304,7 +308,7 @@ fn tokens_prefer_local_lanes_then_short_queues() {
     assert_eq!(tokens.next_lane(0, &token(&[0, 1])), 4, "rank 2 has nine, rank 1 ten");
     assert_eq!(tokens.next_lane(0, &token(&[0, 1, 4])), 5, "rank 2 still has less to do");
     tokens.queue_lengths[5] = 80;
-    let ties: BTreeSet<usize> = (0..40).map(|number| tokens.next_lane(number, &token(&[0, 1]))).collect();
+    let ties: BTreeSet<usize> = (0..40).map(|token_id| tokens.next_lane(token_id, &token(&[0, 1]))).collect();
     assert_eq!(ties, BTreeSet::from([2, 3]), "ties are broken at random");
     assert_eq!(tokens.next_lane(0, &token(&[])), 2 + tokens.next_lane(0, &token(&[])) % 2, "a new lap");
 }

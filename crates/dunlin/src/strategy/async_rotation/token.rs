@@ -1,4 +1,5 @@
-//! Tokens, and each lane's record of their visits.
+//! Row blocks that circulate among the lanes (*tokens*), and each lane's record of their visits. A token
+//! completes a *lap* when it has visited every lane once.
 
 use crate::strategy::index_set::IndexSet;
 use crate::table::Storage;
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// A row block that circulates between the lanes.
 #[derive(Clone, Debug)]
 pub(super) struct Token {
-    /// The lap number, counted from 0 at the start of the run.
+    /// The index of its current lap, counted from 0 at the start of the run.
     pub(super) lap: u64,
     /// Lanes that it has visited in this lap.
     pub(super) visited: IndexSet,
@@ -19,14 +20,15 @@ pub(super) struct Token {
 
 /// The wire header of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct TokenHeader {
     pub(super) token: u32,
     pub(super) lane: u32,
     pub(super) lap: u64,
     pub(super) visited: IndexSet,
 }
 
-/// The tokens that a lane has seen: all of the laps before `lap`, and some of that lap and the next.
+/// The tokens that a lane has seen: every token in the laps before `lap`, and a subset in `lap` and `lap +
+/// 1`.
 #[derive(Clone, Debug)]
 pub(super) struct VisitHistory {
     /// The oldest unfinished lap.

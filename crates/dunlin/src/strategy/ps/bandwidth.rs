@@ -23,7 +23,8 @@ const MIN_MESSAGE_BYTES: f64 = 512.0;
 #[derive(Debug)]
 pub(super) struct Budget {
     bytes_per_second: f64,
-    /// Number of times an early byte is transmitted: to its shard, and from there to the other workers.
+    /// Number of times that each byte of an early update is transmitted: to its shard, and from there to the
+    /// other workers.
     copies: f64,
     /// Bytes that may be sent now; negative while mandatory traffic exceeds the budget.
     allowance: f64,
@@ -38,7 +39,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Creates a budget. `copies` is the number of times an early byte is transmitted.
+    /// Creates a budget. `copies` is the number of times that each byte of an early update is transmitted.
     pub(super) fn new(bytes_per_second: u64, copies: usize, shards: usize) -> Budget {
         Budget {
             bytes_per_second: bytes_per_second as f64,

@@ -13,8 +13,8 @@ const SHARD_BYTES: usize = 128 << 20;
 /// do the summing.
 const RELAY_WORKERS: usize = 4;
 
-/// Returns the rank of each shard. Shards are assigned to `ranks` round-robin until none owns more than 128
-/// MiB.
+/// Returns the rank of each shard. Every rank in `ranks` gets the same number of shards, enough that no shard
+/// owns more than 128 MiB.
 pub fn place_shards(params: &Params, ranks: std::ops::Range<usize>) -> Vec<usize> {
     let shared = params.replicas.iter().filter(|replica| replica.spec.axis != Axis::Example);
     let bytes: usize = shared.map(|table| table.spec.rows * table.spec.bytes_per_row()).sum();
@@ -34,7 +34,7 @@ pub fn install_shards(
 ) {
     let relay = comm.locality() == Locality::Threads && workers <= RELAY_WORKERS;
     let hosted = shard_ranks.iter().enumerate().filter(|(_, rank)| **rank == comm.rank());
-    let shards = hosted.map(|(number, _)| {
+    let shards = hosted.map(|(shard_index, _)| {
         let (mode, holds_values) = match spec {
             StrategySpec::Bsp
             | StrategySpec::AllReduce
@@ -45,8 +45,8 @@ pub fn install_shards(
             StrategySpec::Essp(_) => (Mode::Arrival { eager: true }, true),
             StrategySpec::Ssp(_) | StrategySpec::Asp => (Mode::Arrival { eager: false }, true),
         };
-        let values = holds_values.then(|| copy_owned_chunks(params, number, shard_ranks.len()));
-        let mut shard = Shard::new(number, workers, lanes, params.geometry(), mode, values);
+        let values = holds_values.then(|| copy_owned_chunks(params, shard_index, shard_ranks.len()));
+        let mut shard = Shard::new(shard_index, workers, lanes, params.geometry(), mode, values);
         shard.start_at(clock);
         shard
     });
@@ -56,8 +56,8 @@ pub fn install_shards(
     }
 }
 
-/// Copies the chunks that shard `number` owns. The other pages stay unmapped.
-fn copy_owned_chunks(params: &Params, number: usize, shards: usize) -> Params {
+/// Copies the chunks that shard `shard_index` owns. The other pages stay unmapped.
+fn copy_owned_chunks(params: &Params, shard_index: usize, shards: usize) -> Params {
     let geometry = params.geometry();
     let untracked = |replica: &Replica| match replica.spec.axis {
         Axis::Example => Replica::new(crate::TableSpec { rows: 0, ..replica.spec.clone() }, false),
@@ -68,7 +68,7 @@ fn copy_owned_chunks(params: &Params, number: usize, shards: usize) -> Params {
     let tables = (0..geometry.len()).filter(|table| params.replicas[*table].spec.axis != Axis::Example);
     let chunks = tables.flat_map(|table| (0..geometry[table].chunks).map(move |chunk| (table, chunk)));
     for (table, chunk) in
-        chunks.filter(|(table, chunk)| crate::table::shard_of(*table, *chunk, shards) == number)
+        chunks.filter(|(table, chunk)| crate::table::shard_of(*table, *chunk, shards) == shard_index)
     {
         values.set(&params.read(std::iter::once((table, chunk)), &geometry), &geometry);
     }

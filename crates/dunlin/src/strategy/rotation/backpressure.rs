@@ -2,10 +2,10 @@
 //!
 //! The ring alone only keeps lanes within one lap of each other. All row blocks could queue up at a slow
 //! lane, whose worker would then need memory for the whole model. That is harmless between threads, which
-//! share memory. On other backends, a lane starts a clock only after its receiver has completed the clock m
-//! earlier. At most 2m row blocks are then at or in transit to any lane, so a worker's share of the model
-//! shrinks with the number of workers. The least advanced lane never waits for this rule, which rules out
-//! deadlock.
+//! share memory. On other backends, with m row blocks per lane, a lane starts clock c only after its receiver
+//! has completed clock c − m. At most 2m row blocks are then at or in transit to any lane, so a worker's
+//! share of the model shrinks with the number of workers. The least advanced lane never waits for this rule,
+//! which rules out deadlock.
 
 use super::{Packet, Rotation};
 use crate::Result;

@@ -1,10 +1,12 @@
 //! Validation and handling of incoming messages.
 //!
-//! The ring bounds what can be in flight. A lane at clock c requires the next lane to have completed clock c
-//! − m, and so on around the ring. No lane is therefore a full lap of R clocks ahead of another, every row
-//! block is in one place, and the merge of a lap and the copies of a synchronization point arrive before the
-//! next can start. Anything else is rejected with the sender's rank, which bounds received data to one copy
-//! of the tables plus one update per lane.
+//! The ring bounds what can be in flight. With m row blocks per lane, a lane can start clock c only after the
+//! next lane has completed clock c − m, and so on around the ring. No lane is therefore a full lap ahead of
+//! another, and every row block is in one place. The updates that end a lap arrive before those of the next
+//! lap can be sent, and the same holds for the copies of a synchronization point.
+//!
+//! Any other message is rejected with an error that names its sender. This bounds the received data to one
+//! copy of the tables plus one update per lane.
 
 use super::{Packet, Rotation};
 use crate::Result;
@@ -95,7 +97,7 @@ impl Rotation {
             clock >= *last && clock - first < count as u64 && clock.is_multiple_of(count as u64);
         let slot = self.slot_of(table).filter(|_| is_in_window && row_block < count)?;
         let is_new = !self.copies.has(clock, row_block, slot);
-        // At the end of a lap, lane l holds the row blocks starting at m·l.
+        // At the end of a lap, each lane holds the `per_lane` row blocks that it started with.
         let lane = row_block / self.per_lane;
         let is_owner = self.placement.owner(lane) == from && !self.hosted.contains(&lane);
         (is_new && is_owner).then_some(slot)

@@ -10,7 +10,7 @@ use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
 
 impl Rotation {
-    /// Completes all tables that are not partitioned on every worker.
+    /// Brings all tables that are not partitioned up to date on every worker.
     pub(super) fn synchronize(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
         if self.is_synced {
             return Ok(()); // Nothing has changed, and a second set of copies would be mistaken for the first.
@@ -57,7 +57,7 @@ impl Rotation {
         })
     }
 
-    /// Sends copies of those row blocks to `workers`.
+    /// Sends `workers` a copy of each row block that this worker holds after `clock` clocks.
     fn send_copies(&self, comm: &mut Comm, workers: &[usize], clock: u64) -> Result<()> {
         for (row_block, slot, numbers) in self.local_parts(clock).filter(|_| !workers.is_empty()) {
             let table = self.rotating[slot];

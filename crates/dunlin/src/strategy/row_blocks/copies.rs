@@ -13,7 +13,7 @@ pub(in crate::strategy) type Part<'a> = (usize, usize, &'a [u8]);
 /// The copies received from other workers for one synchronization point.
 #[derive(Debug, Default)]
 pub(in crate::strategy) struct Copies {
-    /// The clock or lap that follows that point.
+    /// The clock (`rotation`) or lap (`rotation:async`) that follows the synchronization point.
     sync_point: u64,
     /// Bytes by row block and rotating table.
     pub(in crate::strategy) bodies: BTreeMap<(usize, usize), Arc<Buffer>>,

@@ -52,7 +52,7 @@ pub(in crate::strategy) struct MergedTables {
     updates: BTreeMap<u64, Vec<(Node, Part)>>,
     /// Received updates of all lanes, as (lap, lanes, update).
     pub(in crate::strategy) arrived: Vec<(u64, Node, Part)>,
-    /// In a replay: the tables after each recent number of laps.
+    /// In a replay: snapshots of the tables for the most recent laps, keyed by the number of merged laps.
     history: Option<BTreeMap<u64, Vec<Storage>>>,
 }
 
@@ -263,8 +263,8 @@ fn add_update(values: &mut Storage, view: &TableCopy, replica: &Replica) {
         let (Some(values), Some(current), Some(base)) = slots else { return };
         let (values, current, base) = (values.as_mut_slice(), current.as_slice(), base.as_slice());
         let rows = view.touched.iter().enumerate().filter(|(_, touched)| **touched == 1);
-        for at in rows.flat_map(|(row, _)| row * stride..(row + 1) * stride) {
-            values[at] = Element::plus(values[at], Element::minus(current[at], base[at]));
+        for index in rows.flat_map(|(row, _)| row * stride..(row + 1) * stride) {
+            values[index] = Element::plus(values[index], Element::minus(current[index], base[index]));
         }
     });
 }
