@@ -1,7 +1,8 @@
 //! Datasets built from in-memory arrays, with the same validation as files.
 //!
 //! [`ReadOptions`] have the same meaning as for files: they set the number of blocks, the row layout, whether
-//! labels are targets, and which values the model rejects. Messages number rows and columns from 0.
+//! labels are targets, and which values the model rejects. Error messages use zero-based row and column
+//! indices.
 
 mod dense;
 mod labels;
@@ -38,9 +39,9 @@ impl RowsMetadata<'_> {
         self.options.layout.is_dense((self.count, self.columns), entries, self.reference)
     }
 
-    /// Partitions the rows into blocks. `build_contents` builds the contents for a range of rows: dense for
-    /// `None`, otherwise sparse with the given number of entries. `locate` returns the row and column of a
-    /// stored value.
+    /// Partitions the rows into blocks. `build_contents(rows, entries)` builds the contents for a range of
+    /// rows: dense if `entries` is `None`, and otherwise sparse with that number of entries. `locate` returns
+    /// the row and column of a stored value.
     fn into_data(
         self,
         build_contents: impl Fn(Range<usize>, Option<usize>) -> Contents,

@@ -73,14 +73,14 @@ impl BlockStore {
         self.entries.is_empty()
     }
 
-    /// Returns the in-memory size in bytes of the block at `at`.
-    pub fn block_bytes(&self, at: usize) -> usize {
-        self.entries[at].bytes()
+    /// Returns the in-memory size in bytes of the block at `index`.
+    pub fn block_bytes(&self, index: usize) -> usize {
+        self.entries[index].bytes()
     }
 
-    /// Returns the block at `at` with its ID, row range and kind, but with empty contents.
-    pub fn stub(&self, at: usize) -> &Block {
-        &self.entries[at].stub
+    /// Returns the block at `index` with its ID, row range and kind, but with empty contents.
+    pub fn stub(&self, index: usize) -> &Block {
+        &self.entries[index].stub
     }
 
     /// Returns the store with the bits of `mask` set in every block ID.
@@ -150,13 +150,13 @@ impl BlockStore {
         Ok(())
     }
 
-    /// Reads the block at `at`, reusing the buffers of `spare` if it is of the same kind.
+    /// Reads the block at `index`, reusing the buffers of `spare` if it is of the same kind.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] with the path if the data are corrupt, and [`Error::Io`] if reading fails.
-    pub fn load(&self, at: usize, spare: Option<Contents>) -> Result<Block> {
+    pub fn load(&self, index: usize, spare: Option<Contents>) -> Result<Block> {
         let Entry { stub, lengths: [first, second, third, fourth, fifth, sixth], location, .. } =
-            &self.entries[at];
+            &self.entries[index];
         let contents = match &stub.contents {
             Contents::Sparse(_) => {
                 let mut rows = match spare {
@@ -172,7 +172,7 @@ impl BlockStore {
                     resize_as_bytes(targets, *fifth),
                     resize_as_bytes(weights, *sixth),
                 ];
-                self.read(*location, parts, at)?;
+                self.read(*location, parts, index)?;
                 Contents::Sparse(rows)
             }
             Contents::Dense(empty) => {
@@ -188,7 +188,7 @@ impl BlockStore {
                     resize_as_bytes(targets, *third),
                     resize_as_bytes(weights, *fourth),
                 ];
-                self.read(*location, parts, at)?;
+                self.read(*location, parts, index)?;
                 Contents::Dense(rows)
             }
             Contents::Ratings(_) => {
@@ -202,7 +202,7 @@ impl BlockStore {
                     resize_as_bytes(items, *second),
                     resize_as_bytes(values, *third),
                 ];
-                self.read(*location, parts, at)?;
+                self.read(*location, parts, index)?;
                 Contents::Ratings(ratings)
             }
             Contents::Documents(_) => {
@@ -216,7 +216,7 @@ impl BlockStore {
                     resize_as_bytes(words, *second),
                     resize_as_bytes(counts, *third),
                 ];
-                self.read(*location, parts, at)?;
+                self.read(*location, parts, index)?;
                 Contents::Documents(documents)
             }
             Contents::Pairs(_) => return Err(pairs_unsupported()),
@@ -228,9 +228,9 @@ impl BlockStore {
         &self,
         location: ChunkLocation,
         mut parts: [&mut [u8]; N],
-        at: usize,
+        index: usize,
     ) -> Result<()> {
-        let Entry { stub, file, .. } = &self.entries[at];
+        let Entry { stub, file, .. } = &self.entries[index];
         let id = stub.id;
         file.read(location, &mut parts).map_err(|error| match error {
             Error::Damaged(text) => Error::Damaged(format!("block {id} of the data: {text}")),
@@ -277,10 +277,10 @@ mod tests {
         blocks.iter().for_each(|block| store.push(block).unwrap());
         assert_eq!((store.len(), store.is_empty()), (28, false));
         let mut spare = None;
-        for (at, block) in blocks.iter().enumerate().rev().chain(blocks.iter().enumerate()) {
-            let loaded = store.load(at, spare.take()).unwrap();
+        for (index, block) in blocks.iter().enumerate().rev().chain(blocks.iter().enumerate()) {
+            let loaded = store.load(index, spare.take()).unwrap();
             assert_eq!(&loaded, block);
-            let stub = store.stub(at);
+            let stub = store.stub(index);
             assert_eq!((stub.id, stub.rows(), stub.entries()), (block.id, block.rows(), 0));
             spare = Some(loaded.contents);
         }
@@ -297,13 +297,13 @@ mod tests {
             store.begin_file(&scratch).unwrap();
             pair.iter().for_each(|block| store.push(block).unwrap());
         }
-        let files: Vec<_> = [0, 2, 4].map(|at| Arc::downgrade(&store.entries[at].file)).into();
+        let files: Vec<_> = [0, 2, 4].map(|index| Arc::downgrade(&store.entries[index].file)).into();
         let subset = BlockStore::gathered([(&store, 4..6), (&store, 1..2), (&store, 3..3)]).unwrap();
         drop(store);
         let is_open: Vec<bool> = files.iter().map(|file| file.strong_count() > 0).collect();
         assert_eq!(is_open, [true, false, true]);
-        let loaded: Vec<Block> = (0..subset.len()).map(|at| subset.load(at, None).unwrap()).collect();
-        assert_eq!(loaded, [4, 5, 1].map(|at: usize| blocks[at].clone()));
+        let loaded: Vec<Block> = (0..subset.len()).map(|index| subset.load(index, None).unwrap()).collect();
+        assert_eq!(loaded, [4, 5, 1].map(|index: usize| blocks[index].clone()));
         assert!(BlockStore::gathered([(&subset, 0..0)]).is_none());
     }
 }

@@ -1,5 +1,5 @@
 //! Column partitioning of blocks, for strategies in which a worker holds only some rows of a parameter table
-//! at a time. A cell is the part of a block that lies in one range of columns.
+//! at a time. A *cell* is the part of a block that lies in one range of columns.
 
 use super::{Block, Contents, DenseRows, Documents, Ratings, SparseRows};
 use dunlin_error::{Error, Result};
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn join_columns_extracts_a_range_from_all_blocks() {
+    fn extract_columns_takes_a_range_from_all_blocks() {
         let values = [[1.0f32, 2.0, 0.0, 3.0], [0.0, 4.0, 5.0, 0.0], [6.0, 0.0, 0.0, 7.0]];
         let block = |id: u32, rows: Range<usize>, is_dense: bool| {
             let (mut dense, mut sparse) = (

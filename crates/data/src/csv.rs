@@ -1,9 +1,12 @@
 //! The reader for comma-separated values and similar tables.
 //!
-//! `layout` finds the separator and the header, `profile` collects statistics of the columns, `columns` turns
-//! them into a plan, and `parser` parses the rows by that plan. The plan is made from the first rows. If a
-//! later value contradicts it, the whole table is profiled and either read again with a better plan or
-//! rejected by `diagnosis`, which lists all the options that are needed.
+//! `layout` finds the separator and the header, and `profile` collects statistics of the columns. `columns`
+//! turns these into a *plan*, which holds the role and parsing rules of each column, and `parser` parses the
+//! rows by that plan.
+//!
+//! The plan is made from the first rows. If a later value contradicts it, the whole table is profiled and
+//! either read again with a better plan or rejected by `diagnosis`, which lists all the options that are
+//! needed.
 
 mod columns;
 mod diagnosis;

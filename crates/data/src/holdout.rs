@@ -1,10 +1,10 @@
 //! The validation split, which removes some rows, ratings or documents from the training data.
 //!
 //! The selection depends only on the seed and on each sample's position in the data, never on blocks, lanes
-//! or workers. If k of the n remaining samples are still needed, the next one is selected with probability k
-//! / n, which selects exactly the requested number (Algorithm S in Knuth, The Art of Computer Programming,
-//! volume 2, 3.4.2). The split is stratified by class. The last training sample of a class, user or item is
-//! never held out.
+//! or workers. If k of the n remaining samples are still needed, the next one is selected with probability
+//! k/n, which selects exactly the requested number (Algorithm S in Knuth, The Art of Computer Programming,
+//! volume 2, 3.4.2). The split is stratified by class. Every class, user and item keeps at least one sample
+//! in the training data.
 
 use super::row_builder::sum_of_squares;
 use super::shuffle::gather;
@@ -56,23 +56,23 @@ pub fn hold_out_on_disk(
     scratch: &Scratch,
 ) -> Result<((Data, BlockStore), BlockStore)> {
     let (mut sampler, mut spare) = (Sampler::new(&metadata.shape, config)?, None);
-    for at in 0..store.len() {
-        let block = store.load(at, spare.take())?;
+    for index in 0..store.len() {
+        let block = store.load(index, spare.take())?;
         sampler.count(&block);
         spare = Some(block.contents);
     }
     sampler.apportion();
     let (mut parts, mut training, mut validation) =
         (<[SplitStats; 2]>::default(), BlockStore::new(scratch)?, BlockStore::new(scratch)?);
-    for at in 0..store.len() {
-        let block = store.load(at, spare.take())?;
+    for index in 0..store.len() {
+        let block = store.load(index, spare.take())?;
         let [training_rows, validation_rows] = sampler.split(&block)?;
         parts[0].next(&block, &training_rows).map_or(Ok(()), |block| training.push(&block))?;
         parts[1].next(&block, &validation_rows).map_or(Ok(()), |block| validation.push(&block))?;
         spare = Some(block.contents);
     }
     let shape = training_shape(parts, metadata.shape, config)?;
-    let blocks = (0..training.len()).map(|at| training.stub(at).clone()).collect();
+    let blocks = (0..training.len()).map(|index| training.stub(index).clone()).collect();
     Ok(((Data { shape, names: metadata.names, blocks }, training), validation))
 }
 
@@ -101,7 +101,8 @@ struct Sampler {
     /// For each class, the number of samples not yet visited and how many of them to select. Data without
     /// classes have a single entry.
     strata: Vec<[usize; 2]>,
-    /// The number of training samples left in each class, or for each user and each item.
+    /// The number of training samples left in each group. For labeled rows, the first list is indexed by
+    /// class and the second is empty. For ratings, the lists are indexed by user and by item.
     group_sizes: [Vec<u32>; 2],
 }
 
@@ -147,27 +148,27 @@ impl Sampler {
     }
 
     /// Returns the counts of training samples left for a sample's class, or for its user and item.
-    fn group_sizes(&mut self, block: &Block, at: usize) -> [Option<&mut u32>; 2] {
+    fn group_sizes(&mut self, block: &Block, index: usize) -> [Option<&mut u32>; 2] {
         let [first, second] = &mut self.group_sizes;
         match &block.contents {
             Contents::Ratings(ratings) => {
-                [first.get_mut(ratings.users[at] as usize), second.get_mut(ratings.items[at] as usize)]
+                [first.get_mut(ratings.users[index] as usize), second.get_mut(ratings.items[index] as usize)]
             }
-            _ => [block.classes().get(at).and_then(|class| first.get_mut(*class as usize)), None],
+            _ => [block.classes().get(index).and_then(|class| first.get_mut(*class as usize)), None],
         }
     }
 
     fn count(&mut self, block: &Block) {
-        for at in 0..samples(block) {
-            self.group_sizes(block, at).into_iter().flatten().for_each(|size| *size += 1);
-            let class = self.class(block, at);
+        for index in 0..samples(block) {
+            self.group_sizes(block, index).into_iter().flatten().for_each(|size| *size += 1);
+            let class = self.class(block, index);
             self.strata[class][0] += 1;
         }
     }
 
     /// Returns the index of a sample's stratum.
-    fn class(&self, block: &Block, at: usize) -> usize {
-        block.classes().get(at).map_or(0, |class| (*class as usize).min(self.strata.len() - 1))
+    fn class(&self, block: &Block, index: usize) -> usize {
+        block.classes().get(index).map_or(0, |class| (*class as usize).min(self.strata.len() - 1))
     }
 
     /// Apportions the samples to select among the classes by the largest remainder method. Call this after
@@ -195,18 +196,18 @@ impl Sampler {
             ));
         }
         let mut positions = [Vec::new(), Vec::new()];
-        for at in 0..samples(block) {
-            let class = self.class(block, at);
+        for index in 0..samples(block) {
+            let class = self.class(block, index);
             let [remaining, quota] = &mut self.strata[class];
             let is_drawn = self.rng.unit() * (*remaining as f64) < *quota as f64;
             *remaining -= 1;
             *quota -= usize::from(is_drawn);
-            let mut group_sizes = self.group_sizes(block, at);
+            let mut group_sizes = self.group_sizes(block, index);
             let is_held = is_drawn && group_sizes.iter().flatten().all(|size| **size > 1);
             if is_held {
                 group_sizes.iter_mut().flatten().for_each(|size| **size -= 1);
             }
-            positions[usize::from(is_held)].push(at);
+            positions[usize::from(is_held)].push(index);
         }
         Ok(positions)
     }
@@ -286,14 +287,14 @@ fn training_shape([training, validation]: [SplitStats; 2], shape: Shape, config:
 fn select_samples(block: &Block, positions: &[usize]) -> Contents {
     match &block.contents {
         Contents::Ratings(ratings) => Contents::Ratings(Ratings {
-            users: positions.iter().map(|at| ratings.users[*at]).collect(),
-            items: positions.iter().map(|at| ratings.items[*at]).collect(),
-            ratings: positions.iter().map(|at| ratings.ratings[*at]).collect(),
+            users: positions.iter().map(|index| ratings.users[*index]).collect(),
+            items: positions.iter().map(|index| ratings.items[*index]).collect(),
+            ratings: positions.iter().map(|index| ratings.ratings[*index]).collect(),
         }),
         Contents::Documents(documents) => {
             let mut selected = Documents { offsets: vec![0], ..Documents::default() };
-            for at in positions {
-                let entries = documents.offsets[*at] as usize..documents.offsets[*at + 1] as usize;
+            for index in positions {
+                let entries = documents.offsets[*index] as usize..documents.offsets[*index + 1] as usize;
                 selected.words.extend_from_slice(&documents.words[entries.clone()]);
                 selected.counts.extend_from_slice(&documents.counts[entries]);
                 selected.offsets.push(selected.words.len() as u32);
@@ -301,7 +302,7 @@ fn select_samples(block: &Block, positions: &[usize]) -> Contents {
             Contents::Documents(selected)
         }
         _ => {
-            let rows: Vec<(usize, usize)> = positions.iter().map(|at| (0, *at)).collect();
+            let rows: Vec<(usize, usize)> = positions.iter().map(|index| (0, *index)).collect();
             gather(std::slice::from_ref(block), &rows)
         }
     }

@@ -61,7 +61,11 @@ impl Element {
             decode: impl Fn([u8; N]) -> f64,
             mut visit: impl FnMut(usize, f64),
         ) {
-            item.as_chunks::<N>().0.iter().enumerate().for_each(|(at, bytes)| visit(at, decode(*bytes)));
+            item.as_chunks::<N>()
+                .0
+                .iter()
+                .enumerate()
+                .for_each(|(index, bytes)| visit(index, decode(*bytes)));
         }
         match self {
             Element::Byte => decode_all(item, |[byte]| f64::from(byte), visit),
@@ -165,9 +169,9 @@ impl<'a> LabelReader<'a> {
         Ok(LabelReader { input, header, label })
     }
 
-    /// Reads the label of item `at` of `count`.
-    fn next(&mut self, at: u64, count: u64) -> Result<f64> {
-        read_item(self.input, &mut self.label, at, count)?;
+    /// Reads the label of item `index` of `count`.
+    fn next(&mut self, index: u64, count: u64) -> Result<f64> {
+        read_item(self.input, &mut self.label, index, count)?;
         let element = self.header.element;
         let mut first = 0.0;
         element.for_each_value(&self.label[..element.bytes()], |_, value| first = value);
@@ -175,10 +179,10 @@ impl<'a> LabelReader<'a> {
     }
 }
 
-fn read_item(input: &mut Input, bytes: &mut [u8], at: u64, count: u64) -> Result<()> {
+fn read_item(input: &mut Input, bytes: &mut [u8], index: u64, count: u64) -> Result<()> {
     match input.read_exact(bytes)? {
         true => Ok(()),
-        false => Err(input.file_error(format!("the file ends within item {at} of {count}"))),
+        false => Err(input.file_error(format!("the file ends within item {index} of {count}"))),
     }
 }
 
@@ -212,8 +216,8 @@ pub(crate) fn read_pair(
     rows.ensure_columns(width as usize);
     let scale = if header.element == Element::Byte { 255.0 } else { 1.0 };
     let mut image = vec![0u8; width as usize * header.element.bytes()];
-    for at in 0..count {
-        read_item(images, &mut image, at, count)?;
+    for index in 0..count {
+        read_item(images, &mut image, index, count)?;
         let mut invalid = None;
         header.element.for_each_value(&image, |column, value| {
             let value = value as f32 / scale;
@@ -224,10 +228,10 @@ pub(crate) fn read_pair(
             }
         });
         if let Some((column, value)) = invalid {
-            let message = format!("item {at} of {count}: element {column} is {value}; it must be finite");
+            let message = format!("item {index} of {count}: element {column} is {value}; it must be finite");
             return Err(images.file_error(message));
         }
-        let label = labels.as_mut().map(|labels| labels.next(at, count)).transpose()?;
+        let label = labels.as_mut().map(|labels| labels.next(index, count)).transpose()?;
         match (label, &labels) {
             (None, _) if options.targets => rows.end_row_with_target(0.0),
             (None, _) => rows.end_row(UNKNOWN),
@@ -239,7 +243,7 @@ pub(crate) fn read_pair(
             }
             (Some(label), labels) => {
                 let message =
-                    format!("label {label} of item {at} is not an integer; class labels must be integers");
+                    format!("label {label} of item {index} is not an integer; class labels must be integers");
                 let input = labels.as_ref().map_or(&*images, |labels| &*labels.input);
                 return Err(input.file_error(message));
             }

@@ -21,8 +21,8 @@ const MAX_LINE_BYTES: usize = 256 << 20;
 const SNIFF_BYTES: usize = 64 << 10;
 /// Bytes read between two checks of the memory usage.
 const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
-/// The memory that detecting a table's form takes for each field, in bytes: a `String` for each of two
-/// candidate separators.
+/// The memory that dialect detection needs for each field, in bytes: a `String` for each of two candidate
+/// separators.
 const SNIFF_BYTES_PER_FIELD: usize = 128;
 
 /// A source of bytes with a name for messages and a line counter.
@@ -37,7 +37,7 @@ pub(crate) struct Input {
     ended: bool,
     /// The remaining files of a multi-file dataset.
     remaining: Option<Box<RemainingFiles>>,
-    /// Created at the first check, so that small files cost no system calls.
+    /// The memory guard, which is created at the first check so that small files cost no system calls.
     memory: Option<MemoryGuard>,
     /// Bytes read since the last check.
     unchecked_bytes: usize,
@@ -270,8 +270,8 @@ impl Input {
         self.for_each_row_line(|line| visit(line).map(|()| false))
     }
 
-    /// Calls `visit` with each remaining line of a table. It returns whether a quoted field continues on the
-    /// next line.
+    /// Calls `visit` with each remaining line of a table. `visit` returns whether a quoted field continues on
+    /// the next line.
     ///
     /// # Errors
     /// Returns the errors of [`Input::for_each_line`]. An unterminated quote is reported at the line where it

@@ -9,6 +9,9 @@
 //! classes, users and items to indices. Class weights are multiplied into the row weights while reading, so
 //! models see only row weights.
 //!
+//! Values are stored in single precision. The *origin* of a column is an offset that is subtracted from its
+//! values while reading, so that large values such as Unix times keep their variation ([`Names::origins`]).
+//!
 //! # Code map
 //!
 //! - Entry points: `reader` for files and streams, `arrays` for data in memory, and `writer`.
@@ -97,7 +100,7 @@ pub use writer::write;
 pub enum Kind {
     /// Feature rows, each with a class or a regression target.
     Labelled,
-    /// (user, item, rating) triples.
+    /// Ratings, as (user, item, rating) triples.
     Ratings,
     /// Bags of words.
     Documents,
@@ -380,7 +383,7 @@ pub struct Category {
 }
 
 impl Names {
-    /// Returns the name of a row, or its number from 0 if it has none, escaped by [`tsv_cell`].
+    /// Returns the name of a row, or its zero-based index if it has none, escaped by [`tsv_cell`].
     pub fn row(&self, row: usize) -> String {
         tsv_cell(&name_or_index(&self.rows, row)).into_owned()
     }
@@ -390,7 +393,7 @@ impl Names {
         tsv_cell(&self.column_name(column)).into_owned()
     }
 
-    /// Returns the unescaped name of a column, or its number in the file.
+    /// Returns the unescaped name of a column, or, if it has none, the index that the file uses for it.
     pub fn column_name(&self, column: usize) -> String {
         match self.columns.is_empty() {
             true => (feature_remap::feature_id(&self.far_columns, column) + self.first_column as usize)

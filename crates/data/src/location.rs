@@ -3,7 +3,8 @@
 use dunlin_error::{Error, Result};
 use std::path::Path;
 
-/// Schemes that are recognized even with one slash, which is what path libraries make of `s3://bucket`.
+/// Schemes that are recognized even with one slash, because path libraries normalize `s3://bucket` to
+/// `s3:/bucket`.
 const STORAGE_SCHEMES: [&str; 10] =
     ["s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "hdfs", "http", "https"];
 

@@ -82,7 +82,7 @@ fn expand_glob(pattern: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Lists the entries of a directory, without metadata.
+/// Lists the entries of a directory, except hidden files, documentation and marker files.
 fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let list =
         || std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
@@ -189,8 +189,12 @@ pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Dialect, Hin
     // If a file was split into parts, only the first part has a header.
     if !dialect.names.is_empty() && dialect.names != first.names {
         let positions = 0..dialect.names.len().max(first.names.len());
-        let name = |dialect: &Dialect, at: usize| dialect.names.get(at).cloned().unwrap_or_default();
-        let at = positions.into_iter().find(|at| name(&dialect, *at) != name(first, *at)).unwrap_or(0);
+        let name =
+            |dialect: &Dialect, position: usize| dialect.names.get(position).cloned().unwrap_or_default();
+        let position = positions
+            .into_iter()
+            .find(|position| name(&dialect, *position) != name(first, *position))
+            .unwrap_or(0);
         return mismatch(match first.names.is_empty() {
             true => {
                 format!("this file has a header ({}), but {file} does not", dialect.names.join(", "))
@@ -198,14 +202,14 @@ pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Dialect, Hin
             false => {
                 format!(
                     "column {} is {:?}, but it is {:?} in {file}",
-                    at + 1,
-                    name(&dialect, at),
-                    name(first, at)
+                    position + 1,
+                    name(&dialect, position),
+                    name(first, position)
                 )
             }
         });
     }
-    // Empty rows below the header need predictions too.
+    // Do not skip empty rows below the header, because they need predictions too.
     let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
     let above: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     next.skip(above.len() - above.iter().rev().take_while(is_empty).count())

@@ -13,9 +13,9 @@ pub(crate) const NUMERIC: &str = "numeric";
 /// A file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Format {
-    /// `label index:value ...`.
+    /// The svmlight or libsvm format: `label index:value ...`.
     Svmlight,
-    /// `user item rating [time]`.
+    /// One rating per line: `user item rating [time]`.
     Ratings,
     /// UCI bag of words.
     Docword,
@@ -335,7 +335,7 @@ pub struct Notes {
     /// The number of entries that were dropped because their column (feature, word) is not in the training
     /// data.
     pub dropped_entries: u64,
-    /// The number of rows with a class, or ratings with a user, not seen in training. They are kept as
+    /// The number of rows with an unseen class, or ratings with an unseen user. They are kept as
     /// [`super::UNKNOWN`].
     pub unknown_rows: u64,
     /// The number of ratings with an item not seen in training. They are kept as [`super::UNKNOWN`].
@@ -347,7 +347,7 @@ pub struct Notes {
     /// The ascending zero-based indices of the table rows that were dropped because of a missing value.
     #[doc(alias = "dropped_rows")]
     pub left_out: Vec<u64>,
-    /// The detected properties of the input text.
+    /// The auto-detected header, label column and encoding of the input, with remarks for the user.
     pub understood: DetectedFormat,
 }
 

@@ -1,11 +1,15 @@
-//! Detection of features whose variation is lost when they are stored as `f32`, such as an hour of Unix times.
+//! Detection of features whose variation is lost when they are stored as `f32`, such as an hour of Unix
+//! times.
+//!
+//! If the model allows it, such a column gets an *origin*: an offset that is subtracted from its values
+//! before they are rounded.
 
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
 const NOTICEABLE_ERROR: f64 = 1e-3;
-/// The fraction above which a column without an origin is rejected.
+/// The rounding error, as a fraction of a column's range, above which a column without an origin is rejected.
 const MAX_ERROR: f64 = 1e-2;
 
 #[derive(Debug)]
@@ -24,14 +28,16 @@ impl Column {
     }
 }
 
-/// The columns whose range has so far been small compared with their magnitude. Most columns drop out within a few rows.
+/// A streaming check that tracks the columns whose range has so far been small compared with their magnitude.
+/// Most columns are cleared within a few rows and are no longer tracked.
 #[derive(Debug)]
 pub(crate) struct PrecisionCheck {
     columns: Vec<Column>,
 }
 
 impl PrecisionCheck {
-    /// Starts checking the given columns. For sparse data those of the first row suffice, since a column with a zero is safe.
+    /// Starts checking the given columns. For sparse data, the columns of the first row suffice: any other
+    /// column contains a zero, so its range is at least as large as its values.
     pub(crate) fn new(columns: impl IntoIterator<Item = u32>) -> PrecisionCheck {
         let column = |index| Column { index, min: f64::INFINITY, max: f64::NEG_INFINITY, max_error: 0.0 };
         PrecisionCheck { columns: columns.into_iter().map(column).collect() }
@@ -51,7 +57,7 @@ impl PrecisionCheck {
         });
     }
 
-    /// Adds row number `row`, given as (column, value) entries. Row 0 selects the columns to check.
+    /// Adds the row at index `row`, given as (column, value) entries. Row 0 selects the columns to check.
     pub(crate) fn add_sparse(&mut self, row: usize, entries: &[(u32, f64)]) {
         if row == 0 {
             *self = PrecisionCheck::new(entries.iter().map(|entry| entry.0));

@@ -128,7 +128,7 @@ struct RatingsParser {
     missing: Missing,
     /// Whether a row of empty fields counts as a row, as it does for prediction.
     keeps_empty_rows: bool,
-    /// The number of such rows since the last complete row. They are an error unless they end the file.
+    /// The number of empty rows since the last complete row. They are an error unless they end the file.
     trailing_empty_rows: u64,
     /// The zero-based positions of the rows that were dropped because of missing values.
     dropped_rows: Vec<u64>,
@@ -141,7 +141,7 @@ struct RatingsParser {
 }
 
 impl RatingsParser {
-    /// Creates a parser for a table of the given form.
+    /// Creates a parser for a table with the given dialect and columns.
     fn new(
         dialect: &Dialect,
         mut columns: ColumnPositions,

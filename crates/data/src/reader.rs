@@ -18,7 +18,7 @@ pub(crate) use replay::Replay;
 
 /// The number of bytes of a stream that are kept for a second pass.
 const MAX_REPLAY_BYTES: usize = 16 << 20;
-/// The same limit under a memory budget.
+/// The number of bytes of a stream that are kept for a second pass under a memory budget (`--memory`).
 const MAX_REPLAY_BYTES_ON_DISK: usize = 1 << 20;
 
 /// The purpose for which rows are read.
@@ -100,7 +100,8 @@ impl<'a> Reader<'a> {
         Reader { schema: Some(schema), ..self }
     }
 
-    /// Infers column types and classes as releases without a schema did, so that their runs can be resumed.
+    /// Infers column types and classes as older releases did, which stored no schema, so that their runs can
+    /// be resumed.
     pub fn with_legacy_rules(self) -> Reader<'a> {
         Reader { legacy_rules: true, ..self }
     }

@@ -1,4 +1,4 @@
-//! Builds blocks from parsed feature rows and labels: numbers the classes and chooses the dense or sparse
+//! Builds blocks from parsed feature rows and labels: assigns class indices and chooses the dense or sparse
 //! layout.
 
 mod class_weights;
@@ -100,7 +100,7 @@ impl RowBuilder {
         }
     }
 
-    /// Finishes the current row with the label at position `label`.
+    /// Finishes the current row. `label` is the position of its label in the list of distinct labels.
     #[inline(always)]
     pub(crate) fn end_row(&mut self, label: u32) {
         self.lengths.push(self.length);

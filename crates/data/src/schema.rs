@@ -18,7 +18,7 @@ pub struct Schema {
     pub(crate) header: Option<bool>,
     /// Whether more header rows, such as units, follow the column names.
     pub(crate) has_subheader: bool,
-    /// Whether the decimal mark is a comma; `None` if the table does not show it.
+    /// Whether the decimal mark is a comma; `None` if no number in the table determines it.
     pub(crate) decimal_comma: Option<bool>,
     /// Whether the decimal mark is a comma, for each column that has a decimal mark of its own.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -32,7 +32,8 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Returns whether the training table has decimal commas, or `None` if it does not show it.
+    /// Returns whether the training table has decimal commas, or `None` if no number in it determines the
+    /// mark.
     pub fn decimal_comma(&self) -> Option<bool> {
         self.decimal_comma
     }

@@ -46,8 +46,8 @@ pub fn for_each_shuffled(mut blocks: Vec<Block>, mut emit: impl FnMut(Block)) {
 }
 
 impl DenseRows {
-    /// Permutes the rows in place into `order`, a list of (0, row). Moving rows is faster than faulting in
-    /// fresh memory.
+    /// Permutes the rows in place. `order` lists the source of each row as (block index, row), where the
+    /// block index is always 0. Moving rows is faster than faulting in fresh memory.
     fn permute(&mut self, order: &[(usize, usize)]) {
         let (width, mut saved_row) = (self.width, vec![0.0; self.width]);
         let mut is_done = vec![false; order.len()];

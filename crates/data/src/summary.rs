@@ -27,7 +27,7 @@ pub struct Summary {
     pub classes: Vec<(String, usize)>,
     /// The minimum, mean and maximum target, if the rows have regression targets.
     pub targets: Option<[f64; 3]>,
-    /// The number of rows whose class, or ratings whose user or item, was not seen in training.
+    /// The number of rows with an unseen class, or ratings with an unseen user or item.
     pub unknown: usize,
     /// The minimum stored value: a non-zero feature, a rating or a count.
     pub min: f64,
@@ -43,7 +43,7 @@ pub struct Summary {
     pub largest_block: usize,
 }
 
-/// The detected properties of an input text that could have been interpreted differently.
+/// The auto-detected header, label column and encoding of an input file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DetectedFormat {
     /// Whether a header was read, for formats that may have one.
@@ -80,7 +80,7 @@ pub fn describe_data(data: &Data, notes: &Notes) -> String {
         (1, None) => format!("1 {}", noun.trim_end_matches('s')),
         _ => format!("{} {noun}", with_separators(count as u64)),
     };
-    let (shape, understood) = (&data.shape, &notes.understood);
+    let (shape, detected) = (&data.shape, &notes.understood);
     let mut parts = match shape.kind {
         Kind::Labelled => vec![count(shape.rows, "rows"), count(shape.columns, "features")],
         Kind::Ratings => {
@@ -88,16 +88,15 @@ pub fn describe_data(data: &Data, notes: &Notes) -> String {
         }
         Kind::Documents => vec![count(shape.rows, "documents"), count(shape.columns, "words")],
     };
-    if let Some(label) = &understood.label {
+    if let Some(label) = &detected.label {
         parts.push(match shape.classes.len() {
             0 => format!("label {label:?} from {} to {}", shape.min_target, shape.max_target),
             classes => format!("label {label:?}: {}", count(classes, "classes")),
         });
     }
-    parts
-        .extend(understood.header.map(|header| if header { "header read" } else { "no header" }.to_string()));
-    parts.extend(understood.encoding.clone());
-    let remarks: String = understood.remarks.iter().map(|remark| format!("; {remark}")).collect();
+    parts.extend(detected.header.map(|header| if header { "header read" } else { "no header" }.to_string()));
+    parts.extend(detected.encoding.clone());
+    let remarks: String = detected.remarks.iter().map(|remark| format!("; {remark}")).collect();
     parts.join(", ") + &remarks
 }
 
@@ -225,6 +224,6 @@ impl fmt::Display for Summary {
             line(out, "not in training", count(self.unknown))?;
         }
         let (smallest, largest) = (count(self.smallest_block), count(self.largest_block));
-        write!(out, "{:<16} {} of {smallest} to {largest} entries", "blocks", count(self.blocks))
+        write!(out, "{:<16} {} ({smallest} to {largest} entries each)", "blocks", count(self.blocks))
     }
 }

@@ -363,7 +363,7 @@ fn summary_reports_counts_and_statistics() {
     assert_eq!(sum.classes, [("1".to_string(), 1), ("2".to_string(), 2)]);
     let shown = sum.to_string();
     assert!(shown.contains("non-zeros        3 (20.000 %, stored sparse)"), "{shown}");
-    assert!(shown.ends_with("blocks           2 of 1 to 2 entries"), "{shown}");
+    assert!(shown.ends_with("blocks           2 (1 to 2 entries each)"), "{shown}");
     assert!(serde_json::to_string(&sum).unwrap().contains("\"nonzeros\":3"));
 }
 

@@ -4,9 +4,9 @@ use super::{Block, Contents, Shape, UNKNOWN};
 use std::ops::Range;
 
 impl Block {
-    /// Validates a block or cell of a dataset with this `shape`, whose entries must lie in `columns`. Returns
-    /// a description of the problem, or `None` if the block is valid. Test blocks may contain rows, columns
-    /// and classes not seen in training.
+    /// Validates a block of a dataset with this `shape`, or a column range of one ([`Block::cells`]). Its
+    /// entries must lie in `columns`. Returns a description of the problem, or `None` if the block is valid.
+    /// Test blocks may contain rows, columns and classes not seen in training.
     #[doc(alias = "validate")]
     pub fn fault(&self, shape: &Shape, columns: &Range<usize>, is_test: bool) -> Option<String> {
         let is_known =

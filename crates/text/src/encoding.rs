@@ -45,7 +45,7 @@ const ALIASES: [(&str, &str); 9] = [
     ("utf-16-be", "utf-16be"),
 ];
 
-/// The number of non-UTF-8 bytes from which a guess is trusted even if another encoding is plausible.
+/// The minimum number of non-UTF-8 bytes for which a guess is trusted even if another encoding is plausible.
 const MIN_RELIABLE_BYTES: usize = 200;
 
 /// A text encoding.

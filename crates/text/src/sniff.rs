@@ -7,7 +7,7 @@ use std::fmt;
 /// The number of rows that are sampled.
 const SAMPLE_ROWS: usize = 200;
 
-/// The maximum number of rows in a stacked header.
+/// The maximum number of rows in a stacked header, that is, one that spans several rows.
 const MAX_HEADER_ROWS: usize = 4;
 
 /// The candidate separators, most likely first.
@@ -106,35 +106,38 @@ fn stacked_header_rows(rows: &[Row], width: usize, decimals: Decimals) -> Option
     let count =
         rows.iter().take_while(|row| row.fields.len() == width && !row.fields.iter().any(is_value)).count();
     let (headings, data) = rows.split_at(count);
-    let column =
-        |at: usize| data.iter().filter_map(move |row| row.fields.get(at)).filter(|field| !is_missing(field));
-    let is_numeric = |at: usize| {
-        column(at).next().is_some() && column(at).all(|field| parse_number(field, decimals).is_some())
+    let column = |position: usize| {
+        data.iter().filter_map(move |row| row.fields.get(position)).filter(|field| !is_missing(field))
+    };
+    let is_numeric = |position: usize| {
+        column(position).next().is_some()
+            && column(position).all(|field| parse_number(field, decimals).is_some())
     };
     let needs_more_names = has_duplicates(&headings.first()?.fields);
     // A data row can lack numbers too, but it then repeats one placeholder, or shares a category with later rows.
     let is_heading = |row: &&Row| {
         let texts = || row.fields.iter().enumerate().filter(|(_, field)| !is_missing(field));
         let above_numbers: HashSet<&String> =
-            texts().filter(|(at, _)| is_numeric(*at)).map(|(_, field)| field).collect();
+            texts().filter(|(position, _)| is_numeric(*position)).map(|(_, field)| field).collect();
         above_numbers.len() >= if needs_more_names { 1 } else { 2 }
-            && !texts().any(|(at, field)| column(at).any(|other| other == field))
+            && !texts().any(|(position, field)| column(position).any(|other| other == field))
     };
     let count = 1 + headings[1..].iter().take_while(is_heading).count();
     (2..=MAX_HEADER_ROWS).contains(&count).then_some(count)
 }
 
-/// Names the columns after the first header row that distinguishes them all, or else joins the rows.
+/// Returns the column names of a stacked header: the first row that gives every column a distinct name, or
+/// else the rows joined column by column.
 fn stacked_names(header: &[Row]) -> Vec<String> {
     let is_complete =
         |row: &&Row| !has_duplicates(&row.fields) && !row.fields[1..].iter().any(String::is_empty);
     if let Some(row) = header.iter().find(is_complete) {
         return row.fields.clone();
     }
-    let joined = |at: usize| {
+    let joined = |position: usize| {
         // Spreadsheets write a merged group heading only above its first column.
-        let group = header[0].fields[..=at].iter().rfind(|field| !field.is_empty());
-        let parts = group.into_iter().chain(header[1..].iter().map(|row| &row.fields[at]));
+        let group = header[0].fields[..=position].iter().rfind(|field| !field.is_empty());
+        let parts = group.into_iter().chain(header[1..].iter().map(|row| &row.fields[position]));
         parts.filter(|part| !part.is_empty()).map(String::as_str).collect::<Vec<_>>().join(" ")
     };
     (0..header[0].fields.len()).map(joined).collect()
@@ -305,13 +308,14 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, A
     if rest.is_empty() || hints.worded && !numbers.is_empty() {
         return Ok(numbers.is_empty());
     }
-    let column =
-        |at: usize| rest.iter().filter_map(move |row| row.fields.get(at)).filter(|field| !is_missing(field));
+    let column = |position: usize| {
+        rest.iter().filter_map(move |row| row.fields.get(position)).filter(|field| !is_missing(field))
+    };
     // Concatenated files repeat their header.
-    let is_numeric = |at: usize| {
+    let is_numeric = |position: usize| {
         let others = rest.iter().filter(|row| !numbers.is_empty() || row.fields != first.fields);
         let mut fields =
-            others.filter_map(|row| row.fields.get(at)).filter(|field| !is_missing(field)).peekable();
+            others.filter_map(|row| row.fields.get(position)).filter(|field| !is_missing(field)).peekable();
         fields.peek().is_some() && fields.all(|field| value(field).is_some())
     };
     let texts = || {
@@ -327,10 +331,10 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, A
     let has_fractions = numbers.iter().any(|number| number.fract() != 0.0);
     // Text above a numeric column is a name. If the row also has fractions, it is ambiguous: fractional names
     // are rare, and so is text in a numeric column.
-    if texts().any(|(at, _)| is_numeric(at)) {
+    if texts().any(|(position, _)| is_numeric(position)) {
         return if has_fractions && !hints.worded { Err(ambiguous()) } else { Ok(true) };
     }
-    if texts().any(|(at, field)| column(at).any(|other| other == field)) {
+    if texts().any(|(position, field)| column(position).any(|other| other == field)) {
         return Ok(false);
     }
     if numbers.is_empty() {
@@ -359,13 +363,13 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, A
         return if is_convincing && numbers[0] <= 1.0 { Ok(true) } else { Err(ambiguous()) };
     }
     // A value that occurs only in the first row may be a name if the other values of its column repeat often.
-    let is_repetitive = |at: usize| {
-        let mut others: Vec<&String> = column(at).collect();
+    let is_repetitive = |position: usize| {
+        let mut others: Vec<&String> = column(position).collect();
         others.sort_unstable();
         others.dedup();
         rest.len() > 5 && others.len() * 3 <= rest.len()
     };
-    if texts().any(|(at, _)| is_repetitive(at)) { Err(ambiguous()) } else { Ok(false) }
+    if texts().any(|(position, _)| is_repetitive(position)) { Err(ambiguous()) } else { Ok(false) }
 }
 
 /// The conventional names of a label column, in lowercase.

@@ -7,7 +7,8 @@ use dunlin_error::{Error, Result};
 use dunlin_os::memory::with_huge_pages;
 use std::ops::Range;
 
-/// The maximum number of rows sampled to choose the origins of the columns.
+/// The maximum number of rows sampled to choose the origin of each column, the offset that is subtracted from
+/// its values.
 const MAX_SAMPLED_ROWS: usize = 1000;
 
 impl Data {
@@ -180,8 +181,8 @@ fn origins<T: Copy + Into<f64>>(
     let mut max_error = vec![0.0f64; columns];
     for (seen, row) in values.chunks_exact(columns).step_by(rows.div_ceil(MAX_SAMPLED_ROWS)).enumerate() {
         // The relative rounding error is at most 6e-8, and no magnitude exceeds that of the first value plus
-        // the range. A column whose range is a tenth of its first value therefore needs no origin, whatever
-        // values follow.
+        // the range. A column whose range is at least a tenth of its first value therefore needs no origin,
+        // whatever values follow.
         let is_wide = |column: usize| max[column] - min[column] >= 0.1 * values[column].into().abs();
         if seen.is_power_of_two() && (0..columns).all(is_wide) {
             return Vec::new();

@@ -44,15 +44,15 @@ impl Data {
         let (rows, columns) = (known.rows.len(), known.columns.len());
         let is_known =
             |id: u32, count: usize| (id as usize) < count || (id == UNKNOWN && reference.is_some());
-        for (at, value) in values.iter().enumerate() {
-            let (user, item) = (users[at], items[at]);
+        for (index, value) in values.iter().enumerate() {
+            let (user, item) = (users[index], items[index]);
             if !is_known(user, rows) || !is_known(item, columns) {
                 return Err(Error::Data(format!(
-                    "rating {at}: user {user} and item {item}; there are {rows} users and {columns} items, numbered from 0"
+                    "rating {index}: user {user} and item {item}; there are {rows} users and {columns} items, numbered from 0"
                 )));
             }
             if !value.is_finite() {
-                return Err(Error::Data(format!("rating {at}: {value}; expected a finite number")));
+                return Err(Error::Data(format!("rating {index}: {value}; expected a finite number")));
             }
         }
         Ok(match reference {

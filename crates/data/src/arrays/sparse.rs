@@ -75,8 +75,8 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         (offsets, indices, values)
     }
 
-    /// Returns the origins that keep the variation of all columns in single precision; empty if none is
-    /// needed.
+    /// Returns the offset to subtract from each column so that single precision preserves its variation;
+    /// empty if no column needs one.
     fn origins(&self, options: &ReadOptions) -> Result<Vec<f64>> {
         let first_row = &self.indices[self.entries(0..self.rows().min(1))];
         let mut precision = PrecisionCheck::new(first_row.iter().map(|column| *column as u32));
@@ -94,7 +94,8 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         Ok(origins)
     }
 
-    /// Returns the offsets, columns and values of the rows minus `origins`.
+    /// Returns the CSR offsets, column indices and values of the matrix after subtracting `origins` from
+    /// every row.
     fn subtract(&self, origins: &SparseOrigins) -> (Vec<i64>, Vec<i32>, Vec<f64>) {
         let (mut offsets, mut indices, mut values, mut entries) =
             (vec![0], Vec::new(), Vec::new(), Vec::new());

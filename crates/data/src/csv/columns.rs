@@ -38,7 +38,8 @@ pub(super) struct NumberFormat {
     pub(super) unit: String,
     /// Whether the user declared the column numeric, so that other values count as missing.
     pub(super) is_declared: bool,
-    /// Whether the decimal mark is a comma; `None` if it is that of the table.
+    /// Whether this column's decimal mark is a comma; `None` if the column uses the decimal mark of the
+    /// table.
     pub(super) decimal_comma: Option<bool>,
 }
 
@@ -65,19 +66,20 @@ pub(super) struct Plan {
     pub(super) variances: Vec<(f64, String)>,
     /// The number format of each column.
     pub(super) formats: Vec<NumberFormat>,
-    /// Whether the decimal mark is a comma; `None` if nothing shows it.
+    /// Whether the decimal mark is a comma; `None` if neither the options nor the data determine it.
     pub(super) decimal_comma: Option<bool>,
     /// Whether the label column was chosen by its position or contents.
     pub(super) is_label_guessed: bool,
     /// Whether the user declared the label categorical, so that every non-empty value is a class.
     pub(super) is_label_verbatim: bool,
-    /// The ambiguity that the user must resolve with `--label`.
+    /// A message that describes an ambiguous label column, which the user must resolve with `--label`.
     pub(super) label_question: Option<String>,
-    /// Whether a decimal comma is the likelier answer to `decimal_question`.
+    /// Whether the suggested fix for `decimal_question` is `--decimal comma` rather than `--decimal point`.
     pub(super) suggests_comma: bool,
-    /// The ambiguity that the user must resolve with `--decimal`.
+    /// A message that describes an ambiguous decimal mark, which the user must resolve with `--decimal`.
     pub(super) decimal_question: Option<String>,
-    /// Whether a column type was inferred that more rows could change without causing a parse error.
+    /// Whether more rows should be profiled, because they could change an inferred column type without
+    /// causing a parse error.
     pub(super) needs_larger_sample: bool,
 }
 
@@ -87,9 +89,9 @@ impl Plan {
         to_decimals(self.decimal_comma)
     }
 
-    /// Returns the decimal mark of the column at position `at`.
-    pub(super) fn column_decimals(&self, at: usize) -> Decimals {
-        to_decimals(self.formats[at].decimal_comma.or(self.decimal_comma))
+    /// Returns the decimal mark of the column at `position`.
+    pub(super) fn column_decimals(&self, position: usize) -> Decimals {
+        to_decimals(self.formats[position].decimal_comma.or(self.decimal_comma))
     }
 
     /// Returns the position of the label column.
@@ -108,9 +110,9 @@ impl Plan {
             && self.questions().eq(other.questions())
     }
 
-    /// Parses a field of the numeric column at position `at`.
-    pub(super) fn number(&self, at: usize, field: &str) -> Option<f64> {
-        numbers::parse(field, self.column_decimals(at), &self.formats[at].unit)
+    /// Parses a field of the numeric column at `position`.
+    pub(super) fn number(&self, position: usize, field: &str) -> Option<f64> {
+        numbers::parse(field, self.column_decimals(position), &self.formats[position].unit)
             .filter(|value| (*value as f32).is_finite())
     }
 }
@@ -155,9 +157,9 @@ pub(super) struct Columns<'a> {
 
 impl<'a> Columns<'a> {
     pub(super) fn new(file: &str, dialect: &'a Dialect, rows: &'a [Row], reader: Reader<'a>) -> Columns<'a> {
-        let column_name = |at: usize| match dialect.names.get(at) {
+        let column_name = |position: usize| match dialect.names.get(position) {
             Some(name) if !name.is_empty() => name.clone(),
-            _ => at.to_string(),
+            _ => position.to_string(),
         };
         let width = dialect.width.max(dialect.names.len());
         let from_schema =
@@ -165,7 +167,11 @@ impl<'a> Columns<'a> {
         let names: Vec<String> = from_schema.unwrap_or_else(|| (0..width).map(column_name).collect());
         let location = format!("{file}:{}", (dialect.first_line - 1).max(1));
         let column_names = unique_names(&names);
-        let renamed = names.into_iter().enumerate().filter(|(at, name)| *name != column_names[*at]).collect();
+        let renamed = names
+            .into_iter()
+            .enumerate()
+            .filter(|(position, name)| *name != column_names[*position])
+            .collect();
         Columns {
             location,
             dialect,
@@ -183,9 +189,9 @@ impl<'a> Columns<'a> {
     /// Returns [`Error::Data`] if it is unclear which of two columns is the label or a column of the training
     /// data.
     fn check_renamed(&self, plan: &mut Plan) -> Result<()> {
-        for (at, name) in &self.renamed {
+        for (position, name) in &self.renamed {
             let first = self.find_by_name(name).map_or(Role::Skip, |first| plan.roles[first]);
-            let roles = [first, plan.roles[*at]];
+            let roles = [first, plan.roles[*position]];
             let is_ambiguous = match self.reader.reference {
                 None => roles.contains(&Role::Label) && !roles.contains(&Role::Skip),
                 Some(_) => {
@@ -193,7 +199,7 @@ impl<'a> Columns<'a> {
                         && !self
                             .reader
                             .schema
-                            .is_some_and(|schema| schema.columns.contains(&self.column_names[*at]))
+                            .is_some_and(|schema| schema.columns.contains(&self.column_names[*position]))
                 }
             };
             if is_ambiguous {
@@ -204,40 +210,41 @@ impl<'a> Columns<'a> {
             }
         }
         if !self.renamed.is_empty() && self.reader.reference.is_none() {
-            let column_names =
-                join_truncated(self.renamed.iter().map(|(at, _)| format!("{:?}", self.column_names[*at])));
+            let column_names = join_truncated(
+                self.renamed.iter().map(|(position, _)| format!("{:?}", self.column_names[*position])),
+            );
             plan.remarks.push(format!("columns with repeated names were renamed to {column_names}"));
         }
         Ok(())
     }
 
-    fn values(&self, at: usize) -> impl Iterator<Item = &str> {
-        self.rows.iter().filter_map(move |row| row.fields.get(at)).map(String::as_str)
+    fn values(&self, position: usize) -> impl Iterator<Item = &str> {
+        self.rows.iter().filter_map(move |row| row.fields.get(position)).map(String::as_str)
     }
 
-    fn is_unnamed(&self, at: usize) -> bool {
-        self.dialect.names.get(at).is_some_and(|name| name.is_empty() || name.starts_with("Unnamed: "))
+    fn is_unnamed(&self, position: usize) -> bool {
+        self.dialect.names.get(position).is_some_and(|name| name.is_empty() || name.starts_with("Unnamed: "))
     }
 
-    fn is_empty(&self, at: usize) -> bool {
-        self.is_unnamed(at) && self.values(at).all(str::is_empty)
+    fn is_empty(&self, position: usize) -> bool {
+        self.is_unnamed(position) && self.values(position).all(str::is_empty)
     }
 
     /// Returns whether the column is an unnamed first column of row numbers or row names, as spreadsheets,
     /// pandas and R write it.
-    fn is_row_index(&self, at: usize) -> bool {
+    fn is_row_index(&self, position: usize) -> bool {
         let mut seen = HashSet::new();
         let is_name =
             |value: &str| parse_number(value, self.dialect.decimals).is_none_or(|value| value.fract() == 0.0);
-        at == 0
-            && self.is_unnamed(at)
+        position == 0
+            && self.is_unnamed(position)
             && !self.rows.is_empty()
-            && self.values(at).all(|value| !value.is_empty() && is_name(value) && seen.insert(value))
+            && self.values(position).all(|value| !value.is_empty() && is_name(value) && seen.insert(value))
     }
 
     /// Finds a column by exact name, then by case-insensitive name, then by zero-based position.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        let by_position = || name.parse().ok().filter(|at| *at < self.column_names.len());
+        let by_position = || name.parse().ok().filter(|position| *position < self.column_names.len());
         self.find_by_name(name).or_else(by_position)
     }
 
@@ -298,11 +305,11 @@ impl<'a> Columns<'a> {
     fn plan_training(&self, profile: &Profile) -> Result<Plan> {
         let (options, width) = (self.reader.options, self.column_names.len());
         let mut plan = self.uniform_plan(Role::Number(0));
-        for at in 0..width {
-            if self.is_empty(at) {
-                plan.roles[at] = Role::Empty;
-            } else if self.is_row_index(at) {
-                plan.roles[at] = Role::Skip;
+        for position in 0..width {
+            if self.is_empty(position) {
+                plan.roles[position] = Role::Empty;
+            } else if self.is_row_index(position) {
+                plan.roles[position] = Role::Skip;
                 plan.remarks.push("the unnamed first column is a row index and was left out".into());
             }
         }
@@ -314,52 +321,56 @@ impl<'a> Columns<'a> {
             categorical.push(self.require("--categorical", name)?);
         }
         for name in options.numeric_columns() {
-            let at = self.require("--numeric", &name)?;
-            if categorical.contains(&at) {
+            let position = self.require("--numeric", &name)?;
+            if categorical.contains(&position) {
                 return Err(Error::Usage(format!(
                     "{}: column {name:?} cannot be both numeric and categorical",
                     self.location
                 )));
             }
-            plan.formats[at].is_declared = true;
+            plan.formats[position].is_declared = true;
         }
         if let Some(name) = &options.weight {
-            let at = self.require("--weight", name)?;
-            plan.roles[at] = Role::Weight;
-            plan.names.weight = Some(self.column_names[at].clone());
-            plan.remarks.push(format!("column {:?} has the weights of rows", self.column_names[at]));
+            let position = self.require("--weight", name)?;
+            plan.roles[position] = Role::Weight;
+            plan.names.weight = Some(self.column_names[position].clone());
+            plan.remarks.push(format!("column {:?} has the weights of rows", self.column_names[position]));
         }
         let label = self.choose_label(options, &mut plan, &categorical)?;
-        if let Some(at) = label {
-            if plan.roles[at] == Role::Weight {
-                let column_name = &self.column_names[at];
+        if let Some(position) = label {
+            if plan.roles[position] == Role::Weight {
+                let column_name = &self.column_names[position];
                 return Err(Error::Usage(format!(
                     "{}: --weight {column_name:?} and --label {column_name:?} name the same column; choose \
                      different columns",
                     self.location
                 )));
             }
-            plan.roles[at] = Role::Label;
-            plan.is_label_verbatim = categorical.contains(&at) && !self.reader.legacy_rules;
-            plan.is_numeric_label = !self.is_text(at) && self.sample.columns[at].has_numbers();
+            plan.roles[position] = Role::Label;
+            plan.is_label_verbatim = categorical.contains(&position) && !self.reader.legacy_rules;
+            plan.is_numeric_label = !self.is_text(position) && self.sample.columns[position].has_numbers();
             if !options.needs_class_labels() {
-                self.choose_unit(&mut plan, at, profile);
+                self.choose_unit(&mut plan, position, profile);
             }
-            plan.names.label = Some(self.column_names[at].clone());
+            plan.names.label = Some(self.column_names[position].clone());
         }
         self.plan_features(&mut plan, &categorical, profile);
         self.choose_decimals(&mut plan, profile);
         let numeric: Vec<usize> =
-            (0..width).filter(|at| matches!(plan.roles[*at], Role::Number(_))).collect();
+            (0..width).filter(|position| matches!(plan.roles[*position], Role::Number(_))).collect();
         if options.from_origins {
-            plan.names.origins = numeric.iter().map(|at| origin(&self.sampled_numbers(&plan, *at))).collect();
+            plan.names.origins =
+                numeric.iter().map(|position| origin(&self.sampled_numbers(&plan, *position))).collect();
         }
         if plan.names.origins.iter().all(|origin| *origin == 0.0) {
             plan.names.origins = Vec::new();
         }
         if options.units != ScaleSensitivity::NoMatter {
-            let column_variance = |at: &usize| {
-                (variance(self.sampled_numbers(&plan, *at).into_iter()), self.column_names[*at].clone())
+            let column_variance = |position: &usize| {
+                (
+                    variance(self.sampled_numbers(&plan, *position).into_iter()),
+                    self.column_names[*position].clone(),
+                )
             };
             plan.variances = numeric.iter().map(column_variance).collect();
         }
@@ -386,51 +397,55 @@ impl<'a> Columns<'a> {
     /// Turns the remaining columns into features. `categorical` lists the columns that the user declared
     /// categorical.
     fn plan_features(&self, plan: &mut Plan, categorical: &[usize], profile: &Profile) {
-        for (at, (column_name, column)) in self.column_names.iter().zip(&profile.columns).enumerate() {
-            if !matches!(plan.roles[at], Role::Number(_)) {
+        for (position, (column_name, column)) in self.column_names.iter().zip(&profile.columns).enumerate() {
+            if !matches!(plan.roles[position], Role::Number(_)) {
                 continue;
             }
-            let column_type = if categorical.contains(&at) {
+            let column_type = if categorical.contains(&position) {
                 ColumnType::Categorical
-            } else if self.reader.options.infers_categorical() && !plan.formats[at].is_declared {
-                // A data frame needs no options, so it gets the ones that the error for a file suggests.
-                let is_id = self.reader.is_frame && !self.reader.legacy_rules && self.is_numeric_id(at);
-                if is_id { ColumnType::Identifier } else { self.column_type(at, profile) }
+            } else if self.reader.options.infers_categorical() && !plan.formats[position].is_declared {
+                // Data frames must load without options, so numeric ID columns are skipped automatically. For
+                // a file, the error message suggests `--ignore` instead.
+                let is_id = self.reader.is_frame && !self.reader.legacy_rules && self.is_numeric_id(position);
+                if is_id { ColumnType::Identifier } else { self.column_type(position, profile) }
             } else {
                 ColumnType::Numeric
             };
             match column_type {
                 ColumnType::Date | ColumnType::Identifier => {
-                    plan.roles[at] = Role::Skip;
+                    plan.roles[position] = Role::Skip;
                     plan.needs_larger_sample |= column_type == ColumnType::Identifier;
                     let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
                     plan.remarks.push(format!("column {column_name:?} has {contents} and was left out"));
                 }
                 ColumnType::Categorical => {
-                    plan.roles[at] = Role::Categorical(plan.names.categories.len());
+                    plan.roles[position] = Role::Categorical(plan.names.categories.len());
                     plan.names.categories.push(Category { column: column_name.clone(), words: Vec::new() });
-                    if !categorical.contains(&at) && column.has_numbers() {
+                    if !categorical.contains(&position) && column.has_numbers() {
                         plan.remarks.push(format!(
                             "column {column_name:?} mixes numbers and text and is read as categorical"
                         ));
                     }
                     // The first rows of a sorted table may hold only a marker such as `unknown`.
-                    plan.needs_larger_sample |= !categorical.contains(&at);
+                    plan.needs_larger_sample |= !categorical.contains(&position);
                 }
                 ColumnType::Numeric | ColumnType::MostlyNumeric => {
-                    plan.roles[at] = Role::Number(plan.numeric_count as u32);
+                    plan.roles[position] = Role::Number(plan.numeric_count as u32);
                     plan.names.columns.push(column_name.clone());
                     plan.numeric_count += 1;
-                    self.choose_unit(plan, at, profile);
-                    if self.is_row_counter(at) || self.is_numeric_id(at) {
-                        let kind =
-                            if self.is_row_counter(at) { "counts the rows" } else { "looks like an ID" };
+                    self.choose_unit(plan, position, profile);
+                    if self.is_row_counter(position) || self.is_numeric_id(position) {
+                        let kind = if self.is_row_counter(position) {
+                            "counts the rows"
+                        } else {
+                            "looks like an ID"
+                        };
                         plan.remarks.push(format!("column {column_name:?} {kind} but is used as a feature; --ignore {column_name:?} leaves it out"));
                     }
                     continue;
                 }
             }
-            if !categorical.contains(&at) && column.looks_like_quantities() {
+            if !categorical.contains(&position) && column.looks_like_quantities() {
                 plan.remarks.push(format!(
                     "column {column_name:?} looks numeric but is read as text; if its values share one unit, --numeric {column_name:?} parses them"
                 ));
@@ -438,17 +453,18 @@ impl<'a> Columns<'a> {
         }
     }
 
-    fn choose_unit(&self, plan: &mut Plan, at: usize, profile: &Profile) {
-        let unit = profile.columns[at].unit(plan.formats[at].is_declared);
+    fn choose_unit(&self, plan: &mut Plan, position: usize, profile: &Profile) {
+        let unit = profile.columns[position].unit(plan.formats[position].is_declared);
         if !unit.is_empty() {
-            plan.remarks.push(format!("column {:?} is read as numbers in {unit}", self.column_names[at]));
-            plan.formats[at].unit = unit.into();
+            plan.remarks
+                .push(format!("column {:?} is read as numbers in {unit}", self.column_names[position]));
+            plan.formats[position].unit = unit.into();
         }
     }
 
     /// Returns the sampled numbers of a column.
-    fn sampled_numbers(&self, plan: &Plan, at: usize) -> Vec<f64> {
-        self.values(at).filter_map(|field| plan.number(at, field)).collect()
+    fn sampled_numbers(&self, plan: &Plan, position: usize) -> Vec<f64> {
+        self.values(position).filter_map(|field| plan.number(position, field)).collect()
     }
 
     /// Chooses the label column: by the option, else by a conventional name, else by its contents and
@@ -469,24 +485,27 @@ impl<'a> Columns<'a> {
                 _ => self.require("label column", name).map(Some),
             };
         }
-        let is_free = |at: &usize| matches!(plan.roles[*at], Role::Number(_)) && !categorical.contains(at);
+        let is_free = |position: &usize| {
+            matches!(plan.roles[*position], Role::Number(_)) && !categorical.contains(position)
+        };
         if let Some(named) = self.find_conventional_label().filter(is_free) {
             return Ok(Some(named));
         }
         plan.is_label_guessed = true;
         let text_columns: Vec<usize> = (0..self.column_names.len())
             .filter(is_free)
-            .filter(|at| self.is_text(*at) && !plan.formats[*at].is_declared)
+            .filter(|position| self.is_text(*position) && !plan.formats[*position].is_declared)
             .collect();
-        // Separators at the end of every row of a table without a header make columns without values.
-        let is_padding = |at: usize| self.dialect.names.is_empty() && self.values(at).all(str::is_empty);
+        // In a table without a header, a separator at the end of every row creates an empty last column.
+        let is_padding =
+            |position: usize| self.dialect.names.is_empty() && self.values(position).all(str::is_empty);
         let last = |allows_text: bool| {
             (0..self.column_names.len())
                 .filter(is_free)
-                .rfind(|at| !is_padding(*at) && (allows_text || !self.is_text(*at)))
+                .rfind(|position| !is_padding(*position) && (allows_text || !self.is_text(*position)))
         };
-        let has_fractions = |at: usize| {
-            self.values(at).any(|value| {
+        let has_fractions = |position: usize| {
+            self.values(position).any(|value| {
                 parse_number(value, self.dialect.decimals).is_some_and(|value| value.fract() != 0.0)
             })
         };
@@ -508,8 +527,8 @@ impl<'a> Columns<'a> {
     }
 }
 
-/// Returns the origin of a column: 0, or its first value if single precision would change one of `values` by
-/// more than a millionth of their range.
+/// Returns the origin of a column, the offset to subtract from its values. This is its first value if single
+/// precision would change one of `values` by more than a millionth of their range, and 0 otherwise.
 fn origin(values: &[f64]) -> f64 {
     let (min, max) = values
         .iter()

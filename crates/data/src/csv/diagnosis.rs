@@ -22,8 +22,9 @@ struct Findings {
 /// Returns the message for a table on which `plan` failed with `first_problem`.
 pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, profile: &Profile) -> String {
     let findings = Findings::new(columns, plan, profile);
-    let name = |at: &usize| format!("{:?}", plan.column_names[*at]);
-    let counted = |(at, rows): &(usize, u64)| format!("{} ({})", name(at), with_separators(*rows));
+    let name = |position: &usize| format!("{:?}", plan.column_names[*position]);
+    let counted =
+        |(position, rows): &(usize, u64)| format!("{} ({})", name(position), with_separators(*rows));
     let lists = [
         ("categorical columns", join_truncated(findings.categorical.iter().map(name))),
         ("IDs or free text", join_truncated(findings.identifiers.iter().map(name))),
@@ -36,8 +37,11 @@ pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, prof
     problems.extend(
         lists.iter().filter(|(_, list)| !list.is_empty()).map(|(what, list)| format!("{what}: {list}")),
     );
-    let has_no_numbers = |at: &usize| profile.columns[*at].values > 0 && !profile.columns[*at].has_numbers();
-    if let Some(label) = plan.label().filter(|at| columns.reader.options.targets && has_no_numbers(at)) {
+    let has_no_numbers =
+        |position: &usize| profile.columns[*position].values > 0 && !profile.columns[*position].has_numbers();
+    if let Some(label) =
+        plan.label().filter(|position| columns.reader.options.targets && has_no_numbers(position))
+    {
         problems.push(format!(
             "regression needs numbers in the label {}; to predict classes, use softmax",
             name(&label)
@@ -54,21 +58,21 @@ impl Findings {
     fn new(columns: &Columns, plan: &Plan, profile: &Profile) -> Findings {
         let (options, is_training) = (columns.reader.options, columns.reader.purpose == Purpose::Training);
         let mut findings = Findings::default();
-        for (at, column) in profile.columns.iter().enumerate() {
-            let format = &plan.formats[at];
+        for (position, column) in profile.columns.iter().enumerate() {
+            let format = &plan.formats[position];
             let non_numeric = column.non_numeric(&format.unit);
-            let (is_numeric, mut missing) = match plan.roles[at] {
+            let (is_numeric, mut missing) = match plan.roles[position] {
                 Role::Number(_) if is_training && !format.is_declared => match column.column_type() {
                     ColumnType::Date => {
-                        findings.dates.push(at);
+                        findings.dates.push(position);
                         continue;
                     }
-                    found if found == ColumnType::Identifier || columns.is_numeric_id(at) => {
-                        findings.identifiers.push(at);
+                    found if found == ColumnType::Identifier || columns.is_numeric_id(position) => {
+                        findings.identifiers.push(position);
                         continue;
                     }
                     ColumnType::Categorical => {
-                        findings.categorical.push(at);
+                        findings.categorical.push(position);
                         (false, column.missing)
                     }
                     _ => (true, column.missing),
@@ -83,10 +87,10 @@ impl Findings {
             if format.is_declared {
                 missing += non_numeric;
             } else if is_numeric && non_numeric > 0 && non_numeric < column.values {
-                findings.non_numeric.push((at, non_numeric));
+                findings.non_numeric.push((position, non_numeric));
             }
             if missing > 0 && options.missing == Missing::Refuse {
-                findings.missing.push((at, missing));
+                findings.missing.push((position, missing));
             }
         }
         findings
@@ -94,9 +98,9 @@ impl Findings {
 
     fn fix(&self, columns: &Columns, plan: &Plan, first_problem: &str) -> Fix {
         let options = columns.reader.options;
-        let selector = |at: usize| match &plan.column_names[at] {
+        let selector = |position: usize| match &plan.column_names[position] {
             column_name if Fix::can_name(column_name) => column_name.clone(),
-            _ => at.to_string(),
+            _ => position.to_string(),
         };
         // A fix replaces the option, so it repeats the columns that the user already gave.
         let extended = |given: &[String], added: &[usize]| -> Vec<String> {
@@ -106,7 +110,8 @@ impl Findings {
         };
         let mut fix = Fix::default();
         let ignored = [&self.identifiers[..], &self.dates].concat();
-        // Other column types could change the guess.
+        // Name the guessed label in the fix, because the fix changes column types, which could change the
+        // guess.
         if plan.is_label_guessed
             && (plan.label_question.is_some() || ignored.len() + self.categorical.len() > 0)
         {
@@ -121,7 +126,7 @@ impl Findings {
             fix.set("categorical", extended(&options.categorical, &self.categorical));
         }
         if !self.non_numeric.is_empty() {
-            let added: Vec<usize> = self.non_numeric.iter().map(|(at, _)| *at).collect();
+            let added: Vec<usize> = self.non_numeric.iter().map(|(position, _)| *position).collect();
             fix.set("numeric", extended(&options.numeric_columns(), &added));
         }
         let has_gaps = self.missing.len() + self.non_numeric.len() > 0

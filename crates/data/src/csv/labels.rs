@@ -9,7 +9,7 @@ use crate::row_builder::LabelIndex;
 use dunlin_text::{Decimals, is_missing, parse_number};
 use std::collections::HashMap;
 
-/// The distinct labels of a table, numbered by first appearance.
+/// The distinct labels of a table, indexed in order of first appearance.
 #[derive(Default)]
 pub(super) struct LabelSet {
     positions: HashMap<Vec<u8>, u32>,
@@ -43,14 +43,14 @@ pub(super) fn find_similar<'a>(mut classes: impl Iterator<Item = &'a String>) ->
 
 /// Returns the labels as regression targets if all are numbers and at least one is not an integer.
 pub(super) fn regression_targets(labels: &LabelSet, plan: &Plan) -> Option<Vec<f64>> {
-    let at = plan.label().filter(|_| !plan.is_label_verbatim)?;
-    let value = |label: &Vec<u8>| plan.number(at, std::str::from_utf8(label).ok()?);
+    let position = plan.label().filter(|_| !plan.is_label_verbatim)?;
+    let value = |label: &Vec<u8>| plan.number(position, std::str::from_utf8(label).ok()?);
     let values: Vec<f64> = labels.list.iter().map(value).collect::<Option<_>>()?;
     values.iter().any(|value| value.fract() != 0.0).then_some(values)
 }
 
-/// Returns whether a field of a text label column is a missing value. Markers that are plausible class names
-/// are not.
+/// Returns whether a field of a text label column is a missing value. Markers that could be class names, such
+/// as `none`, do not count as missing.
 pub(crate) fn is_missing_class(field: &str) -> bool {
     let is_name = || ["none", "nil", "missing", "-", "."].iter().any(|name| field.eq_ignore_ascii_case(name));
     is_missing(field) && !is_name() && !matches!(field, "Na" | "Nan")
@@ -72,7 +72,7 @@ pub(super) fn resolve_classes(
     let texts: Vec<String> =
         labels.list.iter().map(|label| String::from_utf8_lossy(label).into_owned()).collect();
     let known = reader.reference.map(|reference| &reference.names.classes).filter(|known| !known.is_empty());
-    let decimals = plan.label().map_or(plan.decimals(), |at| plan.column_decimals(at));
+    let decimals = plan.label().map_or(plan.decimals(), |position| plan.column_decimals(position));
     let integer = |label: &String| match parse_number(label, decimals).filter(|_| !reader.legacy_rules) {
         Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
         None => parse::parse_label(label.as_bytes()).ok(),
@@ -101,7 +101,7 @@ pub(super) fn resolve_classes(
         sorted.sort_unstable();
     }
     let vocabulary = Vocabulary::from_entries(sorted.iter().map(String::as_str).zip(0..));
-    // Files in the C4.5 style end each row with a period. An unseen label gets a number that no class has.
+    // Files in the C4.5 style end each row with a period. An unseen label maps to -1, which no class has.
     let class = |label: &String| {
         vocabulary.find(label).or_else(|| vocabulary.get(label.strip_suffix('.')?)).map_or(-1, i64::from)
     };

@@ -1,5 +1,5 @@
-//! The separator, header and first row of a table. For new data, the training schema resolves what a few rows
-//! cannot.
+//! Detection of the separator, header and first row of a table. New data may have too few rows for detection,
+//! so the training schema resolves any ambiguity.
 
 use super::columns::unique_names;
 use crate::Kind;
@@ -15,7 +15,7 @@ pub(super) struct Layout {
     pub(super) has_subheader: bool,
     /// The hints for the remaining files of a dataset.
     hints: Hints,
-    /// Whether lines that are not data are recognized below the header.
+    /// Whether repeated headers and footnotes below the header are recognized and skipped.
     skips_extra_lines: bool,
 }
 
@@ -63,7 +63,7 @@ impl Layout {
         })
     }
 
-    /// Returns what the line with these fields is, unless it is a row of data.
+    /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
     pub(super) fn extra_line<'f>(&self, mut fields: impl Iterator<Item = &'f [u8]>) -> Option<ExtraLine> {
         let (names, first) = (&self.dialect.names, fields.next().filter(|_| self.skips_extra_lines)?);
         if names.len() > 1 && first == names[0].as_bytes() {
@@ -71,7 +71,7 @@ impl Layout {
             let is_header = fields.eq(names[1..].iter().map(String::as_bytes)) && names.iter().all(is_text);
             return is_header.then_some(ExtraLine::Header);
         }
-        // A truncated row can also be one field, but is rarely a phrase.
+        // A truncated row can also consist of one field, but that field rarely contains several words.
         let is_phrase = || first.contains(&b' ') && !first[0].is_ascii_digit() && self.width() > 2;
         (is_phrase() && fields.next().is_none()).then_some(ExtraLine::Footnote)
     }
@@ -118,7 +118,7 @@ fn with_training_header(head: &str, reader: Reader) -> Option<Dialect> {
         .find(|dialect| names_all_features(dialect, reader) && has_header_width(dialect))
 }
 
-/// Returns the form in which the first row is the header.
+/// Returns the dialect that uses `separator` and treats the first row as the header.
 fn with_header(head: &str, separator: u8) -> Option<Dialect> {
     let dialect = Dialect {
         separator: Separator::Byte(separator),
@@ -161,7 +161,8 @@ fn sniff_with_schema(
             .ok()
             .filter(|dialect| names_all_features(dialect, reader))
             .map_or(detected, Ok),
-        // Text above numbers is a header in any case; a table of text alone needs the schema.
+        // The training file had no header. A row of text above numbers is still detected as a header, but a
+        // table without numeric features must follow the schema.
         Some(false)
             if detected.is_err()
                 || reader.reference.is_some_and(|reference| reference.names.means.is_empty()) =>

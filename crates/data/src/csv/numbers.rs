@@ -114,8 +114,8 @@ pub(crate) struct DecimalEvidence {
     pub(super) comma: bool,
     /// Whether some number contains a comma, in either role.
     pub(super) has_commas: bool,
-    /// A field such as `1,234` or `1.234`, whose value depends on the decimal mark; one with a comma if there
-    /// is one.
+    /// An example of a field whose value depends on the decimal mark, such as `1,234` or `1.234`. Examples
+    /// with a comma are preferred.
     pub(super) ambiguous: Option<String>,
 }
 
@@ -146,7 +146,8 @@ impl DecimalEvidence {
         other.ambiguous.iter().for_each(|field| self.add_ambiguous(field));
     }
 
-    /// Returns a warning if no field shows whether the mark in one such as `1.200` groups thousands.
+    /// Returns a warning if a field such as `1.200` is ambiguous and no other field shows whether its mark
+    /// groups thousands.
     pub(crate) fn thousands_warning(&self) -> Option<String> {
         let field = self.ambiguous.as_ref().filter(|_| !self.point && !self.comma)?;
         let number = FormattedNumber::split(field)?;

@@ -39,7 +39,7 @@ const MAX_EXAMPLES: usize = 5;
 /// A value that the plan does not accept.
 pub(super) struct BadValue {
     pub(super) message: String,
-    /// The distance from its line to the line that was read last.
+    /// The number of lines between the value and the line that was read last.
     pub(super) lines_back: u64,
 }
 
@@ -84,14 +84,15 @@ pub(super) struct RowParser<'a> {
     unusable: BTreeMap<usize, SkippedValues>,
     /// The sum and count of each numeric feature of the training data.
     sums: Vec<(f64, u64)>,
-    /// The feature of each column whose plain numbers can be parsed in place.
+    /// For each column, its feature index if the fast path can parse its numbers in place.
     fast_columns: Vec<Option<u32>>,
     /// The number of lines read.
     lines: u64,
-    /// The first line and the number of empty rows that count only if another row follows.
+    /// The first line and the count of the empty rows since the last row with values. They become rows of
+    /// data only if another row follows.
     pending_empty_rows: Option<(u64, u64)>,
     repeated_headers: u64,
-    /// The first line and the number of footnotes, which no row may follow.
+    /// The first line and the count of the footnotes. No row of data may follow them.
     footnotes: Option<(u64, u64)>,
     /// The entry of [`TOTALS`] that the last row starts with, and the number of rows that start with one.
     total: (Option<&'static str>, u64),
@@ -195,8 +196,8 @@ impl<'a> RowParser<'a> {
         if self.plan.roles.len() == 1 { self.empty_row(true) } else { Ok(()) }
     }
 
-    /// Handles a row without values. It needs a prediction like any other, but files often end in such rows,
-    /// which must not cause an error.
+    /// Handles a row without values. When reading for prediction, such a row needs a prediction like any
+    /// other. Files often end in empty rows, however, and those must not cause an error.
     fn empty_row(&mut self, is_blank_line: bool) -> Parsed<()> {
         if self.reader.purpose != Purpose::Prediction {
             return Ok(());
@@ -331,7 +332,8 @@ impl<'a> RowParser<'a> {
         Schema {
             has_subheader: layout.has_subheader,
             header: Some(self.has_header),
-            // The decimal point of a data frame says nothing about the user's files.
+            // A data frame is always serialized with decimal points, which says nothing about the user's
+            // files, so only a decimal comma is stored.
             decimal_comma: self.plan.decimal_comma.filter(|comma| *comma || !self.reader.is_frame),
             column_decimal_comma: marks.collect(),
             columns: self.plan.column_names.clone(),
@@ -501,8 +503,8 @@ impl fmt::Display for SkippedValues {
     }
 }
 
-/// Returns whether releases without a schema took `field`, such as the color `#00A`, for the spreadsheet
-/// error `#N/A`.
+/// Returns whether `field`, such as the color `#00A`, was mistaken for the spreadsheet error `#N/A` by older
+/// releases that stored no schema.
 fn is_legacy_marker(field: &str) -> bool {
     field.len() > 3 && field.starts_with('#') && field.ends_with('A')
 }

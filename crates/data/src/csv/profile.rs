@@ -140,7 +140,8 @@ impl ColumnProfile {
             let is_unique = tracked >= MIN_IDENTIFIER_ROWS && 10 * distinct > 9 * tracked;
             if is_unique { ColumnType::Identifier } else { ColumnType::Categorical }
         } else {
-            // Levels such as 0, 1, 2, `3+`, or codes such as 1204, `QX 17`.
+            // A mostly numeric column can still be categorical: levels such as 0, 1, 2, `3+`, or codes such
+            // as 1204, `QX 17`.
             let has_levels = !self.has_fractions && (has_few_numbers || 5 * text >= self.values);
             let has_codes = distinct > MAX_LEVELS && 100 * text >= self.values;
             if unit.is_empty() && (has_levels || has_codes) {

@@ -113,7 +113,7 @@ fn training_shape_excludes_held_out_rows() {
 
 /// Training sees every user, item and class, however large the validation fraction is.
 #[test]
-fn last_sample_of_a_class_user_or_item_is_not_held_out() {
+fn every_class_user_and_item_keeps_a_training_sample() {
     for seed in 0..20 {
         let config = HoldOut { share: 0.8, seed };
         let data = read("synth:mf?n=900&users=200&items=60", &options("", 5), None).unwrap();

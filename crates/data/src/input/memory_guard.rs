@@ -23,11 +23,12 @@ impl MemoryGuard {
         }
     }
 
-    /// Checks that there is room for `extra` bytes and for a copy of the parsed rows, which partitioning them
-    /// into blocks makes. `buffered` bytes of the growth are unparsed text and are not copied.
+    /// Checks that there is room for `extra` more bytes, and for the copy of the parsed rows that is made
+    /// when they are partitioned into blocks. The size of the parsed rows is estimated as the growth of the
+    /// process minus `buffered`, the bytes of unparsed text.
     ///
     /// # Errors
-    /// Returns a message with the memory usage and the limit if there is not.
+    /// Returns a message with the memory usage and the limit if there is not enough room.
     pub(super) fn check(&self, buffered: usize, extra: usize) -> Result<(), String> {
         let Some(now) = Usage::current() else { return Ok(()) };
         for (used, start, limit, source) in [

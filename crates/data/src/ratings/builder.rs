@@ -14,7 +14,8 @@ pub(crate) struct RatingsBuilder {
     pub(super) users: Ids,
     pub(super) items: Ids,
     pub(super) ratings: Ratings,
-    /// The users and items of the training data, if no new ones are accepted.
+    /// The user IDs and the item IDs of the training data, when reading test data. Other IDs map to
+    /// [`UNKNOWN`].
     known: Option<[KnownIds; 2]>,
     /// The on-disk buffer, if the ratings are read out of core.
     spilled: Option<out_of_core::SpilledRatings>,

@@ -127,7 +127,7 @@ const KNOWN_NAMES: [&[&str]; 4] = [
     &["timestamp", "time", "date", "datetime", "ts", "created", "createdat", "ratedat", "when", "day", "t"],
 ];
 
-/// The position of the rating column in a table that has none.
+/// The sentinel position of the rating column in a table that has no ratings.
 pub(super) const ABSENT: usize = usize::MAX;
 
 /// The positions of the user, item and rating columns.
@@ -163,9 +163,9 @@ pub(super) fn is_identifier(name: &str) -> bool {
 pub(super) fn assign_roles_by_name(names: &[String], mut assigned: [Option<usize>; 4]) -> [Option<usize>; 4] {
     let names: Vec<String> = names.iter().map(|name| normalize(name)).collect();
     for role in [TIME, 2, 0, 1] {
-        let is_free = |at: &usize| !assigned.contains(&Some(*at));
+        let is_free = |position: &usize| !assigned.contains(&Some(*position));
         let find = |matches: &dyn Fn(&str) -> bool| {
-            (0..names.len()).filter(is_free).find(|at| matches(names[*at].as_str()))
+            (0..names.len()).filter(is_free).find(|position| matches(names[*position].as_str()))
         };
         let known = || KNOWN_NAMES[role].iter().find_map(|known| find(&|name| name == *known));
         let by_affix = || match role {
@@ -193,10 +193,10 @@ pub(crate) enum RatingsEvidence {
 /// Classifies a table by its header and first rows.
 pub(super) fn classify(dialect: &Dialect, rows: &[Row]) -> RatingsEvidence {
     let width = dialect.width.max(dialect.names.len());
-    let is_number = |row: &Row, at: usize| {
-        row.fields.get(at).is_some_and(|field| parse_number(field, dialect.decimals).is_some())
+    let is_number = |row: &Row, position: usize| {
+        row.fields.get(position).is_some_and(|field| parse_number(field, dialect.decimals).is_some())
     };
-    let has_numbers = |at: usize| rows.iter().any(|row| is_number(row, at));
+    let has_numbers = |position: usize| rows.iter().any(|row| is_number(row, position));
     let names = || dialect.names.iter().map(|name| name.to_lowercase());
     if width < 3 || names().any(|name| LABEL_NAMES.contains(&name.as_str())) {
         return RatingsEvidence::Other;
@@ -221,9 +221,9 @@ pub(crate) fn find_named_columns(names: &[String], options: &ReadOptions) -> Opt
 
 /// Returns the name of each column, or its position if it has none.
 pub(super) fn column_names(dialect: &Dialect) -> Vec<String> {
-    let column_name = |at: usize| match dialect.names.get(at) {
+    let column_name = |position: usize| match dialect.names.get(position) {
         Some(name) if !name.is_empty() => name.clone(),
-        _ => at.to_string(),
+        _ => position.to_string(),
     };
     (0..dialect.width.max(dialect.names.len())).map(column_name).collect()
 }
@@ -263,15 +263,17 @@ pub(super) fn detect_columns(
         return assign_roles_by_order(dialect, rows, (requested, width), may_lack_rating).map_err(ambiguous);
     }
     let mut found = assign_roles_by_name(&dialect.names, requested);
-    let is_unnamed = |at: usize| dialect.names[at].is_empty() || dialect.names[at].starts_with("Unnamed: ");
-    let is_free = |at: &usize| !found.contains(&Some(*at)) && !is_unnamed(*at);
+    let is_unnamed = |position: usize| {
+        dialect.names[position].is_empty() || dialect.names[position].starts_with("Unnamed: ")
+    };
+    let is_free = |position: &usize| !found.contains(&Some(*position)) && !is_unnamed(*position);
     let mut free: Vec<usize> = (0..dialect.names.len()).filter(is_free).collect();
     let mut unassigned: Vec<usize> = (0..3).filter(|role| found[*role].is_none()).collect();
     if unassigned == [2] {
         // Only a numeric column can be the rating.
-        free.retain(|at| {
+        free.retain(|position| {
             rows.iter().any(|row| {
-                row.fields.get(*at).is_some_and(|field| parse_number(field, dialect.decimals).is_some())
+                row.fields.get(*position).is_some_and(|field| parse_number(field, dialect.decimals).is_some())
             })
         });
     }
@@ -292,12 +294,15 @@ pub(super) fn detect_columns(
         let pairs = if unassigned == [2] { super::NO_RATINGS } else { "" };
         return Err(ambiguous(&format!("cannot find a column for the {}{pairs}", roles.join(" or the "))));
     }
-    unassigned.iter().zip(free).for_each(|(role, at)| found[*role] = Some(at));
-    if requested[2].is_none() && found[2].is_some_and(|at| looks_like_timestamps(rows, at, dialect)) {
+    unassigned.iter().zip(free).for_each(|(role, position)| found[*role] = Some(position));
+    if requested[2].is_none()
+        && found[2].is_some_and(|position| looks_like_timestamps(rows, position, dialect))
+    {
         return Err(ambiguous("the presumed rating column looks like timestamps"));
     }
     let by_role = [0, 1, 2].map(|role| found[role].unwrap_or(role));
-    let [user, item, rating] = by_role.map(|at| column_names.get(at).cloned().unwrap_or_default());
+    let [user, item, rating] =
+        by_role.map(|position| column_names.get(position).cloned().unwrap_or_default());
     let remark = (by_role[2] != ABSENT)
         .then(|| format!("user, item and rating: columns {user:?}, {item:?} and {rating:?}"));
     Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark })
@@ -317,7 +322,7 @@ fn assign_roles_by_order(
         return Ok(ColumnPositions { by_role: [user, 1 - user, ABSENT], width: 2..=2, rating, remark });
     }
     let mut found = requested;
-    let mut free = (0..width.max(3)).filter(|at| !requested.contains(&Some(*at)));
+    let mut free = (0..width.max(3)).filter(|column| !requested.contains(&Some(*column)));
     found[..3].iter_mut().filter(|position| position.is_none()).for_each(|position| *position = free.next());
     if requested == [None; 4]
         && looks_like_timestamps(rows, 2, dialect)
@@ -344,27 +349,27 @@ pub(super) fn requested_columns(
         let exact = column_names.iter().position(|column_name| column_name == name);
         let ignoring_case =
             || column_names.iter().position(|column_name| column_name.to_lowercase() == name.to_lowercase());
-        let by_position = || name.parse().ok().filter(|at| *at < column_names.len());
-        let Some(at) = exact.or_else(ignoring_case).or_else(by_position) else {
+        let by_position = || name.parse().ok().filter(|position| *position < column_names.len());
+        let Some(position) = exact.or_else(ignoring_case).or_else(by_position) else {
             let names: Vec<&str> = column_names.iter().map(String::as_str).take(100).collect();
             return Err(unknown_name_error(&format!("{file}: --columns {}", ROLES[role]), name, &names));
         };
-        if requested.contains(&Some(at)) {
+        if requested.contains(&Some(position)) {
             return Err(Error::Usage(format!("--columns: column {name:?} is given twice")));
         }
-        requested[role] = Some(at);
+        requested[role] = Some(position);
     }
     Ok(requested)
 }
 
 /// Returns whether all values of a column are integer Unix timestamps, in seconds or milliseconds, from about
 /// 1985 to 2100.
-fn looks_like_timestamps(rows: &[Row], at: usize, dialect: &Dialect) -> bool {
+fn looks_like_timestamps(rows: &[Row], position: usize, dialect: &Dialect) -> bool {
     let is_time = |value: f64| {
         value.fract() == 0.0 && ((5e8..4.2e9).contains(&value) || (5e11..4.2e12).contains(&value))
     };
     let mut fields =
-        rows.iter().filter_map(|row| row.fields.get(at)).filter(|field| !is_missing(field)).peekable();
+        rows.iter().filter_map(|row| row.fields.get(position)).filter(|field| !is_missing(field)).peekable();
     fields.peek().is_some()
         && fields.all(|field| {
             parse_number(field, Decimals::Plain)

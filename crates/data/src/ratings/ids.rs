@@ -10,7 +10,8 @@ const MAX_IDS: usize = i32::MAX as usize;
 /// Integer IDs below this limit are looked up in an array, and larger ones in a hash map.
 const DENSE_LIMIT: u64 = 1 << 22;
 
-/// A set of IDs, numbered by first appearance. No strings are stored as long as all IDs are plain integers.
+/// A set of IDs, each with a provisional index in order of first appearance. No strings are stored as long as
+/// all IDs are plain integers.
 #[derive(Debug, Default)]
 pub(super) struct Ids {
     small: Vec<u32>,
@@ -23,7 +24,7 @@ impl Ids {
     pub(super) fn from_names(names: &[String]) -> Ids {
         let mut ids = Ids::default();
         for name in names {
-            // This cannot fail: the names are valid UTF-8, and their number was checked when they were first
+            // This cannot fail: the names are valid UTF-8, and their count was checked when they were first
             // added.
             let _ = ids.add(name.as_bytes());
         }
@@ -90,7 +91,7 @@ impl Ids {
         self.texts.as_ref().map_or(self.integers.len(), |(_, list)| list.len())
     }
 
-    /// Returns the final index of each provisional number, and the IDs in final order.
+    /// Returns the final index for each provisional index, and the IDs in final order.
     pub(super) fn into_index(self) -> (Vec<u32>, Vec<String>) {
         let count = self.len() as u32;
         if let Some((_, list)) = self.texts {

@@ -1,5 +1,5 @@
-//! The header, number format and columns of a ratings file. For new data, the training schema resolves what a
-//! few rows cannot.
+//! Detection of the header, number format and columns of a ratings file. New data may have too few rows for
+//! detection, so the training schema resolves any ambiguity.
 
 use super::columns::{
     ABSENT, ColumnPositions, ROLES, assign_roles_by_name, column_names, detect_columns, is_identifier,
@@ -80,7 +80,7 @@ impl Layout {
                 .map(String::from)
                 .into_iter()
                 .zip(columns.by_role)
-                .filter(|(_, at)| *at != ABSENT)
+                .filter(|(_, position)| *position != ABSENT)
                 .collect(),
             ..Schema::default()
         };
@@ -97,7 +97,7 @@ fn is_rating_guessed(dialect: &Dialect, columns: &ColumnPositions, reader: Reade
         && find_stored_names(&dialect.names, stored)[2].is_none()
 }
 
-/// Returns the form of a serialized data frame, which is comma-separated and has a header.
+/// Returns the dialect of a serialized data frame, which is comma-separated and has a header.
 fn frame_dialect(head: &str, hints: Hints) -> Option<Dialect> {
     let decimals = hints.decimals.unwrap_or_default();
     let dialect =
@@ -113,13 +113,14 @@ fn decimals(is_comma: bool) -> Decimals {
 
 /// Returns the positions of the user, the item and the rating in the training file.
 fn stored_positions(stored: &Schema) -> [Option<usize>; 3] {
-    [0, 1, 2].map(|role| stored.roles.iter().find(|(name, _)| name == ROLES[role]).map(|(_, at)| *at))
+    [0, 1, 2]
+        .map(|role| stored.roles.iter().find(|(name, _)| name == ROLES[role]).map(|(_, position)| *position))
 }
 
-/// Returns where `names` has the training file's user, item and rating columns.
+/// Returns the positions in `names` of the training file's user, item and rating columns.
 fn find_stored_names(names: &[String], stored: &Schema) -> [Option<usize>; 3] {
-    stored_positions(stored).map(|at| {
-        let stored_name = stored.columns.get(at?).filter(|_| stored.header == Some(true))?;
+    stored_positions(stored).map(|position| {
+        let stored_name = stored.columns.get(position?).filter(|_| stored.header == Some(true))?;
         let exact = names.iter().position(|name| name == stored_name);
         exact.or_else(|| names.iter().position(|name| name.to_lowercase() == stored_name.to_lowercase()))
     })
@@ -138,7 +139,8 @@ fn count_known(reader: Reader, [users, items]: [Vec<&str>; 2]) -> usize {
     })
 }
 
-/// Detects the form. In a table of text, only the training data can distinguish a header from a first row.
+/// Detects the dialect. If all fields are text, only the training data can distinguish a header from a first
+/// row.
 fn detect_dialect(
     head: &str,
     hints: Hints,
@@ -191,7 +193,10 @@ fn find_columns(
     }
     let positions @ [Some(user), Some(item), rating] = stored_positions(stored) else { return inferred };
     let agrees = |requested: [Option<usize>; 4]| {
-        requested.iter().zip(positions).all(|(requested, at)| requested.is_none() || *requested == at)
+        requested
+            .iter()
+            .zip(positions)
+            .all(|(requested, position)| requested.is_none() || *requested == position)
     };
     if !requested_columns(file, &stored.columns, options).is_ok_and(agrees) {
         return inferred;
@@ -213,9 +218,12 @@ fn find_columns(
         }
         _ => return inferred,
     };
-    let column = |at: usize| sample.iter().filter_map(|row| row.fields.get(at)).map(String::as_str).collect();
+    let column = |position: usize| {
+        sample.iter().filter_map(|row| row.fields.get(position)).map(String::as_str).collect()
+    };
     let known = |by_role: [usize; 3]| count_known(reader, [column(by_role[0]), column(by_role[1])]);
-    // A file without a header may also be in the standard order, which its IDs then show.
+    // A file without a header may use the standard column order instead of that of the training file. The
+    // order under which more of its IDs are known wins.
     let fits = |other: &ColumnPositions| {
         other.by_role == by_role || (dialect.names.is_empty() && known(other.by_role) > known(by_role))
     };

@@ -14,7 +14,8 @@ use std::collections::HashMap;
 #[derive(Debug)]
 pub(super) struct KnownIds {
     exact: Ids,
-    /// The IDs that differ from their canonical form, by that form; `None` if several share it.
+    /// Maps a canonical form to the index of the non-canonical ID that has it; `None` if several IDs share
+    /// it.
     aliases: HashMap<String, Option<u32>>,
 }
 
@@ -44,8 +45,8 @@ impl KnownIds {
     }
 }
 
-/// Returns an integer as plain digits, and other text without the `'` that [`tsv_cell`](crate::tsv_cell)
-/// adds.
+/// Normalizes an ID: writes integers as plain digits, and strips the leading `'` that
+/// [`tsv_cell`](crate::tsv_cell) adds to formulas.
 fn canonical(id: &str) -> Cow<'_, str> {
     if let Some(formula) = id.strip_prefix('\'').filter(|rest| is_formula(rest)) {
         return formula.into();
@@ -66,7 +67,7 @@ fn canonical(id: &str) -> Cow<'_, str> {
 }
 
 impl Names {
-    /// Returns the number of each user in `ids`, or `None` for an unknown one.
+    /// Returns the index of each user in `ids`, or `None` for an unknown one.
     ///
     /// An ID without an exact match matches the known ID that is the same integer, if there is only one.
     ///
@@ -80,7 +81,7 @@ impl Names {
         find_all(&self.rows, ids)
     }
 
-    /// Returns the number of each item in `ids`, matched as in [`Names::find_rows`].
+    /// Returns the index of each item in `ids`, matched as in [`Names::find_rows`].
     pub fn find_columns<'a>(&self, ids: impl IntoIterator<Item = &'a str>) -> Vec<Option<u32>> {
         find_all(&self.columns, ids)
     }

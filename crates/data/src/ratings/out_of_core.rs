@@ -67,7 +67,8 @@ impl SpilledRatings {
     }
 }
 
-/// Maps a provisional ID to its final index. An ID that is not in `index` is unchanged.
+/// Maps a provisional index, which is in order of first appearance, to its final index. A value that is not
+/// in `index` is unchanged.
 fn final_index(index: &[u32], id: u32) -> u32 {
     index.get(id as usize).copied().unwrap_or(id)
 }

@@ -11,7 +11,8 @@ pub enum ClassWeights {
     /// `none`: every class has weight 1.
     #[default]
     None,
-    /// `balanced`: all classes get the same total weight, by the factor Σ w / (classes · Σ w of the class).
+    /// `balanced`: all classes get the same total weight. The factor of a class is the mean total weight of
+    /// all classes divided by its own total weight.
     Balanced,
     /// `a=2,b=1`: weights by class name. Other classes have weight 1.
     Named(Vec<(String, f64)>),

@@ -1,9 +1,9 @@
-//! Class numbering and target statistics.
+//! Class indices and target statistics.
 
 use crate::{Data, Shape, UNKNOWN};
 use std::collections::HashMap;
 
-/// The number of distinct labels above which they may be values of a quantity.
+/// The number of distinct labels above which the labels may be regression targets rather than classes.
 const MAX_ARBITRARY_CLASSES: usize = 20;
 
 /// A guess at what integer labels represent.
@@ -12,7 +12,8 @@ const MAX_ARBITRARY_CLASSES: usize = 20;
 pub enum LabelKind {
     /// Classes: few labels that repeat, or consecutive numbers.
     Classes,
-    /// Class codes or a quantity such as an age: arbitrary numbers that are many or rarely repeat.
+    /// Either class codes or a quantity such as an age: the labels are not consecutive, and there are many of
+    /// them or they rarely repeat.
     Ambiguous,
     /// A quantity or an ID: many labels that rarely repeat.
     Quantity,
@@ -23,7 +24,8 @@ impl Shape {
     pub fn label_kind(&self) -> LabelKind {
         let &[first, .., last] = self.classes.as_slice() else { return LabelKind::Classes };
         let count = self.classes.len();
-        // Text labels are numbered from 0. A sample of numbered classes may lack a fifth of them.
+        // Class IDs start near 0 and are nearly consecutive: up to a fifth of their range may be absent from
+        // a sample. Text labels are indexed from 0, so they always qualify.
         let is_enumeration = (0..=2).contains(&first) && last.abs_diff(first) < (count + count / 4) as u64;
         match (count > MAX_ARBITRARY_CLASSES, count > 2 && 2 * count > self.rows) {
             (true, true) => LabelKind::Quantity,

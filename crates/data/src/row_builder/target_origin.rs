@@ -1,4 +1,5 @@
-//! Origins for regression targets that are far from zero, such as Unix times.
+//! Origins for regression targets that are far from zero, such as Unix times. An *origin* is an offset that
+//! is subtracted from all targets.
 //!
 //! Blocks store targets in single precision, which rounds a Unix time to a multiple of 128 seconds. Relative
 //! to the middle of their range, targets are accurate to 2⁻²⁵ of that range. The model trains on the
@@ -8,7 +9,8 @@ use crate::{Data, Names, ReadOptions, Shape};
 
 /// The magnitude above which single precision cannot represent every integer.
 const MAX_EXACT_INTEGER: f64 = (1u32 << f32::MANTISSA_DIGITS) as f64;
-/// The ratio of magnitude to range above which smaller targets also get an origin.
+/// The ratio of magnitude to range above which targets get an origin even though they are below
+/// [`MAX_EXACT_INTEGER`].
 const MAX_MAGNITUDE_PER_RANGE: f64 = 256.0;
 
 impl ReadOptions {
@@ -16,7 +18,8 @@ impl ReadOptions {
     ///
     /// Only a model with an unpenalized intercept should request this.
     pub fn shift_targets(&mut self) {
-        // This struct cannot gain a field, so the request is stored in `deeds`, which otherwise applies only to ratings.
+        // `ReadOptions` is a released type and cannot gain a field, so the request is stored in `deeds`,
+        // which otherwise applies only to ratings.
         (self.targets, self.deeds) = (true, true);
     }
 

@@ -3,8 +3,8 @@
 //!
 //! Each column has `nonzeros` values. With probability `keep`, it is the previous column plus noise of
 //! relative size `jitter`, rescaled to the same variance; otherwise its rows and normal values are drawn
-//! anew. The targets are x·w + noise, where w is normal on `support` columns and the noise has `noise` times
-//! the standard deviation of x·w.
+//! anew. The target of a row x is x·w plus noise. The weights w are normally distributed on `support` columns
+//! and zero elsewhere, and the noise has `noise` times the standard deviation of x·w.
 
 use super::{Generator, Parameters, rounded};
 use crate::row_builder::{LabelIndex, RowBuilder};

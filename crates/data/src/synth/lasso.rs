@@ -1,6 +1,6 @@
-//! Dense regression data whose neighboring normal columns have a given correlation. The targets are x·w +
-//! noise, where w is normal on `support` random columns and zero elsewhere, and the noise has `noise` times
-//! the standard deviation of x·w.
+//! Dense regression data with normally distributed columns, in which neighboring columns have a given
+//! correlation. The target of a row x is x·w plus noise. The weights w are normally distributed on `support`
+//! random columns and zero elsewhere, and the noise has `noise` times the standard deviation of x·w.
 
 use super::{Generator, Parameters, rounded};
 use crate::row_builder::{LabelIndex, RowBuilder};
@@ -68,7 +68,8 @@ fn weights(seed: u64, columns: usize, support: usize) -> Vec<(usize, f64)> {
     weights
 }
 
-/// Returns the standard deviation of x·w, where columns j and k have the correlation c^|j − k|.
+/// Returns the standard deviation of the noise-free target. Two columns that are d positions apart have the
+/// correlation `correlation` to the power d.
 fn signal_deviation(weights: &[(usize, f64)], correlation: f64) -> f64 {
     let (mut variance, mut cross_terms, mut last) = (0.0, 0.0, 0);
     for (at, weight) in weights {

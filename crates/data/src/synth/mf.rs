@@ -1,5 +1,6 @@
-//! Synthetic ratings 3.5 + p·q + noise. The factors are normal and scaled so that p·q has variance 1. Users
-//! are sampled uniformly and items by a power law. The best achievable test RMSE is `noise`.
+//! Synthetic ratings of the form 3.5 + p·q + noise, where p is the user's factor and q the item's. The
+//! factors are normally distributed and scaled so that p·q has variance 1. Users are sampled uniformly and
+//! items by a power law. The best achievable test RMSE is `noise`.
 
 use super::{Generator, Parameters, rounded};
 use crate::ratings::RatingsBuilder;
@@ -30,7 +31,8 @@ fn generate(
     let mut builder = RatingsBuilder::new(options, reference);
     for _ in 0..count {
         let user = rng.below(users);
-        // x = u^2.5 has a density proportional to x^-0.6, so a few items are much more popular than the rest.
+        // For a uniform u, x = u^2.5 has a density proportional to x^-0.6, so a few items are much more
+        // popular than the rest.
         let unit = rng.unit();
         let item = ((unit * unit * unit.sqrt() * items as f64) as usize).min(items - 1);
         let (p, q) = (&user_factors[user * rank..][..rank], &item_factors[item * rank..][..rank]);

@@ -8,14 +8,14 @@ use dunlin_text::{Decimals, Separator, is_missing, parse_number};
 use std::collections::HashSet;
 
 impl Columns<'_> {
-    pub(super) fn column_type(&self, at: usize, profile: &Profile) -> ColumnType {
+    pub(super) fn column_type(&self, position: usize, profile: &Profile) -> ColumnType {
         if !self.reader.legacy_rules {
-            profile.columns[at].column_type()
-        } else if !self.is_text(at) {
+            profile.columns[position].column_type()
+        } else if !self.is_text(position) {
             ColumnType::Numeric
-        } else if self.is_mostly(at, is_numeric_date) {
+        } else if self.is_mostly(position, is_numeric_date) {
             ColumnType::Date
-        } else if self.is_unique(at) {
+        } else if self.is_unique(position) {
             ColumnType::Identifier
         } else {
             ColumnType::Categorical
@@ -23,67 +23,71 @@ impl Columns<'_> {
     }
 
     /// Returns whether most of the sampled values are text.
-    pub(super) fn is_text(&self, at: usize) -> bool {
+    pub(super) fn is_text(&self, position: usize) -> bool {
         if self.reader.legacy_rules {
-            self.is_mostly(at, |value| parse_unitless(value, self.dialect.decimals).is_none())
+            self.is_mostly(position, |value| parse_unitless(value, self.dialect.decimals).is_none())
         } else {
-            self.sample.columns[at].is_mostly_text()
+            self.sample.columns[position].is_mostly_text()
         }
     }
 
-    fn is_mostly(&self, at: usize, test: impl Fn(&str) -> bool) -> bool {
-        let present = || self.values(at).filter(|value| !is_missing(value));
+    fn is_mostly(&self, position: usize, test: impl Fn(&str) -> bool) -> bool {
+        let present = || self.values(position).filter(|value| !is_missing(value));
         2 * present().filter(|value| test(value)).count() > present().count()
     }
 
-    fn is_unique(&self, at: usize) -> bool {
+    fn is_unique(&self, position: usize) -> bool {
         let mut seen = HashSet::new();
-        self.rows.len() >= MIN_IDENTIFIER_ROWS && self.values(at).all(|value| seen.insert(value))
+        self.rows.len() >= MIN_IDENTIFIER_ROWS && self.values(position).all(|value| seen.insert(value))
     }
 
     /// Returns whether the sampled values increase by one from row to row.
-    pub(super) fn is_row_counter(&self, at: usize) -> bool {
+    pub(super) fn is_row_counter(&self, position: usize) -> bool {
         let values: Option<Vec<f64>> =
-            self.values(at).map(|text| parse_number(text, self.dialect.decimals)).collect();
+            self.values(position).map(|text| parse_number(text, self.dialect.decimals)).collect();
         self.rows.len() >= MIN_IDENTIFIER_ROWS
             && values.is_some_and(|all| all.windows(2).all(|pair| pair[1] == pair[0] + 1.0))
     }
 
     /// Returns whether a column has unique integers and the name of an ID or a row number.
-    pub(in crate::csv) fn is_numeric_id(&self, at: usize) -> bool {
+    pub(in crate::csv) fn is_numeric_id(&self, position: usize) -> bool {
         const ROW_NUMBERS: [&str; 6] = ["order", "index", "no", "number", "row", "instant"];
-        let (column_name, lowercase) = (&self.column_names[at], self.column_names[at].to_lowercase());
+        let (column_name, lowercase) =
+            (&self.column_names[position], self.column_names[position].to_lowercase());
         let mut words = lowercase.split(|c: char| !c.is_alphanumeric());
         let is_id = words.clone().any(|word| ["id", "rowid", "rownames", "rownumber"].contains(&word))
             || column_name.ends_with("Id")
             || column_name == "PID"
             || column_name.strip_suffix("ID").is_some_and(|start| start.ends_with(char::is_lowercase));
-        is_id && self.is_unique(at) && self.values(at).all(|value| value.parse::<u64>().is_ok())
-            || words.any(|word| ROW_NUMBERS.contains(&word)) && self.is_row_counter(at)
+        is_id && self.is_unique(position) && self.values(position).all(|value| value.parse::<u64>().is_ok())
+            || words.any(|word| ROW_NUMBERS.contains(&word)) && self.is_row_counter(position)
     }
 
     /// Chooses the decimal mark: by the option, else by the numbers in the table, else by the training
     /// schema.
     pub(super) fn choose_decimals(&self, plan: &mut Plan, profile: &Profile) {
-        let is_numeric = |at: &usize| {
-            let column = &profile.columns[*at];
-            matches!(plan.roles[*at], Role::Number(_) | Role::Label | Role::Weight)
+        let is_numeric = |position: &usize| {
+            let column = &profile.columns[*position];
+            matches!(plan.roles[*position], Role::Number(_) | Role::Label | Role::Weight)
                 && (!column.is_mostly_text() || column.looks_like_quantities())
         };
         let numeric: Vec<usize> = (0..plan.roles.len()).filter(is_numeric).collect();
         let explicit = self.reader.options.decimal_comma;
-        // For a data frame, the option also describes how its floats were serialized, which says nothing about its text.
+        // For a data frame, the option only describes how its float columns were serialized. Its text columns
+        // may still use another decimal mark.
         let allows_column_marks = !self.reader.legacy_rules && (explicit.is_none() || self.reader.is_frame);
-        for (at, format) in plan.formats.iter_mut().enumerate().filter(|_| allows_column_marks) {
-            let stored =
-                self.reader.schema.and_then(|schema| schema.column_decimal_comma(&self.column_names[at]));
+        for (position, format) in plan.formats.iter_mut().enumerate().filter(|_| allows_column_marks) {
+            let stored = self
+                .reader
+                .schema
+                .and_then(|schema| schema.column_decimal_comma(&self.column_names[position]));
             format.decimal_comma =
-                stored.map(|stored| profile.columns[at].decimals.is_decimal_comma().unwrap_or(stored));
+                stored.map(|stored| profile.columns[position].decimals.is_decimal_comma().unwrap_or(stored));
         }
         let undecided: Vec<usize> =
-            numeric.into_iter().filter(|at| plan.formats[*at].decimal_comma.is_none()).collect();
+            numeric.into_iter().filter(|position| plan.formats[*position].decimal_comma.is_none()).collect();
         let mut evidence = DecimalEvidence::default();
-        undecided.iter().for_each(|at| evidence.merge(&profile.columns[*at].decimals));
+        undecided.iter().for_each(|position| evidence.merge(&profile.columns[*position].decimals));
         let training = self.reader.schema.and_then(|schema| schema.decimal_comma);
         let detected =
             (self.dialect.decimals != Decimals::Plain).then_some(self.dialect.decimals == Decimals::Comma);
@@ -104,30 +108,34 @@ impl Columns<'_> {
         columns: &[usize],
         profile: &Profile,
     ) {
-        let evidence = |at: usize| &profile.columns[at].decimals;
+        let evidence = |position: usize| &profile.columns[position].decimals;
         let others: Vec<usize> = columns
             .iter()
             .copied()
-            .filter(|at| evidence(*at).is_decimal_comma() == Some(!table_has_comma))
+            .filter(|position| evidence(*position).is_decimal_comma() == Some(!table_has_comma))
             .collect();
-        for &at in columns {
-            // The schema of a data frame has no decimal point for the whole table.
-            if !others.is_empty() || self.reader.is_frame && !table_has_comma && evidence(at).has_commas {
-                plan.formats[at].decimal_comma = evidence(at).is_decimal_comma().or(Some(table_has_comma));
+        for &position in columns {
+            // The schema of a data frame does not store a table-wide decimal point, so columns whose numbers
+            // contain commas record their own mark.
+            if !others.is_empty() || self.reader.is_frame && !table_has_comma && evidence(position).has_commas
+            {
+                plan.formats[position].decimal_comma =
+                    evidence(position).is_decimal_comma().or(Some(table_has_comma));
             }
         }
         if !others.is_empty() {
             let (column_mark, table_mark) =
                 if table_has_comma { ("point", "comma") } else { ("comma", "point") };
             let column_names =
-                join_truncated(others.iter().map(|at| format!("{:?}", self.column_names[*at])));
+                join_truncated(others.iter().map(|position| format!("{:?}", self.column_names[*position])));
             let mut remark = format!(
                 "numbers are read with a decimal {column_mark} in {column_names}, and with a decimal {table_mark} in other columns"
             );
-            let mut guessed = columns.iter().filter(|at| evidence(**at).is_decimal_comma().is_none());
-            let example = guessed.find_map(|at| {
-                let field = evidence(*at).ambiguous.as_ref()?;
-                Some(format!(", where {field} is {}", plan.number(*at, field)?))
+            let mut guessed =
+                columns.iter().filter(|position| evidence(**position).is_decimal_comma().is_none());
+            let example = guessed.find_map(|position| {
+                let field = evidence(*position).ambiguous.as_ref()?;
+                Some(format!(", where {field} is {}", plan.number(*position, field)?))
             });
             remark.extend(example);
             plan.remarks.push(remark);

@@ -44,30 +44,30 @@ impl Columns<'_> {
         let mut plan = Plan { numeric_count, names: names.clone(), ..self.uniform_plan(Role::Skip) };
         let positions: HashMap<&str, usize> = self.column_names.iter().map(String::as_str).zip(0..).collect();
         // Case is ignored, except between training columns such as `x` and `X`.
-        let is_other_column = |at: &usize| {
+        let is_other_column = |position: &usize| {
             let stored = self.reader.schema.iter().flat_map(|schema| &schema.columns);
             stored
                 .chain(feature_columns(reference))
                 .chain(&names.label)
-                .any(|name| *name == self.column_names[*at])
+                .any(|name| *name == self.column_names[*position])
         };
         let find = |name: &String| {
             positions
                 .get(name.as_str())
                 .copied()
-                .or_else(|| self.find_by_name(name).filter(|at| !is_other_column(at)))
+                .or_else(|| self.find_by_name(name).filter(|position| !is_other_column(position)))
         };
         let features = names.columns.get(..numeric_count).unwrap_or_default();
         let mut absent = Vec::new();
         for (name, index) in features.iter().zip(0..) {
             match find(name) {
-                Some(at) => plan.roles[at] = Role::Number(index),
+                Some(position) => plan.roles[position] = Role::Number(index),
                 None => absent.push(name.as_str()),
             }
         }
         for (category, index) in names.categories.iter().zip(0..) {
             match find(&category.column) {
-                Some(at) => plan.roles[at] = Role::Categorical(index),
+                Some(position) => plan.roles[position] = Role::Categorical(index),
                 None => absent.push(&category.column),
             }
         }
@@ -77,8 +77,8 @@ impl Columns<'_> {
         let weight = [&options.weight, &names.weight].into_iter().flatten();
         let weight =
             weight.into_iter().find_map(|name| self.find_by_name(name).or_else(|| by_position(name)));
-        if let Some(at) = weight.filter(|at| plan.roles[*at] == Role::Skip) {
-            plan.roles[at] = Role::Weight;
+        if let Some(position) = weight.filter(|position| plan.roles[*position] == Role::Skip) {
+            plan.roles[position] = Role::Weight;
         }
         let has_feature_names = !features.is_empty() || !names.categories.is_empty();
         // Columns without names are assumed to be in the order of the training data.
@@ -93,18 +93,19 @@ impl Columns<'_> {
         }
         if is_positional && (!has_feature_names || !absent.is_empty()) {
             plan.roles = (0..width as u32).map(Role::Number).collect();
-        } else if let Some(at) = self.find_label_from_reference(options, reference, &plan) {
-            plan.roles[at] = Role::Label;
+        } else if let Some(position) = self.find_label_from_reference(options, reference, &plan) {
+            plan.roles[position] = Role::Label;
             plan.is_numeric_label = names.classes.is_empty();
             if !has_feature_names {
-                let others = (0..width).filter(|other| *other != at && !self.is_empty(*other));
+                let others = (0..width).filter(|other| *other != position && !self.is_empty(*other));
                 others.zip(0..).for_each(|(other, index)| {
                     plan.roles[other] =
                         if (index as usize) < numeric_count { Role::Number(index) } else { Role::Skip };
                 });
             }
         } else if !has_feature_names {
-            (0..width.min(numeric_count)).for_each(|at| plan.roles[at] = Role::Number(at as u32));
+            (0..width.min(numeric_count))
+                .for_each(|position| plan.roles[position] = Role::Number(position as u32));
         }
         self.apply_schema(&mut plan);
         self.choose_decimals(&mut plan, profile);
@@ -117,25 +118,28 @@ impl Columns<'_> {
         Ok(plan)
     }
 
-    /// Sets the number formats of the training data, and counts the columns that it did not have.
+    /// Applies the number formats of the training data to `plan`, and counts the columns that the training
+    /// data did not have.
     fn apply_schema(&self, plan: &mut Plan) {
         let Reader { options, schema, .. } = self.reader;
         let training = schema.map_or(&[][..], |schema| &schema.columns);
         for (name, unit) in schema.iter().flat_map(|schema| &schema.units) {
-            if let Some(at) = self.find_by_name(name) {
-                plan.formats[at].unit.clone_from(unit);
+            if let Some(position) = self.find_by_name(name) {
+                plan.formats[position].unit.clone_from(unit);
             }
         }
-        for at in options.numeric_columns().iter().filter_map(|name| self.find_as_in_training(name)) {
-            plan.formats[at].is_declared = true;
+        for position in options.numeric_columns().iter().filter_map(|name| self.find_as_in_training(name)) {
+            plan.formats[position].is_declared = true;
         }
         let expected: HashSet<String> =
             training.iter().chain(&options.ignore).map(|name| name.to_lowercase()).collect();
         let skipped = || {
-            (0..self.column_names.len()).filter(|at| plan.roles[*at] == Role::Skip && !self.is_unnamed(*at))
+            (0..self.column_names.len())
+                .filter(|position| plan.roles[*position] == Role::Skip && !self.is_unnamed(*position))
         };
-        plan.unknown_columns =
-            skipped().filter(|at| !expected.contains(&self.column_names[*at].to_lowercase())).count();
+        plan.unknown_columns = skipped()
+            .filter(|position| !expected.contains(&self.column_names[*position].to_lowercase()))
+            .count();
         if self.dialect.names.is_empty()
             && self.column_names.len() < training.len()
             && skipped().next().is_some()
@@ -153,7 +157,7 @@ impl Columns<'_> {
             .reader
             .schema
             .zip(name.parse::<usize>().ok())
-            .and_then(|(schema, at)| schema.columns.get(at))
+            .and_then(|(schema, position)| schema.columns.get(position))
         {
             Some(column_name) => self.find_by_name(name).or_else(|| self.find_by_name(column_name)),
             None => self.find(name),
@@ -167,7 +171,7 @@ impl Columns<'_> {
         reference: &Data,
         plan: &Plan,
     ) -> Option<usize> {
-        let is_free = |at: &usize| plan.roles[*at] == Role::Skip;
+        let is_free = |position: &usize| plan.roles[*position] == Role::Skip;
         let requested = options.label.as_ref().filter(|label| *label != "none");
         let candidates = [requested, reference.names.label.as_ref()].into_iter().flatten();
         let named = candidates
@@ -179,7 +183,8 @@ impl Columns<'_> {
             return named;
         }
         // Models from older releases do not store the label's name, and other formats have no column names.
-        let last = || (0..self.column_names.len()).rfind(|at| is_free(at) && !self.is_empty(*at));
+        let last =
+            || (0..self.column_names.len()).rfind(|position| is_free(position) && !self.is_empty(*position));
         let has_more = self.column_names.len() > reference.shape.columns;
         named
             .or_else(|| self.find_conventional_label().filter(is_free))
