@@ -1,9 +1,12 @@
 //! Compares the round-trip latency and throughput between two processes with those of plain blocking sockets.
 //!
-//!     cargo run --release -p dunlin-comm --example roundtrip [trips]
+//! ```text
+//! cargo run --release -p dunlin-comm --example roundtrip [trips]
+//! ```
 //!
-//! With `latencies`, it measures round trips only. It alternates between the two and prints medians over
-//! several repetitions. `spin` rows have one core per rank, and `sleep` rows have more ranks than cores.
+//! With the argument `trips`, the program measures only latency. It alternates between Dunlin and plain
+//! sockets and prints medians over several repetitions. The `spin` rows are measured with one core per rank,
+//! and the `sleep` rows with more ranks than cores.
 
 use dunlin_comm::Job;
 use dunlin_comm::time::Clock;

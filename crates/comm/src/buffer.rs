@@ -5,8 +5,9 @@ use bytemuck::{Pod, Zeroable};
 /// Alignment of a [`Buffer`] in bytes: one cache line.
 const CACHE_LINE: usize = 64;
 
-/// The allocation unit of a [`Buffer`]. With a larger alignment than its default, the allocator would zero
-/// the memory by writing to it. With this one, the OS maps zero pages on first write.
+/// The allocation unit of a [`Buffer`]. It is aligned to only 16 bytes, so that the allocator can let the OS
+/// map zero pages on first write. For a larger alignment, the allocator would zero the memory by writing to
+/// it.
 #[derive(Clone, Copy, Pod, Zeroable)]
 #[repr(C, align(16))]
 struct Block([u8; CACHE_LINE / 4]);

@@ -2,9 +2,11 @@
 //!
 //! Floating-point sums depend on their order. The order here is that of a binary tree over *leaves* (lanes,
 //! or logical workers), which depends neither on the number of ranks nor on which rank hosts a leaf. Each
-//! rank reduces the maximal subtrees that it hosts, and these partial results are combined along the same
-//! tree. The result is therefore bitwise identical on any number of ranks. In exchange, a rank sends up to
-//! 2·log2(leaves) partial results instead of one.
+//! rank reduces the maximal subtrees that it hosts, and these partial results (*parts*) are combined along
+//! the same tree. The result is therefore bitwise identical on any number of ranks. In exchange, a rank sends
+//! up to 2·log2(leaves) parts instead of one.
+//!
+//! The *members* are the ranks that take part in collectives. By default, all ranks are members.
 
 use crate::{Buffer, Channel, Comm, Locality, Message, Result};
 use std::sync::Arc;
@@ -233,9 +235,12 @@ impl Comm {
         Ok(())
     }
 
-    /// Reduces small arrays along a binomial tree of ranks. Member r receives the parts of r + 1, r + 2, r +
-    /// 4, ... (for offsets below its lowest set bit), combines siblings, and sends the remaining parts to r
-    /// with that bit cleared. The result is broadcast back along the same edges.
+    /// Reduces small arrays along a binomial tree of the members.
+    ///
+    /// Let b be the lowest set bit of the member index r. Member r receives the parts of member r + d for
+    /// each power of two d below b, combines sibling subtrees, and sends the remaining parts to member r − b.
+    /// Member 0 is the root and receives from every power of two. The result is broadcast back along the same
+    /// edges.
     fn reduce_along_rank_tree<T: Number>(
         &mut self,
         parts: Vec<(Node, Arc<Buffer>)>,

@@ -74,7 +74,7 @@ impl Comm {
         Comm { _listener: Some(listener), ..self }
     }
 
-    /// Returns this rank's number, starting at 0.
+    /// Returns the zero-based rank of this communicator.
     pub fn rank(&self) -> usize {
         self.rank
     }
@@ -150,8 +150,9 @@ impl Comm {
         self.link.place()
     }
 
-    /// Sleeps for `duration`, as a slow machine would. In the simulator this advances virtual time, which is
-    /// also how computation is charged, and the rank's service does not reply during the pause.
+    /// Sleeps for `duration`, to imitate a slow machine. In the simulator, this advances the rank's virtual
+    /// time instead, which is how callers account for computation. A simulated rank's service does not reply
+    /// during the pause.
     pub fn pause(&mut self, duration: Duration) {
         match self.locality() {
             Locality::Simulator => self.link.compute(duration),
@@ -180,12 +181,12 @@ impl Comm {
             }
             None => {
                 let mut make = Some(make);
-                let mut once = |old| match make.take() {
+                let mut make_once = |old| match make.take() {
                     Some(make) => make(old),
                     None => unreachable!("a link installs a service once"),
                 };
-                if !self.link.install(&mut once) {
-                    self.service = Some(once(self.service.take()));
+                if !self.link.install(&mut make_once) {
+                    self.service = Some(make_once(self.service.take()));
                 }
             }
         }
@@ -226,7 +227,7 @@ impl Comm {
         };
         let mut slot = services[to].lock().unwrap_or_else(PoisonError::into_inner);
         let Some(service) = slot.as_mut() else {
-            drop(slot); // Not installed yet; its rank handles the message when it next polls.
+            drop(slot); // The service is not installed yet, so rank `to` handles the message when it next polls.
             return self.send(to, Channel::SERVICE, message);
         };
         let mut out = Outbox::new();
@@ -258,9 +259,12 @@ impl Comm {
     pub fn recv(&mut self, channel: Channel, from: Option<usize>, what: &str) -> Result<Message> {
         let start = self.now();
         // Tracking the progress of peers has a cost, so only long waits request it.
-        let limit = self.waits.stall_timeout;
-        let short_wait =
-            if self.locality() == Locality::Simulator { limit } else { limit.min(self.warn_after) / 2 };
+        let stall_timeout = self.waits.stall_timeout;
+        let short_wait = if self.locality() == Locality::Simulator {
+            stall_timeout
+        } else {
+            stall_timeout.min(self.warn_after) / 2
+        };
         if let Some(message) = self.recv_deadline(channel, from, start + short_wait)? {
             return Ok(message);
         }

@@ -22,7 +22,8 @@ use std::time::Duration;
 /// Maximum number of frames in one vectored write. macOS rejects a write of 2 GiB or more, which eight frames
 /// can reach.
 const MAX_FRAMES_PER_WRITE: usize = if cfg!(target_os = "macos") { 7 } else { 8 };
-/// Frames up to this size are copied into one buffer, which is cheaper than a vectored write of three.
+/// Frames up to this size are copied into one buffer, which is cheaper than a vectored write of the header,
+/// head and body.
 const SMALL_BYTES: usize = 1 << 10;
 /// Approximate timeout of [`Connection::fill_blocking`]. The kernel rounds it to timer ticks.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(4);
@@ -78,8 +79,8 @@ impl Outgoing {
     }
 }
 
-/// Writes never block and never raise SIGPIPE. The program may have enabled that signal so that it exits when
-/// its standard output closes.
+/// Flags that keep a write from blocking or raising SIGPIPE. The program may have enabled that signal so that
+/// it exits when its standard output closes.
 #[cfg(not(target_os = "macos"))]
 const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 /// On macOS, [`Connection::new`] sets socket options with the same effect.
@@ -87,7 +88,8 @@ const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 const SEND_FLAGS: SendFlags = SendFlags::empty();
 
 /// Whether sockets stay in blocking mode, which saves [`Connection::fill_blocking`] a system call. All other
-/// calls then pass `MSG_DONTWAIT`, which macOS ignores when a send buffer is full.
+/// calls then pass `MSG_DONTWAIT`. That does not work on macOS, which ignores the flag when a send buffer is
+/// full.
 const BLOCKING_SOCKETS: bool = !cfg!(target_os = "macos");
 
 /// Returns the number of bytes that a write accepted, or 0 if it would block.
@@ -113,8 +115,8 @@ impl Connection {
         stream
             .set_nonblocking(!BLOCKING_SOCKETS)
             .map_err(Error::io("setting the blocking mode of a connection"))?;
-        // This fails only if the peer has already disconnected, and the standard library sets it on new
-        // sockets too.
+        // Ignore errors: the call fails only if the peer has already disconnected, and the standard library
+        // also sets this option on new sockets.
         #[cfg(target_os = "macos")]
         let _ = rustix::net::sockopt::set_socket_nosigpipe(&stream, true);
         // A non-blocking socket needs no timeout, and macOS cannot set one after the peer has disconnected.

@@ -10,7 +10,8 @@
 //!
 //! One thread owns all connections, so I/O continues while the process computes. Each connection carries
 //! messages in one direction, and messages from one sender arrive in order. A name has the form
-//! `host:port/number`. Without the number, it refers to whichever process listens at that address.
+//! `host:port/id`, where the ID distinguishes successive processes at one address. A plain `host:port` refers
+//! to whichever process listens at that address.
 
 use crate::connection::{Connection, Pool, Progress, control_frame, wait};
 use crate::failure_detector::{self, drain_waker, wake};
@@ -101,10 +102,10 @@ impl Hosts {
             dynamic::open((resolved[0], &self.addresses[0]), requested_rank, None, is_remote)?;
         // Make the name unique, because a new process may reuse the port of a failed one.
         let instance = format!("{address} {} {}", std::process::id(), unix_time());
-        let number = XxHash3_64::oneshot(instance.as_bytes());
-        let name = format!("{address}/{:08x}", number as u32);
+        let instance_id = XxHash3_64::oneshot(instance.as_bytes());
+        let name = format!("{address}/{:08x}", instance_id as u32);
         let identity = Identity {
-            rank: number as usize,
+            rank: instance_id as usize,
             size: self.size(),
             token: self.token.clone(),
             address: name.clone(),
@@ -123,7 +124,7 @@ impl Endpoint {
         listener: HandshakeListener,
         heartbeat_timeout: Duration,
     ) -> Result<Endpoint> {
-        let (waker, inner) = failure_detector::waker_pair()?;
+        let (waker, thread_waker) = failure_detector::waker_pair()?;
         let (commands, command_receiver) = unbounded();
         let (event_sender, events) = unbounded();
         let name = identity.address.clone();
@@ -132,7 +133,7 @@ impl Endpoint {
             identity,
             listener,
             commands: command_receiver,
-            waker: inner,
+            waker: thread_waker,
             self_sender,
             events: event_sender,
             outgoing: BTreeMap::new(),
@@ -234,7 +235,7 @@ impl IoThread {
             } else {
                 self.heartbeat_interval()
             });
-            self.read(&readable); // Read first, while the indices still match those of the poll.
+            self.read(&readable); // Read before handling commands, while the indices still match those of the poll.
             while let Ok(command) = self.commands.try_recv() {
                 match command {
                     Command::Send { to, frames } => self.send(to, frames),
@@ -324,7 +325,7 @@ impl IoThread {
         };
         let thread = std::thread::Builder::new().name("dunlin-connect".into()).spawn(work);
         if let Err(error) = thread.map_err(Error::io("starting a thread to connect")) {
-            // This thread holds the receiver.
+            // The send cannot fail, because this thread holds the receiver.
             let _ = self.self_sender.0.send(Command::Connected { peer: name, stream: Err(error) });
         }
     }
@@ -398,7 +399,8 @@ impl IoThread {
         }
     }
 
-    /// Closes both connections to a peer, which the peer also detects, and reports the failure.
+    /// Closes both connections to a peer and reports the peer as failed. The peer in turn sees its
+    /// connections close.
     fn disconnect(&mut self, peer: String, reason: String) {
         self.outgoing.remove(&peer);
         self.incoming.retain(|incoming| incoming.peer != peer);

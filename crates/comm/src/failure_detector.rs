@@ -1,19 +1,20 @@
 //! Failure detection between processes.
 //!
-//! Each process runs a heartbeat thread with a dedicated control connection to rank 0, and rank 0 has one to
-//! every rank. A rank therefore stays alive to its peers while it computes or loads data. Heartbeats are sent
-//! every `HEARTBEAT_INTERVAL`. A peer has failed if it misses three of them (more between hosts) or closes
-//! its connection without a goodbye.
+//! Each process has a heartbeat thread in addition to the *rank's thread*, which runs the job. The heartbeat
+//! thread has a dedicated control connection to rank 0, or on rank 0 one to every other rank. Heartbeats,
+//! sent every `HEARTBEAT_INTERVAL`, therefore continue while a rank computes or loads data. A peer has failed
+//! if it misses three of them (more between hosts), or if it closes its connection without a *goodbye*, the
+//! frame that announces a clean shutdown.
 //!
 //! Rank 0 decides which failure came first and broadcasts it before closing any connection, so all ranks
 //! report the same one. Only a failure of rank 0 is detected by each rank independently.
 //!
-//! The rank's own thread observes a failure the next time it uses its link, and is woken if it is waiting
-//! there. If it does not do so within the timeout of its `AbortPolicy`, the heartbeat thread exits the
-//! process.
+//! The rank's thread observes a failure the next time it uses its link, and is woken if it is waiting on the
+//! link. If it does not observe the failure within the timeout of its `AbortPolicy`, the heartbeat thread
+//! exits the process.
 //!
 //! Heartbeats also carry progress. Rank 0 relays the progress of all ranks to any rank that has been waiting
-//! for a long time, so that the wait can continue while its peers advance and can name the one that is
+//! for a long time. That rank can then keep waiting while its peers advance, and can name a peer that has
 //! stalled.
 //!
 //! This file has the interface for the rank's thread; `heartbeat` has the heartbeat thread.
@@ -251,8 +252,8 @@ pub(crate) struct AbortPolicy {
 }
 
 impl AbortPolicy {
-    /// Creates a policy that runs `before_exit` after one second. If the caller `recovers` from failures, it
-    /// gets much longer to finish its current work.
+    /// Creates a policy that runs `before_exit` and exits if the rank has not observed a failure within one
+    /// second. If the caller `recovers` from failures, the rank gets ten minutes to finish its current work.
     pub(crate) fn new(
         recovers: bool,
         before_exit: impl FnMut(&RankFailure) -> bool + Send + 'static,

@@ -111,7 +111,7 @@ mod tests {
                     comm.peer_progress().into_iter().map(|s| (s.rank, s.doing, s.held)).collect();
                 let expected =
                     [(1, Activity::Waits, "a shard"), (2, Activity::Ended, ""), (3, Activity::Works, "")]
-                        .map(|(r, d, h)| (r, d, h.into()));
+                        .map(|(peer, activity, status)| (peer, activity, status.into()));
                 assert_eq!(ranks, expected);
                 assert_eq!(slowest(comm.peer_progress()).map(|s| s.rank), Some(3));
                 comm.send(1, Channel::USER, Message::default())?;

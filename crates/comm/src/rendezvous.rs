@@ -1,14 +1,15 @@
 //! Rendezvous: how ranks in different processes find each other, run a job and shut down.
 //!
-//! 1. Every rank listens on a port. Every rank except 0 opens a control connection to rank 0 and identifies
-//!    itself.
-//! 2. Once enough ranks have joined, rank 0 sends each the address list and the job. Failure detection starts
-//!    here.
+//! 1. Every rank listens on a port. Every rank except 0 opens a control connection to rank 0, the leader, and
+//!    identifies itself with a *hello* message.
+//! 2. Once enough ranks have joined, rank 0 sends each a *welcome* message with the address list and the job.
+//!    Failure detection starts here.
 //! 3. Rank `i` opens a data connection to every rank `j < i`, and the job runs.
 //! 4. Rank 0 gathers the results.
 //!
 //! To recover from a failure, the surviving processes repeat the rendezvous. Rank 0 keeps listening in
-//! between, and every process that is connected when the run restarts takes part in it.
+//! between, and every process that is connected when the run restarts takes part in it. The rank of a process
+//! may then change, but its *member ID* stays the same.
 //!
 //! This crate does not elect a leader. Rank 0 is chosen by the launcher, by which process can bind the
 //! rendezvous address, or by a [`LeaderResolver`](crate::LeaderResolver). A new leader inherits no state and
@@ -54,8 +55,8 @@ pub(crate) struct Rendezvous {
     /// The addresses of the participating ranks, in rank order. There may be fewer than in the host list.
     addresses: Vec<String>,
     deadline: Deadline,
-    /// Whether every rank on this host has its own CPU core.
-    pub(crate) spins: bool,
+    /// Whether waits may busy-poll, which requires a CPU core for every rank on this host.
+    pub(crate) should_busy_poll: bool,
     /// How rank 0 handles join requests during the run, if the cluster can restart.
     pub(crate) join_policy: Option<JoinPolicy>,
 }
@@ -67,7 +68,7 @@ pub(crate) struct Quorum {
     pub(crate) expected: Option<BTreeSet<usize>>,
     /// Minimum number of ranks. `None` requires all of them.
     pub(crate) min_ranks: Option<usize>,
-    /// How long no new rank must have arrived before the run starts with fewer than all ranks.
+    /// How long to wait after the latest rank has joined before starting with fewer than all ranks.
     pub(crate) settle_time: Option<Duration>,
     /// The membership state, including join requests that are already pending.
     pub(crate) membership: SharedMembership,
@@ -142,7 +143,15 @@ impl Rendezvous {
         let detector =
             FailureDetector::start((0, member_ids.len()), connections, heartbeat_timeout, abort_policy)?;
         Ok((
-            Rendezvous { identity, listener, detector, addresses, deadline, spins: false, join_policy: None },
+            Rendezvous {
+                identity,
+                listener,
+                detector,
+                addresses,
+                deadline,
+                should_busy_poll: false,
+                join_policy: None,
+            },
             member_ids,
         ))
     }
@@ -182,8 +191,15 @@ impl Rendezvous {
             abort_policy,
         )?;
         let addresses = welcome.addresses.clone();
-        let rendezvous =
-            Rendezvous { identity, listener, detector, addresses, deadline, spins: false, join_policy: None };
+        let rendezvous = Rendezvous {
+            identity,
+            listener,
+            detector,
+            addresses,
+            deadline,
+            should_busy_poll: false,
+            join_policy: None,
+        };
         Ok((rendezvous, welcome, job))
     }
 
@@ -237,7 +253,7 @@ impl Rendezvous {
         let (rank, size) = (self.identity.rank, self.addresses.len());
         let shared = self.detector.shared.clone();
         let connections = self.mesh().map_err(|error| report_root_cause(error, &shared))?;
-        let Rendezvous { identity, listener, detector, spins, join_policy, .. } = self;
+        let Rendezvous { identity, listener, detector, should_busy_poll, join_policy, .. } = self;
         // Keep the port bound during the run, so that no other process can claim this rank.
         let listener_guard: Box<dyn Send> = match join_policy {
             Some(join_policy) => Box::new(
@@ -246,7 +262,7 @@ impl Rendezvous {
             ),
             None => Box::new(listener),
         };
-        let link = TcpLink::new(rank, connections, detector, spins)
+        let link = TcpLink::new(rank, connections, detector, should_busy_poll)
             .map_err(|error| report_root_cause(error, &shared))?;
         Ok(Comm::new(Box::new(link), rank, size).with_listener(listener_guard))
     }

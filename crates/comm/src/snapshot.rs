@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// First byte of a snapshot request. No message to another service may start with it.
 const REQUEST_TAG: u8 = 0xfe;
 
-/// A version number and its buffer, or `None` if nothing has been published.
+/// A published buffer with its version number, or `None` if nothing has been published.
 type Snapshot = Option<(u64, Arc<Buffer>)>;
 
 /// The latest buffer that a rank has published.
@@ -40,7 +40,8 @@ impl SnapshotSlot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the published buffer. Reads in progress still receive the complete previous buffer.
+    /// Replaces the published buffer with `snapshot`, whose version is `number`. Reads in progress still
+    /// receive the complete previous buffer.
     pub fn publish(&self, number: u64, snapshot: Buffer) {
         *self.lock() = Some((number, Arc::new(snapshot)));
     }
@@ -78,9 +79,9 @@ impl Service for SnapshotService {
             };
         }
         let snapshot = self.slot.lock().clone();
-        let number = snapshot.as_ref().map(|(number, _)| *number);
+        let version = snapshot.as_ref().map(|(version, _)| *version);
         let body = snapshot.map(|(_, snapshot)| snapshot).unwrap_or_default();
-        out.push((message.from, Channel::PUBLISHED, Message::shared(&number, body)));
+        out.push((message.from, Channel::PUBLISHED, Message::shared(&version, body)));
         Ok(())
     }
 }

@@ -226,8 +226,8 @@ fn handshake(
     read_exact(&mut tls, stream, &mut peer_proof)?;
     if hmac::verify(&key, &proof(peer_side), &peer_proof).is_err() {
         if side == Side::Server {
-            // An invalid proof reveals nothing, and lets the client distinguish a rejection from a broken
-            // connection.
+            // Reply with an invalid proof. It reveals nothing, and lets the client distinguish a rejection
+            // from a broken connection.
             write_all(&mut tls, stream, &[0; 32])?;
         }
         return Err("its token does not match the token of this run".into());

@@ -132,7 +132,8 @@ impl Frame {
         }
         self.rest = next.rest;
         self.head.extend_from_slice(&next.head);
-        // `extend` pads to 8 bytes, which would lengthen a body that is already complete.
+        // Skip an empty body, because `extend` first pads to a multiple of 8 bytes and would thus lengthen a
+        // body that is already complete.
         if !next.body.is_empty() {
             Arc::make_mut(&mut self.body).extend(next.body.bytes());
         }

@@ -46,7 +46,7 @@ fn rank(rank: usize, addresses: &[String]) -> Hosts {
     Hosts { rank: Some(rank), token, patience: Duration::from_secs(20), ..Hosts::new(addresses.to_vec()) }
 }
 
-fn message(run: JoinHandle<Result<Vec<u64>>>) -> String {
+fn error_message(run: JoinHandle<Result<Vec<u64>>>) -> String {
     run.join().unwrap().unwrap_err().to_string()
 }
 
@@ -106,7 +106,7 @@ fn run_starts_with_the_minimum_number_of_ranks() {
     let results: Vec<_> = runs.into_iter().flat_map(|run| run.join().unwrap().unwrap()).collect();
     assert_eq!(results, [11; 2]);
     let patience = Duration::from_millis(100);
-    let error = message(start(Hosts { least: Some(2), patience, ..dynamic_member(address, 5) }));
+    let error = error_message(start(Hosts { least: Some(2), patience, ..dynamic_member(address, 5) }));
     assert!(error.contains("1 of at least 2 ranks joined within 0.1 s"), "{error}");
 }
 
@@ -180,7 +180,7 @@ fn duplicate_rank_is_rejected() {
         sleep(Duration::from_millis(5));
     }
     let duplicate = start(rank(1, &[listed[0].clone(), spare, listed[2].clone()]));
-    let error = message(duplicate);
+    let error = error_message(duplicate);
     assert!(error.contains("rank 1 has already joined from 127.0.0.1"), "{error}");
     let last = start(rank(2, &listed));
     assert_eq!(leader.join().unwrap().unwrap(), [111; 3], "the run continues");
@@ -198,7 +198,7 @@ fn wire_version_mismatch_is_reported_on_both_sides() {
     let mut reply = [0; 6];
     stream.read_exact(&mut reply).unwrap();
     assert_eq!(&reply[..5], [b'D', b'L', b'N', b'f', VERSION], "the reply carries the local version");
-    let error = message(leader);
+    let error = error_message(leader);
     assert!(error.contains("expected 3 ranks, 1 joined within 2 s; ranks 1, 2 are missing"), "{error}");
     let both = format!("wire version {}, but this process uses {VERSION}", VERSION + 1);
     assert!(error.contains(&both), "{error}");
@@ -207,8 +207,8 @@ fn wire_version_mismatch_is_reported_on_both_sides() {
 #[test]
 fn interrupt_aborts_the_rendezvous() {
     let addresses = addresses(3);
-    for number in 0..3 {
-        let error = start(Hosts { waits: |_| true, ..rank(number, &addresses) }).join().unwrap().unwrap_err();
+    for index in 0..3 {
+        let error = start(Hosts { waits: |_| true, ..rank(index, &addresses) }).join().unwrap().unwrap_err();
         assert!(error.status() == 3 && error.to_string().contains("interrupted"), "{error:?}");
     }
 }
@@ -217,7 +217,7 @@ fn interrupt_aborts_the_rendezvous() {
 fn wrong_token_is_rejected() {
     let addresses = addresses(2);
     let leader = start(rank(0, &addresses));
-    let error = message(start(Hosts { token: "ruff".into(), ..rank(1, &addresses) }));
+    let error = error_message(start(Hosts { token: "ruff".into(), ..rank(1, &addresses) }));
     assert!(error.contains("rejected this process") && error.contains("token"), "{error}");
     assert!(!error.contains("plover") && !error.contains("ruff"), "errors must not reveal tokens: {error}");
     let authorized = start(rank(1, &addresses));
@@ -228,7 +228,7 @@ fn wrong_token_is_rejected() {
 #[test]
 fn a_missing_rank_0_is_named() {
     let addresses = addresses(2);
-    let error = message(start(Hosts { patience: Duration::from_millis(100), ..rank(1, &addresses) }));
+    let error = error_message(start(Hosts { patience: Duration::from_millis(100), ..rank(1, &addresses) }));
     assert!(error.contains("cannot reach rank 0 at 127.0.0.1") && error.contains("within 0.1 s"), "{error}");
 }
 
@@ -236,13 +236,13 @@ fn a_missing_rank_0_is_named() {
 fn addresses_are_checked() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let list = [taken.local_addr().unwrap().to_string()];
-    let error = message(start(rank(0, &list)));
+    let error = error_message(start(rank(0, &list)));
     assert!(error.contains(&list[0]) && error.contains("another program uses this port"), "{error}");
-    let error = message(start(rank(0, &["192.0.2.1:7000".into()])));
+    let error = error_message(start(rank(0, &["192.0.2.1:7000".into()])));
     assert!(error.contains("192.0.2.1:7000 of rank 0") && error.contains("--insecure"), "{error}");
-    let error = message(start(Hosts { insecure: true, ..rank(0, &["192.0.2.1:7000".into()]) }));
+    let error = error_message(start(Hosts { insecure: true, ..rank(0, &["192.0.2.1:7000".into()]) }));
     assert!(error.contains("does not belong to this host"), "{error}");
-    let error = message(start(rank(3, &list)));
+    let error = error_message(start(rank(3, &list)));
     assert!(error.contains("rank 3") && error.contains("1 addresses"), "{error}");
 }
 
@@ -267,12 +267,12 @@ const NAMESPACES: [&str; 2] = ["dunlin-test-0", "dunlin-test-1"];
 #[test]
 #[ignore = "run by another test"]
 fn rank_in_a_namespace() {
-    let Ok(number) = std::env::var(RANK_VARIABLE) else { return };
+    let Ok(own_rank) = std::env::var(RANK_VARIABLE) else { return };
     let list = [0, 1].map(|rank| format!("10.213.7.{}:7000", rank + 1));
     let token = "grey plover, golden plover".into();
     let hosts = Hosts { rank: None, token, ..rank(0, &list) };
     let results = Cluster::Hosts(hosts).run(&SumJob).unwrap();
-    assert_eq!(results, if number == "0" { vec![11; 2] } else { vec![] });
+    assert_eq!(results, if own_rank == "0" { vec![11; 2] } else { vec![] });
 }
 
 fn ip(arguments: &str) -> bool {

@@ -54,7 +54,7 @@ fn mixed_workload(comm: &mut Comm, rounds: u64) -> Result<u64> {
         comm.send((rank + 1) % size, Channel(20), message(&bulk))?;
         comm.call((rank + round as usize) % size, Message::new(&(round + 1), Buffer::new()))?;
         while comm.recv_deadline(Channel(21), None, Time(0))?.is_some() {
-            messages += 1; // The count at this point depends on the order.
+            messages += 1; // Only the final count is independent of the order of events.
         }
         let received = comm.recv(Channel(20), Some((rank + size - 1) % size), "the neighbor")?;
         total += received.numbers::<u64>(0, 1)?[0];
@@ -277,11 +277,11 @@ fn poll_sees_all_frames_delivered_so_far() {
 #[ignore = "prints a measurement"]
 fn context_switch_cost() {
     for ranks in [2, 8, 64] {
-        let laps = 20_000 / ranks;
+        let rounds = 20_000 / ranks;
         let clock = Clock::start();
         let (outcome, report) = run_sim(&SimConfig::new(ranks, 1), |comm| {
-            for lap in 0..laps {
-                if comm.rank() > 0 || lap > 0 {
+            for round in 0..rounds {
+                if comm.rank() > 0 || round > 0 {
                     comm.recv(MESSAGES, None, "the token")?;
                 }
                 comm.send((comm.rank() + 1) % ranks, MESSAGES, message(&[]))?;

@@ -11,8 +11,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Processes report their progress in heartbeats, so their timeout must span several of those.
 const PROCESS_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A job in which rank `waiter` has the stall timeout `timeout` and rank 1 replies after 5/3 of it. If
-/// `makes_progress` is set, rank 1 updates its status in the meantime.
+/// A job in which rank `waiter` waits for rank 1, with the stall timeout `timeout`. Rank 1 replies only after
+/// 5/3 of that time. If `makes_progress` is set, rank 1 updates its status in the meantime.
 #[derive(Serialize, Deserialize)]
 struct Slow {
     waiter: usize,

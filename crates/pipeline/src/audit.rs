@@ -135,7 +135,7 @@ pub struct Decision {
 /// A ledger event with its relative time.
 #[derive(Clone, Copy, Debug)]
 struct TimedEvent<'l> {
-    /// Seconds since the first line. Never decreases, even across leaders with different clocks.
+    /// Seconds since the first line. The value never decreases, even across leaders with different clocks.
     at: f64,
     event: &'l Event,
 }
@@ -159,11 +159,11 @@ impl Audit {
     /// ```
     pub fn of(lines: &[Line]) -> Audit {
         let began = lines.first().map_or(0.0, |first| first.at);
-        let mut latest = 0.0f64;
+        let mut latest_at = 0.0f64;
         let mut entries = Vec::with_capacity(lines.len());
         for line in lines {
-            latest = latest.max(line.at - began);
-            entries.push(TimedEvent { at: latest, event: &line.event });
+            latest_at = latest_at.max(line.at - began);
+            entries.push(TimedEvent { at: latest_at, event: &line.event });
         }
         let plan = entries.iter().rev().find_map(|entry| plan(entry.event));
         let committed = exactly_once::committed(&entries);

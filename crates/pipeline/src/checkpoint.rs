@@ -121,7 +121,7 @@ fn quarantine_newer(run_dir: &Path, intact: u64) -> Result<()> {
     for steps in checkpoint_steps(run_dir).into_iter().filter(|steps| *steps > intact) {
         let from = run_dir.join("saved").join(steps.to_string());
         let to = from.with_file_name(format!("damaged-{steps}"));
-        let _ = std::fs::remove_dir_all(&to); // usually absent
+        let _ = std::fs::remove_dir_all(&to); // Usually there is nothing to remove.
         std::fs::rename(&from, to).map_err(Error::io(format!("renaming {}", from.display())))?;
     }
     Ok(())
@@ -154,9 +154,9 @@ fn check_same_run(run_dir: &Path, stored: &TrainingSpec, spec: &TrainingSpec, st
 fn describe(spec: &TrainingSpec) -> String {
     let TrainingSpec { samples, batch, lanes, layers, seed, .. } = spec;
     let seed = seed.map_or("none".into(), |seed| seed.to_string());
-    let data = spec.data;
+    let digest = spec.data;
     format!(
-        "{layers} layers, {samples} samples (digest {data:x}), batch size {batch} in {lanes} \
+        "{layers} layers, {samples} samples (digest {digest:x}), batch size {batch} in {lanes} \
          micro-batches, seed {seed}"
     )
 }
@@ -172,8 +172,8 @@ pub(crate) struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Creates a writer and deletes incomplete checkpoints. They must be stale, because there is only one
-    /// leader.
+    /// Creates a writer and deletes incomplete checkpoints. No other process can still be writing them,
+    /// because a run has only one leader.
     pub(crate) fn new(run_dir: &Path, interval_s: f64, now: f64) -> CheckpointWriter {
         for entry in std::fs::read_dir(run_dir.join("saved")).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with("new-") {

@@ -56,7 +56,8 @@ pub struct Setup {
     pub hosts: Option<Hosts>,
     /// The name of this host, as its workers report it.
     pub host: String,
-    /// Number of workers to wait for, for a few seconds, at the start.
+    /// Number of workers that the leader expects at the start. It waits a few seconds for them before
+    /// training with fewer.
     #[doc(alias = "expected_workers")]
     pub wanted: usize,
     /// The training settings.
@@ -101,7 +102,7 @@ pub fn run_leader(
     let now = || clock.now().seconds();
     let policy =
         Box::new(setup.terms.background_planner(planner, &setup.host, setup.out.as_deref(), &lines)?);
-    drop(lines); // The ledger has a line for every step, so free it.
+    drop(lines); // Free the memory, since the ledger has a line for every step.
     let expected_workers = endpoint.as_ref().map(|_| setup.wanted);
     let leader = Leader::new((spec.clone(), recorder.run), policy, expected_workers, recorder.prior, now());
     recorder.write(
@@ -149,7 +150,8 @@ pub fn run_leader(
         }
     };
     if let (Ok(_), Some(writer)) = (&outcome, &mut writer) {
-        let _ = writer.take_result(true); // The final checkpoint supersedes a failed one.
+        // Ignore an error of the pending write, because the final checkpoint supersedes it.
+        let _ = writer.take_result(true);
         if let Some(progress) = node.full_replica.full_model_progress(spec.layers) {
             writer.save(spec, progress, model, now())?;
         }
@@ -168,7 +170,8 @@ pub fn run_leader(
     outcome
 }
 
-/// Runs one iteration of the leader's loop: control requests, timers, one pass, and incoming messages.
+/// Runs one iteration of the leader's loop: control requests, timers, one forward or backward pass, and
+/// incoming messages.
 fn poll_once(
     node: &mut LeaderNode,
     endpoint: Option<&Endpoint>,

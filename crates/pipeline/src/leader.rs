@@ -1,7 +1,8 @@
 //! The leader state machine, which tracks the workers, the layers that they hold, and the committed steps.
 //!
 //! Messages enter through [`Leader::handle`] and leave through [`Leader::outbox`], and ledger events collect
-//! in [`Leader::events`]. The leader uses no sockets or clocks.
+//! in [`Leader::events`]. The leader uses no sockets or clocks. See [`crate::protocol`] for the terms *view*
+//! and *global values*.
 //!
 //! ```text
 //! gathering ─▶ migrating ─▶ training ─ all have the gradient: commit ─▶ training ─▶ ... ─▶ finished
@@ -9,9 +10,9 @@
 //!                  └───────────┘
 //! ```
 //!
-//! A step is committed by a single assignment, `self.steps += 1`. If a worker fails before it, other workers
-//! recompute its lanes. After it, every surviving worker can apply the update, because each holds the
-//! complete gradient of its layers.
+//! A step is committed by a single assignment, `self.steps += 1`. If a worker fails before the commit, other
+//! workers recompute its lanes. After the commit, every surviving worker can apply the update, because each
+//! holds the complete gradient of its layers.
 
 mod admission;
 mod assignment;
@@ -112,7 +113,8 @@ pub(crate) struct Leader {
     run: u64,
     /// Number of unreachable-peer reports since the last committed step.
     unreachable_count: usize,
-    /// Pending unreachable-peer reports, as (time to act, view, (reporter, peer)).
+    /// The pending unreachable-peer reports. Each holds the time at which to act on it, the view in which it
+    /// arrived, the ID of the reporting worker, and the name of the peer.
     unreachable_reports: Vec<(f64, u64, (u64, String))>,
     policy: Box<dyn LayoutPolicy>,
     /// Whether the full-model replica trains without workers.
@@ -290,8 +292,9 @@ impl Leader {
                 }
                 self.tick(now)?;
             }
-            // If the peer has failed, that is detected soon. The lost messages may belong to this view even
-            // if the reporter has not entered it yet.
+            // Act only after a grace period, because a failure of the peer itself would be detected soon. Use
+            // the leader's view, because the lost messages may belong to it even if the reporting worker has
+            // not entered it yet.
             (PipelineMessage::PeerUnreachable { peer }, Phase::Migrating { .. } | Phase::Training { .. }) => {
                 self.unreachable_reports.push((now + FAILURE_GRACE_S, self.view, (id, peer)));
             }
@@ -390,7 +393,7 @@ impl Leader {
         if self.members.contains_key(&FULL_REPLICA) && (available >= self.expected_workers.max(1) || is_late)
         {
             self.reconcile_steps();
-            // Otherwise keep waiting, since a worker with the missing steps may still join.
+            // If committed steps are missing, keep waiting, since a worker that has them may still join.
             if self.steps >= self.prior_steps || is_late || self.is_alone {
                 return self.start_layout(now);
             }
@@ -476,8 +479,8 @@ impl Leader {
     fn record_layout(&mut self, now: f64, moved_bytes: u64, salvage: &Salvage) {
         let pause = self.pause.take().unwrap_or(Pause::since(now));
         let since = if self.layout.is_idle() { now } else { pause.since };
-        let salvaged = f64::from(salvage.holders(self.layout.stages)) / f64::from(pause.workers);
-        let kept_seconds = pause.aborted_s * salvaged.min(1.0);
+        let salvaged_fraction = f64::from(salvage.holders(self.layout.stages)) / f64::from(pause.workers);
+        let kept_seconds = pause.aborted_s * salvaged_fraction.min(1.0);
         if std::mem::replace(&mut self.has_trained, !self.layout.is_idle()) && !self.layout.is_idle() {
             self.policy.paused(now - since);
         }
@@ -549,11 +552,11 @@ impl Leader {
             Some(Verdict::Repeat) => {
                 let (correction, started) = (global_values.clone(), *since);
                 self.discard(&correction);
-                self.start_step(started, &Salvage::default()); // the step's duration covers both attempts
+                self.start_step(started, &Salvage::default()); // The step's duration covers both attempts.
                 Ok(())
             }
             Some(Verdict::Diverged { worker, reason }) => {
-                // Its activations have reached other stages, so no lane can be salvaged.
+                // The diverged worker's activations have reached other stages, so no lane can be salvaged.
                 self.discard(&Arc::default());
                 let member = self.worker_id(&worker).and_then(|id| self.members.get(&id));
                 let Some(host) = member.map(|member| member.machine.host.clone()) else {

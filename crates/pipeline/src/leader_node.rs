@@ -16,8 +16,8 @@ pub(crate) struct LeaderNode {
     pub(crate) full_replica: Worker,
     /// Messages for other processes.
     pub(crate) outbox: Vec<Envelope>,
-    /// Messages between the leader and the replica. They are delivered after the outbox is sent, because the
-    /// replica is slower than any worker.
+    /// Messages between the leader and the replica. They are delivered only after the outbox is sent, so that
+    /// the workers need not wait for the replica, which updates all layers and is therefore the slowest.
     local: Vec<Envelope>,
 }
 

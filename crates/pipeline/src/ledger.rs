@@ -205,7 +205,8 @@ pub enum Event {
         seconds: f64,
         /// The probability of finishing in time.
         chance: f64,
-        /// Number of additional on-demand machines that would make it likely, or `None` if no number would.
+        /// Number of additional on-demand machines that would make finishing in time likely, or `None` if no
+        /// number would.
         more: Option<u32>,
     },
     /// A machine is not worth its price and holds no needed state, so it can be shut down.
@@ -216,7 +217,7 @@ pub enum Event {
         host: String,
         /// Whether all workers on the host are released and the leader is elsewhere.
         whole_host: bool,
-        /// The savings.
+        /// The cost that shutting it down saves.
         dollars_per_hour: f64,
     },
     /// The run requests one more machine.
@@ -329,8 +330,8 @@ pub(crate) fn ongoing(lines: &[Line]) -> &[Line] {
 
 /// Returns the highest worker ID in `lines`, or 0 if no worker has joined.
 pub fn last_worker(lines: &[Line]) -> u64 {
-    let number = |line: &Line| if let Event::Came { worker, .. } = line.event { worker } else { 0 };
-    lines.iter().map(number).max().unwrap_or(0)
+    let worker_id = |line: &Line| if let Event::Came { worker, .. } = line.event { worker } else { 0 };
+    lines.iter().map(worker_id).max().unwrap_or(0)
 }
 
 /// The parsed contents of a ledger.

@@ -1,7 +1,8 @@
 //! Pipeline-parallel training on elastic clusters of spot instances.
 //!
-//! Each step is split into lanes (micro-batches), which D pipelines of P stages share. A stage is a range of
-//! layers, and each worker runs one stage. The leader assigns the stages and commits a step once its complete
+//! The *layout* of a run is D pipelines of P stages each, written `DxP`. A stage is a range of layers, and a
+//! worker's *role* is the stage and pipeline that it runs. Each step is split into *lanes* (micro-batches),
+//! which are divided among the pipelines. The leader assigns the roles and commits a step once its complete
 //! gradient is available. It also holds a full-model replica, so that it can restore a stage whose only
 //! worker fails.
 //!

@@ -248,8 +248,8 @@ impl TrainingSpec {
         start..if is_last { self.samples } else { start + self.batch }
     }
 
-    /// Returns the number of lanes in `step`. Each has at least one sample, or at least two if the lanes of a
-    /// full batch do.
+    /// Returns the number of lanes in `step`. Each lane has at least one sample. If a full batch has two or
+    /// more samples per lane, a smaller batch uses fewer lanes in order to keep two samples in each.
     pub fn lanes_of(&self, step: u64) -> u32 {
         let min_samples = if self.batch >= 2 * self.lanes { 2 } else { 1 };
         self.lanes.min((self.positions(step).len() as u32 / min_samples).max(1))
@@ -300,11 +300,15 @@ mod tests {
             let mut passes = Passes::new(spec.clone());
             let mut seen = Vec::new();
             for step in 0..spec.steps_per_epoch() {
-                let shares: Vec<Pass> = (0..spec.lanes_of(step)).map(|lane| passes.get(step, lane)).collect();
-                assert!((shares.iter().map(|pass| pass.share).sum::<f64>() - 1.0).abs() < 1e-12);
+                let step_passes: Vec<Pass> =
+                    (0..spec.lanes_of(step)).map(|lane| passes.get(step, lane)).collect();
+                assert!((step_passes.iter().map(|pass| pass.share).sum::<f64>() - 1.0).abs() < 1e-12);
                 let min_samples = if batch >= 2 * lanes && samples > 1 { 2 } else { 1 };
-                assert!(shares.iter().all(|pass| pass.samples.len() >= min_samples), "{spec:?}: {shares:?}");
-                seen.extend(shares.into_iter().flat_map(|pass| pass.samples));
+                assert!(
+                    step_passes.iter().all(|pass| pass.samples.len() >= min_samples),
+                    "{spec:?}: {step_passes:?}"
+                );
+                seen.extend(step_passes.into_iter().flat_map(|pass| pass.samples));
             }
             seen.sort_unstable();
             assert_eq!(seen, (0..samples).collect::<Vec<u32>>(), "{spec:?}");

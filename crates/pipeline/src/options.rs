@@ -37,8 +37,8 @@ pub struct SpotOptions {
 }
 
 impl SpotOptions {
-    /// Returns the deadline as a Unix time, preferring an earlier one recorded in the ledger `lines`. This
-    /// machine may have started hours after the first with the same relative deadline, such as "6h".
+    /// Returns the deadline as a Unix time, preferring an earlier one recorded in the ledger `lines`. The two
+    /// can differ because each machine resolves a relative deadline, such as "6h", from its own start time.
     pub fn effective_deadline(&self, lines: &[Line]) -> Option<f64> {
         let recorded = ongoing(lines).iter().filter_map(|line| match line.event {
             Event::Due { seconds, .. } if self.name.is_some() => Some(line.at + seconds),
@@ -81,7 +81,7 @@ pub fn deadline_summary(deadline: f64) -> Event {
 /// A price file, to which rows may be appended during the run.
 struct PriceFile {
     source: PriceSource,
-    /// Reloads in the background, because the file may be on a network disk.
+    /// The task that reloads the file. It runs in the background, because the file may be on a network disk.
     reading: BackgroundTask<(PriceSource, Result<Option<PriceSeries>>)>,
     series: PriceSeries,
     on_demand: f64,

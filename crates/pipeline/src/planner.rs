@@ -1,5 +1,5 @@
 //! Chooses layouts from a run's observations: throughput, machine availability and the duration of layout
-//! changes.
+//! changes. Availability is observed, and decisions are made, once per *interval* of fixed length.
 //!
 //! The planner is deterministic and learns only from ledger events, so [`replay`] can reproduce its
 //! decisions. [`BackgroundPlanner`] runs it on a separate thread while training continues.
@@ -33,7 +33,8 @@ pub use self::BackgroundPlanner as Adviser;
 const HISTORY_INTERVALS: usize = 240;
 /// Minimum number of intervals before forecasters are compared.
 const MIN_SCORING_INTERVALS: usize = 30;
-/// A temporary layout must recoup its pause within this many intervals.
+/// While the planned layout waits for more machines, the run switches to a faster temporary layout only if
+/// the gain within this many intervals outweighs the pause.
 const PAYBACK_INTERVALS: f64 = 6.0;
 /// The assumed duration of a layout change until one has been measured, in milliseconds.
 const DEFAULT_PAUSE_MS: f64 = 300.0;
@@ -46,7 +47,7 @@ pub struct Planner {
     link: Option<LinkProfile>,
     table: LayerTable,
     dollars: Dollars,
-    /// The throughput of each layout in samples per second, as estimated from the table.
+    /// The throughput of each layout in samples per second, as estimated from the layer table.
     estimated: BTreeMap<Layout, f64>,
     /// The measured throughput of the layouts that have run.
     measured: BTreeMap<Layout, f64>,
@@ -130,8 +131,8 @@ impl Planner {
         }
     }
 
-    /// Estimates the throughput of each layout. A step takes one iteration from the table plus the transfer
-    /// of the gradient to the full-model replica.
+    /// Estimates the throughput of each layout. The duration of a step is the iteration time simulated from
+    /// the layer table, plus the time to send the gradient to the full-model replica.
     ///
     /// # Errors
     /// Returns an error if the link profile is invalid.

@@ -1,7 +1,8 @@
 //! The messages between the leader and the workers. The documentation of each message describes its body.
 //!
-//! The *global values* of a step are the result of [`crate::LayeredModel::settle`], such as the gradient norm.
-//! A *view* numbers a layout or an attempt at a step, so that stale messages can be dropped.
+//! The *global values* of a step are the result of [`crate::LayeredModel::settle`], such as the gradient
+//! norm. The *view* is a counter that the leader increments for each new layout and each repeated attempt at
+//! a step, so that stale messages can be dropped.
 
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Channel};
@@ -31,7 +32,7 @@ pub struct Machine {
 pub(crate) struct WorkerState {
     /// The ID of its previous run, or 0 if there was none.
     pub(crate) run: u64,
-    /// The latest view (layout number) that it knows.
+    /// The latest view that it knows.
     pub(crate) view: u64,
     /// Number of steps applied to its layers.
     pub(crate) steps: u64,
@@ -153,8 +154,8 @@ pub(crate) enum PipelineMessage {
         tag: StepTag,
         lane: u32,
     },
-    /// Between replicas of a stage: sums over some lanes. Body: the receiver's shard of the gradient for each
-    /// of the nodes.
+    /// Between the replicas of a stage: gradient sums over the lanes that the sender has computed. Each of
+    /// `nodes` is a range of lanes. Body: the receiver's shard of the sum for each node.
     PartialSum {
         tag: StepTag,
         pipeline: u32,

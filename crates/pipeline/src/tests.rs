@@ -224,14 +224,14 @@ impl World {
     /// Delivers one message or runs one pass.
     fn advance(&mut self, stream: &mut Stream) {
         self.now += 0.001;
-        let busy: Vec<(String, String)> = self
+        let busy_links: Vec<(String, String)> = self
             .links
             .iter()
             .filter(|(_, outbox)| !outbox.is_empty())
             .map(|(link, _)| link.clone())
             .collect();
-        if !busy.is_empty() && stream.below(3) > 0 {
-            let link = &busy[stream.below(busy.len())];
+        if !busy_links.is_empty() && stream.below(3) > 0 {
+            let link = &busy_links[stream.below(busy_links.len())];
             let (head, body) = self.links.get_mut(link).unwrap().pop_front().unwrap();
             // Check that every message survives serialization.
             let head: PipelineMessage = postcard::from_bytes(&postcard::to_stdvec(&head).unwrap()).unwrap();
@@ -338,7 +338,7 @@ fn check_random_faults(spec: &TrainingSpec) {
         let mut world = World::new(spec.clone(), seed, Some(3));
         (0..3).for_each(|_| world.join());
         let (mut iterations, mut faults) = (0, 0);
-        // The turns at which notices are withdrawn, possibly too late.
+        // The iterations at which workers withdraw their preemption notices, possibly too late.
         let mut withdrawn: Vec<(usize, String)> = Vec::new();
         while !world.node.is_finished() {
             iterations += 1;
@@ -424,13 +424,13 @@ fn only_lanes_of_failed_workers_are_recomputed() {
         (world.node, world.full_replica) =
             start_leader(&spec(), (seed, Some(stages)), Some(machines), &world.checkpoint, 0);
         (0..machines).for_each(|_| world.join());
-        // Backward passes per worker at the start of the current step, and those of failed workers in
-        // committed steps.
-        let (mut before, mut steps, mut by_failed) = (BTreeMap::new(), 0, 0);
+        // `passes_before_step` holds each worker's backward passes at the start of the current step.
+        // `passes_of_failed` counts the backward passes that failed workers ran in committed steps.
+        let (mut passes_before_step, mut steps, mut passes_of_failed) = (BTreeMap::new(), 0, 0);
         while !world.node.is_finished() {
             world.advance(&mut stream);
             if std::mem::replace(&mut steps, world.node.leader.steps()) != steps {
-                before = world
+                passes_before_step = world
                     .workers
                     .iter()
                     .map(|(name, (_, toy))| (name.clone(), toy.backward_passes))
@@ -438,7 +438,7 @@ fn only_lanes_of_failed_workers_are_recomputed() {
             }
             if steps > 0 && stream.below(60 * stages as usize) == 0 {
                 let victim = world.workers.keys().nth(stream.below(machines)).unwrap().clone();
-                by_failed += before.remove(&victim).unwrap_or(0);
+                passes_of_failed += passes_before_step.remove(&victim).unwrap_or(0);
                 world.kill(&victim);
                 world.join();
             }
@@ -446,7 +446,7 @@ fn only_lanes_of_failed_workers_are_recomputed() {
         world.check_digests();
         assert!(world.full_replica.bits() == expected && world.losses() == reference.losses(), "seed {seed}");
         let backward_passes =
-            by_failed + world.workers.values().map(|(_, toy)| toy.backward_passes).sum::<usize>();
+            passes_of_failed + world.workers.values().map(|(_, toy)| toy.backward_passes).sum::<usize>();
         assert!(
             stages > 1 || backward_passes == reference.full_replica.backward_passes,
             "seed {seed}: {backward_passes} lanes for {}",
@@ -465,7 +465,7 @@ fn message_lost_before_its_receiver_has_the_layout_triggers_recovery() {
     for seed in 0..200 {
         let (mut world, mut stream) = (World::new(spec(), seed, Some(4)), stream(seed, "early", &[]));
         (0..4).for_each(|_| world.join());
-        let before = lost;
+        let lost_before = lost;
         while !world.node.is_finished() {
             assert!(world.now < 200.0, "seed {seed} does not finish: {}", world.describe());
             world.advance(&mut stream);
@@ -475,10 +475,10 @@ fn message_lost_before_its_receiver_has_the_layout_triggers_recovery() {
                 messages()
                     .any(|(ends, head)| ends.1 == *name && matches!(head, PipelineMessage::Layout { .. }))
             };
-            let early = messages().find(|(ends, head)| {
+            let early_fetch = messages().find(|(ends, head)| {
                 matches!(head, PipelineMessage::FetchLayer { .. }) && is_behind(&ends.1)
             });
-            if let (Some(ends), true) = (early.map(|(ends, _)| ends.clone()), lost == before) {
+            if let (Some(ends), true) = (early_fetch.map(|(ends, _)| ends.clone()), lost == lost_before) {
                 world.break_link(ends);
                 lost += 1;
             }

@@ -256,8 +256,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns the tag of the current step. Its step field is 0 between layouts and the step plus one
-    /// otherwise.
+    /// Returns the tag of the current step. Its `step` field is the step index plus one, or 0 if no step has
+    /// started in the current view, so that layer transfers sort before all steps.
     fn tag(&self) -> StepTag {
         StepTag { view: self.view, step: self.active.as_ref().map_or(0, |active| active.step + 1) }
     }
@@ -269,8 +269,8 @@ impl Worker {
         }
     }
 
-    /// Advances to `steps` committed steps. Applies the pending gradient if the layers are one step behind,
-    /// and drops them if they cannot catch up.
+    /// Advances to `steps` committed steps. Applies the pending gradient if this worker's layers are one step
+    /// behind, and drops the layers if they cannot catch up.
     fn advance_to(
         &mut self,
         model: &mut dyn LayeredModel,
@@ -287,7 +287,7 @@ impl Worker {
         } else if steps != self.steps {
             self.layers.clear();
         }
-        // A new leader may need these values.
+        // Keep the global values, because a new leader may need them.
         (self.steps, self.global_values) = (steps, global_values.clone());
         Ok(())
     }

@@ -6,7 +6,7 @@ use dunlin_pipeline::audit::{Baseline, Bill, Seconds};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-/// The number of machine-seconds from which usage is shown in hours.
+/// Machine usage is shown in hours if it totals at least this many machine-seconds.
 const HOURS_THRESHOLD: f64 = 7200.0;
 
 /// The cost of a run and of alternative policies, as far as prices and a profile are available.
@@ -48,7 +48,7 @@ pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
             text,
             "\n$ {} for machines: {spot} spot, {on_demand} on demand",
             format_dollars(bill.sum())
-        ); // cannot fail
+        ); // Writing to a `String` cannot fail.
         append_baselines(&mut text, ledger, costs);
     }
     let notes = ledger.notes();

@@ -214,10 +214,9 @@ mod tests {
 
     #[test]
     fn diverged_strategy_shows_its_error() {
-        let reaches_target =
-            Outcome { metrics: [("test_rmse".to_string(), 0.9)].into(), ..Outcome::default() };
+        let good_outcome = Outcome { metrics: [("test_rmse".to_string(), 0.9)].into(), ..Outcome::default() };
         let diverged = Err(Error::Diverged("lower rate".into()));
-        let rows = [("bsp", diverged), ("asp", Ok(reaches_target))].map(|(strategy, outcome)| Row {
+        let rows = [("bsp", diverged), ("asp", Ok(good_outcome))].map(|(strategy, outcome)| Row {
             strategy: strategy.into(),
             outcome,
             run_state: RunState::default(),

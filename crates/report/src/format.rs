@@ -16,8 +16,9 @@ pub fn epoch_structure(run: &Run, clocks_per_epoch: usize) -> String {
     }
 }
 
-/// Describes a lane migration, such as "worker 3 is 2.0 x slower and keeps 2 of 16 lanes". Lanes can differ
-/// in size, so a fast worker may also end up with fewer.
+/// Describes how load balancing changed a worker's lanes, such as "worker 3 is 2.0 x slower and keeps 2 of 16
+/// lanes (had 4)". Worker `i` now has the lanes from `boundaries[i]` up to `boundaries[i + 1]`. Lanes can
+/// differ in size, so a fast worker may also end up with fewer lanes.
 pub fn lane_migration(
     worker: usize,
     slowdown: f64,
@@ -25,8 +26,7 @@ pub fn lane_migration(
     lanes: usize,
     boundaries: &[usize],
 ) -> String {
-    let current_lanes =
-        boundaries.windows(2).nth(worker).map_or(0, |boundaries| boundaries[1].saturating_sub(boundaries[0]));
+    let current_lanes = boundaries.windows(2).nth(worker).map_or(0, |pair| pair[1].saturating_sub(pair[0]));
     let change = match (slowdown >= 1.05, current_lanes < previous_lanes) {
         (true, true) => format!("is {slowdown:.1} x slower and keeps"),
         (false, false) => "is among the fastest and now has".to_string(),

@@ -14,12 +14,12 @@ const MAX_POINTS: usize = 500;
 #[derive(Clone, Debug)]
 pub(crate) struct Curve {
     pub(crate) name: String,
-    /// The points as (seconds, epochs, value). The value may be NaN.
+    /// The points, each holding the seconds, the epochs and the value. The value may be NaN.
     pub(crate) points: Vec<(f64, f64, f64)>,
 }
 
 impl Curve {
-    /// Returns about [`MAX_POINTS`] evenly spaced points at most, always including the last.
+    /// Returns at most [`MAX_POINTS`] evenly spaced points, plus the last point.
     fn downsampled(&self) -> Vec<(f64, f64, f64)> {
         let stride = self.points.len().div_ceil(MAX_POINTS).max(1);
         let last = self.points.len().saturating_sub(1);
@@ -67,7 +67,7 @@ impl Page {
     }
 
     /// Adds the buttons that switch the axes of all line charts.
-    pub(crate) fn switches(&mut self) {
+    pub(crate) fn axis_toggles(&mut self) {
         let _ = write!(
             self.body,
             "<p class=\"switches\"><button type=\"button\" data-set=\"x\" data-to=\"seconds\">{}</button>\
@@ -78,9 +78,14 @@ impl Page {
         );
     }
 
-    /// Opens a grid of figures, or closes it if `open` is false.
-    pub(crate) fn grid(&mut self, open: bool) {
-        self.body.push_str(if open { "<div class=\"grid-of-figures\">" } else { "</div>" });
+    /// Opens a grid of figures.
+    pub(crate) fn begin_grid(&mut self) {
+        self.body.push_str("<div class=\"grid-of-figures\">");
+    }
+
+    /// Closes a grid of figures.
+    pub(crate) fn end_grid(&mut self) {
+        self.body.push_str("</div>");
     }
 
     /// Adds a line chart. It is drawn four times, by time or epochs and with a linear or log axis, and the
@@ -154,14 +159,14 @@ impl Page {
         self.body.push_str("</tbody></table></div>");
     }
 
-    /// Opens a collapsed section, or closes it if `title` is `None`.
-    pub(crate) fn fold(&mut self, title: Option<&str>) {
-        match title {
-            Some(title) => {
-                let _ = write!(self.body, "<details><summary>{}</summary>", escape(title));
-            }
-            None => self.body.push_str("</details>"),
-        }
+    /// Opens a collapsed section.
+    pub(crate) fn begin_details(&mut self, title: &str) {
+        let _ = write!(self.body, "<details><summary>{}</summary>", escape(title));
+    }
+
+    /// Closes a collapsed section.
+    pub(crate) fn end_details(&mut self) {
+        self.body.push_str("</details>");
     }
 
     /// Returns the complete HTML document.
@@ -232,8 +237,8 @@ mod tests {
             &svg::stacked(&[(malicious.into(), vec![1.0])], &["compute"], "seconds"),
         );
         page.table(&[malicious], &[vec![malicious.into()]]);
-        page.fold(Some(malicious));
-        page.fold(None);
+        page.begin_details(malicious);
+        page.end_details();
         let page = page.finish();
         assert!(!page.contains("<script>alert"), "{page}");
         assert_eq!(page.matches("</script").count(), 2, "{page}");

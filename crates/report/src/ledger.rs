@@ -183,8 +183,8 @@ fn describe_event(ledger: &RunLedger, event: &Event) -> Option<String> {
 /// Returns the HTML report for a run that has only a ledger.
 pub(crate) fn page(name: &str, ledger: &RunLedger) -> String {
     let mut page = Page::new(name, "seconds");
-    page.text("soft", &state(ledger));
-    page.text("soft", &format!("Proof: {}", ledger.audit.proof));
+    page.text("muted", &state(ledger));
+    page.text("muted", &format!("Proof: {}", ledger.audit.proof));
     section(&mut page, ledger);
     page.heading("Run details");
     page.table(&[], &facts(ledger).into_iter().map(|(name, value)| vec![name, value]).collect::<Vec<_>>());
@@ -207,16 +207,16 @@ pub(crate) fn section(page: &mut Page, ledger: &RunLedger) {
                 "{comma} {:.1} % {}",
                 100.0 * activity_seconds / seconds.sum(),
                 activity_name(activity)
-            ); // cannot fail
+            ); // Writing to a `String` cannot fail.
         }
-        page.text("soft", &shares);
+        page.text("muted", &shares);
         let title = "Machines over time (▼ preemption notice, ✕ left or failed)";
         page.figure(title, &Use::ALL.map(activity_name), &timeline::draw(&ledger.audit));
     }
     let events_by_time = events(ledger);
     let truncation =
         if events_by_time.len() > MAX_ROWS { format!(" (the last {MAX_ROWS})") } else { String::new() };
-    page.fold(Some(&format!("{}{truncation}", plural(events_by_time.len(), "event"))));
+    page.begin_details(&format!("{}{truncation}", plural(events_by_time.len(), "event")));
     let rows = events_by_time
         .into_iter()
         .rev()
@@ -224,5 +224,5 @@ pub(crate) fn section(page: &mut Page, ledger: &RunLedger) {
         .rev()
         .map(|(time, description)| vec![time, description]);
     page.table(&[], &rows.collect::<Vec<_>>());
-    page.fold(None);
+    page.end_details();
 }

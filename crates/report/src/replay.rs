@@ -135,7 +135,7 @@ impl<'a> ReplayReport<'a> {
         })
     }
 
-    /// Returns the fraction of resampled traces on which policy number `index` meets the deadline.
+    /// Returns the fraction of resampled traces on which the policy at `index` meets the deadline.
     fn deadline_probability(&self, index: usize) -> Option<f64> {
         self.comparison.deadline_probabilities.as_ref().map(|probabilities| probabilities[index])
     }
@@ -292,7 +292,7 @@ fn describe_ablation(ablation: &Ablation) -> String {
     )
 }
 
-/// Returns whether `policy` models another system without measurements on a comparable profile.
+/// Returns whether `policy` is a model of another system that has not been measured on a comparable profile.
 fn is_modeled(policy: &str) -> bool {
     POLICIES.iter().any(|known| known.word == policy && known.about.contains(LABEL))
 }

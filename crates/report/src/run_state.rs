@@ -100,28 +100,29 @@ impl RunState {
             _ => Error::Io { what: format!("cannot read {file_name}"), source },
         })?;
         let mut reader = BufReader::new(file);
-        let (mut run_state, mut line, mut number, mut events) = (RunState::default(), Vec::new(), 0, 0);
+        let (mut run_state, mut line, mut line_number, mut event_count) =
+            (RunState::default(), Vec::new(), 0, 0);
         loop {
             line.clear();
             let read = reader.read_until(b'\n', &mut line);
             if read.map_err(Error::io(format!("cannot read {file_name}")))? == 0 {
                 break;
             }
-            number += 1;
+            line_number += 1;
             match parse(&line) {
                 Some(event) => {
-                    events += 1;
+                    event_count += 1;
                     run_state.apply(event);
                 }
                 None if line.last() != Some(&b'\n') => run_state.torn = true,
                 None if line.iter().all(u8::is_ascii_whitespace) => {}
-                None => run_state.damaged.push(number),
+                None => run_state.damaged.push(line_number),
             }
         }
         run_state.is_running = matches!(reader.get_ref().try_lock_shared(), Err(TryLockError::WouldBlock));
-        if events == 0 {
+        if event_count == 0 {
             return Err(Error::Usage(format!(
-                "{file_name}: none of its {number} lines is a valid event; check that this is a run directory"
+                "{file_name}: none of its {line_number} lines is a valid event; check that this is a run directory"
             )));
         }
         Ok(run_state)

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// The width and height of a chart. `PLOT_AREA` holds the left, right, top and bottom of its plot area.
+/// The width and height of a chart.
 const SIZE: (f64, f64) = (640.0, 300.0);
+/// The left, right, top and bottom coordinates of a chart's plot area.
 const PLOT_AREA: (f64, f64, f64, f64) = (66.0, 626.0, 14.0, 258.0);
 
 /// A mapping from data values to coordinates on one axis.
@@ -65,10 +66,10 @@ impl Scale {
         let decades = last - first;
         let marks: &[f64] = if decades <= 2 { &[1.0, 2.0, 5.0] } else { &[1.0] };
         let stride = (decades / 6 + 1) as usize;
-        let log_ticks = (first..=last)
+        let ticks = (first..=last)
             .step_by(stride)
             .flat_map(|power| marks.iter().map(move |mark| mark * 10f64.powi(power)));
-        log_ticks.filter(|tick| (self.low..=self.high).contains(tick)).collect()
+        ticks.filter(|tick| (self.low..=self.high).contains(tick)).collect()
     }
 
     /// Encodes the scale as "low high from to log" for the report's script.
@@ -244,9 +245,9 @@ pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -
     let bottom = height - 34.0;
     svg.push_str(&vertical_grid(&x, bottom));
     let stride = if rows.len() <= 40 { 1 } else { 4 };
-    for (number, (name, values)) in rows.iter().enumerate() {
-        let top = number as f64 * (thickness + gap) + gap / 2.0;
-        if number % stride == 0 {
+    for (index, (name, values)) in rows.iter().enumerate() {
+        let top = index as f64 * (thickness + gap) + gap / 2.0;
+        if index % stride == 0 {
             let middle = top + thickness / 2.0 + 4.0;
             let _ = write!(
                 svg,
@@ -292,8 +293,8 @@ pub(crate) fn histogram(bins: &[(String, u64)], x_name: &str) -> String {
     let slot = ((right - left) / bins.len().max(1) as f64).min(80.0);
     let stride =
         (bins.iter().map(|bin| bin.0.len()).max().unwrap_or(1) as f64 * 8.0 / slot).ceil().max(1.0) as usize;
-    for (number, (name, count)) in bins.iter().enumerate() {
-        let (from, height) = (left + number as f64 * slot, bottom - y.at(*count as f64));
+    for (index, (name, count)) in bins.iter().enumerate() {
+        let (from, height) = (left + index as f64 * slot, bottom - y.at(*count as f64));
         let height = if *count > 0 { height.max(1.0) } else { 0.0 };
         let _ = write!(
             svg,
@@ -302,7 +303,7 @@ pub(crate) fn histogram(bins: &[(String, u64)], x_name: &str) -> String {
             bottom - height,
             slot * 0.84
         );
-        if number % stride == 0 {
+        if index % stride == 0 {
             let _ = write!(
                 svg,
                 "<text class=\"tick mid\" x=\"{:.1}\" y=\"{}\">{name}</text>",
@@ -348,7 +349,8 @@ pub(crate) fn bins(histogram: &BTreeMap<i64, u64>, max_bins: usize) -> Vec<(Stri
     let (Some((low, _)), Some((high, _))) = (histogram.first_key_value(), histogram.last_key_value()) else {
         return Vec::new();
     };
-    let (low, high) = (i128::from(*low), i128::from(*high)); // the difference of two i64 values can overflow
+    // Use i128, because the difference of two i64 values can overflow.
+    let (low, high) = (i128::from(*low), i128::from(*high));
     let width = (high - low) / max_bins as i128 + 1;
     let mut bins = vec![0u64; ((high - low) / width) as usize + 1];
     for (clocks, count) in histogram {

@@ -87,8 +87,8 @@ impl Timeline<'_> {
         }
         let top = self.top;
         self.row_label(top + HEIGHT / 2.0, "layout");
-        for (number, layout) in layouts.iter().enumerate() {
-            let until = layouts.get(number + 1).map_or(f64::INFINITY, |next| next.at);
+        for (index, layout) in layouts.iter().enumerate() {
+            let until = layouts.get(index + 1).map_or(f64::INFINITY, |next| next.at);
             let (from, to) = (self.x_at(layout.at), self.x_at(until));
             if to - from < MIN_BAR_WIDTH {
                 continue;

@@ -3,7 +3,7 @@
 //! In round k, a rank sends chunk k of every shard to its owner, reduces chunk k − [`PIPELINE_DEPTH`] of its
 //! own shard, and receives chunks that other ranks reduced earlier. Sending, reducing and receiving thus
 //! overlap, the data stays in the CPU cache, and buffers are reused. All ranks run the same rounds, so
-//! messages need no chunk numbers.
+//! messages need no chunk index.
 
 use super::tree::{Node, Number, Op};
 use super::{Part, combine};
@@ -13,7 +13,8 @@ use std::sync::Arc;
 /// Size of a chunk: small enough to stay in the cache, and large enough that a message costs little more than
 /// a copy.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Number of chunks in flight before the first one is needed.
+/// Number of rounds between sending a chunk and reducing it, and between reducing it and receiving the
+/// result.
 const PIPELINE_DEPTH: usize = 2;
 
 /// A local subtree and its partial result. `None` refers to the array that is reduced in place.

@@ -76,9 +76,10 @@ impl Node {
         let level = self.level().max(right.level());
         let size = 1u32 << level;
         let parent_start = (self.start >> (level + 1)) << (level + 1);
-        let complete = |node: Node| node.end == (node.start + size).min(leaves as u32);
-        let siblings = self.start == parent_start && right.start == parent_start + size;
-        (siblings && complete(self) && complete(right)).then_some(Node { start: self.start, end: right.end })
+        let is_complete = |node: Node| node.end == (node.start + size).min(leaves as u32);
+        let are_siblings = self.start == parent_start && right.start == parent_start + size;
+        (are_siblings && is_complete(self) && is_complete(right))
+            .then_some(Node { start: self.start, end: right.end })
     }
 }
 

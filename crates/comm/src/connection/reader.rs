@@ -143,8 +143,8 @@ impl Read for Source<'_> {
 /// A decoder that reassembles frames from reads of any size.
 pub(crate) struct Reader {
     staging: Box<[u8]>,
-    /// Number of unparsed bytes in the staging buffer. Between reads, this is less than a header, and zero
-    /// while a frame is partial.
+    /// Number of unparsed bytes in the staging buffer. Between reads, it is less than the size of a header,
+    /// and it is zero while a frame is incomplete.
     staged: usize,
     partial: Option<PartialFrame>,
 }
@@ -164,9 +164,9 @@ impl Reader {
         pool: &mut Pool,
         ready: &mut VecDeque<Frame>,
     ) -> Result<Progress> {
-        let direct = self.partial.as_ref().is_some_and(PartialFrame::head_is_complete);
+        let reads_into_body = self.partial.as_ref().is_some_and(PartialFrame::head_is_complete);
         let outcome = loop {
-            let outcome = if direct { self.read_body(source) } else { self.read_staging(source) };
+            let outcome = if reads_into_body { self.read_body(source) } else { self.read_staging(source) };
             match outcome {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 outcome => break outcome,

@@ -18,8 +18,8 @@ use std::time::Duration;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the thread checks whether the rank's status has changed.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long rank 0 waits after one rank reports another as failed. The suspect may still send a more precise
-/// cause.
+/// How long rank 0 waits after one rank reports another as failed. The suspected rank may still report a more
+/// precise cause itself.
 const SUSPICION_GRACE: Duration = Duration::from_millis(200);
 /// How long a rank waits for rank 0 to decide on a failure that it reported.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -119,7 +119,7 @@ impl HeartbeatMonitor {
 
     /// Runs until the rank's thread requests a shutdown.
     pub(super) fn run(mut self) {
-        let mut before = self.shared.clock.now();
+        let mut last_check = self.shared.clock.now();
         loop {
             self.wait();
             let now = self.shared.clock.now();
@@ -130,8 +130,8 @@ impl HeartbeatMonitor {
             for index in 0..self.peers.len() {
                 self.read_peer(index, now);
             }
-            self.check_timeouts(now.since(before).min(HEARTBEAT_INTERVAL), now);
-            before = now;
+            self.check_timeouts(now.since(last_check).min(HEARTBEAT_INTERVAL), now);
+            last_check = now;
             self.send_heartbeat(now);
             if self.has_ended(now) {
                 return;
@@ -156,7 +156,8 @@ impl HeartbeatMonitor {
             let writing = if peer.connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
             sources.push(PollFd::new(peer.connection.stream(), PollFlags::IN | writing));
         }
-        // Wake slightly late rather than early, because OS timers are coarser than the clock.
+        // Add a small margin, because OS timers are coarser than the clock and the wait must not end before
+        // the deadline.
         wait(&mut sources, next.since(now) + Duration::from_micros(50));
         drain_waker(&self.waker);
     }
@@ -211,7 +212,7 @@ impl HeartbeatMonitor {
             // the read.
             let outcome = peer.connection.fill(&mut self.pool, &mut frames);
             let _ = peer.connection.flush();
-            let closed = match outcome {
+            let close_cause = match outcome {
                 Ok(Progress::Some) => {
                     peer.since_heartbeat = Duration::ZERO;
                     None
@@ -223,7 +224,7 @@ impl HeartbeatMonitor {
             for frame in frames.drain(..) {
                 self.handle_frame(index, &frame, now);
             }
-            if let Some(cause) = closed {
+            if let Some(cause) = close_cause {
                 let peer = &mut self.peers[index];
                 peer.is_closed = true;
                 peer.connection.discard();
@@ -245,7 +246,7 @@ impl HeartbeatMonitor {
             }
             Kind::Goodbye => {
                 peer.sent_goodbye = true;
-                let progress = u64::MAX; // Any new value works; it records a final step of progress.
+                let progress = u64::MAX; // Any new counter value works: the change records the goodbye as progress.
                 self.shared.update_progress(from, progress, Activity::Ended, None, now);
             }
             Kind::Lost => match postcard::from_bytes::<RankFailure>(&frame.head) {
@@ -392,7 +393,8 @@ impl HeartbeatMonitor {
     }
 }
 
-/// Builds the failure of a rank that reported nothing itself. Its status is filled in later.
+/// Builds the failure report for a rank that did not report its own failure. The rank's last status is filled
+/// in later.
 fn unreported_failure(rank: usize, cause: String) -> RankFailure {
     RankFailure { rank, cause, held: String::new(), status: RankFailure::GONE }
 }

@@ -1,7 +1,7 @@
 //! The in-memory transport for threads of one process. Frames are passed by pointer.
 //!
-//! A waiting rank first spins on its mailbox for less time than a wake-up takes. If each rank has its own
-//! core, it spins for about 1.5 times the wake-up latency.
+//! Before it sleeps, a waiting rank busy-polls (spins on) its mailbox, for less time than waking a sleeping
+//! thread takes. If each rank has its own core, it spins longer, for about 1.5 times that wake-up latency.
 
 use super::spin::{Spin, has_core_per_rank};
 use super::{Link, Locality, SharedServices};
@@ -66,8 +66,8 @@ impl Hub {
             ranks: (0..ranks).map(|_| SharedProgress::default()).collect(),
             failure: Mutex::new(None),
         });
-        let spins = has_core_per_rank(ranks);
-        let spin = || Spin::new(spins, LONG_SPIN, PREEMPTION_BACKOFF);
+        let should_busy_poll = has_core_per_rank(ranks);
+        let spin = || Spin::new(should_busy_poll, LONG_SPIN, PREEMPTION_BACKOFF);
         let link = |(rank, inbox)| MemoryLink { rank, hub: hub.clone(), inbox, spin: spin() };
         let links = receivers.into_iter().enumerate().map(link).collect();
         (hub, links)
@@ -112,7 +112,8 @@ type Polled = ControlFlow<Option<Frame>>;
 const MIN_SPIN_POLLS: usize = 200;
 /// How long a rank with its own core keeps spinning. A wake-up takes about 50 µs.
 const LONG_SPIN: Duration = Duration::from_micros(80);
-/// Minimum and maximum number of waits that poll only [`MIN_SPIN_POLLS`] times after a preemption.
+/// The minimum and maximum number of waits that skip the [`LONG_SPIN`] after the OS has preempted this
+/// thread.
 const PREEMPTION_BACKOFF: (u32, u32) = (20, 2_000);
 
 impl MemoryLink {
@@ -192,7 +193,7 @@ impl Link for MemoryLink {
     fn send(&mut self, frame: Frame) -> Result<()> {
         self.record_progress();
         if self.hub.mailboxes[usize::from(frame.to)].send(MailboxItem::Frame(frame)).is_err() {
-            self.hub.check()?; // Otherwise the receiver finished normally and does not need the frame.
+            self.hub.check()?; // If no rank has failed, the receiver finished normally and does not need the frame.
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! A deterministic simulator that runs unmodified rank code in virtual time.
 //!
-//! Every rank is a thread, all pinned to one core. Scheduling is cooperative: a token called the baton passes
-//! between the ranks, and only its holder runs. A rank keeps the baton while it computes and sends. It yields
-//! when it waits or polls while another rank or a frame is earlier in virtual time. The order of events thus
-//! depends only on the [`SimConfig`], and a seed that finds a bug reproduces it. Each yield costs a context
-//! switch of a few microseconds.
+//! Every rank is a thread, all pinned to one core. Scheduling is cooperative: only the rank that holds the
+//! *baton*, a permission passed between the ranks, may run. A rank keeps the baton while it computes and
+//! sends. When it waits or polls, it yields the baton if another rank or a frame is earlier in virtual time.
+//! The order of events thus depends only on the [`SimConfig`], and a seed that finds a bug reproduces it.
+//! Each yield costs a context switch of a few microseconds.
 //!
 //! Rank code must block only in [`crate::Comm`]. A rank that waits for another rank through a lock or a
 //! thread keeps the baton and deadlocks.
@@ -32,8 +32,8 @@ use world::World;
 
 /// Virtual time charged for polling an empty inbox. Without it, a rank that polls in a loop would stop time.
 const POLL_COST: Duration = Duration::from_micros(1);
-/// The cost of a poll grows by [`POLL_COST`] after this many consecutive empty polls, so that polling for
-/// minutes of virtual time does not take millions of iterations.
+/// The cost of a poll grows by [`POLL_COST`] after each run of this many consecutive empty polls, so that
+/// polling for minutes of virtual time does not take millions of iterations.
 const POLLS_PER_STEP: u32 = 16;
 
 /// A rank's permission to run. The yielding rank sets the flag and the owner clears it; the lock is held for

@@ -29,8 +29,8 @@ use std::time::Duration;
 
 /// How long a wait spins before it sleeps, if spinning is allowed.
 const SPIN_BUDGET: Duration = Duration::from_micros(60);
-/// Minimum and maximum number of waits that skip spinning after a preemption. One preemption costs as much as
-/// a hundred round trips.
+/// The minimum and maximum number of waits that skip spinning after the OS has preempted this thread. One
+/// preemption costs as much as a hundred round trips.
 const PREEMPTION_BACKOFF: (u32, u32) = (200, 20_000);
 
 /// One process's link to the TCP mesh.
@@ -56,7 +56,7 @@ fn lock_mesh(mesh: &Mutex<Mesh>) -> MutexGuard<'_, Mesh> {
 
 impl TcpLink {
     /// Creates the link of `rank` from its `connections` to all other ranks and its failure detector. Set
-    /// `spins` if every rank on this host has its own core.
+    /// `should_busy_poll` if every rank on this host has its own core.
     ///
     /// # Errors
     /// Returns [`crate::Error::Io`] if the I/O thread cannot be started.
@@ -64,13 +64,13 @@ impl TcpLink {
         rank: usize,
         connections: Vec<(usize, Connection)>,
         detector: FailureDetector,
-        spins: bool,
+        should_busy_poll: bool,
     ) -> Result<TcpLink> {
         let is_single_host = connections.iter().all(|(_, connection)| connection.is_same_host());
         let clock = detector.shared.clock();
         let mesh = Arc::new(Mutex::new(Mesh::new(rank, connections, detector.shared.clone())));
         let (spin, _io_thread) = (
-            Spin::new(spins && is_single_host, SPIN_BUDGET, PREEMPTION_BACKOFF),
+            Spin::new(should_busy_poll && is_single_host, SPIN_BUDGET, PREEMPTION_BACKOFF),
             IoThread::start(mesh.clone())?,
         );
         Ok(TcpLink { mesh, detector, clock, spin, is_single_host, _io_thread })

@@ -1,5 +1,5 @@
-//! Reads the rank, world size and leader address from the environment variables of Slurm, MPI, Kubernetes,
-//! torchrun and `dunlin run -n`.
+//! Reads the rank, world size and leader address from the environment variables of Slurm, MPI, or any
+//! launcher that sets `RANK` and `WORLD_SIZE`, such as torchrun and `dunlin run -n`.
 
 pub use dunlin_os::process::host_name;
 
@@ -27,44 +27,50 @@ struct Launcher {
     name: &'static str,
     rank: &'static str,
     ranks: &'static str,
-    /// The local and total counts of ranks or hosts. If they are equal, all ranks are on this host.
-    local: [&'static str; 2],
+    /// The number of ranks on this host or, for Slurm, the number of hosts.
+    local_count: &'static str,
+    /// The value that `local_count` has if all ranks are on this host. An empty name stands for the value 1.
+    total_count: &'static str,
     /// An ID that is shared by all ranks of a run and differs between runs.
-    run: &'static str,
+    run_id: &'static str,
 }
 
-/// The supported launchers, in order of precedence. A script may set the first one's variables under any of
-/// the others.
+/// The supported launchers, in order of precedence. `RANK` and `WORLD_SIZE` come first, because a script may
+/// set them under Slurm or MPI.
 const LAUNCHERS: &[Launcher] = &[
     Launcher {
         name: "the environment",
         rank: "RANK",
         ranks: "WORLD_SIZE",
-        local: ["LOCAL_WORLD_SIZE", "WORLD_SIZE"],
-        run: "TORCHELASTIC_RUN_ID",
+        local_count: "LOCAL_WORLD_SIZE",
+        total_count: "WORLD_SIZE",
+        run_id: "TORCHELASTIC_RUN_ID",
     },
     Launcher {
         name: "Slurm",
         rank: "SLURM_PROCID",
-        // Only srun sets this variable. A batch script is a single process but has the other Slurm variables
-        // too.
+        // Use the task count of the job step, which only srun sets. A batch script is a single process,
+        // although it has the other Slurm variables.
         ranks: "SLURM_STEP_NUM_TASKS",
-        local: ["SLURM_STEP_NUM_NODES", ""],
-        run: "SLURM_JOB_ID",
+        local_count: "SLURM_STEP_NUM_NODES",
+        total_count: "",
+        run_id: "SLURM_JOB_ID",
     },
     Launcher {
         name: "Open MPI",
         rank: "OMPI_COMM_WORLD_RANK",
         ranks: "OMPI_COMM_WORLD_SIZE",
-        local: ["OMPI_COMM_WORLD_LOCAL_SIZE", "OMPI_COMM_WORLD_SIZE"],
-        run: "PMIX_NAMESPACE",
+        local_count: "OMPI_COMM_WORLD_LOCAL_SIZE",
+        total_count: "OMPI_COMM_WORLD_SIZE",
+        run_id: "PMIX_NAMESPACE",
     },
     Launcher {
         name: "MPI",
         rank: "PMI_RANK",
         ranks: "PMI_SIZE",
-        local: ["MPI_LOCALNRANKS", "PMI_SIZE"],
-        run: "PMI_JOBID",
+        local_count: "MPI_LOCALNRANKS",
+        total_count: "PMI_SIZE",
+        run_id: "PMI_JOBID",
     },
 ];
 
@@ -91,7 +97,7 @@ fn find(variable: Variables) -> Result<Option<LauncherEnv>> {
         let name = launcher.rank;
         return Err(format!("invalid {name}={rank}: expected a zero-based rank below {ranks}"));
     }
-    let [local, total] = launcher.local;
+    let (local, total) = (launcher.local_count, launcher.total_count);
     let total = if total.is_empty() { Some(1) } else { number(variable, total)? };
     let is_one_host = ranks == 1 || number(variable, local)?.is_some_and(|local| Some(local) == total);
     let nodes = ["SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"].iter().find_map(|name| variable(name));
@@ -104,12 +110,12 @@ fn find(variable: Variables) -> Result<Option<LauncherEnv>> {
             return Err(format!("{by}: {text}"));
         }
     };
-    let port = match (number(variable, "MASTER_PORT")?, variable(launcher.run)) {
+    let port = match (number(variable, "MASTER_PORT")?, variable(launcher.run_id)) {
         // The torchrun agent itself listens on MASTER_PORT.
         (Some(port), _) => {
             port + usize::from(variable("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True"))
         }
-        (None, Some(run)) => (FIRST_PORT + fnv1a(&run) % PORT_COUNT) as usize,
+        (None, Some(run_id)) => (FIRST_PORT + fnv1a(&run_id) % PORT_COUNT) as usize,
         (None, None) => FIRST_PORT as usize,
     };
     Ok(Some(LauncherEnv { by, rank, ranks, address: format!("{host}:{port}") }))

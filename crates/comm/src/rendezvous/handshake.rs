@@ -185,7 +185,8 @@ impl FrameReader {
             if start == end {
                 return decode(&std::mem::take(&mut self.bytes)).map(|found| found.map(|(frame, _)| frame));
             }
-            self.bytes.resize(end.min(start + (64 << 10)), 0); // Grow as bytes arrive instead of trusting the header.
+            // Grow the buffer as bytes arrive instead of trusting the length in the header.
+            self.bytes.resize(end.min(start + (64 << 10)), 0);
             let outcome = stream.read(&mut self.bytes[start..]);
             self.bytes.truncate(start + outcome.as_ref().copied().unwrap_or(0));
             match outcome {

@@ -31,8 +31,8 @@ pub struct Hosts {
     pub meets: Option<usize>,
     /// The rank of this process. Defaults to the first rank whose address it can bind.
     pub rank: Option<usize>,
-    /// The minimum number of ranks needed to start or recover, once no rank has joined for 3 seconds. `None`
-    /// requires all ranks at the start and one after a failure.
+    /// The minimum number of ranks needed to start or recover, once no further rank has joined for
+    /// [`Hosts::return_within`]. `None` requires all ranks at the start, and only one rank after a failure.
     #[doc(alias = "min_ranks")]
     pub least: Option<usize>,
     /// Disables TLS, which is otherwise used for all non-loopback clusters.
@@ -46,8 +46,8 @@ pub struct Hosts {
     /// The heartbeat timeout. All ranks use the value set on rank 0.
     #[doc(alias = "heartbeat_timeout")]
     pub lost_after: Duration,
-    /// How long recovery waits for surviving ranks after the most recent arrival. A rank that computes for
-    /// longer without communicating is left out.
+    /// How long recovery waits for more surviving ranks after the last rank reconnected. The default is 3
+    /// seconds. A rank that computes for longer without communicating is excluded from the restarted run.
     #[doc(alias = "rejoin_timeout")]
     pub return_within: Duration,
     /// A callback invoked periodically during the rendezvous. Returning true aborts the wait, for example
@@ -106,7 +106,7 @@ pub enum RendezvousStatus {
 
 /// The identity and listener of this process before the rendezvous.
 struct LocalNode {
-    /// The rank may still be unassigned.
+    /// The identity of this process, whose rank may still be unassigned.
     identity: Identity,
     listener: HandshakeListener,
     /// The address of rank 0.
@@ -190,7 +190,7 @@ impl Hosts {
     /// ```
     pub fn parse(name: &str, text: &str) -> Result<Vec<String>> {
         let mut found: Vec<(usize, &str)> = Vec::new();
-        for (number, line) in (1..).zip(text.lines()) {
+        for (line_number, line) in (1..).zip(text.lines()) {
             let entry = line.split('#').next().unwrap_or_default().trim();
             if entry.is_empty() {
                 continue;
@@ -198,16 +198,16 @@ impl Hosts {
             let port = entry.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
             if !port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port > 0)) {
                 return Err(Error::Launch(format!(
-                    "{name}:{number}: {entry:?} is not host:port with a port of 1 to 65535"
+                    "{name}:{line_number}: {entry:?} is not host:port with a port of 1 to 65535"
                 )));
             }
             if let Some((first, _)) = found.iter().find(|(_, other)| *other == entry) {
                 return Err(Error::Launch(format!(
-                    "{name}:{number}: {entry} already appears on line {first}; each rank needs its own \
+                    "{name}:{line_number}: {entry} already appears on line {first}; each rank needs its own \
                      address"
                 )));
             }
-            found.push((number, entry));
+            found.push((line_number, entry));
         }
         if found.is_empty() {
             return Err(Error::Launch(format!(
@@ -217,15 +217,16 @@ impl Hosts {
         Ok(found.into_iter().map(|(_, entry)| entry.to_string()).collect())
     }
 
-    /// Returns whether a worker is waiting to join and a slot is free. Meaningful only on rank 0 while the
-    /// cluster is open.
+    /// Returns whether a worker is waiting to join and a slot is free. Meaningful only on rank 0, while a job
+    /// runs or the communicator from [`Hosts::open`] is open.
     pub fn has_pending_join(&self) -> bool {
         let state = self.kept.lock();
         !state.pending_joins.is_empty() && state.members.len() < self.size()
     }
 
     /// Returns the active members in rank order, followed by all pending workers, even if the cluster is
-    /// full. Meaningful on rank 0 while the cluster is open; empty on other ranks.
+    /// full. Meaningful only on rank 0, while a job runs or the communicator from [`Hosts::open`] is open.
+    /// The list is empty on other ranks.
     pub fn members(&self) -> Vec<MemberInfo> {
         let state = self.kept.lock();
         let members = state.labels.iter().map(|(member_id, label)| MemberInfo {
@@ -351,8 +352,8 @@ impl Hosts {
         self.rendezvous("", &|| Ok(Buffer::new()))?.0.open()
     }
 
-    /// Runs the rendezvous for the job called `name`. Rank 0 encodes the job with `job`, and the other ranks
-    /// also return the encoded job.
+    /// Runs the rendezvous for the job called `name`. Rank 0 calls `job` to encode the job and sends the
+    /// result. The other ranks return the encoded job that they received.
     fn rendezvous(
         &self,
         name: &str,
@@ -370,7 +371,7 @@ impl Hosts {
         };
         let LocalNode { identity, listener, leader, resolved } = self.identify(name, deadline, &check)?;
         let rank = identity.rank;
-        let spins = |addresses: &[String], local_address: &str| {
+        let should_busy_poll = |addresses: &[String], local_address: &str| {
             has_core_per_rank(self.count_local_ranks(&resolved, addresses, local_address))
         };
         let mut abort_policy = AbortPolicy::new(self.goes_on, |_| true);
@@ -413,7 +414,11 @@ impl Hosts {
                 accepts_during_run: true,
             });
             return Ok((
-                Rendezvous { spins: spins(&rendezvous.addresses, &local_address), join_policy, ..rendezvous },
+                Rendezvous {
+                    should_busy_poll: should_busy_poll(&rendezvous.addresses, &local_address),
+                    join_policy,
+                    ..rendezvous
+                },
                 None,
             ));
         }
@@ -430,11 +435,16 @@ impl Hosts {
         if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
             return Err(rendezvous.fail(Error::Launch(text)));
         }
-        Ok((Rendezvous { spins: spins(&rendezvous.addresses, &local_address), ..rendezvous }, Some(bytes)))
+        Ok((
+            Rendezvous {
+                should_busy_poll: should_busy_poll(&rendezvous.addresses, &local_address),
+                ..rendezvous
+            },
+            Some(bytes),
+        ))
     }
 
-    /// Describes a conflict between the local host list and the addresses `received` that rank 0 sent, if there
-    /// is one.
+    /// Describes a conflict between the local host list and the list `received` from rank 0, if there is one.
     fn host_list_conflict(&self, received: &[String], rank: usize) -> Option<String> {
         // After a recovery some ranks may be missing, but the remaining addresses must be in the list.
         let is_complete = received.len() == self.addresses.len();

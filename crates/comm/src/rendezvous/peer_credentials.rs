@@ -2,7 +2,7 @@
 //!
 //! Linux lists every TCP socket with its owner in `/proc/net/tcp` (see proc(5)), including both ends of a
 //! local connection. macOS has no such table, but `lsof` lists the sockets of the current user, so a local
-//! peer that is missing from the list belongs to another. The owner of a remote peer is unknown.
+//! peer that is missing from the list belongs to another user. The owner of a remote peer is unknown.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
@@ -115,11 +115,11 @@ mod tests {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
                      0: 0100007F:1B58 0100007F:C350 01 00000000:00000000 00:00000000 00000000  1000        0 1 1\n\
                      1: 0100007F:C350 0100007F:1B58 01 00000000:00000000 00:00000000 00000000  1001        0 2 1\n";
-        let [client, server]: [SocketAddr; 2] =
+        let [server, client]: [SocketAddr; 2] =
             ["127.0.0.1:7000", "127.0.0.1:50000"].map(|text| text.parse().unwrap());
         if cfg!(target_endian = "little") {
-            assert_eq!([find(table, client, server), find(table, server, client)], [Some(1000), Some(1001)]);
+            assert_eq!([find(table, server, client), find(table, client, server)], [Some(1000), Some(1001)]);
         }
-        assert_eq!(find(table, client, client), None);
+        assert_eq!(find(table, server, server), None);
     }
 }

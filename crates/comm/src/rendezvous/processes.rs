@@ -98,7 +98,9 @@ impl Processes {
                 children.supervise(self, &leader_identity, clock, |rank| joined.contains_key(&rank))
             })?;
         let join_policy = self.goes_on.then(|| children.join_policy(self.ranks));
-        let outcome = Rendezvous { spins: has_core_per_rank(self.ranks), join_policy, ..rendezvous }.run(job);
+        let outcome =
+            Rendezvous { should_busy_poll: has_core_per_rank(self.ranks), join_policy, ..rendezvous }
+                .run(job);
         if outcome.is_ok() || !self.goes_on {
             children.end(SHUTDOWN_GRACE);
         }
@@ -163,16 +165,16 @@ fn must_report(failure: &RankFailure) -> bool {
 
 fn serve(text: &str, jobs: &[JobEntry]) -> Result<()> {
     let spec = ChildSpec::parse(text)?;
-    // A stopped child cannot notice that its launcher died, so it must be continued. Other children notice
-    // anyway.
+    // A child suspended by SIGSTOP cannot notice that its launcher died, so request SIGCONT for that case. A
+    // running child notices without a signal.
     let _ = dunlin_os::process::signal_on_parent_exit(rustix::process::Signal::CONT);
     let mut outcome = run_job(join(&spec)?, jobs);
     while let Err(Error::Lost(failure)) = &outcome
         && spec.recovers
         && (failure.status, failure.rank == 0) == (RankFailure::GONE, false)
     {
-        // Retry, because rank 0 may be busy and not have noticed yet. If it does not restart, report the
-        // original failure.
+        // Retry the join, because rank 0 may be busy and not have noticed the failure yet. If rank 0 does not
+        // restart the run, report the original failure.
         outcome = match join(&spec) {
             Ok(joined) => run_job(joined, jobs),
             Err(Error::Launch(_)) if parent_id() == spec.launcher => continue,
@@ -206,7 +208,7 @@ fn join(spec: &ChildSpec) -> Result<(Rendezvous, Welcome, Buffer)> {
 fn run_job((rendezvous, welcome, bytes): (Rendezvous, Welcome, Buffer), jobs: &[JobEntry]) -> Result<()> {
     match jobs.iter().find(|entry| entry.name == welcome.job) {
         Some(entry) => (entry.run)(
-            Rendezvous { spins: has_core_per_rank(welcome.addresses.len()), ..rendezvous },
+            Rendezvous { should_busy_poll: has_core_per_rank(welcome.addresses.len()), ..rendezvous },
             &bytes,
         ),
         None => {

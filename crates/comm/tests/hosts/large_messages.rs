@@ -6,7 +6,8 @@ use dunlin_comm::{Buffer, Channel, Cluster, Comm, EndpointEvent, Job, Message, R
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Head and body sizes. The last message checks that the connection is still usable.
+/// The head size and body size of each message, in bytes. The last message checks that the connection is
+/// still usable.
 const SIZES: [(usize, usize); 5] =
     [(MAX_HEAD, 0), (MAX_HEAD + 1, 13), (2 * MAX_HEAD, 0), (2 * MAX_HEAD + 5, MAX_BODY + 3), (1, 1)];
 
@@ -47,7 +48,7 @@ impl Job for Exchange {
 #[test]
 fn large_jobs_and_messages_reach_other_ranks() {
     let addresses = addresses(2);
-    let [leader, worker] = [0, 1].map(|number| Cluster::Hosts(rank(number, &addresses)));
+    let [leader, worker] = [0, 1].map(|index| Cluster::Hosts(rank(index, &addresses)));
     let job = Exchange("x".repeat(MAX_BODY + 1));
     let worker = std::thread::spawn(move || worker.run(&Exchange(String::new())));
     assert_eq!(leader.run(&job).unwrap(), [MAX_BODY + 1; 2]);

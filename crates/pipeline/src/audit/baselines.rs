@@ -1,7 +1,7 @@
 //! Baselines: replays of other policies on the same availability trace, using the run's own profile.
 //!
-//! A run that was stopped and resumed is replayed one part at a time, so that a stop does not count as a
-//! preemption.
+//! A run that was stopped and resumed is replayed separately for each period in which it was active (a
+//! [`Part`]), so that a stop does not count as a preemption.
 
 use super::{Audit, Bill, End, Part, TimedEvent};
 use crate::ledger::Event;
@@ -19,8 +19,8 @@ const DEFAULT_INTERVAL_SECONDS: f64 = 60.0;
 /// The name and description of each baseline policy.
 ///
 /// The checkpoint-only baseline is `reactive` rather than `varuna`, because its restart costs come from the
-/// profile while `varuna` uses constants from other hardware. It loses no work since the last checkpoint, so
-/// it is an upper bound for checkpointing.
+/// profile while `varuna` uses constants from other hardware. `reactive` does not model the work lost since
+/// the last checkpoint, so its result is an upper bound on what checkpointing achieves.
 const BASELINES: [(&str, &str); 4] = [
     (ON_DEMAND, "on-demand machines"),
     ("reactive", "checkpoints only"),
@@ -51,11 +51,11 @@ impl Audit {
         let ms = |at: f64| ((at - part.from) * 1000.0) as u64;
         let mut events = Vec::new();
         let within = |from: f64, to: f64| from >= part.from && to <= part.to;
-        for (number, machine) in self.machines.iter().enumerate().filter(|(_, m)| within(m.from, m.to)) {
+        for (index, machine) in self.machines.iter().enumerate().filter(|(_, m)| within(m.from, m.to)) {
             let event = |at, change| trace::Event {
                 ms: ms(at),
                 change,
-                machine: number.to_string(),
+                machine: index.to_string(),
                 zone: machine.zone.clone(),
             };
             events.push(event(machine.from, Change::Add));

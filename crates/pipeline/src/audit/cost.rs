@@ -35,7 +35,7 @@ impl Audit {
             match series {
                 _ if machine.stays => bill.on_demand += dollars.on_demand * hours,
                 None => bill.spot += dollars.spot * hours,
-                Some(_) if hours <= 0.0 => {} // There is no interval to average over.
+                Some(_) if hours <= 0.0 => {} // The lifetime is empty, so there is no mean price.
                 Some(series) => bill.spot += mean_price(series, machine)? * hours,
             }
         }

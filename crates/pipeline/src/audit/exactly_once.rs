@@ -107,7 +107,8 @@ pub(super) fn verify(plan: Option<&Plan>, entries: &[TimedEvent<'_>], committed:
             return Proof::Broken(fault);
         }
     }
-    // A missing final step leaves no gap, but the line that ended or resumed the run records the step count.
+    // A missing final step leaves no gap in the sequence, so also compare with the step count in the line
+    // that ended or resumed the run.
     if let Some(reported) = reported_steps(entries).filter(|reported| *reported > steps) {
         return broken(
             steps,
@@ -119,12 +120,14 @@ pub(super) fn verify(plan: Option<&Plan>, entries: &[TimedEvent<'_>], committed:
         return Proof::NoSteps;
     }
     let steps_per_epoch = plan.steps_per_epoch();
-    // Less than the dataset size, because it excludes the last step of the epoch.
+    // Only the last step of an epoch can differ from the batch size, and the incomplete epoch has not reached
+    // it.
     let beyond = (steps % steps_per_epoch) * u64::from(plan.batch);
     Proof::Holds { epochs: steps / steps_per_epoch, samples_beyond: beyond as u32 }
 }
 
-/// Returns the step count of the last end or start, unless a later layout may have rolled steps back.
+/// Returns the step count in the last [`Event::Ended`] or [`Event::Begun`], or `None` if a later layout may
+/// have rolled steps back.
 fn reported_steps(entries: &[TimedEvent<'_>]) -> Option<u64> {
     let has_step_count =
         |event: &Event| matches!(event, Event::Ended { .. } | Event::Begun { .. } | Event::Layout { .. });
@@ -147,7 +150,7 @@ struct Order<'p> {
 }
 
 impl Order<'_> {
-    /// Verifies that a line is step `expected_step`.
+    /// Verifies that `event` is step `expected_step` and has the expected samples.
     fn check(&mut self, expected_step: u64, event: &Event) -> Result<(), Fault> {
         let fault =
             |found: String, expected: String| Err(Fault { step: expected_step, found, wanted: expected });

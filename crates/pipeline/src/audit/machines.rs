@@ -78,7 +78,7 @@ struct Scan {
 pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>) {
     let last_mention = last_mention(entries);
     let mut scan = Scan::default();
-    for (number, TimedEvent { at, event }) in entries.iter().enumerate() {
+    for (line_index, TimedEvent { at, event }) in entries.iter().enumerate() {
         scan.advance_to(*at, event);
         match event {
             Event::Came { .. } => scan.join(*at, event),
@@ -92,7 +92,7 @@ pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>)
                 scan.leave(*worker, *at, end);
             }
             Event::Step { .. } | Event::Layout { .. } => scan.last_trained = Some(*at),
-            Event::Begun { .. } => scan.restart(*at, |worker| last_mention[&worker] > number),
+            Event::Begun { .. } => scan.restart(*at, |worker| last_mention[&worker] > line_index),
             Event::Ended { .. } => scan.stop(*at),
             _ => {}
         }
@@ -103,12 +103,12 @@ pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>)
 /// Returns the index of the last line that mentions each worker.
 fn last_mention(entries: &[TimedEvent<'_>]) -> BTreeMap<u64, usize> {
     let mut last = BTreeMap::new();
-    for (number, entry) in entries.iter().enumerate() {
+    for (line_index, entry) in entries.iter().enumerate() {
         match entry.event {
             Event::Came { worker, .. } | Event::Noticed { worker, .. } | Event::Gone { worker, .. } => {
-                last.insert(*worker, number);
+                last.insert(*worker, line_index);
             }
-            Event::Layout { workers, .. } => last.extend(workers.iter().map(|worker| (*worker, number))),
+            Event::Layout { workers, .. } => last.extend(workers.iter().map(|worker| (*worker, line_index))),
             _ => {}
         }
     }
@@ -161,27 +161,27 @@ impl Scan {
         (self.is_active, self.last_trained) = (false, None);
     }
 
-    /// Handles a restart after a leader failure. If any machine is mentioned again, the machines survived.
-    /// Otherwise they all failed with the leader without being recorded, and the run was restarted, possibly
-    /// much later.
+    /// Handles a start event that follows a leader failure. If a later line mentions any of the running
+    /// machines, they survived. Otherwise they all failed together with the leader, which could not record
+    /// that, and the run was restarted, possibly much later.
     fn restart(&mut self, at: f64, is_mentioned_again: impl Fn(u64) -> bool) {
         let Some(last_trained) = self.last_trained else { return };
-        let before: Vec<u64> = self
+        let previous_workers: Vec<u64> = self
             .running
             .iter()
             .filter(|(_, index)| self.machines[**index].from <= last_trained)
             .map(|(worker, _)| *worker)
             .collect();
-        if before.is_empty() || before.iter().any(|worker| is_mentioned_again(*worker)) {
+        if previous_workers.is_empty() || previous_workers.iter().any(|worker| is_mentioned_again(*worker)) {
             return;
         }
-        for worker in before {
+        for worker in previous_workers {
             self.leave(worker, last_trained, End::Stopped);
         }
         if let Some(part) = self.parts.last_mut() {
             part.to = last_trained;
         }
-        let first = self.running.values().map(|index| self.machines[*index].from).fold(at, f64::min);
-        self.parts.push(Part { from: first, to: at });
+        let part_start = self.running.values().map(|index| self.machines[*index].from).fold(at, f64::min);
+        self.parts.push(Part { from: part_start, to: at });
     }
 }

@@ -1,7 +1,8 @@
 //! The breakdown of each machine's time.
 //!
-//! The run is first split into phases, each with the machines that had a role in it. Each machine then takes
-//! the phases that overlap its lifetime, so every second is counted exactly once.
+//! The run is first split into phases. In a phase, a fixed set of machines has a role (a stage of a
+//! pipeline), and all of them have the same activity. A machine's time is then the part of each phase that
+//! overlaps its lifetime, so every second is counted exactly once.
 
 use super::{Machine, TimedEvent};
 use crate::ledger::Event;
@@ -113,8 +114,8 @@ impl PhaseBuilder {
 /// Returns contiguous phases from the first line to the last. `committed` holds the line indices of the
 /// committed steps in ascending order.
 ///
-/// Time is attributed to the step that ends it. The time before a new layout is split as its line reports:
-/// salvaged work, repeated work, and then the pause.
+/// The time before a step's line is attributed to that step. The time before a layout's line is split into
+/// the durations that the line reports: salvaged work, repeated work, and then the pause.
 pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Phase> {
     let mut builder = PhaseBuilder { phases: Vec::new(), since: 0.0, workers: Vec::new() };
     for (index, TimedEvent { at, event }) in entries.iter().enumerate() {
@@ -127,10 +128,14 @@ pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Pha
             // With too few machines, migration cannot start until the last required one has joined.
             Event::Came { .. } if previous.is_empty() => builder.attribute(*at, Use::Waiting, previous),
             Event::Layout { workers, kept_seconds, repeated_seconds, paused_seconds, .. } => {
-                let paused = at - paused_seconds;
-                builder.attribute(paused - repeated_seconds - kept_seconds, Use::Migrating, previous.clone());
-                builder.attribute(paused - repeated_seconds, Use::Useful, previous.clone());
-                builder.attribute(paused, Use::Repeated, previous.clone());
+                let pause_start = at - paused_seconds;
+                builder.attribute(
+                    pause_start - repeated_seconds - kept_seconds,
+                    Use::Migrating,
+                    previous.clone(),
+                );
+                builder.attribute(pause_start - repeated_seconds, Use::Useful, previous.clone());
+                builder.attribute(pause_start, Use::Repeated, previous.clone());
                 let mut current = workers.clone();
                 current.sort_unstable();
                 let mut participants = [previous, current.clone()].concat();

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use twox_hash::XxHash3_64;
 
-/// Seconds to wait for a failed leader's lock on the ledger, which is as long as workers wait. An NFS lease
-/// lasts 90 seconds.
+/// Seconds to wait for a failed leader's lock on the ledger to be released. Workers wait equally long for a
+/// leader. On NFS, the lock outlives its holder by a lease of 90 seconds.
 const LOCK_TIMEOUT_S: f64 = 600.0;
 
 pub(super) struct Recorder {
     ledger: Option<(Ledger, PathBuf)>,
-    /// A planner that observes the same events as the deciding one, used to write the profile.
+    /// A copy of the planner that observes the same events as the planner that makes the decisions. It is
+    /// used only to write the profile.
     planner: Planner,
     writing: BackgroundTask<Result<Planner>>,
     /// Whether the profile has changed since the last write started.

@@ -66,7 +66,7 @@ struct WorkerDriver {
     worker: Worker,
     data: u64,
     leader: LeaderStatus,
-    /// Whether the missing leader has been logged.
+    /// Whether the worker has logged that it is waiting for a leader.
     has_logged: bool,
 }
 
@@ -85,7 +85,7 @@ impl WorkerDriver {
         if let LeaderStatus::Disconnected(clock, last_error) = &self.leader {
             let disconnected_for = Duration::from_secs_f64(clock.now().seconds());
             if disconnected_for > DRAIN_TIMEOUT && worker.is_draining() {
-                return Ok(false); // There is no leader to drain to.
+                return Ok(false); // There is no leader that could move this worker's layers elsewhere.
             }
             let own_address = endpoint.name().split('/').next().unwrap_or_default();
             if disconnected_for > LOG_AFTER && !std::mem::replace(&mut self.has_logged, true) {
@@ -130,8 +130,8 @@ impl WorkerDriver {
         Ok(true)
     }
 
-    /// Handles one message or, if there is none, runs one pass. Messages come first because they may cancel
-    /// work or unblock other workers.
+    /// Handles one message or, if there is none, runs one forward or backward pass. Messages come first
+    /// because they may cancel work or unblock other workers.
     fn poll_once(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
         send_all(Some(&self.endpoint), &mut self.worker.outbox);
         let event = self.endpoint.next(Duration::ZERO);
@@ -169,7 +169,8 @@ impl WorkerDriver {
             _ => return self.worker.report_unreachable(peer), // The leader decides how to recover.
         }
         sleep(RECONNECT_DELAY);
-        // Queued events belong to an obsolete layout or report the same failure for the other direction.
+        // Drop the queued events. They belong to an obsolete layout, or report the same failure for the
+        // connection in the other direction.
         while self.endpoint.next(Duration::ZERO).is_some() {}
         self.endpoint.forget(&self.worker.leader);
         self.worker.join();

@@ -19,7 +19,7 @@ impl Leader {
     ) -> Result<()> {
         self.handle_failure(from, "it rejoined", now)?;
         if ![0, self.run].contains(&worker_state.run) && !self.members.is_empty() {
-            // Its state belongs to another run, and its program may too.
+            // The worker's state belongs to another run, and it may also be running another program.
             self.outbox.push(Envelope { to: from.into(), head: PipelineMessage::Exit, body: Arc::default() });
             return Ok(());
         }
@@ -62,7 +62,7 @@ impl Leader {
 
     /// Sets the committed step count to the highest one for which all layers are available. A failed leader
     /// may have committed more steps than this leader's replica holds, in which case the workers still have
-    /// them.
+    /// the newer layers.
     pub(super) fn reconcile_steps(&mut self) {
         let all_layers: BTreeSet<u32> = (0..self.spec.layers).collect();
         let mut counts: Vec<u64> = self.members.values().map(|member| member.worker_state.steps).collect();

@@ -28,14 +28,16 @@ impl Leader {
         let slots: Vec<(usize, usize)> = slots.collect();
         let bytes = |layer: u32| self.policy.bytes(layer);
         let prohibitive_cost = 1.0 + (0..self.spec.layers).map(bytes).sum::<f64>() * pipelines as f64;
-        let missing = |id: &u64, stage: usize| -> f64 {
+        let transfer_cost = |id: &u64, stage: usize| -> f64 {
             let held = self.members.get(id).map(|member| &member.layers);
             let lacks = |layer: &u32| held.is_none_or(|held| !held.contains(layer));
             let penalty = if self.policy.shuns(*id) { prohibitive_cost } else { 0.0 };
             penalty + stages[stage].layers.clone().filter(lacks).map(bytes).sum::<f64>()
         };
-        let cost: Vec<Vec<f64>> =
-            slots.iter().map(|(stage, _)| eligible.iter().map(|id| missing(id, *stage)).collect()).collect();
+        let cost: Vec<Vec<f64>> = slots
+            .iter()
+            .map(|(stage, _)| eligible.iter().map(|id| transfer_cost(id, *stage)).collect())
+            .collect();
         let assignment = min_cost_assignment(&cost);
         let worker_at = |stage: usize, pipeline: usize| eligible[assignment[stage * pipelines + pipeline]];
         let full_replica = name(&FULL_REPLICA);
@@ -71,8 +73,9 @@ impl Leader {
         roles
     }
 
-    /// Returns each worker's missing layers and the name of the source for each. The source is the holder
-    /// that has sent the fewest bytes so far; ties avoid the full-model replica, which has more work.
+    /// Returns each worker's missing layers, each with the name of the worker to fetch it from. The source is
+    /// the holder that has been assigned the fewest bytes to send so far. Ties avoid the full-model replica,
+    /// which has more work.
     ///
     /// # Errors
     /// Returns an error if no worker holds a required layer.

@@ -1,14 +1,14 @@
 //! Measures the links to the first few hosts of a run, one at a time and before their workers get a role.
 //!
-//! Each probe receives an empty reply. Empty probes measure the latency. Probes then grow until one takes
-//! long enough to reveal the bandwidth.
+//! The leader sends probe messages, and the worker answers each with an empty reply. The first probes are
+//! empty and measure the latency. The probes then grow until one takes long enough to reveal the bandwidth.
 
 use crate::profile::LinkProfile;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Number of hosts that are measured. Later hosts are assumed to be similar and start immediately.
 const MAX_HOSTS: usize = 4;
-/// Probe sizes in bytes. After the empty probe, each is eight times the previous one.
+/// Probe sizes in bytes, in the order in which they are sent.
 const SIZES: [usize; 4] = [0, 1 << 16, 1 << 19, 1 << 22];
 /// Number of probes per size. The fastest is used, because either side may be briefly busy.
 const PROBES_PER_SIZE: usize = 3;
@@ -86,14 +86,16 @@ impl LinkProber {
         };
         let fastest = |round_trips: &[f64]| round_trips.iter().copied().fold(f64::INFINITY, f64::min);
         let transfer_s = fastest(last) - fastest(empty);
-        // On a high-latency link, TCP slow start delays the first bytes.
+        // If time allows, try the next size until the transfer takes several round trips, because TCP slow
+        // start delays the first bytes on a high-latency link.
         let has_time = now - measurement.started_at
             + PROBES_PER_SIZE as f64 * (fastest(empty) + 8.0 * transfer_s)
             < TIMEOUT_S / 2.0;
         if transfer_s < MIN_TRANSFER_S.max(4.0 * fastest(empty)) && has_time && sizes.len() < SIZES.len() {
             return None;
         }
-        // A smaller difference is noise and would give an implausible bandwidth.
+        // Bound the transfer time from below, because a tiny value is noise and would give an implausible
+        // bandwidth.
         let bytes_per_second =
             SIZES[sizes.len() - 1] as f64 / transfer_s.max(fastest(empty) / 10.0).max(1e-5);
         let link = LinkProfile { latency_seconds: fastest(empty) / 2.0, bytes_per_second };
@@ -112,10 +114,10 @@ mod tests {
             let (mut prober, mut now) = (LinkProber::default(), 0.0);
             prober.add_worker(1, "a:1/1");
             assert!(prober.is_pending("a:2/2") && !prober.is_pending("b:1/1"));
-            let trip = |number: usize| {
+            let trip = |probe_index: usize| {
                 let (worker, bytes) = prober.next_probe(now).unwrap();
                 assert_eq!(prober.next_probe(now), None, "one at a time");
-                now += 2.0 * latency + bytes as f64 / rate + [0.1, 0.0][number % 2];
+                now += 2.0 * latency + bytes as f64 / rate + [0.1, 0.0][probe_index % 2];
                 prober.on_reply(worker, now)
             };
             let link = (0..12).find_map(trip).unwrap();

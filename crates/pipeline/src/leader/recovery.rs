@@ -3,7 +3,7 @@
 use crate::protocol::SalvagedLanes;
 use std::collections::BTreeSet;
 
-/// The lanes whose gradients survive, as one (stage, lanes) pair per worker.
+/// The lanes whose gradients survived a failure. Each entry holds one worker's stage and its finished lanes.
 #[derive(Debug, Default)]
 pub(super) struct Salvage(Vec<(u32, Vec<u32>)>);
 
@@ -29,7 +29,7 @@ impl Salvage {
             .unwrap_or_default()
     }
 
-    /// Returns the number of workers that hold at least one of those lanes.
+    /// Returns the number of workers that hold at least one lane that has finished in all `stages` stages.
     pub(super) fn holders(&self, stages: u32) -> u32 {
         let salvaged = self.lanes(stages);
         self.0.iter().filter(|(_, lanes)| lanes.iter().any(|lane| salvaged.contains(lane))).count() as u32

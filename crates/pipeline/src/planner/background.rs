@@ -11,8 +11,9 @@ use dunlin_spot::pipeline::{Settings, stages};
 use dunlin_spot::{Interval, Layout};
 use std::collections::VecDeque;
 
-/// The minimum and maximum number of recent steps whose median is a layout's throughput. A layout that
-/// appeared slow is not tried again, so the slow first step of a new worker must not determine the result.
+/// The minimum and maximum number of recent steps over which a layout's median throughput is taken. The
+/// minimum keeps the slow first step of a new worker from determining the result, which matters because a
+/// layout that appeared slow is not tried again.
 const THROUGHPUT_WINDOW: (usize, usize) = (3, 64);
 /// The smallest change in the probability of meeting the deadline that is reported.
 const MIN_PROBABILITY_CHANGE: f64 = 0.1;
@@ -36,7 +37,8 @@ pub struct BackgroundPlanner {
     since: f64,
     interval: Interval,
     pending_decision: BackgroundTask<QueryResult>,
-    /// The pending deadline estimate: seconds left, probability, and additional machines needed.
+    /// The pending deadline estimate: the seconds left, the probability of finishing in time, and the number
+    /// of additional machines needed.
     pending_estimate: BackgroundTask<(f64, (f64, Option<u32>))>,
     /// The probability and additional machines that were last reported.
     last_estimate: Option<(f64, Option<u32>)>,
@@ -243,17 +245,22 @@ impl LayoutPolicy for BackgroundPlanner {
 
     fn cut(&self, count: u32) -> Vec<Stage> {
         let Planner { model_profile, table, .. } = &self.planner;
-        let cuts = stages(table, &Settings::default(), count).unwrap_or_default();
-        let stages = cuts.into_iter().zip((1..=count).rev()).map(|((layers, lean), depth)| {
-            // With only one lane per remaining stage, every message delay and slow pass stalls the pipeline.
-            // Twice as many hide both.
-            let bytes = |layer: &LayerProfile| {
-                layer.bytes + f64::from(2 * depth) * layer.activation_mib * 2f64.powi(20)
-            };
-            let gib = model_profile.layers[layers.clone()].iter().map(bytes).sum::<f64>() / 2f64.powi(30);
-            let ahead = if depth > 1 && gib <= model_profile.memory_gib / 2.0 { 2 * depth } else { depth };
-            Stage { layers: layers.start as u32..layers.end as u32, lean, ahead }
-        });
+        let partition = stages(table, &Settings::default(), count).unwrap_or_default();
+        let stages =
+            partition.into_iter().zip((1..=count).rev()).map(|((layers, lean), remaining_stages)| {
+                // With only one lane in flight per remaining stage, every message delay and slow pass stalls the
+                // pipeline. Allow twice as many lanes, which hides both, if their activations fit in memory.
+                let bytes = |layer: &LayerProfile| {
+                    layer.bytes + f64::from(2 * remaining_stages) * layer.activation_mib * 2f64.powi(20)
+                };
+                let gib = model_profile.layers[layers.clone()].iter().map(bytes).sum::<f64>() / 2f64.powi(30);
+                let ahead = if remaining_stages > 1 && gib <= model_profile.memory_gib / 2.0 {
+                    2 * remaining_stages
+                } else {
+                    remaining_stages
+                };
+                Stage { layers: layers.start as u32..layers.end as u32, lean, ahead }
+            });
         stages.collect()
     }
 

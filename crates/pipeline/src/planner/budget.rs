@@ -1,15 +1,16 @@
 //! Decides which machines are worth their price.
 //!
-//! A run rents no machines itself, so accounts, images and quotas stay in the user's own command. It reports
-//! which machines are [released](Event::Released) and [requested](Event::Wanted). Like a replay, it assumes
-//! that a released machine can be requested again, until a request goes unanswered.
+//! A run does not rent machines itself, so cloud accounts, images and quotas are left to a command that the
+//! user provides. The run only reports which machines are [released](Event::Released) and
+//! [requested](Event::Wanted). Like `dunlin spot replay`, it assumes that a released machine can be requested
+//! again, until a request goes unanswered.
 
 use crate::layout_policy::{AvailableWorker, ClusterState};
 use crate::ledger::{Event, Line, ongoing};
 use crate::protocol::Machine;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Number of intervals for which a machine is kept after a plan last needed it. Unlike in a replay, a real
+/// Number of planning intervals for which a machine is kept after a plan last needed it, because a released
 /// machine takes time to restart.
 const RETENTION_INTERVALS: f64 = 5.0;
 /// Seconds that a requested machine may take to join.
@@ -138,7 +139,7 @@ impl Budget {
 
     fn on_leave(&mut self, worker: u64, machine: &Machine) {
         self.released.remove(&worker);
-        // Any other machine was preempted and cannot be requested.
+        // A spot machine that left without being released was preempted, and cannot be requested again.
         if self.ever_released.remove(&worker) || machine.stays {
             self.absent.push((machine.clone(), None));
         }
@@ -185,8 +186,8 @@ impl Budget {
     /// rest, except as needed to keep `used` machines in the layout.
     pub(super) fn rebalance(&mut self, used: u32, now: f64) -> Vec<Event> {
         // A plan that predates a worker must not release it.
-        let is_known = self.offered == self.running.len() + self.absent.len();
-        let Some(budgeted) = self.paid_machines().filter(|_| is_known) else { return Vec::new() };
+        let is_plan_current = self.offered == self.running.len() + self.absent.len();
+        let Some(budgeted) = self.paid_machines().filter(|_| is_plan_current) else { return Vec::new() };
         let mut events = Vec::new();
         let (mut retained, mut spare) = (0, Vec::new());
         self.deprioritized.clear();

@@ -13,13 +13,14 @@ use dunlin_spot::policy::{Aimed, Books, Decision, Notice, Sight, Walk};
 
 /// The probability at which meeting a deadline counts as likely.
 const LIKELY_PROBABILITY: f64 = 0.9;
-/// Below this probability, the planner stops saving money. A replay would abandon the run, but a real run
-/// should minimize its delay.
+/// If the probability of meeting the deadline is below this value, the planner stops saving money and uses
+/// the fastest layout. `dunlin spot replay` would abandon the run instead, but a real run should minimize its
+/// delay.
 const AT_RISK_PROBABILITY: f64 = 0.5;
 /// Maximum number of additional machines that an estimate considers.
 const MAX_EXTRA_MACHINES: u32 = 32;
-/// The fraction of the remaining time that a plan may use, and the number of intervals it reserves in
-/// addition. Throughput varies, and machines take time to start.
+/// The fraction of the remaining time that a plan may use, and the number of intervals that it reserves in
+/// addition. The margin is needed because throughput varies and machines take time to start.
 const SAFETY_MARGIN: (f64, f64) = (0.9, 3.0);
 /// Prices within this factor count as equal.
 const PRICE_TOLERANCE: f64 = 1.1;
@@ -64,8 +65,8 @@ impl Planner {
     }
 
     /// Returns the fastest of the layouts with the lowest cost per sample, using only machines that cost no
-    /// more than the initial spot price. The objective is the same whether they train now or just before the
-    /// deadline, but users prefer to finish early.
+    /// more than the initial spot price. Such machines cost the same whether they train now or just before
+    /// the deadline, and users prefer to finish early.
     fn cheapest_layout(&self, goal: &Goal, bill: &Bill) -> Option<Layout> {
         let machines =
             goal.prices.iter().filter(|price| **price <= PRICE_TOLERANCE * self.dollars.spot).count() as u32;
@@ -73,8 +74,8 @@ impl Planner {
         rates.retain(|layout, _| layout.machines() <= machines);
         let cost = |(layout, rate): (&Layout, &f64)| bill.dollars_per_hour(layout.machines()) / rate;
         let min_cost = rates.iter().map(cost).fold(f64::INFINITY, f64::min);
-        let cheapest_layout = rates.iter().filter(|entry| cost(*entry) <= PRICE_TOLERANCE * min_cost);
-        cheapest_layout.max_by(|a, b| a.1.total_cmp(b.1)).map(|(layout, _)| *layout)
+        let cheapest_layouts = rates.iter().filter(|entry| cost(*entry) <= PRICE_TOLERANCE * min_cost);
+        cheapest_layouts.max_by(|a, b| a.1.total_cmp(b.1)).map(|(layout, _)| *layout)
     }
 
     /// Decides like `dunlin spot replay --objective deadline`, but keeps a safety margin, never gives up and
@@ -97,7 +98,7 @@ impl Planner {
         if decider.chance().is_some_and(|chance| chance >= AT_RISK_PROBABILITY) {
             let cheapest_layout = self
                 .cheapest_layout(goal, bill)
-                .filter(|cheapest_layout| cheapest_layout.machines() > decision.layout.machines());
+                .filter(|layout| layout.machines() > decision.layout.machines());
             let why = "the fastest of the layouts with the lowest cost per sample".into();
             return cheapest_layout.map_or(decision, |layout| Decision { layout, why, forecast: Vec::new() });
         }

@@ -6,7 +6,8 @@ use dunlin_comm::collective::{Node, TreeReducer};
 use dunlin_comm::{Buffer, Error, Result};
 use std::ops::Range;
 
-/// Gradient sums over subtrees of the lane tree, ordered by first lane.
+/// Gradient sums over ranges of lanes, ordered by first lane. Each range is a subtree of the fixed reduction
+/// tree over the lanes of a step.
 pub(super) type Sums = Vec<(Node, Vec<f32>)>;
 
 #[derive(Default)]
@@ -14,14 +15,14 @@ pub(super) struct Accumulator {
     step: u64,
     layers: Range<u32>,
     pub(super) sums: Sums,
-    /// The weighted losses of the finished lanes, in the last stage only. The first stage records their
-    /// sample `digest` instead.
+    /// The weighted losses of the finished lanes, in the last stage only. The first stage records the
+    /// `digest` of their samples.
     pub(super) losses: Vec<(u32, f64)>,
     pub(super) digest: u64,
     /// One [`crate::LayeredModel::lane_report`] for each finished lane.
     pub(super) reports: Vec<Buffer>,
-    /// The lanes belong to a repeated attempt. A new layout restarts from the first attempt, so it cannot
-    /// reuse them.
+    /// Whether the lanes belong to a repeated attempt at the step. A new layout restarts from the first
+    /// attempt, so it cannot reuse such lanes.
     pub(super) is_corrected: bool,
 }
 

@@ -51,8 +51,8 @@ impl Worker {
             return Err(Error::Body(text));
         }
         if self.active.is_none() {
-            // First step of a layout: release the layers outside this role. They stay the same in later
-            // steps.
+            // This is the first step of a layout, so release the layers outside this role. The role does not
+            // change until the next layout.
             self.layers = role.layers.clone().collect();
             model.keep(role.layers.clone());
         }
@@ -174,7 +174,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Sums this worker's shard in lane-tree order, once the parts of all pipelines have arrived.
+    /// Sums this worker's shard in the order of the reduction tree, once the partial sums of all pipelines
+    /// have arrived.
     pub(super) fn reduce_shard(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
         let (Some(active), Some(role), Some(passes)) = (&mut self.active, &self.role, &self.passes) else {
             return Ok(());

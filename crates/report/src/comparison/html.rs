@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// Returns the HTML report.
 pub(super) fn page(comparison: &Comparison) -> String {
     let mut page = Page::new(&format!("Strategies compared: {}", comparison.title), comparison.time_unit);
-    page.text("soft", &comparison.describe());
+    page.text("muted", &comparison.describe());
     for row in &comparison.rows {
         if let Err(error) = &row.outcome {
             page.text("note", &format!("{}: {error}", row.strategy));
@@ -18,17 +18,17 @@ pub(super) fn page(comparison: &Comparison) -> String {
     let headers = comparison.headers();
     page.table(&headers.iter().map(String::as_str).collect::<Vec<_>>(), &comparison.cells());
     page.heading(&comparison.target.metric);
-    page.switches();
+    page.axis_toggles();
     chart(&mut page, comparison, &comparison.target.metric);
     let others: BTreeSet<String> =
         comparison.rows.iter().flat_map(|row| row.run_state.metric_names()).collect();
     page.heading("Other metrics and time breakdown");
-    page.grid(true);
+    page.begin_grid();
     for metric in others.iter().filter(|metric| **metric != comparison.target.metric) {
         chart(&mut page, comparison, metric);
     }
     time_breakdown_chart(&mut page, comparison);
-    page.grid(false);
+    page.end_grid();
     page.finish()
 }
 
@@ -47,9 +47,9 @@ fn time_breakdown_chart(page: &mut Page, comparison: &Comparison) {
                 row.run_state.workers.iter().map(part).sum()
             };
             let parts = vec![
-                sum(|time_breakdown_chart| time_breakdown_chart.compute_seconds),
-                sum(|time_breakdown_chart| time_breakdown_chart.blocked_seconds),
-                sum(|time_breakdown_chart| time_breakdown_chart.exchange_seconds),
+                sum(|times| times.compute_seconds),
+                sum(|times| times.blocked_seconds),
+                sum(|times| times.exchange_seconds),
             ];
             (row.strategy.clone(), parts)
         })

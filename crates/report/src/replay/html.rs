@@ -10,8 +10,8 @@ use dunlin_spot::trace::Availability;
 
 /// The horizon of the plotted forecasts, in intervals.
 const HORIZON: usize = 5;
-/// The maximum number of points in a forecast band. Each takes tens of microseconds, and the chart cannot
-/// show more.
+/// The maximum number of points in a forecast band. Each point takes tens of microseconds to compute, and the
+/// chart cannot show more.
 const MAX_BAND_POINTS: usize = 700;
 /// The maximum number of rows in a table of decisions.
 const MAX_ROWS: usize = 2000;
@@ -25,13 +25,13 @@ pub(super) fn page(report: &ReplayReport<'_>) -> String {
         "hours",
         ("h", "interval"),
     );
-    report.header().iter().for_each(|line| page.text("soft", line));
+    report.header().iter().for_each(|line| page.text("muted", line));
     page.heading("Summary");
     page.table(&report.columns(), &report.rows());
-    report.footnotes().iter().for_each(|line| page.text("soft", line));
+    report.footnotes().iter().for_each(|line| page.text("muted", line));
     hours_by_activity(&mut page, replays);
     page.heading("Machines and forecasts");
-    page.grid(true);
+    page.begin_grid();
     page.chart("machines at the end of each interval", &[machines(trace)]);
     page.chart(
         &format!("machines, with the 50 % and 90 % bands forecast {HORIZON} intervals earlier"),
@@ -42,7 +42,7 @@ pub(super) fn page(report: &ReplayReport<'_>) -> String {
             format!("{}: machines, with the forecast made {HORIZON} intervals earlier", replay.policy);
         page.chart(&title, &[machines(trace), point_forecast(trace, &replay.turns)]);
     }
-    page.grid(false);
+    page.end_grid();
     for replay in replays {
         policy_section(&mut page, trace, replay);
     }
@@ -125,8 +125,8 @@ fn point_forecast(trace: &Availability, turns: &[Turn]) -> Curve {
 fn policy_section(page: &mut Page, trace: &Availability, replay: &Replay) {
     page.heading(replay.policy);
     let about = POLICIES.iter().find(|policy| policy.word == replay.policy).map_or("", |policy| policy.about);
-    page.text("soft", about);
-    page.grid(true);
+    page.text("muted", about);
+    page.begin_grid();
     let working = curve(trace, "working", replay.turns.iter().map(|turn| f64::from(turn.spent.machines)));
     page.chart("Available and active machines", &[machines(trace), working]);
     let seconds = trace.interval_ms as f64 / 1000.0;
@@ -138,7 +138,7 @@ fn policy_section(page: &mut Page, trace: &Availability, replay: &Replay) {
         sum
     });
     page.chart("cumulative samples", &[curve(trace, replay.policy, cumulative)]);
-    page.grid(false);
+    page.end_grid();
     decisions(page, &replay.turns);
 }
 
@@ -155,8 +155,8 @@ fn decisions(page: &mut Page, turns: &[Turn]) {
     let notable: Vec<(usize, &Turn)> = turns.iter().enumerate().filter(is_notable).collect();
     let truncation =
         if notable.len() > MAX_ROWS { format!(" (the first {MAX_ROWS})") } else { String::new() };
-    page.fold(Some(&format!("{} of {} decisions, with reasons{truncation}", notable.len(), turns.len())));
-    page.text("soft", "Intervals in which the machines or the layout changed, or a change was considered.");
+    page.begin_details(&format!("{} of {} decisions, with reasons{truncation}", notable.len(), turns.len()));
+    page.text("muted", "Intervals in which the machines or the layout changed, or a change was considered.");
     let rows = notable.into_iter().take(MAX_ROWS).map(|(index, turn)| {
         let interval = turn.interval;
         let machines = match (interval.added, interval.removed) {
@@ -171,7 +171,7 @@ fn decisions(page: &mut Page, turns: &[Turn]) {
     });
     let rows: Vec<Vec<String>> = rows.collect();
     page.table(&["interval", "machines", "layout", "seconds lost", "why"], &rows);
-    page.fold(None);
+    page.end_details();
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub(crate) fn page(name: &str, run_state: &RunState, ledger: Option<&RunLedger>)
     let mut page = Page::new(&format!("{model}: {name}"), run_state.time_unit());
     let (epochs, seconds) = run_state.elapsed();
     page.text(
-        "soft",
+        "muted",
         &format!(
             "{}; {epochs:.1} epochs in {seconds:.3} {}",
             run_state.describe_end(),
@@ -32,10 +32,10 @@ pub(crate) fn page(name: &str, run_state: &RunState, ledger: Option<&RunLedger>)
     }
     add_metric_charts(&mut page, run_state);
     page.heading("Time breakdown and staleness");
-    page.grid(true);
+    page.begin_grid();
     add_time_breakdown(&mut page, run_state);
     add_staleness(&mut page, run_state);
-    page.grid(false);
+    page.end_grid();
     if let Some(ledger) = ledger {
         ledger::section(&mut page, ledger);
     }
@@ -61,8 +61,8 @@ fn add_metric_charts(page: &mut Page, run_state: &RunState) {
         return;
     }
     page.heading("Metrics");
-    page.switches();
-    page.grid(true);
+    page.axis_toggles();
+    page.begin_grid();
     let mut groups: Vec<(&str, Vec<&String>)> = Vec::new();
     for name in &names {
         match groups.iter_mut().find(|group| group.0 == base_metric(name)) {
@@ -75,7 +75,7 @@ fn add_metric_charts(page: &mut Page, run_state: &RunState) {
         let curves: Vec<Curve> = names.into_iter().map(|name| curve(run_state, name, name)).collect();
         page.chart(&title.replace('_', " "), &curves);
     }
-    page.grid(false);
+    page.end_grid();
 }
 
 fn add_time_breakdown(page: &mut Page, run_state: &RunState) {
@@ -116,7 +116,7 @@ fn add_history(page: &mut Page, run_state: &RunState) {
     }
     let stride = run_state.evaluations.len().div_ceil(MAX_ROWS);
     let sampling_note = if stride > 1 { format!(" (showing 1 in {stride})") } else { String::new() };
-    page.fold(Some(&format!("{} evaluations{sampling_note}", run_state.evaluations.len())));
+    page.begin_details(&format!("{} evaluations{sampling_note}", run_state.evaluations.len()));
     let names = run_state.metric_names();
     let mut headers = vec!["epoch", run_state.time_unit()];
     headers.extend(names.iter().map(String::as_str));
@@ -129,5 +129,5 @@ fn add_history(page: &mut Page, run_state: &RunState) {
             .collect()
     });
     page.table(&headers, &rows.collect::<Vec<Vec<String>>>());
-    page.fold(None);
+    page.end_details();
 }

@@ -66,7 +66,7 @@ pub(crate) fn facts(run_state: &RunState) -> Vec<(String, String)> {
             fact("replica divergence", format!("{:.2} %, mean over lanes and evaluations", 100.0 * error));
             continue;
         }
-        let text = format!("{:.4} % at the end of a lap, mean over lanes and laps", 100.0 * error);
+        let text = format!("{:.4} % after a full rotation, mean over lanes and rotations", 100.0 * error);
         fact(&format!("merge error of {table}"), text);
     }
     if run_state.report.left_out > 0 {

@@ -12,7 +12,7 @@ pub(super) fn page(report: &TraceReport) -> String {
     let mut page = Page::with_axes(&format!("Trace: {}", report.name), "hours", ("h", "interval"));
     let statistics = &report.statistics;
     page.text(
-        "soft",
+        "muted",
         &format!(
             "{:.2} machines on average, {} to {}",
             statistics.time_average, statistics.lowest, statistics.highest
@@ -22,7 +22,7 @@ pub(super) fn page(report: &TraceReport) -> String {
     page.heading("Machines");
     page.chart("machines at the end of each interval", &[machines(report)]);
     page.heading("Additions and removals");
-    page.grid(true);
+    page.begin_grid();
     histogram(&mut page, "Machines per removal", &statistics.removal_sizes, "machines");
     histogram(
         &mut page,
@@ -31,14 +31,14 @@ pub(super) fn page(report: &TraceReport) -> String {
         "machines",
     );
     histogram(&mut page, "Time between removals", &statistics.removal_gaps, "intervals");
-    page.grid(false);
+    page.end_grid();
     if let Some(benchmark) = &report.benchmark {
         page.heading("Forecasts");
-        page.text("soft", &scores_caption(benchmark));
+        page.text("muted", &scores_caption(benchmark));
         page.table(&SCORE_COLUMNS, &score_rows(benchmark));
-        page.fold(Some("Forecaster descriptions"));
+        page.begin_details("Forecaster descriptions");
         page.table(&[], &forecasters());
-        page.fold(None);
+        page.end_details();
     }
     page.heading("Trace statistics");
     let rows = statistics_rows(report).into_iter().map(|(name, value)| vec![name, value]);

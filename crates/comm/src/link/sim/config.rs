@@ -9,14 +9,15 @@ use crate::{Error, Result, Time};
 pub struct SimConfig {
     /// Number of ranks, from 1 to 4096. Each is a thread, and one runs at a time.
     pub ranks: usize,
-    /// The seed for all delays, ties and stragglers.
+    /// The seed for all random choices: delays, stragglers and the order of simultaneous events.
     pub seed: u64,
     /// The network model.
     pub network: Network,
     /// The ranks that compute slowly.
     pub stragglers: Stragglers,
-    /// Relative jitter of compute times, from 0 to 1. Each call takes cost · (1 ± jitter), drawn uniformly.
-    /// Without jitter, all seeds would explore the same order.
+    /// Relative jitter of compute times, from 0 to 1. The duration of each computation is multiplied by a
+    /// uniform random factor within 1 ± jitter. Without jitter, all seeds would explore the same order of
+    /// events.
     pub compute_jitter: f64,
     /// The faults to inject.
     pub faults: Vec<Fault>,
@@ -98,7 +99,8 @@ impl Network {
     /// assert_eq!(network.jitter, 0.05);
     /// ```
     pub fn parse(text: &str) -> Result<Network> {
-        /// Longer suffixes come first, because `ms` ends in `s`.
+        /// The suffix, the index into `found` and the scale of each unit. Longer suffixes come first, because
+        /// `ms` ends in `s`.
         const UNITS: [(&str, usize, f64); 8] = [
             ("kbit", 0, 1e3),
             ("mbit", 0, 1e6),

@@ -94,22 +94,22 @@ impl Fault {
     pub fn random(seed: u64, ranks: usize, horizon: Time) -> Vec<Fault> {
         let mut random = Random::new(seed, Purpose::Faults, 0);
         let mut faults = Vec::new();
-        let when = |random: &mut Random| Time((random.unit() * horizon.0 as f64) as u64);
+        let random_time = |random: &mut Random| Time((random.unit() * horizon.0 as f64) as u64);
         if ranks > 1 {
             for _ in 0..random.below(3) {
                 let (a, b) = pair(&mut random, ranks);
-                let from = when(&mut random);
+                let from = random_time(&mut random);
                 let until = Time(from.0.saturating_add(horizon.0 / 4));
                 let extra_seconds = random.unit() * horizon.seconds() / 4.0;
                 faults.push(Fault::Delay { a, b, from, until, extra_seconds });
             }
             for _ in 0..random.below(3) {
                 let (a, b) = pair(&mut random, ranks);
-                faults.push(Fault::Reconnect { a, b, at: when(&mut random) });
+                faults.push(Fault::Reconnect { a, b, at: random_time(&mut random) });
             }
         }
         for _ in 0..random.below(4).saturating_sub(1) {
-            let at = when(&mut random);
+            let at = random_time(&mut random);
             let rank = random.below(ranks);
             faults.push(match random.below(if ranks > 1 { 3 } else { 2 }) {
                 0 => Fault::Crash { rank, at },

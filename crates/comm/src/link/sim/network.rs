@@ -19,8 +19,8 @@ use std::time::Duration;
 /// The source and destination ranks of a link.
 pub(super) type Ends = (usize, usize);
 
-/// A simulation event. `connection` numbers a link's successive connections, so that events of a broken one
-/// can be ignored.
+/// A simulation event. `connection` is the index of a link's connection, which increases with each reconnect,
+/// so that events of a broken connection can be ignored.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A frame enters its sender's NIC.
@@ -29,7 +29,7 @@ pub(super) enum Event {
     Arrive { ends: Ends, connection: u32 },
     /// The last byte of a link's oldest frame is received.
     Deliver { ends: Ends, connection: u32 },
-    /// The fault of this index begins.
+    /// The fault at this index of [`SimConfig::faults`] begins.
     Fault(usize),
     /// Missed heartbeats reveal that the link between two ranks was cut.
     PartitionDetected { a: usize, b: usize },
@@ -53,7 +53,7 @@ impl Event {
 }
 
 struct Entry {
-    /// Time, tie-breaker and insertion number.
+    /// The sort key: the time, a tie-breaker and the insertion order.
     key: (Time, u64, u64),
     event: Event,
 }
@@ -117,7 +117,8 @@ struct DirectedLink {
     cut: bool,
     /// Arrival time of the latest frame's first byte. Later frames cannot overtake it.
     last_arrival: Time,
-    /// Submitted and not delivered, oldest first; the first `arriving` have reached the receiver's NIC.
+    /// The frames that were submitted but not yet delivered, oldest first. The first `arriving` of them have
+    /// reached the receiver's NIC.
     in_flight: VecDeque<Frame>,
     arriving: usize,
     /// The most recently delivered frames, kept only if a reconnect is scheduled.
@@ -233,8 +234,9 @@ impl NetworkState {
         link.in_flight.clear();
     }
 
-    /// Breaks and reopens the connection. After a handshake of two latencies, it duplicates some delivered
-    /// frames and resends those in flight. Returns the numbers of resent and duplicated frames.
+    /// Breaks and reopens the connection. After a handshake that takes one round trip, the link duplicates
+    /// some delivered frames and resends the frames that were in flight. Returns the numbers of resent and
+    /// duplicated frames.
     pub(super) fn reconnect(&mut self, now: Time, ends: Ends, queue: &mut Queue) -> (usize, usize) {
         let handshake = self.latency() * 2;
         let link = self.link(ends);

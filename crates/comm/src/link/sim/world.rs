@@ -1,8 +1,8 @@
 //! The simulator's scheduler and shared state.
 //!
-//! Runs are reproducible because a rank gets the baton only when no other rank or event is earlier in virtual
-//! time. Its inbox then cannot depend on what other ranks do later. At equal times, events come before ranks,
-//! and the seed breaks the remaining ties.
+//! Runs are reproducible because a rank gets the baton (the permission to run) only when no other rank or
+//! event is earlier in virtual time. Its inbox then cannot depend on what other ranks do later. At equal
+//! times, events come before ranks, and the seed breaks the remaining ties.
 
 use super::config::SimConfig;
 use super::faults::{Fault, HEARTBEAT_SECONDS, MISSED_HEARTBEATS};
@@ -62,8 +62,9 @@ struct Rank {
     status: String,
     /// Number of frames sent, frames received and status updates.
     progress_count: u64,
-    /// Recent times of progress, in order, at [`HISTORY_RESOLUTION`]. A rank may run ahead in virtual time,
-    /// so the latest entry alone does not show its progress as of another rank's time.
+    /// The recent times at which the rank made progress, oldest first, at least [`HISTORY_RESOLUTION`] apart.
+    /// The latest time alone is not enough, because this rank may be ahead in virtual time of the rank that
+    /// asks for its progress.
     progress_times: VecDeque<Time>,
     crashed: bool,
     is_hung: bool,
@@ -205,11 +206,11 @@ impl World {
 
     /// Suspends `rank` at `time` until `deadline`, or until a frame arrives unless `ignores_frames` is set.
     pub(super) fn park(&mut self, rank: usize, time: Time, deadline: Time, ignores_frames: bool) {
-        let stop = self.failure.is_some() || self.ranks[rank].deadlock.is_some();
+        let must_stop = self.failure.is_some() || self.ranks[rank].deadlock.is_some();
         let node = &mut self.ranks[rank];
         node.time = time;
-        let ready = stop || node.crashed || (!ignores_frames && !node.inbox.is_empty());
-        node.state = State::Parked { wake: if ready { time } else { deadline.max(time) }, ignores_frames };
+        let is_ready = must_stop || node.crashed || (!ignores_frames && !node.inbox.is_empty());
+        node.state = State::Parked { wake: if is_ready { time } else { deadline.max(time) }, ignores_frames };
     }
 
     /// Records activity at `time`, so that polling ranks are not considered deadlocked.
@@ -268,10 +269,10 @@ impl World {
         let order = |rank: usize, wake| tie_breaker(self.config.seed, wake, 5 << 40 | rank as u64);
         for (rank, state) in self.ranks.iter().map(|r| r.state).enumerate() {
             let State::Parked { wake, .. } = state else { continue };
-            let first = best.is_none_or(|(other, earliest)| {
+            let is_earlier = best.is_none_or(|(other, earliest)| {
                 wake < earliest || (wake == earliest && order(rank, wake) < order(other, earliest))
             });
-            if first {
+            if is_earlier {
                 best = Some((rank, wake));
             }
         }
@@ -299,13 +300,13 @@ impl World {
     /// Describes the state of each rank for error messages.
     fn describe_ranks(&self) -> String {
         const MAX_SHOWN: usize = 16;
-        let line = |(number, rank): (usize, &Rank)| {
+        let line = |(index, rank): (usize, &Rank)| {
             let time = seconds(rank.time);
             let status = if rank.status.is_empty() { String::new() } else { format!(" ({})", rank.status) };
             match rank.state {
-                State::Ended => format!("rank {number} ended at {time}"),
-                State::Running => format!("rank {number} is running at {time}{status}"),
-                State::Parked { .. } => format!("rank {number} has been waiting since {time}{status}"),
+                State::Ended => format!("rank {index} ended at {time}"),
+                State::Running => format!("rank {index} is running at {time}{status}"),
+                State::Parked { .. } => format!("rank {index} has been waiting since {time}{status}"),
             }
         };
         let mut lines: Vec<String> = self.ranks.iter().enumerate().take(MAX_SHOWN).map(line).collect();
@@ -377,11 +378,11 @@ impl World {
             let mut hasher = XxHash3_64::new();
             hasher.write(&frame.head);
             hasher.write(frame.body.bytes());
-            let (bytes, sum) = (frame.wire_bytes(), hasher.finish());
-            let line = &mut self.report.transcript;
+            let (bytes, checksum) = (frame.wire_bytes(), hasher.finish());
+            let transcript = &mut self.report.transcript;
             let Frame { from, to, channel, .. } = frame;
             // Writing to a String cannot fail.
-            let _ = writeln!(line, "{} {from}>{to} {channel} {bytes} {sum:016x}", now.0);
+            let _ = writeln!(transcript, "{} {from}>{to} {channel} {bytes} {checksum:016x}", now.0);
         }
         self.progressed(now);
         let to = &mut self.ranks[usize::from(frame.to)];

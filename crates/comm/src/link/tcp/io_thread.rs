@@ -1,7 +1,7 @@
 //! A background thread that performs socket I/O and runs the rank's service while the rank computes.
 //!
 //! A rank that sends or waits does its own I/O. This thread periodically checks whether the rank has used the
-//! mesh since the last tick and, if not, polls the connections without blocking.
+//! mesh since the previous check and, if not, polls the connections without blocking.
 
 use super::mesh::Mesh;
 use crate::{Error, Result};

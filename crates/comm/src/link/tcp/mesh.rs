@@ -14,7 +14,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Up to this many connections are polled by reading from each. More are checked with a single `poll` call.
+/// With at most this many peers, polling reads from each connection directly. With more, a single `poll`
+/// system call first finds the connections that are ready.
 const MAX_PEERS_POLLED_BY_READ: usize = 2;
 
 /// One peer of the mesh.
@@ -135,8 +136,8 @@ impl Mesh {
         active > 0
     }
 
-    /// Returns the peer on which a wait for `from` (or for any rank) may block in a read, if that would delay
-    /// nothing urgent.
+    /// Returns the index of the peer on which a wait for `from` (or for any rank) may block in a read.
+    /// Returns `None` if blocking would delay a queued write, or an awaited frame from another peer.
     pub(super) fn blocking_peer(&self, from: Option<usize>) -> Option<usize> {
         let index = match from {
             Some(rank) => self.peer_indices.get(rank).copied().flatten()?,
@@ -159,24 +160,24 @@ impl Mesh {
         // Data that the peer sent before closing is still valid, so leave a write error for the read to
         // detect.
         let _ = peer.connection.flush();
-        let before = self.ready.len();
+        let first_new = self.ready.len();
         let outcome = peer.connection.fill(&mut self.pool, &mut self.ready);
-        self.handle_read(index, before, outcome)
+        self.handle_read(index, first_new, outcome)
     }
 
     /// Blocks in a read from peer `index` for at most [`READ_TIMEOUT`](crate::connection::READ_TIMEOUT).
     pub(super) fn read_blocking(&mut self, index: usize) {
-        let before = self.ready.len();
+        let first_new = self.ready.len();
         let outcome = self.peers[index].connection.fill_blocking(&mut self.pool, &mut self.ready);
-        self.handle_read(index, before, outcome);
+        self.handle_read(index, first_new, outcome);
     }
 
-    /// Handles the `outcome` of a read from peer `index`, whose frames start at `ready[before]`. Returns
+    /// Handles the `outcome` of a read from peer `index`, whose frames start at `ready[first_new]`. Returns
     /// whether anything arrived.
-    fn handle_read(&mut self, index: usize, before: usize, outcome: Result<Progress>) -> bool {
+    fn handle_read(&mut self, index: usize, first_new: usize, outcome: Result<Progress>) -> bool {
         let cause = match outcome {
             Ok(Progress::Nothing) => return false,
-            Ok(Progress::Some) => self.accept_frames(index, before).err(),
+            Ok(Progress::Some) => self.accept_frames(index, first_new).err(),
             Ok(Progress::Closed) | Err(Error::Io { .. }) => Some("its connection closed".to_string()),
             Err(error) => Some(format!("it sent rank {} a {error}", self.rank)),
         };

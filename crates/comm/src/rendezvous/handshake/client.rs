@@ -101,8 +101,9 @@ pub(crate) fn receive_welcome(
     stream.set_nonblocking(true).map_err(Error::io("making a connection non-blocking"))?;
     let mut reader = FrameReader::new(crate::wire::MAX_HEAD + crate::wire::MAX_BODY);
     let mut partial = None;
-    // An authenticated peer is the leader, however slow. Elastic workers, which have no fixed rank, wait for
-    // a paused leader too.
+    // The acknowledgment timeout only detects an unrelated program on the port. It does not apply with TLS,
+    // which has already authenticated the leader, or to elastic workers without a fixed rank, which must be
+    // able to wait for a paused leader.
     let expects_prompt_reply = !identity.uses_tls && identity.rank < identity.size;
     loop {
         let frame = reader.advance(&mut &*stream).map_err(|error| match stream.peek(&mut [0]) {

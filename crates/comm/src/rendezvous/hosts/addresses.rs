@@ -69,8 +69,8 @@ fn is_loopback_literal(address: &str) -> bool {
 }
 
 /// Returns the address to bind so that peers can reach `address`. Many systems resolve their own name to a
-/// loopback address (127.0.1.1 on Debian), which other hosts cannot reach. With remote peers, that case binds
-/// all interfaces.
+/// loopback address (127.0.1.1 on Debian), which other hosts cannot reach. If `address` is a loopback address
+/// and the peers are remote, the result therefore covers all interfaces.
 pub(super) fn bind_address(address: SocketAddr, is_remote: bool) -> SocketAddr {
     match address.ip().is_loopback() && is_remote {
         true => SocketAddr::new(wildcard_ip(address), address.port()),

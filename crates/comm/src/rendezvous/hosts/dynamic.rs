@@ -16,16 +16,17 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens a listener and returns the rank, the listener and the address to advertise.
 ///
-/// The result has the given `rank` if there is one, 0 if this process can bind the rendezvous address, and
-/// unassigned otherwise. `leader` and `name` are the resolved and literal rendezvous address. `listener` is
-/// reused from an earlier run as rank 0.
+/// The returned rank is `rank` if that is given. Otherwise it is 0 if this process can bind the rendezvous
+/// address, and unassigned if it cannot. `leader` is the resolved rendezvous address, and `name` is that
+/// address as the user wrote it. `listener` is kept from an earlier run in which this process was rank 0.
 pub(crate) fn open(
     (leader, name): (SocketAddr, &str),
     rank: Option<usize>,
     mut listener: Option<HandshakeListener>,
     is_remote: bool,
 ) -> Result<(usize, HandshakeListener, String)> {
-    // A name that resolves to loopback here resolves to this host on the other hosts.
+    // If the name resolves to loopback here, it is this host's own name. Advertise the name, which the other
+    // hosts resolve to a reachable address.
     let named_address = |port: u16| match (leader.ip().is_loopback() && is_remote, name.rsplit_once(':')) {
         (true, Some((host, _))) => Some(format!("{host}:{port}")),
         _ => None,
@@ -77,7 +78,7 @@ pub(super) fn find_leader(
     loop {
         if let Some(address) = resolver(local_address) {
             let found = resolve(&address);
-            // A failed leader keeps its lease for a few seconds.
+            // Check that the leader is reachable, because a failed leader keeps its lease for a few seconds.
             let is_reachable = |candidate: &SocketAddr| {
                 TcpStream::connect_timeout(candidate, Duration::from_secs(1)).is_ok()
             };
