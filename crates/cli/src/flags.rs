@@ -88,11 +88,11 @@ macro_rules! flags_with_data_options {
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
                 ignore: Vec<String>, Anywhere;
-                /// Columns of CSV to one-hot encode: names, auto for all text columns, or both
+                /// CSV columns to one-hot encode: names, auto for all text columns, or both
                 #[arg(value_delimiter = ',', value_name = "A,B,...|auto")]
                 #[serde(deserialize_with = "run_file::list")]
                 categorical: Vec<String>, Rows;
-                /// Numeric columns of CSV in which any other value, such as "unknown", counts as missing
+                /// Numeric CSV columns, in which any non-numeric value, such as "unknown", counts as missing
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
                 numeric: Vec<String>, Rows;

@@ -90,7 +90,7 @@ fn history(host: &str, why: &str) -> Vec<(f64, Event)> {
     events
 }
 
-fn object(text: &str) -> Value {
+fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
@@ -98,13 +98,13 @@ fn object(text: &str) -> Value {
 fn audit_verifies_samples_and_reports_time_and_cost() {
     let dir = TestDir::new();
     write_ledger(&dir, history("heron", "preempted"));
-    let bare = dunlin(&dir, "audit run").assert_exit(0);
+    let without_profile = dunlin(&dir, "audit run").assert_exit(0);
     assert_contains(
-        &bare.out,
+        &without_profile.out,
         "every sample exactly once in 2 complete epochs; 96 samples of the next, none twice",
     );
-    assert_contains(&bare.out, "run/profile.json not found: other policies cannot be compared");
-    assert!(!bare.out.contains('$'), "{bare}");
+    assert_contains(&without_profile.out, "run/profile.json not found: other policies cannot be compared");
+    assert!(!without_profile.out.contains('$'), "{without_profile}");
 
     dir.write("run/profile.json", PROFILE);
     let report = dunlin(&dir, "audit run").assert_exit(0);
@@ -122,7 +122,7 @@ fn audit_verifies_samples_and_reports_time_and_cost() {
     ] {
         assert_contains(&report.out, part);
     }
-    let json = object(&dunlin(&dir, "audit run --json").assert_exit(0).out);
+    let json = parse_json(&dunlin(&dir, "audit run --json").assert_exit(0).out);
     // Machines 1 and 3 were present for all 230 s, and machine 2 for 125 s.
     let seconds = &json["machine_seconds"];
     let assert_seconds = |name: &str, expected: f64| {
@@ -140,7 +140,7 @@ fn audit_verifies_samples_and_reports_time_and_cost() {
     assert!((dollars(&json, "on_demand") - 690.0).abs() < 0.01, "{json}");
 
     dir.write("prices.csv", "seconds,zone,dollars_per_hour\n0,east,2\n0,west,9\n");
-    let json = object(&dunlin(&dir, "audit run --prices prices.csv --json").assert_exit(0).out);
+    let json = parse_json(&dunlin(&dir, "audit run --prices prices.csv --json").assert_exit(0).out);
     assert!((dollars(&json, "spot") - 710.0).abs() < 0.01, "{json}");
     dir.write("prices.csv", "seconds,zone,dollars_per_hour\n0,north,2\n0,west,9\n");
     assert_contains(
@@ -158,7 +158,7 @@ fn tampered_ledger_fails_verification() {
     let is_step = |line: &str, number: u64| line.contains(&format!("\"event\":\"step\",\"step\":{number},"));
     let digest = |number| {
         let line = lines.iter().find(|line| is_step(line, number)).unwrap();
-        object(line)["digest"].as_str().unwrap().to_string()
+        parse_json(line)["digest"].as_str().unwrap().to_string()
     };
     // Replace the samples of step 5 with those of step 3.
     dir.write("run/ledger.jsonl", original.replace(&digest(5), &digest(3)));
@@ -174,7 +174,7 @@ fn tampered_ledger_fails_verification() {
     let without: Vec<&str> = lines.iter().copied().filter(|line| !is_step(line, 12)).collect();
     dir.write("run/ledger.jsonl", without.join("\n"));
     assert_contains(&dunlin(&dir, "audit run").assert_exit(1).err, "step 12: found step 13 instead");
-    assert_eq!(object(&dunlin(&dir, "audit run --json").assert_exit(1).out)["proof"]["step"], 12);
+    assert_eq!(parse_json(&dunlin(&dir, "audit run --json").assert_exit(1).out)["proof"]["step"], 12);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn html_report_shows_every_machine_and_escapes_user_text() {
     }
     assert!(!page.contains("<script>alert") && !page.contains("NaN"), "{page}");
     assert_eq!(page.matches("</script").count(), 2);
-    let json = object(&dunlin(&dir, "show run --json").assert_exit(0).out);
+    let json = parse_json(&dunlin(&dir, "show run --json").assert_exit(0).out);
     assert_eq!((&json["ended"], &json["machines"][1]["host"]), (&"steps".into(), &markup.into()), "{json}");
 }
 
@@ -271,7 +271,7 @@ fn show_includes_the_ledger_of_a_builtin_model() {
     ["Machine activity", "continued with the surviving workers", "\"name\":\"train_objective\""]
         .iter()
         .for_each(|part| assert_contains(&page, part));
-    let json = object(&dunlin(&dir, "show run --json").assert_exit(0).out);
+    let json = parse_json(&dunlin(&dir, "show run --json").assert_exit(0).out);
     assert_eq!((&json["state"], &json["ledger"]["machines"][0]["host"]), (&"ended".into(), &"heron".into()));
     assert_contains(&dunlin(&dir, "audit run").assert_exit(0).out, "nothing to verify");
 }

@@ -30,15 +30,15 @@ fn assert_rejected(model: &str, name: &str, bytes: impl AsRef<[u8]>, parts: &[&s
 
 #[test]
 fn invalid_rows_are_rejected() {
-    let after = |line: &str| format!("{GOOD_ROWS}{line}\n");
-    assert_rejected("softmax", "a.svm", after("1 1:0.5 zebra"), &["a.svm:5", "zebra"]);
-    assert_rejected("softmax", "a.svm", after("1 1:nan"), &["a.svm:5", "nan", "finite"]);
-    assert_rejected("softmax", "a.svm", after("1 1:1e999"), &["a.svm:5", "1e999"]);
-    assert_rejected("softmax", "a.svm", after("1 0:2"), &["a.svm:5", "0", "zero"]);
-    assert_rejected("softmax", "a.svm", after("1 99999999999:1"), &["a.svm:5", "99999999999"]);
-    assert_rejected("softmax", "a.svm", after("1 2:1 1:1"), &["a.svm:5", "1"]);
-    assert_rejected("softmax", "a.svm", after("1,2 1:1"), &["a.svm:5", "1,2"]);
-    assert_rejected("softmax", "a.svm", after("red 1:1"), &["a.svm:5", "red"]);
+    let after_good_rows = |line: &str| format!("{GOOD_ROWS}{line}\n");
+    assert_rejected("softmax", "a.svm", after_good_rows("1 1:0.5 zebra"), &["a.svm:5", "zebra"]);
+    assert_rejected("softmax", "a.svm", after_good_rows("1 1:nan"), &["a.svm:5", "nan", "finite"]);
+    assert_rejected("softmax", "a.svm", after_good_rows("1 1:1e999"), &["a.svm:5", "1e999"]);
+    assert_rejected("softmax", "a.svm", after_good_rows("1 0:2"), &["a.svm:5", "0", "zero"]);
+    assert_rejected("softmax", "a.svm", after_good_rows("1 99999999999:1"), &["a.svm:5", "99999999999"]);
+    assert_rejected("softmax", "a.svm", after_good_rows("1 2:1 1:1"), &["a.svm:5", "1"]);
+    assert_rejected("softmax", "a.svm", after_good_rows("1,2 1:1"), &["a.svm:5", "1,2"]);
+    assert_rejected("softmax", "a.svm", after_good_rows("red 1:1"), &["a.svm:5", "red"]);
     assert_rejected("softmax", "a.svm", "", &["a.svm", "empty"]);
     assert_rejected("softmax", "a.svm", "\n# nothing\n", &["a.svm", "no rows"]);
     assert_rejected("softmax", "a.svm", "7 1:1\n7 2:1\n", &["a.svm", "label 7", "two classes"]);

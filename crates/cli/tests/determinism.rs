@@ -15,18 +15,18 @@ fn assert_deterministic(line: &str, strategies: &[&str]) {
     let train = |strategy: &str, out: &str, extra_flags: &str| {
         model(out, &format!("{line} --lanes 3 --strategy {strategy} {extra_flags}"))
     };
-    let first = train(strategies[0], "one", "--epochs 4 --workers 1");
+    let reference = train(strategies[0], "one", "--epochs 4 --workers 1");
     let clusters =
         ["--workers 2", "--workers 3 --isa portable", "--workers 2 --cluster processes", "--cluster sim:3"];
-    for (number, cluster_flags) in clusters.iter().enumerate() {
-        let other = train(strategies[0], &format!("place-{number}"), &format!("--epochs 4 {cluster_flags}"));
-        assert!(first == other, "{line}, {}: {cluster_flags} differs from --workers 1", strategies[0]);
+    for (index, cluster_flags) in clusters.iter().enumerate() {
+        let other = train(strategies[0], &format!("place-{index}"), &format!("--epochs 4 {cluster_flags}"));
+        assert!(reference == other, "{line}, {}: {cluster_flags} differs from --workers 1", strategies[0]);
     }
-    for (number, strategy) in strategies.iter().enumerate() {
-        let out = format!("resumed-{number}");
+    for (index, strategy) in strategies.iter().enumerate() {
+        let out = format!("resumed-{index}");
         train(strategy, &out, "--epochs 2 --workers 2 --checkpoint-epochs 1");
         let resumed = model(&out, "--resume --epochs 4 --workers 3");
-        assert!(first == resumed, "{line}, {strategy}: the resumed run differs");
+        assert!(reference == resumed, "{line}, {strategy}: the resumed run differs");
     }
 }
 

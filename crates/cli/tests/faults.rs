@@ -346,7 +346,8 @@ fn data_missing_on_rank_0_fails_all_hosts() {
     let (dir, other) = (TestDir::new(), TestDir::new());
     let addresses = addresses(2).join("\n");
     dir.write("hosts.txt", &addresses);
-    other.write("hosts.txt", &addresses).write("uneven.tsv", diverging_ratings()); // only rank 0's data counts
+    // Rank 1 has the file, but a run trains only on the data of rank 0.
+    other.write("hosts.txt", &addresses).write("uneven.tsv", diverging_ratings());
     let line = "train mf --train uneven.tsv --set unit=1 --quiet --cluster hosts:hosts.txt";
     let rank_1 = other.start_line(&format!("{line} --rank 1"));
     let output =

@@ -41,10 +41,11 @@ fn implicit_model_recommends_from_clicks() {
     assert_contains(&many.err, "1 user not seen in training: zoe; use --new DATA");
     let everybody = dunlin(&dir, "recommend run --all --n 1").assert_exit(0).out;
     assert_eq!(everybody.lines().count(), 30);
-    let again = dunlin(&dir, "recommend run u0 --n 5 --include-seen").assert_exit(0).out;
+    let with_seen = dunlin(&dir, "recommend run u0 --n 5 --include-seen").assert_exit(0).out;
     assert!(
-        items(&again, "u0").iter().filter(|item| item[1..].parse::<usize>().unwrap() % 3 == 0).count() == 5,
-        "{again}"
+        items(&with_seen, "u0").iter().filter(|item| item[1..].parse::<usize>().unwrap() % 3 == 0).count()
+            == 5,
+        "{with_seen}"
     );
     let new = dunlin(&dir, "recommend run --new new.tsv --n 4").assert_exit(0);
     let found = items(&new.out, "ann");

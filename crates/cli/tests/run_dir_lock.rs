@@ -38,8 +38,8 @@ fn run_directory_is_locked_until_its_writer_exits() {
         }
     }
     let events = dir.text("o/events.jsonl");
-    let rest = events.lines().filter(|line| line.contains("\"evaluated\"")).count() + 2;
-    dir.run_line(&format!("{MF} --out o --resume --epochs {}", 400.min(rest))).assert_exit(0);
+    let final_epoch = events.lines().filter(|line| line.contains("\"evaluated\"")).count() + 2;
+    dir.run_line(&format!("{MF} --out o --resume --epochs {}", 400.min(final_epoch))).assert_exit(0);
 }
 
 #[test]

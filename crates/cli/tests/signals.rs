@@ -31,9 +31,9 @@ fn assert_resumes(dir: &TestDir, out: &str) {
 fn back_to_back_signals_count_as_one_request() {
     let dir = TestDir::new();
     let pairs = [[Signal::TERM, Signal::TERM], [Signal::TERM, Signal::HUP], [Signal::INT, Signal::INT]];
-    for (number, pair) in pairs.into_iter().enumerate() {
+    for (index, pair) in pairs.into_iter().enumerate() {
         for extra_flags in ["--workers 2 --lanes 2", "--workers 2 --cluster processes"] {
-            let out = format!("o{number}-{}", extra_flags.len());
+            let out = format!("o{index}-{}", extra_flags.len());
             let running = start_training(&dir, &out, extra_flags);
             running.signal(pair[0]);
             running.signal_group(pair[1]); // `timeout` signals both the process and its group

@@ -1,4 +1,4 @@
-//! Solver selection of the linear classifiers across resumed runs and strategies.
+//! Tests of how the linear classifiers select a solver, across resumed runs and strategies.
 
 use crate::common::{TestDir, assert_contains};
 
@@ -25,7 +25,7 @@ fn defaults_converge_on_processes_with_several_clocks_per_epoch() {
 }
 
 #[test]
-fn a_run_with_the_first_auto_rules_resumes_with_dual_ascent_and_no_intercept() {
+fn run_with_auto_rules_version_1_resumes_with_dual_ascent_and_no_intercept() {
     let dir = wide_table();
     dir.run_line(&format!("{TRAIN} --set auto_rules=1 --epochs 2 --checkpoint-epochs 2 --out run"))
         .assert_exit(0);

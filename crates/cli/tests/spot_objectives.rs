@@ -114,10 +114,10 @@ fn every_policy_supports_multi_gpu_machines() {
             assert!(policy["samples_per_second"].as_f64().unwrap() > 0.0, "{model}: {policy}");
         }
     }
-    let one = |extra_flags: &str| {
+    let replay_output = |extra_flags: &str| {
         dunlin(&dir, &format!("spot replay eight.csv --model bert {extra_flags}")).assert_exit(0).out
     };
-    assert_eq!(one(""), one("--gpus 1 --objective samples"));
+    assert_eq!(replay_output(""), replay_output("--gpus 1 --objective samples"));
     let plan = dunlin(&dir, "spot plan --history 8,8,7 --model gpt-1.5b --gpus 4").assert_exit(0);
     assert_contains(&plan.out, "7 machines of 4 GPUs: 4x8 on GPUs");
 }

@@ -101,8 +101,8 @@ fn plan_honors_rules_and_notice() {
     let (published, corrected) = (plan(""), plan("--rules corrected"));
     assert_eq!((&published["rules"], &corrected["rules"]), (&"published".into(), &"corrected".into()));
     assert_ne!(published["why"], corrected["why"], "different costs must give different reasons");
-    // With notice, the last one or two values are future intervals, so the current layout is that of the
-    // value before them.
+    // With a notice, the last one or two values of the history are future intervals. The current layout is
+    // therefore the one for the machine count that precedes them.
     for (notice, before) in [("at-event", 28), ("120s", 30)] {
         let object = plan(&format!("--notice {notice}"));
         let from = object["from"].as_array().unwrap();

@@ -147,16 +147,16 @@ fn time_origin_does_not_affect_linear_models() {
 fn a_table_of_predictions_has_a_header_and_the_likeliest_class() {
     let dir = TestDir::new();
     dir.write("train.csv", FLOWERS).write("new.csv", "length,width\n5,0.2\n6.6,1.4\n");
-    let header = |model: &str, name: &str| {
+    let assert_table = |model: &str, score_column: &str| {
         dunlin(&dir, &format!("train {model} --train train.csv --epochs 50 --out {model}")).assert_exit(0);
         let table = dunlin(&dir, &format!("predict {model} new.csv --table")).assert_exit(0).out;
         let rows: Vec<(&str, &str)> = table.lines().map(|line| line.split_once('\t').unwrap()).collect();
         assert_eq!(rows.iter().map(|row| row.0).collect::<Vec<_>>(), ["label", "setosa", "versicolor"]);
-        assert_eq!(rows[0].1, name);
+        assert_eq!(rows[0].1, score_column);
         assert!(rows[1..].iter().all(|row| row.1.parse::<f32>().unwrap() > 0.0), "{table}");
         let plain = dunlin(&dir, &format!("predict {model} new.csv")).assert_exit(0).out;
         assert_eq!(plain.lines().count(), 2, "the output without --table must have no header");
     };
-    header("softmax", "probability");
-    header("svm", "margin");
+    assert_table("softmax", "probability");
+    assert_table("svm", "margin");
 }

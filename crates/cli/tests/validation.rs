@@ -9,7 +9,8 @@ use serde_json::Value;
 const MF: &str =
     "train mf --train sample:ratings --set rank=32 --set regularisation=0 --lanes 4 --validation 0.2";
 
-/// Returns the results that do not depend on timing or placement, and the saved model.
+/// Returns the results that do not depend on timing or placement, and the saved model. The results are an
+/// array of the stop reason, the epochs, the best evaluation, the metrics and the validation fraction.
 fn result(dir: &TestDir, out: &str, output: &ProcessOutput) -> (Value, Vec<u8>) {
     let object = output.json();
     let parts = ["reason", "epochs", "kept", "metrics", "validation"].map(|key| object[key].clone());
@@ -65,9 +66,9 @@ fn early_stopping_state_survives_a_resume() {
     let (best, end) = (uninterrupted.0[2]["epochs"].as_u64().unwrap(), uninterrupted.0[1].as_u64().unwrap());
     assert_eq!((uninterrupted.0[0].as_str(), end), (Some("patience"), best + 3), "{output}");
     // The first policy checkpoints after the evaluation, and the second before it.
-    for (number, policy) in ["--checkpoint-epochs 1", "--checkpoint-seconds 0.000001"].iter().enumerate() {
+    for (index, policy) in ["--checkpoint-epochs 1", "--checkpoint-seconds 0.000001"].iter().enumerate() {
         for stop in [best, best + 1] {
-            let out = format!("part-{number}-{stop}");
+            let out = format!("part-{index}-{stop}");
             dir.run_line(&format!("{line} {policy} --epochs {stop} --out {out}")).assert_exit(0);
             let resume =
                 format!("train --out {out} --resume --epochs 200 --workers 2 --cluster processes --json");

@@ -16,8 +16,9 @@ use std::time::Duration;
 /// rank.
 const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The cluster of this process's latest join. The next join reuses its listener and member list: other ranks
-/// may connect before rank 0 has finished leaving, and forked data loader workers keep the port open.
+/// The cluster from this process's latest call of `dunlin.join`. The next call reuses its listener and member
+/// list, because other ranks may connect before rank 0 has finished leaving, and forked data loader workers
+/// keep the port open.
 static LATEST_HOSTS: Mutex<Option<Hosts>> = Mutex::new(None);
 
 /// A membership view: the step at which it took effect, and the initial ranks of its members.
@@ -40,7 +41,7 @@ fn rendezvous_address(launcher: &str) -> Result<String> {
     }
 }
 
-/// Gives `hosts` the listener and member list of the latest join if that was in the same job.
+/// Gives `hosts` the listener and member list from [`LATEST_HOSTS`] if both belong to the same job.
 fn reuse_listener(mut hosts: Hosts) -> Hosts {
     let mut latest = LATEST_HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(latest) =
@@ -179,7 +180,8 @@ impl Member {
         self.with_member(py, |member| member.try_sum_quantized(values, residuals))
     }
 
-    /// Ends the transaction. Returns false if all ranks must repeat it.
+    /// Ends the transaction, which consists of the collective operations since the previous commit. Returns
+    /// false if all ranks must repeat it.
     fn commit(&self, py: Python) -> PyResult<bool> {
         self.with_member(py, DataParallel::commit)
     }

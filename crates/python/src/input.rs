@@ -133,7 +133,8 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
             (reference.names.label.as_ref(), Some(schema))
         }
     };
-    // The reader may infer the decimal separator of text, but not that of the numbers written here.
+    // This table's numbers are formatted here, so their decimal separator is known and the reader must not
+    // guess it.
     if table.has_fractions() {
         options.decimal_comma =
             options.decimal_comma.or(schema.and_then(Schema::decimal_comma)).or(Some(false));

@@ -242,7 +242,8 @@ impl Trained {
         Ok(to_arrays(py, &best_items(py, self.recommender()?, users, n, seen)?))
     }
 
-    /// Returns the `n` best other items for a new user with these ratings of items.
+    /// Returns the `n` best unrated items for a new user, given the user's `ratings` as pairs of item and
+    /// value.
     fn recommend_for<'py>(
         &self,
         py: Python<'py>,

@@ -137,7 +137,7 @@ impl LayeredModel for PyModel {
     }
 
     fn keep(&mut self, layers: Range<u32>) {
-        // An exception here recurs when the layers are used.
+        // This method cannot return an error, but the exception recurs when the layers are used.
         let _ = self.with_object(|_, object| {
             object.call_method1("retain_layers", (layers.start, layers.end)).map(|_| ())
         });

@@ -105,7 +105,8 @@ impl Table<'_> {
         })
     }
 
-    /// Returns the table as CSV, and the map from its lines to rows. `decimal_comma` selects the decimal mark of a column by name.
+    /// Returns the table as CSV, and the map from its lines to rows. Given the name of a column,
+    /// `decimal_comma` returns whether to write its numbers with a decimal comma.
     pub(crate) fn to_csv(
         &self,
         py: Python,
@@ -162,7 +163,8 @@ impl LineMap {
         self.replace(&message, "line ", "row ", "the column names")
     }
 
-    /// Replaces `prefix` and a line number, outside quotes, by `replacement` and a row position, or by `header`.
+    /// Replaces each unquoted occurrence of `prefix` followed by a line number with `replacement` followed by
+    /// the row position. A reference to the header line is replaced with `header`.
     fn replace(&self, message: &str, prefix: &str, replacement: &str, header: &str) -> String {
         let mut parts = message.split(prefix);
         let mut result = parts.next().unwrap_or_default().to_string();

@@ -76,7 +76,7 @@ impl AdmissionController {
     pub(crate) fn event(&mut self, event: &TrainingEvent) {
         let events = match (event, &mut self.scaler) {
             (TrainingEvent::Started { run, samples, .. }, _) => self.begin(run, *samples as f64),
-            // Short epochs emit no progress events, so also decide at their ends.
+            // Short epochs emit no progress events, so also decide after evaluations and checkpoints.
             (
                 TrainingEvent::Evaluated { epochs, .. } | TrainingEvent::Checkpoint { epochs, .. },
                 Some(scaler),
@@ -134,10 +134,11 @@ impl AdmissionController {
                 &json!({"event": "elected", "text": "this machine leads", "process": std::process::id()}),
             );
             let scaler = |spot_options| Scaler::new(run, samples, spot_options, &self.host, &lines);
-            let unpriced = SpotOptions { prices: None, ..self.spot_options.clone() };
+            let without_prices = SpotOptions { prices: None, ..self.spot_options.clone() };
             let warn =
                 |error: &Error| log_line(&format!("dunlin: warning: planning without prices: {error}"));
-            self.scaler = scaler(&self.spot_options).inspect_err(warn).or_else(|_| scaler(&unpriced)).ok();
+            self.scaler =
+                scaler(&self.spot_options).inspect_err(warn).or_else(|_| scaler(&without_prices)).ok();
         }
         self.scaler
             .iter_mut()
@@ -200,7 +201,7 @@ const MIN_MEASUREMENT_SECONDS: f64 = 0.5;
 
 /// The leader's planner, which decides when admitting pending workers is worthwhile.
 struct Scaler {
-    /// The ledger ID of this worker, which is the first to join.
+    /// The ledger ID of the leader's own worker, which is the first that this leader records.
     worker_id: u64,
     /// The deadline as a Unix timestamp.
     deadline: Option<f64>,
@@ -229,7 +230,8 @@ impl Scaler {
         host: &str,
         lines: &[Line],
     ) -> Result<Scaler> {
-        // The real time per lane is measured soon. Until then only ratios matter.
+        // These values are placeholders until the real time per lane is measured. Until then, only the
+        // relative speeds of layouts matter.
         let layer =
             LayerProfile { forward_ms: 100.0, parameters: 1.0, bytes: 4.0, ..LayerProfile::default() };
         let profile = ModelProfile {
@@ -238,8 +240,8 @@ impl Scaler {
             lanes: run.lanes as u32,
             hidden: 1,
             memory_gib: 1.0,
-            // Plans reserve a few intervals before the deadline, which must not use up all the available
-            // time.
+            // The planner keeps a few intervals before the deadline as a safety margin. Shorten the interval
+            // for a near deadline, so that the margin does not use up all the available time.
             interval_s: spot_options
                 .deadline
                 .map_or(60.0, |deadline| ((deadline - spot_options.started) / 60.0).round().clamp(1.0, 60.0)),
@@ -361,8 +363,8 @@ impl MemberList {
         events
     }
 
-    /// Returns the members in the planner's format. None is marked busy: a node trains for as long as it is
-    /// rented and drains when it is shut down.
+    /// Returns the members in the planner's format. No member is marked busy, because a node trains for as
+    /// long as it is rented and drains when it is shut down.
     fn available(&self) -> BTreeMap<u64, AvailableWorker> {
         self.members
             .values()

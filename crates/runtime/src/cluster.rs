@@ -219,8 +219,8 @@ impl ClusterOptions {
     }
 }
 
-/// Returns the port above which workers listen when a coordinator elects the leader. Tests that run at the
-/// same time select disjoint ranges with `DUNLIN_TEST_BASE_PORT`.
+/// Returns the base port: when a coordinator elects the leader, workers listen on the ports just above it.
+/// Tests that run at the same time select disjoint ranges with `DUNLIN_TEST_BASE_PORT`.
 fn base_port() -> Result<u16> {
     let Ok(port) = std::env::var("DUNLIN_TEST_BASE_PORT") else { return Ok(DEFAULT_PORT) };
     port.parse().map_err(|_| Error::Usage(format!("DUNLIN_TEST_BASE_PORT: '{port}' is not a port number")))

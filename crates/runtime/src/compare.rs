@@ -98,8 +98,9 @@ pub fn target(rows: &[Row], metric: Option<&str>, until: Option<Until>) -> Resul
     }
     let run = rows.iter().find_map(|row| row.run_state.run());
     let at_most = !run.is_some_and(|run| higher_is_better(&run.model, &metric));
-    let finals = outcomes.iter().filter_map(|outcome| outcome.metrics.get(&metric).copied());
-    let worst = finals.filter(|value| value.is_finite()).reduce(if at_most { f64::max } else { f64::min });
+    let final_values = outcomes.iter().filter_map(|outcome| outcome.metrics.get(&metric).copied());
+    let worst =
+        final_values.filter(|value| value.is_finite()).reduce(if at_most { f64::max } else { f64::min });
     Ok(Target::new(metric, at_most, worst))
 }
 

@@ -40,8 +40,8 @@ pub(crate) struct RunControl {
     rendezvous_log: Mutex<RendezvousLog>,
 }
 
-/// This process's part in the validation of workers. It cannot live in the job, because workers run the
-/// leader's copy of that.
+/// The state that this process keeps for checking that the leader's and the workers' flags and data match. It
+/// cannot be part of the training job, because workers run a copy of the leader's job.
 #[derive(Default)]
 pub(crate) struct ValidationState {
     /// The run described by this process's own flags, until it has passed validation.

@@ -50,7 +50,7 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
         bill => bill.map_err(spot_error)?,
     };
     costs.bill = Some(bill);
-    // The ledger of `dunlin train` has no per-step samples to compare.
+    // The ledger of `dunlin train` does not record the samples of each step, which the baselines need.
     if let (Some(profile), Some(_)) = (profile, &audit.plan) {
         match audit.baselines(&profile, &bill) {
             Ok(baselines) => costs.instead = baselines,

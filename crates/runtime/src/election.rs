@@ -1,13 +1,14 @@
 //! Leader election.
 //!
-//! Dunlin has no consensus protocol of its own. Rank 0 is chosen by whatever started the ranks, by the
-//! process that can bind the rendezvous address, or by etcd. A new rank 0 knows nothing about its predecessor
-//! and restarts the run with the workers that connect to it.
+//! Dunlin has no consensus protocol of its own. Rank 0 is assigned by the launcher, or is the process that
+//! can bind the rendezvous address, or is elected through etcd. A new rank 0 knows nothing about its
+//! predecessor and restarts the run with the workers that connect to it.
 //!
-//! Workers of `dunlin train` query etcd directly. For a pipeline, the launcher runs the campaign in this
-//! module, because it must start the user's script once more as the leader. It queries etcd at startup, and
-//! afterward only while it is the leader or its workers have lost theirs, so no machine takes over a run that
-//! has ended.
+//! Workers of `dunlin train` query etcd directly. For a program that calls `dunlin.spot.train`, the launcher
+//! takes part in the election through this module, because the winner must start an additional copy of the
+//! program as the leader. The launcher queries etcd at startup, and afterward only while its machine is the
+//! leader or its workers have lost contact with the leader. No machine therefore takes over a run that has
+//! ended.
 
 pub(crate) mod etcd;
 
@@ -39,8 +40,9 @@ pub(crate) struct Election {
 }
 
 impl Election {
-    /// Starts campaigning for a machine that would lead at `address`. Workers read the leader from `file`,
-    /// and create a sibling file ending in `.missed` when they lose their leader.
+    /// Enters this machine in the election, with `address` as its address if it wins. Workers read the
+    /// leader's address from `file`, and create a sibling file ending in `.missed` when they lose contact
+    /// with the leader.
     pub(crate) fn start(
         coordinator: &Coordinator,
         address: &str,

@@ -83,7 +83,8 @@ impl RunDir {
     /// Records that the run ended with `error`. If it was rejected or diverged right away, the directory is
     /// released for a corrected run.
     pub(crate) fn failed(&mut self, error: &Error) {
-        // An exploding loss is detected by the second evaluation at the latest.
+        // Status 2 is invalid input and status 5 is divergence, which is detected by the second evaluation at
+        // the latest.
         let failed_immediately =
             matches!(error.status(), 2 | 5) && self.evaluations <= 2 && self.checkpoints == 0;
         if !self.has_started || self.had_previous_run || !failed_immediately || self.check().is_err() {

@@ -96,7 +96,7 @@ fn enforce_stop_timeout(timeouts: &Timeouts) {
 fn enforce_drain_timeout(timeouts: &Timeouts) {
     sleep(Duration::from_secs_f64(timeouts.stop_grace));
     if give_up().is_some() {
-        log_line("dunlin: left during a long clock, which the other workers will repeat");
+        log_line("dunlin: drain timed out; exiting, and the other workers will repeat the current clock");
         std::process::exit(0);
     }
 }

@@ -4,7 +4,7 @@
 mod input;
 mod input_files;
 mod progress;
-mod recovery;
+mod restart_policy;
 mod signature;
 mod validated_run;
 mod validation;
@@ -29,7 +29,7 @@ use dunlin::train::{INTERRUPTED, Observer, Source, has_begun};
 use dunlin::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
 use progress::ProgressPrinter;
-use recovery::RetryBudget;
+use restart_policy::RetryBudget;
 use serde::{Deserialize, Serialize};
 use signature::Signature;
 use std::sync::atomic::Ordering;
@@ -107,7 +107,7 @@ struct TrainJob {
     /// The admission controller, if `dunlin spot run` started this process. Only rank 0 uses it.
     #[serde(skip)]
     admission: Option<Arc<Mutex<AdmissionController>>>,
-    /// The handle of the process that runs this copy of the job.
+    /// The control handle of the process that runs this copy of the job.
     #[serde(skip, default = "RunControl::current")]
     control: Arc<RunControl>,
 }

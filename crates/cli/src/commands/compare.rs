@@ -68,16 +68,17 @@ impl Compare {
             let name = strategy.split(':').next().unwrap_or_default();
             name == StrategyKind::Rotation.word() || name == StrategyKind::Scheduled.word()
         };
-        // Rotation and scheduling fix the clocks per epoch, so in a mixed list the flag applies only to the
-        // other strategies.
+        // The rotation and scheduled strategies determine their own number of clocks per epoch. If the list
+        // also has other strategies, `--clocks-per-epoch` applies only to those.
         let all_fix_clocks = strategies.iter().all(fixes_clocks);
-        let is_stale =
+        let allows_staleness =
             |strategy: &String| ["ssp", "essp", "asp"].iter().any(|name| strategy.starts_with(name));
-        let any_stale = strategies.iter().any(is_stale);
+        let any_allows_staleness = strategies.iter().any(allows_staleness);
         for strategy in strategies {
             let clocks_per_epoch =
                 self.flags.clocks_per_epoch.filter(|_| all_fix_clocks || !fixes_clocks(&strategy));
-            let bandwidth = self.flags.bandwidth.clone().filter(|_| !any_stale || is_stale(&strategy));
+            let bandwidth =
+                self.flags.bandwidth.clone().filter(|_| !any_allows_staleness || allows_staleness(&strategy));
             let flags =
                 TrainFlags { strategy: Some(strategy), clocks_per_epoch, bandwidth, ..self.flags.clone() };
             let validated = flags.check()?;

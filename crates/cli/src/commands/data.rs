@@ -51,11 +51,11 @@ impl DataCommand {
         if !self.json {
             return print_line(&format!("{summary}\nread as          {}", describe_data(&data, &notes)));
         }
-        let mut object = serde_json::json!(summary);
-        let understood = serde_json::json!(notes.understood);
-        for (key, value) in understood.as_object().into_iter().flatten() {
-            object[key] = value.clone();
+        let mut report = serde_json::json!(summary);
+        let detected = serde_json::json!(notes.understood);
+        for (key, value) in detected.as_object().into_iter().flatten() {
+            report[key] = value.clone();
         }
-        print_line(&object)
+        print_line(&report)
     }
 }

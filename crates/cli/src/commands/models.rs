@@ -101,7 +101,7 @@ fn describe(model: &Model) -> String {
     line(format!("\ndata        {}{weights}", kind(model)));
     line(format!("strategies  {}", strategy_list(model)));
     line(format!("epochs      at most {}, unless --epochs is set", model.epochs));
-    // Released scripts find the settings between "settings," and "tables".
+    // Users' scripts find the settings between the words "settings," and "tables", so keep both.
     line("\nsettings, given as --set NAME=VALUE: default, type, range".into());
     for setting in details.settings {
         let value = &defaults[setting.name];

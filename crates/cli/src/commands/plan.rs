@@ -31,7 +31,8 @@ impl Plan {
     pub(crate) fn run(self) -> Result<()> {
         let flags = self.flags.clone().merged()?;
         self.check(&flags)?;
-        // Stragglers apply only to the simulated cluster.
+        // The network and straggler options apply only to the simulated cluster, not to the local
+        // measurement.
         let local = TrainFlags {
             net: None,
             stragglers: None,

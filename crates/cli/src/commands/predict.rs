@@ -141,7 +141,7 @@ impl Formatter {
         if !self.predicted.is_of_classes() {
             return join_tabs(values.iter().map(|value| self.text(*value)));
         }
-        // A single margin is negative for the first class.
+        // A binary model returns one margin, whose sign selects the class and whose magnitude is the score.
         let best = if let [margin] = values {
             margin.abs()
         } else {

@@ -68,9 +68,9 @@ impl Recommend {
             result: Ok(()),
         };
         if let Some(item) = &self.similar {
-            let number = saved.names.find_columns([item.as_str()])[0]
+            let index = saved.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
-            lists.write("item", item, &model.similar(number, self.n));
+            lists.write("item", item, &model.similar(index, self.n));
         } else if let Some(file) = &self.new {
             let new = self.read_new_users(&saved, file)?;
             let rows = new.values().flat_map(|ratings| model.row_of(ratings)).collect();
@@ -121,12 +121,12 @@ impl Recommend {
                 "no users specified; pass user IDs, --users FILE, --all, --new DATA or --similar ITEM".into(),
             ));
         };
-        let numbers = saved.names.find_rows(requested.iter().map(String::as_str));
-        if numbers.iter().all(Option::is_none) {
+        let indices = saved.names.find_rows(requested.iter().map(String::as_str));
+        if indices.iter().all(Option::is_none) {
             return Err(unknown("user", first, known));
         }
         let (found, missing): (Vec<_>, Vec<_>) =
-            requested.iter().zip(numbers).partition(|(_, number)| number.is_some());
+            requested.iter().zip(indices).partition(|(_, index)| index.is_some());
         if !missing.is_empty() {
             let names: Vec<&str> =
                 missing.iter().take(MAX_LISTED_USERS).map(|(name, _)| name.as_str()).collect();
@@ -136,7 +136,7 @@ impl Recommend {
                 "dunlin: {count} not seen in training: {names}{more}; use --new DATA for new users"
             ));
         }
-        Ok(found.into_iter().filter_map(|(name, number)| Some((name.clone(), number?))).unzip())
+        Ok(found.into_iter().filter_map(|(name, index)| Some((name.clone(), index?))).unzip())
     }
 
     /// Reads the ratings of each user in `file`, skipping unknown items.

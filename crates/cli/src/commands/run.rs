@@ -99,9 +99,9 @@ fn parse_train_flags(arguments: &[String]) -> Result<TrainFlags> {
         .map_err(|error| Error::Usage(one_line_message(&error)))?
         .train
         .flags;
-    let is_given =
+    let has_cluster_flag =
         [&flags.cluster, &flags.token, &flags.coordinator].iter().any(|argument| argument.is_some());
-    if is_given || flags.rank.is_some() || flags.token_file.is_some() {
+    if has_cluster_flag || flags.rank.is_some() || flags.token_file.is_some() {
         let text = "`dunlin run` sets --cluster, --rank and --token itself; remove them";
         return Err(Error::Usage(text.into()));
     }
@@ -116,8 +116,9 @@ fn check_locally(flags: TrainFlags) -> Result<Run> {
     Ok(local.check()?.run)
 }
 
-/// Appends the data, `--out` and `--resume` to `arguments` if only the run file sets them. The launcher rewrites paths
-/// only in the arguments, and needs the last two to transfer the run directory.
+/// Appends `--train`, `--test`, `--out` and `--resume` to `arguments` if only the run file sets them. The
+/// launcher rewrites paths only in the arguments, and it needs `--out` and `--resume` to transfer the run
+/// directory.
 fn add_run_file_paths(arguments: &mut Vec<String>) -> Result<()> {
     if !arguments.iter().any(|argument| argument.ends_with(".toml")) {
         return Ok(());

@@ -61,7 +61,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         zero_based: run.read.zero_based,
         vocabulary: run.read.vocabulary.clone(),
         blocks: Some(run.read.blocks),
-        // A multi-host run may have shrunk after failures.
+        // A multi-host run may have shrunk after failures, so its saved worker count is not restored.
         workers: match run.cluster.split(':').next().unwrap_or_default() {
             "hosts" | "env" => None,
             "join" => Some(run.lanes),

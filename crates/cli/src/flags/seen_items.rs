@@ -19,7 +19,8 @@ pub(crate) struct SeenItemsArgs {
 }
 
 impl SeenItemsArgs {
-    /// Reads the pairs that evaluation excludes. Pairs held out for validation are new to the model, as they were during training.
+    /// Reads the user-item pairs that evaluation excludes. Pairs that were held out for validation are not
+    /// among them, because the model was not fitted to those.
     pub(crate) fn read(&self, run: &Path, saved: &SavedModel) -> Result<Data> {
         self.read_or(run, saved, || fitted_ratings(run, saved))
     }

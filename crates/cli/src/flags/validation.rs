@@ -95,7 +95,8 @@ impl TrainFlags {
         let read = ReadOptions { blocks, ..ReadOptions::default() };
         let mut read = model.reading(settings, self.apply_to(read)?)?;
         if let Some(previous) = self.out.as_deref().filter(|_| self.resume).and_then(saved_run) {
-            // The saved parameters are relative to the origins that the earlier run used.
+            // The saved parameters assume the column origins (offsets subtracted from the features) of the
+            // earlier run, so keep its setting.
             read.from_origins = previous.read.from_origins;
         }
         Ok(ReadOptions { kind: Some(model.data), ..read })
@@ -230,7 +231,7 @@ impl TrainFlags {
 /// Returns the default cluster backend. Warns once if a launcher started several processes that would each
 /// train independently.
 fn default_cluster() -> String {
-    // `compare` and `plan` validate the flags many times, but the warning is about the process.
+    // `compare` and `plan` validate the flags many times, but should warn only once.
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         if let Ok(Some(LauncherEnv { by: launcher, rank: 0, ranks: 2.., .. })) = environment::from_env() {

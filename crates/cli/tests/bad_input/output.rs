@@ -18,13 +18,13 @@ fn full_stdout_is_an_error() {
     }
 }
 
-/// Pipes the CLI's output through `head -1`, including standard error if `merge_stderr` is set. Returns that
-/// line, the exit code and standard error.
-fn first_line_of(dir: &TestDir, line: &str, merge_stderr: bool) -> (String, Option<i32>, String) {
+/// Runs the CLI with `arguments` and pipes its output through `head -1`, including standard error if
+/// `merge_stderr` is set. Returns the first output line, the exit code and standard error.
+fn first_line_of(dir: &TestDir, arguments: &str, merge_stderr: bool) -> (String, Option<i32>, String) {
     let mut command = Command::new("sh");
     let redirect = if merge_stderr { "2>&1" } else { "2>err" };
     let script = format!("{{ \"$0\" \"$@\" {redirect}; echo $? > status; }} | head -1");
-    command.arg("-c").arg(script).arg(env!("CARGO_BIN_EXE_dunlin")).args(line.split_whitespace());
+    command.arg("-c").arg(script).arg(env!("CARGO_BIN_EXE_dunlin")).args(arguments.split_whitespace());
     let output = command.current_dir(dir.root()).stdin(Stdio::null()).output().unwrap();
     let status = std::fs::read_to_string(dir.path("status")).unwrap();
     let err = std::fs::read_to_string(dir.path("err")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Input and models that exceed the memory limit.
+//! Tests of input and models that exceed the memory limit.
 
 use super::gzip;
 use crate::common::TestDir;

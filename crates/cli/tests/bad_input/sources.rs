@@ -1,4 +1,4 @@
-//! Locations and formats that must not be misinterpreted.
+//! Tests of data locations and formats that must not be misinterpreted.
 
 use super::GOOD_RATINGS;
 use crate::common::TestDir;

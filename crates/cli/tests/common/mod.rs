@@ -89,7 +89,7 @@ impl TestDir {
 
     /// Starts the CLI like [`TestDir::start_line`], with overridden `timeouts` such as `settle=0.5`.
     ///
-    /// Shorten only waits that the test must sit out, never a timeout whose expiry would fail it.
+    /// Shorten only the timeouts that the test expects to expire, never one whose expiry would fail the test.
     pub fn start_with_timeouts(&self, line: &str, timeouts: &str) -> RunningProcess {
         self.start_with_env(&line.split_whitespace().collect::<Vec<_>>(), &[(TIMEOUTS_VARIABLE, timeouts)])
     }

@@ -1,4 +1,4 @@
-//! Equivalent ratings files must give equal results.
+//! Tests that equivalent ratings files give equal results.
 
 use crate::common::TestDir;
 
@@ -82,7 +82,7 @@ fn repeated_lines_and_counts_give_the_same_model() {
 }
 
 #[test]
-fn an_order_number_is_not_a_count() {
+fn column_of_order_ids_is_not_read_as_counts() {
     let dir = TestDir::new();
     let train = |name: &str, value: u32| {
         dir.write("a.csv", format!("{name},user,item\n{value},ann,tea\n1,bo,tea\n1,ann,ink\n"));

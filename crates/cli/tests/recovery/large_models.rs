@@ -10,7 +10,7 @@ use rustix::process::{Signal, kill_process};
 use std::path::Path;
 use std::time::Duration;
 
-/// Returns the saved model and frees its run directory.
+/// Returns the saved model and deletes its run directory.
 fn take_model(dir: &TestDir) -> Vec<u8> {
     let model = dir.model("run");
     std::fs::remove_dir_all(dir.path("run")).unwrap();
@@ -19,7 +19,7 @@ fn take_model(dir: &TestDir) -> Vec<u8> {
 
 fn assert_checkpoints_resumes_and_saves(arguments: &str) {
     let dir = TestDir::new();
-    // The generators have no non-negative features, which nmf needs.
+    // nmf needs non-negative features, which the synthetic generators do not produce.
     let row = |row: usize| {
         String::from_iter((1..=300).map(|index| format!(" {}:{}", 100 * index - row, 1 + index * row % 7)))
     };

@@ -1,4 +1,4 @@
-//! Workers whose files or flags differ from the leader's. Each host has its own directory.
+//! Tests of workers whose files or flags differ from the leader's. Each host has its own directory.
 
 use crate::common::{ProcessOutput, TestDir, addresses, assert_contains};
 use rustix::process::Signal;
@@ -17,7 +17,8 @@ pub(super) fn host(files: &[(&str, u64)]) -> TestDir {
     dir
 }
 
-/// Completes the interrupted run in `dir`, and compares its model with that of an undisturbed `train`.
+/// Completes the interrupted run in `dir`, and compares its model with that of an uninterrupted run of the
+/// command `train`.
 pub(super) fn assert_undisturbed(dir: &TestDir, train: &str) {
     let checkpoint = dunlin::checkpoint::last(&dir.path("run")).unwrap();
     let epochs = checkpoint["epochs-".len()..][..6].parse::<usize>().unwrap() + 1;
@@ -28,7 +29,8 @@ pub(super) fn assert_undisturbed(dir: &TestDir, train: &str) {
 
 const PARTS: [(&str, u64); 2] = [("data/0.tsv", 0), ("data/1.tsv", 1)];
 
-/// Runs a leader that has [`PARTS`] and one `worker`, each with its own flags.
+/// Runs a leader that has the files [`PARTS`] and one worker in the directory `worker`. Both `flags` and the
+/// result list the leader first.
 fn train_with(worker: &TestDir, flags: [&str; 2]) -> [ProcessOutput; 2] {
     let (leader, address) = (host(&PARTS), &addresses(1)[0]);
     let train = format!("train mf --epochs 1 --workers 2 --cluster join:{address}");
@@ -96,7 +98,7 @@ fn only_the_stale_joiner_is_rejected() {
         (host(&PARTS), "data/1.tsv holds data"),
         (corrupt, "five"),
     ];
-    // More rejections than the number of consecutive failures that ends a run.
+    // Rejections must not count as failures, so reject more workers than the limit on consecutive failures.
     for (joiner, reason) in stale.iter().cycle().take(7) {
         joiner.run_line(&line).assert_exit(2).assert_error(&["was rejected", reason]);
         leader.wait_for_stderr(reason);

@@ -1,4 +1,4 @@
-//! Leader changes under etcd.
+//! Tests of leader changes with etcd as the coordinator.
 
 use super::admission::{assert_undisturbed, host};
 use crate::common::RunningProcess;

@@ -1,4 +1,4 @@
-//! The first error for a table ends with a command that works.
+//! Tests that a CSV error suggests a corrected command, and that the command succeeds.
 
 use crate::common::{TestDir, assert_contains, dunlin};
 use serde_json::{Value, json};
@@ -16,14 +16,17 @@ fn second_attempt(dir: &TestDir, arguments: &str) -> (String, Value) {
 }
 
 #[test]
-fn one_error_covers_the_whole_table() {
+fn one_error_reports_all_problems_in_a_table() {
     let row = |index: usize| {
-        let except = |row: usize, odd: &str, usual: String| if index == row { odd.into() } else { usual };
+        let override_at = |row: usize, special_value: &str, default_value: String| {
+            if index == row { special_value.into() } else { default_value }
+        };
         let (age, power) = (
-            except(400, "?", (20 + index % 37).to_string()),
-            except(450, "unknown", format!("{}.5", index % 41)),
+            override_at(400, "?", (20 + index % 37).to_string()),
+            override_at(450, "unknown", format!("{}.5", index % 41)),
         );
-        let (pool, late) = (except(500, "good", "NA".into()), except(550, "", (index % 2).to_string()));
+        let (pool, late) =
+            (override_at(500, "good", "NA".into()), override_at(550, "", (index % 2).to_string()));
         format!(
             "{index},\"Lee, {index}\",2024-05-{},{},{age},{power},{pool},7,{late}\n",
             1 + index % 28,

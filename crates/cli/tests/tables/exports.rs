@@ -1,4 +1,4 @@
-//! Irregularities of exported tables. The reference is the same values written plainly.
+//! Tests of irregularities in exported tables. Each must give the same result as the plainly written values.
 
 use crate::common::{TestDir, assert_contains, dunlin};
 

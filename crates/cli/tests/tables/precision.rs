@@ -1,4 +1,4 @@
-//! Features that single precision cannot hold are shifted or rejected.
+//! Tests that features that single precision cannot represent are shifted or rejected.
 
 use crate::common::{TestDir, dunlin};
 
@@ -8,7 +8,8 @@ const UNIX_TIME: usize = 1_766_188_800;
 fn an_offset_changes_no_prediction_in_any_format() {
     let dir = TestDir::new();
     let predictions = |start: usize, format: &str| {
-        // The first rows do not show that the column needs an origin.
+        // The first rows are constant, so they do not reveal that an offset must be subtracted from the
+        // column.
         let rows =
             || (0..300usize).map(|index| (usize::from(index > 275), start + index.saturating_sub(250)));
         dir.write("a.svm", rows().map(|(label, time)| format!("{label} 1:{time}\n")).collect::<String>());
@@ -22,7 +23,7 @@ fn an_offset_changes_no_prediction_in_any_format() {
 }
 
 #[test]
-fn models_without_an_intercept_reject_a_destroyed_column() {
+fn models_without_an_intercept_reject_a_column_lost_to_rounding() {
     let dir = TestDir::new();
     let table = |step: usize| {
         (0..40)

@@ -1,4 +1,5 @@
-//! New data is parsed as the training data was. The reference is the same rows written without ambiguity.
+//! Tests that new data is parsed as the training data was. Each case must give the same result as the same
+//! rows written without ambiguity.
 
 use crate::common::{TestDir, assert_contains, dunlin};
 use serde_json::json;
@@ -171,8 +172,8 @@ fn types_are_inferred_from_the_whole_table() {
     assert_eq!(predict(&dir, &table, "").lines().count(), 1200);
 }
 
-/// Commit 83c3f0b wrote the fixture, with `NA` as a class and `1` and `1.0` as two categories, and gave the
-/// expected objective.
+/// The fixture and the expected objective come from release 83c3f0b, which read `NA` as a class, and `1` and
+/// `1.0` as two categories.
 #[test]
 fn a_run_from_before_schemas_resumes_with_its_own_classes() {
     let dir = TestDir::new();

@@ -146,7 +146,8 @@ fn renew_lease(key: &Weak<EtcdKey>, interval: Duration) {
             Ok(response) if response["result"]["TTL"].is_string() => {
                 key.outage_logged.store(false, Ordering::Relaxed)
             }
-            // The lease has expired. Reacquire it, or discard it and step down once.
+            // The lease has expired. Try to reacquire the key. If another process holds it, discard the lease
+            // and request one restart, in which this process steps down as the leader.
             Ok(_) => {
                 if key.holder(&own_address).is_some_and(|holder| holder != own_address) {
                     let mut held_lease = key.held_lease();

@@ -108,11 +108,11 @@ fn supervise(
                 Some(status) if running > min_ranks && rank > 0 => {
                     let is_exhausted =
                         replaced.iter().filter(|other| **other == rank).count() >= MAX_RESTARTS;
-                    let is_final = is_stopping
+                    let must_not_restart = is_stopping
                         || interrupted.load(Ordering::Relaxed)
                         || status.signal().is_none()
                         || is_exhausted;
-                    if let Some(replace) = replace.filter(|_| !is_final) {
+                    if let Some(replace) = replace.filter(|_| !must_not_restart) {
                         log_line(&format!("dunlin: rank {rank} exited ({status}); starting a replacement"));
                         alive.push((rank, replace(rank)?));
                         replaced.push(rank);

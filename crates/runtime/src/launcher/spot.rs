@@ -4,8 +4,8 @@
 //! reads its role from the environment. `dunlin train` is started once per worker, and one of the workers
 //! is the leader.
 //!
-//! A run never starts or stops instances itself. It only reports which ones it has released or wants, so
-//! that cloud accounts, images and quotas stay in the user's `--on-event` hook.
+//! A run never starts or stops instances itself. It only reports which instances it has released and which
+//! it needs, so that only the user's `--on-event` hook deals with cloud accounts, images and quotas.
 
 mod chaos;
 mod environment;

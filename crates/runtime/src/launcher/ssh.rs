@@ -99,16 +99,16 @@ impl RemoteCluster {
         if let Some(out) = out {
             check_download_target(out, &run)?;
         }
-        let (mut last, mut failures) = (out.and_then(checkpoint::last), 0);
+        let (mut last_checkpoint, mut failures) = (out.and_then(checkpoint::last), 0);
         loop {
             let (leader, advice) = match self.attempt(&job, &run)? {
                 AttemptResult::Exited(code) => return Ok(code),
                 AttemptResult::LeaderFailed { leader, advice } => (leader, advice),
             };
             let saved = out.and_then(checkpoint::last);
-            failures = if saved == last { failures + 1 } else { 1 };
-            last = saved;
-            let survivors = match (&last, job.is_elastic) {
+            failures = if saved == last_checkpoint { failures + 1 } else { 1 };
+            last_checkpoint = saved;
+            let survivors = match (&last_checkpoint, job.is_elastic) {
                 (Some(_), true)
                     if failures <= MAX_LEADER_RESTARTS && !INTERRUPTED.load(Ordering::Relaxed) =>
                 {
@@ -121,7 +121,7 @@ impl RemoteCluster {
                 log_line(&format!("dunlin: {leader} failed; {advice}"));
                 return Ok(EXIT_RANK_FAILED);
             }
-            let checkpoint_name = last.as_deref().unwrap_or_default();
+            let checkpoint_name = last_checkpoint.as_deref().unwrap_or_default();
             let workers = plural(self.members.len(), "worker");
             log_line(&format!(
                 "dunlin: {leader} failed; resuming from checkpoint {checkpoint_name} with {workers}"
@@ -170,11 +170,11 @@ impl RemoteCluster {
     }
 }
 
-/// Checks that the run directory can be downloaded to `out` without overwriting other files. Rank 0 sees only
-/// the remote directory.
+/// Checks that the run directory can be downloaded to `out` without overwriting other files. Rank 0 cannot
+/// check this, because it sees only the remote directory.
 fn check_download_target(out: &Path, run: &Run) -> Result<()> {
-    // The run directory would be the remote working directory, which also holds the data and the shared
-    // secret.
+    // Without a final directory name, the run directory would be the remote working directory, which also
+    // holds the data and the shared secret.
     if to_relative_path(out).file_name().is_none() {
         return Err(Error::Usage(format!(
             "--out {}: with --hosts, the path must end in a directory name, such as {}",

@@ -112,8 +112,8 @@ impl Mock {
     }
 
     /// Sends a notice to a [`Listener`](super::Listener) in this process, as `source` would and with its
-    /// documented notice period. A metadata service schedules it right after a poll, which is the worst case
-    /// for latency.
+    /// documented notice period. For a metadata service, the notice is issued right after a poll, which is
+    /// the worst case for the detection latency.
     pub(crate) fn send_notice(&self, source: &NoticeSource) {
         match source.provider.address {
             Some(_) => {
@@ -237,11 +237,11 @@ impl Shared {
         let etag = |state: &State| format!("e{}", state.version);
         let mut state = self.state();
         if request.value("wait_for_change") == "true" {
-            let key = request.value("last_etag").to_string();
-            let key = if key.is_empty() { etag(&state) } else { key };
+            let seen_etag = request.value("last_etag").to_string();
+            let seen_etag = if seen_etag.is_empty() { etag(&state) } else { seen_etag };
             let timeout = Duration::from_secs(request.value("timeout_sec").parse().unwrap_or(3600));
             drop(state);
-            state = self.wait(timeout, |state| etag(state) == key);
+            state = self.wait(timeout, |state| etag(state) == seen_etag);
         }
         let text = if state.preemption.is_some() { "TRUE" } else { "FALSE" };
         ((200, text.into()), Some(etag(&state)))

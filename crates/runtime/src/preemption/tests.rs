@@ -166,8 +166,11 @@ fn invalid_responses_are_poll_errors() {
     );
     // Redirects are not followed.
     let elsewhere = server("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nTRUE".into());
-    let sent = answer(&format!("302 Found\r\nLocation: {elsewhere}/"), "");
-    assert!(matches!(&sent, PollError::UnexpectedResponse(excerpt) if excerpt.contains("302")), "{sent:?}");
+    let redirected = answer(&format!("302 Found\r\nLocation: {elsewhere}/"), "");
+    assert!(
+        matches!(&redirected, PollError::UnexpectedResponse(excerpt) if excerpt.contains("302")),
+        "{redirected:?}"
+    );
     // Nothing listens on a port that was just released.
     let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     assert!(matches!(poll(&format!("http://{unused}")), PollError::Unavailable(_)));

@@ -34,13 +34,13 @@ pub fn load_source(run: &Run, log_warnings: bool, log_format: bool) -> Result<So
     let reader = Reader::new(&run.read);
     let source = read(run, reader, log_warnings, log_format);
     let Some(expected) = resumed_fingerprint(run) else { return source };
-    let matches =
+    let has_expected_fingerprint =
         |source: &Result<Source>| source.as_ref().is_ok_and(|source| source.fingerprint() == expected);
-    if matches(&source) || run.train.lines().chain(run.test.as_deref()).any(is_stream) {
+    if has_expected_fingerprint(&source) || run.train.lines().chain(run.test.as_deref()).any(is_stream) {
         return source;
     }
     let legacy = read(run, reader.with_legacy_rules(), false, false);
-    if !matches(&legacy) {
+    if !has_expected_fingerprint(&legacy) {
         return source;
     }
     if log_warnings {

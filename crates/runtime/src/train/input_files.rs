@@ -67,7 +67,7 @@ pub(super) fn checksum_of_input(path: &Path) -> Result<String> {
     if path.is_file() { checksum_of_file(path) } else { Ok(String::new()) }
 }
 
-/// Lists what `source` selects on this host, which may be nothing.
+/// Lists the files on this host that `source` names, which may be none.
 fn local_files(source: &str) -> Vec<PathBuf> {
     let expand = |name: &str| match Path::new(name).is_file() {
         true => vec![name.into()],

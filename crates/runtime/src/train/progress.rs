@@ -108,11 +108,11 @@ impl ProgressPrinter {
     }
 
     fn evaluated(&mut self, seconds: f64, epochs: usize, metrics: &BTreeMap<String, f64>, report: &Report) {
-        let stale = report.staleness.values().filter_map(mean_and_variance).map(|(mean, _)| mean);
-        let stale = stale.fold(0.0f64, |a, b| if b.abs() > a.abs() { b } else { a });
+        let staleness = report.staleness.values().filter_map(mean_and_variance).map(|(mean, _)| mean);
+        let staleness = staleness.fold(0.0f64, |a, b| if b.abs() > a.abs() { b } else { a });
         let mut line = format!("epoch {epochs:>4}  {seconds:>8.3} s  {}", format_metrics(metrics));
-        if stale != 0.0 {
-            let _ = write!(line, "  staleness {stale:.2}"); // writing to a String cannot fail
+        if staleness != 0.0 {
+            let _ = write!(line, "  staleness {staleness:.2}"); // writing to a String cannot fail
         }
         self.last_metrics = format_metrics(metrics);
         if let Some(rmse) = metrics.get("test_rmse") {

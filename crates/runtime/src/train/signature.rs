@@ -49,8 +49,8 @@ impl Signature {
         signature
     }
 
-    /// Returns the signature of the flags, the run directory and the input files. Missing inputs are omitted,
-    /// because the leader stages them.
+    /// Returns the signature of the flags, the run directory and the input files. Inputs that this host lacks
+    /// are omitted, because it receives copies of them from the leader.
     pub(crate) fn with_data(run: &Run) -> Signature {
         let mut signature = Signature::from_flags(run);
         // Hosts may mount the shared disk at different paths.
@@ -83,7 +83,8 @@ impl Signature {
         (!names.is_empty()).then(|| names.join(", "))
     }
 
-    /// Fails if this worker would change the `active` run by becoming its leader.
+    /// Fails if this worker's signature differs from that of the `active` run, which the worker would then
+    /// change by becoming its leader.
     pub(super) fn check(&self, active: &Signature) -> Result<()> {
         let Some(names) = self.differences(active) else { return Ok(()) };
         Err(Error::Usage(format!(

@@ -162,7 +162,8 @@ impl ValidatedRun {
 pub fn select_strategy(model: &Model, requested: Option<&str>, needs_servers: bool) -> Result<StrategySpec> {
     let is_compatible = |kind: &&StrategyKind| !needs_servers || **kind != StrategyKind::Rotation;
     let preferred = model.strategies.iter().find(is_compatible).or(model.strategies.first());
-    // For models without replicas, `auto` is the default, which is the fastest strategy of equal accuracy.
+    // Only models with replicas have a strategy named `auto`. For other models, `auto` selects the default,
+    // which is the fastest strategy of equal accuracy.
     let has_auto = model.strategies.contains(&StrategyKind::Replicas);
     let requested = requested.filter(|name| *name != "auto" || has_auto);
     let strategy: StrategySpec = requested.unwrap_or(preferred.map_or("bsp", |kind| kind.word())).parse()?;

@@ -112,7 +112,8 @@ impl Validation {
         }
     }
 
-    /// Applies the result of a `last_check`, the leader's first, and waits until every worker has passed.
+    /// Applies the result of this rank's `last_check`, and waits until every worker has passed. Workers first
+    /// wait for the leader to pass, so that an error that occurs on all ranks is reported by the leader.
     ///
     /// All ranks must call this.
     pub(super) fn finish(&self, comm: &mut Comm, last_check: Result<()>) -> Result<()> {

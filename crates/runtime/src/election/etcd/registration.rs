@@ -1,9 +1,9 @@
-//! The signature of the active run in etcd.
+//! Stores the signature of the active run in etcd: digests of the run's options and input files.
 //!
 //! Any worker can be elected leader, including a standby that has never joined, and it then trains with its
 //! own flags and files. A process must therefore match the stored signature before it takes part in
-//! elections. All processes renew the same lease, so the signature survives any leader and expires shortly
-//! after the last process exits.
+//! elections. All processes renew the same lease, so the signature outlives the failure of any leader and
+//! expires shortly after the last process exits.
 
 use super::{Coordinator, Entry, EtcdKey};
 use crate::control::RunControl;
@@ -13,11 +13,11 @@ use serde_json::json;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-/// The time beyond one lease to wait for a different signature to expire, in seconds. That signature may
-/// belong to a run that has just ended.
+/// The extra seconds, beyond the lease duration, to wait for a mismatched signature to expire. That signature
+/// may belong to a run that has just ended.
 const EXPIRY_MARGIN: f64 = 2.0;
 
-/// A guard that keeps the signature alive.
+/// A guard that renews the signature's lease until it is dropped.
 pub(crate) struct Registration {
     _stop: Sender<()>,
 }

@@ -53,7 +53,7 @@ impl Chaos {
         self.counts[index]
     }
 
-    /// Chooses one of `candidates` workers to kill.
+    /// Returns the index of a random worker to kill, which is below `candidates`.
     pub(super) fn victim(&mut self, candidates: usize) -> usize {
         self.random.below(candidates)
     }

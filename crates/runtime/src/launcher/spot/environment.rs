@@ -93,6 +93,10 @@ impl SpotLauncher {
 
     /// Returns the environment for processes that rendezvous at `rendezvous`, with `initial_workers` initial
     /// workers.
+    ///
+    /// Some names need explanation. `DUNLIN_SPOT_TERMS` holds the deadline and price options as JSON,
+    /// `DUNLIN_SPOT_CHAIR` is the path of the file with the leader's address, and `DUNLIN_STAYS` marks a
+    /// non-preemptible machine.
     pub(super) fn variables(
         &self,
         rendezvous: &str,

@@ -18,7 +18,7 @@ use std::time::Duration;
 /// The maximum number of consecutive restarts. A recurring cause, such as running out of memory, will not
 /// resolve itself.
 const MAX_RESTARTS: usize = 20;
-/// The number of seconds without a restart after which the count is reset.
+/// The number of seconds without a restart after which the restart count is reset.
 const RESTART_RESET_SECONDS: f64 = 600.0;
 /// The time to wait for the first worker to listen, in seconds.
 const LEADER_START_TIMEOUT: f64 = 10.0;
@@ -46,7 +46,7 @@ pub(super) struct Supervisor {
     notice: PathBuf,
     /// Whether the command is `dunlin train`, in which one of the workers is the leader.
     is_built_in_model: bool,
-    /// The process ID of that worker, once a local worker has reported that it is the leader.
+    /// With `dunlin train`, the process ID of the local worker that has reported being the leader, if any.
     leader_pid: Option<u32>,
     is_leader: bool,
     /// Whether another machine can take over as the leader.
@@ -70,13 +70,13 @@ pub(super) struct Supervisor {
     rendezvous: String,
     /// The exit code of the run and the time when it was determined.
     code: Option<(i32, f64)>,
-    /// The time that the remaining processes then have to exit, in seconds.
+    /// The time that the remaining processes have to exit once `code` is set, in seconds.
     exit_grace: f64,
 }
 
 impl Supervisor {
-    /// Creates a supervisor for `initial` initial and at most `maximum` workers, and starts the leader if it
-    /// belongs on this machine.
+    /// Creates a supervisor for a run that starts with `initial` workers and has at most `maximum`, and
+    /// starts the leader if it belongs on this machine.
     pub(super) fn new(
         launcher: &SpotLauncher,
         rendezvous: String,
@@ -369,7 +369,7 @@ impl Supervisor {
                 killed += 1;
                 log_line(&format!("dunlin: a worker exited ({status}); starting a replacement"));
             } else if self.is_built_in_model && !is_primary {
-                failed = Some(exit_code(status)); // it may only have timed out on standby
+                failed = Some(exit_code(status)); // this worker may merely have timed out on standby
             } else if self.leader.is_none() {
                 self.code.get_or_insert((exit_code(status), now));
             } else {

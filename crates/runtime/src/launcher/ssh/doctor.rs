@@ -144,15 +144,15 @@ impl Findings {
                 }
             }
         }
-        let names: Vec<String> = self.hosts.keys().map(ToString::to_string).collect();
+        let live_ranks: Vec<String> = self.hosts.keys().map(ToString::to_string).collect();
         for probe in &mut *probes {
             if let Some(stdin) = &mut probe.child.stdin {
-                let _ = writeln!(stdin, "{}", names.join(" ")); // a probe that has exited is already reported
+                let _ = writeln!(stdin, "{}", live_ranks.join(" ")); // a probe that has exited is already reported
             }
         }
         let clock = Clock::start();
         for probe in probes.iter().filter(|probe| self.hosts.contains_key(&probe.rank)) {
-            let timeout = LINK_TIMEOUT * names.len() as f64 + PROBE_TIMEOUT - clock.now().seconds();
+            let timeout = LINK_TIMEOUT * live_ranks.len() as f64 + PROBE_TIMEOUT - clock.now().seconds();
             self.links.insert(probe.rank, probe.receive(timeout).unwrap_or_default());
         }
     }

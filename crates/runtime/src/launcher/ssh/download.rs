@@ -97,7 +97,8 @@ fn extract(mut archive: impl std::io::Read, directory: &Path) -> std::io::Result
     let mut tar =
         Command::new("tar").arg("-C").arg(directory).args(["-xof", "-"]).stdin(Stdio::piped()).spawn()?;
     if let Some(mut stdin) = tar.stdin.take() {
-        // tar may close the pipe before the archive's padding, so its exit status decides.
+        // tar may close the pipe before it has read the archive's padding, so ignore write errors and rely on
+        // its exit status.
         let _ = std::io::copy(&mut archive, &mut stdin);
     }
     match tar.wait()?.success() {

@@ -176,9 +176,10 @@ impl RemoteHost {
             return Ok(());
         }
         let mut tar = Command::new("tar");
-        // The token is archived last, so its presence shows that the upload is complete.
+        // Only the host of rank 0 receives the data.
         let data = if self.ranks.contains(&0) { &deployment.data[..] } else { &[] };
-        // -h uploads the targets of symbolic links.
+        // -h uploads the targets of symbolic links. The token is archived last, so its presence shows that
+        // the upload is complete.
         tar.arg("-chf")
             .arg("-")
             .args(&deployment.files)

@@ -150,8 +150,9 @@ fn measure(address: &str, token: &str) -> std::io::Result<(f64, f64)> {
     for _ in 0..PINGS {
         latency = latency.min(send(0.0)?);
     }
-    let first = FIRST_TEST_BYTES / (send(FIRST_TEST_BYTES)? - latency).max(1e-5);
-    let bytes = (first * SECOND_TEST_SECONDS).clamp(FIRST_TEST_BYTES, MAX_MESSAGE_BYTES as f64 / 4.0);
+    let rough_bandwidth = FIRST_TEST_BYTES / (send(FIRST_TEST_BYTES)? - latency).max(1e-5);
+    let bytes =
+        (rough_bandwidth * SECOND_TEST_SECONDS).clamp(FIRST_TEST_BYTES, MAX_MESSAGE_BYTES as f64 / 4.0);
     Ok((latency, bytes / (send(bytes)? - latency).max(1e-6)))
 }
 

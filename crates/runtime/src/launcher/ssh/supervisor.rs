@@ -162,7 +162,7 @@ impl Drop for CheckpointSync {
 
 /// A rank other than rank 0.
 struct Rank<'a> {
-    number: usize,
+    index: usize,
     host: &'a RemoteHost,
     state: State,
     /// The number of restarts so far.
@@ -188,9 +188,9 @@ impl Rank<'_> {
             },
             State::Failed(since) if wait.is_some_and(|wait| now - *since >= wait) => {
                 self.restarts += 1;
-                let (host, deployment, number) = (self.host.clone(), deployment.clone(), self.number);
-                log_line(&format!("dunlin: restarting rank {number} at {}", host.login));
-                let start = move || host.install(&deployment).and_then(|()| host.start(number, &deployment));
+                let (host, deployment, index) = (self.host.clone(), deployment.clone(), self.index);
+                log_line(&format!("dunlin: restarting rank {index} at {}", host.login));
+                let start = move || host.install(&deployment).and_then(|()| host.start(index, &deployment));
                 State::Restarting(std::thread::spawn(start))
             }
             State::Restarting(thread) if thread.is_finished() => {
@@ -208,7 +208,7 @@ impl Rank<'_> {
                             Some(wait) => format!("retrying in {wait} s"),
                             None => "giving up on this rank".into(),
                         };
-                        log_line(&format!("dunlin: cannot restart rank {}: {reason}; {advice}", self.number));
+                        log_line(&format!("dunlin: cannot restart rank {}: {reason}; {advice}", self.index));
                         State::Failed(now)
                     }
                 }
@@ -239,9 +239,9 @@ fn supervise(
     let forwarder = leader.stdout.take().map(|stdout| std::thread::spawn(move || forward_output(stdout)));
     let mut ranks = Vec::new();
     for host in hosts {
-        for number in host.ranks.iter().copied().filter(|rank| *rank > 0) {
-            let state = State::Running(host.start(number, deployment)?);
-            ranks.push(Rank { number, host, state, restarts: 0 });
+        for index in host.ranks.iter().copied().filter(|rank| *rank > 0) {
+            let state = State::Running(host.start(index, deployment)?);
+            ranks.push(Rank { index, host, state, restarts: 0 });
         }
     }
     let clock = Clock::start();

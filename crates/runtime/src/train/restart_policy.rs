@@ -57,7 +57,7 @@ impl RetryBudget {
             return Some((resumed(), cluster.clone()));
         }
         let Error::Lost(failure) = error else { return None };
-        // A recorded visit order would lack the visits before the failure.
+        // A run with `--log-order` cannot recover, because its log would lack the visits before the failure.
         if failure.status != RankFailure::GONE
             || INTERRUPTED.load(Ordering::Relaxed)
             || run.log_order.is_some()
