@@ -28,7 +28,7 @@ def file_list(data: object) -> str | None:
 
 
 def describe(data: Any, prefix: str = "") -> Any:
-    """Returns the stand-in for `data` in a suggested call."""
+    """Returns how to write `data` in the call that an error message suggests: its paths, or a name such as `df`."""
     if file_list(data) is not None:
         return data
     if isinstance(data, tuple):
@@ -65,7 +65,7 @@ class Reader:
     Files and tables go to the Rust table reader. Numeric arrays need no parsing and are passed directly.
     """
 
-    # These defaults also serve pickles of earlier releases.
+    # Pickles of earlier releases lack these attributes, and fall back to the class-level defaults.
     #: The feature columns of the in-memory table that the model was trained on; they name the columns of an array.
     table_columns: tuple[str, ...] = ()
     #: The distinct labels of that table, with their Python types.
@@ -105,7 +105,7 @@ class Reader:
         return (_table("train", columns, {}), None, None), flags
 
     def test_data(self, data: Any, flags: _core.Flags, needs_labels: bool, name: str) -> _core.LabeledInput:
-        """Converts data to evaluate on, which messages call `name`."""
+        """Converts data to evaluate on. Error messages and warnings refer to the data as `name`."""
         if (converted := self._convert_without_parsing(data, flags, needs_labels)) is not None:
             return converted
         columns, roles = self._columns(data, flags)
@@ -204,7 +204,7 @@ class Reader:
             if "missing" not in flags:
                 _check_labels(label, columns)
         for column in without("ignore", "numeric", "categorical"):
-            # The reader would take `inf` for a category.
+            # The Rust reader would treat `inf` as a category.
             if len(rows := np.flatnonzero(np.isinf(column.values))):
                 name = literal(column.name)
                 raise ValueError(f"row {rows[0]}: column {name} is infinite; numeric=[{name}] treats this as missing")
@@ -235,7 +235,7 @@ class Reader:
         if self.classes:
             texts = values if column.distinct is None else list(map(str, column.distinct))
             indices = Ids(np.array(self.classes)).indices(texts).astype(np.int64)
-            # Numbers that name no class are class indices.
+            # If the labels are numbers and none of them is a class name, they are already class indices.
             if values.dtype.kind not in "biuf" or (indices != UNKNOWN).any():
                 values = np.where(indices == UNKNOWN, -1, indices)
         try:
@@ -297,7 +297,7 @@ def _table(name: str, columns: list[Column], flags: _core.Flags) -> _core.Table:
 
 
 def _check_labels(labels: Column, table: list[Column] | None = None) -> None:
-    """Rejects missing labels, in the reader's form of an error with a suggested fix.
+    """Rejects missing labels. The message ends with a suggested flag, in the format of the Rust reader's errors.
 
     Rows without any value in `table` are exempt, since the reader skips them as it does in a file.
     """

@@ -28,7 +28,7 @@ class Ids:
 
     def __init__(self, known: NDArray[Any]) -> None:
         self.known = known
-        #: The index of each ID, built on first use. Pickles record this name.
+        #: The index of each ID, built on first use. Pickles record the attribute's name, so it must not change.
         self._numbers: dict[Any, int] | None = None
         self._is_sorted = known.dtype.kind in "iuM" and bool((known[:-1] < known[1:]).all())
 

@@ -33,7 +33,7 @@ _STRINGS = (
     *("strategy", "until", "keep", "out", "train", "test"),
 )
 _QUOTED = r'"(?:[^"\\]|\\.)*"'
-#: An option value, as distinct from the next word of a sentence.
+#: Matches the value that follows a flag in a message, but not an ordinary word of the sentence.
 _VALUE = "|".join(
     [
         _QUOTED,

@@ -36,7 +36,7 @@ OptimizerFactory = Callable[[list[Any]], "Optimizer"]
 #: The earlier name of `OptimizerFactory`.
 Make = OptimizerFactory
 
-#: Set once this process has been the leader of a distributed run.
+#: An event that is set once this process has been the leader of a distributed run.
 _HAS_BEEN_LEADER = threading.Event()
 
 #: The time between progress lines.

@@ -1,4 +1,4 @@
-"""Recommenders that move between the CLI and Python."""
+"""Recommenders that are trained with the CLI and used from Python, and ratings given as tables."""
 
 import json
 import pickle
@@ -112,7 +112,7 @@ def test_missing_id_is_an_error_unless_its_row_is_dropped():
 
 @pytest.mark.parametrize("stored", ["saved", "pickled"])
 def test_a_released_implicit_recommender_ranks_by_exact_scores(stored):
-    """Replaces the two compatibility checks that ./check exempts."""
+    """Covers the saved and pickled implicit recommenders, whose comparison with released results ./check skips."""
     golden = Path(__file__).parents[3] / "shared/golden-83c3f0b"
     if not golden.is_dir():
         pytest.skip("../shared/golden-83c3f0b is absent")

@@ -42,7 +42,7 @@ def test_cross_validation_ends_soon_after_the_best_penalty():
     X, y = houses(4000, 55)
     model = dunlin.train("lasso", (X, y))
     assert model.reason == "converged"
-    assert model.metrics["cv_rmse"] < 1.1 * 1e4  # The noise.
+    assert model.metrics["cv_rmse"] < 1.1 * 1e4  # The noise has a standard deviation of 1e4.
     assert model.epochs < 60
 
 

@@ -202,7 +202,7 @@ def test_dates_are_the_same_category_in_every_library():
         assert model.predict(convert(pd.DataFrame({"day": pd.to_datetime(days[:2])}))).argmax(axis=1).tolist() == [0, 1]
 
 
-def test_test_arrays_use_the_classes_of_a_training_file():
+def test_evaluation_arrays_use_the_classes_of_a_training_file():
     Path("train.csv").write_text("x,label\n" + "0,a\n5,b\n" * 10)
     assert dunlin.train("softmax", "train.csv", test=([[5.0]], ["b"])).metrics["test_accuracy"] == 1
 

@@ -1,6 +1,10 @@
 """The implementation of `dunlin.join`. Most of these modules need PyTorch.
 
-In import order:
+A *late joiner* is a process that joins after training has started, such as the replacement of a failed one. A
+*transaction* is a sequence of collectives that all surviving workers either commit or repeat. A *header* is a worker's
+description of the operation that it is about to perform. The *engine* is the Rust extension module.
+
+The modules, in import order:
 
 - `group`: collectives that survive the failure of a worker
 - `sampler`: which worker gets which samples, and the weight of each batch

@@ -24,7 +24,7 @@ from .replica import Replica, Slot, checksum, digest
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
 
-# The operations of rounds, worded for error messages.
+# The operations that a round can perform, named as they appear in error messages.
 _JOIN = "join()"
 _BACKWARD = "backward()"
 _STEP = "optimizer.step()"
@@ -43,7 +43,8 @@ class AllReduce(Strategy):
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
         self._hooks = BackwardHooks(self)
-        #: The gradients of the current pass in order, and those of earlier passes by their first gradient.
+        #: The order in which gradients became ready in the current backward pass. The orders of earlier passes are
+        #: keyed by their first slot, and predict the order for `Overlap`.
         self._order: list[Slot] = []
         self._earlier_orders: dict[Slot, list[Slot]] = {}
         self._overlap: Overlap | None = None
@@ -81,7 +82,7 @@ class AllReduce(Strategy):
         self._hook_new_parameters()
         if epoch not in self.sampler.current:
             return
-        # Finish an accumulation while the samples of a failed worker can still be reassigned.
+        # Average accumulated gradients before the epoch ends, while a failed worker's samples can still be reassigned.
         is_exhausted = not epoch.cursor.batches_left(len(self.sampler.members))
         if is_exhausted and epoch.in_flight and (pending := self._pending()):
             self._average(pending)
@@ -138,7 +139,7 @@ class AllReduce(Strategy):
             self.group.fail("optimizer.step() inside a backward hook is unsupported; call it after backward()")
         self._hook_new_parameters(adopts=False)
         if self.group.late_joiners.intersection(self.group.participants):
-            # The schedulers of a late joiner have missed steps.
+            # A late joiner's learning rate schedulers have missed steps, so it copies the hyperparameters.
             headers = self._round(_STEP, groups=state.hyperparameters(optimizer))
             if self.group.rank in self.group.late_joiners:
                 state.load_hyperparameters(optimizer, headers[0]["groups"])
@@ -179,7 +180,7 @@ class AllReduce(Strategy):
         ]
 
     def _hook_new_parameters(self, *, adopts: bool = True) -> list[Slot]:
-        """Hook the new parameters, and return those whose gradients were adopted."""
+        """Hook the new parameters. With `adopts`, return the result of `_adopt_gradients` for them."""
         if new := self._hooks.update(self.replica.slots):
             self._earlier_orders.clear()
             self._next_check = self.steps
@@ -244,7 +245,7 @@ class AllReduce(Strategy):
         headers = self._average_once(pending, summed, weighted_ranks=weighted_ranks, **fields)
         ranks = [header["rank"] for header in headers]
         if any(set(header["weighted_ranks"]).difference(ranks) for header in headers):
-            # The weights included a worker that has failed or left. Average the difference to the correct weights.
+            # The weights included a worker that has failed or left. Correct the local gradients and average again.
             for slot, weights, part in parts:
                 if slot.parameter.grad is not None and (total := sum(weights.get(rank, 0.0) for rank in ranks)):
                     correction = part.to(slot.parameter.device) * (len(ranks) / total - 1)
@@ -388,7 +389,7 @@ class AllReduce(Strategy):
         return active
 
     def _broadcast_buffers(self, active: list[Header]) -> list[Update]:
-        """Send the first worker's buffers where they differ."""
+        """Broadcast the first active worker's values of the buffers that differ between workers."""
         if not (names := _differing_buffers(active)):
             return []
         buffers = self.replica.buffers()

@@ -36,7 +36,7 @@ class Averaging(Strategy):
         super().__init__(group, replica, sampler, options)
         self._views: dict[Slot, Tensor] = {}
         self._flat = np.empty(0, np.float32)
-        #: Parameters that have been trainable. Averaging the others would only add rounding errors.
+        #: Parameters that have required a gradient at some point. Averaging the others would only add rounding errors.
         self._trained: set[Slot] = set()
         self._has_stepped = False
         self._is_between_steps = False
@@ -94,7 +94,7 @@ class Averaging(Strategy):
         members = self.group.members_at_step if self.options.splits_batches else self.group.members
         self.sampler.commit(members)
         if not self.sampler.current:
-            self._can_admit()  # Warns, since no loader will admit the worker.
+            self._can_admit()  # Called for its warning: without a loader, a waiting worker cannot be admitted.
 
     def synchronize(self, *, is_leaving: bool) -> None:
         self._read_parameters()

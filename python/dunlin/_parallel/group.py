@@ -60,7 +60,7 @@ class Group:
     _count: ClassVar[int] = 0
 
     def __init__(self, member: Member) -> None:
-        #: How many groups this process has been in before. A replacement process starts again from 0.
+        #: The number of groups that this process joined before this one. A replacement process starts again from 0.
         self.ordinal, Group._count = Group._count, Group._count + 1
         self.member = member
         self.rank = member.id()

@@ -45,7 +45,8 @@ class BackwardHooks:
         #: Temporary hooks on parameters that were assigned to a model since the last `update`.
         self._provisional: list[Any] = []
         self._eager_end = eager(self._end)
-        # Only the autograd engine holds the final callback, so the reference also dies if backward() raises.
+        # During a backward pass, a weak reference to the callback that ends the pass. Only the autograd engine holds
+        # that callback, so the reference also expires if backward() raises.
         self._callback: Callable[[], object] = lambda: None
 
     @property
@@ -103,7 +104,7 @@ class BackwardHooks:
         requires_grad = parameter.requires_grad
         with torch.inference_mode(False), torch.enable_grad():
             accumulator = parameter.requires_grad_().expand_as(parameter).grad_fn.next_functions[0][0]
-        # The tensor's hook (PyTorch 2.1) also outlives a replaced accumulator.
+        # Prefer a hook on the tensor (since PyTorch 2.1), which still runs if the accumulator is replaced.
         register = getattr(parameter, "register_post_accumulate_grad_hook", accumulator.register_hook)
         handles = [
             accumulator.register_prehook(eager(partial(self._scale_gradient, slot))),

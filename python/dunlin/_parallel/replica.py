@@ -27,7 +27,7 @@ class Slot:
     local_id: int | None = None
     #: Whether the gradient has been averaged since the parameter's last optimizer step.
     is_averaged: bool = False
-    #: The latest gradient that ``torch.autograd.grad`` has returned in this step, and its version counter then.
+    #: The latest gradient that ``torch.autograd.grad`` returned in this step, and its version counter at that time.
     returned: tuple[Tensor, int] | None = None
     #: The checksum of that gradient when it was returned.
     returned_checksum: int | None = None
@@ -46,7 +46,7 @@ class Replica:
         #: The most recently used optimizer for each `optimizer_key`.
         self.optimizers = WeakValueDictionary[str, Optimizer]()
         self._by_id: dict[int, Slot] = {}
-        #: For each model, the parameters that its optimizers train in addition, such as those of a loss.
+        #: For each model, the parameters outside the model that its optimizers train, such as those of a loss.
         self._extras: dict[int, list[Tensor]] = {}
         self._next_model_id = 0
         self._paused: list[int] = []

@@ -1,4 +1,7 @@
-"""Assigns samples to workers. Every worker computes the whole assignment, so this needs no communication."""
+"""Assigns samples to workers. Every worker computes the whole assignment, so this needs no communication.
+
+A *stream* is a sequence of epochs, identified by a text that describes the dataset's length and how it is shuffled.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from weakref import WeakValueDictionary
 #: A global batch: for each rank, positions in the epoch's sample order.
 Assignment = dict[int, list[int]]
 
-#: The end of the name of a stream whose epochs all have the same order.
+#: The suffix in the name of a stream that is not shuffled.
 UNSHUFFLED = "in order"
 
 
@@ -26,7 +29,7 @@ class Cursor:
     #: The cursor covers every `stride`-th sample of the epoch.
     stride: int
     position: int = 0
-    #: Samples of failed workers, which come next.
+    #: Samples of failed workers, which are assigned before any new samples.
     requeued: list[int] = field(default_factory=list)
 
     def copy(self) -> Cursor:
@@ -126,7 +129,7 @@ class Sampler:
         return bool(self.weights)
 
     def open(self, epoch: Epoch) -> None:
-        """Track `epoch`. Batches of an earlier iteration, such as a preview, were not fetched ahead."""
+        """Track `epoch`. Batches taken from an earlier iteration, such as a preview, do not count as prefetched."""
         self.is_in_background = False
         if id(epoch) in self._open:
             return

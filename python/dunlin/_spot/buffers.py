@@ -35,7 +35,7 @@ def buffers_of(layer: nn.Module) -> Iterator[Buffer]:
 
 def identical(first: Tensor, second: Tensor) -> bool:
     """Returns whether two tensors are bitwise identical."""
-    # Not with NumPy: that would make the storage non-resizable, and quantization observers resize their buffers.
+    # Converting to NumPy would make the storage non-resizable, but quantization observers resize their buffers.
     return first.shape == second.shape and bool(flat_bytes(first).equal(flat_bytes(second).to(first.device)))
 
 
@@ -66,7 +66,7 @@ class Snapshot:
         for buffer, saved in self._saved:
             current = getattr(buffer.module, buffer.attribute)
             if current is None or (not buffer.is_persistent and current.shape != saved.shape):
-                continue  # a cache, which other attributes of the module may describe
+                continue  # this is a cache, and restoring it could contradict other attributes of the module
             if not identical(current, saved):
                 changed[buffer.name] = current.detach().clone()
                 if current is buffer.tensor:

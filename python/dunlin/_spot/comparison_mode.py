@@ -20,13 +20,13 @@ _CONSTANT = 0.75
 
 
 class ComparisonMode(Interceptor):
-    """The replacement of functional dropout, noise and batch normalization by per-sample, deterministic operations."""
+    """A mode that replaces dropout, noise and batch normalization calls with per-sample, deterministic operations."""
 
     def __init__(self) -> None:
         super().__init__()
         #: Whether any operation may have used fewer than 24 significant bits.
         self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
-        #: The arguments that a result may not reveal: those of replaced calls and of loss functions.
+        #: The arguments of replaced calls and of loss functions. The outputs may not reveal a difference in these.
         self.settings: list[str] = []
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -14,9 +14,9 @@ from .codec import aligned, raw_bytes
 from .model import DATA_STREAM, Model
 from .nested import leaves, map_tensors
 
-#: A scan ends after the minimum time if it cannot finish within the maximum.
+#: A scan stops after the minimum time if the whole dataset is projected to take longer than the maximum.
 _MIN_SCAN_SECONDS, _MAX_SCAN_SECONDS = 3.0, 20.0
-#: Steps of this fraction of the dataset spread every prefix of a scan evenly.
+#: A scan advances by this fraction of the dataset, so that the samples read so far are always spread evenly.
 _GOLDEN_RATIO = 0.6180339887498949
 _CHUNK_ELEMENTS = 1 << 22
 

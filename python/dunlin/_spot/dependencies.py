@@ -16,7 +16,7 @@ from .nested import detached, differentiable, map_tensors, tensors
 
 @dataclass
 class Dependencies:
-    """A description of the first finding of each kind."""
+    """The hidden dependencies of a model. Each field describes one example of its kind, or is `None`."""
 
     #: A use of another layer's tensors, which works only within one stage.
     cross_layer: str | None = None
@@ -29,7 +29,7 @@ class Dependencies:
 def find_dependencies(model: Model, samples: int) -> Dependencies:
     """Runs the forward pass on a micro-batch and inspects it."""
     found = Dependencies()
-    with model.trial() as saved:
+    with model.dry_run() as saved:
         loss_buffers = Snapshot(model.loss if isinstance(model.loss, nn.Module) else nn.Module())
         # The first pass fills caches. A leaf tensor that appears in both passes is not a temporary.
         first, second = _Tracker(model).run(samples), _Tracker(model).run(samples)

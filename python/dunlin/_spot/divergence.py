@@ -13,9 +13,9 @@ from .buffers import buffers_of
 from .codec import Bytes, flat_bytes, pack, unpack
 from .model import Model
 
-#: Values per tensor that are compared when rounding may differ.
+#: The number of values per tensor that are compared within a tolerance, since rounding may differ between hosts.
 _SAMPLED_VALUES = 32
-#: The relative drift allowed in that case, for 32-bit and for 16-bit parameters.
+#: The relative difference allowed in those values, for 32-bit and for 16-bit parameters.
 _MAX_DRIFT, _MAX_HALF_DRIFT = 1e-3, 3e-2
 
 

@@ -1,7 +1,7 @@
 """Detects workers that run a different script or have a different dataset.
 
 Scripts are compared by structure and behavior, so paths, logging and initial weights may differ. To compare behavior,
-each process evaluates its layers and loss on the same micro-batch with the same synthetic weights.
+each process runs a *probe*: it evaluates its layers and loss on the same micro-batch with the same synthetic weights.
 """
 
 from collections.abc import Iterator
@@ -88,7 +88,10 @@ class Fingerprint:
 
 
 class _Constants(Interceptor):
-    """The calls that take numbers or small preexisting tensors. The probe may lack the data that they affect."""
+    """A record of the calls whose arguments include numbers or small constant tensors.
+
+    Such constants are compared directly, because they may have no effect on the probe's micro-batch.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -124,7 +127,7 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
     facts["the list of shared parameters"] = model.ties.groups
     result = Fingerprint(platform_of(model.device), scan(model), {name: str(value) for name, value in facts.items()})
     result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
-    with model.trial():
+    with model.dry_run():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
         value, target = model.load(0, 0, list(range(samples)))
         for index in range(len(model)):
@@ -224,9 +227,9 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
 
 def _summarize(value: Any) -> list[float]:
     """Returns the norm and a fixed projection of the finite values."""
-    squares = projection = 0.0
+    squared_norm = projection = 0.0
     for tensor in tensors(value):
         finite = tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0)
-        squares += float(finite.square().sum())
+        squared_norm += float(finite.square().sum())
         projection += float((finite * _pattern(finite)).sum())
-    return [squares**0.5, projection]
+    return [squared_norm**0.5, projection]

@@ -86,7 +86,7 @@ class _Tracer(Interceptor):
         self.outputs: list[Tensor] = []
         self._samples = samples
         self._origins: dict[Tensor, _Origin] = {}
-        #: Counts that were converted to Python numbers, where they cannot be followed.
+        #: Counts that were converted to Python numbers, whose later uses cannot be traced.
         self._python_counts: set[float] = set()
         self._has_read_zero = False
 

@@ -18,9 +18,9 @@ from .codec import describe
 from .nested import call, differentiable, map_tensors, tensors
 from .ties import Ties, trainable
 
-#: Stands for data loading in the layer position of a random stream's key.
+#: The sentinel layer index that selects the random stream for data loading in `Model.reseed`.
 DATA_STREAM = -1
-#: Stands for the optimizer in the lane position of a random stream's key.
+#: The sentinel lane index that selects the random stream for the optimizer in `Model.reseed`.
 OPTIMIZER_STREAM = -1
 
 
@@ -47,7 +47,7 @@ class Model:
                 str(parameter.dtype) for parameter in layer.parameters() if parameter.element_size() > 4
             }:
                 raise ValueError(
-                    f"{self.label(index)} has parameters of {wide_dtypes.pop()}; 32 bits at most are supported"
+                    f"{self.label(index)} has {wide_dtypes.pop()} parameters; only up to 32 bits are supported"
                 )
         self.loss, self.dataset, self.optimizer_factory, self.seed = loss, dataset, optimizer, seed
         devices = [parameter.device for layer in self.layers for parameter in layer.parameters()]
@@ -65,7 +65,7 @@ class Model:
         #: The names of each layer's buffers that changed during profiling.
         self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
         #: Whether each micro-batch has its own random streams.
-        self.seeds_lanes = True
+        self.has_per_microbatch_seeds = True
         #: Whether the last layer has returned a scalar, and so computes part of the loss. The startup passes set this.
         self.last_layer_reduces = False
         self.zero_grad()
@@ -74,12 +74,12 @@ class Model:
         return len(self.layers)
 
     def label(self, index: int) -> str:
-        """Names a layer as the subject of a message. The loss follows the last layer."""
+        """Returns a layer's description for error messages. The index `len(self)` denotes the loss."""
         return f"layer {index}, {type(self.layers[index]).__name__}," if index < len(self) else "the loss"
 
     def reseed(self, step: int, lane: int, layer: int) -> None:
         """Seeds the global generators of PyTorch, NumPy and Python."""
-        key = f"{self.seed} {step} {lane if self.seeds_lanes else 0} {layer}".encode()
+        key = f"{self.seed} {step} {lane if self.has_per_microbatch_seeds else 0} {layer}".encode()
         seed = int.from_bytes(blake2b(key, digest_size=7).digest(), "little")
         if self._has_gpu:
             torch.manual_seed(seed)
@@ -114,7 +114,7 @@ class Model:
             output = checkpoint(run, *tensors(inputs), use_reentrant=False) if recompute else run(*tensors(inputs))
         except Exception as error:
             shapes = ", ".join("x".join(map(str, tensor.shape)) for tensor in tensors(inputs))
-            raise RuntimeError(f"{self.label(index)} given {shapes}: {error}") from error
+            raise RuntimeError(f"{self.label(index)} failed on inputs of shape {shapes}: {error}") from error
         try:
             describe(output, [])
         except TypeError as error:
@@ -164,8 +164,11 @@ class Model:
                 parameter.grad = None
 
     @contextmanager
-    def trial(self) -> Iterator[dict[nn.Parameter, Tensor]]:
-        """Restores parameters, buffers and flags such as `initialized` on exit. Yields the saved parameters."""
+    def dry_run(self) -> Iterator[dict[nn.Parameter, Tensor]]:
+        """Allows passes that leave the model unchanged, and yields a copy of each parameter.
+
+        On exit, restores the parameters, the buffers and boolean attributes such as `initialized`.
+        """
         saved = {
             parameter: parameter.detach().to("cpu", copy=True)
             for layer in self.layers

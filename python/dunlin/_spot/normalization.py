@@ -3,6 +3,8 @@
 Averaging micro-batch losses by sample count is wrong for a term whose denominator depends on the data. A micro-batch
 with denominator `d` needs the factor `d / (D * share)`, but the global denominator `D` is known only after the step.
 
+Here `share` is the micro-batch's fraction of the samples.
+
 Each micro-batch therefore weights its loss in proportion to `d`, and the leader rescales the summed gradient. If the
 terms need different factors, no single scale is right, and the step is computed again with the exact factors.
 """

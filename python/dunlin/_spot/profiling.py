@@ -32,7 +32,7 @@ def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tu
 
     With `exact`, raises `ValueError` if a layer does not give bitwise identical results twice.
     """
-    with model.trial():
+    with model.dry_run():
         best, width = _profile_layers(model, samples, exact)
         deadline = time.monotonic() + _MAX_SECONDS
         # Workers are starting on the same cores, and one slow measurement would unbalance the stages for the whole run.

@@ -20,7 +20,7 @@ from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable
 from .step_loss import LaneResult, LossPolicy, StepLoss
 
-#: Step, lane, sample indices, and the lane's share of the step's samples.
+#: A micro-batch's step, lane, sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
 
 
@@ -107,7 +107,7 @@ class Replica:
         else:
             outputs, gradients = differentiable(in_flight.output), unpack(cast(Bytes, received))
         pairs = [(out, grad.to(out.device)) for out, grad in zip(outputs, gradients, strict=True) if grad is not None]
-        # Recomputation repeats the changes itself.
+        # Reapply the buffer changes of the forward pass, except in recomputed layers, which make them again.
         for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
             in_flight.snapshots[index - first].replay()
         if pairs:
@@ -148,7 +148,7 @@ class Replica:
         return pack([float(scale), tied, self._new_buffers])
 
     def assign(self, first: int, last: int, gradient: Floats, shared_update: Bytes) -> None:
-        """Leaves gradients and buffers as a forward and backward pass over the global batch would."""
+        """Sets gradients and buffers to their values after a forward and backward pass over the global batch."""
         scale, tied, new_buffers = unpack(shared_update)
         self._layout.assign(first, last, gradient, tied, scale)
         for index in range(first, last):

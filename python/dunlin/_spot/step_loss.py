@@ -4,7 +4,9 @@ Most losses are sums of means, which `normalization` handles without moving any 
 *gathers* the outputs and targets of the step and evaluates the loss on the global batch. The step is then repeated, and
 each micro-batch backpropagates its part of the leader's gradient.
 
-Small outputs accompany every report, so that the leader can check the normalized loss in every step.
+Each micro-batch sends the leader a *report* about its loss. If the outputs and targets are small, the report includes
+them, so that the leader can check the normalized loss in every step. To repeat a step, the leader sends the workers a
+*correction*, which holds the factors of the loss terms, the leader's gradients, or a request to gather.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,14 +26,14 @@ from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors
 from .normalization import LaneLoss, UnalignedTerms
 
-#: The largest output and target of a micro-batch that are sent to the leader unrequested.
+#: The maximum size of a micro-batch's output and target for them to be included in every report.
 _MAX_CHECKED_BYTES = 1 << 18
 #: The relative rounding error of a loss value, with 32 bits and with 16 bits.
 _TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 3e-2
 #: Widens the tolerance where a difference would end the run, because the leader may have other hardware.
 _FATAL_SLACK = 20
 
-#: Step, lane, number of samples, and the lane's share of the step's samples.
+#: A micro-batch's step, lane, number of samples, and share of the step's samples.
 LaneInfo = tuple[int, int, int, float]
 
 
@@ -79,7 +81,7 @@ class _Report:
 
 
 class StepLoss:
-    """The workers' and the leader's parts of the exchange. A correction tells workers how to repeat a step."""
+    """The loss of a step. Workers call `begin` and `evaluate`, and the leader calls `review` on their reports."""
 
     def __init__(self, model: Model, policy: LossPolicy) -> None:
         self._model, self._policy = model, policy

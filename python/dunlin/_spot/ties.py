@@ -21,10 +21,10 @@ def _swap(first: nn.Parameter, second: nn.Parameter) -> None:
 
 
 class Ties:
-    """The reversible replacement of everything that `layers` share by copies."""
+    """Gives each of the `layers` its own copy of the parameters and submodules that they share, until `restore`."""
 
     def __init__(self, layers: list[nn.Module]) -> None:
-        #: A setter, the shared object and its copy.
+        #: For each replacement: the function that assigns the attribute, the shared object and its copy.
         self._edits: list[tuple[Callable[[Any], None], Any, Any]] = []
         #: The shared parameter for each copy.
         self._originals: dict[nn.Parameter, nn.Parameter] = {}

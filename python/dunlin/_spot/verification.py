@@ -94,9 +94,9 @@ def verify(
     count = max(_MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9))))
     model.reseed(0, 0, DATA_STREAM)
     indices = random.Random(0).choices(range(len(model.dataset)), k=count)
-    # Both sides see the same augmented samples, and make the same per-batch random choices.
+    # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
     model = copy(model)
-    model.dataset, model.seeds_lanes = [model.dataset[index] for index in indices], False
+    model.dataset, model.has_per_microbatch_seeds = [model.dataset[index] for index in indices], False
     single = min(micro_batch, count)
     with findings.attempt():
         findings.differences += _compare_container(model, container, single)
@@ -174,7 +174,7 @@ class _Reference:
 
     @cached_property
     def _jittered(self) -> list[_Step]:
-        if self.is_random:  # randomness must not pass for rounding
+        if self.is_random:  # the effect of randomness must not be mistaken for rounding noise
             return []
         with self._mode():
             return [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
@@ -237,7 +237,7 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
 
 def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = None, jitter: float = 0) -> _Step:
     """Runs plain PyTorch. With `jitter`, each weight first changes by up to that fraction, as if by rounding."""
-    with model.trial(), model.ties.restored():
+    with model.dry_run(), model.ties.restored():
         generator = torch.Generator().manual_seed(0)
         for parameter in nn.ModuleList(model.layers).parameters() if jitter else []:
             if parameter.is_floating_point():  # `randint`, because `comparison_mode` replaces continuous noise
@@ -259,7 +259,7 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
     """Drives a replica through one step as `crates/pipeline` does, up to the optimizer."""
     replica = Replica(model, policy=policy)
     outcome: Any = np.zeros(0, np.uint8)
-    with model.trial():
+    with model.dry_run():
         while isinstance(outcome, np.ndarray):
             replica.begin_step(outcome)
             loss, reports = 0.0, []
@@ -326,7 +326,7 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precisio
 
     def outputs(start: int, end: int) -> list[list[Tensor]]:
         value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
-        with model.trial(), comparison_mode(model):
+        with model.dry_run(), comparison_mode(model):
             for index in range(len(model)):
                 value = model.run_layer(index, value)
                 by_layer.append([tensor.detach().real.flatten().float().clone() for tensor in tensors(value)])
@@ -350,7 +350,7 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
 
     def update(is_per_layer: bool, seed: int = 0) -> list[list[Tensor]]:
         with (
-            model.trial() as saved,
+            model.dry_run() as saved,
             nullcontext() if is_per_layer else model.ties.restored(),
             ComparisonMode().active(),
         ):

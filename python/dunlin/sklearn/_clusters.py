@@ -82,7 +82,7 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         self._offset = None if is_sparse or isinstance(self.init, str) else X.mean(axis=0, dtype=np.float64)
         rows = self._shifted(X)
         data = rows if weights is None else (rows, None, weights)
-        # An evaluation costs as much as many late iterations, so only a tolerance is checked after each one.
+        # An evaluation costs as much as many late iterations, so evaluate after every iteration only if `tol` is set.
         interval = 1 if self.tol > 0 else 20
         runs = [
             self._train("kmeans", data, settings | self._initialization(X, seed), seed, eval_every=interval)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
     """Non-negative matrix factorization X ≈ W H, which minimizes the squared error.
 
-    Training ends once a pass over the data lowers the error by less than `tol` times the error of the first one.
+    Training ends once a pass over the data lowers the error by less than `tol` times the error after the first pass.
 
     The arguments are those of `sklearn.decomposition.NMF`, but `init` defaults to "random", `beta_loss` must be
     "frobenius", and `shuffle` has no effect. Every other `init`, including "custom", sets H and fits the first W to it.

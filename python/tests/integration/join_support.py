@@ -97,8 +97,13 @@ def die():
 
 def await_joiner(flock, size, *, repeatedly=False):
     """Block rank 0 until a replacement is waiting, so that no test depends on how fast a process starts."""
-    was_short, flock.is_short = getattr(flock, "is_short", False), flock.size < size
-    if flock.rank == 0 and flock.is_short and not was_short and (repeatedly or not hasattr(flock, "has_waited")):
+    was_below_size, flock.is_below_size = getattr(flock, "is_below_size", False), flock.size < size
+    if (
+        flock.rank == 0
+        and flock.is_below_size
+        and not was_below_size
+        and (repeatedly or not hasattr(flock, "has_waited"))
+    ):
         flock.has_waited = True
         while not flock._session._strategy.group.member.has_pending_join():
             time.sleep(0.01)

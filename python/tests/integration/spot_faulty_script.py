@@ -121,7 +121,7 @@ def main() -> None:
     state = [tensor for layer in layers for tensor in layer.state_dict().values()]
     digest = hashlib.md5(b"".join(tensor.numpy().tobytes() for tensor in state)).hexdigest()
     assert layers[3].other.weight is first.weight, "tied weights must be restored"
-    # The last step of an epoch has few samples.
+    # The last step of an epoch has few samples and a noisy loss, so the loss reduction leaves it out.
     losses = result.losses or [1.0]
     print(result.steps, losses[-1].hex(), digest, sum(losses[:4]) / sum(losses[-5:-1] or [1.0]))
 

@@ -1,4 +1,4 @@
-"""Token classifiers that combine features at random.
+"""Token classifiers with randomly chosen layers, losses, optimizers and batch sizes.
 
 usage: spot_programs.py SEED LOSS STAGES OUT
 """
@@ -146,7 +146,7 @@ def random_program(seed, loss=None):
 
     wrap, data = rng.choice([Masked, as_dict]), []
     for index in range(3 * batch + rng.choice([0, 7])):
-        # The first batch has no padding, and the second starts with micro-batches that have nothing else.
+        # The first batch has no padding, and the second starts with micro-batches that are all padding.
         length = LENGTH if index < batch else 0 if index < 1.5 * batch else rng.randint(1, LENGTH)
         mask, (tokens, labels) = torch.arange(LENGTH) < length, torch.randint(CLASSES, (2, LENGTH))
         data.append((wrap(tokens, mask.float()), {"labels": labels.masked_fill(~mask, PAD)}))

@@ -1,4 +1,4 @@
-"""Scripts that `dunlin.join` could train differently from both references: each must match one, or be reported."""
+"""Edge cases of `dunlin.join`: each must match a single process or DistributedDataParallel, or be reported."""
 
 import warnings
 from concurrent.futures import ThreadPoolExecutor

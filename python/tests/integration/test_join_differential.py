@@ -21,9 +21,9 @@ CASES = 300 if os.environ.get("DUNLIN_TESTS") == "long" else 30
 GLOBAL_BATCH = 12
 FEATURES = ["clip", "no_sync", "tied", "routed", "scheduler", "validation", "keep_grads", "ema", "penalty", "closure"]
 FEATURES += ["two_optimizers", "new_optimizer", "drop_last", "scaler"]
-# DDP does not support these.
+# DDP does not support these features, so they are compared with a single process.
 SINGLE_PROCESS_FEATURES = ["unfreeze", "two_joins", "sparse", "reentrant", "temperature"]
-# These depend on how a batch is split.
+# These features depend on how a batch is split, so they are compared with DDP.
 DDP_FEATURES = ["batch_norm", "dropout", "autocast", "spectral_norm"]
 
 

@@ -217,7 +217,7 @@ def test_a_failure_in_an_uneven_batch_is_logged_and_matches_a_single_process():
 
 
 def count_samples(seed, width, workers):
-    """Accumulate one mark per sample, while ranks 2 and 3 are killed at arbitrary moments."""
+    """Count the steps in which each sample has a gradient, while ranks 2 and 3 are killed at arbitrary moments."""
     marks = nn.Embedding(960, width)
     optimizer = torch.optim.SGD(marks.parameters(), lr=0)
     flock = dunlin.join(marks, optimizer, timeout=20)  # Also limits the wait if both die at once.

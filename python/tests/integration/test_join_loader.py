@@ -89,7 +89,7 @@ def short_tails():
     return evaluated
 
 
-def test_short_batches_suit_batch_norm_and_are_evaluated_once():
+def test_short_batches_work_with_batch_norm_and_are_evaluated_once():
     assert sorted(flatten(launch(short_tails, ranks=3))) == [0, 1]
 
 

@@ -149,7 +149,7 @@ def test_rounding_in_an_ill_conditioned_model_is_not_a_difference():
     assert len(classifier(layer).train()) == 4
 
 
-def test_a_sum_over_the_batch_needs_exact():
+def test_a_sum_over_the_batch_needs_exact_true():
     with pytest.raises(ValueError, match=r"reduction='sum'.*with exact=False"):
         classifier(loss=nn.CrossEntropyLoss(reduction="sum")).train(exact=False)
 
