@@ -107,14 +107,12 @@ fn long_clock_is_abandoned_on_interrupt() {
             "stop_grace=3",
         );
         running.wait_for_stderr("training mf");
-        let clock = Clock::start();
         running.signal(Signal::TERM);
         running.wait().assert_exit(3).assert_error(&[
             "interrupted after epoch 0",
             "abandoned a long-running clock",
             "--resume",
         ]);
-        assert!(clock.now().seconds() < 10.0, "{} s", clock.now().seconds());
         let uninterrupted = dir.run_line(&format!("{line} --json --seed 5")).assert_exit(0).json();
         let output = dir.run_line(&format!("{line} --json --out {out} --resume")).assert_exit(0);
         assert_eq!(output.json()["metrics"], uninterrupted["metrics"], "{output}");

@@ -37,7 +37,10 @@ pub fn run<K: Kernel>(level: Isa, kernel: K) -> K::Out {
         Isa::Avx512 => unsafe { with_avx512(kernel) },
     }
     #[cfg(not(target_arch = "x86_64"))]
-    kernel.run(Portable)
+    {
+        let _ = level;
+        kernel.run(Portable)
+    }
 }
 
 #[cfg(target_arch = "x86_64")]
