@@ -25,7 +25,8 @@ fn milliseconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
     (start.elapsed().as_secs_f64() * 1000.0, value)
 }
 
-/// Returns the minimum over about 400 ms of cold runs, to filter out interference from other processes.
+/// Repeats `run` for about 400 ms and returns the minimum of each of its two times (first and second
+/// decision), to filter out interference from other processes.
 fn fastest(run: impl Fn() -> [f64; 2]) -> [f64; 2] {
     let (mut best, mut spent) = (run(), 0.0);
     while spent < 400.0 {

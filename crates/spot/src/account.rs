@@ -3,8 +3,8 @@
 use crate::cost::{Change, CostModel, Step};
 use crate::{Interval, Layout};
 
-/// The breakdown of one interval. `useful + redone + migrating + idle` equals its length, in job time rather
-/// than machine time.
+/// The breakdown of one interval. `useful_s + redone_s + migrating_s + idle_s` equals its length. Times are
+/// wall-clock seconds, not summed over machines.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
 #[doc(alias = "TimeBreakdown")]
 pub struct Spent {
@@ -111,9 +111,9 @@ pub(crate) fn total_ms(costs: &CostModel, owed_ms: f64, to: Layout, cost_ms: f64
     }
 }
 
-/// Shrinks `requested` to fit on `machines` by keeping P and reducing D. If no pipeline of that depth fits,
-/// falls back to one pipeline on all machines, or to idle if the profile lacks that layout. A mixed layout
-/// shrinks to its fastest subset of pipelines that fits.
+/// Shrinks `requested` to fit on `machines` by dropping pipelines and keeping their depth. If no pipeline of
+/// that depth fits, falls back to one pipeline on all machines, or to idle if the profile lacks that layout.
+/// A mixed layout shrinks to its fastest subset of pipelines that fits.
 pub fn adapt(costs: &CostModel, requested: Layout, machines: u32) -> Layout {
     if requested.machines() <= machines {
         return requested;

@@ -1,5 +1,7 @@
 //! The cost of a layout change, in milliseconds of lost training time.
 //!
+//! A change goes from D pipelines of P stages to D' pipelines of P' stages.
+//!
 //! The model follows Parcae's released code and uses the cheapest of five cases that applies:
 //! - *none*: the layout is unchanged and no active machine was preempted;
 //! - *intra-stage*: P is unchanged and every stage keeps at least D' machines, which regroup without moving

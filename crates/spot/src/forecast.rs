@@ -4,6 +4,9 @@
 //! It returns either a point forecast of machine counts, which the published planner uses, or distributions
 //! of preemptions and arrivals per interval. [`FORECASTERS`] lists the implementations and [`score`]
 //! evaluates them.
+//!
+//! Throughout this module, H is the length of the history window ([`Settings::history`]), and the *ceiling*
+//! is the maximum machine count.
 
 mod arima;
 mod benchmark;

@@ -45,8 +45,11 @@ impl Chances {
     /// pattern `parts`: any one stage loses `parts[0]` machines, another `parts[1]`, and so on, and the rest
     /// lose none.
     ///
-    /// With m_j the number of stages that lose j machines, this is stages! / (product of m_j! over j = 0, 1,
-    /// ...) x product of C(size, part) / C(all, drawn).
+    /// With m_j the number of stages that lose j machines, for j = 0, 1, ..., the probability is
+    ///
+    /// ```text
+    /// stages! / (product of m_j!) x (product of C(size, part)) / C(size x stages, sum of parts)
+    /// ```
     ///
     /// # Examples
     /// ```

@@ -8,6 +8,9 @@
 //! A *machine* holds one stage of one pipeline or is a spare. An *interval* is one minute by default. A
 //! *layout* (D, P) has D data-parallel pipelines of P stages each. A *policy* selects a layout for each
 //! interval. Start with [`interval`], [`trace`] and [`forecast`].
+//!
+//! The *depth* of a pipeline is its number of stages. A machine is *active* if it holds a stage, and a
+//! *victim* is a preempted machine. A *shape* is a layout whose throughput was simulated, not measured.
 
 pub mod account;
 pub mod baseline;

@@ -22,7 +22,7 @@ pub use series::PriceSeries;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Bill {
-    /// (machines, dollars per machine-hour), cheapest first.
+    /// The groups of equally priced machines, as (count, dollars per machine-hour), cheapest first.
     groups: Vec<(u32, f64)>,
     /// Dollars per hour for booting machines, which are always charged.
     booting: f64,

@@ -326,8 +326,8 @@ fn on_demand(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Tu
     trace.intervals.iter().map(|_| turn(spend(&mut account))).collect()
 }
 
-/// Replays a restart from a checkpoint at every event, even if the layout is unchanged. A restart costs R
-/// plus saving, loading and fetching the whole model.
+/// Replays a restart from a checkpoint at every event, even if the layout is unchanged. A restart costs
+/// [`CostModel::restart_ms`] plus the time to save, load and fetch the whole model.
 fn reactive(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut account = Account::new(costs, interval_s);
     let turns = trace.intervals.iter().map(|&interval| {

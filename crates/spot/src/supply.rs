@@ -46,9 +46,9 @@ impl Supply {
 
     /// Returns the trace of usable machines.
     ///
-    /// On-demand machines are added to every interval. An arrival becomes usable ceil(boot / interval)
-    /// intervals later, except in the first interval. Counts do not identify victims, so preemptions take
-    /// usable machines first and booting machines only after that.
+    /// On-demand machines are added to every interval. An arrival becomes usable after `boot_s`, rounded up
+    /// to whole intervals, except in the first interval. A trace of counts does not say which machines are
+    /// preempted, so preemptions take usable machines first and booting machines only after that.
     ///
     /// # Errors
     /// Returns the errors of [`Supply::check`].

@@ -22,7 +22,7 @@ fn minutes(text: &str) -> Vec<Interval> {
     rows.collect()
 }
 
-/// Returns the mean throughput and the time breakdown in hours.
+/// Returns the mean throughput, and the useful, redone, migrating and idle hours in that order.
 fn replay(trace: &[Interval], mut step: impl FnMut(Interval) -> Spent) -> (f64, [f64; 4]) {
     let (mut samples, mut hours) = (0.0, [0.0; 4]);
     for interval in trace {

@@ -4,8 +4,8 @@
 use dunlin_spot::trace::{Availability, ReadOptions, SAMPLE, read};
 use std::path::Path;
 
-/// Each model, whether its published results use the trace variant that stays at or above 12 machines, and
-/// the trace length in minutes.
+/// The runs published with Parcae (NSDI 2024), as (model, whether it uses the variant of the trace that stays
+/// at or above 12 machines, trace length in minutes).
 pub(crate) const PUBLISHED_RUNS: [(&str, bool, usize); 5] = [
     ("resnet152", true, 683),
     ("vgg19", false, 666),

@@ -11,7 +11,7 @@ use dunlin_spot::replay::{ceiling, replay, told_the_future};
 use dunlin_spot::trace::Availability;
 use dunlin_spot::{Interval, Layout};
 
-fn p3(variant: bool, minutes: usize) -> Availability {
+fn p3(stays_above_12: bool, minutes: usize) -> Availability {
     let mut before = 0;
     let text = include_str!("../data/p3_minutes.csv");
     let rows = text.lines().filter(|line| line.starts_with(|first: char| first.is_ascii_digit()));
@@ -22,7 +22,7 @@ fn p3(variant: bool, minutes: usize) -> Availability {
         interval
     });
     let trace = Availability { interval_ms: 60_000, intervals: intervals.collect() };
-    let trace = if variant { trace.without_first_fall_below(12) } else { trace };
+    let trace = if stays_above_12 { trace.without_first_fall_below(12) } else { trace };
     Availability { interval_ms: 60_000, intervals: trace.intervals[..minutes].to_vec() }
 }
 
@@ -31,10 +31,10 @@ fn rate(policy: &str, trace: &Availability, costs: &CostModel, notice: Notice) -
 }
 
 fn models(scale: f64) -> impl Iterator<Item = (Profile, Availability)> {
-    PUBLISHED_RUNS.into_iter().map(move |(model, variant, minutes)| {
+    PUBLISHED_RUNS.into_iter().map(move |(model, stays_above_12, minutes)| {
         let mut profile = Profile::built_in(model).unwrap();
         profile.costs = profile.costs.scaled(scale);
-        (profile, p3(variant, minutes))
+        (profile, p3(stays_above_12, minutes))
     })
 }
 
@@ -248,12 +248,12 @@ fn assert_decision_fits(profile: &Profile, machines: u32) {
 }
 
 #[test]
-fn a_decision_on_32_machines() {
+fn decision_fits_on_32_machines() {
     assert_decision_fits(&Profile::built_in("gpt-1.5b").unwrap(), 32);
 }
 
 #[test]
-fn a_decision_on_128_machines() {
+fn decision_fits_on_128_machines() {
     assert_decision_fits(&many_layouts(), 128);
 }
 

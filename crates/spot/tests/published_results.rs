@@ -105,8 +105,8 @@ fn published_plans_match_the_reference() {
     }
 }
 
-fn p3(variant: bool) -> Option<Vec<Interval>> {
-    let name = if variant { "p3_minutes_min12_variant" } else { "p3_minutes" };
+fn p3(stays_above_12: bool) -> Option<Vec<Interval>> {
+    let name = if stays_above_12 { "p3_minutes_min12_variant" } else { "p3_minutes" };
     let text = external_data(&format!("derived/{name}.csv"))?;
     let mut before = 0;
     let minutes = text.lines().skip(1).map(|line| {
@@ -119,19 +119,20 @@ fn p3(variant: bool) -> Option<Vec<Interval>> {
     Some(minutes.collect())
 }
 
-/// The trace's segments: name, first minute and exclusive end.
+/// The trace's segments, as (name, first minute, exclusive end). The names are Parcae's, and stand for high
+/// or low availability (HA, LA) with dense or sparse preemptions (DP, SP).
 const SEGMENTS: [(&str, usize, usize); 5] =
     [("full", 0, 683), ("HADP", 330, 390), ("HASP", 90, 150), ("LADP", 480, 540), ("LASP", 600, 660)];
 
 /// Returns the trace used for a model's reference results.
-fn trace_of(variant: bool, minutes: usize) -> Option<Availability> {
-    Some(Availability { interval_ms: 60_000, intervals: p3(variant)?[..minutes].to_vec() })
+fn trace_of(stays_above_12: bool, minutes: usize) -> Option<Availability> {
+    Some(Availability { interval_ms: 60_000, intervals: p3(stays_above_12)?[..minutes].to_vec() })
 }
 
 #[test]
 fn perfect_foresight_matches_the_published_plans() {
-    for (model, variant, minutes) in PUBLISHED_RUNS {
-        let Some(trace) = trace_of(variant, minutes) else { return };
+    for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+        let Some(trace) = trace_of(stays_above_12, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         let actual = replay("parcae-truth", &trace, &costs, Notice::None).unwrap();
         let (rate, expected) = (actual.samples_per_second, reference(model, "liveput-truth"));
@@ -158,8 +159,8 @@ fn perfect_foresight_matches_the_published_plans() {
 
 #[test]
 fn ideal_and_reactive_match_the_reference_on_every_segment() {
-    for (model, variant, minutes) in PUBLISHED_RUNS {
-        let Some(trace) = trace_of(variant, minutes) else { return };
+    for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+        let Some(trace) = trace_of(stays_above_12, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         for (policy, published, tolerance) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
             let actual = replay(policy, &trace, &costs, Notice::None).unwrap();
@@ -180,8 +181,8 @@ fn ideal_and_reactive_match_the_reference_on_every_segment() {
 /// Each model's first segment is the full trace.
 fn wins(policy: &str, notice: Notice, factor: f64) -> Vec<bool> {
     let mut wins = Vec::new();
-    for (model, variant, minutes) in PUBLISHED_RUNS {
-        let Some(trace) = trace_of(variant, minutes) else { return Vec::new() };
+    for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+        let Some(trace) = trace_of(stays_above_12, minutes) else { return Vec::new() };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         let actual = replay(policy, &trace, &costs, notice).unwrap();
         for (segment, from, to) in SEGMENTS {
@@ -212,8 +213,8 @@ fn stochastic_policy_beats_published_forecast_on_segments() {
 fn stochastic_policy_closes_over_half_the_gap_to_the_oracle() {
     for (notice, minimum) in [(Notice::None, 0.52), (Notice::AtEvent, 0.97)] {
         let mut shares = Vec::new();
-        for (model, variant, minutes) in PUBLISHED_RUNS {
-            let Some(trace) = trace_of(variant, minutes) else { return };
+        for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+            let Some(trace) = trace_of(stays_above_12, minutes) else { return };
             let costs = CostModel::new(&Profile::built_in(model).unwrap());
             let actual = replay("dunlin", &trace, &costs, notice).unwrap().samples_per_second;
             let (low, high) = (reference(model, "liveput-predict"), reference(model, "liveput-truth"));

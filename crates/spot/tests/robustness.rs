@@ -52,15 +52,13 @@ fn on_demand_machines_add_throughput_and_cost() {
         (replay_supply(0, 0.0), replay_supply(8, 0.0), replay_supply(0, 180.0));
     assert!(with_on_demand.samples_per_second > plain.samples_per_second);
     assert!(slow_boot.samples_per_second < plain.samples_per_second);
-    // Booting machines are charged too.
-    let dollars =
+    // Booting machines are charged too. Costs are in dollars per million seconds.
+    let cost =
         |r: &dunlin_spot::replay::Replay| r.dollars_per_million_samples.unwrap() * r.samples_per_second;
-    assert!((dollars(&slow_boot) / dollars(&plain) - 1.0).abs() < 1e-9);
+    assert!((cost(&slow_boot) / cost(&plain) - 1.0).abs() < 1e-9);
     let price = costs.profile().dollars_per_hour;
-    let per_second = 8.0 * price.on_demand / 3600.0 * 1e6;
-    assert!(
-        (dollars(&with_on_demand) - dollars(&plain) - per_second).abs() < 1e-6 * dollars(&with_on_demand)
-    );
+    let on_demand_cost = 8.0 * price.on_demand / 3600.0 * 1e6;
+    assert!((cost(&with_on_demand) - cost(&plain) - on_demand_cost).abs() < 1e-6 * cost(&with_on_demand));
 }
 
 #[test]

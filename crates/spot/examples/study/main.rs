@@ -20,8 +20,8 @@ use dunlin_spot::trace::{Availability, ReadOptions, read};
 const TRACE: &[u8] = include_bytes!("../../data/p3_minutes.csv");
 /// Length of the tuning set: minutes 0 to 329.
 const FIRST_HALF: usize = 330;
-/// Each model, whether its published plans used the trace variant that stays at or above 12 machines, and the
-/// trace length in minutes.
+/// The runs published with Parcae (NSDI 2024), as (model, whether it uses the variant of the trace that stays
+/// at or above 12 machines, trace length in minutes).
 const RUNS: [(&str, bool, usize); 5] = [
     ("resnet152", true, 683),
     ("vgg19", false, 666),
@@ -79,8 +79,8 @@ impl Study {
         let full = read(TRACE, "p3_minutes.csv", &ReadOptions::default())?.availability(60_000)?;
         let selected = RUNS.iter().filter(|run| self.model.as_ref().is_none_or(|model| model == run.0));
         let selected = selected.take(if self.smoke { 1 } else { RUNS.len() });
-        let run = |&(model, variant, minutes): &(&str, bool, usize)| {
-            let trace = if variant { full.without_first_fall_below(12) } else { full.clone() };
+        let run = |&(model, stays_above_12, minutes): &(&str, bool, usize)| {
+            let trace = if stays_above_12 { full.without_first_fall_below(12) } else { full.clone() };
             let minutes = if self.smoke { 60 } else { minutes };
             Ok((Profile::built_in(model)?, trace.segment(0, minutes)?))
         };

@@ -48,8 +48,8 @@ pub(crate) fn costs(study: &Study) -> Result<()> {
     Ok(())
 }
 
-/// Prints one row per model. The gap runs from the published policy without notice to the one with perfect
-/// foresight.
+/// Prints one row per model, with each policy's throughput and its position on a scale from `parcae` without
+/// notices (0) to `parcae-truth` (1).
 fn gap_table(
     runs: &[(Profile, Availability)],
     notice: Notice,

@@ -61,10 +61,10 @@ impl OobleckRules {
     }
 }
 
-/// A mix of pipelines.
+/// A set of pipelines of one or two depths, with its throughput in samples per second.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Mix {
-    /// Two (pipelines, depth) pairs. The second is deeper and may have no pipelines.
+    /// The shallower and the deeper pipelines, each as (count, depth). The deeper group may be empty.
     groups: [(u32, u32); 2],
     speed: f64,
 }
@@ -144,7 +144,8 @@ impl Oobleck {
         (spent, why)
     }
 
-    /// Returns the fastest mix that fits on `machines`, preferring mixes with at least f + 1 pipelines.
+    /// Returns the fastest mix that fits on `machines`, preferring mixes with more than `fault_threshold`
+    /// pipelines.
     fn best(&self, machines: u32) -> Option<Mix> {
         let min_pipelines = self.rules.fault_threshold.saturating_add(1);
         self.fastest(machines, min_pipelines).or_else(|| self.fastest(machines, 1))

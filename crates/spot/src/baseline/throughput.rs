@@ -14,8 +14,8 @@ impl ThroughputTable {
     /// Builds the table.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] if `rows` is empty, a layout is idle or duplicated, or a throughput or the
-    /// batch size is not positive and finite.
+    /// Returns [`Error::Data`] if `rows` is empty, a layout is duplicated or has no pipelines or no stages,
+    /// or a throughput or the batch size is not positive and finite.
     pub(super) fn new(rows: &[(Layout, f64)], global_batch: f64) -> Result<ThroughputTable> {
         if !(global_batch.is_finite() && global_batch > 0.0) {
             return Err(Error::data(format!(

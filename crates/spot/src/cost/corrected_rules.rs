@@ -1,6 +1,9 @@
 //! The corrected cost model: the cost of an efficiently implemented layout change on the same machines and
 //! network.
 //!
+//! A change goes from the layout `from`, with D pipelines of P stages, to the layout `to`, with D' pipelines
+//! of P' stages. `rate` is the throughput of a layout, and *victims* are the preempted machines.
+//!
 //! Costs are milliseconds of lost training *at the new layout's throughput*. The model differs from the
 //! published one as follows:
 //! - *Bytes.* Every byte that a machine lacks is sent, for all stages and pipelines; the published model

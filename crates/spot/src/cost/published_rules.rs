@@ -16,7 +16,8 @@ use same_depth::SameDepthCache;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TargetCosts {
     layout: Layout,
-    /// The restart time R when machines join; `remove_ms` applies when they only leave.
+    /// The restart time ([`CostModel::restart_ms`]) when machines join. `remove_ms` applies when they only
+    /// leave.
     add_ms: f64,
     remove_ms: f64,
     /// Cost of regrouping without moving state.
@@ -104,7 +105,7 @@ impl SourceCosts {
         restart + to.replicate_ms + self.fetch_ms(costs, fetches, old, new, depth)
     }
 
-    /// Returns the restart time R for changing to `to`.
+    /// Returns the restart time for changing to `to`.
     fn restart_ms(&self, to: &TargetCosts) -> f64 {
         let survivors = self.from.machines().saturating_sub(self.lost);
         if to.layout.machines() > survivors { to.add_ms } else { to.remove_ms }

@@ -5,12 +5,18 @@ use super::smoothing::HISTORY;
 use super::{Forecaster, Settings};
 use crate::Interval;
 
-/// An AR(1) model of the differences d_1..d_n: d_t - mean = slope (d_(t-1) - mean) + noise.
+/// An AR(1) model of the differences d_1..d_n between consecutive machine counts.
 ///
-/// The fit maximizes the exact likelihood of the stationary Gaussian process (Hamilton 1994, section 5.2),
-/// with mean and variance profiled out: log L = -n/2 log(S/n) + 1/2 log(1 - slope^2), where S = (1 - slope^2)
-/// z_1^2 + sum (z_t - slope z_(t-1))^2 and z = d - mean. A grid search over -0.999..0.999 finds the slope,
-/// and golden-section search refines it.
+/// The fit maximizes the exact likelihood L of the stationary Gaussian process (Hamilton 1994, section 5.2),
+/// with mean and variance profiled out:
+///
+/// ```text
+/// z_t   = d_t - mean = slope z_(t-1) + noise
+/// S     = (1 - slope^2) z_1^2 + sum over t > 1 of (z_t - slope z_(t-1))^2
+/// log L = -n/2 log(S/n) + 1/2 log(1 - slope^2)
+/// ```
+///
+/// A grid search over -0.999..0.999 finds the slope, and golden-section search refines it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Autoregression {
     /// The autoregressive coefficient.

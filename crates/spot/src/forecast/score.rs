@@ -10,7 +10,7 @@ use serde::Serialize;
 pub struct Scoring {
     /// Index of the interval after which the first forecast is made.
     pub first: usize,
-    /// Intervals that are forecast (I); at least 1.
+    /// Number of intervals that each forecast covers; at least 1.
     pub horizon: usize,
     /// Intervals from one forecast to the next; at least 1.
     pub stride: usize,
@@ -30,12 +30,13 @@ impl Scoring {
 pub struct Score {
     /// Number of forecasts.
     pub forecasts: usize,
-    /// Mean absolute error of the path, over forecasts and intervals.
+    /// Mean absolute error of the predicted machine counts, over forecasts and intervals.
     pub error: f64,
     /// `error` divided by the mean machine count over all intervals.
     pub relative_error: f64,
-    /// Continuous ranked probability score per lead time: the mean over forecasts of sum_n (F(n) - [n >=
-    /// observed])^2. For a point forecast it equals the absolute error.
+    /// Continuous ranked probability score (CRPS) per lead time, averaged over forecasts. It is the sum of
+    /// squared differences between the predicted cumulative distribution and a step from 0 to 1 at the
+    /// observed count. For a point forecast it equals the absolute error.
     pub crps: Vec<f64>,
     /// Fraction of observations within the central 50% prediction interval, per lead time.
     pub coverage_50: Vec<f64>,

@@ -24,7 +24,8 @@ const MAX_ROWS: usize = 10_000_000;
 /// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct PriceSeries {
-    /// (seconds, dollars per hour) for each zone, sorted by time and never empty.
+    /// Each zone's price changes, as (seconds, dollars per hour). Each list is sorted by time and never
+    /// empty.
     zones: BTreeMap<String, Vec<(f64, f64)>>,
     /// The Unix time of second 0, if the rows have dates.
     start_unix: Option<f64>,

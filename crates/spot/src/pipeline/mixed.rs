@@ -37,7 +37,7 @@ struct Depth {
 pub struct Fleet<'t> {
     table: &'t LayerTable,
     settings: Settings,
-    /// Indexed by depth minus 1.
+    /// The partition for each pipeline depth, indexed by depth minus 1.
     depths: Vec<Depth>,
     /// The end time of each stage's last backward pass by (stages, micro-batches), or `None` if the pipeline
     /// does not fit in memory.

@@ -52,8 +52,8 @@ impl Network {
     /// Returns [`Error::Data`] if a row is malformed or [`Network::new`] rejects the points.
     pub fn read(input: impl BufRead, name: &str) -> Result<Network> {
         let mut points = Vec::new();
-        for (number, line) in input.lines().enumerate() {
-            let location = format!("{name}:{}", number + 1);
+        for (line_index, line) in input.lines().enumerate() {
+            let location = format!("{name}:{}", line_index + 1);
             let line = line.map_err(|error| Error::data(format!("{location}: {error}")))?;
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') || line == "bytes,microseconds" {

@@ -61,7 +61,7 @@ pub fn shapes(
     Ok(simulated)
 }
 
-/// Enumerates the layouts of one or two depths in `shallowest..=deepest` that fit on `machines`.
+/// Enumerates the layouts of one or two depths in `min_depth..=max_depth` that fit on `machines`.
 fn layouts(min_depth: u32, max_depth: u32, machines: u32) -> Vec<Layout> {
     let mut candidates = Vec::new();
     for shallow in min_depth..=max_depth {

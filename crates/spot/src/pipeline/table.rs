@@ -72,7 +72,7 @@ pub struct LayerTable {
     pub memory_gib: f64,
     /// Bytes per parameter for weights and optimizer state.
     pub bytes_per_parameter: f64,
-    /// The first layer shares its weights with the last.
+    /// Whether the first layer shares its weights with the last.
     pub tied_embedding: bool,
     /// Rate of the gradient all-reduce, Gb/s.
     pub all_reduce_gbit: f64,
@@ -104,9 +104,11 @@ impl LayerTable {
     /// Returns [`Error::Data`], with the line number where applicable, if the table is invalid.
     pub fn read(input: impl BufRead, name: &str) -> Result<LayerTable> {
         let mut reader = Reader { partial: PartialTable::default(), in_layers: false };
-        for (number, line) in input.lines().enumerate() {
-            let line = line.map_err(|error| Error::data(format!("{name}:{}: {error}", number + 1)))?;
-            reader.line(&line).map_err(|problem| Error::data(format!("{name}:{}: {problem}", number + 1)))?;
+        for (line_index, line) in input.lines().enumerate() {
+            let line = line.map_err(|error| Error::data(format!("{name}:{}: {error}", line_index + 1)))?;
+            reader
+                .line(&line)
+                .map_err(|problem| Error::data(format!("{name}:{}: {problem}", line_index + 1)))?;
         }
         reader.finish().map_err(|problem| Error::data(format!("{name}: {problem}")))
     }
@@ -187,7 +189,7 @@ impl Reader {
 
     fn setting(&mut self, name: &str, value: &str) -> std::result::Result<(), String> {
         let partial = &mut self.partial;
-        if let Some(slot) = INTEGER_SETTINGS.iter().position(|integers| *integers == name) {
+        if let Some(slot) = INTEGER_SETTINGS.iter().position(|setting| *setting == name) {
             let number = value.parse::<u32>().ok().filter(|number| *number > 0);
             let number = number.ok_or(format!("{name} {value:?} is invalid: expected a positive integer"))?;
             return set_once(&mut partial.integers[slot], number, name);

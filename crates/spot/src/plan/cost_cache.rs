@@ -18,10 +18,11 @@ pub struct Prices<'a> {
     indices: HashMap<Layout, usize>,
     targets: Vec<TargetCosts>,
     fetches: FetchCache,
-    /// Keyed by (machines, lost, from). Under published rules without preemptions, the machine count is
-    /// irrelevant and stored as 0.
+    /// The costs of changes from each layout, keyed by (machines, machines preempted, layout index). Under
+    /// published rules without preemptions, the machine count is irrelevant and stored as 0.
     rows: HashMap<(u32, u32, usize), CostRow>,
-    /// Costs computed so far under corrected rules, keyed by (active victims, from).
+    /// Costs computed so far under corrected rules, keyed by (active machines preempted, source layout
+    /// index).
     corrected_costs: HashMap<(u32, usize), Vec<Option<MigrationCost>>>,
 }
 

@@ -1,16 +1,18 @@
 //! The probability of meeting a deadline, tabulated by machine count, remaining samples and remaining time.
 //!
-//! The machine count follows a bounded first-order autoregression ([`Drift`]). Let K be its transition kernel
-//! for one time step, n the number of machines used, and r(n) the samples trained in half a step:
+//! The machine count m follows a bounded first-order autoregression ([`Drift`]) whose transition kernel for
+//! one time step is K. Using n machines for half a step trains r(n) samples and costs money(n). With s
+//! samples and h time steps remaining, V_h is the value at the start of a step and Z_h the value in its
+//! middle:
 //!
 //! ```text
 //! Z_h(m, s) = E_{m' ~ K(m)} [ max_{n fits m'} V_{h-1}(m', s − r(n)) − money(n) ]
 //! V_h(m, s) = max_{n fits m} Z_h(m, s − r(n)) − money(n),      V(m, s <= 0) = 1,   V_0(m, s > 0) = 0
 //! ```
 //!
-//! The second half of each step thus trains on the new machine count. Remaining samples lie on a grid with
-//! linear interpolation. The probability of finishing is tracked alongside the value, under the same
-//! decisions.
+//! The second half of each step thus trains on the new machine count. The table has one *row* per machine
+//! count, and one *point* per number of remaining samples, with linear interpolation between points. The
+//! probability of finishing is tracked alongside the value, under the same decisions.
 
 /// Maximum number of time steps.
 const MAX_STEPS: usize = 32;
@@ -115,8 +117,10 @@ pub struct Odds {
 }
 
 impl Odds {
-    /// Builds the table for up to `intervals` intervals and `samples` samples, in O(steps x points x (rows² +
-    /// rows x uses)). `uses` must increase in both machines and samples. Idling is always allowed and free.
+    /// Builds the table for up to `intervals` intervals and `samples` samples. `uses` must increase in both
+    /// machines and samples. Idling is always allowed and free.
+    ///
+    /// The running time is O(steps x points x (rows² + rows x uses)).
     pub fn new(drift: Drift, uses: &[Use], samples: f64, intervals: f64) -> Odds {
         let steps = (intervals.ceil() as usize).clamp(1, MAX_STEPS);
         let step = (intervals / steps as f64).max(f64::MIN_POSITIVE);
@@ -125,7 +129,7 @@ impl Odds {
         if rows.last() != Some(&drift.highest) {
             rows.push(drift.highest);
         }
-        let max_samples = uses.last().map_or(0.0, |max_samples| max_samples.samples) * step / 2.0;
+        let max_samples = uses.last().map_or(0.0, |largest| largest.samples) * step / 2.0;
         // Align the grid with the throughput at the long-run mean count.
         let typical = uses.iter().rev().find(|option| f64::from(option.machines) <= drift.mean.ceil());
         let typical = typical.map_or(max_samples, |typical| typical.samples * step / 2.0);

@@ -23,9 +23,10 @@ struct Source {
 pub(super) struct Sources {
     interval: Interval,
     interval_s: f64,
-    /// Sorted by samples, descending.
+    /// The plans, in descending order of samples trained.
     partials: Vec<Source>,
-    /// For each layout, the indices of its training and migrating plans.
+    /// For each layout, the indices in `partials` of its training plan (element 0) and migrating plan
+    /// (element 1).
     by_layout: Vec<[Option<usize>; 2]>,
     /// For each layout, the cached costs of changes from it.
     cost_rows: Vec<Option<CostRow>>,

@@ -1,9 +1,12 @@
 //! Layout selection under uncertain preemptions and arrivals.
 //!
-//! The problem is a Markov decision process with state (machines, layout). Each interval draws preemptions
-//! and arrivals from an [`Outlook`]. The layout is chosen before the draw (no preemption notice) or after it
-//! (with notice). Let R_r(c, a) be the samples of an interval that changes from layout c to a after r active
-//! machines of c were preempted:
+//! The problem is a Markov decision process whose state is the machine count m and the layout c. Each
+//! interval has a random *draw* of preemptions and arrivals from an [`Outlook`], which leaves m' machines.
+//! The next layout a, or *action*, is chosen before the draw (no preemption notice) or after it (with
+//! notice).
+//!
+//! Let R_r(c, a) be the samples of an interval that changes from layout c to a after r active machines of c
+//! were preempted (the *active victims*). The expected samples over the next h intervals, V_h, are:
 //!
 //! ```text
 //! after the draw:  V_h(m, c) = E_{m', r} [ max_{a fits m'} R_r(c, a) + V_{h-1}(m', a) ]

@@ -45,7 +45,7 @@ pub struct Books<'m> {
 struct DeadlineTable {
     odds: Arc<Odds>,
     drift: Drift,
-    /// Intervals that remained at the time.
+    /// Intervals that remained when the table was computed.
     intervals: f64,
     /// The hourly cost of all machines, in units of probability.
     money: f64,
@@ -152,7 +152,7 @@ impl<'a> Aimed<'a> {
         self.chance
     }
 
-    /// Returns λ in dollars per sample, or `None` until a layout fits.
+    /// Returns the value of a sample in dollars (λ in [`crate::objective`]), or `None` until a layout fits.
     fn worth(&mut self, per_million: Option<f64>, machines: u32, totals: &Books<'_>) -> Option<f64> {
         if let Some(worth) = per_million {
             return Some(worth / 1e6);
@@ -205,7 +205,7 @@ impl<'a> Aimed<'a> {
         if !self.table.as_ref().is_some_and(is_valid) {
             let uses = self.uses(&costs, drift.highest, totals);
             let horizon_samples =
-                uses.last().map_or(0.0, |maximum| FORECAST_HORIZON as f64 * maximum.samples);
+                uses.last().map_or(0.0, |largest| FORECAST_HORIZON as f64 * largest.samples);
             let odds = Arc::new(Odds::new(drift, &uses, due.samples + horizon_samples, due.intervals));
             self.table = Some(DeadlineTable { odds, drift, intervals: due.intervals, money: full_cost });
         }
@@ -214,8 +214,8 @@ impl<'a> Aimed<'a> {
         table.odds.at(due.intervals, machines, due.samples).chance
     }
 
-    /// Returns the options for using up to `highest` machines that outperform all smaller ones, discounted
-    /// for migration time.
+    /// Returns the layouts of up to `highest` machines that are faster than all smaller layouts, with their
+    /// throughput discounted for migration time.
     fn uses(&self, costs: &[f64], highest: u32, totals: &Books<'_>) -> Vec<Use> {
         let efficiency = (totals.useful_s + EFFICIENCY_PRIOR.0 * EFFICIENCY_PRIOR.1)
             / (totals.working_s + EFFICIENCY_PRIOR.1);

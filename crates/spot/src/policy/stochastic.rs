@@ -10,9 +10,9 @@ use crate::{Interval, Layout};
 /// Planning horizon, in intervals.
 const HORIZON: usize = 12;
 
-/// With preemption notices, the seconds of training by which a plan must beat the plan for a constant machine
-/// count. The two are then nearly equal, and smaller predicted gains are noise. Without notices, there is no
-/// margin.
+/// With preemption notices, the seconds of training by which a plan must beat the plan that assumes a
+/// constant machine count. Notices make the two plans nearly equal, so smaller predicted gains are noise.
+/// Without notices, there is no margin.
 const MARGIN_S: f64 = 6.0;
 
 /// A policy that plans with preemption and arrival probabilities learned online.

@@ -110,7 +110,7 @@ pub enum Groups {
     },
     /// A step function of D.
     ByPipelines {
-        /// (minimum pipelines, milliseconds), in ascending order.
+        /// The steps of the function, as (minimum pipelines, milliseconds), in ascending order.
         steps: Vec<(u32, f64)>,
         /// Multiplier applied when machines join.
         add_factor: f64,
@@ -216,7 +216,7 @@ impl Costs {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(transparent)]
 pub struct Network {
-    /// (bytes, microseconds), ascending in bytes.
+    /// The measurements, as (bytes, microseconds), in ascending order of size.
     rows: Vec<(f64, f64)>,
 }
 

@@ -2,14 +2,14 @@
 //!
 //! A profile is measured per GPU, but a trace counts machines. All N GPUs of a machine are preempted
 //! together, so they hold N consecutive stages of *one* pipeline. A preemption then breaks at most one
-//! pipeline instead of up to N, and traffic between those stages stays local. A pipeline of P stages takes
-//! ceil(P / N) machines, and the last may have spare GPUs. If P <= N, a machine holds floor(N / P) complete
+//! pipeline instead of up to N, and traffic between those stages stays local. A pipeline of P stages takes Q
+//! = ceil(P / N) machines, and the last may have spare GPUs. If P <= N, a machine holds floor(N / P) complete
 //! pipelines.
 //!
-//! The planner treats a machine as one indivisible stage, so a layout is A rows of Q = ceil(P / N) machines.
-//! Victims are drawn uniformly, so survivors remain multivariate hypergeometric and all expectations remain
-//! exact. A machine holds the layers of all its GPUs. Transfers within it are free, and missing layers arrive
-//! over its single link.
+//! The planner treats a machine as one indivisible stage, so its layouts consist of *rows* of Q machines. A
+//! row holds one pipeline, or several if Q = 1. Preempted machines are drawn uniformly, so the survivors per
+//! stage remain multivariate hypergeometric and all expectations remain exact. A machine holds the layers of
+//! all its GPUs. Transfers within it are free, and missing layers arrive over its single link.
 
 use super::Profile;
 use crate::{Error, Layout, Result};

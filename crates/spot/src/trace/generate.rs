@@ -209,7 +209,7 @@ fn after_first(reference: &Availability) -> &[Interval] {
     reference.intervals.get(1..).unwrap_or_default()
 }
 
-/// Returns `part / whole`, or 0 if `denominator` is 0.
+/// Returns `numerator / denominator`, or 0 unless `denominator` is positive.
 fn ratio(numerator: f64, denominator: f64) -> f64 {
     if denominator > 0.0 { numerator / denominator } else { 0.0 }
 }

@@ -39,8 +39,8 @@ const MAX_INTERVAL_MS: u64 = 1_000_000_000_000;
 /// Options for reading a trace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// The spacing of a bare JSON array, which requires it, and the interval for polls, which defaults to one
-    /// minute. In milliseconds.
+    /// The interval length in milliseconds, for formats that do not specify one. A bare JSON array requires
+    /// it, and polls default to one minute.
     pub interval_ms: Option<u64>,
     /// Maximum machine count; a larger count is an error. Default: [`MOST_MACHINES`].
     pub capacity: Option<u32>,

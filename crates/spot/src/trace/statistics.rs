@@ -97,8 +97,8 @@ fn histogram(numbers: impl Iterator<Item = u32>) -> BTreeMap<u32, u64> {
     histogram
 }
 
-/// Returns r_l = sum_t (x_t - m)(x_(t+l) - m) / sum_t (x_t - m)^2 for each lag l from 1 to `lags` that is
-/// less than the length.
+/// Returns the sample autocorrelation of `values` at each lag from 1 to `lags` that is less than their
+/// length.
 pub fn autocorrelation(values: &[f64], lags: usize) -> Vec<f64> {
     let mean = values.iter().sum::<f64>() / values.len().max(1) as f64;
     let products = |lag: usize| -> f64 {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub struct ByZone {
     /// Zone names, with `None` for machines in an unknown zone.
     zones: Vec<Option<String>>,
-    /// By interval, in the order of `zones`.
+    /// For each interval, the machine counts in the order of `zones`.
     counts: Vec<Vec<u32>>,
 }
 

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn cases_match_their_victim_count() {
+    fn scenarios_match_their_victim_count() {
         let chances = Chances::new(64);
         for (machines, lost, from) in [
             (32, 3, Layout::new(4, 7)),

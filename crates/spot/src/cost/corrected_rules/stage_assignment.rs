@@ -1,10 +1,13 @@
 //! Assigns surviving machines to the stages of a new layout so that the fewest bytes move.
 //!
-//! This is a transportation problem. Old stage s has n_s survivors, each new stage needs D' machines, and
-//! assigning stage t to a machine of stage s saves the bytes that the stages share. Both layouts partition
-//! the same sequence of layers, so the overlapping pairs form a staircase in which consecutive pairs share a
-//! stage. Dynamic programming solves this exactly in O((P + P') D D'); its state is the number of machines
-//! (or slots) of the shared stage left for later pairs. Unfilled slots go to any machine and save nothing.
+//! The old layout has D pipelines of P stages, and the new one has D' pipelines of P' stages. Each new stage
+//! therefore has D' *slots*, each of which needs one machine.
+//!
+//! This is a transportation problem: assigning a survivor of an old stage to a slot of a new stage saves the
+//! bytes that the two stages share. Both layouts partition the same sequence of layers, so the overlapping
+//! (old, new) pairs form a *staircase*, a sequence in which consecutive pairs share a stage. Dynamic
+//! programming solves this exactly in O((P + P') D D'); its state is the number of machines (or slots) of the
+//! shared stage left for later pairs. Unfilled slots go to any machine and save nothing.
 
 pub(in crate::cost) mod mixed;
 
@@ -103,7 +106,7 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
         Shared::Old => survivors[pair.old],
         _ => pipelines,
     };
-    // best[c]: bytes saved so far if at least c of the shared stage are left.
+    // `best[c]` is the most bytes saved so far if the shared stage has at least c machines or slots left.
     let mut best: Vec<f64> = Vec::new();
     // Machines assigned to each pair, indexed by the capacity left in the stage that it shares with the next
     // pair.

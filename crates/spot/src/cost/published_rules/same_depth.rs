@@ -19,10 +19,12 @@ type PrefixState = (u32, u64, u64);
 pub(super) struct SameDepthCache {
     /// The probability that no active machine was preempted.
     no_active_victims: Option<f64>,
-    /// (Probability that no stage is short of machines, expected copy time), indexed by 1 + the number of
-    /// machines a stage may lose. Index 0 is for targets with more pipelines.
+    /// Cached results of `SourceCosts::shortage`: the probability that no stage is short of machines, and the
+    /// expected copy time. The index is 1 + the number of machines that a stage may lose. Index 0 is for
+    /// targets with more pipelines.
     cached: Vec<Option<(f64, f64)>>,
-    /// `probabilities[(stage * side + remaining) * side + hit]`, where side = victims + 1.
+    /// Cached results of `SourceCosts::hit_probability`, at index `(stage * n + remaining) * n + hit`, where
+    /// n is the number of victims plus 1.
     probabilities: Vec<f64>,
 }
 
@@ -33,12 +35,12 @@ impl SameDepthCache {
 }
 
 impl SourceCosts {
-    /// Returns the mean cost of a change that keeps P.
+    /// Returns the mean cost of a change from D to D' pipelines of the same depth.
     ///
     /// Let j_s be the number of victims in stage s. The change is free if D' = D and all j_s = 0. Regrouping
-    /// suffices if D - j_s >= D' for all s. Otherwise the cost is R + max(longest copy to a stage that is
-    /// short of machines, sum of copies of stages without survivors). With draining, no stage is lost and the
-    /// sum is omitted.
+    /// suffices if D - j_s >= D' for all s. Otherwise the cost is the restart time plus the larger of two
+    /// times: the longest copy to a stage that is short of machines, and the sum of the copies of stages
+    /// without survivors. With draining, no stage is lost and that sum is omitted.
     pub(super) fn same_depth_ms(&mut self, costs: &CostModel, to: &TargetCosts) -> f64 {
         let (old_pipelines, new_pipelines) = (self.from.pipelines, to.layout.pipelines);
         let cache_index = if new_pipelines > old_pipelines {
@@ -90,13 +92,14 @@ impl SourceCosts {
         if self.lost > MAX_CACHED_VICTIMS || !self.same_depth.probabilities.is_empty() {
             return;
         }
-        let side = self.lost + 1;
-        let mut table = Vec::with_capacity((self.from.stages * side * side) as usize);
+        let victim_counts = self.lost + 1;
+        let mut table = Vec::with_capacity((self.from.stages * victim_counts * victim_counts) as usize);
         for stage in 0..self.from.stages {
             let unvisited = self.machines.saturating_sub(stage * self.from.pipelines);
-            for remaining in 0..side {
-                table
-                    .extend((0..side).map(|hit| chances.hit(unvisited, self.from.pipelines, remaining, hit)));
+            for remaining in 0..victim_counts {
+                table.extend(
+                    (0..victim_counts).map(|hit| chances.hit(unvisited, self.from.pipelines, remaining, hit)),
+                );
             }
         }
         self.same_depth.probabilities = table;
@@ -109,8 +112,9 @@ impl SourceCosts {
             let unvisited = self.machines.saturating_sub(stage as u32 * self.from.pipelines);
             return chances.hit(unvisited, self.from.pipelines, remaining, hit);
         }
-        let side = self.lost as usize + 1;
-        self.same_depth.probabilities[(stage * side + remaining as usize) * side + hit as usize]
+        let victim_counts = self.lost as usize + 1;
+        self.same_depth.probabilities
+            [(stage * victim_counts + remaining as usize) * victim_counts + hit as usize]
     }
 
     /// Returns the probability that no stage loses more than `limit` machines, as in [`Chances::all_within`].

@@ -47,11 +47,11 @@ fn single_depth_matches_uniform_simulation() {
         let table = LayerTable::shipped(name).unwrap().unwrap();
         let settings = Settings { compute_scale: 0.3, ..Settings::default() };
         let mut simulator = Fleet::new(&table, &settings, 16);
-        for shape in [(1, 16), (2, 7), (4, 3), (5, 1), (3, 2)] {
-            let shape = Layout::new(shape.0, shape.1);
-            let uniform = layout(&table, &settings, shape).unwrap().iteration_ms;
-            let actual = simulator.iteration(shape, |_| 1.0).map(|mixed| mixed.iteration_ms);
-            assert_eq!(uniform, actual, "{name} {shape}");
+        for uniform_layout in [(1, 16), (2, 7), (4, 3), (5, 1), (3, 2)] {
+            let uniform_layout = Layout::new(uniform_layout.0, uniform_layout.1);
+            let uniform = layout(&table, &settings, uniform_layout).unwrap().iteration_ms;
+            let actual = simulator.iteration(uniform_layout, |_| 1.0).map(|mixed| mixed.iteration_ms);
+            assert_eq!(uniform, actual, "{name} {uniform_layout}");
         }
     }
 }

@@ -1,4 +1,7 @@
 //! The state space around the current machine count, and the Bellman backup over it.
+//!
+//! The parent module defines V, R_r(c, a), draws and actions. A *row* is the index of a machine count in the
+//! range considered, and a *position* is an index into the layouts considered.
 
 use super::pruning::{considered_layouts, selectable_layouts};
 use super::{NEGLIGIBLE, Timing, draws};
@@ -12,22 +15,23 @@ use std::ops::RangeInclusive;
 
 /// Larger numbers of active victims are costed as this number.
 const MAX_VICTIMS: u32 = 8;
-/// The range of machine counts considered, below and above the current count.
+/// How far the machine counts considered extend below and above the current count.
 const RANGE_BELOW: u32 = 16;
 const RANGE_ABOVE: u32 = 8;
-/// Cached probabilities that r of k victims among m machines are among the w active ones.
+/// Cached distributions of the number of active victims, keyed by (machines, active machines).
 #[derive(Clone, Debug, Default)]
 pub(super) struct VictimTables(HashMap<(u32, u32), Vec<f64>>);
 
 /// Length of a row of [`VictimTables`], covering 0 to `MAX_VICTIMS` victims.
-const SIDE: usize = MAX_VICTIMS as usize + 1;
+const ROW_LENGTH: usize = MAX_VICTIMS as usize + 1;
 
 impl VictimTables {
-    /// Returns the table for one (m, w), with a row for each k up to `MAX_VICTIMS`.
+    /// Returns a table whose entry `k * ROW_LENGTH + r` is the probability that r of k victims are active.
     fn table(&mut self, chances: &Chances, machines: u32, active: u32) -> &[f64] {
         self.0.entry((machines, active)).or_insert_with(|| {
-            let cells = (0..SIDE * SIDE)
-                .map(|cell| chances.hit(machines, active, (cell / SIDE) as u32, (cell % SIDE) as u32));
+            let cells = (0..ROW_LENGTH * ROW_LENGTH).map(|cell| {
+                chances.hit(machines, active, (cell / ROW_LENGTH) as u32, (cell % ROW_LENGTH) as u32)
+            });
             cells.collect()
         })
     }
@@ -50,14 +54,14 @@ pub(super) struct Transitions {
     outcomes: Vec<Vec<Outcome>>,
     /// For each row, the probabilities and rows of the next machine count.
     rows: Vec<Vec<(f64, usize)>>,
-    /// Before the draw, `rewards[state * actions + i]`: the mean of R_r(c, a') for action i.
+    /// The mean of R_r(c, a') for action i, at index `state * actions + i`. It is computed only for decisions
+    /// before the draw.
     rewards: Vec<f64>,
     /// For each state, whether its V is needed.
     needed: Vec<bool>,
 }
 
-/// The state space. A state is a machine-count row and a layout position, with index `row * layouts +
-/// position`.
+/// The state space. The state with a given row and position has the index `row * layouts + position`.
 #[derive(Clone, Debug)]
 pub(super) struct StateSpace {
     pub(super) lowest: u32,
@@ -71,12 +75,12 @@ pub(super) struct StateSpace {
     size_classes: Vec<usize>,
     /// For each row, the number of leading actions that fit.
     fitting_actions: Vec<usize>,
-    /// For each row, the index from which actions are redundant when no more machines than that are
-    /// available.
+    /// For each row, the number of leading actions to evaluate if at most that row's machine count is
+    /// available. Each later action shrinks to the same layout as an earlier one.
     distinct_actions: Vec<usize>,
-    /// `rewards[r][c * layouts + a]`: R_r(c, a).
+    /// The rewards R_r(c, a), at `rewards[r][c * layouts + a]`.
     rewards: Vec<Vec<f64>>,
-    /// `chosen[r][c * actions + i]` is R_r restricted to the actions.
+    /// The rewards restricted to the actions, with action i at `action_rewards[r][c * actions + i]`.
     action_rewards: Vec<Vec<f64>>,
     /// `adapted[row * layouts + a]` is the layout to which a shrinks in that row.
     adapted: Vec<usize>,
@@ -244,9 +248,9 @@ impl StateSpace {
         let row_of = |draw: &(f64, u32, u32)| self.row(draw.2);
         let first = draws.iter().map(row_of).min().unwrap_or(0);
         let rows = draws.iter().map(row_of).max().unwrap_or(0) + 1 - first;
-        let mut probabilities = vec![0.0; SIDE * rows];
+        let mut probabilities = vec![0.0; ROW_LENGTH * rows];
         for draw in draws {
-            let hits = &table[draw.1.min(MAX_VICTIMS) as usize * SIDE..][..SIDE];
+            let hits = &table[draw.1.min(MAX_VICTIMS) as usize * ROW_LENGTH..][..ROW_LENGTH];
             for (hit, hit_probability) in hits
                 .iter()
                 .enumerate()
@@ -275,16 +279,16 @@ impl StateSpace {
             means.chunks_mut(actions).enumerate().filter(|(state, _)| transitions.needed[*state])
         {
             let outcomes = self.outcomes(&transitions.outcomes, state);
-            let (min_count, max_count) = outcomes
+            let (min_row, max_row) = outcomes
                 .iter()
                 .fold((usize::MAX, 0), |(a, b), outcome| (a.min(outcome.row), b.max(outcome.row)));
             if outcomes.is_empty() {
                 continue;
             }
-            let (means, redundant) = means.split_at_mut(self.distinct_actions[max_count]);
+            let (means, redundant) = means.split_at_mut(self.distinct_actions[max_row]);
             redundant.fill(f64::NEG_INFINITY);
-            let (c, fitting_actions) = (state % count, self.fitting_actions[min_count]);
-            let mut victim_probabilities = [0.0; SIDE]; // Distribution of the number of active victims.
+            let (c, fitting_actions) = (state % count, self.fitting_actions[min_row]);
+            let mut victim_probabilities = [0.0; ROW_LENGTH]; // Distribution of the number of active victims.
             outcomes.iter().for_each(|outcome| victim_probabilities[outcome.hit] += outcome.probability);
             for (probability, rewards_for_hit) in victim_probabilities
                 .iter()

@@ -13,7 +13,7 @@ const BLOCK: usize = 30;
 /// arrivals and preemptions are swapped.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bootstrap {
-    /// Interval, start and capacity.
+    /// The interval length, initial machine count and capacity.
     pub frame: Frame,
     /// Minimum machine count. Default: 0.
     pub lowest: u32,

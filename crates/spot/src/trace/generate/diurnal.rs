@@ -11,12 +11,16 @@ use std::f64::consts::TAU;
 /// Milliseconds of a day.
 const DAY_MS: f64 = 86_400_000.0;
 
-/// A generator that reverts to level(t) = mean + amplitude cos(2 pi (t - peak) / period), with t in
-/// intervals. With n machines, preemptions are Poisson with mean churn + pull max(0, n - level), and arrivals
-/// are Poisson with mean churn + pull max(0, level - n).
+/// A generator whose machine count n reverts to a level that follows a daily cycle. In interval t:
+///
+/// ```text
+/// level       = mean + amplitude cos(2 pi (t - peak) / period)
+/// preemptions ~ Poisson(churn + pull max(0, n - level))
+/// arrivals    ~ Poisson(churn + pull max(0, level - n))
+/// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct Diurnal {
-    /// Interval, start and capacity.
+    /// The interval length, initial machine count and capacity.
     pub frame: Frame,
     /// Mean level, machines.
     pub mean: f64,
@@ -70,7 +74,7 @@ impl Diurnal {
         let changes =
             ratio(after_first(reference).iter().map(changes).sum(), after_first(reference).len() as f64);
         let reversion_changes =
-            ratio(residuals.iter().map(|residuals| residuals.abs() / 2.0).sum(), residuals.len() as f64)
+            ratio(residuals.iter().map(|residual| residual.abs() / 2.0).sum(), residuals.len() as f64)
                 * self.pull;
         self.churn = (changes - reversion_changes).max(0.0);
     }

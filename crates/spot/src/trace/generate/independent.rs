@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// A generator with Poisson arrivals below capacity and a fixed preemption probability per machine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Poisson {
-    /// Interval, start and capacity.
+    /// The interval length, initial machine count and capacity.
     pub frame: Frame,
     /// Mean arrivals per interval while below capacity.
     pub additions: f64,
@@ -49,7 +49,7 @@ impl Poisson {
 /// A generator of arrival and preemption batches with fixed probabilities and empirical sizes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batched {
-    /// Interval, start and capacity.
+    /// The interval length, initial machine count and capacity.
     pub frame: Frame,
     /// Probability of an arrival batch per interval while below capacity.
     pub addition_chance: f64,

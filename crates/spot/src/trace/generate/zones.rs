@@ -50,8 +50,8 @@ impl Zones {
         let mut rng = stream(seed, "trace-zones", &[]);
         let Frame { interval_ms, start, .. } = self.arrivals.frame;
         let mut builder = TraceBuilder::default();
-        for number in 0..start {
-            builder.add(0, Some(zone(number % self.zones)));
+        for index in 0..start {
+            builder.add(0, Some(zone(index % self.zones)));
         }
         for at in 1..intervals {
             let ms = interval_ms.saturating_mul(at as u64);
@@ -88,6 +88,6 @@ impl Zones {
     }
 }
 
-fn zone(number: u32) -> String {
-    format!("zone{}", number + 1)
+fn zone(index: u32) -> String {
+    format!("zone{}", index + 1)
 }

@@ -5,7 +5,7 @@ use crate::trace::{MOST_INTERVALS, aggregate};
 
 pub(super) struct Polls {
     options: ReadOptions,
-    /// Milliseconds since 1970, machines.
+    /// The polls read so far, as (milliseconds since 1970, machine count).
     polls: Vec<(i64, u32)>,
     out_of_order: usize,
 }

@@ -152,8 +152,9 @@ fn assign(old: &[Span], new: &[Span]) -> Vec<(usize, usize, u32)> {
     assigned
 }
 
-/// Assigns each row a distinct column, minimizing the sum of `costs[row * columns + column]`. Requires `rows
-/// <= columns`. Each row follows a shortest augmenting path; dual potentials keep edge lengths nonnegative.
+/// Assigns each row a distinct column, minimizing the sum of `costs[row * columns + column]`. There must be
+/// at least as many columns as rows. Each row follows a shortest augmenting path; dual potentials keep edge
+/// lengths nonnegative.
 fn hungarian(rows: usize, columns: usize, costs: &[f64]) -> Vec<usize> {
     let (mut row_potential, mut column_potential) = (vec![0.0; rows], vec![0.0; columns]);
     let mut row_of: Vec<Option<usize>> = vec![None; columns];
