@@ -20,16 +20,17 @@
 //!   visits.
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which its `auto` prefers on one lane (`linear/selection.rs`), and has an intercept by
-//! default. It also offers conjugate gradients (`ds_softmax/pcg.rs`), whose epochs do not grow with the lanes.
+//! (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane (`linear/selection.rs`), and conjugate
+//! gradients (`ds_softmax/pcg.rs`), which need the same number of epochs on any number of lanes. That entry
+//! has an intercept by default.
 //!
 //! # Dual ascent on several lanes
 //!
 //! Probability mass has to move between class blocks that are never resident together. On several lanes,
-//! `dual` is therefore an augmented Lagrangian method with a reserve class in each lane
-//! (`ds_softmax/reserve.rs`), not an ascent on pairs of class blocks. The number of passes grows with the
-//! number of lanes, and the dual objective is no longer proven to increase. It remains a
-//! valid lower bound, and a safeguard shortens multiplier steps that are too long.
+//! `dual` is therefore an augmented Lagrangian method in which the mass passes through an extra, always
+//! resident class, the *reserve* (`ds_softmax/reserve.rs`). The number of passes grows with the number of
+//! lanes, and the dual objective is no longer proven to increase. It remains a valid lower bound, and a
+//! safeguard shortens multiplier steps that are too long.
 
 mod details;
 mod dual;
@@ -70,7 +71,7 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSof
 #[derive(Clone, Debug)]
 pub struct DsSoftmax {
     config: Config,
-    /// Never [`Bias::Auto`].
+    /// The resolved kind of intercept, which is never [`Bias::Auto`].
     bias: Bias,
     rows: usize,
     /// Whether the plan includes the working tables of `newton`.
@@ -92,8 +93,8 @@ const NO_PROGRESS: &str =
     "no weight changed in the first pass, because the steps are too small for single precision";
 
 impl DsSoftmax {
-    /// Returns the plan. The stochastic solver decays every weight, so it is not confined to the features in
-    /// a lane's data.
+    /// Returns the plan. The stochastic solver decays every weight, so unlike the others it also writes the
+    /// weights of features that do not occur in a lane's data.
     fn plan(&self) -> Plan {
         let weights = TableSpec::new("weights", self.classes, self.width()).axis(Axis::Output);
         if let Some(solver) = &self.plbfgs {
@@ -263,8 +264,8 @@ impl Build<DsSoftmax> for ModelSettings {
             quasi_newton::check("ds-softmax", width, classes)?;
         }
         let bias = match bias {
-            // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table,
-            // at zero.
+            // A column of ones would dominate rows of unit norm and slow the convergence of the reserve
+            // class, so no intercept is fitted. The table keeps its intercept column, which stays zero.
             Bias::Auto if context.lanes > 1 && !uses_pcg && is_normalized_text(shape) => Bias::None,
             _ => bias.resolve("ds-softmax", has_newton_tables || plbfgs.is_some())?,
         };
@@ -394,7 +395,7 @@ impl Algorithm for DsSoftmax {
         let range = params.table::<f32>(WEIGHTS).range();
         let reserve = local.and_then(|local| local.reserve.as_ref());
         let parts = local.map_or(&[][..], |local| &local.parts);
-        // The resident class blocks are the one being visited, or all of them if the table is gathered here.
+        // Only the class block being visited is resident, unless this worker has gathered the whole table.
         let resident = parts.iter().filter(|part| part.classes > 0 && range.contains(&part.first));
         let mut square = 0.0;
         for part in resident {
@@ -411,8 +412,9 @@ impl Algorithm for DsSoftmax {
                 &mut statistics,
             );
         }
-        // ‖Σ_b u_b‖² ≤ Σ_b ‖u_b‖² / ω_b for any weights ω_b that sum to 1. Here ω_b is data block b's
-        // fraction of the rows.
+        // The lower bound needs ‖Σ_b u_b‖², where u_b is the vector whose squared norm `evaluate_classes`
+        // returns for data block b. This is at most Σ_b ‖u_b‖² / ω_b for any weights ω_b that sum to 1. Here
+        // ω_b is block b's fraction of the rows.
         sums.add("shift_square", square * self.rows as f64 / labels.len().max(1) as f64);
         match unit.is_last_visit() {
             true => finish(&statistics, labels, local.is_none(), sums),
@@ -489,8 +491,8 @@ impl Algorithm for DsSoftmax {
         let mut text = String::from("class\tfeature\tweight\n");
         for class in 0..self.classes {
             let row = weights.row(class);
-            // The intercept is reported for the values in the file, also where features were read relative to
-            // an origin.
+            // The intercept is reported for the values in the input file, even if the reader subtracted an
+            // origin from the features.
             let offset: f64 =
                 names.origins.iter().zip(row).map(|(origin, weight)| origin * f64::from(*weight)).sum();
             for column in crate::linear::extreme_indices(row, 20) {

@@ -143,9 +143,9 @@ pub(crate) trait Width: Copy {
     fn get(self) -> usize;
     /// Returns a row of zeros.
     fn zeros(self) -> Self::Row;
-    /// Computes scores = Σ_e values_e · weights[columns_e] over the entries e.
+    /// Sets `scores` to the sum of `values[e] * weights[columns[e]]` over all entries `e`.
     fn dot(self, weights: &impl Weights, columns: &[u32], values: &[f32], scores: &mut [f32]);
-    /// Computes weights[columns_e] += values_e · step for each entry e.
+    /// Adds `values[e] * step` to `weights[columns[e]]` for each entry `e`.
     fn add(self, weights: &mut TableMut<f32>, columns: &[u32], values: &[f32], step: &[f32]);
 }
 

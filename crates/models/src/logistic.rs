@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! l2:  F(w) = C Σ_i v_i ln(1 + exp(−y_i w·x_i)) + ½ ‖w‖²
-//! l1:  F(w) = C Σ_i v_i ln(1 + exp(−y_i w·x_i)) + ‖w‖₁        y_i = 1 for the greater label, −1 for the other
+//! l1:  F(w) = C Σ_i v_i ln(1 + exp(−y_i w·x_i)) + ‖w‖₁
 //! ```
 //!
-//! v_i is the weight of row i, or 1 for unweighted data. Every solver multiplies it into C, so the other
-//! formulas omit it.
+//! y_i is 1 for the positive class (the label that sorts last) and −1 for the other. v_i is the weight of
+//! row i, or 1 for unweighted data. Every solver multiplies v_i into C, so the other formulas omit it.
 //!
 //! # Solvers
 //!
@@ -34,8 +34,9 @@
 //! Every solver computes a lower bound on the optimum, so `relative_gap` bounds the distance from it.
 //! [`softmax`](crate::softmax) explains why dual ascent does not support bounded staleness.
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] differs in two ways: it has an
+//! intercept by default, and it also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto`
+//! then prefers (`linear/selection.rs`).
 
 mod details;
 pub mod dual;
@@ -77,7 +78,7 @@ pub struct Logistic {
     config: Config,
     /// The resolved solver. It is [`Solver::Auto`] only with `plbfgs`.
     solver: Solver,
-    /// Never [`Bias::Auto`].
+    /// The resolved kind of intercept, which is never [`Bias::Auto`].
     bias: Bias,
     /// Number of training rows.
     train_rows: usize,
@@ -194,7 +195,7 @@ impl Logistic {
     /// Returns [`Error::Usage`] if an unpenalized intercept is requested but not supported.
     fn resolve_bias(config: &Config, context: &TrainingContext) -> Result<Bias> {
         let name = Logistic::ABOUT.name;
-        let fits = || quasi_newton::check(name, context.shape.columns + 1, 1);
+        let check_size = || quasi_newton::check(name, context.shape.columns + 1, 1);
         let is_smooth =
             config.penalty == Penalty::L2 && matches!(config.solver, Solver::Auto | Solver::Newton);
         let is_synchronous = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
@@ -203,9 +204,9 @@ impl Logistic {
                 context,
                 "bias = free does not support stale reads; allowed: auto, true or false",
             ),
-            (Bias::Free, _) if is_smooth => fits().map(|()| Bias::Free),
+            (Bias::Free, _) if is_smooth => check_size().map(|()| Bias::Free),
             (Bias::Auto, _) if !is_smooth || !is_synchronous => Ok(Bias::None),
-            (Bias::Auto, Solver::Newton) => Ok(fits().map_or(Bias::None, |()| Bias::Free)),
+            (Bias::Auto, Solver::Newton) => Ok(check_size().map_or(Bias::None, |()| Bias::Free)),
             (Bias::Auto, _)
                 if quasi_newton::is_suitable(context.shape.columns + 1, 1, config.c, context.shape) =>
             {
@@ -408,15 +409,15 @@ impl Algorithm for Logistic {
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS).flat();
         let penalized = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
-        let square = 0.5 * penalized.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
+        let l2_penalty = 0.5 * penalized.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
         let penalty = match self.config.penalty {
-            Penalty::L2 => square,
+            Penalty::L2 => l2_penalty,
             Penalty::L1 => weights.iter().map(|w| f64::from(w.abs())).sum(),
         };
         let (penalty, dual) = match (&self.plbfgs, self.solver) {
             (Some(solver), _) => solver.penalty_and_bound(params),
             _ if self.bias == Bias::Free => (penalty, quasi_newton::lower_bound(params)),
-            (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - square),
+            (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - l2_penalty),
             (_, Solver::Coordinate) => (penalty, train.get("bound")),
             (_, Solver::Proximal) => (penalty, proximal::lower_bound(self, params)),
             _ => (penalty, newton::lower_bound(params)),
@@ -444,7 +445,7 @@ impl Algorithm for Logistic {
     }
 
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for the
-    /// greater label.
+    /// positive class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &[(1, 0)]));
     }

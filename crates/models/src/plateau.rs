@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The length of each of the two compared windows.
+/// The number of passes in each of the two windows that are compared.
 const WINDOW: usize = 5;
 
 /// A block's recent log-likelihoods in nats, oldest first. They are checkpointed with the block, so a resumed

@@ -9,6 +9,9 @@
 //! prox(v) = soft(v, l1 / L') / (1 + l2 / L'),   L' = L (1 + τ)
 //! ```
 //!
+//! Here f scales the loss, and soft is the soft threshold. L bounds the curvature of the loss term and τ is
+//! the delay; both are explained under "Step size".
+//!
 //! Rows are partitioned over lanes. In each clock, a lane computes its part of g at the weights it reads
 //! and adds the *difference* from its previous part to a shared table. The table therefore holds the sum of
 //! the lanes' latest gradients (the proximal incremental aggregated gradient method: Vanli, Gurbuzbalaban
@@ -49,7 +52,8 @@ pub(crate) const POWER_VECTORS: usize = 4;
 /// The number of sums that each lane contributes to the lower bound.
 pub(crate) const BOUND_SUMS: usize = 2;
 
-/// Returns the maximum age τ, in clocks, of the weights behind a step, given the staleness bound.
+/// Returns the maximum age τ, in clocks, of the weights that a step is computed from, given the staleness
+/// bound.
 pub(crate) fn delay(staleness: Option<u64>) -> u64 {
     2 * staleness.unwrap_or(ASSUMED).min(1 << 20) + 1
 }
@@ -61,8 +65,8 @@ pub(crate) struct Tables {
     pub(crate) gradient: usize,
     /// The power method's vectors, with shape (weights, [`POWER_VECTORS`]).
     pub(crate) power_vectors: usize,
-    /// The location of the [`BOUND_SUMS`] lower-bound sums of all lanes: a single-row table and the first
-    /// column.
+    /// The location of the [`BOUND_SUMS`] lower-bound sums of all lanes, as the index of a single-row table
+    /// and the column at which the sums start.
     pub(crate) bound_sums: (usize, usize),
 }
 
@@ -77,7 +81,8 @@ pub(crate) trait Problem {
     /// Returns the per-weight penalty.
     fn penalty(&self, params: &Params) -> Penalty;
 
-    /// Returns the maximum age τ, in clocks, of the weights behind a step with several lanes.
+    /// Returns the maximum age τ, in clocks, of the weights that a step is computed from if there are several
+    /// lanes.
     fn delay(&self) -> u64;
 
     /// Returns the indices of the solver's tables.

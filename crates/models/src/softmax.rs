@@ -7,9 +7,10 @@
 //! v_i is the weight of row i, or 1 for unweighted data. Every solver multiplies it into C, so the other
 //! formulas omit it.
 //!
-//! There is one weight vector per class, even with two classes. A binary model with the single vector w = w_1
-//! − w_0 and penalty ½‖w‖² has the same solution at twice this C, because ½‖w_0‖² + ½‖w_1‖² = ¼‖w‖². The
-//! weights have the layout (features, classes), so each nonzero of the data touches one contiguous row.
+//! There is one weight vector per class, even with two classes. A binary model with the single vector
+//! w = w_1 − w_0 and penalty ½‖w‖² has the same solution at twice this C, because the two penalties here sum
+//! to ¼‖w‖². The weights have the layout (features, classes), so each nonzero of the data touches one
+//! contiguous row.
 //!
 //! # Solvers
 //!
@@ -25,12 +26,13 @@
 //! # Strategies
 //!
 //! On V lanes, the dual solver relies on ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖² for the concurrent updates u_v. Synchronous
-//! strategies limit these to one clock of V lanes. Under `ssp`, `essp` and `asp`, updates from up to S + 1
-//! clocks are concurrent. The bound would then need a scale of V (S + 1), which averaging over V lanes does
-//! not cancel. Ascent would not be guaranteed, so these strategies are not supported.
+//! strategies limit these to one clock of V lanes. Under `ssp`, `essp` and `asp`, a staleness of S makes updates
+//! from up to S + 1 clocks concurrent. The bound would then need a scale of V (S + 1), which averaging over V
+//! lanes does not cancel. Ascent would not be guaranteed, so these strategies are not supported.
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! (`linear/plbfgs.rs`), which `solver=auto` then prefers (`linear/selection.rs`). That entry has an
+//! intercept by default.
 
 mod details;
 pub(crate) mod double_precision;
@@ -113,7 +115,7 @@ impl Default for Config {
 /// Multinomial logistic regression.
 #[derive(Clone, Debug)]
 pub struct Softmax {
-    /// The settings with `auto` resolved, except as noted at `plbfgs`.
+    /// The settings with `auto` resolved, except that `solver` stays `Auto` if `plbfgs` is in use.
     config: Config,
     train_rows: usize,
     features: usize,
@@ -126,8 +128,8 @@ pub struct Softmax {
 /// Above this value of C ‖x‖², which indicates unscaled features, dual ascent does not converge in a
 /// practical time.
 const MAX_DUAL_CONDITION: f64 = 1e4;
-/// The maximum number of weights for which `auto` then selects L-BFGS, which keeps about twenty copies of
-/// them.
+/// The maximum number of weights for which `auto` selects L-BFGS on unscaled data. L-BFGS keeps about twenty
+/// copies of the weights.
 const MAX_LBFGS_WEIGHTS: usize = 1 << 20;
 
 /// Index of the weight table, which has shape (features + bias, classes).

@@ -6,8 +6,9 @@
 //!
 //! v_i is the weight of row i, or 1 for unweighted data.
 //!
-//! With two classes there is one weight vector, and y = 1 for the greater label. With more, each class has a
-//! one-vs-rest vector, and F is the sum over classes. All vectors are trained in the same pass over the data.
+//! With two classes there is one weight vector, and y = 1 for the positive class (the label that sorts last).
+//! With more, each class has a one-vs-rest vector, and F is the sum over classes. All vectors are trained in
+//! the same pass over the data.
 //!
 //! # Solvers
 //!
@@ -22,7 +23,8 @@
 //! `auto` selects `newton` for the squared hinge with few features, and `dual` otherwise.
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! (`linear/plbfgs.rs`), which `solver=auto` then prefers (`linear/selection.rs`). That entry has an
+//! intercept by default.
 
 pub mod ascent;
 mod details;
@@ -108,7 +110,7 @@ impl Default for Config {
 /// Linear support vector machines.
 #[derive(Clone, Debug)]
 pub struct Svm {
-    /// The settings with `auto` resolved, except as noted at `plbfgs`.
+    /// The settings with `auto` resolved, except that `solver` stays `Auto` if `plbfgs` is in use.
     config: Config,
     train_rows: usize,
     features: usize,
@@ -168,8 +170,8 @@ impl Svm {
         }
     }
 
-    /// Returns the upper bound on a dual variable and the curvature D that the loss adds, for a row of weight
-    /// 1.
+    /// Returns the upper bound on a dual variable and the curvature that the loss adds to the dual objective
+    /// (D in [`ascent`]). Both are for a row of weight 1.
     fn dual_parameters(&self) -> (f32, f32) {
         match self.config.loss {
             Loss::Hinge => (self.config.c as f32, 0.0),
@@ -360,7 +362,7 @@ impl Algorithm for Svm {
     }
 
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
-    /// each class. With two classes, it lists only the greater label.
+    /// each class. With two classes, it lists only the positive class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let is_binary = self.columns() == 1;
         let columns: Vec<(usize, usize)> =

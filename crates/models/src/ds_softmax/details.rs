@@ -18,8 +18,9 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "bias",
             "auto, true or false",
-            "adds an intercept: true is penalized like a weight; auto: unpenalized with solver=plbfgs or newton, else true, \
-             but zero for normalized sparse rows on several lanes unless the solver is pcg",
+            "adds an intercept: true is penalized like a weight; auto is unpenalized with solver=plbfgs \
+             or newton and penalized otherwise, except that it stays zero for normalized sparse rows \
+             on several lanes with a solver other than pcg",
         )
         .before("false"),
         setting(
@@ -35,23 +36,81 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "for solver=dual on more than one lane: the number of passes over the rows per visit of a \
              class block",
         ),
-        setting("rate", "above 0", "for solver=stochastic: the learning rate in epoch t (from 0) is rate / √(1 + t)"),
+        setting(
+            "rate",
+            "above 0",
+            "for solver=stochastic: the learning rate in epoch t (from 0) is rate / √(1 + t)",
+        ),
         STANDARDIZE,
         AUTO_RULES,
     ],
     tables: &[
-        table("weights", "classes x (features + bias)", "one row per class; blocks of classes rotate between lanes"),
-        table("trial", "(features + bias) x classes", "solver=plbfgs or newton: the point being evaluated; working memory, not saved"),
-        table("gradient", "(features + bias) x classes", "solver=plbfgs or newton: the gradient of the loss; pcg: of the objective, transposed; working memory, not saved"),
-        table("point", "(features + bias) x classes", "solver=newton: the last accepted point; working memory, not saved"),
-        table("slope", "(features + bias) x classes", "solver=newton: the gradient at the accepted point; pcg: the previous gradient, transposed; working memory, not saved"),
-        table("direction", "(features + bias) x classes", "solver=newton, or transposed for pcg: the search direction; working memory, not saved"),
-        table("steps", "10 (features + bias) x classes", "solver=newton: recent steps; working memory, not saved"),
-        table("changes", "10 (features + bias) x classes", "solver=newton: recent gradient changes; working memory, not saved"),
-        table("curvature", "1 x triangle of (features + bias)", "solver=newton: the Hessian approximation; pcg: classes x 3, total curvature and progress; working memory, not saved"),
-        table("factor", "1 x triangle of (features + bias)", "solver=newton: the Cholesky factor of the Hessian; working memory, not saved"),
-        table("search_state", "1 x fields", "solver=plbfgs, newton or pcg (3 rows): line search state; working memory, not saved"),
-        table("moments", "(features + bias) x 2 classes", "solver=plbfgs: curvature-weighted feature sums; pcg: the same as classes x 2 (features + bias); working memory, not saved"),
+        table(
+            "weights",
+            "classes x (features + bias)",
+            "one row per class; blocks of classes rotate between lanes",
+        ),
+        table(
+            "trial",
+            "(features + bias) x classes",
+            "solver=plbfgs or newton: the point being evaluated; working memory, not saved",
+        ),
+        table(
+            "gradient",
+            "(features + bias) x classes",
+            "solver=plbfgs or newton: the gradient of the loss; solver=pcg: the transposed gradient of the \
+         objective; working memory, not saved",
+        ),
+        table(
+            "point",
+            "(features + bias) x classes",
+            "solver=newton: the last accepted point; working memory, not saved",
+        ),
+        table(
+            "slope",
+            "(features + bias) x classes",
+            "solver=newton: the gradient at the accepted point; pcg: the previous gradient, transposed; working memory, not saved",
+        ),
+        table(
+            "direction",
+            "(features + bias) x classes",
+            "solver=newton or pcg: the search direction, transposed for pcg; working memory, not saved",
+        ),
+        table(
+            "steps",
+            "10 (features + bias) x classes",
+            "solver=newton: recent steps; working memory, not saved",
+        ),
+        table(
+            "changes",
+            "10 (features + bias) x classes",
+            "solver=newton: recent gradient changes; working memory, not saved",
+        ),
+        table(
+            "curvature",
+            "1 x k (k + 3) / 2",
+            "solver=newton: the lower triangle and diagonal of the Hessian approximation, with k = features \
+         + bias; solver=pcg: each class's total curvature and progress counters (classes x 3); working \
+         memory, not saved",
+        ),
+        table(
+            "factor",
+            "1 x k (k + 3) / 2",
+            "solver=newton: the Cholesky factor of the Hessian, with k = features + bias; working memory, \
+         not saved",
+        ),
+        table(
+            "search_state",
+            "1 x 8 (newton) or 1 x 22 (plbfgs)",
+            "solver=plbfgs, newton or pcg: line search state, which has 3 longer rows for pcg; working \
+         memory, not saved",
+        ),
+        table(
+            "moments",
+            "(features + bias) x 2 classes",
+            "solver=plbfgs or pcg: curvature-weighted feature sums, of shape classes x 2 (features + bias) \
+         for pcg; working memory, not saved",
+        ),
         TABLE_NOTES[1],
         TABLE_NOTES[2],
         TABLE_NOTES[3],
@@ -79,8 +138,14 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "fraction of test rows classified correctly; a class not seen in training counts as an \
              error; higher is better",
         ),
-        test_metric("test_log_loss", "mean -log p(class) in nats, over test rows whose class was seen in training; lower is better"),
-        test_metric("micro_f1", "micro-averaged F1 on the test rows, which equals test_accuracy; higher is better"),
+        test_metric(
+            "test_log_loss",
+            "mean -log p(class) in nats, over test rows whose class was seen in training; lower is better",
+        ),
+        test_metric(
+            "micro_f1",
+            "micro-averaged F1 on the test rows, which equals test_accuracy; higher is better",
+        ),
         test_metric(
             "macro_f1",
             "mean F1 over the classes that occur in the test labels or predictions; higher is better",

@@ -45,7 +45,7 @@ pub(super) struct Pass<'a> {
     pub(super) duals: &'a mut [f32],
     /// Number of resident classes.
     pub(super) classes: usize,
-    /// The reserve, unless all classes are resident.
+    /// The reserve class, or `None` if all classes are resident.
     pub(super) reserve: Option<&'a mut Reserve>,
     /// The weights of the resident classes, followed by those of the reserve.
     pub(super) tile: &'a mut Tile,

@@ -28,11 +28,12 @@ pub(super) fn initial_statistics(rows: usize) -> Vec<f32> {
     [-1e30, 0.0, 0.0, 0.0, 0.0, 0.0].repeat(rows)
 }
 
-/// Above this dual variable p, the single-precision rounding error is about a thousandth of 1 − p or more.
+/// If a dual variable p exceeds this value, its single-precision rounding error is about a thousandth of 1 −
+/// p or more, so its entropy is computed in double precision.
 const NEAR_ONE: f32 = 0.999_9;
 
-/// A chunk of 16 classes is skipped if its total deviation is below this value, which is less than the
-/// rounding error of the dual variables.
+/// A chunk of 16 classes is not added to the excess if its Σ |a − â| is at most this value, which is less
+/// than the rounding error of the dual variables. [`Duals`] defines a and â.
 const MIN_SHIFT: f32 = 1e-7;
 
 /// A kernel that adds the classes of one tile to the statistics of every row.
@@ -49,13 +50,19 @@ pub(super) struct Visit<'a> {
     pub(super) bias: Option<usize>,
     /// The dual variables of these classes, if there are any.
     pub(super) duals: Option<Duals<'a>>,
-    /// (rows, FIELDS): the maximum margin, Σ exp(margin − maximum) over the other classes, the best class,
-    /// the margin of the true class, −Σ â ln â, and Σ (a − â) margin.
+    /// The running statistics, of shape (rows, [`FIELDS`]). The fields of a row are:
+    ///
+    /// - the maximum margin
+    /// - Σ exp(margin − maximum) over all classes except the best one
+    /// - the best class
+    /// - the margin of the true class
+    /// - the entropy −Σ â ln â of the normalized dual variables (see [`Duals`])
+    /// - the *shift* Σ (a − â) × margin, which corrects the lower bound for the normalization
     pub(super) statistics: &'a mut [f32],
 }
 
-/// The dual variables of the resident classes. A row's variables may not sum to 1 over all classes, so the
-/// bound uses the normalized â_i = a_i / Σ_k a_ik.
+/// The dual variables a of the resident classes. A row's variables need not sum to 1 over all classes, so the
+/// lower bound uses the normalized variables â_i = a_i / Σ_k a_ik.
 pub(super) struct Duals<'a> {
     /// The variables in row-major order.
     pub(super) values: &'a [f32],
@@ -63,8 +70,8 @@ pub(super) struct Duals<'a> {
     pub(super) stride: usize,
     /// The offset of the tile's first class within a row.
     pub(super) start: usize,
-    /// The reserve and a zeroed accumulator for Σ_i (a_i − â_i) x_i, or `None` if all rows are already
-    /// normalized.
+    /// The reserve and a zeroed accumulator for the *excess* Σ_i (a_i − â_i) x_i, or `None` if all rows are
+    /// already normalized.
     pub(super) excess: Option<(&'a Reserve, &'a mut Tile)>,
 }
 

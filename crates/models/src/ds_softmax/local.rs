@@ -8,14 +8,14 @@ use dunlin_math::loops::{exp, ln};
 use serde::{Deserialize, Serialize};
 
 /// The state of a data block. For each class block, it holds the dual variables of the rows or, for the
-/// stochastic solver, their log-masses.
+/// stochastic solver, their *log-masses*: the log-sum-exp of each row's margins over the block's classes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Local {
     /// ‖x‖² of each row, including the bias column.
     pub squares: Vec<f32>,
     /// The state for each class block.
     pub parts: Vec<Part>,
-    /// The dual solver's reserve class, unless all classes are resident at once.
+    /// The dual solver's reserve class, or `None` if all classes are resident at once.
     pub reserve: Option<Reserve>,
     /// For the stochastic solver: −ln Σ_k exp(w_k·x) of each row, from the previous epoch. For conjugate
     /// gradients: each row's normalizers at the trial steps.

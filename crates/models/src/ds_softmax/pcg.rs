@@ -1,7 +1,8 @@
 //! Preconditioned nonlinear conjugate gradients on rotating class blocks.
 //!
 //! The method uses only sums over rows and classes, so the number of lanes and the order of the visits affect
-//! nothing but rounding. A row's probabilities depend on all classes, so an iteration takes two laps:
+//! nothing but rounding. A *lap* is one full rotation, in which every class block visits every lane. A row's
+//! probabilities depend on all classes, so an iteration takes two laps:
 //!
 //! 1. The *search lap* forms the direction d and evaluates F(W + t d) and its slope for several steps t.
 //! 2. The *gradient lap* takes the best step and accumulates the gradient g and the curvature there, with the
@@ -10,19 +11,24 @@
 //! Initialization is a gradient lap at zero weights. Each epoch is one lap, so the weights change in every
 //! second epoch.
 //!
-//! The direction is d = −z + β d with z = P⁻¹g and the β of Hestenes and Stiefel. P is the preconditioner of
-//! `plbfgs` without its dense block: I + diag(Σ h (x − μ)²) + (Σ h) μ μᵀ for each class, where h is a row's
-//! curvature and μ the h-weighted mean of the rows. The mean of z over the classes is subtracted, because it
-//! would change no probability and only add to the penalty.
+//! The direction is updated as d ← −z + β d, with z = P⁻¹g and the β of Hestenes and Stiefel. P is the
+//! preconditioner of `plbfgs` without its dense block. For each class,
+//!
+//! ```text
+//! P = I + diag(Σ h (x − μ)²) + (Σ h) μ μᵀ
+//! ```
+//!
+//! where h is a row's curvature and μ the h-weighted mean of the rows. The mean of z over the classes is
+//! subtracted from z, because a step along that mean would change no probability and only add to the penalty.
 //!
 //! A step is taken only if it lowers F (`pcg/line_search.rs`). F is 1-strongly convex, so F − ½‖g‖² is a lower
 //! bound on the optimum. It equals the dual objective at the predicted probabilities.
 //!
 //! # Shared state
 //!
-//! Vectors rotate with their classes. The first unit that visits a class block in a lap *opens* it, and the
-//! unit that adds the last rows *closes* it. Sums over all lanes go through [`SEARCH_STATE`], which the engine
-//! merges between laps.
+//! The direction, gradients and curvature sums of a class rotate with its weights. The first unit that visits
+//! a class block in a lap *opens* it, and the unit that adds the last rows *closes* it. Sums over all lanes go
+//! through [`SEARCH_STATE`], which the engine merges between laps.
 
 mod kernels;
 mod line_search;
@@ -42,7 +48,8 @@ use std::ops::Range;
 const DIRECTION: usize = 1;
 const GRADIENT: usize = 2;
 const PREVIOUS_GRADIENT: usize = 3;
-/// Σ h x followed by Σ h x² for each class. Closing a gradient lap replaces Σ h x with z.
+/// The curvature sums of each class, Σ h x followed by Σ h x². Closing a class block in a gradient lap
+/// replaces Σ h x with the preconditioned gradient z.
 const MOMENTS: usize = 4;
 /// A [`ClassState`] for each class.
 const CLASS_STATE: usize = 5;
@@ -50,14 +57,14 @@ const CLASS_STATE: usize = 5;
 /// lap n − 1 and clears the row of lap n + 1.
 const SEARCH_STATE: usize = 6;
 
-/// β is dropped if it would cancel more than this fraction of the descent along −z.
+/// β is set to 0 if the term β d would cancel more than this fraction of the descent along −z.
 const MAX_LOST_DESCENT: f64 = 0.9;
 
 /// The state that rotates with a class.
 #[repr(C)]
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
 struct ClassState {
-    /// Σ h.
+    /// The total curvature Σ h over the rows.
     curvature: f64,
     /// Number of laps in which the class was closed.
     laps: f64,
@@ -65,15 +72,16 @@ struct ClassState {
     rows: f64,
 }
 
-/// The sums of one lap over all lanes. y is the change of the gradient in the last step.
+/// The sums of one lap over all lanes.
 #[repr(C)]
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
 struct LapSums {
     /// The current line search. Only the unit that opens class 0 writes it.
     search: Search,
-    /// From a search lap.
+    /// The objective and its slope at the trial steps, accumulated in a search lap.
     line: Line,
-    /// From a gradient lap: g·z, g·d, y·z and y·d.
+    /// The dot products g·z, g·d, y·z and y·d, accumulated in a gradient lap. y is the change in the gradient
+    /// over the last step.
     products: [f64; 4],
 }
 
@@ -89,7 +97,7 @@ fn update_class_state(params: &mut Params, class: usize, update: impl FnOnce(&mu
     update(bytemuck::from_bytes_mut(bytemuck::cast_slice_mut(table.row_mut(class))));
 }
 
-/// Returns the sums of `lap` and its Σ z.
+/// Returns the sums of `lap`, and the sum of its preconditioned gradients z over the classes.
 fn lap_sums(params: &Params, lap: usize) -> (LapSums, &[f64]) {
     let (fields, total) = params.table::<f64>(SEARCH_STATE).row(lap % 3).split_at(LAP_FIELDS);
     (*bytemuck::from_bytes(bytemuck::cast_slice(fields)), total)
@@ -204,7 +212,8 @@ impl DsSoftmax {
         Ok(())
     }
 
-    /// Sets the direction of `classes` and adds the penalty's terms to the line.
+    /// Sets the search direction of `classes` and adds their penalty at each trial step to the lap's
+    /// [`Line`].
     fn form_direction(&self, params: &mut Params, lap: usize, classes: Range<usize>) {
         let (previous, total) = lap_sums(params, lap - 1);
         let beta = conjugacy(&previous) as f32;
@@ -223,8 +232,8 @@ impl DsSoftmax {
         update_lap_sums(params, lap, |sums, _| sums.line.add_penalty(steps, product, square));
     }
 
-    /// Adds the resident classes to the rows' normalizers at each of `steps`. The last visit adds the rows'
-    /// loss to the line.
+    /// Adds the resident classes to the rows' normalizers at each of `steps`. The last visit of the lap also
+    /// adds the rows' loss to the lap's [`Line`].
     fn search_visit(
         &self,
         unit: &Unit,
@@ -258,21 +267,24 @@ impl DsSoftmax {
                 (gradient.row(class), previous.row(class), direction.row(class));
             let (sums, squares) = moments.row_mut(class).split_at_mut(width);
             let (mut numerator, mut denominator) = (0.0, curvature);
-            for at in 0..width {
-                let sum = f64::from(sums[at]);
-                diagonal[at] = 1.0 + (f64::from(squares[at]) - sum * sum / curvature).max(0.0);
-                numerator += sum / diagonal[at] * f64::from(gradient[at]);
-                denominator += sum / diagonal[at] * sum;
+            for feature in 0..width {
+                let sum = f64::from(sums[feature]);
+                diagonal[feature] = 1.0 + (f64::from(squares[feature]) - sum * sum / curvature).max(0.0);
+                numerator += sum / diagonal[feature] * f64::from(gradient[feature]);
+                denominator += sum / diagonal[feature] * sum;
             }
             if !diagonal.iter().all(|value| value.is_finite()) {
                 return false;
             }
             let factor = numerator / denominator;
-            for at in 0..width {
-                let (g, d) = (f64::from(gradient[at]), f64::from(direction[at]));
-                let (y, z) = (g - f64::from(previous[at]), (g - factor * f64::from(sums[at])) / diagonal[at]);
-                sums[at] = z as f32;
-                total[at] += z;
+            for feature in 0..width {
+                let (g, d) = (f64::from(gradient[feature]), f64::from(direction[feature]));
+                let (y, z) = (
+                    g - f64::from(previous[feature]),
+                    (g - factor * f64::from(sums[feature])) / diagonal[feature],
+                );
+                sums[feature] = z as f32;
+                total[feature] += z;
                 products.iter_mut().zip([g * z, g * d, y * z, y * d]).for_each(|(sum, term)| *sum += term);
             }
         }
@@ -296,7 +308,8 @@ impl DsSoftmax {
     }
 }
 
-/// Moves the weights of `classes` by `step` along the direction, and resets their gradient to the penalty's.
+/// Moves the weights of `classes` by `step` along the direction, and resets their gradient to the gradient of
+/// the penalty.
 fn take_step(params: &mut Params, classes: Range<usize>, step: f32) {
     for class in classes {
         let [mut weights, direction, mut gradient, mut previous, mut moments] =

@@ -2,9 +2,10 @@
 //! together.
 //!
 //! If every distribution must sum to 1, a lane can move mass only within its resident class block. Each data
-//! block therefore has an extra class, the *reserve*, which is always resident. Example i has mass r_i in the
-//! reserve, with Σ_k a_ik + r_i = 1 + ε, and r_i = ε at the optimum. Let Δ_i = ε − r_i = Σ_k a_ik − 1. For
-//! fixed multipliers τ, the solver maximizes the augmented Lagrangian (Hestenes 1969, Powell 1969) of the
+//! block therefore has an extra class, the *reserve*, which is always resident. Example i has dual variables a_ik
+//! and mass r_i in the reserve. For a constant ε, they satisfy Σ_k a_ik + r_i = 1 + ε, and r_i = ε at the
+//! optimum. Let Δ_i = ε − r_i = Σ_k a_ik − 1, and let H be the entropy. For fixed multipliers τ and penalty
+//! coefficient γ, the solver maximizes the augmented Lagrangian (Hestenes 1969, Powell 1969) of the
 //! constraint Δ = 0:
 //!
 //! ```text
@@ -18,8 +19,12 @@
 //!
 //! The reserve then behaves like any other class, with margin ln ε + τ_i + v·x_i, weights v = γ C Σ_b Δ_i x_i
 //! and γ times the curvature. Every visit increases L, on any number of lanes. After each epoch, the
-//! multipliers move toward the values that would give the same margin for the reserve at r_i = ε: τ_i += s
-//! (v·x_i − ln(r_i / ε)).
+//! multipliers move toward the values that would give the same margin for the reserve at r_i = ε. With step
+//! size s, the update is
+//!
+//! ```text
+//! τ_i += s (v·x_i − ln(r_i / ε))
+//! ```
 //!
 //! # Safeguard
 //!
@@ -38,9 +43,14 @@ use serde::{Deserialize, Serialize};
 /// enforces the constraint less tightly.
 pub(super) const RESERVE_MASS: f32 = 0.1;
 
-/// Returns the initial γ for B data blocks and K classes: max(0.3, B²/100) min(1, √(20/K)). The formula was
-/// tuned on 20 Newsgroups and LSHTC1-small (1,139 classes) with 2 to 16 lanes. The safeguard corrects it on
-/// other data.
+/// Returns the initial γ for B data blocks and K classes:
+///
+/// ```text
+/// max(0.3, B² / 100) × min(1, √(20 / K))
+/// ```
+///
+/// The formula was tuned on 20 Newsgroups and LSHTC1-small (1,139 classes) with 2 to 16 lanes. The safeguard
+/// corrects it on other data.
 fn initial_penalty(blocks: f64, classes: usize) -> f32 {
     ((0.01 * blocks * blocks).max(0.3) * (20.0 / classes.max(1) as f64).sqrt().min(1.0)) as f32
 }

@@ -23,9 +23,9 @@ pub(super) struct Pass<'a> {
     pub(super) classes: usize,
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
-    /// −ln Z of each row, from the previous epoch.
+    /// Each row's auxiliary variable −ln Σ_k exp(w_k·x), from the previous epoch.
     pub(super) offsets: &'a [f32],
-    /// Receives each row's log-mass of the resident classes.
+    /// Receives each row's log-sum-exp of the margins of the resident classes.
     pub(super) log_mass: &'a mut [f32],
     /// The learning rate η.
     pub(super) rate: f32,

@@ -22,8 +22,7 @@ pub(super) fn padded_width(classes: usize) -> usize {
 
 /// Number of classes transposed together. Each class's row is a separate memory stream.
 const TRANSPOSE_CLASSES: usize = 16;
-/// Number of features transposed together. Their tile rows, which are pages apart, stay in cache until all
-/// classes are copied.
+/// Number of features transposed together. Their tile rows stay in cache until all classes are copied.
 const TRANSPOSE_FEATURES: usize = 64;
 /// Tiles above this size do not fit in the fast caches and are prefetched.
 const PREFETCH_THRESHOLD_BYTES: usize = 1600 << 10;

@@ -42,9 +42,9 @@ pub(crate) fn factorize(triangle: &mut [f64], size: usize) {
     }
 }
 
-/// Estimates A over all data rows from the triangle of a sample and the exact diagonal. The result has the
-/// exact diagonal and `correlation_scale` times the sample's correlations. Directions that are missing from
-/// the sample thus keep part of the diagonal; steps along them would otherwise be too long.
+/// Estimates A over all data rows, given the triangle of a sample of rows and the exact diagonal. The result
+/// has the exact diagonal and `correlation_scale` times the sample's correlations. A scale below 1 leaves
+/// some curvature in directions that the sample does not cover; steps along them would otherwise be too long.
 #[inline(always)]
 pub(crate) fn rescale_to_diagonal(triangle: &mut [f64], diagonal: &[f64], correlation_scale: f64) {
     let mut scales = vec![0.0; diagonal.len()];

@@ -5,7 +5,8 @@
 //! loss Σ_i l_i(x_i·W)    gradient Σ_i x_i l_i'ᵀ    curvature Σ_i r_i x_i x_iᵀ
 //! ```
 //!
-//! Each row's terms are multiplied by C and by the row's weight.
+//! Here l_i is the loss of row i, l_i' its derivative with respect to the scores, and r_i its second
+//! derivative. Each row's terms are multiplied by C and by the row's weight.
 //!
 //! Rows with many nonzeros are expanded to dense form and processed four at a time, so the weights are read
 //! once per four rows. Sparser rows are processed entry by entry. Every sum runs over rows and columns in
@@ -32,11 +33,12 @@ pub(crate) trait Loss: Copy {
 /// Number of rows that the dense path processes together.
 pub(super) const ROW_BATCH: usize = 4;
 
-/// The kernel for one pass. Weight columns are split into groups, and the weights and gradient have the
-/// layout (groups, weight rows, [`group_width`]).
+/// The kernel for one pass. The weight matrix has one *weight row* per feature or intercept, and one column
+/// per output. Its columns are split into groups, and the weights and gradient have the layout (groups,
+/// weight rows, [`group_width`]).
 pub(crate) struct Pass<'a, L> {
     pub(super) rows: Rows<'a>,
-    /// The class of each row; none is unknown.
+    /// The class of each row. No row may have an unknown class.
     pub(super) classes: &'a [u32],
     /// Number of weight rows: the features, plus one for the intercept.
     pub(super) size: usize,
@@ -45,15 +47,15 @@ pub(crate) struct Pass<'a, L> {
     /// Number of weight columns.
     pub(super) columns: usize,
     pub(super) loss: L,
-    /// Only every n-th batch of four rows contributes to the curvature triangle.
+    /// Only one in every `sample_period` batches of four rows contributes to the curvature triangle.
     pub(super) sample_period: usize,
     /// The weight C of the loss.
     pub(super) c: f64,
     pub(super) weights: &'a [f64],
     /// The gradient accumulator.
     pub(super) gradient: &'a mut [f64],
-    /// The curvature accumulator: the lower triangle over the sampled rows, followed by the diagonal over all
-    /// rows. There is either one for all columns or one per column.
+    /// The curvature accumulators: either one shared by all columns or one per column. Each holds the lower
+    /// triangle summed over the sampled rows, followed by the diagonal summed over all rows.
     pub(super) curvature: Option<&'a mut [f64]>,
 }
 

@@ -4,12 +4,12 @@
 //! F(W, b) = C Σ_i v_i loss_i(x_i·W + b) + ½ Σ_j s_j² ‖W_j‖²        or  + Σ_j s_j |W_j|  with the L1 penalty
 //! ```
 //!
-//! The scale s_j is the standard deviation of a standardized feature and otherwise 1, so weights stay in the
-//! units of the data.
+//! v_i is the weight of row i. The scale s_j is the standard deviation of feature j if that feature is
+//! standardized, and 1 otherwise, so weights stay in the units of the data.
 //!
-//! Each epoch evaluates one trial point. Lanes only add up sums over their rows (`evaluate`), so their number
-//! affects nothing but rounding. Every rank then makes the same decision (`search`). All state is kept in
-//! tables and is therefore checkpointed.
+//! Each epoch evaluates one trial point. Lanes only add up sums over their rows (`evaluate`), so the number
+//! of lanes affects nothing but rounding. Every rank then makes the same decision to accept or reject the
+//! point (`search`). All state is kept in tables and is therefore checkpointed.
 
 mod bound;
 mod direction;
@@ -29,21 +29,24 @@ use dunlin_math::isa::{self, Isa};
 
 /// The model's table, in single precision: the best point so far. All other tables are in double precision.
 const WEIGHTS: usize = 0;
-/// (inputs, outputs): the point that this epoch evaluates.
+/// The point that this epoch evaluates, of shape (inputs, outputs). An *input* is a feature or the intercept.
 const TRIAL: usize = 1;
-/// (inputs, outputs): accumulates the gradient of the loss.
+/// The accumulator for the gradient of the loss, of shape (inputs, outputs).
 const GRADIENT: usize = 2;
-/// (inputs, 2 outputs): accumulates Σ h x and Σ h x², where h is the curvature of a row's loss.
+/// The accumulators for Σ h x and Σ h x², of shape (inputs, 2 × outputs), where h is the curvature of a row's
+/// loss.
 const MOMENTS: usize = 3;
-/// (2 outputs, triangle + 1): accumulators of Σ h x xᵀ over the dense block and Σ h, then their last centered
-/// values.
+/// The *dense block*: the part of the preconditioner that includes correlations between features. Each row
+/// holds the packed triangle of Σ h x xᵀ over the block's features, followed by Σ h. The first `outputs` rows
+/// are accumulators, and the next `outputs` rows hold the centered sums of the last refresh.
 const DENSE_BLOCK: usize = 4;
-/// (inputs, 3): the penalty's coefficient; the position in the dense block counted from 1, or 0; and the
-/// geometric mean of the nonzero magnitudes.
+/// Per-input constants, of shape (inputs, 3). The columns are the penalty coefficient, the one-based position
+/// in the dense block (0 if the input is not in it), and the geometric mean of the feature's nonzero
+/// magnitudes.
 const FEATURES: usize = 5;
-/// One row for each [`Vector`], then a ring of (step, gradient change) pairs.
+/// One row for each [`Vector`], then a ring buffer of (step, gradient change) pairs.
 const VECTORS: usize = 6;
-/// One row: [`State`].
+/// A single row that holds the [`State`].
 const STATE: usize = 7;
 
 /// Descriptions of the tables that only this solver has.
@@ -83,13 +86,13 @@ enum Vector {
     /// The gradient of the smooth part of F at that point.
     Gradient,
     Direction,
-    /// The h-weighted feature means μ.
+    /// The feature means μ, weighted by the row curvatures h.
     Means,
-    /// Σ h (x − μ)².
+    /// The curvature-weighted sum of squared deviations of each feature, Σ h (x − μ)².
     Scatter,
 }
 
-/// The first row of the ring in [`VECTORS`].
+/// The first row of the ring buffer in [`VECTORS`].
 const HISTORY: usize = Vector::Scatter as usize + 1;
 
 impl Vector {
@@ -135,10 +138,10 @@ struct State {
     /// Number of rows evaluated in this epoch, and their loss.
     rows_seen: f64,
     loss: LossSums,
-    /// Number of accepted points, and the number at which the preconditioner is next recomputed.
+    /// Number of accepted points, and the count at which the preconditioner is next recomputed.
     accepted: f64,
     next_refresh: f64,
-    /// Number of pairs written to the ring since it was last cleared.
+    /// Number of pairs written to the ring buffer since it was last cleared.
     pairs: f64,
     /// The smooth objective at the accepted point, and its derivative along the direction.
     value: f64,
@@ -153,13 +156,14 @@ struct State {
     /// The lowest exact objective so far, and a lower bound on the optimum.
     best: f64,
     bound: f64,
-    /// L1 penalty: the fraction by which the diagonal of the preconditioner is increased.
+    /// For the L1 penalty, the fraction by which the diagonal of the preconditioner is increased.
     damping: f64,
-    /// Hinge: the width of the quadratic zone.
+    /// For hinge losses, the width γ of the range of margins in which the smoothed loss is quadratic.
     smoothing: f64,
-    /// Hinge: the width with which this epoch updates the multipliers, or 0 to keep them.
+    /// For hinge losses, the width γ with which this epoch updates the Lagrange multipliers, or 0 to leave
+    /// them unchanged.
     update_smoothing: f64,
-    /// Hinge: exact loss minus minorant at the last update of the multipliers.
+    /// For hinge losses, the exact loss minus its linear lower bound at the last update of the multipliers.
     last_slack: f64,
 }
 
@@ -210,11 +214,12 @@ pub(crate) struct Plbfgs {
     outputs: usize,
     /// Number of features in the dense block.
     block: usize,
-    /// Whether there are many features and fewer rows than nonzeros per row.
+    /// Whether the data has so few rows that its Hessian has low rank: there are many features, and fewer
+    /// rows than nonzeros per row.
     is_low_rank: bool,
     /// Maximum number of accepted steps between two computations of the preconditioner.
     refresh_period: f64,
-    /// Capacity of the ring, in pairs.
+    /// Capacity of the ring buffer, in pairs.
     history: usize,
     /// Whether the model's table has one row per output.
     is_transposed: bool,
@@ -315,7 +320,7 @@ impl Plbfgs {
         self.objective.loss == Loss::Hinge || (self.objective.loss == Loss::SquaredHinge && self.is_low_rank)
     }
 
-    /// Returns the input of the unpenalized intercept, if there is one.
+    /// Returns the input index of the unpenalized intercept, if there is one.
     fn free_intercept(&self) -> Option<usize> {
         (self.penalized < self.inputs).then_some(self.penalized)
     }

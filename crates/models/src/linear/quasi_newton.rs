@@ -5,9 +5,11 @@
 //! F(W, b) = C Σ_i l_i(x_i·W + b) + ½ ‖W‖²
 //! ```
 //!
-//! The intercept b is unpenalized. A penalized intercept is a row of W instead.
+//! l_i is the loss of row i. The intercept b is unpenalized; a penalized intercept is a row of W instead. The
+//! weight matrix has one *weight row* for each feature and for the intercept, and one column per output.
 //!
-//! During a clock, every lane adds the gradient of its rows, and H when it is due, to shared tables.
+//! During a clock, every lane adds the gradient of its rows, and the curvature matrix H (defined below) when
+//! it is due, to shared tables.
 //! `end_clock` passes the sums to the [`Search`], which accepts or rejects the trial point and sets
 //! the next one. All state is kept in tables and is therefore checkpointed, and all ranks compute bitwise
 //! identical results. The solver uses double precision because features can have any magnitude. The model is
@@ -27,10 +29,20 @@
 //! and from which rows ([`HessianRefresh`]). If H is exact for every column and recomputed at every point,
 //! the method is Newton's method.
 //!
-//! F − ½‖W‖² is convex, so F* ≥ F(W) − ½‖∇F(W)‖² at any W. The solver keeps the best such bound. With an
-//! unpenalized intercept, the bound uses the gradient with the scores s of the mean row m held fixed, ∇_W F −
-//! m ∇_b Fᵀ, and assumes that s is within 2 |s| + [`SCORE_RADIUS`] of its optimal value. Beyond that distance
-//! a loss would be below e^-10.
+//! # Lower bound
+//!
+//! F − ½‖W‖² is convex, so the optimum F* is at least F(W) − ½‖∇F(W)‖² for any W. The solver keeps the best
+//! such bound.
+//!
+//! That argument does not cover an unpenalized intercept. Let m be the curvature-weighted mean feature row
+//! and s its scores. The bound then uses the gradient at fixed s,
+//!
+//! ```text
+//! ∇_W F − m ∇_b Fᵀ
+//! ```
+//!
+//! and assumes that s is within 2 |s| + [`SCORE_RADIUS`] of its optimal value. Otherwise the optimal score
+//! of the mean row would exceed 10 in magnitude, which corresponds to a class probability below e^-10.
 
 use super::cholesky::{axpy, eliminate_last, factorize, inner, rescale_to_diagonal, row_start, solve};
 use super::pass::{Loss, Pass, curvature_size, group_width};
@@ -40,8 +52,8 @@ use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
-/// Up to this number of weight rows, recomputing the curvature from a sample of rows is cheap.
-pub(super) const MAX_NARROW_ROWS: usize = 512;
+/// Up to this number of weight rows, recomputing H during training is cheap.
+pub(super) const MAX_ROWS_FOR_CHEAP_HESSIAN: usize = 512;
 /// Maximum number of weight rows. The curvature and its factor are then 2048 × 2048 triangles of 16 MB each.
 const MAX_ROWS: usize = 2048;
 /// Maximum number of weights. The solver keeps more than twenty copies of them.
@@ -64,7 +76,7 @@ const POINT: usize = 3;
 const POINT_GRADIENT: usize = 4;
 /// The search direction.
 const DIRECTION: usize = 5;
-/// A ring of the last [`HISTORY`] steps between accepted points.
+/// A ring buffer of the last [`HISTORY`] steps between accepted points.
 const STEPS: usize = 6;
 /// The change in the gradient over each of those steps.
 const CHANGES: usize = 7;
@@ -72,7 +84,7 @@ const CHANGES: usize = 7;
 const CURVATURE: usize = 8;
 /// The latest Cholesky factor L, with H = L Lᵀ.
 const FACTOR: usize = 9;
-/// One row: [`State`].
+/// A single row that holds the [`State`].
 const STATE: usize = 10;
 
 /// Returns whether the solver's working memory is small enough for weights of shape (`rows`, `columns`).
@@ -88,7 +100,7 @@ fn fits(rows: usize, columns: usize) -> bool {
 pub(crate) fn is_suitable(rows: usize, columns: usize, c: f64, data: &Shape) -> bool {
     let is_mostly_dense = data.entries / data.rows.max(1) >= rows / 8;
     let is_ill_conditioned = c * data.mean_weight() * data.mean_square > MAX_DUAL_CONDITION;
-    fits(rows, columns) && (rows <= MAX_NARROW_ROWS || is_mostly_dense && is_ill_conditioned)
+    fits(rows, columns) && (rows <= MAX_ROWS_FOR_CHEAP_HESSIAN || is_mostly_dense && is_ill_conditioned)
 }
 
 /// Checks that weights of shape (`rows`, `columns`) are within the solver's size limits.
@@ -145,7 +157,7 @@ impl<L: Loss> Problem<L> {
     /// if that is cheap.
     fn refresh(&self, size: usize) -> HessianRefresh {
         match L::CONSTANT_CURVATURE {
-            _ if size > MAX_NARROW_ROWS => HessianRefresh::Once,
+            _ if size > MAX_ROWS_FOR_CHEAP_HESSIAN => HessianRefresh::Once,
             Some(_) if self.columns * size * size <= MAX_ROWS * MAX_ROWS => HessianRefresh::Always,
             Some(_) => HessianRefresh::Once,
             // With a single column, the shared curvature is exact.
@@ -172,7 +184,7 @@ impl<L: Loss> Problem<L> {
             TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
         };
         let curvature = |name: &str| f64_table(name, hessian_count, curvature_size(rows));
-        let ring = |name: &str| f64_table(name, rows * HISTORY, columns);
+        let ring_buffer = |name: &str| f64_table(name, rows * HISTORY, columns);
         vec![
             weights,
             f64_table("trial", rows, columns),
@@ -180,8 +192,8 @@ impl<L: Loss> Problem<L> {
             f64_table("point", rows, columns),
             f64_table("slope", rows, columns),
             f64_table("direction", rows, columns),
-            ring("steps"),
-            ring("changes"),
+            ring_buffer("steps"),
+            ring_buffer("changes"),
             curvature("curvature"),
             curvature("factor"),
             f64_table("search_state", 1, FIELDS),
@@ -332,7 +344,7 @@ fn to_grouped_layout(flat: &[f64], stride: usize, rows: usize, width: usize, col
 const HISTORY: usize = 10;
 /// Assumed maximum distance of the mean row's scores from their optimal values, when the scores are small.
 const SCORE_RADIUS: f64 = 10.0;
-/// The Armijo constant: a step is accepted if F ≤ F₀ + this × length × slope.
+/// The Armijo constant c₁. A step is accepted if it decreases F by at least c₁ × length × |slope|.
 const SUFFICIENT_DECREASE: f64 = 1e-4;
 /// Maximum number of trials along one direction.
 const MAX_TRIALS: f64 = 30.0;
@@ -342,7 +354,7 @@ const MAX_TRIALS: f64 = 30.0;
 #[derive(Clone, Copy, Debug, Default, bytemuck::Pod, bytemuck::Zeroable)]
 struct State {
     evaluations: f64,
-    /// Number of accepted points. It determines the next slot of the history ring.
+    /// Number of accepted points. It determines the next slot of the history's ring buffer.
     accepted: f64,
     /// F at the accepted point.
     value: f64,
@@ -574,7 +586,7 @@ impl Search<'_> {
         }
         self.state.slope = inner(self.direction, self.point_gradient);
         (self.state.length, self.state.trials) = (1.0, 0.0);
-        // The slope fails to be negative only when the gradient is rounding error.
+        // A non-negative or NaN slope means that the gradient is only rounding noise.
         self.state.finished =
             f64::from(u8::from(self.state.slope.partial_cmp(&0.0) != Some(std::cmp::Ordering::Less)));
     }

@@ -8,8 +8,8 @@ use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, ScaleSensitivity};
 use dunlin::{Error, Result, Shape};
 
-/// Dual ascent needs passes in proportion to lanes × curvature of the loss × C ‖x‖². Up to this value it
-/// needs few.
+/// The number of passes that dual ascent needs is proportional to lanes × curvature of the loss × C ‖x‖².
+/// While that product is at most this value, few passes are needed.
 const MAX_DUAL_CONDITION: f64 = 6.0;
 /// Above this number of weights, the working memory of `plbfgs` for many classes exceeds 1.4 GB.
 const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
@@ -23,7 +23,7 @@ fn condition(c: f64, shape: &Shape) -> f64 {
     c * shape.mean_weight() * shape.mean_square
 }
 
-/// Returns whether the rows are sparse and have at most unit norm, as TF-IDF vectors do.
+/// Returns whether the rows are sparse and their mean squared norm is at most 1, as for TF-IDF vectors.
 pub(crate) fn is_normalized_text(shape: &Shape) -> bool {
     shape.mean_square <= 1.001 && 8 * (shape.entries / shape.rows.max(1)) < shape.columns
 }
@@ -106,16 +106,17 @@ fn has_better_solver(objective: &Objective, context: &TrainingContext) -> bool {
     if loss == Loss::Logistic && !bias.may_be_free() {
         // Newton's method without a free intercept handles a limited number of nonzero weights.
         let is_narrow = match objective.is_l1 {
-            true => inputs.min(shape.rows) <= quasi_newton::MAX_NARROW_ROWS,
-            false => inputs <= quasi_newton::MAX_NARROW_ROWS.min(shape.rows),
+            true => inputs.min(shape.rows) <= quasi_newton::MAX_ROWS_FOR_CHEAP_HESSIAN,
+            false => inputs <= quasi_newton::MAX_ROWS_FOR_CHEAP_HESSIAN.min(shape.rows),
         };
         if is_narrow && context.strategy == StrategyKind::AllReduce {
             return true;
         }
     } else if loss != Loss::Hinge && !objective.is_l1 && quasi_newton::is_suitable(inputs, outputs, c, shape)
     {
-        let is_image =
-            per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > quasi_newton::MAX_NARROW_ROWS;
+        let is_image = per_row > MAX_TABLE_NONZEROS
+            && 2 * per_row < inputs
+            && inputs > quasi_newton::MAX_ROWS_FOR_CHEAP_HESSIAN;
         return !may_standardize || is_image;
     }
     // Dual ascent supports neither the L1 penalty nor an unpenalized intercept.

@@ -37,7 +37,7 @@ pub(crate) trait BaseConfig: Settings {
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
 
-    /// Adjusts the read options that [`Settings::reading`] has set to the current rules.
+    /// Updates the read options that [`Settings::reading`] has set, for runs with `auto_rules=2`.
     fn extend_reading(settings: &Extended<Self>, options: &mut ReadOptions);
 }
 

@@ -24,8 +24,9 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "solver",
             "auto, plbfgs, newton, dual, coordinate or proximal",
-            "preconditioned L-BFGS, Newton's method, dual coordinate ascent (l2 only), coordinate descent or proximal gradient; auto: \
-             plbfgs unless newton or dual is faster; coordinate under scheduled; proximal under ssp, essp and asp",
+            "preconditioned L-BFGS, Newton's method, dual coordinate ascent (l2 only), coordinate \
+             descent or proximal gradient; auto uses coordinate with --strategy scheduled, proximal \
+             with ssp, essp and asp, and otherwise plbfgs unless newton or dual is faster",
         ),
         TOLERANCE,
         CLASS_WEIGHT,
@@ -33,7 +34,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         AUTO_RULES,
     ],
     tables: &[
-        table("weights", "(features + bias) x 1", "weights for the greater label; shared"),
+        table(
+            "weights",
+            "(features + bias) x 1",
+            "weights of the positive class (the label that sorts last); shared by all lanes",
+        ),
         table(
             "gradient",
             "(features + bias) x 1 or 2",
@@ -93,19 +98,19 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         table(
             "curvature",
-            "1 x triangle of (features + bias)",
-            "solver=newton with an unpenalized intercept: the Hessian approximation; working memory, not \
-             saved",
+            "1 x k (k + 3) / 2",
+            "solver=newton with an unpenalized intercept: the lower triangle and diagonal of the \
+             Hessian approximation, with k = features + bias; working memory, not saved",
         ),
         table(
             "factor",
-            "1 x triangle of (features + bias)",
-            "solver=newton with an unpenalized intercept: the Cholesky factor of the Hessian; working \
-             memory, not saved",
+            "1 x k (k + 3) / 2",
+            "solver=newton with an unpenalized intercept: the Cholesky factor of the Hessian, with k = \
+             features + bias; working memory, not saved",
         ),
         table(
             "search_state",
-            "1 x fields",
+            "1 x 8 (newton) or 1 x 22 (plbfgs)",
             "solver=plbfgs, or newton with an unpenalized intercept: line search state; working memory, \
              not saved",
         ),

@@ -1,17 +1,17 @@
 //! Stochastic dual coordinate ascent for the penalty ½‖w‖². Each step solves exactly for the dual variable of
 //! one example.
 //!
-//! The dual variable of an example is p in [0, 1], and w = C Σ_i p_i y_i x_i. With all other variables fixed,
-//! curvature a = C σ' ‖x‖² and score z = y w·x, the optimal p satisfies
+//! The dual variable of an example is p in [0, 1], and w = C Σ_i p_i y_i x_i. With all other variables fixed
+//! and V lanes, the optimal p satisfies
 //!
 //! ```text
-//! ln(p / (1 − p)) + a p = a p_old − z
+//! ln(p / (1 − p)) + a p = t,    a = C V ‖x‖²,    t = a p_old − y w·x
 //! ```
 //!
-//! The solver stores the logit u = ln(p / (1 − p)), which stays accurate near 0 and 1. It solves u + a σ(u) =
-//! t by Newton's method, from the side on which the iteration cannot overshoot. On V lanes the method is
-//! CoCoA+, as in [`softmax::dual`](crate::softmax::dual): σ' = V, and the mean of the lanes' copies equals
-//! the weights implied by all dual variables.
+//! The solver stores the logit u of p, which stays accurate when p is near 0 or 1. With the sigmoid σ, the
+//! equation becomes u + a σ(u) = t. Newton's method solves it, approaching the root from the side on which it
+//! cannot overshoot. On several lanes the method is CoCoA+, as in [`softmax::dual`](crate::softmax::dual),
+//! and the mean of the lanes' copies of the weights equals the weights implied by all dual variables.
 
 use super::kernel::{dot, sigmoid};
 use crate::kernel::Rows;
@@ -55,7 +55,7 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) bias: Option<usize>,
     /// C, which is multiplied by the weight of each row.
     pub(super) c: f32,
-    /// σ': the number of lanes.
+    /// The number of lanes V, by which CoCoA+ scales each update.
     pub(super) scale: f32,
     /// A dual variable is left unchanged if it would change by less than this fraction of min(p, 1 − p).
     pub(super) min_change: f32,
@@ -119,8 +119,8 @@ pub(super) fn solve(t: f32, t_minus_a: f32, a: f32, guess: f32) -> f32 {
     // Since σ(−u) = 1 − σ(u), the solution for t < a / 2 is the negative of the solution for a − t, which is
     // nonnegative. For u ≥ 0, the function u − a σ(−u) − (t − a) is concave, so Newton's method approaches
     // the root from below without overshooting.
-    let mirrored = t + t_minus_a < 0.0;
-    let (lower, guess) = if mirrored { (-t, -guess) } else { (t_minus_a, guess) };
+    let is_mirrored = t + t_minus_a < 0.0;
+    let (lower, guess) = if is_mirrored { (-t, -guess) } else { (t_minus_a, guess) };
     let floor = lower.max(0.0);
     let mut u = guess.max(floor);
     for _ in 0..MAX_ITERATIONS {
@@ -136,7 +136,7 @@ pub(super) fn solve(t: f32, t_minus_a: f32, a: f32, guess: f32) -> f32 {
             break;
         }
     }
-    if mirrored { -u } else { u }
+    if is_mirrored { -u } else { u }
 }
 
 /// Returns the minimum relative change for which a dual variable is updated.

@@ -62,9 +62,9 @@ impl Kernel for Margins<'_> {
     }
 }
 
-/// A kernel that replaces each score s with y σ(−y s) and returns Σ ln(1 + exp(−y s)), where y = ±1 depends
-/// on the class. Rows of an unknown class contribute nothing. All outputs are multiplied by the row weights,
-/// if there are any.
+/// A kernel that replaces each score s with y σ(−y s) and returns Σ ln(1 + exp(−y s)), where σ is the sigmoid
+/// and y is −1 for class 0 and 1 for class 1. Rows of an unknown class contribute nothing. All outputs are
+/// multiplied by the row weights, if there are any.
 pub(super) struct Losses<'a> {
     /// The score of each row on input, and y σ(−y s) on output.
     pub(super) margins: &'a mut [f32],
@@ -129,7 +129,7 @@ impl Kernel for Entropy<'_> {
         for logits in self.0.chunks(CHUNK) {
             let mut terms = [0.0f32; CHUNK];
             for (term, logit) in terms.iter_mut().zip(logits) {
-                // With u = |logit|: ln(1 + e⁻ᵘ) + u σ(−u).
+                // With u = |logit|, the entropy is ln(1 + e⁻ᵘ) + u σ(−u).
                 let u = logit.abs();
                 let exp_neg_abs = exp(-u);
                 *term = log1p(exp_neg_abs) + u * (exp_neg_abs / (1.0 + exp_neg_abs));

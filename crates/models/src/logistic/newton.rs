@@ -1,10 +1,17 @@
 //! Newton's method, as a state machine that makes one pass over the data per clock.
 //!
-//! During a clock, every lane accumulates the loss, the gradient and the diagonal of the Hessian H = C Σ p (1
-//! − p) x xᵀ over its rows at the trial point. The rest of H comes from every n-th row, with a different
-//! offset in each epoch. The sample is large enough to keep the relative error of a step, about √(weights /
-//! sampled rows), small, and it grows to all rows near the optimum. Diagonal entries are raised to their
-//! exact values, so that a rare feature does not appear to have no curvature.
+//! Let p = σ(−y w·x) be the probability that the model gives to a row's wrong class. The Hessian of the loss
+//! is
+//!
+//! ```text
+//! H = C Σ p (1 − p) x xᵀ
+//! ```
+//!
+//! During a clock, every lane accumulates the loss, the gradient and the diagonal of H over its rows at the
+//! trial point. The rest of H comes from every n-th row, with a different offset in each epoch. A step then
+//! has a relative error of about √(weights / sampled rows). The sample is large enough to keep that error
+//! small, and it grows to all rows near the optimum. Diagonal entries are raised to their exact values, so
+//! that a rare feature does not appear to have no curvature.
 //!
 //! `end_clock` tests the trial point for sufficient decrease, backtracks if necessary, and solves for the
 //! next direction. For `l2` it uses a Cholesky factorization. For `l1` it uses coordinate descent on the
@@ -49,15 +56,15 @@ const SAMPLES_PER_WEIGHT_L1: usize = 16;
 /// At most this fraction of H is lost.
 const MIN_RELATIVE_CURVATURE: f32 = 0.3;
 
-/// (weights, 2): C Σ −y σ(−y s) x, and C Σ p (1 − p) x².
+/// The gradient C Σ −y p x and the Hessian diagonal C Σ p (1 − p) x², of shape (weights, 2).
 const GRADIENT: usize = 1;
-/// (1, size (size + 1) / 2): the packed lower triangle of H over the sampled rows.
+/// A single row that holds the packed lower triangle of H, summed over the sampled rows.
 const HESSIAN: usize = 2;
-/// (weights, 2): the last accepted point and the search direction.
+/// The last accepted point and the search direction, of shape (weights, 2).
 const SEARCH: usize = 3;
-/// (weights, 1): the index in H plus 1, or 0 for a weight outside the working set.
+/// Each weight's one-based index in H, or 0 if it is outside the working set. The shape is (weights, 1).
 const SLOTS: usize = 4;
-/// One row: [`State`].
+/// A single row that holds the [`State`].
 const STATE: usize = 5;
 
 /// Returns the maximum number of weights in H.
@@ -261,11 +268,12 @@ pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> R
     Ok(())
 }
 
-/// The Armijo constant: a step is accepted if F ≤ F₀ + this × length × slope.
+/// The Armijo constant c₁. A step is accepted if it decreases F by at least c₁ × length × |slope|.
 const SUFFICIENT_DECREASE: f64 = 1e-4;
 /// The sample is doubled after each step that decreases the objective by less than this fraction.
 const SAMPLE_DOUBLING_THRESHOLD: f64 = 0.01;
-/// After this many trials along one direction, the search ends, because no single-precision step helps.
+/// After this many trials along one direction, the search ends, because no step that is representable in
+/// single precision decreases the objective.
 const MAX_TRIALS: f64 = 20.0;
 
 /// Returns the objective and a lower bound on the optimum, given C Σ loss and its gradient. For `l2`, it also
@@ -335,9 +343,9 @@ fn working_set(model: &Logistic, params: &Params) -> Vec<usize> {
     (0..model.rows()).filter(|weight| slots.row(*weight)[0] > 0).collect()
 }
 
-/// Selects the working set and returns whether it changed. It consists of the nonzero weights and the zero
-/// weights that most violate the optimality conditions. The latter may outnumber the former by at most 32,
-/// because the cost of H is quadratic in its size.
+/// Selects the working set and returns whether it changed. The set consists of the nonzero weights and of the
+/// zero weights that most violate the optimality conditions. It includes at most 32 more zero weights than
+/// nonzero ones, because the cost of H is quadratic in its size.
 fn select_working_set(model: &Logistic, params: &mut Params, weights: &[f64], gradient: &[f64]) -> bool {
     let size = hessian_size(model);
     let violation = |weight: &usize| match weights[*weight] {
@@ -407,7 +415,7 @@ impl Sample {
 /// rows.
 struct Derivatives<'a, 'b> {
     rows: Rows<'a>,
-    /// y σ(−y s) and p (1 − p) of each row.
+    /// The negative first derivative y p and the second derivative p (1 − p) of each row's loss.
     slopes: &'a [f32],
     curvatures: &'a [f32],
     /// For each weight, its index in H plus 1, or 0 if it is not in the working set.
@@ -415,9 +423,9 @@ struct Derivatives<'a, 'b> {
     sample: Sample,
     bias: Option<usize>,
     c: f64,
-    /// (weights, 2): C Σ −y σ(−y s) x, and C Σ p (1 − p) x².
+    /// The [`GRADIENT`] table.
     gradient: TableMut<'b, f64>,
-    /// (1, size (size + 1) / 2): C Σ p (1 − p) x xᵀ of the sample, the lower triangle.
+    /// The [`HESSIAN`] table.
     hessian: TableMut<'b, f64>,
 }
 

@@ -19,11 +19,11 @@ use dunlin::{Axis, Params, TableSpec, Unit};
 
 /// The clock of `begin` in which power iteration starts. The preceding clock validates the rows.
 const FIRST_POWER_CLOCK: usize = 1;
-/// (weights, 1): G.
+/// The sum G over all rows, of shape (weights, 1).
 const GRADIENT: usize = 1;
-/// (weights, [`POWER_VECTORS`]): the vectors of the power iteration.
+/// The vectors of the power iteration, of shape (weights, [`POWER_VECTORS`]).
 const PRODUCTS: usize = 2;
-/// (1, [`BOUND_SUMS`]): Σ H(p) and one unused value.
+/// A single row of [`BOUND_SUMS`] values: the total entropy Σ H(p), and one unused value.
 const STATE: usize = 3;
 
 /// Returns the tables of this solver.

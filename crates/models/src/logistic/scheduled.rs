@@ -4,7 +4,7 @@
 //! A safe step needs a bound on the second derivative along the whole step. Each weight j therefore has a
 //! trust radius Δ_j that limits its steps. The solver uses the maximum second derivative of a row's loss
 //! while its score moves by at most Σ Δ_j |x_j|, summed over the weights of the round (Genkin, Lewis and
-//! Madigan 2007, who update one weight at a time):
+//! Madigan 2007, who update one weight at a time). For a score s and the sigmoid σ, that derivative is σ'(s):
 //!
 //! ```text
 //! σ'(s) ≤ 1/4                              if |s| ≤ slack = Σ_j Δ_j |x_j|
@@ -22,7 +22,7 @@ use dunlin::table::Type;
 use dunlin::{Block, Error, Params, Result, Sums, TableSpec};
 use serde::{Deserialize, Serialize};
 
-/// (weights, 1): the trust radius Δ, or 0 for a weight that has not been updated yet.
+/// The trust radius Δ of each weight, or 0 if it has not been updated yet. The shape is (weights, 1).
 const RADIUS: usize = 1;
 const INITIAL_RADIUS: f64 = 1.0;
 
@@ -37,7 +37,7 @@ pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
 pub struct Scores {
     /// w·x of each row; empty before the first round.
     scores: Vec<f64>,
-    /// Not checkpointed; rebuilt on resume.
+    /// A column-major copy of the block. It is not checkpointed, but rebuilt on resume.
     #[serde(skip)]
     columns: Columns,
 }
@@ -48,7 +48,7 @@ struct Columns {
     offsets: Vec<usize>,
     rows: Vec<u32>,
     values: Vec<f32>,
-    /// 1 for the greater label, −1 for the other.
+    /// The label y of each row: 1 for the positive class and −1 for the negative class.
     signs: Vec<f64>,
     /// The weight of each row.
     weights: Vec<f64>,

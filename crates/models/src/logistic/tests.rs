@@ -8,7 +8,7 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
 use dunlin::rng::stream;
 
-fn golden(blocks: usize, dense: bool) -> Data {
+fn reference_data(blocks: usize, dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, 2);
     data(&rows, &labels, 2, blocks, dense)
 }
@@ -21,7 +21,7 @@ fn serial(config: Config, data: Data, lanes: usize) -> Serial<Logistic> {
     Serial::new(&config, data, lanes, 1, 3).expect("valid settings")
 }
 
-/// Optimal objectives on the two-class version of the softmax tests' golden dataset, with or without a column
+/// Optimal objectives on the two-class version of the softmax tests' dataset, with or without a column
 /// of ones, from
 ///
 /// ```text
@@ -48,8 +48,11 @@ fn solvers_match_reference_optimum_on_any_number_of_lanes() {
             if penalty == Penalty::L1 && solver == Solver::Dual {
                 continue;
             }
-            let mut run =
-                serial(Config { c, bias: bias.into(), penalty, ..config(solver) }, golden(4, false), lanes);
+            let mut run = serial(
+                Config { c, bias: bias.into(), penalty, ..config(solver) },
+                reference_data(4, false),
+                lanes,
+            );
             train(&mut run, if solver == Solver::Newton { 20 } else { 600 });
             let (primal, dual) = (metric(&run, "train_objective"), metric(&run, "dual_objective"));
             let context = format!(
@@ -108,10 +111,10 @@ fn free_intercept_is_optimal_and_invariant_to_feature_offsets() {
 #[test]
 fn l1_penalty_gives_sparse_weights() {
     let l1 = Config { c: 0.1, penalty: Penalty::L1, ..config(Solver::Auto) };
-    let mut run = serial(l1.clone(), golden(2, false), 2);
+    let mut run = serial(l1.clone(), reference_data(2, false), 2);
     train(&mut run, 30);
     assert_eq!(metric(&run, "nonzeros"), 9.0); // as in scikit-learn
-    let mut all_zero = serial(Config { c: 1e-4, ..l1 }, golden(2, false), 1);
+    let mut all_zero = serial(Config { c: 1e-4, ..l1 }, reference_data(2, false), 1);
     train(&mut all_zero, 5);
     assert!(weights(&all_zero).iter().all(|w| *w == 0.0));
     assert!(metric(&all_zero, "relative_gap") < 1e-6, "the bound must prove that zero weights are optimal");
@@ -166,9 +169,9 @@ fn the_dual_step_solves_its_equation() {
 
 #[test]
 fn dual_ascent_on_one_lane_matches_serial_reference() {
-    let mut run = serial(Config { tolerance: 1e-9, ..config(Solver::Dual) }, golden(3, false), 1);
+    let mut run = serial(Config { tolerance: 1e-9, ..config(Solver::Dual) }, reference_data(3, false), 1);
     train(&mut run, 3);
-    let blocks = golden(3, false).blocks;
+    let blocks = reference_data(3, false).blocks;
     let mut w = vec![0.0f64; 20];
     let mut probabilities: Vec<Vec<f64>> = blocks.iter().map(|block| vec![0.0; block.rows()]).collect();
     for epoch in 0..3 {
@@ -209,7 +212,7 @@ fn results_are_bitwise_identical_across_isas_and_layouts() {
     {
         let result = |isa: Isa, dense: bool| {
             let settings = Config { penalty, bias: Bias::Costly, ..config(solver) };
-            let mut run = serial(settings, golden(3, dense), 2);
+            let mut run = serial(settings, reference_data(3, dense), 2);
             run.algorithm.isa = isa;
             train(&mut run, 4);
             (weights(&run), metric(&run, "train_objective"), metric(&run, "dual_objective"))
@@ -227,9 +230,9 @@ fn results_are_bitwise_identical_across_isas_and_layouts() {
 #[test]
 fn derivatives_agree_with_finite_differences() {
     let settings = Config { c: 0.7, bias: Bias::Costly, ..config(Solver::Newton) };
-    let run = serial(settings, golden(1, false), 1);
+    let run = serial(settings, reference_data(1, false), 1);
     let (model, mut params) = (run.algorithm, run.params);
-    let data = golden(1, false);
+    let data = reference_data(1, false);
     let block = &data.blocks[0];
     let mut rng = stream(5, "test", &[]);
     let point: Vec<f64> = (0..21).map(|_| 0.3 * rng.normal()).collect();
@@ -240,13 +243,13 @@ fn derivatives_agree_with_finite_differences() {
         let mut sums = Sums::default();
         newton::evaluate(&model, &unit(0), model.margins(block, &params), &mut params, &mut sums)
             .expect("finite");
-        let first = params.table::<f64>(1).flat().chunks(2).map(|pair| pair[0]).collect();
-        let second = params.table::<f64>(2).row(0).to_vec();
+        let first_derivatives = params.table::<f64>(1).flat().chunks(2).map(|pair| pair[0]).collect();
+        let second_derivatives = params.table::<f64>(2).row(0).to_vec();
         params.table_mut::<f64>(1).flat_mut().fill(0.0);
         params.table_mut::<f64>(2).flat_mut().fill(0.0);
-        (0.7 * sums.get("loss"), first, second)
+        (0.7 * sums.get("loss"), first_derivatives, second_derivatives)
     };
-    let (_, first, second) = gradient(&point);
+    let (_, first_derivatives, second_derivatives) = gradient(&point);
     for at in [0, 3, 19, 20] {
         let shifted = |delta: f64| -> Vec<f64> {
             point.iter().enumerate().map(|(index, p)| if index == at { p + delta } else { *p }).collect()
@@ -254,10 +257,14 @@ fn derivatives_agree_with_finite_differences() {
         let (loss_above, gradient_above, _) = gradient(&shifted(0.01));
         let (loss_below, gradient_below, _) = gradient(&shifted(-0.01));
         let slope = (loss_above - loss_below) / 0.02;
-        assert!((slope - first[at]).abs() < 2e-3, "weight {at}: got {}, expected {slope}", first[at]);
+        assert!(
+            (slope - first_derivatives[at]).abs() < 2e-3,
+            "weight {at}: got {}, expected {slope}",
+            first_derivatives[at]
+        );
         for other in 0..=at {
             let second_derivative = (gradient_above[other] - gradient_below[other]) / 0.02;
-            let got = second[at * (at + 1) / 2 + other];
+            let got = second_derivatives[at * (at + 1) / 2 + other];
             assert!(
                 (second_derivative - got).abs() < 5e-3,
                 "weights {at}, {other}: got {got}, expected {second_derivative}"
@@ -307,7 +314,7 @@ fn huge_values_give_an_error_or_finite_weights() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let shape = golden(1, false).shape;
+    let shape = reference_data(1, false).shape;
     let assert_rejected = |config: Config, shape: &Shape, fragment: &str| {
         let error = Logistic::new(&config, &context(shape)).expect_err("must be rejected").to_string();
         assert!(error.contains(fragment), "{error}");
@@ -326,7 +333,8 @@ fn invalid_settings_and_data_are_rejected() {
     assert_rejected(default(), &with_classes(vec![4]), "the only label is [4]");
     let wide = Shape { columns: 5000, ..shape.clone() };
     assert_rejected(Config { solver: Solver::Newton, ..default() }, &wide, "at most 2048, or solver = dual");
-    let mut run = Serial::<Logistic>::new(&config(Solver::Newton), golden(4, false), 1, 2, 3).expect("valid");
+    let mut run =
+        Serial::<Logistic>::new(&config(Solver::Newton), reference_data(4, false), 1, 2, 3).expect("valid");
     let error = run.epoch().expect_err("two clocks per epoch").to_string();
     assert!(error.contains("one clock per epoch"), "{error}");
 }
@@ -334,9 +342,9 @@ fn invalid_settings_and_data_are_rejected() {
 #[test]
 fn predicted_probabilities_match_test_metrics() {
     for solver in [Solver::Dual, Solver::Newton] {
-        let mut run = serial(Config { bias: Bias::Costly, ..config(solver) }, golden(2, false), 1);
+        let mut run = serial(Config { bias: Bias::Costly, ..config(solver) }, reference_data(2, false), 1);
         train(&mut run, 20);
-        let mut test = golden(1, true);
+        let mut test = reference_data(1, true);
         let Contents::Dense(rows) = &mut test.blocks[0].contents else { panic!("dense") };
         let labels = rows.classes.clone();
         rows.classes[0] = UNKNOWN;

@@ -28,7 +28,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         AUTO_RULES,
     ],
     tables: &[
-        table("weights", "(features + bias) x classes", "one weight per feature and class; shared"),
+        table(
+            "weights",
+            "(features + bias) x classes",
+            "one weight per feature and class; shared by all lanes",
+        ),
         table(
             "gradient",
             "(features + bias) x classes",
@@ -61,7 +65,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         table(
             "lbfgs_state",
-            "1 x (fields + history)",
+            "1 x (11 + history)",
             "solver=lbfgs: line search state; working memory, not saved",
         ),
         table(
@@ -76,17 +80,19 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         table(
             "curvature",
-            "1 x triangle of (features + bias)",
-            "solver=newton: the Hessian approximation; working memory, not saved",
+            "1 x k (k + 3) / 2",
+            "solver=newton: the lower triangle and diagonal of the Hessian approximation, with k = \
+             features + bias; working memory, not saved",
         ),
         table(
             "factor",
-            "1 x triangle of (features + bias)",
-            "solver=newton: the Cholesky factor of the Hessian; working memory, not saved",
+            "1 x k (k + 3) / 2",
+            "solver=newton: the Cholesky factor of the Hessian, with k = features + bias; working \
+             memory, not saved",
         ),
         table(
             "search_state",
-            "1 x fields",
+            "1 x 8 (newton) or 1 x 22 (plbfgs)",
             "solver=plbfgs or newton: line search state; working memory, not saved",
         ),
         TABLE_NOTES[0],

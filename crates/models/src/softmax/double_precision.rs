@@ -22,9 +22,9 @@ const MIN_SCORE_CHANGE: f64 = 1e-5;
 /// most 3 per iteration.
 const MAX_ITERATIONS: usize = 60;
 
-/// Maximizes H(p) + z·p − ½ Σ_k a_k (p_k − p_old_k)² on the simplex, by the method of
-/// [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `changes`. The probability of class
-/// `label` is computed as 1 minus the others.
+/// Maximizes H(p) + z·p − ½ Σ_k a_k (p_k − p_old_k)² on the simplex, where H is the entropy and z is
+/// `scores`, by the method of [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `changes`. The
+/// probability of class `label` is computed as 1 minus the others.
 ///
 /// Returns whether the update is large enough to apply, or `None` if a score is not finite.
 #[cold]
@@ -48,7 +48,9 @@ pub(crate) fn solve(
     let mut p: Vec<f64> = logs.iter().map(|log| log.exp()).collect();
     let mut residuals = vec![0.0f64; count];
     for _ in 0..MAX_ITERATIONS {
-        // Linearized: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = z + a (p_old − p) − ln p.
+        // The Newton step d in ln p and the multiplier μ solve the linearized optimality conditions:
+        //   (1 + a p) d + μ = z + a (p_old − p) − ln p
+        //   Σ p d = 1 − Σ p
         let (mut denominator, mut weighted_residual, mut total) = (0.0, 0.0, 0.0);
         for k in 0..count {
             residuals[k] = a(k).mul_add(before[k] - p[k], z[k] - logs[k]);

@@ -1,19 +1,26 @@
 //! Stochastic dual coordinate ascent. Each step solves exactly for the dual variables of one example.
 //!
-//! The dual variables of an example form a distribution p over the classes, and the weights are C Σ_i
-//! (e_{y_i} − p_i) x_iᵀ. With all other examples fixed, curvature a = C σ' ‖x‖² and current scores z, the
-//! optimal p is
+//! The dual variables of example i form a distribution p_i over the classes. With the one-hot label e_{y_i},
+//! the weights are
+//!
+//! ```text
+//! W = C Σ_i (e_{y_i} − p_i) x_iᵀ
+//! ```
+//!
+//! Let V be the number of lanes, H the entropy, z an example's current scores and a = C V ‖x‖² its curvature.
+//! With all other examples fixed, its optimal p is
 //!
 //! ```text
 //! argmax over the simplex  H(p) + z·p − a/2 ‖p − p_old‖²,    so    ln p_k + a p_k = z_k + a p_old_k − μ,  Σ p = 1
 //! ```
 //!
-//! `solve` finds it by Newton's method on (ln p, μ) jointly, which costs one exponential per class and
-//! iteration.
+//! where μ is the Lagrange multiplier of Σ p = 1. `solve` finds p by Newton's method on (ln p, μ) jointly,
+//! which costs one exponential per class and iteration.
 //!
-//! On V lanes σ' = V. Each lane works on its own copy of the weights for one clock and scales its updates by
-//! V (CoCoA+, Ma et al. 2015, with γ = 1). The mean of the copies then equals the weights implied by all dual
-//! variables. The combined step never decreases the dual objective, because ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖².
+//! Each lane works on its own copy of the weights for one clock and scales its updates by V (CoCoA+, Ma et
+//! al. 2015, with γ = 1 and σ' = V). The mean of the copies then equals the weights implied by all dual
+//! variables. The combined step never decreases the dual objective, because the updates u_v of the lanes
+//! satisfy ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖².
 
 use super::double_precision;
 use crate::kernel::{Rows, Width, WidthKernel};
@@ -28,7 +35,7 @@ use serde::{Deserialize, Serialize};
 pub struct Duals {
     /// ‖x‖² of each row, including the bias column.
     pub squares: Vec<f32>,
-    /// The distributions: (rows, stride of the weights), padded with zeros.
+    /// Each row's distribution over the classes, padded with zeros to the stride of the weight table.
     pub probabilities: Vec<f32>,
 }
 
@@ -62,7 +69,7 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) bias: Option<usize>,
     /// C, which is multiplied by the weight of each row.
     pub(super) c: f32,
-    /// σ': the number of lanes.
+    /// The number of lanes V, by which CoCoA+ scales each update.
     pub(super) scale: f32,
     /// A distribution is left unchanged if it would move by at most this L1 distance.
     pub(super) min_change: f32,
@@ -201,9 +208,9 @@ pub(crate) fn solve<R: AsMut<[f32]>>(
     solve_with(scores, old, (|_| a, a), classes, new, scratch)
 }
 
-/// Replaces a starting point `new` that is far from the solution, which lies between p_old and softmax(z),
-/// with one above it. From there, Newton's method descends on this convex function without overshooting. Sets
-/// `logs` to ln `new` + ln `total`.
+/// Replaces the starting point `new`, which is far from the solution, with a point above the solution. The
+/// solution lies between p_old and softmax(z). The function is convex, so Newton's method descends from above
+/// without overshooting. Sets `logs` to ln `new` + ln `total`.
 #[inline(always)]
 fn start_above(old: &[f32], a: impl Fn(usize) -> f32, total: f32, logs: &mut [f32], new: &mut [f32]) {
     let inverse = 1.0 / total;
@@ -214,8 +221,8 @@ fn start_above(old: &[f32], a: impl Fn(usize) -> f32, total: f32, logs: &mut [f3
     }
 }
 
-/// Generalizes [`solve`] to a separate curvature `a(k)` ≤ `max_curvature` for each class k, so that a/2 ‖p −
-/// p_old‖² becomes ½ Σ_k a_k (p_k − p_old_k)².
+/// Generalizes [`solve`] to a separate curvature `a(k)` ≤ `max_curvature` for each class k. The quadratic
+/// term of the subproblem becomes ½ Σ_k a_k (p_k − p_old_k)².
 #[inline(always)]
 pub(crate) fn solve_with<R: AsMut<[f32]>>(
     scores: &mut [f32],
@@ -244,7 +251,9 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
         start_above(old, &a, total, logs, new);
     }
     for _ in 0..MAX_ITERATIONS {
-        // Linearized: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = target − ln p − a p.
+        // The Newton step d in ln p and the multiplier μ solve the linearized optimality conditions:
+        //   (1 + a p) d + μ = target − ln p − a p
+        //   Σ p d = 1 − Σ p
         for k in 0..width {
             damping[k] = 1.0 / a(k).mul_add(new[k], 1.0);
             terms[k] = new[k] * damping[k];

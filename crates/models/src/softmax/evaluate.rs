@@ -23,7 +23,8 @@ pub(super) struct Evaluation<'a> {
     pub(super) on_row: Option<RowCallback<'a>>,
 }
 
-/// Above this probability p, the single-precision rounding error is about a thousandth of 1 − p or more.
+/// If a probability p exceeds this value, its single-precision rounding error is about a thousandth of 1 − p
+/// or more, so its logarithm is computed in double precision.
 const NEAR_ONE: f32 = 0.999_9;
 
 /// The sums that [`Evaluation`] returns, weighted by the row weights.

@@ -26,11 +26,11 @@ const POINT: usize = 2;
 const POINT_GRADIENT: usize = 3;
 /// The search direction.
 const DIRECTION: usize = 4;
-/// A ring of the last `history` steps between accepted points.
+/// A ring buffer of the last `history` steps between accepted points.
 const STEPS: usize = 5;
 /// The change in the gradient over each of those steps.
 const CHANGES: usize = 6;
-/// One row: [`State`].
+/// A single row that holds the [`State`].
 const STATE: usize = 7;
 
 /// The scalar state of the solver, stored in a table, followed by 1 / (step·change) for each pair in the
@@ -49,7 +49,8 @@ struct State {
     too_long: f64,
     /// Number of rejected trials along this direction.
     trials: f64,
-    /// Number of pairs written to the ring. The next one goes to this index modulo the ring's size.
+    /// Number of (step, gradient change) pairs written to the ring buffer. The next one goes to this index
+    /// modulo the buffer's size.
     pairs: f64,
     /// Number of most recent pairs in use.
     pairs_in_use: f64,
@@ -243,7 +244,7 @@ struct Search<'a> {
     changes: &'a mut [f32],
 }
 
-/// The Armijo constant: sufficient decrease means F ≤ F₀ + this × length × slope.
+/// The Armijo constant c₁. A step must decrease F by at least c₁ × length × |slope|.
 const SUFFICIENT_DECREASE: f64 = 1e-4;
 /// The curvature condition: a step is too short if more than this fraction of the initial slope remains.
 const MAX_REMAINING_SLOPE: f64 = 0.9;

@@ -10,7 +10,7 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::Contents;
 use dunlin::rng::stream;
 
-fn golden(blocks: usize, dense: bool) -> Data {
+fn reference_data(blocks: usize, dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, 5);
     data(&rows, &labels, 5, blocks, dense)
 }
@@ -44,7 +44,7 @@ fn weights_from_duals(run: &Serial<Softmax>) -> Vec<f64> {
     sums
 }
 
-/// Optimal objectives on the golden dataset without an intercept, with a column of ones, and with an
+/// Optimal objectives on `reference_data` without an intercept, with a column of ones, and with an
 /// unpenalized intercept (`fit_intercept=True`), from
 ///
 /// ```text
@@ -65,8 +65,11 @@ fn all_solvers_reach_the_optimum_of_an_independent_implementation() {
     for (c, bias, optimum) in OPTIMA {
         let penalized_solvers = [Solver::Dual, Solver::Lbfgs].into_iter().filter(|_| bias != Bias::Free);
         for solver in penalized_solvers.chain([Solver::Newton]) {
-            let mut run =
-                serial(Config { c, bias, solver, tolerance: 1e-6, ..Config::default() }, golden(2, false), 1);
+            let mut run = serial(
+                Config { c, bias, solver, tolerance: 1e-6, ..Config::default() },
+                reference_data(2, false),
+                1,
+            );
             train(&mut run, 400);
             let (primal, dual) = (metric(&run, "train_objective"), metric(&run, "dual_objective"));
             assert!(
@@ -87,7 +90,7 @@ fn weights_are_the_combination_of_the_duals_and_the_gap_closes_on_any_number_of_
     for lanes in [1, 2, 4] {
         let config =
             Config { bias: Bias::Costly, tolerance: 1e-6, solver: Solver::Dual, ..Config::default() };
-        let mut run = serial(config, golden(8, false), lanes);
+        let mut run = serial(config, reference_data(8, false), lanes);
         let mut last = -1e-3;
         for epoch in 0..200 {
             train(&mut run, 1);
@@ -109,9 +112,9 @@ fn weights_are_the_combination_of_the_duals_and_the_gap_closes_on_any_number_of_
 #[test]
 fn lbfgs_gradient_agrees_with_finite_differences() {
     let config = Config { c: 0.7, bias: Bias::Costly, solver: Solver::Lbfgs, ..Config::default() };
-    let run = serial(config, golden(1, false), 1);
+    let run = serial(config, reference_data(1, false), 1);
     let (model, mut params) = (run.algorithm, run.params);
-    let data = golden(1, false);
+    let data = reference_data(1, false);
     let unit = Unit { seed: 3, ..Unit::alone(&data.blocks[0]) };
     let mut rng = stream(5, "test", &[]);
     let stride = params.table::<f32>(WEIGHTS).stride();
@@ -144,10 +147,10 @@ fn lbfgs_gradient_agrees_with_finite_differences() {
 #[test]
 fn lbfgs_converges_on_several_lanes_and_requires_one_clock_per_epoch() {
     let config = Config { solver: Solver::Lbfgs, bias: Bias::None, ..Config::default() };
-    let mut run = serial(config.clone(), golden(4, false), 3);
+    let mut run = serial(config.clone(), reference_data(4, false), 3);
     train(&mut run, 60);
     assert!((metric(&run, "train_objective") / OPTIMA[0].2 - 1.0).abs() < 1e-5);
-    let mut run = Serial::<Softmax>::new(&config, golden(4, false), 1, 2, 3).expect("valid");
+    let mut run = Serial::<Softmax>::new(&config, reference_data(4, false), 1, 2, 3).expect("valid");
     let error = run.epoch().expect_err("two clocks per epoch").to_string();
     assert!(error.contains("one clock per epoch"), "{error}");
 }
@@ -213,7 +216,7 @@ fn huge_values_give_a_divergence_error() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let shape = golden(1, false).shape;
+    let shape = reference_data(1, false).shape;
     let assert_rejected = |config: Config, fragment: &str| {
         let error = Softmax::new(&config, &context(&shape)).expect_err("must be rejected").to_string();
         assert!(error.contains(fragment), "{error}");
@@ -230,7 +233,7 @@ fn invalid_settings_and_data_are_rejected() {
             .to_string()
             .contains("[4]")
     );
-    let mut invalid = golden(1, false);
+    let mut invalid = reference_data(1, false);
     invalid.shape.columns = 19;
     let error =
         Serial::<Softmax>::new(&Config::default(), invalid, 1, 1, 1).expect_err("a column is out of range");
@@ -239,9 +242,9 @@ fn invalid_settings_and_data_are_rejected() {
 
 #[test]
 fn predicted_probabilities_match_test_metrics() {
-    let mut run = serial(Config::default(), golden(2, false), 1);
+    let mut run = serial(Config::default(), reference_data(2, false), 1);
     train(&mut run, 20);
-    let mut test = golden(1, true);
+    let mut test = reference_data(1, true);
     let Contents::Dense(rows) = &mut test.blocks[0].contents else { panic!("dense") };
     let labels = rows.classes.clone();
     rows.classes[0] = dunlin::data::UNKNOWN;
@@ -305,7 +308,7 @@ fn free_intercept_is_invariant_to_feature_offsets() {
 #[test]
 fn auto_solver_depends_on_row_norms_and_density() {
     let solver = |c: f64, columns: usize, entries: usize, mean_square: f64| {
-        let shape = Shape { columns, entries: 200 * entries, mean_square, ..golden(1, false).shape };
+        let shape = Shape { columns, entries: 200 * entries, mean_square, ..reference_data(1, false).shape };
         Softmax::new(&Config { c, ..Config::default() }, &context(&shape))
             .expect("valid settings")
             .0
@@ -402,11 +405,11 @@ fn dual_step_maximizes_its_subproblem() {
 #[test]
 fn one_lane_matches_serial_reference() {
     let config = Config { solver: Solver::Dual, bias: Bias::None, ..Config::default() };
-    let mut run = serial(config, golden(3, false), 1);
+    let mut run = serial(config, reference_data(3, false), 1);
     train(&mut run, 3);
     let (features, classes, stride) = (20, 5, 8);
     let mut w = vec![[0.0f32; 8]; features];
-    let blocks = golden(3, false).blocks;
+    let blocks = reference_data(3, false).blocks;
     let mut duals: Vec<Vec<[f32; 8]>> = blocks
         .iter()
         .map(|block| {

@@ -1,14 +1,14 @@
 //! The dual coordinate ascent and evaluation kernels of the SVM.
 //!
 //! The weights are w = Σ_i α_i y_i x_i. The hinge requires 0 ≤ α ≤ C. The squared hinge requires only 0 ≤ α,
-//! and adds D = 1 / 2C to the curvature. With all other dual variables fixed, the optimal α of a row is
+//! and adds D = 1 / (2 C) to the curvature. With all other dual variables fixed, the optimal α of a row is
 //!
 //! ```text
-//! clamp(α − (y w·x − 1 + D α) / (σ' ‖x‖² + D), 0, upper bound)
+//! clamp(α − (y w·x − 1 + D α) / (V ‖x‖² + D), 0, upper bound)
 //! ```
 //!
-//! C is multiplied by the weight of each row. On V lanes σ' = V, and each lane applies its updates to its
-//! copy of w scaled by V (CoCoA+).
+//! C is multiplied by the weight of each row. V is the number of lanes. Each lane scales its updates by V and
+//! applies them to its own copy of w (CoCoA+).
 //!
 //! A row whose dual variables stay at their bounds is visited less and less often, but at least every
 //! [`SLEEP`] epochs. This replaces the usual shrinking heuristic and needs no information about the rows of
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 pub struct Duals {
     /// ‖x‖² of each row, including the bias column.
     pub squares: Vec<f32>,
-    /// α: (rows, stride of the weights), padded with zeros.
+    /// The dual variables α of each row, padded with zeros to the stride of the weight table.
     pub alphas: Vec<f32>,
     /// For each row, the number of consecutive visits in which its dual variables stayed at their bounds, up
     /// to 255.
@@ -99,9 +99,9 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) bias: Option<usize>,
     /// The upper bound on a dual variable, for a row of weight 1.
     pub(super) max_dual: f32,
-    /// D for a row of weight 1.
+    /// The curvature D that the loss adds, for a row of weight 1.
     pub(super) curvature: f32,
-    /// σ': the number of lanes.
+    /// The number of lanes V, by which CoCoA+ scales each update.
     pub(super) scale: f32,
 }
 

@@ -33,8 +33,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "weights",
             "(features + bias) x columns",
-            "one column for two classes (the greater label), otherwise one one-vs-rest column per \
-             class; shared",
+            "with two classes, one column for the positive class (the label that sorts last); otherwise \
+             a one-vs-rest column per class; shared by all lanes",
         ),
         table("trial", "(features + bias) x columns", "solver=plbfgs or newton: the point being evaluated; working memory, not saved"),
         table("gradient", "(features + bias) x columns", "solver=plbfgs or newton: the gradient of the loss; working memory, not saved"),
@@ -43,9 +43,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table("direction", "(features + bias) x columns", "solver=newton: the search direction; working memory, not saved"),
         table("steps", "10 (features + bias) x columns", "solver=newton: recent steps; working memory, not saved"),
         table("changes", "10 (features + bias) x columns", "solver=newton: recent gradient changes; working memory, not saved"),
-        table("curvature", "1 x triangle of (features + bias)", "solver=newton: the Hessian approximation; working memory, not saved"),
-        table("factor", "1 x triangle of (features + bias)", "solver=newton: the Cholesky factor of the Hessian; working memory, not saved"),
-        table("search_state", "1 x fields", "solver=plbfgs or newton: line search state; working memory, not saved"),
+        table("curvature", "(1 or columns) x k (k + 3) / 2", "solver=newton: the lower triangle and diagonal of the Hessian approximation, with k = features \
+         + bias; working memory, not saved"),
+        table("factor", "(1 or columns) x k (k + 3) / 2", "solver=newton: the Cholesky factor of the Hessian, with k = features + bias; working memory, \
+         not saved"),
+        table("search_state", "1 x 8 (newton) or 1 x 22 (plbfgs)", "solver=plbfgs or newton: line search state; working memory, not saved"),
         TABLE_NOTES[0],
         TABLE_NOTES[1],
         TABLE_NOTES[2],
@@ -62,7 +64,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              error; higher is better",
         ),
     ],
-    predicts: "the margin w·x: one value for two classes (positive for the greater label), otherwise one per class",
+    predicts: "the margin w·x: one value for two classes (positive for the label that sorts last), otherwise one \
+     per class",
     predicted: Predicted::Margins,
     example: "dunlin train svm --train sample:digits --test sample:digits-test --set c=0.1 --epochs 20",
     ..ModelInfo::new(

@@ -8,7 +8,7 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
 use dunlin::rng::stream;
 
-fn golden(classes: usize, blocks: usize, dense: bool) -> Data {
+fn reference_data(classes: usize, blocks: usize, dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, classes);
     data(&rows, &labels, classes, blocks, dense)
 }
@@ -21,7 +21,7 @@ fn serial(config: Config, data: Data, lanes: usize) -> Serial<Svm> {
     Serial::new(&config, data, lanes, 1, 3).expect("valid settings")
 }
 
-/// Optimal objectives on the two-class version of the softmax tests' golden dataset, from
+/// Optimal objectives on the two-class version of the softmax tests' dataset, from
 ///
 /// ```text
 /// LinearSVC(C=C, loss=loss, fit_intercept=False, tol=1e-12, max_iter=5000000)   # scikit-learn 1.9.1
@@ -40,7 +40,7 @@ const OPTIMA: [(Loss, f64, f64); 4] = [
 fn matches_reference_optimum_on_any_number_of_lanes() {
     for (loss, c, optimum) in OPTIMA {
         for lanes in [1, 4] {
-            let mut run = serial(Config { c, ..config(loss) }, golden(2, 4, false), lanes);
+            let mut run = serial(Config { c, ..config(loss) }, reference_data(2, 4, false), lanes);
             train(&mut run, 2000);
             let (primal, dual) = (metric(&run, "train_objective"), metric(&run, "dual_objective"));
             let context =
@@ -55,7 +55,7 @@ fn matches_reference_optimum_on_any_number_of_lanes() {
 fn default_solver_converges_on_unscaled_features() {
     // The reference value comes from BFGS in double precision, with an unpenalized intercept.
     for (classes, optimum) in [(2, Some(47.613_596_810)), (5, None)] {
-        let mut run = serial(Config::default(), golden(classes, 2, false), 2);
+        let mut run = serial(Config::default(), reference_data(classes, 2, false), 2);
         train(&mut run, 60);
         let (value, gap) = (metric(&run, "train_objective"), metric(&run, "relative_gap"));
         assert!(gap.abs() < 1e-5, "{classes} classes: {gap}");
@@ -71,7 +71,7 @@ fn default_solver_converges_on_unscaled_features() {
     }
     let error = Svm::new(
         &Config { solver: Solver::Newton, ..config(Loss::Hinge) },
-        &context(&golden(2, 1, false).shape),
+        &context(&reference_data(2, 1, false).shape),
     );
     assert!(error.expect_err("newton must reject the hinge").to_string().contains("squared_hinge"));
 }
@@ -101,7 +101,8 @@ fn multiclass_columns_match_one_vs_rest_models() {
 #[test]
 fn weights_are_the_combination_of_the_duals_and_the_dual_never_falls() {
     for (loss, lanes) in [(Loss::Hinge, 1), (Loss::Hinge, 3), (Loss::SquaredHinge, 4)] {
-        let mut run = serial(Config { bias: Bias::Costly, ..config(loss) }, golden(2, 8, false), lanes);
+        let mut run =
+            serial(Config { bias: Bias::Costly, ..config(loss) }, reference_data(2, 8, false), lanes);
         let mut last = 0.0;
         for epoch in 0..60 {
             train(&mut run, 1);
@@ -130,9 +131,9 @@ fn weights_are_the_combination_of_the_duals_and_the_dual_never_falls() {
 
 #[test]
 fn one_lane_matches_serial_reference() {
-    let mut run = serial(Config { c: 0.3, ..config(Loss::Hinge) }, golden(2, 3, false), 1);
+    let mut run = serial(Config { c: 0.3, ..config(Loss::Hinge) }, reference_data(2, 3, false), 1);
     train(&mut run, 4);
-    let blocks = golden(2, 3, false).blocks;
+    let blocks = reference_data(2, 3, false).blocks;
     let mut w = vec![0.0f64; 20];
     let mut state: Vec<Vec<(f64, usize)>> = blocks.iter().map(|block| vec![(0.0, 0); block.rows()]).collect();
     for epoch in 0..4 {
@@ -167,8 +168,11 @@ fn one_lane_matches_serial_reference() {
 fn results_are_bitwise_identical_across_isas_and_layouts() {
     for classes in [2, 5] {
         let result = |isa: Isa, dense: bool| {
-            let mut run =
-                serial(Config { bias: Bias::Costly, ..config(Loss::Hinge) }, golden(classes, 3, dense), 2);
+            let mut run = serial(
+                Config { bias: Bias::Costly, ..config(Loss::Hinge) },
+                reference_data(classes, 3, dense),
+                2,
+            );
             run.algorithm.isa = isa;
             train(&mut run, 5);
             (weights(&run), metric(&run, "train_objective"), metric(&run, "dual_objective"))
@@ -207,7 +211,7 @@ fn degenerate_rows_give_finite_weights() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let shape = golden(2, 1, false).shape;
+    let shape = reference_data(2, 1, false).shape;
     let assert_rejected = |config: Config, fragment: &str| {
         let error = Svm::new(&config, &context(&shape)).expect_err("must be rejected").to_string();
         assert!(error.contains(fragment), "{error}");
@@ -221,9 +225,9 @@ fn invalid_settings_and_data_are_rejected() {
 #[test]
 fn predicted_margins_match_test_metrics() {
     for classes in [2, 5] {
-        let mut run = serial(config(Loss::SquaredHinge), golden(classes, 2, false), 1);
+        let mut run = serial(config(Loss::SquaredHinge), reference_data(classes, 2, false), 1);
         train(&mut run, 30);
-        let mut test = golden(classes, 1, true);
+        let mut test = reference_data(classes, 1, true);
         let Contents::Dense(rows) = &mut test.blocks[0].contents else { panic!("dense") };
         let labels = rows.classes.clone();
         rows.classes[0] = UNKNOWN;

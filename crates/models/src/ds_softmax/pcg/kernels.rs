@@ -18,8 +18,8 @@ const CLASSES_PER_TILE: usize = 64;
 /// Smaller probabilities count as 0, because their products could be subnormal numbers, which are slow.
 const MIN_PROBABILITY: f32 = 1e-25;
 
-/// The state of a row at each trial step. The true class is kept apart from the others, so that 1 minus its
-/// probability stays accurate when it is tiny.
+/// A row's softmax sums at each trial step. The true class is kept apart from the other classes, so that 1
+/// minus its probability stays accurate when that difference is tiny.
 #[repr(C)]
 #[derive(Clone, Copy, Pod, Zeroable)]
 pub(super) struct RowState {
@@ -29,9 +29,9 @@ pub(super) struct RowState {
     /// Σ exp(margin − shift) over the other classes, which is their total probability after
     /// [`RowState::finish`].
     masses: [f32; STEPS],
-    /// Σ exp(margin − shift) d·x over the other classes.
+    /// Σ exp(margin − shift) d·x over the other classes, where d is a class's search direction.
     moments: [f32; STEPS],
-    /// w·x and d·x of the true class.
+    /// The margin w·x of the true class, and its rate of change d·x along the search direction.
     label: [f32; 2],
 }
 
@@ -47,7 +47,8 @@ impl RowState {
         RowState { shifts, masses: [1.0 - 1.0 / classes; STEPS], ..RowState::EMPTY }
     }
 
-    /// Adds classes with margins w·x and `rates` d·x. `label` is the index of the true class, or out of range.
+    /// Adds classes with the given `margins` w·x and `rates` of change d·x. `label` is the index of the true
+    /// class among them; it is out of range if they do not include that class.
     #[inline(always)]
     fn add(&mut self, steps: [f32; STEPS], margins: &[f32], rates: &[f32], label: usize) {
         if label < margins.len() {
@@ -108,7 +109,8 @@ struct Visit<'a> {
     rows: Rows<'a>,
     labels: &'a [u32],
     classes: Range<usize>,
-    /// The weights of `classes`. In a search lap, their directions follow.
+    /// The weights of `classes`. In a search lap, the tile also holds their search directions, after the
+    /// weights.
     tile: &'a Tile,
     /// The row of the bias, if there is one.
     bias: Option<usize>,
@@ -139,8 +141,8 @@ impl Kernel for TrialScores<'_> {
     }
 }
 
-/// A kernel that accumulates the gradient and the curvature of the loss, without the factor C. It returns Σ h
-/// for each class.
+/// A kernel that accumulates the gradient and the curvature h = p (1 − p) of the loss, without the factor C.
+/// It returns Σ h for each class.
 struct Gradient<'a> {
     visit: Visit<'a>,
     /// The index of the step that was taken.
@@ -220,8 +222,8 @@ impl DsSoftmax {
         }
     }
 
-    /// Adds the rows of `block` to the gradient and the curvature of the resident classes. The weights must be
-    /// those of step number `trial`.
+    /// Adds the rows of `block` to the gradient and the curvature of the resident classes. The weights must
+    /// be those after the trial step with index `trial`.
     pub(super) fn add_gradient(&self, block: &Block, params: &mut Params, trial: usize, states: &[RowState]) {
         let (width, c) = (self.width(), self.config.c);
         for classes in tiles(params) {

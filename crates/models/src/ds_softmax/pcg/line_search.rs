@@ -1,4 +1,5 @@
-//! A line search that evaluates all its trial steps in one lap.
+//! A line search that evaluates all its trial steps in one lap, that is, in one rotation of the class blocks
+//! through all lanes.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -6,11 +7,11 @@ use bytemuck::{Pod, Zeroable};
 pub(super) const STEPS: usize = 8;
 
 /// The trial steps relative to the expected one, spaced closely enough to keep the directions conjugate.
-const NARROW: [f32; STEPS] = [0.0, 0.35, 0.55, 0.75, 1.0, 1.33, 1.8, 2.8];
+const NARROW_STEP_FACTORS: [f32; STEPS] = [0.0, 0.35, 0.55, 0.75, 1.0, 1.33, 1.8, 2.8];
 /// The relative trial steps after a restart, when little is known about the best step.
-const WIDE: [f32; STEPS] = [0.0, 0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0];
+const WIDE_STEP_FACTORS: [f32; STEPS] = [0.0, 0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0];
 
-/// The factor by which the expected step shrinks at most after a search in which every step was too long.
+/// The maximum factor by which the expected step shrinks after a search in which every step was too long.
 const MAX_SHRINKAGE: f64 = 256.0;
 /// A lower limit on the expected step, which keeps it from underflowing once only rounding errors remain.
 const MIN_STEP: f64 = 1e-20;
@@ -24,7 +25,8 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// Adds the change in the penalty of weights w with direction d, given w·d and d·d.
+    /// Adds the change in the penalty at each of `steps`. For weights w and direction d, `product` is w·d and
+    /// `square` is d·d.
     pub(super) fn add_penalty(&mut self, steps: [f32; STEPS], product: f64, square: f64) {
         for (trial, step) in steps.map(f64::from).into_iter().enumerate() {
             self.values[trial] += step * (product + 0.5 * step * square);
@@ -37,7 +39,7 @@ impl Line {
 #[repr(C)]
 #[derive(Clone, Copy, Pod, Zeroable)]
 pub(super) struct Search {
-    /// The expected step.
+    /// The expected step length, of which the trial steps are multiples.
     scale: f64,
     /// 1 if the previous direction is discarded, otherwise 0.
     restart: f64,
@@ -53,7 +55,8 @@ impl Search {
 
     /// Returns the trial steps in increasing order.
     pub(super) fn steps(&self) -> [f32; STEPS] {
-        (if self.is_restart() { WIDE } else { NARROW }).map(|factor| factor * self.scale as f32)
+        (if self.is_restart() { WIDE_STEP_FACTORS } else { NARROW_STEP_FACTORS })
+            .map(|factor| factor * self.scale as f32)
     }
 
     /// Returns the index of the step to take, and the next search.
@@ -69,14 +72,15 @@ impl Search {
         let choice = candidates.min_by(|a, b| slopes[*a].abs().total_cmp(&slopes[*b].abs())).unwrap_or(0);
         let steps = self.steps().map(f64::from);
         let scale = match (0..STEPS).find(|trial| !(is_finite(trial) && slopes[*trial] < 0.0)) {
-            // The direction does not descend, which reveals nothing about the step.
+            // The objective does not decrease along the direction, so this search reveals nothing about the
+            // best step length.
             Some(0) => self.scale,
             Some(above) => {
                 let fraction = slopes[above - 1] / (slopes[above - 1] - slopes[above]);
                 let root = steps[above - 1] + fraction * (steps[above] - steps[above - 1]);
                 // `max` also replaces NaN.
                 let root = root.max(steps[above - 1]).max(self.scale / MAX_SHRINKAGE);
-                // The best step alternates between iterations, so it is smoothed.
+                // The best step length oscillates between iterations, so it is smoothed by a geometric mean.
                 if self.is_restart() || choice == 0 { root } else { (root * self.scale).sqrt() }
             }
             None => steps[STEPS - 1],

@@ -11,8 +11,8 @@ use dunlin::train::Source;
 use dunlin::util::temp_dir::TempDir;
 
 const DIGITS: &str = "sample:digits";
-/// More classes than fit in one tile.
-const CLASSES: &str = "synth:softmax?n=1500&columns=60&nonzeros=8&classes=70";
+/// A dataset with more classes than fit in one tile.
+const MANY_CLASSES: &str = "synth:softmax?n=1500&columns=60&nonzeros=8&classes=70";
 
 /// The optima for [`DIGITS`] with a penalized intercept, by C. They come from scikit-learn's
 /// `LogisticRegression(C=c, fit_intercept=False, solver="newton-cg", tol=1e-10)` with an added column of ones.
@@ -57,7 +57,8 @@ fn weights(model: &SavedModel) -> Vec<u32> {
 }
 
 impl Trained {
-    /// Checks that the objective never rose and that `optimum` always lay between it and the bound.
+    /// Checks that the objective never increased and that `optimum` was always between the lower bound and
+    /// the objective.
     fn assert_brackets(&self, optimum: f64) {
         for (primal, dual) in &self.history {
             assert!(*dual <= optimum * (1.0 + 2e-6), "the bound {dual} is above {optimum}");
@@ -76,10 +77,10 @@ impl Trained {
     }
 }
 
-/// Returns the optimum for [`CLASSES`], computed by the full-batch L-BFGS of `softmax`.
-fn classes_optimum(bias: &str) -> f64 {
+/// Returns the optimum for [`MANY_CLASSES`], computed by the full-batch L-BFGS of `softmax`.
+fn many_classes_optimum(bias: &str) -> f64 {
     let settings = [("solver", "lbfgs"), ("c", "1"), ("bias", bias), ("tolerance", "1e-7")];
-    let mut run = configure("softmax", CLASSES, 1, &settings);
+    let mut run = configure("softmax", MANY_CLASSES, 1, &settings);
     run.stop.epochs = 300;
     train(&run).outcome.metrics["train_objective"]
 }
@@ -101,10 +102,10 @@ fn converges_on_unscaled_digits_with_any_number_of_lanes() {
 #[test]
 fn epochs_do_not_depend_on_the_lanes() {
     for bias in ["true", "false"] {
-        let optimum = classes_optimum(bias);
+        let optimum = many_classes_optimum(bias);
         let epochs = [1, 8, 32].map(|lanes| {
             let trained =
-                train(&configure("ds-softmax", CLASSES, lanes, &[("solver", "pcg"), ("bias", bias)]));
+                train(&configure("ds-softmax", MANY_CLASSES, lanes, &[("solver", "pcg"), ("bias", bias)]));
             trained.assert_converged(optimum, 1e-3);
             trained.outcome.epochs
         });
@@ -114,9 +115,10 @@ fn epochs_do_not_depend_on_the_lanes() {
 
 #[test]
 fn reaches_a_tight_tolerance_with_several_blocks_per_lane_and_either_rotation() {
-    let optimum = classes_optimum("true");
+    let optimum = many_classes_optimum("true");
     for (strategy, lanes) in [("rotation", 1), ("rotation", 3), ("rotation:async", 3)] {
-        let mut run = configure("ds-softmax", CLASSES, lanes, &[("solver", "pcg"), ("tolerance", "1e-8")]);
+        let mut run =
+            configure("ds-softmax", MANY_CLASSES, lanes, &[("solver", "pcg"), ("tolerance", "1e-8")]);
         (run.strategy, run.workers, run.read.blocks) = (strategy.parse().unwrap(), lanes, 3 * lanes);
         train(&run).assert_converged(optimum, 1e-8);
     }
@@ -137,7 +139,7 @@ fn objective_never_rises_with_extreme_c_or_beyond_convergence() {
 
 #[test]
 fn workers_and_resuming_do_not_change_the_model() {
-    let mut run = configure("ds-softmax", CLASSES, 6, &[("solver", "pcg"), ("tolerance", "1e-9")]);
+    let mut run = configure("ds-softmax", MANY_CLASSES, 6, &[("solver", "pcg"), ("tolerance", "1e-9")]);
     run.stop.epochs = 8;
     let expected = train(&run);
     assert_eq!(weights(&train(&Run { workers: 4, ..run.clone() }).model), weights(&expected.model));
@@ -156,10 +158,10 @@ fn workers_and_resuming_do_not_change_the_model() {
 
 #[test]
 fn resumes_under_the_other_rotation() {
-    let optimum = classes_optimum("true");
+    let optimum = many_classes_optimum("true");
     for (before, after) in [("rotation", "rotation:async"), ("rotation:async", "rotation")] {
         let directory = TempDir::new("pcg").unwrap();
-        let mut run = configure("ds-softmax", CLASSES, 3, &[("solver", "pcg")]);
+        let mut run = configure("ds-softmax", MANY_CLASSES, 3, &[("solver", "pcg")]);
         (run.strategy, run.workers, run.out) = (before.parse().unwrap(), 3, Some(directory.path().into()));
         (run.checkpoint.epochs, run.stop.epochs) = (1, 3);
         train(&run);
@@ -170,7 +172,7 @@ fn resumes_under_the_other_rotation() {
 
 #[test]
 fn lane_migration_does_not_change_the_model() {
-    let mut run = configure("ds-softmax", CLASSES, 12, &[("solver", "pcg")]);
+    let mut run = configure("ds-softmax", MANY_CLASSES, 12, &[("solver", "pcg")]);
     run.stop.epochs = 6;
     let expected = train(&run);
     let slow = vec![Slow::Rank { rank: 1, factor: 3.0 }];
@@ -186,11 +188,11 @@ fn lane_migration_does_not_change_the_model() {
 
 #[test]
 fn memory_limit_does_not_change_the_saved_model() {
-    let run = configure("ds-softmax", CLASSES, 4, &[("solver", "pcg")]);
+    let run = configure("ds-softmax", MANY_CLASSES, 4, &[("solver", "pcg")]);
     let expected = train(&run);
     let directory = TempDir::new("pcg").unwrap();
     let scratch = Scratch::new(directory.path());
-    let (data, _, store) = read_to_disk(CLASSES, &run.read, None, &scratch).unwrap();
+    let (data, _, store) = read_to_disk(MANY_CLASSES, &run.read, None, &scratch).unwrap();
     let source = Source::on_disk((data, store), None, &scratch).unwrap();
     let run = Run { workers: 2, memory: Some(1 << 30), out: Some(directory.path().into()), ..run };
     let outcome = crate::train(&Cluster::Threads(2), &run, &source).unwrap();
@@ -199,16 +201,16 @@ fn memory_limit_does_not_change_the_saved_model() {
     crate::find("ds-softmax").unwrap().save(directory.path(), &run, (shape, names), None).unwrap();
     let saved = SavedModel::load(directory.path(), crate::MODELS).unwrap();
     assert_eq!(weights(&saved), weights(&expected.model));
-    let metrics = saved.evaluate(&read(CLASSES, &run.read, Some(&saved.like())).unwrap()).unwrap();
+    let metrics = saved.evaluate(&read(MANY_CLASSES, &run.read, Some(&saved.like())).unwrap()).unwrap();
     let accuracy = metrics.iter().find(|(name, _)| *name == "test_accuracy").unwrap().1;
     assert_eq!(accuracy, outcome.metrics["train_accuracy"]);
 }
 
 #[test]
 fn converges_with_validation_rows_held_out() {
-    let mut run = configure("ds-softmax", CLASSES, 4, &[("solver", "pcg")]);
+    let mut run = configure("ds-softmax", MANY_CLASSES, 4, &[("solver", "pcg")]);
     run.validation = Some(0.2);
-    let data = read(CLASSES, &run.read, None).unwrap();
+    let data = read(MANY_CLASSES, &run.read, None).unwrap();
     let (training, validation) = hold_out(data, HoldOut { share: 0.2, seed: 0 }, &run.read).unwrap();
     let trained = train_on(&run, &Source::new(training, None).validated_on(validation).unwrap());
     assert_eq!(trained.outcome.reason, "converged");
@@ -216,8 +218,8 @@ fn converges_with_validation_rows_held_out() {
 
 #[test]
 fn wrong_row_count_and_overflowing_features_are_errors() {
-    let run = configure("ds-softmax", CLASSES, 2, &[("solver", "pcg")]);
-    let mut data = read(CLASSES, &run.read, None).unwrap();
+    let run = configure("ds-softmax", MANY_CLASSES, 2, &[("solver", "pcg")]);
+    let mut data = read(MANY_CLASSES, &run.read, None).unwrap();
     data.shape.rows += 1;
     let error = crate::train(&Cluster::Threads(1), &run, &Source::new(data, None)).unwrap_err();
     assert!(error.to_string().contains("do not add up to the 1501 rows"), "{error}");
@@ -229,7 +231,7 @@ fn wrong_row_count_and_overflowing_features_are_errors() {
 
 #[test]
 fn runs_that_would_end_between_updates_are_rejected() {
-    let mut run = configure("ds-softmax", CLASSES, 2, &[("solver", "pcg")]);
+    let mut run = configure("ds-softmax", MANY_CLASSES, 2, &[("solver", "pcg")]);
     let error_of =
         |run: &Run| crate::train(&Cluster::Threads(1), run, &load(run)).err().map(|error| error.to_string());
     run.stop.epochs = 1;

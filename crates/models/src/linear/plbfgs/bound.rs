@@ -1,10 +1,16 @@
-//! The convergence test: how far the objective can still fall.
+//! The convergence test, which estimates how far the objective can still decrease.
 //!
 //! The loss is convex, so it lies above its tangent plane. Minimizing that plane plus the penalty gives the
-//! duality gap, Σ g_j² / 2 s_j² for the L2 penalty. That gap is infinite for an unpenalized intercept and
-//! never closes for a feature in huge units, so the minimum is taken over a box: each weight may change by
-//! its own magnitude plus [`MAX_SCORE_CHANGE`] per standard deviation of its feature. By convexity, an
-//! optimum k times as far away makes the result too small by at most the factor k.
+//! duality gap. For the L2 penalty, with gradient g and feature scales s, the gap is
+//!
+//! ```text
+//! Σ_j g_j² / (2 s_j²)
+//! ```
+//!
+//! That gap is infinite for an unpenalized intercept and never closes for a feature with very large values,
+//! so the minimum is taken over a box instead. Each weight may change by its own magnitude plus
+//! [`MAX_SCORE_CHANGE`] divided by the standard deviation of its feature. By convexity, if the optimum is k
+//! times as far away as the box allows, the estimate is too small by at most a factor of k.
 
 use super::{FEATURES, Plbfgs, Vector, coefficients};
 use crate::linear::dot;
@@ -29,8 +35,8 @@ impl Plbfgs {
                 if slope == 0.0 {
                     continue;
                 }
-                // One outlier inflates the standard deviation, which would hide what the other rows can still
-                // gain.
+                // One outlier inflates the standard deviation, which would shrink the box and hide possible
+                // progress on the other rows. The geometric mean of the magnitudes therefore caps it.
                 let spread = (scatter[input] / total).sqrt().min(features.row(input)[2]);
                 let in_box = slope * (point[input].abs() + MAX_SCORE_CHANGE / spread);
                 weight_decrease +=

@@ -34,7 +34,8 @@ impl Plbfgs {
         slopes
     }
 
-    /// Returns the gradient of the smooth part of F in the same coordinates.
+    /// Returns the gradient of the smooth part of F at the accepted point, for centered features if the
+    /// intercept is unpenalized.
     pub(super) fn centered_gradient(&self, params: &Params) -> Vec<f64> {
         let (gradient, means) = (Vector::Gradient.get(params), Vector::Means.get(params));
         self.collect(|input, output| {
@@ -78,8 +79,9 @@ impl Plbfgs {
         let mut direction = Vec::new();
         for _ in 0..MAX_ACTIVE_SET_ROUNDS {
             direction = solve(&gradient, &frozen);
-            let leaves = |input: &usize| point[*input] == 0.0 && direction[*input] * slopes[*input] > 0.0;
-            let leaving: Vec<usize> = (0..self.penalized).filter(leaves).collect();
+            let leaves_orthant =
+                |input: &usize| point[*input] == 0.0 && direction[*input] * slopes[*input] > 0.0;
+            let leaving: Vec<usize> = (0..self.penalized).filter(leaves_orthant).collect();
             if leaving.is_empty() {
                 break;
             }

@@ -1,14 +1,20 @@
 //! One pass over a block: the loss, its gradient and, when due, the sums for the preconditioner.
 //!
-//! The hinge max(0, u) of a margin deficit u is replaced with its augmented Lagrangian
+//! A row's *margin deficit* is u = 1 − y × score. Its hinge loss max(0, u) is replaced with the augmented
+//! Lagrangian
 //!
 //! ```text
 //! max over 0 ≤ a ≤ 1 of  a u − ½ γ (a − α)²
 //! ```
 //!
-//! which is differentiable. Replacing each multiplier α with its maximizer a between minimizations leads to
-//! the optimum of the exact hinge without γ having to approach 0. The squared hinge, max over a ≥ 0 of a u −
-//! a² / 4, is treated the same way where it is nearly a hard margin.
+//! where α is the row's Lagrange multiplier and γ is the smoothing width. This function is differentiable.
+//! Replacing each α with its maximizer a between minimizations leads to the optimum of the exact hinge
+//! without γ having to approach 0. On low-rank data, where it acts almost like a hard margin, the squared
+//! hinge is treated the same way, starting from the form
+//!
+//! ```text
+//! max over a ≥ 0 of  a u − a² / 4
+//! ```
 
 use super::{DENSE_BLOCK, FEATURES, GRADIENT, Loss, LossSums, MOMENTS, Plbfgs, State, TRIAL};
 use crate::kernel::Rows;
@@ -18,7 +24,7 @@ use crate::linear::pass::{Loss as _, ROW_BATCH, add_outer_product, add_outer_pro
 use dunlin::{Block, Params, Sums, TableMut};
 use dunlin_math::isa::{Kernel, run_at};
 
-/// Keeps Σ h positive when every probability has saturated.
+/// The minimum curvature h of a row. It keeps Σ h positive when every probability has saturated.
 const MIN_CURVATURE: f64 = 1e-20;
 
 impl Plbfgs {
@@ -79,9 +85,9 @@ impl RowLosses<'_> {
         }
     }
 
-    /// Adds `c` times the loss of a margin deficit and returns its first two derivatives. The second fades
-    /// out instead of dropping to 0, so that steps account for rows that are about to enter the quadratic
-    /// zone.
+    /// Adds `c` times the loss of a margin deficit and returns its first two derivatives. Outside the range
+    /// in which the loss is quadratic, the second derivative decays gradually instead of dropping to 0, so
+    /// that steps account for rows that are about to enter that range.
     #[inline(always)]
     fn add_margin(&mut self, index: usize, c: f64, deficit: f64) -> (f64, f64) {
         let hinge = deficit.max(0.0);

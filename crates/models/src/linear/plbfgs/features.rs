@@ -29,7 +29,8 @@ fn needs_standardizing(features: &[Statistics]) -> bool {
 }
 
 impl Plbfgs {
-    /// Adds the feature statistics of a block to tables that are not yet in use.
+    /// Adds the feature statistics of a block to [`MOMENTS`] and [`FEATURES`], which serve as scratch space
+    /// until training starts.
     pub(crate) fn begin(&self, block: &Block, params: &mut Params) {
         let Some((mut rows, classes)) = Rows::new(block) else { return };
         let mut state = State::load(params);

@@ -5,9 +5,10 @@
 //! M = penalty + S + (Σ h) μ μᵀ        S ≈ Σ h (x − μ)(x − μ)ᵀ
 //! ```
 //!
-//! S is exact within a dense block of the highest-variance features and diagonal elsewhere. Units and offsets
-//! of all features, and correlations within the block, therefore cost no steps. An unpenalized intercept
-//! absorbs the last term; without one, that term is inverted by the Sherman-Morrison formula.
+//! S is exact within a dense block of the highest-variance features and diagonal elsewhere. Convergence
+//! therefore does not depend on the units and offsets of the features, or on correlations within the block.
+//! An unpenalized intercept absorbs the last term of M; without one, that term is handled by the
+//! Sherman-Morrison formula.
 
 use super::{DENSE_BLOCK, FEATURES, Loss, MOMENTS, Plbfgs, State, Vector, coefficients};
 use crate::linear::cholesky::{axpy, factorize, inner, row_start, solve_vector};
@@ -78,7 +79,8 @@ impl Factor<'_> {
 /// M⁻¹, restricted to the weights that are not frozen.
 pub(super) struct Preconditioner<'a> {
     solver: &'a Plbfgs,
-    /// The block position and input of each member of the dense block that is not frozen.
+    /// The (position in the block, input index) pair of each feature in the dense block whose weight is not
+    /// frozen.
     members: Vec<(usize, usize)>,
     factors: Vec<Factor<'a>>,
 }
@@ -102,8 +104,9 @@ impl<'a> Preconditioner<'a> {
                 });
             let mut diagonal: Vec<f64> = diagonal.collect();
             if solver.is_low_rank {
-                // A multiple of the penalty keeps all steps in the low-dimensional span of the rows, where
-                // the optimum lies. The factor is the mean eigenvalue there.
+                // A preconditioner proportional to the penalty keeps all steps in the low-dimensional span of
+                // the rows, where the optimum lies. `scale` is the mean eigenvalue of the Hessian in that
+                // span, relative to the penalty.
                 let ratios =
                     diagonal.iter().zip(coefficients(params)).map(|(value, coefficient)| value / coefficient);
                 let scale = 1.0 + (ratios.sum::<f64>() - diagonal.len() as f64) / State::load(params).rows;
@@ -148,8 +151,8 @@ impl<'a> Preconditioner<'a> {
             }
         }
         if objective.loss == Loss::Softmax {
-            // Adding one vector to all classes changes only the penalty, which is lowest when they sum to
-            // zero.
+            // Adding the same vector to the weights of every class changes only the penalty, which is lowest
+            // when the weights sum to zero over the classes.
             let mut sum = vec![0.0; inputs];
             for part in vector.chunks_exact(inputs) {
                 axpy(&mut sum, 1.0, part);

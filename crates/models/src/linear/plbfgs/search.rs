@@ -29,7 +29,8 @@ impl Plbfgs {
         let mut state = State::load(params);
         if state.is_initialized == 0.0 {
             let variance = self.initialize_features(state.total_weight, params);
-            // Few long rows are separable, and their multipliers are of the order of 1 / (C ‖x‖²).
+            // Data with a few long rows is linearly separable, and its Lagrange multipliers are of the order
+            // of 1 / (C ‖x‖²), so the smoothing is scaled up to match.
             let smoothing = if self.is_low_rank { (0.1 * self.objective.c * variance).max(1.0) } else { 1.0 };
             let (best, last_slack) = (f64::MAX, f64::MAX);
             state =
@@ -111,8 +112,8 @@ impl Plbfgs {
 
     fn start_line_search(&self, penalty: f64, state: &mut State, params: &mut Params) {
         let (direction, slope) = self.direction(state, params);
-        // The predicted decrease covers nearly collinear features, whose optimum can lie far outside the box
-        // of the bound.
+        // The decrease that the quasi-Newton step predicts is also taken into account, because with nearly
+        // collinear features the optimum can lie far outside the box that `max_decrease` assumes.
         let decrease = self.max_decrease(params, state.loss.minorant).max(-0.5 * slope);
         state.bound = (state.loss.minorant + penalty - decrease).max(0.0);
         *state = State { slope, step: 1.0, too_short: 0.0, too_long: 0.0, rejected: 0.0, ..*state };
@@ -193,8 +194,9 @@ impl State {
         (self.step, self.pairs, self.next_refresh) = (0.0, 0.0, 0.0);
     }
 
-    /// Moves to the next smooth problem of the hinge, with less smoothing unless the last update halved the
-    /// slack.
+    /// Schedules an update of the Lagrange multipliers, which starts the next smoothed hinge problem. `slack`
+    /// is the exact loss minus its linear lower bound. The smoothing is halved unless the previous update at
+    /// least halved the slack.
     fn update_multipliers(&mut self, slack: f64) {
         (self.step, self.update_smoothing) = (0.0, self.smoothing);
         if slack > 0.5 * self.last_slack {

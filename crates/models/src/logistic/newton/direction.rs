@@ -1,4 +1,5 @@
-//! Newton directions: minimizers of a quadratic model, with or without the penalty ‖w‖₁.
+//! Newton directions: minimizers of a quadratic model, with or without the penalty ‖w‖₁. Below, w is the
+//! weight vector, g the gradient and H the Hessian of the loss.
 
 use crate::linear::cholesky::{self, inner, row_start, solve_vector};
 use dunlin_math::isa::{Isa, Kernel, run_at};
@@ -8,7 +9,7 @@ use dunlin_math::isa::{Isa, Kernel, run_at};
 pub(super) struct Hessian {
     /// Number of rows.
     size: usize,
-    /// The size (size + 1) / 2 entries.
+    /// The entries of the lower triangle, including the diagonal.
     triangle: Vec<f64>,
 }
 
@@ -112,7 +113,7 @@ struct Quadratic {
     hessian: Vec<f64>,
     /// The gradient of the quadratic at `new`, excluding the penalty.
     slopes: Vec<f64>,
-    /// w + d.
+    /// The current iterate: the weights w plus the direction d found so far.
     new: Vec<f64>,
 }
 
