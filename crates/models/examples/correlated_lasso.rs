@@ -19,7 +19,7 @@ use std::fmt::Write as _;
 
 /// The scheduling policies. The first four ignore correlations.
 const POLICIES: [&str; 6] = ["all", "random", "roundrobin", "priority", "dependency", "workingset"];
-/// The target distance from the optimum, relative to it.
+/// The target for how far the objective may exceed the optimum, as a fraction of the optimum.
 const TARGET_EXCESS: f64 = 1e-4;
 
 struct Options {

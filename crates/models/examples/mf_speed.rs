@@ -1,7 +1,12 @@
-//! Trains `mf` in one thread and prints one JSON line: seconds, ratings per second, epochs to the target.
+//! Trains `mf` in one thread and prints one JSON line with the training time, the ratings per second and the
+//! number of epochs needed to reach a test RMSE of TARGET.
 //!
-//! `cargo run --release --example mf_speed -- TRAIN TEST EPOCHS TARGET [key=value ...]`; files hold
-//! `user item rating` per line. Keys are the model's settings, and `lanes`, `clocks`, `blocks`, `seed`, `curve`.
+//! ```text
+//! cargo run --release --example mf_speed -- TRAIN TEST EPOCHS TARGET [key=value ...]
+//! ```
+//!
+//! The files hold `user item rating` per line. The keys are the model's settings, `lanes`, `clocks`,
+//! `blocks`, `seed` and `curve`. `curve=1` also prints the test RMSE of every epoch.
 
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
@@ -89,7 +94,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for setting in settings {
         let (key, value) = setting.split_once('=').ok_or("key=value expected")?;
         match options.get_mut(key) {
-            Some(options) => *options = value.parse()?,
+            Some(option) => *option = value.parse()?,
             None => config[key] = serde_json::from_str(value).unwrap_or(value.into()),
         }
     }

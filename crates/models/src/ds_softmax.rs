@@ -15,9 +15,9 @@
 //!   can have any scale. It needs all classes and rows together, and therefore a single lane.
 //! - `dual` (`ds_softmax/dual.rs`): dual ascent on one (row, class block) pair at a time. The duality gap
 //!   bounds the distance from the optimum. On one lane the dual objective never decreases.
-//! - `stochastic`: the method of the paper. It takes gradient steps on f(W, b) = Σ_i Σ_k exp(w_k·x_i + b_i) −
-//!   b_i − w_{y_i}·x_i, and sets b_i = −ln Σ_k exp(w_k·x_i) once per epoch from sums collected during the
-//!   visits.
+//! - `stochastic`: the method of the paper. It gives each row an auxiliary variable b_i and takes gradient
+//!   steps on the loss Σ_k exp(w_k·x_i + b_i) − b_i − w_{y_i}·x_i, which separates over classes. Once per
+//!   epoch, it sets b_i = −ln Σ_k exp(w_k·x_i) from sums collected during the visits.
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
 //! (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane (`linear/selection.rs`), and conjugate

@@ -4,12 +4,13 @@
 //! 1/(2n) ‖y − X w − b‖² + λ (ratio ‖w‖₁ + (1 − ratio)/2 ‖w‖²)
 //! ```
 //!
-//! With sample weights v_i, the first term is Σ v_i (y_i − x_i·w − b)² / 2 Σ v_i. Columns are centered with
+//! With sample weights v_i, the first term is Σ v_i (y_i − x_i·w − b)² / (2 Σ v_i). Columns are centered with
 //! weighted means, and each row is then multiplied by its *root weight* √(n v_i / Σ v), which reduces the
 //! problem to the unweighted one.
 //!
 //! With `standardise`, the penalty applies to the coefficients of columns scaled to unit variance. Sparse
-//! columns are centered implicitly, so they stay sparse.
+//! columns are centered implicitly, so they stay sparse. Throughout this module and its children, x̃ is a
+//! centered and scaled column, y the centered targets, r the residual and n the number of rows.
 //!
 //! The working-set solver (Johnson and Guestrin 2015; Massias et al. 2018) repeatedly solves a subproblem on
 //! a growing set of columns, using only their Gram matrix (`lasso/working_set.rs`). It stops on the duality
@@ -69,9 +70,9 @@ use std::sync::OnceLock;
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Lasso, LassoSettings>();
 
-/// The index of the coefficient table, (columns, 1). Coefficients apply to the unscaled columns.
+/// The index of the coefficient table, of shape (columns, 1). Coefficients apply to the unscaled columns.
 pub const COEFFICIENTS: usize = 0;
-/// The index of the intercept table, (1, 1).
+/// The index of the intercept table, of shape (1, 1).
 pub const INTERCEPT: usize = 1;
 /// The index of the path table. It has one row per λ: λ, the number of nonzeros, the objective and the
 /// relative gap.
@@ -80,12 +81,12 @@ pub const PATH: usize = 2;
 const COLUMN_SUMS: usize = 3;
 /// The index of the table of scalar state, whose fields are [`TARGET_SUM`] through [`RESIDUAL_SUMS`].
 const STATE: usize = 4;
-/// x̃ᵀ r of each column, summed over lanes.
+/// The index of the table with each column's correlation x̃ᵀ r with the residual, summed over lanes.
 const CORRELATIONS: usize = 5;
-/// New rows of the Gram matrix, summed over lanes.
+/// The index of the table with the new rows of the Gram matrix, summed over lanes.
 const PRODUCTS: usize = 6;
-/// For scheduled updates partitioned by columns: the unshifted residual, its shift and its sum. Otherwise a
-/// single zero.
+/// The index of the table with the residual, for scheduled updates on data partitioned by columns. It holds
+/// the fields of a [`scheduled::ResidualView`]. In other runs it is a single zero.
 const RESIDUAL_TABLE: usize = 7;
 
 /// The weighted sum of the targets.
@@ -98,7 +99,7 @@ const LAMBDA: usize = 2;
 const SOLVED: usize = 3;
 /// 1 once the duality gap has been computed.
 const HAS_GAP: usize = 4;
-/// ‖r‖², followed by yᵀr, both summed over lanes.
+/// The first of two fields, ‖r‖² and yᵀr, both summed over lanes.
 const RESIDUAL_SUMS: usize = 5;
 const FIELDS: usize = 7;
 
@@ -106,7 +107,7 @@ const FIELDS: usize = 7;
 #[derive(Clone, Debug)]
 pub struct Lasso {
     config: Config,
-    /// Never [`Solver::Auto`].
+    /// The resolved solver, which is never [`Solver::Auto`].
     solver: Solver,
     rows: usize,
     width: usize,
@@ -134,7 +135,7 @@ pub struct Local {
     columns: RoundState<by_columns::ByColumns>,
     residual: scheduled::Residual,
     proximal_state: ProximalState,
-    /// Rebuilt after restoring a checkpoint.
+    /// The centered and scaled block. It is not checkpointed, but rebuilt on resume.
     #[serde(skip)]
     prepared: Option<PreparedBlock>,
 }
@@ -713,7 +714,8 @@ impl Lasso {
     /// Formats the intercept and the nonzero coefficients as TSV.
     fn coefficients_tsv(&self, shape: &Shape, names: &Names, params: &Params) -> String {
         let coefficients = params.table::<f64>(COEFFICIENTS);
-        // Express the intercept in the file's coordinates, even if columns were read relative to an origin.
+        // Report the intercept for the values in the input file, even if the reader subtracted an origin from
+        // the columns.
         let offset: f64 =
             names.origins.iter().zip(coefficients.flat()).map(|(origin, weight)| origin * weight).sum();
         let intercept = params.table::<f64>(INTERCEPT).row(0)[0] + names.target_origin(shape) - offset;

@@ -26,9 +26,10 @@
 //! # Strategies
 //!
 //! On V lanes, the dual solver relies on ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖² for the concurrent updates u_v. Synchronous
-//! strategies limit these to one clock of V lanes. Under `ssp`, `essp` and `asp`, a staleness of S makes updates
-//! from up to S + 1 clocks concurrent. The bound would then need a scale of V (S + 1), which averaging over V
-//! lanes does not cancel. Ascent would not be guaranteed, so these strategies are not supported.
+//! strategies limit these to one clock of V lanes. Under `ssp`, `essp` and `asp`, a staleness of S makes
+//! updates from up to S + 1 clocks concurrent. The bound would then need a scale of V (S + 1), which
+//! averaging over V lanes does not cancel. Ascent would not be guaranteed, so these strategies are not
+//! supported.
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
 //! (`linear/plbfgs.rs`), which `solver=auto` then prefers (`linear/selection.rs`). That entry has an

@@ -59,7 +59,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "gradient",
             "(features + bias) x classes",
             "solver=plbfgs or newton: the gradient of the loss; solver=pcg: the transposed gradient of the \
-         objective; working memory, not saved",
+             objective; working memory, not saved",
         ),
         table(
             "point",
@@ -69,7 +69,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "slope",
             "(features + bias) x classes",
-            "solver=newton: the gradient at the accepted point; pcg: the previous gradient, transposed; working memory, not saved",
+            "solver=newton: the gradient at the accepted point; solver=pcg: the previous gradient, \
+             transposed; working memory, not saved",
         ),
         table(
             "direction",
@@ -90,26 +91,26 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "curvature",
             "1 x k (k + 3) / 2",
             "solver=newton: the lower triangle and diagonal of the Hessian approximation, with k = features \
-         + bias; solver=pcg: each class's total curvature and progress counters (classes x 3); working \
-         memory, not saved",
+             + bias; solver=pcg: each class's total curvature and progress counters (classes x 3); working \
+             memory, not saved",
         ),
         table(
             "factor",
             "1 x k (k + 3) / 2",
             "solver=newton: the Cholesky factor of the Hessian, with k = features + bias; working memory, \
-         not saved",
+             not saved",
         ),
         table(
             "search_state",
             "1 x 8 (newton) or 1 x 22 (plbfgs)",
             "solver=plbfgs, newton or pcg: line search state, which has 3 longer rows for pcg; working \
-         memory, not saved",
+             memory, not saved",
         ),
         table(
             "moments",
             "(features + bias) x 2 classes",
             "solver=plbfgs or pcg: curvature-weighted feature sums, of shape classes x 2 (features + bias) \
-         for pcg; working memory, not saved",
+             for pcg; working memory, not saved",
         ),
         TABLE_NOTES[1],
         TABLE_NOTES[2],

@@ -5,8 +5,8 @@
 //! probabilities depend on all classes, so an iteration takes two laps:
 //!
 //! 1. The *search lap* forms the direction d and evaluates F(W + t d) and its slope for several steps t.
-//! 2. The *gradient lap* takes the best step and accumulates the gradient g and the curvature there, with the
-//!    normalizers that the search lap left with the rows.
+//! 2. The *gradient lap* takes the best step and accumulates the gradient g and the curvature there, using
+//!    the softmax normalizers that the search lap stored for each row.
 //!
 //! Initialization is a gradient lap at zero weights. Each epoch is one lap, so the weights change in every
 //! second epoch.

@@ -2,10 +2,10 @@
 //! together.
 //!
 //! If every distribution must sum to 1, a lane can move mass only within its resident class block. Each data
-//! block therefore has an extra class, the *reserve*, which is always resident. Example i has dual variables a_ik
-//! and mass r_i in the reserve. For a constant ε, they satisfy Σ_k a_ik + r_i = 1 + ε, and r_i = ε at the
-//! optimum. Let Δ_i = ε − r_i = Σ_k a_ik − 1, and let H be the entropy. For fixed multipliers τ and penalty
-//! coefficient γ, the solver maximizes the augmented Lagrangian (Hestenes 1969, Powell 1969) of the
+//! block therefore has an extra class, the *reserve*, which is always resident. Example i has dual variables
+//! a_ik and mass r_i in the reserve. For a constant ε, they satisfy Σ_k a_ik + r_i = 1 + ε, and r_i = ε at
+//! the optimum. Let Δ_i = ε − r_i = Σ_k a_ik − 1, and let H be the entropy. For fixed multipliers τ and
+//! penalty coefficient γ, the solver maximizes the augmented Lagrangian (Hestenes 1969, Powell 1969) of the
 //! constraint Δ = 0:
 //!
 //! ```text

@@ -1,13 +1,13 @@
 //! The working-set solver on data partitioned by columns, for more columns than rows. Each lane holds its
 //! columns over all rows, and the residual.
 //!
-//! A round takes two clocks. In the first, every lane solves the subproblem, computes the residual r and x̃ᵀ
-//! r for its own columns, and publishes the largest magnitude. In the second, all lanes compute the same
-//! duality gap, and each publishes the raw values of its columns that most violate the optimality conditions.
-//! A column is thus sent once, when it enters the working set. Every lane then has it, so the Gram matrix,
-//! the subproblem and the residual are bitwise identical everywhere and need no reduction. A round sends n
-//! values per new column, one value per lane and the changed coefficients, regardless of the total number of
-//! columns.
+//! A round takes two clocks. In the first, every lane solves the subproblem, computes the residual r and
+//! the correlation x̃ᵀ r of each of its scaled columns x̃, and publishes the largest magnitude. In the second,
+//! all lanes compute the same duality gap, and each publishes the raw values of its columns that most violate
+//! the optimality conditions. A column is thus sent once, when it enters the working set. Every lane then has
+//! it, so the Gram matrix, the subproblem and the residual are bitwise identical everywhere and need no
+//! reduction. A round sends the new columns, one value per lane and the changed coefficients, regardless of
+//! the total number of columns.
 //!
 //! The alternative is for each lane to optimize its own columns and sum the changes to the residual. That
 //! requires dividing the step by the number of lanes. If two lanes hold nearly collinear columns, the rate of
@@ -29,15 +29,16 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of new columns per round, unless there are more lanes than this.
 const MAX_NEW_COLUMNS: usize = 128;
-/// The sum that counts the lanes that have received the new columns.
+/// The key of the sum that counts the lanes that have received the new columns.
 const RECEIVED: &str = "taken";
 /// The maximum size of the working set.
 const MAX_COLUMNS: usize = 4096;
 
-/// Returns the number of slots for new columns per round.
+/// Returns the number of *slots*: table rows through which new columns are sent, one column per slot and
+/// round.
 ///
-/// The correlation table holds each slot's column index + 1, followed by each lane's largest correlation. The
-/// product table holds the column values.
+/// [`CORRELATIONS`] holds the one-based index of the column in each slot (0 for an empty slot), followed by
+/// each lane's largest correlation. [`PRODUCTS`] holds the values of the columns.
 pub(super) fn slots(lanes: usize) -> usize {
     MAX_NEW_COLUMNS.max(lanes)
 }
@@ -46,7 +47,7 @@ pub(super) fn slots(lanes: usize) -> usize {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ByColumns {
     set: SetColumns,
-    /// The correlations of this lane's columns. `correlations` has those of the working set.
+    /// The correlations of this lane's columns. `set_correlations` has those of the working set.
     local_correlations: Vec<f64>,
     set_correlations: Vec<f64>,
     /// The residual r.
@@ -60,8 +61,8 @@ pub(super) struct ByColumns {
 struct SetColumns {
     /// The raw values of each column.
     values: Vec<Vec<f32>>,
-    /// The centered and scaled columns, concatenated and padded to whole vectors. Rebuilt after restoring a
-    /// checkpoint.
+    /// The centered and scaled columns, concatenated and each padded to a multiple of [`SIMD_WIDTH`]. They
+    /// are rebuilt after restoring a checkpoint.
     #[serde(skip)]
     scaled: Vec<f32>,
 }
@@ -215,7 +216,8 @@ impl Partitioning for ByColumns {
             self.set.update_gram(model.isa, &scales, progress);
             let correlations = self.set.correlations(model.isa, &scales, &self.residual);
             let penalty = Penalty::new(lambda, model.config.l1_ratio);
-            progress.solve_subproblem(model.isa, penalty, correlations, [!new.is_empty(), false]);
+            let (has_new_columns, is_cheap) = (!new.is_empty(), false);
+            progress.solve_subproblem(model.isa, penalty, correlations, has_new_columns, is_cheap);
             sums.add(RECEIVED, 1.0);
         }
         self.residual =

@@ -1,10 +1,10 @@
 //! The working-set solver on data partitioned by rows. Every lane holds the same working set.
 //!
-//! A round takes two clocks. In the first, every lane adds x̃ᵀ r over its rows, for all columns, to a shared
-//! table. In the second, all lanes compute the same duality gap from the sums and add their part of the Gram
-//! matrix entries of the new columns. Every lane then solves the same subproblem with bitwise identical
-//! results, and only lane 0 writes the solution. Each lane keeps the full Gram matrix; the table holds only
-//! its new rows.
+//! A round takes two clocks. In the first, every lane computes the correlation x̃ᵀ r of every scaled column
+//! x̃ with the residual r over its rows, and adds it to a shared table. In the second, all lanes compute the
+//! same duality gap from the sums and add their part of the Gram matrix entries of the new columns. Every
+//! lane then solves the same subproblem with bitwise identical results, and only lane 0 writes the solution.
+//! Each lane keeps the full Gram matrix; the table holds only its new rows.
 
 use super::outer_loop::Round;
 use super::problem::Point;
@@ -30,12 +30,12 @@ pub(super) fn sizes(width: usize) -> (usize, usize) {
 pub(super) struct ByRows {
     /// The correlations of all columns at the current coefficients.
     correlations: Vec<f64>,
-    /// The number of columns whose products are in the table.
+    /// The number of columns whose Gram matrix entries are in the table.
     new_columns: usize,
 }
 
 impl ByRows {
-    /// Reads the products of the new columns and solves the subproblem.
+    /// Reads the Gram matrix entries of the new columns and solves the subproblem.
     fn solve_subproblem(&mut self, clock: &mut Clock, lambda: f64) {
         let Clock { model, unit, params, progress, .. } = clock;
         let new = std::mem::take(&mut self.new_columns);
@@ -57,7 +57,8 @@ impl ByRows {
         let penalty = Penalty::new(lambda, model.config.l1_ratio);
         let columns = progress.working_set.columns.iter();
         let correlations = columns.map(|column| self.correlations[*column as usize]).collect();
-        progress.solve_subproblem(model.isa, penalty, correlations, [new > 0, false]);
+        let (has_new_columns, is_cheap) = (new > 0, false);
+        progress.solve_subproblem(model.isa, penalty, correlations, has_new_columns, is_cheap);
     }
 }
 
@@ -109,10 +110,10 @@ impl Partitioning for ByRows {
         let end = progress.working_set.len().min(first + max_new);
         let columns = progress.working_set.columns[..end].to_vec();
         let mut table = params.table_mut::<f64>(PRODUCTS);
-        let exact = progress.working_set.is_double_precision();
-        prepared
-            .columns
-            .pairs(&columns, first, exact, |i, j, product| table.row_mut(j - first)[i] += product);
+        let is_double_precision = progress.working_set.is_double_precision();
+        prepared.columns.pairs(&columns, first, is_double_precision, |i, j, product| {
+            table.row_mut(j - first)[i] += product
+        });
         self.new_columns = end - first;
         Ok(())
     }

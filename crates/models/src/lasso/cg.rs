@@ -36,13 +36,14 @@ const GRAMS: usize = 6;
 /// The table with the serialized [`Search`].
 const SEARCH: usize = 7;
 
-/// Fields of the state table, after those that all solvers share.
+/// The number of folds whose Gram matrices have been summed. This and the next two constants are fields of
+/// the state table, after those that all solvers share.
 const FOLDS_SUMMED: usize = 5;
 pub(super) const PENALTY: usize = 6;
 pub(super) const CV_RMSE: usize = 7;
 const FIELDS: usize = 8;
 
-/// The sum that distinguishes training clocks from those of `begin`.
+/// The key of the sum that distinguishes training clocks from the clocks of `begin`.
 const STEPS: &str = "cg_steps";
 
 /// The solver, as a view of the model.
@@ -93,7 +94,8 @@ impl Cg<'_> {
             Column {
                 deviation: variance.sqrt(),
                 magnitude: mean_square.sqrt(),
-                // Only a mostly nonzero column has a mean above its deviation, so sparse rows stay sparse.
+                // Shift a column only if its mean exceeds its standard deviation. Such a column is mostly
+                // nonzero, so sparse rows stay sparse.
                 shift: if mean_square > 2.0 * variance { scale.centre } else { 0.0 },
                 is_indicator: (mean_square - sums[0] / rows).abs() < 1e-9 * mean_square,
             }
@@ -193,22 +195,22 @@ impl Cg<'_> {
     }
 }
 
-/// Runs the cross-validation of `selector` in this thread, for the solvers that cannot run it themselves.
-/// Returns λ and its RMSE.
+/// Runs the cross-validation of `selector` in this thread, for the solvers that cannot cross-validate.
+/// Returns the selected λ and its cross-validated RMSE.
 ///
 /// # Errors
 /// Returns an error if a block cannot be read or is invalid.
 pub(super) fn select_locally(selector: &Lasso, lanes: usize, blocks: &mut LaneBlocks) -> Result<[f64; 2]> {
     let Plan { tables, rounds, .. } = selector.plan();
     let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
-    let (mut params, mut clock, mut count) = (Params { replicas, lanes: 1 }, 0, 0);
-    while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || count > 0) {
+    let (mut params, mut clock, mut block_count) = (Params { replicas, lanes: 1 }, 0, 0);
+    while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || block_count > 0) {
         let (mut sums, mut result) = (Sums::default(), Ok(()));
         for lane in 0..lanes {
             blocks(lane, &mut |block| {
                 // Each block acts as a lane, however the run partitions the data.
-                count += usize::from(clock == 0);
-                let unit = Unit { epoch: clock, lanes: count, ..Unit::alone(block) };
+                block_count += usize::from(clock == 0);
+                let unit = Unit { epoch: clock, lanes: block_count, ..Unit::alone(block) };
                 if result.is_ok() {
                     result = match clock < rounds {
                         true => selector.begin(&unit, &mut params, None).map(drop),

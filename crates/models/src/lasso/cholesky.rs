@@ -186,7 +186,7 @@ impl Kernel for Solve<'_> {
 /// line search limits the step.
 pub(super) struct DoubleCholesky {
     size: usize,
-    /// The lower triangle, (size, size).
+    /// The lower triangular factor, stored as a full square matrix in row-major order.
     values: Vec<f64>,
 }
 

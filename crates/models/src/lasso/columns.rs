@@ -12,13 +12,14 @@ pub(super) struct Columns {
     rows: usize,
     pub(super) isa: Isa,
     layout: Layout,
-    /// The root weight that multiplies each centered and scaled row; empty if the rows are unweighted.
+    /// Each row's root weight (the square root of its normalized sample weight), by which it is multiplied
+    /// after centering and scaling. Empty if the rows are unweighted.
     pub(super) root_weights: Vec<f64>,
 }
 
 #[derive(Clone, Debug)]
 enum Layout {
-    /// The loaded columns, (columns, stride), padded with zeros.
+    /// The loaded columns, each padded with zeros to `stride` values.
     Dense {
         stride: usize,
         values: Vec<f32>,
@@ -30,7 +31,7 @@ enum Layout {
         offsets: Vec<usize>,
         row_indices: Vec<u32>,
         values: Vec<f32>,
-        /// center · factor of each column.
+        /// The product of each column's center and scale factor, which must be subtracted from every row.
         shifts: Vec<f64>,
         /// The sum of each column's stored values, each multiplied by its root weight.
         sums: Vec<f64>,
@@ -45,7 +46,7 @@ const NOT_LOADED: u32 = u32::MAX;
 pub(super) struct Residual {
     /// The values in double precision.
     pub(super) exact: Vec<f64>,
-    /// The values in single precision, padded with zeros to whole vectors.
+    /// The values in single precision, padded with zeros to a multiple of [`SIMD_WIDTH`].
     single: Vec<f32>,
     sum: f64,
 }
@@ -153,7 +154,7 @@ impl Columns {
         let first = (start / stride) as u32;
         new.iter().zip(first..).for_each(|(column, position)| positions[*column as usize] = position);
         values.resize(start + new.len() * stride, 0.0);
-        // Process one vector of rows at a time, so that they stay in cache while all columns are copied.
+        // Process `SIMD_WIDTH` rows at a time, so that they stay in cache while all columns are copied.
         for (first, rows) in (0..).step_by(SIMD_WIDTH).zip(rows.values.chunks(SIMD_WIDTH * scales.len())) {
             for (column, values) in new.iter().zip(values[start..].chunks_exact_mut(stride)) {
                 let Scale { centre, factor } = scales[*column as usize];
@@ -181,7 +182,7 @@ impl Columns {
         }
     }
 
-    /// Sets `out[k]` to x̃ᵀ v for column `which[k]`.
+    /// Sets `out[k]` to the dot product of column `indices[k]` with `vector`.
     pub(super) fn products(&self, indices: &[u32], vector: &Residual, out: &mut [f64]) {
         match &self.layout {
             Layout::Dense { stride, values, positions } => {

@@ -41,8 +41,10 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "solver",
             "auto, cg, workingset or proximal",
-            "conjugate gradients, coordinate descent and Newton steps on a working set, or proximal gradient. auto uses cg for \
-             cross-validation, ridge, least squares and positive; otherwise proximal under bsp, ssp, essp and asp, else workingset",
+            "conjugate gradients, coordinate descent and Newton steps on a working set, or proximal \
+             gradient. auto uses cg for cross-validation, ridge, least squares and positive=true; in \
+             other cases it uses proximal with --strategy bsp, ssp, essp or asp, and workingset with \
+             the other strategies",
         ),
         setting(
             "screening",
@@ -64,29 +66,31 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "squares",
             "columns x 3",
-            "per column: sum, sum of squares and dot product with the targets (scheduled by columns: \
-             also the number of stored values); working memory, not saved",
+            "per column: sum, sum of squares and dot product with the targets, plus the number of \
+             stored values with --strategy scheduled and cut=columns; working memory, not saved",
         ),
         table("lasso_state", "1 x 7 or 8", "solver state; working memory"),
         table(
             "correlations",
             "columns x 1",
-            "correlations with the residual, summed over lanes (by columns: indices of new columns and \
-             each lane's maximum); working memory",
+            "correlations with the residual, summed over lanes; with cut=columns, the indices of the \
+             new columns and each lane's largest correlation; working memory",
         ),
         table(
             "products",
             "up to 64 x 2048",
-            "new rows of the Gram matrix (solver=proximal: columns x 4, its products with vectors; by \
-             columns: 128 x rows, the new columns; solver=cg: sums over lanes); working memory",
+            "new rows of the Gram matrix; with solver=proximal, the power iteration's vectors (columns \
+             x 4); with cut=columns, the new columns (128 x rows); with solver=cg, matrix products \
+             summed over lanes; working memory",
         ),
         table(
             "residual",
             "(rows + 2) x 1",
-            "scheduled by columns: the residual of each row, its shift and its sum; working memory",
+            "with --strategy scheduled and cut=columns: the residual of each row, an offset common to \
+             all rows and the sum of the residuals; working memory",
         ),
         table("grams", "fits (columns + 2) x (columns + 2)", "solver=cg with up to 512 columns: the Gram matrix of each fit; working memory"),
-        table("search", "1 x up to 25 columns", "solver=cg: the state of all fits; working memory"),
+        table("search", "1 x up to about (25 x columns)", "solver=cg: the state of all fits; working memory"),
     ],
     metrics: &[
         metric(

@@ -18,20 +18,20 @@ pub(super) struct PreparedBlock {
     pub(super) columns: Columns,
     /// The targets, centered if there is an intercept and multiplied by the root weights.
     pub(super) target: Vec<f64>,
-    /// The indices of all columns.
+    /// The indices of all columns of the block.
     pub(super) all_columns: Vec<u32>,
     /// The center and scale factor of every column.
     pub(super) scales: Vec<Scale>,
-    /// ‖x̃‖ / √n of every column, over the rows of all lanes.
+    /// The root mean square ‖x̃‖ / √n of every scaled column, over the rows of all lanes.
     pub(super) column_norms: Vec<f64>,
-    /// x̃ᵀ target of every column, over the rows of all lanes.
+    /// The dot product of every scaled column with `target`, over the rows of all lanes.
     pub(super) target_products: Vec<f64>,
 }
 
 impl PreparedBlock {
-    /// Returns x̃ᵀ r for the columns `indices`, and the sums of the residual r, at the coefficients of
-    /// `working_set`. Other columns with a zero coefficient get 0. `block` must be the block that `self` was
-    /// built from.
+    /// Returns x̃ᵀ r for the columns `indices`, together with ‖r‖² and yᵀ r, where r is the residual at the
+    /// coefficients of `working_set`. Other columns with a zero coefficient get 0. `block` must be the block
+    /// that `self` was built from.
     ///
     /// The duality gap depends on the residual, the correlations of active columns and the largest
     /// correlations. These are computed in double precision from the raw values, because the stored columns
@@ -108,7 +108,7 @@ impl PreparedBlock {
         sums.into_iter().zip(&self.scales).map(centered).collect()
     }
 
-    /// Returns `target` − root Σ w (x − center) factor, computed from the raw values.
+    /// Returns the residual at the coefficients of `working_set`, computed from the raw values.
     fn residual(&self, block: &Block, working_set: &WorkingSet) -> Vec<f64> {
         let root_weights = &self.columns.root_weights;
         // With sample weights, first compute the negated predictions, then multiply them by the root weights
@@ -141,7 +141,7 @@ impl PreparedBlock {
         residual
     }
 
-    /// Returns Σ root (x − center) factor v for the columns `indices`, computed from the raw values.
+    /// Returns the dot products of the scaled columns `indices` with `vector`, computed from the raw values.
     fn products(&self, block: &Block, indices: &[u32], vector: &[f64]) -> Vec<f64> {
         let root_weights = &self.columns.root_weights;
         let weighted: Vec<f64> = vector.iter().zip(root_weights).map(|(value, root)| value * root).collect();
@@ -185,7 +185,7 @@ pub(super) fn targets(block: &Block) -> Option<&[f32]> {
     (targets.len() == block.rows()).then_some(targets)
 }
 
-/// Calls `each(row, column, value)` for every nonzero dense value or stored sparse value of the block.
+/// Calls `visit(row, column, value)` for every nonzero dense value or stored sparse value of the block.
 pub(super) fn for_each_value(block: &Block, mut visit: impl FnMut(usize, usize, f64)) {
     match &block.contents {
         Contents::Dense(rows) => {

@@ -99,7 +99,7 @@ impl<'a> Matrix<'a> {
     }
 }
 
-/// Sets `out[k]` to the dot product of column `which[k]` with `vector`.
+/// Sets `out[k]` to the dot product of column `indices[k]` with `vector`.
 pub(super) fn products(isa: Isa, matrix: Matrix, indices: &[u32], vector: &[f32], out: &mut [f64]) {
     struct Products<'a>(Matrix<'a>, &'a [u32], &'a [f32], &'a mut [f64]);
     impl Kernel for Products<'_> {

@@ -22,7 +22,8 @@ const MIN_NEW_COLUMNS: usize = 20;
 const NEW_COLUMN_FRACTION: f64 = 0.7;
 /// The smallest subproblem tolerance, relative to the configured tolerance.
 const MIN_RELATIVE_TOLERANCE: f64 = 1e-7;
-/// While columns are still being added, the subproblem is solved to this fraction of its worst violation.
+/// While columns are still being added, the subproblem is solved until its largest violation of the
+/// optimality conditions has fallen to this fraction of its initial value.
 const COARSE_TOLERANCE: f64 = 0.02;
 /// The maximum number of subproblem iterations for a coarse and for an accurate solve. An iteration consists
 /// of sweeps and a Newton step.
@@ -45,7 +46,7 @@ pub(super) struct Progress {
     /// Warm-start λs before the first one, which get one round each. A small λ needs few Newton steps when
     /// started near its optimum.
     warm_start_lambdas: Vec<f64>,
-    /// The tolerance of the subproblem, in units of l1.
+    /// The tolerance of the subproblem, as a multiple of the L1 penalty.
     inner_tolerance: f64,
     /// The gap before the subproblem was solved accurately; `None` unless that happened in the last round.
     previous_gap: Option<f64>,
@@ -164,9 +165,14 @@ impl Progress {
     /// Screens out columns whose optimal coefficient is zero. Indices are relative to this lane's first
     /// column.
     ///
-    /// This is the gap-safe sphere test (Ndiaye, Fercoq, Gramfort and Salmon 2017). The dual optimum u* lies
-    /// within √(2 n gap) of the current dual point u, so |x̃ᵀ u| / n + √(2 gap) ‖x̃‖ / √n < l1 implies |x̃ᵀ
-    /// u*| / n < l1. The elastic net uses the columns of the equivalent lasso problem.
+    /// This is the gap-safe sphere test (Ndiaye, Fercoq, Gramfort and Salmon 2017). The dual optimum lies
+    /// within √(2 n gap) of the current dual point u, so the optimal coefficient of a column x̃ is zero if
+    ///
+    /// ```text
+    /// |x̃ᵀ u| / n + √(2 gap) ‖x̃‖ / √n < l1
+    /// ```
+    ///
+    /// The elastic net uses the columns of the equivalent lasso problem.
     fn screen(&mut self, penalty: Penalty, round: &Round, column_norms: &[f64]) {
         let point = &round.point;
         let radius = (2.0 * (point.primal() - point.dual(penalty)).max(0.0)).sqrt();
@@ -218,8 +224,8 @@ impl Progress {
     }
 
     /// Returns the columns outside the working set that violate the optimality conditions, worst first. For a
-    /// new λ, it includes those that the strong rule predicts: |c| ≥ 2 λ − the previous λ (Tibshirani et al.
-    /// 2012).
+    /// new λ, it also includes the columns that the strong rule (Tibshirani et al. 2012) predicts to become
+    /// active: those whose absolute correlation exceeds twice the L1 penalty minus the previous L1 penalty.
     fn select_new_columns(&self, penalty: Penalty, previous: Option<Penalty>, round: &Round) -> Vec<u32> {
         let threshold =
             previous.map_or(penalty.l1, |previous| (2.0 * penalty.l1 - previous.l1).max(0.5 * penalty.l1));
@@ -284,14 +290,15 @@ impl Progress {
     }
 
     /// Solves the subproblem from the correlations of the working set, and returns the approximate number of
-    /// multiply-adds. The solve is coarse during the warm start, and if it `has_new_columns` and is not
-    /// `is_cheap`.
+    /// multiply-adds. The solve is only coarse during the warm start, and also after new columns were added
+    /// unless `is_cheap` indicates that an accurate solve costs little.
     pub(super) fn solve_subproblem(
         &mut self,
         isa: Isa,
         penalty: Penalty,
         mut correlations: Vec<f64>,
-        [has_new_columns, is_cheap]: [bool; 2],
+        has_new_columns: bool,
+        is_cheap: bool,
     ) -> f64 {
         let violations =
             correlations.iter().zip(&self.working_set.weights).map(|(c, w)| violation(*c, *w, penalty));
@@ -354,11 +361,12 @@ pub(super) fn advance(
             break;
         }
         progress.make_room(&mut missing, MAX_COLUMNS)?;
-        let (first, exact) = (progress.working_set.gram_columns, progress.working_set.is_double_precision());
+        let (first, is_double_precision) =
+            (progress.working_set.gram_columns, progress.working_set.is_double_precision());
         progress.working_set.extend(&missing);
         let columns = progress.working_set.columns.clone();
         prepared.columns.load(block, &prepared.scales, &columns);
-        prepared.columns.pairs(&columns, first, exact, |i, j, product| {
+        prepared.columns.pairs(&columns, first, is_double_precision, |i, j, product| {
             progress.working_set.set_gram(i, j, product * scale)
         });
         progress.working_set.gram_columns = columns.len();
@@ -368,7 +376,7 @@ pub(super) fn advance(
         let set_correlations = columns.iter().map(|column| round.correlations[*column as usize]).collect();
         // An accurate solve is worthwhile if it costs less than another pass over all columns.
         let is_cheap = (columns.len() as f64).powi(3) < (rows * width) as f64;
-        work += progress.solve_subproblem(isa, penalty, set_correlations, [!missing.is_empty(), is_cheap]);
+        work += progress.solve_subproblem(isa, penalty, set_correlations, !missing.is_empty(), is_cheap);
     }
     Ok(())
 }

@@ -14,15 +14,15 @@ use crate::penalty::Penalty;
 pub struct Point {
     /// Number of rows n.
     pub rows: f64,
-    /// ‖r‖².
+    /// The squared norm of the residual, ‖r‖².
     pub square: f64,
-    /// yᵀ r.
+    /// The dot product of the targets and the residual, yᵀ r.
     pub with_target: f64,
-    /// Σ w².
+    /// The sum of the squared coefficients.
     pub weights_square: f64,
-    /// Σ penalty(w).
+    /// The total penalty of the coefficients.
     pub penalty: f64,
-    /// max_j |c_j − l2 w_j|.
+    /// The largest absolute correlation, including the L2 term: max_j |c_j − l2 w_j|.
     #[doc(alias = "max_correlation")]
     pub greatest: f64,
 }
@@ -33,11 +33,16 @@ impl Point {
         self.square / (2.0 * self.rows) + self.penalty
     }
 
-    /// Returns the dual objective at the residual scaled into the feasible set, which is a lower bound on P.
+    /// Returns the dual objective D at the residual scaled into the feasible set, which is a lower bound on
+    /// P.
     ///
     /// The elastic net is a lasso problem with √(n l2) I appended to X̃ and zeros appended to y. Its residual
-    /// is (r, −√(n l2) w), the scale is s = l1 / max(l1, greatest), and D = (2 s yᵀr − s² (‖r‖² + n l2 ‖w‖²))
-    /// / 2n.
+    /// is r followed by −√(n l2) w. With the scale s,
+    ///
+    /// ```text
+    /// s = l1 / max(l1, greatest)
+    /// D = (2 s yᵀr − s² (‖r‖² + n l2 ‖w‖²)) / (2 n)
+    /// ```
     pub fn dual(&self, penalty: Penalty) -> f64 {
         let max = penalty.l1.max(self.greatest);
         let scale = if max > 0.0 { penalty.l1 / max } else { 1.0 };

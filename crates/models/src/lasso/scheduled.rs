@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// column's stored values.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Residual {
-    /// r without `shift`; empty before the first round.
+    /// The residual r without `shift`; empty before the first round.
     stored: Vec<f64>,
     /// The offset that centering the sparse columns adds to every row, before multiplying by its root weight.
     shift: f64,
@@ -28,11 +28,11 @@ pub(super) struct Residual {
 /// A borrowed residual.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ResidualView<'a> {
-    /// r without `shift`.
+    /// The residual r without `shift`.
     pub(super) stored: &'a [f64],
     /// The offset that centering the sparse columns adds to every row.
     pub(super) shift: f64,
-    /// Σ r.
+    /// The dot product of r with the root weights, which is Σ r for unweighted rows.
     sum: f64,
 }
 

@@ -129,8 +129,8 @@ impl Config {
 
 /// The magnitude above which single precision cannot represent every integer.
 const MAX_EXACT_TARGET: f32 = 16_777_216.0;
-/// Targets whose range is below this fraction of their magnitude take about a thousand distinct values in
-/// single precision.
+/// Targets whose range is below this fraction of their magnitude have at most about a thousand distinct
+/// values in single precision.
 const MIN_RELATIVE_RANGE: f32 = 1e-4;
 
 /// All settings; `details.rs` documents them.
@@ -271,8 +271,8 @@ impl LassoSettings {
         Config { lambda: None, l1_ratio: 1.0, ..self.config() }.check()
     }
 
-    /// Rejects targets that were rounded beyond use because, without an intercept, they could not be read
-    /// relative to an origin.
+    /// Rejects targets whose differences were lost to single-precision rounding. This happens only without an
+    /// intercept, because the reader then cannot subtract an origin from them.
     fn check_precision(&self, shape: &Shape) -> Result<()> {
         let (min, max) = (shape.min_target, shape.max_target);
         let magnitude = min.abs().max(max.abs());
@@ -331,9 +331,9 @@ impl Build<Lasso> for LassoSettings {
         self.check_precision(context.shape)?;
         let config = self.config();
         let model = match (self.requires_cg(), self.excludes_cg(context.strategy)) {
-            (Some(first), Some(second)) => {
+            (Some(requirement), Some(conflict)) => {
                 return Err(Error::Usage(format!(
-                    "lasso: {first} cannot be combined with {second}; remove one of them"
+                    "lasso: {requirement} cannot be combined with {conflict}; remove one of them"
                 )));
             }
             (None, _) if !self.selects_penalty() => Lasso::from_config(&config, context)?,

@@ -7,7 +7,7 @@
 //!
 //! This is insufficient for small λ. With nearly as many nonzero coefficients as rows, the matrix has
 //! eigenvalues below its rounding error, and steps along those directions stop converging. The caller then
-//! switches to double precision ([`WorkingSet::use_double_precision`]) and supplies all products again.
+//! switches to double precision ([`WorkingSet::use_double_precision`]) and supplies all entries again.
 
 use super::cholesky::{Cholesky, DoubleCholesky};
 use super::kernel::{SIMD_WIDTH, axpy};
@@ -15,7 +15,7 @@ use crate::penalty::Penalty;
 use dunlin_math::isa::{Isa, Kernel, run_at};
 use serde::{Deserialize, Serialize};
 
-/// The matrix x̃_iᵀ x̃_j / n, with rows `stride` apart.
+/// The Gram matrix of the scaled columns, with entries x̃_iᵀ x̃_j / n, in row-major order with padded rows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Gram {
     Single(Vec<f32>),
@@ -69,7 +69,7 @@ pub(super) struct WorkingSet {
     pub(super) weights: Vec<f64>,
     gram: Gram,
     stride: usize,
-    /// The number of leading columns whose products are in the matrix.
+    /// The number of leading columns whose Gram matrix entries have been computed.
     pub(super) gram_columns: usize,
 }
 
@@ -114,13 +114,14 @@ impl WorkingSet {
         matches!(self.gram, Gram::Double(_))
     }
 
-    /// Switches the matrix to double precision. The caller must set all products again.
+    /// Switches the matrix to double precision. The caller must set all entries again.
     pub(super) fn use_double_precision(&mut self) {
         self.gram_columns = 0;
         self.gram = Gram::Double(vec![0.0; self.len() * self.stride]);
     }
 
-    /// Sets x̃_iᵀ x̃_j / n of the columns at i and j.
+    /// Sets the two symmetric Gram matrix entries for the columns at positions `i` and `j` of the working
+    /// set.
     #[inline(always)]
     pub(super) fn set_gram(&mut self, i: usize, j: usize, value: f64) {
         let (above, below) = (i * self.stride + j, j * self.stride + i);
@@ -300,7 +301,8 @@ impl<T: Real> Solver<'_, T> {
         correlations.iter_mut().zip(change).for_each(|(correlation, change)| *correlation -= change);
     }
 
-    /// Returns G x, where x has the values `steps` at the positions `active`.
+    /// Returns the product of the Gram matrix and the vector that has the values `steps` at the positions
+    /// `active`.
     fn multiply_gram(&self, active: &[usize], steps: &[f64]) -> Vec<f64> {
         let mut out = vec![0.0; self.weights.len()];
         run_at(self.isa, GramProduct { gram: self.gram, stride: self.stride, active, steps, out: &mut out });
@@ -321,7 +323,7 @@ struct LineSearch<'a, T> {
     /// The negative gradient at the current point.
     slopes: Vec<f64>,
     direction: Vec<f64>,
-    /// G · direction.
+    /// The product of the Gram matrix and the direction.
     gram_product: &'a mut [f64],
 }
 

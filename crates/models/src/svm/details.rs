@@ -20,8 +20,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "solver",
             "auto, plbfgs, newton or dual",
-            "preconditioned L-BFGS, Newton's method (squared_hinge only) or dual coordinate ascent; auto: plbfgs unless newton or dual \
-             is faster",
+            "preconditioned L-BFGS, Newton's method (squared_hinge only) or dual coordinate ascent; \
+             auto: plbfgs unless newton or dual is faster",
         )
         .before("dual"),
         TOLERANCE,
@@ -36,25 +36,68 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "with two classes, one column for the positive class (the label that sorts last); otherwise \
              a one-vs-rest column per class; shared by all lanes",
         ),
-        table("trial", "(features + bias) x columns", "solver=plbfgs or newton: the point being evaluated; working memory, not saved"),
-        table("gradient", "(features + bias) x columns", "solver=plbfgs or newton: the gradient of the loss; working memory, not saved"),
-        table("point", "(features + bias) x columns", "solver=newton: the last accepted point; working memory, not saved"),
-        table("slope", "(features + bias) x columns", "solver=newton: the gradient at the accepted point; working memory, not saved"),
-        table("direction", "(features + bias) x columns", "solver=newton: the search direction; working memory, not saved"),
-        table("steps", "10 (features + bias) x columns", "solver=newton: recent steps; working memory, not saved"),
-        table("changes", "10 (features + bias) x columns", "solver=newton: recent gradient changes; working memory, not saved"),
-        table("curvature", "(1 or columns) x k (k + 3) / 2", "solver=newton: the lower triangle and diagonal of the Hessian approximation, with k = features \
-         + bias; working memory, not saved"),
-        table("factor", "(1 or columns) x k (k + 3) / 2", "solver=newton: the Cholesky factor of the Hessian, with k = features + bias; working memory, \
-         not saved"),
-        table("search_state", "1 x 8 (newton) or 1 x 22 (plbfgs)", "solver=plbfgs or newton: line search state; working memory, not saved"),
+        table(
+            "trial",
+            "(features + bias) x columns",
+            "solver=plbfgs or newton: the point being evaluated; working memory, not saved",
+        ),
+        table(
+            "gradient",
+            "(features + bias) x columns",
+            "solver=plbfgs or newton: the gradient of the loss; working memory, not saved",
+        ),
+        table(
+            "point",
+            "(features + bias) x columns",
+            "solver=newton: the last accepted point; working memory, not saved",
+        ),
+        table(
+            "slope",
+            "(features + bias) x columns",
+            "solver=newton: the gradient at the accepted point; working memory, not saved",
+        ),
+        table(
+            "direction",
+            "(features + bias) x columns",
+            "solver=newton: the search direction; working memory, not saved",
+        ),
+        table(
+            "steps",
+            "10 (features + bias) x columns",
+            "solver=newton: recent steps; working memory, not saved",
+        ),
+        table(
+            "changes",
+            "10 (features + bias) x columns",
+            "solver=newton: recent gradient changes; working memory, not saved",
+        ),
+        table(
+            "curvature",
+            "(1 or columns) x k (k + 3) / 2",
+            "solver=newton: the lower triangle and diagonal of the Hessian approximation, with k = features \
+             + bias; working memory, not saved",
+        ),
+        table(
+            "factor",
+            "(1 or columns) x k (k + 3) / 2",
+            "solver=newton: the Cholesky factor of the Hessian, with k = features + bias; working memory, \
+             not saved",
+        ),
+        table(
+            "search_state",
+            "1 x 8 (newton) or 1 x 22 (plbfgs)",
+            "solver=plbfgs or newton: line search state; working memory, not saved",
+        ),
         TABLE_NOTES[0],
         TABLE_NOTES[1],
         TABLE_NOTES[2],
         TABLE_NOTES[3],
     ],
     metrics: &[
-        metric("train_objective", "the minimized objective, C Σ loss + ½|w|², summed over rows and columns; lower is better"),
+        metric(
+            "train_objective",
+            "the minimized objective, C Σ loss + ½|w|², summed over rows and columns; lower is better",
+        ),
         metric("dual_objective", "a lower bound on the optimum; higher is better"),
         metric("relative_gap", "(train_objective - dual_objective) / train_objective; decreases to 0"),
         metric("train_accuracy", "fraction of training rows classified correctly, 0 to 1; higher is better"),
@@ -65,7 +108,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
     ],
     predicts: "the margin w·x: one value for two classes (positive for the label that sorts last), otherwise one \
-     per class",
+               per class",
     predicted: Predicted::Margins,
     example: "dunlin train svm --train sample:digits --test sample:digits-test --set c=0.1 --epochs 20",
     ..ModelInfo::new(

@@ -1,20 +1,22 @@
 //! One penalized least-squares problem, solved by a state machine that requests one matrix product at a time.
 //!
-//! While no coefficient changes sign the objective is quadratic, and preconditioned conjugate gradients
+//! While no coefficient changes sign, the objective is quadratic, and preconditioned conjugate gradients
 //! minimize it over the nonzero coefficients. A step that would change a sign stops at zero; a projected step
-//! then tries to zero several coefficients at once. Zero coefficients are released when they account for most
-//! of the gradient. Every step decreases the objective.
+//! then tries to zero several coefficients at once. Zero coefficients are allowed to move again when they
+//! account for most of the gradient. Every step decreases the objective.
+//!
+//! Z is the matrix whose rows are (features, 1, target).
 
 use crate::lasso::problem::Point;
 use crate::linear::dot;
 use crate::penalty::{Penalty, soft_threshold};
 
-/// Projected steps that are tried, each a quarter as long as the previous one.
+/// The maximum number of projected steps to try in a row, each a quarter as long as the previous one.
 const MAX_PROJECTIONS: usize = 3;
-/// Products per λ during cross-validation.
+/// The maximum number of matrix products per λ during cross-validation.
 const MAX_COARSE_PRODUCTS: usize = 300;
-/// Cross-validation stops at this gradient relative to that of the penalty, or at this correlation with the
-/// residual.
+/// During cross-validation, a fit stops once its gradient is at most `COARSE_GRADIENT` times the gradient of
+/// the penalty, or once the result of [`Fit::max_correlation`] is at most `COARSE_CORRELATION`.
 const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
 /// Standardized gradients and curvatures below this value are rounding errors.
@@ -35,7 +37,7 @@ pub(super) struct Column {
 pub(super) struct Objective<'a> {
     pub(super) columns: &'a [Column],
     pub(super) penalty: Penalty,
-    /// The factor of each coefficient inside the penalty.
+    /// The factor by which each coefficient is multiplied before the penalty is applied.
     pub(super) scales: Vec<f64>,
     /// The diagonal that gradients are divided by.
     pub(super) preconditioner: Vec<f64>,
@@ -156,7 +158,8 @@ impl Fit {
         self.phase = Phase::Evaluate;
     }
 
-    /// Starts minimizing from the current coefficients, to the relative gap `tolerance` or else coarsely.
+    /// Starts minimizing from the current coefficients, until the relative gap is at most `tolerance`.
+    /// Without a tolerance, it uses the coarse stopping rule of cross-validation.
     pub(super) fn start(&mut self, objective: &Objective, tolerance: Option<f64>) {
         (self.products, self.previous_norm) = (0, 0.0);
         self.choose_direction(objective, tolerance);
@@ -173,7 +176,7 @@ impl Fit {
             Phase::Project => (self.projected_step(), [0.0; 2]),
         };
         vector.extend(tail);
-        vector[width] -= dot(&vector, &self.means); // The optimal intercept.
+        vector[width] -= dot(&vector, &self.means); // Sets the intercept's entry to its optimum.
         Some(Request { vector, is_scored: self.phase == Phase::Evaluate })
     }
 
@@ -216,7 +219,8 @@ impl Fit {
         [dot(&self.slopes(objective), step), dot(step, product) + objective.penalty.l2 * scaled]
     }
 
-    /// Adds `step` to the coefficients. Its product with the Gram matrix is `length` times `product`.
+    /// Adds `step` to the coefficients and updates the gradient and the training error. The product of the
+    /// Gram matrix and `step` must be `length` times `product`.
     fn apply(&mut self, step: &[f64], product: &[f64], length: f64) {
         let change = 2.0 * dot(&self.gradient, step) + length * dot(step, product);
         self.train_error = (self.train_error + change).max(0.0);
@@ -322,8 +326,8 @@ impl Fit {
         self.phase = Phase::Step;
     }
 
-    /// Returns the largest slope as a correlation with the residual, each divided by the `unit` of its
-    /// column.
+    /// Returns the largest of `slopes` after normalizing each to a correlation coefficient between its column
+    /// and the residual, and dividing it by the `unit` of that column.
     fn max_correlation(&self, objective: &Objective, slopes: &[f64], unit: impl Fn(&Column) -> f64) -> f64 {
         let residual = self.train_error.sqrt();
         let pairs = slopes.iter().zip(objective.columns);
@@ -349,13 +353,14 @@ impl Fit {
 
     /// Returns the smaller of the relative duality gap, which needs an L1 penalty, and the relative gradient.
     fn gap(&self, objective: &Objective, slopes: &[f64]) -> f64 {
-        // In this unit, 1e-6 is about the correlation that rounding a column to single precision causes.
+        // With this unit, a result of 1e-6 is about the correlation that results from rounding a column to
+        // single precision.
         let unit = |column: &Column| {
             0.1 * (column.magnitude / column.deviation).min(100.0) / (objective.rows as f64).sqrt()
         };
-        let gradient = self.max_correlation(objective, slopes, unit).min(1.0);
+        let relative_gradient = self.max_correlation(objective, slopes, unit).min(1.0);
         if objective.penalty.l1 == 0.0 {
-            return gradient;
+            return relative_gradient;
         }
         let point = Point {
             rows: 1.0,
@@ -370,6 +375,6 @@ impl Fit {
             penalty: objective.penalty_of(&self.weights),
             greatest: self.max_gradient(objective),
         };
-        gradient.min(point.relative_gap(objective.penalty))
+        relative_gradient.min(point.relative_gap(objective.penalty))
     }
 }

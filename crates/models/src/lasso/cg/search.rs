@@ -17,13 +17,14 @@ const RIDGE_RATIO: f64 = 0.6;
 const RIDGE_START: f64 = 100.0;
 /// A standardized penalty below this value has no effect on single-precision data.
 const MIN_PENALTY: f64 = 1e-10;
-/// If each iteration is a pass over the data, a sequence ends this many λs after the minimum held-out error,
-/// once the error exceeds the minimum by this factor or the lasso has selected most columns. Otherwise it
-/// continues, because outliers and rare categories can give the error several local minima.
+/// If each iteration is a pass over the data, a sequence of λs ends early. It ends once `PATIENCE` λs have
+/// passed since the minimum held-out error, provided that the error exceeds the minimum by `OVERFIT_FACTOR`
+/// or the lasso has selected most columns. With stored Gram matrices the sequence continues, because outliers
+/// and rare categories can give the error several local minima.
 const OVERFIT_FACTOR: f64 = 1.25;
 const PATIENCE: usize = 5;
-/// It also ends when the training error is this fraction of the held-out error: the model already
-/// interpolates.
+/// With at least as many columns as rows, a sequence of λs also ends when the training error falls below this
+/// fraction of the held-out error, because the model then interpolates the training rows.
 const INTERPOLATION: f64 = 1e-3;
 
 /// The settings and statistics that stay fixed during a run.
@@ -54,8 +55,8 @@ impl Problem<'_> {
             let is_scaled = scaling == Scaling::All || (scaling == Scaling::Numeric && !column.is_indicator);
             if is_scaled && column.deviation > 0.0 { column.deviation } else { 1.0 }
         };
-        // Least squares has many solutions with one-hot columns or too few rows. Equal entries select the one
-        // of minimum norm.
+        // Least squares has many solutions if there are one-hot columns or too few rows. With equal entries
+        // in the preconditioner, conjugate gradients converge to the solution of minimum norm.
         let diagonal = |column: &Column| {
             let is_underdetermined =
                 lambda == 0.0 && (column.is_indicator || self.columns.len() >= self.rows);
@@ -109,7 +110,7 @@ pub(super) struct Search {
     stage: Stage,
     scaling: usize,
     lambda: f64,
-    /// The minimum held-out error with the current scaling, and the number of λs since.
+    /// The minimum held-out error with the current scaling, and the number of λs tried since that minimum.
     min_error: f64,
     since_min: usize,
     pub(super) best: Candidate,

@@ -64,7 +64,8 @@ fn exact_norms(columns: &[Vec<f64>]) -> Vec<f64> {
     columns.iter().map(norm).collect()
 }
 
-/// Returns (P − D) / P and the largest violation in units of l1, computed in double precision.
+/// Returns the relative duality gap and the largest violation of the optimality conditions as a multiple of
+/// the L1 penalty, both computed in double precision.
 fn reference_gap(
     prepared: &PreparedBlock,
     columns: &[Vec<f64>],

@@ -6,6 +6,8 @@
 //! round needs a single reduction. No lane holds both columns of every candidate pair. When their products
 //! are requested, the columns are sent and every worker multiplies them locally.
 //!
+//! A round's message has one part for the selected columns (*picks*) and one for the candidate pairs:
+//!
 //! ```text
 //! picks:  x̃ᵀ r of each │ change to the residual: shift, sum, vector
 //! pairs:  shift, vector │ shift, vector │ ...   for each column that occurs in a pair
@@ -24,7 +26,7 @@ use dunlin_math::isa::{Kernel, run_at};
 /// The position of the stored-value count among a column's statistics.
 const STORED: usize = 3;
 
-/// The number of statistics per column: the usual three and the count of stored values.
+/// The number of statistics per column: the three in [`COLUMN_SUMS`] and the count of stored values.
 pub(in crate::lasso) const COLUMN_STATS: usize = 4;
 
 /// The wire format of a vector of `rows` values that is a linear combination of columns with `stored` values

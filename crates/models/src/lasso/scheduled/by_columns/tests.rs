@@ -86,8 +86,8 @@ fn training_error_matches_predictions() {
     }
 }
 
-/// A round by columns takes more instructions and bytes than one by rows, even if there are more columns than
-/// rows.
+/// Partitioning by columns takes more instructions and bytes per round than partitioning by rows, even if
+/// there are more columns than rows.
 #[test]
 fn partitions_by_columns_only_on_request() {
     let narrow = "synth:lasso?n=90&columns=40&correlation=0.6&support=7";
