@@ -91,6 +91,17 @@ pub fn best<'a>(
     seen: impl Fn(usize) -> &'a [u32],
     mut visit: impl FnMut(usize, Vec<Scored>),
 ) {
+    rank_in_batches(users, items, n, &seen, &mut visit);
+}
+
+/// Implements [`best`] without generics, so that it is compiled once and with this crate's optimization level.
+fn rank_in_batches<'a>(
+    users: &Factors,
+    items: &Factors,
+    n: usize,
+    seen: &dyn Fn(usize) -> &'a [u32],
+    visit: &mut dyn FnMut(usize, Vec<Scored>),
+) {
     let (count, width) = (items.count(), items.width);
     let mut product = Product::new(isa::level());
     product.right(&items.values, [width, 1], count, width);

@@ -8,7 +8,7 @@ use crate::{implicit, mf};
 use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
-pub use history::{fitted_ratings, no_ratings, training_ratings};
+pub use history::{fitted_ratings, no_ratings, ratings_by_user, training_ratings};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 

@@ -1,21 +1,20 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
-use crate::commands::predict::f32_to_json;
 use crate::flags::ReadArgs;
 use crate::flags::SeenItemsArgs;
-use dunlin::data::{Contents, Data, Loaded, ReadOptions, Reader, tsv_cell};
+use dunlin::data::{Contents, Loaded, ReadOptions, Reader};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;
-use dunlin_models::ranking::{Factors, Scored, items_of};
-use dunlin_models::recommend::Recommender;
+use dunlin_models::ranking::{Factors, items_of};
+use dunlin_models::recommend::{Recommender, ratings_by_user};
 use dunlin_report::format::plural;
+use dunlin_report::predictions::RecommendationPrinter;
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::train::log_data_warnings;
-use serde_json::json;
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 
 /// The maximum number of unknown users to name in a warning.
@@ -61,12 +60,7 @@ impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
         let saved = SavedModel::load(&self.run, MODELS)?;
         let model = Recommender::new(&saved)?;
-        let mut lists = ListWriter {
-            saved: &saved,
-            is_json: self.json,
-            out: BufWriter::new(std::io::stdout()),
-            result: Ok(()),
-        };
+        let mut lists = RecommendationPrinter::new(&saved, self.json);
         if let Some(item) = &self.similar {
             let index = saved.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
@@ -95,7 +89,7 @@ impl Recommend {
                 lists.write("user", &names[index], &best)
             });
         }
-        lists.result.and_then(|()| lists.out.flush()).map_err(Error::io("cannot write to standard output"))
+        lists.finish()
     }
 
     /// Returns the names and indices of the requested users.
@@ -143,24 +137,8 @@ impl Recommend {
     fn read_new_users(&self, saved: &SavedModel, file: &str) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
         let options = ReadOptions { blocks: 1, ..self.reading.apply_to(saved.evaluation_options())? };
         let Loaded { data, mut notes, .. } = Reader::new(&options).with_schema(saved.schema()).read(file)?;
-        let Data { names, blocks, .. } = data;
-        let items = saved.names.find_columns(names.columns.iter().map(String::as_str));
-        let mut by_user: BTreeMap<String, Vec<(u32, f32)>> = BTreeMap::new();
-        for block in &blocks {
-            let Contents::Ratings(ratings) = &block.contents else { continue };
-            for ((user, item), value) in ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings) {
-                let user_ratings = by_user.entry(names.rows[*user as usize].clone()).or_default();
-                let Some(item) = items[*item as usize] else {
-                    notes.unknown_columns += 1;
-                    continue;
-                };
-                match user_ratings.iter_mut().find(|(other, _)| *other == item) {
-                    // Implicit feedback counts are summed. For repeated ratings, the last one wins.
-                    Some((_, stored)) => *stored = if options.deeds { *stored + value } else { *value },
-                    None => user_ratings.push((item, *value)),
-                }
-            }
-        }
+        let (by_user, unknown_items) = ratings_by_user(saved, &data, options.deeds);
+        notes.unknown_columns += unknown_items;
         notes.understood.remarks.clear();
         log_data_warnings(file, &notes);
         Ok(by_user)
@@ -176,30 +154,4 @@ fn unknown(kind: &str, name: &str, known: &[String]) -> Error {
     };
     let count = plural(known.len(), kind);
     Error::Usage(format!("{kind} {name:?} is not among the {count} in the training data{suggestion}{new}"))
-}
-
-/// A writer for recommendation lists.
-struct ListWriter<'a, Out> {
-    saved: &'a SavedModel,
-    is_json: bool,
-    out: Out,
-    result: std::io::Result<()>,
-}
-
-impl<Out: Write> ListWriter<'_, Out> {
-    /// Writes the list for one user or item.
-    fn write(&mut self, kind: &str, name: &str, best: &[Scored]) {
-        if self.result.is_err() {
-            return;
-        }
-        let item = |scored: &Scored| self.saved.names.column_name(scored.item as usize);
-        self.result = if self.is_json {
-            let items = best.iter().map(|best| json!({"item": item(best), "score": f32_to_json(best.score)}));
-            writeln!(self.out, "{}", json!({kind: name, "items": items.collect::<Vec<_>>()}))
-        } else {
-            let name = tsv_cell(name);
-            best.iter()
-                .try_for_each(|best| writeln!(self.out, "{name}\t{}\t{}", tsv_cell(&item(best)), best.score))
-        };
-    }
 }

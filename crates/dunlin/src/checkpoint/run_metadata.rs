@@ -56,7 +56,7 @@ impl RunMetadata {
                 env!("CARGO_PKG_VERSION")
             )));
         }
-        let metadata: RunMetadata = serde_json::from_value(value).map_err(damaged)?;
+        let metadata: RunMetadata = serde_json::from_slice(&text).map_err(damaged)?;
         let run = with_migrated_settings(&metadata.run, models, metadata.format < FORMAT);
         Ok(Some(RunMetadata { run, ..metadata }))
     }

@@ -87,18 +87,20 @@ pub fn monitored_metric(run: &Run, info: &ModelInfo, metrics: &MetricValues) -> 
 /// Serializes non-finite metrics as `null`, because JSON cannot represent them.
 mod non_finite_as_null {
     use super::MetricValues;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use serde::{Deserialize, Deserializer, Serializer};
     use std::collections::BTreeMap;
 
     pub(super) fn serialize<S: Serializer>(metrics: &MetricValues, serializer: S) -> Result<S::Ok, S::Error> {
         let nullable =
             metrics.iter().map(|(name, value)| (name, Some(*value).filter(|value| value.is_finite())));
-        nullable.collect::<BTreeMap<_, _>>().serialize(serializer)
+        serializer.collect_map(nullable)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<MetricValues, D::Error> {
         let nullable = BTreeMap::<String, Option<f64>>::deserialize(deserializer)?;
-        Ok(nullable.into_iter().map(|(name, value)| (name, value.unwrap_or(f64::NAN))).collect())
+        let mut metrics = MetricValues::new();
+        metrics.extend(nullable.into_iter().map(|(name, value)| (name, value.unwrap_or(f64::NAN))));
+        Ok(metrics)
     }
 }
 

@@ -77,11 +77,15 @@ fn deserialize_histograms<'de, D: Deserializer<'de>>(
         return Deserialize::deserialize(deserializer);
     }
     let tables = BTreeMap::<String, BTreeMap<String, u64>>::deserialize(deserializer)?;
-    let parse_bin = |(clocks, count): (String, u64)| Ok((clocks.parse().map_err(D::Error::custom)?, count));
-    let parse_histogram = |(table, histogram): (String, BTreeMap<String, u64>)| {
-        Ok((table, histogram.into_iter().map(parse_bin).collect::<std::result::Result<_, D::Error>>()?))
-    };
-    tables.into_iter().map(parse_histogram).collect()
+    // Inserting generates much less code than `collect`, which instantiates a sort for every caller.
+    let mut histograms = BTreeMap::new();
+    for (table, bins) in tables {
+        let histogram: &mut BTreeMap<i64, u64> = histograms.entry(table).or_default();
+        for (clocks, count) in bins {
+            histogram.insert(clocks.parse().map_err(D::Error::custom)?, count);
+        }
+    }
+    Ok(histograms)
 }
 
 /// Returns the mean and variance of a staleness histogram, or `None` if it is empty.

@@ -1,10 +1,11 @@
-//! The items that each user has already interacted with, reloaded from a run's training data.
+//! The items that each user has already interacted with, from a run's training data or from a new file.
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{Block, Contents, Data, ReadOptions, Reader, hold_out};
 use dunlin::model::SavedModel;
 use dunlin::run::Run;
 use dunlin::{Error, Result};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Returns an empty set of ratings in the layout of [`training_ratings`].
@@ -56,6 +57,35 @@ pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
         )));
     }
     Ok(fitted)
+}
+
+/// Groups the ratings of new users by name, as (item index in `saved`, rating). Also returns the number of
+/// ratings that were skipped because the model does not know their item.
+pub fn ratings_by_user(
+    saved: &SavedModel,
+    data: &Data,
+    is_implicit: bool,
+) -> (BTreeMap<String, Vec<(u32, f32)>>, u64) {
+    let mut unknown_items = 0;
+    let Data { names, blocks, .. } = data;
+    let items = saved.names.find_columns(names.columns.iter().map(String::as_str));
+    let mut by_user: BTreeMap<String, Vec<(u32, f32)>> = BTreeMap::new();
+    for block in blocks {
+        let Contents::Ratings(ratings) = &block.contents else { continue };
+        for ((user, item), value) in ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings) {
+            let user_ratings = by_user.entry(names.rows[*user as usize].clone()).or_default();
+            let Some(item) = items[*item as usize] else {
+                unknown_items += 1;
+                continue;
+            };
+            match user_ratings.iter_mut().find(|(other, _)| *other == item) {
+                // Implicit feedback counts are summed. For repeated ratings, the last one wins.
+                Some((_, stored)) => *stored = if is_implicit { *stored + value } else { *value },
+                None => user_ratings.push((item, *value)),
+            }
+        }
+    }
+    (by_user, unknown_items)
 }
 
 /// Returns the stored options of a run that was trained from files. Its model settings are not migrated.
