@@ -56,24 +56,40 @@ impl<'a> PredictionFormatter<'a> {
         let mut rows = (0..).filter(|row| notes.left_out.binary_search(row).is_err());
         let mut outcome = Ok(());
         self.saved.predict_f64(data, &mut |_, values| {
-            let line = match format {
-                PredictionFormat::Labels => self.most_likely(values).replace(char::is_control, " "),
-                PredictionFormat::Json => self.to_json(rows.next().unwrap_or(0), values).to_string(),
-                PredictionFormat::Table => self.line(values),
-                PredictionFormat::Values => join_tabs(values.iter().map(|value| self.text(*value))),
-            };
             if std::mem::take(&mut needs_header) {
                 outcome = writeln!(lines, "{}", self.header(values.len()));
             }
-            if outcome.is_ok() {
-                outcome = writeln!(lines, "{line}");
+            if outcome.is_err() {
+                return;
             }
+            outcome = match format {
+                PredictionFormat::Labels => {
+                    writeln!(lines, "{}", self.most_likely(values).replace(char::is_control, " "))
+                }
+                PredictionFormat::Json => {
+                    let object = self.to_json(rows.next().unwrap_or(0), values);
+                    serde_json::to_writer(&mut lines, &object)
+                        .map_err(Into::into)
+                        .and_then(|()| writeln!(lines))
+                }
+                PredictionFormat::Table if self.predicted.is_of_classes() => {
+                    self.write_best_class(values, &mut lines)
+                }
+                PredictionFormat::Table | PredictionFormat::Values => self.write_values(values, &mut lines),
+            };
         })?;
         outcome.and_then(|()| lines.flush()).map_err(Error::io("cannot write to standard output"))
     }
 
-    fn text(&self, value: f64) -> String {
-        if self.is_f64 { value.to_string() } else { (value as f32).to_string() }
+    /// Writes one line of tab-separated values.
+    fn write_values(&self, values: &[f64], out: &mut impl Write) -> std::io::Result<()> {
+        for (index, value) in values.iter().enumerate() {
+            if index > 0 {
+                out.write_all(b"\t")?;
+            }
+            if self.is_f64 { write!(out, "{value}")? } else { write!(out, "{}", *value as f32)? }
+        }
+        writeln!(out)
     }
 
     fn json(&self, value: f64) -> serde_json::Value {
@@ -90,27 +106,25 @@ impl<'a> PredictionFormatter<'a> {
         }
     }
 
-    /// Returns the header for [`Self::line`].
+    /// Returns the header of [`PredictionFormat::Table`].
     fn header(&self, count: usize) -> String {
         match self.predicted {
             Predicted::Classes => "label\tprobability".into(),
             Predicted::Margins => "label\tmargin".into(),
-            _ => join_tabs((0..count).map(|index| self.name(index, count))),
+            _ => (0..count).map(|index| self.name(index, count)).collect::<Vec<_>>().join("\t"),
         }
     }
 
-    /// Formats the most likely class and its score, or all values if there are no classes.
-    fn line(&self, values: &[f64]) -> String {
-        if !self.predicted.is_of_classes() {
-            return join_tabs(values.iter().map(|value| self.text(*value)));
-        }
+    /// Writes one line with the most likely class and its score.
+    fn write_best_class(&self, values: &[f64], out: &mut impl Write) -> std::io::Result<()> {
         // A binary model returns one margin, whose sign selects the class and whose magnitude is the score.
         let best = if let [margin] = values {
             margin.abs()
         } else {
             values.iter().copied().fold(f64::MIN, f64::max)
         };
-        format!("{}\t{}", tsv_cell(self.most_likely(values)), self.text(best))
+        write!(out, "{}\t", tsv_cell(self.most_likely(values)))?;
+        self.write_values(&[best], out)
     }
 
     /// Returns the name of value `index` out of `count`.
@@ -135,10 +149,12 @@ impl<'a> PredictionFormatter<'a> {
     }
 
     fn to_json(&self, row: u64, values: &[f64]) -> serde_json::Value {
-        let numbers = values.iter().enumerate();
-        let values_by_name: serde_json::Map<_, _> =
-            numbers.map(|(index, value)| (self.name(index, values.len()), self.json(*value))).collect();
-        let mut object = serde_json::json!({"row": row, "values": values_by_name});
+        let mut values_by_name = serde_json::Map::new();
+        for (index, value) in values.iter().enumerate() {
+            values_by_name.insert(self.name(index, values.len()), self.json(*value));
+        }
+        let mut object = json!({"row": row});
+        object["values"] = values_by_name.into();
         if self.predicted.is_of_classes() {
             object["label"] = self.most_likely(values).into();
         }
@@ -189,8 +205,4 @@ impl<'a> RecommendationPrinter<'a> {
                 .try_for_each(|best| writeln!(self.out, "{name}\t{}\t{}", tsv_cell(&item(best)), best.score))
         };
     }
-}
-
-fn join_tabs(fields: impl Iterator<Item = String>) -> String {
-    fields.collect::<Vec<_>>().join("\t")
 }
