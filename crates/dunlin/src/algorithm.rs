@@ -318,7 +318,7 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     }
 
     /// Returns the number of epochs between changes of the parameters. The engine rejects runs that would
-    /// stop before the first change, and runs whose `--patience` could expire between two changes.
+    /// stop before the first change.
     fn epochs_per_update(&self) -> usize {
         1
     }

@@ -39,6 +39,14 @@ impl Best {
         is_better || (best_value.is_nan() && !new_value.is_nan())
     }
 
+    /// Returns whether `metrics` come from the best model itself. Some solvers spend epochs on a line search
+    /// without changing the model, which is not a lack of improvement.
+    fn is_same_model(&self, metrics: &MetricValues) -> bool {
+        let is_equal =
+            |name: &str| metrics.get(name).is_some_and(|value| self.metrics.get(name) == Some(value));
+        is_equal("train_objective") && is_equal(&self.metric)
+    }
+
     /// Records an evaluation after `epochs` epochs and returns whether it is the best. Tracking restarts if
     /// `best` is `None` or monitors another metric.
     pub fn record(
@@ -50,7 +58,7 @@ impl Best {
         match best.as_mut().filter(|best| best.metric == metric && !best.is_beaten_by(metrics)) {
             Some(best) => {
                 // An epoch may be evaluated again after a resume or recovery.
-                best.since += usize::from(epochs > best.seen);
+                best.since += usize::from(epochs > best.seen && !best.is_same_model(metrics));
                 best.seen = epochs;
                 false
             }

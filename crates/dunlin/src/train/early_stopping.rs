@@ -105,7 +105,7 @@ impl<'a> EarlyStopping<'a> {
     }
 }
 
-/// Checks that `--epochs` and `--patience` give the solver time to update the model, that there is a metric
+/// Checks that `--epochs` gives the solver time to update the model, that there is a metric
 /// by which to compare evaluations, and that the best model can be retained.
 ///
 /// # Errors
@@ -117,19 +117,11 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
         None => "--keep best".into(),
     };
     let period = state.algorithm.epochs_per_update();
-    let update_period_note = format!("this solver changes the model only every {period} epochs");
     if (1..period).contains(&run.stop.epochs) {
         return Err(Error::Usage(format!(
-            "--epochs {}: {update_period_note}; use --epochs {period} or more",
+            "--epochs {}: this solver changes the model only every {period} epochs; use --epochs {period} or more",
             run.stop.epochs
         )));
-    }
-    if run
-        .patience
-        .as_ref()
-        .is_some_and(|patience| (1..period).contains(&patience.evaluations.saturating_mul(run.eval_every)))
-    {
-        return Err(Error::Usage(format!("{option}: {update_period_note}; add --eval-every {period}")));
     }
     let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
     let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();

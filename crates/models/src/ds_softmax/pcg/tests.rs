@@ -230,16 +230,20 @@ fn wrong_row_count_and_overflowing_features_are_errors() {
 }
 
 #[test]
-fn runs_that_would_end_between_updates_are_rejected() {
-    let mut run = configure("ds-softmax", MANY_CLASSES, 2, &[("solver", "pcg")]);
-    let error_of =
-        |run: &Run| crate::train(&Cluster::Threads(1), run, &load(run)).err().map(|error| error.to_string());
+fn a_run_that_would_end_before_the_first_update_is_rejected() {
+    let mut run = configure("ds-softmax", CLASSES, 2, &[("solver", "pcg")]);
     run.stop.epochs = 1;
-    assert!(error_of(&run).unwrap().contains("use --epochs 2"));
-    (run.stop.epochs, run.patience) = (4, Some("1,train_objective".parse().unwrap()));
-    assert!(error_of(&run).unwrap().contains("add --eval-every 2"));
-    run.eval_every = 2;
-    assert_eq!(error_of(&run), None);
+    let error = crate::train(&Cluster::Threads(1), &run, &load(&run)).unwrap_err();
+    assert!(error.to_string().contains("use --epochs 2"), "{error}");
+}
+
+#[test]
+fn line_searches_do_not_use_up_patience() {
+    for (model, solver) in [("ds-softmax", "pcg"), ("softmax", "plbfgs")] {
+        let mut run = configure(model, DIGITS, 2, &[("solver", solver), ("c", "0.01")]);
+        run.patience = Some("1,train_objective".parse().unwrap());
+        assert_eq!(train(&run).outcome.reason, "converged", "{solver}");
+    }
 }
 
 #[test]
