@@ -25,7 +25,7 @@
 //! | `early_stopping` | `--patience` and the best model |
 //! | `checkpointing`, `resume` | Writing checkpoints and restoring them |
 //! | `lane_migration`, `load_balancer` | Moving lanes from slow workers to fast ones |
-//! | `recovery` | Continuing from memory after a worker failure |
+//! | `recovery_state` | Continuing from memory after a worker failure |
 //! | `stop_protocol`, `interrupt` | Stopping all lanes at a common clock |
 //! | `model_export` | Gathering and saving the trained model |
 
@@ -46,7 +46,7 @@ mod load_balancer;
 mod model_export;
 mod observer;
 mod plan;
-mod recovery;
+mod recovery_state;
 mod resume;
 mod scheduled_rounds;
 mod source;
@@ -71,7 +71,7 @@ use crate::run::event::Outcome;
 use crate::util::channel::CONTROL;
 use crate::{Result, checkpoint};
 use dunlin_comm::{Cluster, Comm, Message};
-use recovery::PreservedLanes;
+use recovery_state::PreservedLanes;
 use state::TrainingState;
 use std::time::Duration;
 use worker::Worker;
@@ -159,7 +159,7 @@ pub(crate) fn train_model(
     model.check_transfer(run)?;
     run.transfer.check(algorithm.model().name, &algorithm.plan().tables)?;
     let recovery_plan = match !comm.locality().is_one_process() && tables::has_replicas(run, &*algorithm) {
-        true => recovery::plan_recovery(comm, run, &source.recovery)?,
+        true => recovery_state::plan_recovery(comm, run, &source.recovery)?,
         false => None,
     };
     let checkpoint = match recovery_plan {
@@ -170,7 +170,7 @@ pub(crate) fn train_model(
         return dedicated_server::serve(&*algorithm, run, comm, checkpoint);
     }
     let resumed = checkpoint.as_ref().map(|(checkpoint, _)| &checkpoint.manifest);
-    let lanes = recovery::planned_lanes(preserved, &*algorithm, run, source, comm, resumed)?;
+    let lanes = recovery_state::planned_lanes(preserved, &*algorithm, run, source, comm, resumed)?;
     let state = TrainingState::new(algorithm, lanes, run, source, comm, observer);
     let outcome = Worker::new(state).run(recovery_plan, checkpoint);
     if comm.rank() == 0 {

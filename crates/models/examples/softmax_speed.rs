@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Options: `--blocks N` (default: about 2 million entries per block), `--lanes N`, `--epochs N` (default
-//! 30), `--solver dual|lbfgs`, `--within R` (stop at F ≤ (1 + R) optimum; default 0.001, 0 never stops),
+//! 30), `--solver dual|lbfgs`, `--within R` (stop when the objective is at most (1 + R) F; default 0.001, 0 never stops),
 //! `--seed N`, `--bias true` and `--shuffle true` (shuffles the rows). Training time excludes loading and
 //! evaluation.
 

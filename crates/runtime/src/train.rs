@@ -4,7 +4,7 @@
 mod input;
 mod input_files;
 mod progress;
-mod restart_policy;
+mod recovery_policy;
 mod signature;
 mod validated_run;
 mod validation;
@@ -29,7 +29,7 @@ use dunlin::train::{INTERRUPTED, Observer, Source, has_begun};
 use dunlin::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
 use progress::ProgressPrinter;
-use restart_policy::RetryBudget;
+use recovery_policy::RetryBudget;
 use serde::{Deserialize, Serialize};
 use signature::Signature;
 use std::sync::atomic::Ordering;

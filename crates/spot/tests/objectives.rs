@@ -39,7 +39,7 @@ fn default_terms_match_plain_replay() {
 
 #[test]
 fn cost_objective_selects_cheapest_layout_per_sample() {
-    // 1x2 trains 34.09 samples/s per machine; every larger layout trains less.
+    // One pipeline of two stages (1x2) has the highest throughput per machine, 34.09 samples/s.
     let (trace, costs) = (Availability::from_counts(60_000, &[16; 60]), bert());
     let result = replay_objective(&trace, &costs, "dollars", None);
     assert!(result.turns.iter().all(|turn| turn.spent.layout.to_string() == "1x2"));
@@ -47,7 +47,7 @@ fn cost_objective_selects_cheapest_layout_per_sample() {
         2.0 * 0.918 / 3600.0 / costs.profile().samples_per_second(result.turns[0].spent.layout) * 1e6;
     assert!((result.dollars_per_million_samples.unwrap() / closed_form - 1.0).abs() < 1e-9);
     assert!((result.hours.released - 14.0).abs() < 1e-9, "{:?}", result.hours);
-    // A high sample value leads to maximum throughput.
+    // If samples are worth enough, the cost objective maximizes throughput.
     let high_value = replay_objective(&trace, &costs, "dollars:1e6", None);
     let fastest = replay_objective(&trace, &costs, "samples", None);
     assert!((high_value.samples_per_second / fastest.samples_per_second - 1.0).abs() < 1e-9);

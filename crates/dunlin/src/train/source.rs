@@ -5,7 +5,7 @@ use super::fingerprint::fingerprint_of;
 use super::interrupt::StopToken;
 use super::lane::Lane;
 use super::lane_migration::may_migrate;
-use super::recovery::RecoveryState;
+use super::recovery_state::RecoveryState;
 use super::tables::is_partitioned;
 use crate::algorithm::Cut;
 use crate::data::{

@@ -3,7 +3,7 @@
 use super::lane::Lane;
 use super::lane_state::LaneSerializer;
 use super::plan::Plan;
-use super::recovery::PlannedLanes;
+use super::recovery_state::PlannedLanes;
 use super::strategy_factory::RestoredState;
 use super::tables::{is_partitioned, make_tables};
 use super::{Observer, Source};

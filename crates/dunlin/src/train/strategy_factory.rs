@@ -23,7 +23,7 @@ use dunlin_comm::{Buffer, Locality, Message};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Checks that `algorithm` supports variable scheduling if the run needs it, and has every table named in a
+/// Checks that `algorithm` supports `--strategy scheduled` if the run needs it, and has every table named in a
 /// staleness bound.
 pub(super) fn check(run: &Run, algorithm: &dyn DynAlgorithm) -> Result<()> {
     let strategy = &run.strategy;

@@ -10,7 +10,7 @@ use super::interrupt::{InterruptGuard, JOINING};
 use super::lane_migration::Migrator;
 use super::load_balancer::Rebalance;
 use super::model_export::save_model;
-use super::recovery::{self, RecoveryPlan, ReplicaSnapshot};
+use super::recovery_state::{self, RecoveryPlan, ReplicaSnapshot};
 use super::state::TrainingState;
 use super::stop_protocol::{ClockLimit, StopProtocol};
 use super::strategy_factory::install_strategy;
@@ -517,7 +517,7 @@ impl<'a> Worker<'a> {
     /// If `error` is recoverable, preserves the lanes in the run's [`Source`](super::Source) for the next run
     /// in this process.
     fn preserve_after(mut self, error: &Error) {
-        if !recovery::is_recoverable(error) || self.state.comm.locality().is_one_process() {
+        if !recovery_state::is_recoverable(error) || self.state.comm.locality().is_one_process() {
             return;
         }
         let Position { epochs, clock, seconds, .. } = self.state.position;
@@ -526,7 +526,7 @@ impl<'a> Worker<'a> {
         let position = Position { seconds, ..self.last_sync };
         let snapshot =
             ReplicaSnapshot::capture(&mut self.state, position, &self.checkpointer, &self.early_stopping);
-        recovery::preserve(self.state, snapshot);
+        recovery_state::preserve(self.state, snapshot);
     }
 
     /// Returns the total training time. Valid only between synchronization points.

@@ -17,7 +17,8 @@ pub(super) struct Pass<'a> {
     /// The index of each row's class among the resident classes. It is out of range if the class is not
     /// resident.
     pub(super) labels: &'a [usize],
-    /// The weights. The caller must multiply them by the scale that the pass returns.
+    /// The weights up to a common scale. Weight decay is lazy: each step decays only the scale, which the pass
+    /// returns and the caller must multiply in.
     pub(super) tile: &'a mut Tile,
     /// Number of resident classes.
     pub(super) classes: usize,
@@ -40,7 +41,7 @@ const MIN_SCALE: f32 = 1e-12;
 const MIN_CHANGE: f32 = 1e-6;
 
 impl Kernel for Pass<'_> {
-    /// The scale of the weights, or `None` if a margin is not finite.
+    /// The scale of the weights, or `None` if a score is not finite.
     type Out = Option<f32>;
 
     #[inline(always)]

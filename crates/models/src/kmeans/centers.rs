@@ -82,7 +82,7 @@ impl<'a> Centers<'a> {
         })
     }
 
-    /// Returns `V` vectors of row `feature`, starting at vector `first`, or `None` if the feature is out of
+    /// Returns the values of `feature` for `V` groups of 16 centers, starting at group `first`, or `None` if the feature is out of
     /// range.
     #[inline(always)]
     pub(super) fn vectors<const V: usize>(&self, feature: usize, first: usize) -> Option<&[[f32; 16]; V]> {

@@ -30,8 +30,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "standardise",
             "auto, true, false or numeric",
-            "whether the penalty applies to columns scaled to unit variance; numeric leaves 0/1 columns unscaled. auto is false with \
-             an explicit penalty, and otherwise cross-validates true and numeric",
+            "whether the penalty applies to columns scaled to unit variance; numeric leaves 0/1 columns unscaled. auto means false if you set the penalty; otherwise cross-validation chooses between true and numeric",
         ),
         setting("intercept", "true or false", "whether there is an intercept, which has no penalty"),
         setting("positive", "true or false", "whether the coefficients are constrained to be nonnegative"),
@@ -55,8 +54,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "cut",
             "auto, rows or columns",
             "how the data is partitioned among lanes; columns needs solver=workingset and the strategy \
-             allreduce or scheduled. auto uses columns under allreduce if they outnumber the rows, and \
-             otherwise rows, which are cheaper under scheduled",
+             allreduce or scheduled. auto partitions by columns if the strategy is allreduce and there are more columns than rows, and otherwise by rows",
         ),
     ],
     tables: &[
@@ -89,7 +87,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "with --strategy scheduled and cut=columns: the residual of each row, an offset common to \
              all rows and the sum of the residuals; working memory",
         ),
-        table("grams", "fits (columns + 2) x (columns + 2)", "solver=cg with up to 512 columns: the Gram matrix of each fit; working memory"),
+        table("grams", "(fits x (columns + 2)) x (columns + 2)", "solver=cg with up to 512 columns: the Gram matrix of each fit; working memory"),
         table("search", "1 x up to about (25 x columns)", "solver=cg: the state of all fits; working memory"),
     ],
     metrics: &[

@@ -1,4 +1,4 @@
-//! The `course.json` file of a checkpoint: run settings, format version and checksums.
+//! A checkpoint's manifest (stored as `course.json`): run settings, format version and checksums.
 //!
 //! Format 0 has only the settings. Format 1 adds `format` and `checksums`.
 

@@ -14,8 +14,8 @@
 //! ```
 //!
 //! V is cached until the outlook changes. Costs depend only on the number of active victims, so R_r is
-//! computed once per r rather than per machine count. A migration that outlasts its interval is counted
-//! exactly in the first step of a decision and as negative training in V.
+//! computed once per r rather than per machine count. The first interval's reward includes migration time carried over from earlier intervals. V has no
+//! carry-over: a migration that is longer than its interval gives that interval a negative reward.
 
 mod pruning;
 mod state_space;
@@ -28,7 +28,8 @@ use crate::{Interval, Layout};
 use state_space::{StateSpace, VictimTables};
 use std::ops::RangeInclusive;
 
-/// Number of intervals after the known ones that have their own outlook. Later intervals share one.
+/// Number of uncertain intervals that use their own forecast. They follow the intervals whose preemptions
+/// are already announced. Later intervals share one.
 const NEAR_INTERVALS: usize = 1;
 /// Smaller probabilities are dropped from V.
 const NEGLIGIBLE: f64 = 1e-4;

@@ -30,8 +30,9 @@ fn rotation(workers: usize, lanes: usize, rank: usize, clock: u64) -> (Rotation,
     let count = BLOCKS_PER_LANE * lanes;
     let row_blocks = (0..count).map(|block| ROWS * block / count..ROWS * (block + 1) / count).collect();
     let lanes = Lanes::new(Placement::even(lanes, workers), rank, clock);
-    let mut rotation =
-        Rotation::new(&params, &lanes, row_blocks, clock, None).expect("held").with_backpressure(true);
+    let mut rotation = Rotation::new(&params, &lanes, row_blocks, clock, None)
+        .expect("a valid rotation")
+        .with_backpressure(true);
     rotation.is_synced = false;
     (rotation, params)
 }
@@ -222,7 +223,7 @@ fn only_the_expected_row_block_is_accepted() {
         (visit(9, 10, 1), "no such lane"),
         (visit(1, 7, 1), "a completed clock"),
         (visit(1, 9, 1), "rows that are already here"),
-        (visit(1, 12, 1), "more than twice the row blocks of a lane ahead"),
+        (visit(1, 12, 1), "a clock beyond the backpressure window"),
         (visit(1, 16, 1), "a lap ahead"),
         (visit(1, u64::MAX, 1), "a distant clock"),
         (visit(1, 10, 0), "an example-axis table"),
@@ -290,7 +291,10 @@ fn lane_waits_for_its_receiver() {
     let (mut rotation, mut params) = rotation(2, 4, 0, 8);
     let done = |lane, clock| Packet::Done { lane, clock };
     let mut deliver = |rotation: &mut Rotation, head: &Packet| rejection(rotation, &mut params, 1, head, 0);
-    assert!(rotation.has_room(0, 9) && !rotation.has_room(0, 10), "two ahead");
+    assert!(
+        rotation.has_room(0, 9) && !rotation.has_room(0, 10),
+        "a lane may not start two clocks ahead of its receiver"
+    );
     assert!(rotation.has_room(1, 9) && !rotation.has_room(1, 10), "also for a local receiver");
     for (head, what) in [
         (done(3, 8), "the current clock"),
@@ -312,6 +316,6 @@ fn lane_waits_for_its_receiver() {
     let free = Rotation { receiver_clock: None, ..rotation };
     assert!(
         free.has_room(0, 15) && free.pending_report(16).is_none(),
-        "between threads the ring is the only bound"
+        "without backpressure, a lane does not wait for its receiver"
     );
 }

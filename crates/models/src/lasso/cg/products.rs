@@ -1,4 +1,7 @@
 //! Double-precision products with the matrix Z, whose rows are (features − shifts, 1, target − shift).
+//!
+//! A *fit* is one regression problem: fit 0 uses all rows, and fit k + 1 holds out fold k. Each fit may
+//! request the product with one vector.
 
 use super::fit::Request;
 use crate::lasso::kernel::{axpy, dot_f64};

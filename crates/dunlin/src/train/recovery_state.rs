@@ -2,7 +2,7 @@
 //!
 //! After a failure the surviving processes form a new cluster and restart the run. This module does not
 //! restart anything. The restart loop is in `crates/runtime/src/train.rs`, and
-//! `crates/runtime/src/train/recovery.rs` decides whether to retry.
+//! `crates/runtime/src/train/recovery_policy.rs` decides whether to retry.
 //!
 //! The processes keep the data of their lanes, so nothing is read again. Lanes with their own replicas
 //! continue from their current state (`recovery/replicas.rs`); other models resume from a checkpoint, as with
