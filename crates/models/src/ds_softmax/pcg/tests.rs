@@ -231,7 +231,7 @@ fn wrong_row_count_and_overflowing_features_are_errors() {
 
 #[test]
 fn a_run_that_would_end_before_the_first_update_is_rejected() {
-    let mut run = configure("ds-softmax", CLASSES, 2, &[("solver", "pcg")]);
+    let mut run = configure("ds-softmax", DIGITS, 2, &[("solver", "pcg")]);
     run.stop.epochs = 1;
     let error = crate::train(&Cluster::Threads(1), &run, &load(&run)).unwrap_err();
     assert!(error.to_string().contains("use --epochs 2"), "{error}");
