@@ -9,6 +9,7 @@ use crate::util::stats::Report;
 use crate::{Error, Result};
 use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Locality, Message};
+use dunlin_math::loops::accumulate;
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -212,7 +213,7 @@ impl LaneGroup<'_> {
                     reducer.push(Node::leaf(lane + index), Buffer::from(&**array), |left, right| {
                         let left = left.slice_mut::<f32>(0, length).unwrap_or_default();
                         let right = right.slice::<f32>(0, length).unwrap_or_default();
-                        left.iter_mut().zip(right).for_each(|(left, right)| *left += right);
+                        accumulate(left, right);
                     });
                 }
                 let sum = self.comm.all_reduce_tree::<f32>(reducer.into_parts(), lanes, length, Op::Sum)?;
@@ -253,7 +254,7 @@ impl LaneGroup<'_> {
             let mut sum = residuals[part.clone()].to_vec();
             for from in 0..lanes {
                 let incoming = self.wait(from, first + index)?;
-                sum.iter_mut().zip(&*incoming.numbers(part.len())?).for_each(|(sum, value)| *sum += value);
+                accumulate(&mut sum, &incoming.numbers(part.len())?);
             }
             // The quantization error of the sum goes into this lane's residuals.
             for to in 0..lanes {

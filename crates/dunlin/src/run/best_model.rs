@@ -21,7 +21,7 @@ pub struct Best {
     /// All metrics of the best evaluation.
     #[serde(with = "non_finite_as_null")]
     pub metrics: MetricValues,
-    /// Number of evaluations since the best one.
+    /// Number of evaluations since the best one, except those of the best model itself.
     pub since: usize,
     /// Completed epochs at the last evaluation.
     pub seen: usize,

@@ -361,12 +361,12 @@ impl ParameterServer {
             true => params.set_under(part, &self.geometry),
             false => params.set(part, &self.geometry),
         }
-        let in_part =
+        let is_in_part =
             |entry: &Entry| part.entries.binary_search_by_key(&entry.key(), |entry| entry.key()).is_ok();
         for update in self.unconfirmed[shard].iter().filter(|update| !view.includes(update)) {
             match is_mid_clock {
-                true => params.add_under(&update.part, in_part, &self.geometry),
-                false => params.add_part(&update.part, in_part, &self.geometry),
+                true => params.add_under(&update.part, is_in_part, &self.geometry),
+                false => params.add_part(&update.part, is_in_part, &self.geometry),
             }
         }
         let (views, tables) = (&self.views[shard], &self.shared_tables);

@@ -210,15 +210,15 @@ impl<S: Simd> DocumentSampler<'_, S> {
         let after = topic.factor;
         topic.next_factor = ((topic.in_document + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
         simd.put(self.factor, new, after);
-        let in_word = prior.word(*counts.at(word, new));
+        let word_factor = prior.word(*counts.at(word, new));
         let word_count = counts.at_mut(assigned_word, new);
         *word_count += 1;
         if word != assigned_word {
-            return (after - before) * in_word;
+            return (after - before) * word_factor;
         }
         let incremented = prior.word(*word_count);
         simd.put(self.row, new, incremented);
-        (after - before) * in_word + after * (incremented - in_word)
+        (after - before) * word_factor + after * (incremented - word_factor)
     }
 
     /// Resamples the topics `assigned` of the current document. `words` and `counts` start at the document's
@@ -235,10 +235,10 @@ impl<S: Simd> DocumentSampler<'_, S> {
     ) {
         let (topics, mut entry) = (self.count, 0);
         let (mut word, mut remaining) = (words[entry] as usize, counts[entry]);
-        let in_word = word_topic.padded_mut(word);
-        self.load_word(simd, in_word, has_partial_vector);
+        let word_counts = word_topic.padded_mut(word);
+        self.load_word(simd, word_counts, has_partial_vector);
         let old = usize::from(assigned[0]);
-        let mut weights = self.remove_token(simd, old, &mut in_word[old]);
+        let mut weights = self.remove_token(simd, old, &mut word_counts[old]);
         // The last assigned topic, and the change in its weight since the next token's weights were computed.
         let (mut last, mut delta) = (old, 0.0);
         for at in 0..assigned.len() {

@@ -7,6 +7,7 @@ use dunlin::data::{Data, read};
 use dunlin::model::SavedModel;
 use dunlin::run::event::Event;
 use dunlin::train::StopToken;
+use dunlin::util::temp_dir::TempDir;
 
 fn predictions(model: &SavedModel, data: &Data) -> Vec<f32> {
     let mut outputs = Vec::new();
@@ -28,10 +29,10 @@ fn saved_model_matches_in_memory_model() {
         let (metrics, expected) = (model.evaluate(&test).unwrap(), predictions(&model, &test));
         assert!(!metrics.is_empty() && expected.len() >= test.shape.rows.min(10), "{name}");
 
-        let directory = std::env::temp_dir().join(format!("dunlin-fit-{name}-{}", std::process::id()));
+        let temporary = TempDir::new("fit").unwrap();
+        let directory = temporary.path().join("model");
         model.save(&directory).unwrap();
         let loaded = SavedModel::load(&directory, MODELS).unwrap();
-        std::fs::remove_dir_all(&directory).unwrap();
         assert_eq!(predictions(&loaded, &test), expected, "{name}");
         assert_eq!(loaded.evaluate(&test).unwrap(), metrics, "{name}");
 
