@@ -1,5 +1,6 @@
 //! On-disk block storage. Blocks are written once and read back one at a time into reusable buffers.
 
+use super::block_arrays::pairs_unsupported;
 use super::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use super::{Block, Contents, DenseRows, Documents, Ratings, SparseRows};
 use bytemuck::{cast_slice, cast_slice_mut};
@@ -96,57 +97,9 @@ impl BlockStore {
     /// Returns [`Error::Usage`] for pairs, which cannot be stored on disk, and [`Error::Io`] if writing
     /// fails.
     pub fn push(&mut self, block: &Block) -> Result<()> {
-        let (parts, empty): ([&[u8]; 6], _) = match &block.contents {
-            Contents::Sparse(rows) => (
-                [
-                    cast_slice(&rows.offsets),
-                    cast_slice(&rows.columns),
-                    cast_slice(&rows.values),
-                    cast_slice(&rows.classes),
-                    cast_slice(&rows.targets),
-                    cast_slice(&rows.weights),
-                ],
-                Contents::Sparse(SparseRows::default()),
-            ),
-            Contents::Dense(rows) => (
-                [
-                    cast_slice(&rows.values),
-                    cast_slice(&rows.classes),
-                    cast_slice(&rows.targets),
-                    cast_slice(&rows.weights),
-                    &[],
-                    &[],
-                ],
-                Contents::Dense(DenseRows { width: rows.width, ..DenseRows::default() }),
-            ),
-            Contents::Ratings(ratings) => (
-                [
-                    cast_slice(&ratings.users),
-                    cast_slice(&ratings.items),
-                    cast_slice(&ratings.ratings),
-                    &[],
-                    &[],
-                    &[],
-                ],
-                Contents::Ratings(Ratings::default()),
-            ),
-            Contents::Documents(documents) => (
-                [
-                    cast_slice(&documents.offsets),
-                    cast_slice(&documents.words),
-                    cast_slice(&documents.counts),
-                    &[],
-                    &[],
-                    &[],
-                ],
-                Contents::Documents(Documents::default()),
-            ),
-            Contents::Pairs(_) => return Err(pairs_unsupported()),
-        };
+        let parts: [&[u8]; 6] = block.contents.arrays()?.map(cast_slice);
         let (lengths, location) = (parts.map(|part| part.len() / 4), self.file.append(&parts)?);
-        let stub =
-            Block { id: block.id, first_row: block.first_row, end_row: block.end_row, contents: empty };
-        self.entries.push(Entry { stub, lengths, file: self.file.clone(), location });
+        self.entries.push(Entry { stub: block.to_stub(), lengths, file: self.file.clone(), location });
         Ok(())
     }
 
@@ -245,13 +198,6 @@ fn resize_as_bytes<T: bytemuck::Pod>(list: &mut Vec<T>, length: usize) -> &mut [
     list.reserve_exact(length - list.len());
     list.resize(length, T::zeroed());
     cast_slice_mut(list)
-}
-
-#[cold]
-fn pairs_unsupported() -> Error {
-    Error::Usage(
-        "--memory: pairs of rows cannot be stored on disk; omit --memory, or train on labeled rows".into(),
-    )
 }
 
 #[cfg(test)]

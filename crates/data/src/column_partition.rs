@@ -18,7 +18,7 @@ pub fn partition_columns<'a>(
 }
 
 /// The number of entries in each column: an incremental form of [`partition_columns`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct ColumnCounts {
     entries: Vec<u64>,
 }
@@ -42,6 +42,11 @@ impl ColumnCounts {
                 *entries += 1;
             }
         }
+    }
+
+    /// Adds the counts of other blocks of the same dataset.
+    pub fn merge(&mut self, other: ColumnCounts) {
+        self.entries.iter_mut().zip(other.entries).for_each(|(entries, more)| *entries += more);
     }
 
     /// Partitions the columns into `count` ranges, as [`partition_columns`] does.

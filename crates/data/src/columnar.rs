@@ -7,7 +7,7 @@
 #[cfg(feature = "parquet")]
 mod to_csv;
 
-use super::{Data, ReadOptions};
+use super::{Data, ReadOptions, storage};
 use dunlin_error::{Error, Result};
 use std::io::Read;
 
@@ -24,16 +24,8 @@ pub(crate) fn open(
     options: &ReadOptions,
     reference: Option<&Data>,
 ) -> Result<Option<Opened>> {
-    let mut magic = [0; 6];
-    let Some(first) = files.first().filter(|file| std::path::Path::new(file).is_file()) else {
-        return Ok(None);
-    };
-    let file = std::fs::File::open(first).map_err(Error::io(first.clone()))?;
-    let mut head = Vec::new();
-    file.take(magic.len() as u64).read_to_end(&mut head).map_err(Error::io(first.clone()))?;
-    magic[..head.len()].copy_from_slice(&head);
-    let is_parquet = magic.starts_with(b"PAR1");
-    if !is_parquet && &magic != b"ARROW1" {
+    let Some(first) = files.first() else { return Ok(None) };
+    if !is_columnar(first)? {
         return Ok(None);
     }
     #[cfg(feature = "parquet")]
@@ -41,10 +33,17 @@ pub(crate) fn open(
     #[cfg(not(feature = "parquet"))]
     {
         let _ = (options, reference);
-        let name = if is_parquet { "a Parquet" } else { "an Arrow" };
         Err(Error::Data(format!(
-            "{first}: cannot read {name} file, because this build lacks the parquet feature; reinstall \
+            "{first}: cannot read a Parquet or Arrow file, because this build lacks the parquet feature; reinstall \
              with `cargo install ... --features parquet`, or save the file as CSV"
         )))
     }
+}
+
+/// Returns whether `name` is a Parquet or Arrow file.
+pub(crate) fn is_columnar(name: &str) -> Result<bool> {
+    let Some(file) = storage::metadata(name).ok().flatten() else { return Ok(false) };
+    let mut magic = Vec::new();
+    storage::open_range(name, 0..file.bytes.min(6))?.read_to_end(&mut magic).map_err(Error::io(name))?;
+    Ok(magic.starts_with(b"PAR1") || magic == b"ARROW1")
 }

@@ -2,34 +2,39 @@
 //!
 //! `layout` finds the separator and the header, and `profile` collects statistics of the columns. `columns`
 //! turns these into a *plan*, which holds the role and parsing rules of each column, and `parser` parses the
-//! rows by that plan.
+//! rows of each split by that plan. `merge` combines the splits into a dataset.
 //!
 //! The plan is made from the first rows. If a later value contradicts it, the whole table is profiled and
 //! either read again with a better plan or rejected by `diagnosis`, which lists all the options that are
 //! needed.
 
+mod categories;
 mod columns;
 mod diagnosis;
 mod labels;
 mod layout;
+mod merge;
 pub(crate) mod numbers;
 mod parser;
 mod profile;
 mod scale_check;
+mod tally;
 #[cfg(test)]
 mod tests;
 mod vocabulary;
 
+use super::distributed::{Boundary, Group, Splits};
 use super::input::Input;
-use super::reader::{Loaded, Reader, Replay};
+use super::precision::PrecisionCheck;
+use super::reader::{Loaded, Reader};
 use super::{Fix, ReadOptions};
-use columns::{Columns, Plan};
+use columns::Columns;
 use dunlin_error::{Error, Result};
 use dunlin_text::{AmbiguousDialect, FieldSplitter, Hints, Separator, parse_number, rows, sniff};
 pub(crate) use labels::is_missing_class;
 use layout::Layout;
 pub(crate) use layout::{has_training_header, include_leading_rows};
-use parser::RowParser;
+use parser::{ParsedSplit, RowParser};
 use profile::{MAX_TRACKED_VALUES, Profile};
 
 /// The number of rows that the first plan is made from.
@@ -45,43 +50,60 @@ pub(crate) fn looks_like(lines: &[&[u8]]) -> bool {
     })
 }
 
-/// Reads a table from `input`, and from `replay` if it takes more than one pass.
+/// Reads a table.
 ///
 /// # Errors
 /// Returns [`Error::Data`] with the file and line if the table is invalid, and [`Error::Usage`] if an option
 /// names an unknown column.
-pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<Loaded> {
-    let head = input.first_lines()?;
+pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
+    let (head, file) = (splits.head.first_lines()?, splits.first_file().to_string());
     let layout = match Layout::detect(&head, reader) {
         Ok(layout) => layout,
-        Err(ambiguity) => return Err(ambiguous_header_error(&ambiguity, input, replay, reader)),
+        Err(ambiguity) => return Err(ambiguous_header_error(&ambiguity, splits, reader)),
     };
     let mut sample: Vec<_> =
         rows(&head, &layout.dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
     sample.retain(|row| layout.extra_line(row.fields.iter().map(String::as_bytes)).is_none());
-    let columns = Columns::new(input.name(), &layout.dialect, &sample, reader);
-    let scan = |max_rows| Profile::scan(replay, &layout, max_rows).unwrap_or_else(|| columns.sample.clone());
+    let columns = Columns::new(&file, &layout.dialect, &sample, reader);
+    let scan = |splits: &mut Splits, max_rows| {
+        Profile::scan(splits, &layout, max_rows)
+            .map(|profile| profile.unwrap_or_else(|| columns.sample.clone()))
+    };
     let mut plan = columns.plan(&columns.sample)?;
+    splits.divide(Boundary::Row(layout.dialect.separator, layout.width()))?;
     if plan.needs_larger_sample {
-        plan = columns.plan(&scan(MAX_TRACKED_VALUES))?;
+        plan = columns.plan(&scan(splits, MAX_TRACKED_VALUES)?)?;
     }
-    let can_retry = replay.is_complete() && !reader.legacy_rules;
+    let (can_retry, group) = (splits.is_repeatable() && !reader.legacy_rules, splits.group());
     let (mut full_profile, mut moved_origins) = (None, false);
     loop {
         columns.check_features(&plan)?;
-        match parse(input, &layout, &plan, reader)? {
-            Ok(parser) => {
+        let attempt = match plan.questions().next() {
+            Some(question) => Err(format!("{file}: {question}")),
+            None => splits.try_parse(|_, is_last, input| {
+                parse(input, &layout, RowParser::new(&plan, &layout, reader, is_last), group)
+            })?,
+        };
+        match attempt {
+            Ok(parsed) => {
+                let checks = splits
+                    .assignment
+                    .all_gather(parsed.iter().map(|split| split.precision.clone()).collect())?;
+                let precision = PrecisionCheck::merge(checks);
                 if !can_retry
                     || moved_origins
-                    || !parser.precision.move_origins(&mut plan.names.origins, reader.options)
+                    || !precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    return parser.finish(input, &layout);
+                    return merge::finish(parsed, &precision, splits, (plan, &layout), reader);
                 }
                 plan.names.origins.resize(plan.numeric_count, 0.0);
                 moved_origins = true;
             }
             Err(problem) => {
-                let profile = full_profile.get_or_insert_with(|| scan(u64::MAX));
+                let profile = match &full_profile {
+                    Some(profile) => profile,
+                    None => &*full_profile.insert(scan(splits, u64::MAX)?),
+                };
                 let revised = columns.plan(profile)?;
                 if !can_retry || revised.parses_like(&plan) {
                     return Err(Error::Data(diagnosis::describe(&problem, &columns, &plan, profile)));
@@ -89,24 +111,19 @@ pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
                 plan = revised;
             }
         }
-        *input = replay.reopen()?;
     }
 }
 
 /// Returns the error for a first line that may be a header or a row. It includes the other options that are
 /// needed if the line is a header.
-fn ambiguous_header_error(
-    ambiguity: &AmbiguousDialect,
-    input: &mut Input,
-    replay: &Replay,
-    reader: Reader,
-) -> Error {
-    let question = input.file_error(ambiguity);
+fn ambiguous_header_error(ambiguity: &AmbiguousDialect, splits: &mut Splits, reader: Reader) -> Error {
+    let question = splits.head.file_error(ambiguity);
     if reader.options.header.is_some() {
         return question;
     }
     let options = &ReadOptions { header: Some(true), ..reader.options.clone() };
-    let (problems, mut fix) = match read(input, replay, Reader { options, ..reader }) {
+    let (problems, mut fix) = match read(splits, Reader { options, ..reader }) {
+        Err(error @ Error::Comm(_)) => return error,
         Ok(_) => (question.to_string(), Fix::default()),
         Err(error) => match Fix::split(&error.to_string()) {
             Some((problems, fix)) => (format!("{question}; with a header: {problems}"), fix),
@@ -117,21 +134,18 @@ fn ambiguous_header_error(
     Error::Data(fix.append_to(&problems))
 }
 
-/// Parses all rows. The inner error is a problem that another plan or other options may resolve.
-fn parse<'a>(
+/// Parses the rows of one split. The inner error is a problem that another plan or other options may resolve.
+fn parse(
     input: &mut Input,
     layout: &Layout,
-    plan: &Plan,
-    reader: Reader<'a>,
-) -> Result<std::result::Result<RowParser<'a>, String>> {
-    if let Some(question) = plan.questions().next() {
-        return Ok(Err(input.file_error(question).to_string()));
-    }
-    let separator = layout.dialect.separator;
-    let mut parser = RowParser::new(plan.clone(), &layout.dialect, reader);
+    mut parser: RowParser,
+    group: Group,
+) -> Result<std::result::Result<ParsedSplit, String>> {
+    let (separator, mut tick) = (layout.dialect.separator, group.progress_ticker());
     let mut splitter = FieldSplitter::new(separator);
     layout.skip_header(input)?;
     let parsed = input.for_each_row_line(|line| {
+        tick();
         parser.next_line();
         match separator {
             _ if !splitter.is_open() && line.iter().all(|byte| *byte == b' ') => parser.blank_line()?,
@@ -147,7 +161,7 @@ fn parse<'a>(
         Ok(splitter.is_open())
     });
     match (parsed, parser.bad_value.take()) {
-        (Ok(()), _) => Ok(Ok(parser)),
+        (Ok(()), _) => Ok(Ok(parser.finish())),
         (Err(_), Some(bad_value)) => {
             let line = input.line().saturating_sub(bad_value.lines_back).max(1);
             Ok(Err(input.error_at(line, bad_value.message).to_string()))

@@ -4,6 +4,7 @@
 //! count`, with one-based IDs and documents in ascending order. The vocabulary is a separate file in which
 //! line n is word n.
 
+use super::distributed::{Assembler, Assignment, Boundary, Group, Splits};
 use super::input::{Input, base_name, find_maybe_compressed};
 use super::messages::{excerpt, with_separators};
 use super::parse::{Parsed, is_blank, parse_digits, parse_integer, skip_blanks, tokens};
@@ -86,23 +87,45 @@ impl DocumentsBuilder {
     /// # Errors
     /// Returns [`Error::Data`] if there are no documents, or if all training documents are empty.
     pub(crate) fn finish(
-        mut self,
+        self,
         source: &str,
         columns: usize,
         vocabulary: Vec<String>,
         options: &ReadOptions,
         reference: Option<&Data>,
     ) -> Result<Data> {
-        if self.lengths.is_empty() {
+        DocumentsBuilder::finish_splits(
+            (vec![self], &Assignment::single()),
+            source,
+            (columns, vocabulary),
+            options,
+            reference,
+        )
+    }
+
+    /// Runs [`DocumentsBuilder::finish`] for the documents of all splits. All ranks must call this.
+    fn finish_splits(
+        (mut builders, splits): (Vec<DocumentsBuilder>, &Assignment),
+        source: &str,
+        (columns, vocabulary): (usize, Vec<String>),
+        options: &ReadOptions,
+        reference: Option<&Data>,
+    ) -> Result<Data> {
+        let size = |split: &DocumentsBuilder| {
+            [split.lengths.len() as u64, split.lengths.iter().sum(), split.tokens.iter().sum()]
+        };
+        let sizes = splits.all_gather(builders.iter().map(size).collect())?;
+        let [documents, entries, samples] =
+            [0, 1, 2].map(|field| sizes.iter().map(|size| size[field]).sum::<u64>());
+        if documents == 0 {
             return Err(Error::Data(format!("{source}: no documents")));
         }
-        let (entries, samples): (u64, u64) = (self.lengths.iter().sum(), self.tokens.iter().sum());
         if entries == 0 && reference.is_none() {
             return Err(Error::Data(format!("{source}: all documents are empty")));
         }
         let shape = Shape {
             kind: Kind::Documents,
-            rows: self.lengths.len(),
+            rows: documents as usize,
             columns,
             entries: entries as usize,
             samples: samples as usize,
@@ -113,15 +136,25 @@ impl DocumentsBuilder {
             mean_square: 0.0,
             total_weight: 0.0,
         };
-        let mut blocks = Vec::new();
-        for (id, range) in partition_by_weight(&self.tokens, options.blocks).into_iter().enumerate() {
-            let offsets = offsets(self.lengths[range.clone()].iter().copied());
-            let count = offsets.last().copied().unwrap_or(0) as usize;
-            let (words, counts) = (self.words.take(count)?, self.counts.take(count)?);
-            let contents = Contents::Documents(Documents { offsets, words, counts });
-            let block = Block { id: id as u32, first_row: range.start, end_row: range.end, contents };
-            blocks.push(options.store_block(block)?);
+        let tokens =
+            splits.gather(builders.iter_mut().map(|split| std::mem::take(&mut split.tokens)).collect())?;
+        let ranges = splits
+            .group
+            .broadcast(0, tokens.map(|tokens| partition_by_weight(&tokens.concat(), options.blocks)))?;
+        let (mut store, empty) =
+            (|block| options.store_block(block), Contents::Documents(Documents::default()));
+        let mut assembler =
+            Assembler::for_ranges(splits.group, (ranges, &empty), options.scratch(), &mut store)?;
+        for (split, mut builder) in splits.local().zip(builders) {
+            let start = sizes[..split].iter().map(|[documents, ..]| *documents as usize).sum();
+            assembler.add_rows(split, start..start + builder.lengths.len(), |documents| {
+                let offsets = offsets(builder.lengths[documents].iter().copied());
+                let count = offsets.last().copied().unwrap_or(0) as usize;
+                let (words, counts) = (builder.words.take(count)?, builder.counts.take(count)?);
+                Ok(Contents::Documents(Documents { offsets, words, counts }))
+            })?;
         }
+        let blocks = assembler.finish()?;
         let names = Names { columns: vocabulary, first_column: 1, ..Names::default() };
         let (shape, names) =
             reference.map_or((shape, names), |reference| (reference.shape.clone(), reference.names.clone()));
@@ -141,90 +174,199 @@ struct Header {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
 pub(crate) fn read(
-    input: &mut Input,
+    splits: &mut Splits,
     options: &ReadOptions,
     reference: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let first = read_header(input)?;
-    let (file, names) = (input.name().to_string(), read_vocabulary(input.name(), options, first.words)?);
-    let columns = word_map(first.words, &names, reference);
-    let mut state =
-        ReadState { builder: DocumentsBuilder::new(options), notes: Notes::default(), entries: 0, tokens: 0 };
-    state.read_file(input, &first, &columns, names.is_empty())?;
-    while input.next_file()? {
-        let next = read_header(input)?;
-        let others = read_vocabulary(input.name(), options, next.words)?;
-        if next.words != first.words || !others.is_empty() && others != names {
-            let words = with_separators(next.words);
-            return Err(input.file_error(format!(
-                "its vocabulary of {words} words differs from that of {file}; all files of a dataset \
-                 must have the same vocabulary"
-            )));
-        }
-        state.read_file(input, &next, &columns, names.is_empty())?;
+    let head = splits.head.head(1 << 16)?.to_vec();
+    let header = read_header(&mut Input::from_head(splits.first_file(), head)?)?;
+    let (group, owner) = (splits.group(), splits.assignment.owners[0]);
+    let vocabulary =
+        group.compute_on(owner, || read_vocabulary(splits.first_file(), options, header.words))?;
+    splits.divide(Boundary::Key)?;
+    let file = FirstFile {
+        name: splits.first_file().into(),
+        columns: word_map(header.words, &vocabulary, reference),
+        // The shortest entry has six bytes.
+        min_entries: splits.divided_bytes().map_or(0, |bytes| header.entries.min(bytes / 6)),
+        is_divided: splits.divided_bytes().is_some(),
+        header,
+        vocabulary,
+    };
+    let mut states =
+        splits.parse(|split, input| ReadState::read(input, &file, split == 0, options, group))?;
+    let source = splits.name();
+    if file.is_divided {
+        join_splits(&mut states, &splits.assignment, &file)?;
     }
-    let data = state.builder.finish(input.name(), first.words as usize, names, options, reference)?;
-    Ok((data, state.notes))
+    let dropped = states.iter().map(|state| state.dropped_entries).sum();
+    let notes =
+        Notes { dropped_entries: group.all_reduce(dropped, |all, more| *all += more)?, ..Notes::default() };
+    let builders = states.into_iter().map(|state| state.builder).collect();
+    let columns = (file.header.words as usize, file.vocabulary);
+    Ok((
+        DocumentsBuilder::finish_splits(
+            (builders, &splits.assignment),
+            &source,
+            columns,
+            options,
+            reference,
+        )?,
+        notes,
+    ))
 }
 
-/// The documents and counts accumulated over all files so far.
+/// The properties of the first file, which all splits and all further files share.
+struct FirstFile {
+    name: String,
+    header: Header,
+    vocabulary: Vec<String>,
+    columns: WordMap,
+    /// Whether the file is the only one and may have several splits.
+    is_divided: bool,
+    /// The number of entries that the size limits assume, because a split does not know how many precede it.
+    min_entries: u64,
+}
+
+/// The documents and counts of one split.
 struct ReadState {
     builder: DocumentsBuilder,
-    notes: Notes,
+    /// The ID, in the current file, of the document that is being read. `None` before the first entry of a split
+    /// that starts within a file.
+    document: Option<u64>,
+    /// The ID of the first document of the split.
+    first_document: Option<u64>,
+    dropped_entries: u64,
     entries: u64,
     tokens: u64,
 }
 
 impl ReadState {
-    /// Reads the entries that follow a file's header.
+    /// Reads a split: either all files, or a part of the only file.
+    fn read(
+        input: &mut Input,
+        file: &FirstFile,
+        is_first: bool,
+        options: &ReadOptions,
+        group: Group,
+    ) -> Result<ReadState> {
+        let (builder, document) = (DocumentsBuilder::new(options), is_first.then_some(1));
+        let mut state = ReadState {
+            builder,
+            document,
+            first_document: document,
+            dropped_entries: 0,
+            entries: 0,
+            tokens: 0,
+        };
+        if is_first { input.skip(3) } else { input.next_file().map(drop) }?;
+        if file.is_divided {
+            state.read_entries(input, &file.header, file, group)?;
+            let next = state.document.map_or(0, |document| document + 1);
+            return state.advance_to(next).map(|()| state).map_err(|message| input.error(message));
+        }
+        state.read_file(input, &file.header, file, group)?;
+        while input.next_file()? {
+            let next = read_header(input)?;
+            let others = read_vocabulary(input.name(), options, next.words)?;
+            if next.words != file.header.words || !others.is_empty() && others != file.vocabulary {
+                return Err(input.file_error(format!(
+                    "its vocabulary of {} words differs from that of {}; all files of a dataset must have the same \
+                     vocabulary",
+                    with_separators(next.words),
+                    file.name
+                )));
+            }
+            state.read_file(input, &next, file, group)?;
+        }
+        Ok(state)
+    }
+
+    /// Reads all entries of a file, which follow its `header`.
     fn read_file(
         &mut self,
         input: &mut Input,
         header: &Header,
-        columns: &WordMap,
-        lacks_vocabulary: bool,
+        first: &FirstFile,
+        group: Group,
     ) -> Result<()> {
-        let (earlier_documents, earlier_entries) = (self.builder.lengths.len() as u64, self.entries);
-        let ReadState { builder, notes, entries, tokens } = self;
+        let earlier_entries = self.entries;
+        self.document = Some(1);
+        self.read_entries(input, header, first, group)?;
+        check_declared_sizes(header, self.entries - earlier_entries, first.vocabulary.is_empty())
+            .map_err(|message| input.file_error(message))?;
+        self.advance_to(header.documents + 1).map_err(|message| input.error(message))
+    }
+
+    fn read_entries(
+        &mut self,
+        input: &mut Input,
+        header: &Header,
+        first: &FirstFile,
+        group: Group,
+    ) -> Result<()> {
+        let (earlier_entries, mut tick) = (self.entries, group.progress_ticker());
         input.for_each_line(|line| {
+            tick();
             let Some((document, word, count)) = parse_entry(line, header)? else { return Ok(()) };
-            *entries += 1;
-            let (current, found) =
-                (builder.lengths.len() as u64 - earlier_documents + 1, *entries - earlier_entries);
-            if document < current {
-                return Err(format!(
-                    "document {document} after {current}; documents must be in ascending order"
-                ));
+            self.entries += 1;
+            self.tokens += u64::from(count);
+            check_tokens(self.tokens, self.entries.max(first.min_entries))?;
+            if self.document != Some(document) {
+                let found = self.entries - earlier_entries;
+                if document > max_rows(found.max(first.min_entries)) {
+                    return Err(format!(
+                        "document {document} after only {found} entries; is this a docword file?"
+                    ));
+                }
+                self.first_document.get_or_insert(document);
+                check_order(*self.document.get_or_insert(document), document)?;
+                self.advance_to(document)?;
             }
-            *tokens += u64::from(count);
-            check_tokens(*tokens, *entries)?;
-            if document > max_rows(found) {
-                return Err(format!(
-                    "document {document} after only {found} entries; is this a docword file?"
-                ));
-            }
-            for _ in current..document {
-                end_document(builder, earlier_documents)?;
-            }
-            match columns.column(word) {
-                Some(column) => builder.word(column, count),
-                None => notes.dropped_entries += 1,
+            match first.columns.column(word) {
+                Some(column) => self.builder.word(column, count),
+                None => self.dropped_entries += 1,
             }
             Ok(())
-        })?;
-        let found = self.entries - earlier_entries;
-        if found != header.entries {
-            let (declared, found) = (with_separators(header.entries), with_separators(found));
-            return Err(input.file_error(format!(
-                "{found} entries, but line 3 declares {declared}; is the file complete?"
-            )));
-        }
-        check_declared_sizes(header, found, lacks_vocabulary).map_err(|message| input.file_error(message))?;
-        for _ in self.builder.lengths.len() as u64 - earlier_documents..header.documents {
-            end_document(&mut self.builder, earlier_documents).map_err(|message| input.error(message))?;
+        })
+    }
+
+    /// Finishes the documents before the one with the ID `next`.
+    fn advance_to(&mut self, next: u64) -> Parsed<()> {
+        while let Some(document) = self.document.filter(|document| *document < next) {
+            let twice = |word| format!("word {} occurs twice in document {document}", u64::from(word) + 1);
+            self.builder.end_document().map_err(twice)?;
+            self.document = Some(document + 1);
         }
         Ok(())
     }
+}
+
+fn check_order(current: u64, next: u64) -> Parsed<()> {
+    match next < current {
+        true => Err(format!("document {next} after {current}; documents must be in ascending order")),
+        false => Ok(()),
+    }
+}
+
+/// Checks the totals of a divided file, and adds the empty documents between its splits and after the last one.
+fn join_splits(states: &mut [ReadState], splits: &Assignment, file: &FirstFile) -> Result<()> {
+    let summary = |state: &ReadState| (state.first_document.zip(state.document), state.entries, state.tokens);
+    let summaries = splits.all_gather(states.iter().map(summary).collect())?;
+    let (entries, tokens) =
+        summaries.iter().fold((0, 0), |sum, (_, entries, tokens)| (sum.0 + entries, sum.1 + tokens));
+    let ranges: Vec<(u64, u64)> = summaries.iter().filter_map(|(documents, ..)| *documents).collect();
+    let mut join = || {
+        ranges.windows(2).try_for_each(|pair| check_order(pair[0].1 - 1, pair[1].0))?;
+        check_tokens(tokens, entries)?;
+        check_declared_sizes(&file.header, entries, file.vocabulary.is_empty())?;
+        for (split, state) in splits.local().zip(&mut *states) {
+            let next = summaries[split + 1..].iter().find_map(|(documents, ..)| *documents);
+            state.advance_to(next.map_or(file.header.documents + 1, |(first, _)| first))?;
+        }
+        Ok(())
+    };
+    join().map_err(|message: String| Error::Data(format!("{}: {message}", file.name)))
 }
 
 /// Rejects a token count that exceeds the limit for `entries` entries.
@@ -247,9 +389,13 @@ fn too_many_tokens(tokens: u64, entries: u64) -> String {
     )
 }
 
-/// Rejects a header that declares implausibly many documents, or words without a vocabulary, for `entries`
-/// entries.
+/// Rejects a header that does not declare the `entries` that were found, or that declares implausibly many
+/// documents, or words without a vocabulary, for that number.
 fn check_declared_sizes(header: &Header, entries: u64, lacks_vocabulary: bool) -> Parsed<()> {
+    if entries != header.entries {
+        let (declared, found) = (with_separators(header.entries), with_separators(entries));
+        return Err(format!("{found} entries, but line 3 declares {declared}; is the file complete?"));
+    }
     let sizes = [(1, "documents", header.documents, true), (2, "words", header.words, lacks_vocabulary)];
     for (line, what, declared, is_limited) in sizes {
         if is_limited && declared > max_rows(entries) {
@@ -261,14 +407,6 @@ fn check_declared_sizes(header: &Header, entries: u64, lacks_vocabulary: bool) -
         }
     }
     Ok(())
-}
-
-/// Finishes a document. `earlier_documents` is the number of documents in earlier files.
-fn end_document(builder: &mut DocumentsBuilder, earlier_documents: u64) -> Parsed<()> {
-    let document = builder.lengths.len() as u64 - earlier_documents + 1;
-    builder
-        .end_document()
-        .map_err(|word| format!("word {} occurs twice in document {document}", u64::from(word) + 1))
 }
 
 fn read_header(input: &mut Input) -> Result<Header> {

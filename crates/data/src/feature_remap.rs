@@ -23,24 +23,22 @@ impl UsedIds {
         self.0[page].get_or_insert_with(|| Box::new([0; 1024]))[bit / 64] |= 1 << (bit % 64);
     }
 
-    /// Returns the IDs in the set if they are rare among those from [`FIRST_REMAPPED`] to `width`, and an
-    /// empty list otherwise.
-    pub(crate) fn ids_if_sparse(&self, width: usize) -> Vec<u32> {
-        let words = || {
-            let pages = self.0.iter().enumerate().filter_map(|(page, bits)| Some((page, bits.as_ref()?)));
-            pages.flat_map(|(page, bits)| {
-                bits.iter().enumerate().map(move |(word, bits)| ((page << 16) + word * 64, *bits))
-            })
-        };
-        let count: usize = words().map(|(_, bits)| bits.count_ones() as usize).sum();
-        if MIN_SPARSITY * count >= width.saturating_sub(FIRST_REMAPPED as usize) {
-            return Vec::new();
-        }
-        let bits = |(first, bits): (usize, u64)| {
+    /// Returns the IDs in ascending order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = u32> {
+        let pages = self.0.iter().enumerate().filter_map(|(page, words)| Some((page, words.as_ref()?)));
+        let words = pages.flat_map(|(page, words)| {
+            words.iter().enumerate().map(move |(word, bits)| ((page << 16) + word * 64, *bits))
+        });
+        words.filter(|(_, bits)| *bits != 0).flat_map(|(first, bits)| {
             (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| (first + bit) as u32)
-        };
-        words().flat_map(bits).collect()
+        })
     }
+}
+
+/// Returns whether `count` used IDs are so rare among those from [`FIRST_REMAPPED`] to `width` that they are
+/// remapped.
+pub(crate) fn is_sparse(count: usize, width: usize) -> bool {
+    MIN_SPARSITY * count < width.saturating_sub(FIRST_REMAPPED as usize)
 }
 
 /// Returns the column index of a feature ID. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on that occur.

@@ -6,13 +6,18 @@
 //! volume 2, 3.4.2). The split is stratified by class. Every class, user and item keeps at least one sample
 //! in the training data.
 
+use super::distributed::{Assembler, Assignment, Group, Part};
 use super::row_builder::sum_of_squares;
 use super::shuffle::gather;
+use super::stats::ValueStats;
 use super::{
-    Block, BlockStore, Contents, Data, Documents, Kind, Ratings, ReadOptions, Scratch, Shape, pair_rows,
+    Block, BlockStore, Contents, Data, Documents, Kind, Names, Ratings, ReadOptions, Scratch, Shape,
+    pair_rows,
 };
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// The size and seed of a validation split.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,20 +35,13 @@ pub struct HoldOut {
 /// Returns [`Error::Usage`] with the valid range if either part would be too small, or if the training data
 /// are pairs.
 pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(Data, Data)> {
-    let mut sampler = Sampler::new(&data.shape, config)?;
-    data.blocks.iter().for_each(|block| sampler.count(block));
-    sampler.apportion();
-    let Data { shape, names, blocks } = data;
-    let (mut parts, mut training, mut validation) = (<[SplitStats; 2]>::default(), Vec::new(), Vec::new());
-    for block in blocks {
-        let [training_rows, validation_rows] = sampler.split(&block)?;
-        training.extend(parts[0].next(&block, &training_rows));
-        validation.extend(parts[1].next(&block, &validation_rows));
-    }
-    let shape = training_shape(parts, shape, config)?;
-    let validation = Data { shape: shape.clone(), names: names.clone(), blocks: validation };
-    let validation = pair_rows(validation, "--validation", &options.pairing, options.blocks, true)?;
-    Ok((Data { shape, names, blocks: training }, validation))
+    let (training, validation) = split(Part { data, store: None }, config, None, Group::single())?;
+    let validation = Data { names: training.data.names.clone(), ..validation.data };
+    Ok((training.data, pair_validation(validation, options)?))
+}
+
+pub(crate) fn pair_validation(validation: Data, options: &ReadOptions) -> Result<Data> {
+    pair_rows(validation, "--validation", &options.pairing, options.blocks, true)
 }
 
 /// Applies [`hold_out`] to blocks on disk, with an identical result.
@@ -55,25 +53,149 @@ pub fn hold_out_on_disk(
     config: HoldOut,
     scratch: &Scratch,
 ) -> Result<((Data, BlockStore), BlockStore)> {
-    let (mut sampler, mut spare) = (Sampler::new(&metadata.shape, config)?, None);
-    for index in 0..store.len() {
-        let block = store.load(index, spare.take())?;
-        sampler.count(&block);
-        spare = Some(block.contents);
+    let (training, validation) =
+        split(Part { data: metadata, store: Some(store) }, config, Some(scratch), Group::single())?;
+    Ok((training.into_stored()?, validation.into_stored()?.1))
+}
+
+/// Splits `part` into (training, validation). Only the training part has names. All ranks must call this.
+pub(crate) fn split(
+    mut part: Part,
+    config: HoldOut,
+    scratch: Option<&Scratch>,
+    group: Group,
+) -> Result<(Part, Part)> {
+    let (stubs, shape) = (part.stubs(), part.data.shape.clone());
+    let local = group.local_blocks(stubs.len());
+    let (is_held, Progress { targets, .. }) = select(&part, config, group)?;
+    let held_counts =
+        group.concat(is_held.iter().map(|flags| flags.iter().filter(|flag| **flag).count()).collect())?;
+    if held_counts.iter().all(|count| *count == 0) {
+        let (share, noun) = (config.share, sample_noun(shape.kind));
+        return Err(Error::Usage(format!(
+            "--validation {share}: none of the {noun} can be held out, because each is the only one of \
+             its class, user or item"
+        )));
     }
+    let (names, mut stats) = (std::mem::take(&mut part.data.names), Vec::new());
+    // The training part is built last, so that it can free the original blocks.
+    let mut build = |is_validation: bool, names: Names| {
+        let (ranges, ids) = renumber(&stubs, &held_counts, is_validation);
+        stats = vec![BlockStats::default(); ranges.len()];
+        Part::build((shape.clone(), names), scratch, |store| {
+            let mut complete = |block: Block| {
+                stats[block.id as usize] = BlockStats::of(&block);
+                store(block)
+            };
+            let mut assembler =
+                Assembler::for_ranges(group, (ranges, &stubs[0].contents), scratch, &mut complete)?;
+            for (index, flags) in local.clone().zip(&is_held) {
+                let Some(id) = ids[index] else { continue };
+                let positions: Vec<usize> =
+                    (0..flags.len()).filter(|at| flags[*at] == is_validation).collect();
+                let contents = match is_validation {
+                    true => select_samples(&*part.block(index)?, &positions),
+                    false => select_samples(&part.take_block(index)?, &positions),
+                };
+                assembler.add_block(id, contents)?;
+            }
+            assembler.finish()
+        })
+    };
+    let (mut validation, mut training) = (build(true, Names::default())?, build(false, names)?);
+    let stats = group.concat(stats[group.local_blocks(stats.len())].to_vec())?;
+    let total = stats.into_iter().fold(BlockStats::default(), BlockStats::add);
+    let (min_target, max_target) = targets.range();
+    training.data.shape = Shape {
+        rows: training.data.blocks.last().map_or(0, |block| block.end_row),
+        entries: total.entries,
+        samples: total.samples,
+        mean_target: targets.mean(),
+        min_target,
+        max_target,
+        mean_square: total.squares / total.samples.max(1) as f64,
+        total_weight: total.weight,
+        ..shape
+    };
+    validation.data.shape = training.data.shape.clone();
+    Ok((training, validation))
+}
+
+/// The state of the selection as it passes from block to block.
+#[derive(Serialize, Deserialize)]
+struct Progress {
+    sampler: Sampler,
+    /// The number of samples visited so far. Each has consumed one random number.
+    visited: usize,
+    /// The targets or ratings that remain in the training data.
+    targets: ValueStats,
+}
+
+/// Returns, for each sample of each local block, whether it is held out.
+fn select(part: &Part, config: HoldOut, group: Group) -> Result<(Vec<Vec<bool>>, Progress)> {
+    let (shape, count) = (&part.data.shape, part.data.blocks.len());
+    let (mut sampler, local) = (Sampler::new(shape, config)?, group.local_blocks(count));
+    if part.data.blocks.iter().any(|block| matches!(block.contents, Contents::Pairs(_))) {
+        return Err(Error::Usage(
+            "--validation: the training data are pairs, which may share rows; use --set held_out=0.1 to hold out \
+             pairs, or --test to evaluate on other rows"
+                .into(),
+        ));
+    }
+    for index in local.clone() {
+        sampler.count(&*part.block(index)?);
+    }
+    let mut sampler = group.all_reduce(sampler, Sampler::add_counts)?;
     sampler.apportion();
-    let (mut parts, mut training, mut validation) =
-        (<[SplitStats; 2]>::default(), BlockStore::new(scratch)?, BlockStore::new(scratch)?);
-    for index in 0..store.len() {
-        let block = store.load(index, spare.take())?;
-        let [training_rows, validation_rows] = sampler.split(&block)?;
-        parts[0].next(&block, &training_rows).map_or(Ok(()), |block| training.push(&block))?;
-        parts[1].next(&block, &validation_rows).map_or(Ok(()), |block| validation.push(&block))?;
-        spare = Some(block.contents);
+    let total = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
+    let (mut rng, mut drawn, mut is_held) =
+        (stream(config.seed, "validation", &[total as u64]), 0, Vec::new());
+    let start = Progress { sampler, visited: 0, targets: ValueStats::default() };
+    let end = Assignment::of_blocks(group, count).fold(start, |position, progress| {
+        for _ in drawn..progress.visited {
+            rng.unit();
+        }
+        let block = part.block(local.start + position)?;
+        let flags = progress.sampler.select(&block, &mut rng);
+        let kept = targets(&block).iter().zip(&flags).filter(|(_, is_held)| !**is_held);
+        progress.targets.extend(kept.map(|(target, _)| *target));
+        progress.visited += flags.len();
+        drawn = progress.visited;
+        is_held.push(flags);
+        Ok(())
+    })?;
+    Ok((is_held, end))
+}
+
+/// Returns the row ranges of the validation or the training blocks, and the new index of each original block.
+/// Ratings stay in the block of their user. Other rows are renumbered, and an empty selection yields no block.
+fn renumber(
+    stubs: &[Block],
+    held_counts: &[usize],
+    is_validation: bool,
+) -> (Vec<Range<usize>>, Vec<Option<usize>>) {
+    let mut ranges: Vec<Range<usize>> = Vec::new();
+    let ids = stubs.iter().zip(held_counts).map(|(block, held)| {
+        let start = ranges.last().map_or(0, |rows| rows.end);
+        ranges.push(
+            match (&block.contents, if is_validation { *held } else { block.rows().saturating_sub(*held) }) {
+                (Contents::Ratings(_), _) => block.first_row..block.end_row,
+                (_, 0) => return None,
+                (_, rows) => start..start + rows,
+            },
+        );
+        Some(ranges.len() - 1)
+    });
+    let ids = ids.collect();
+    (ranges, ids)
+}
+
+/// Returns the targets or ratings of a block.
+fn targets(block: &Block) -> &[f32] {
+    match &block.contents {
+        Contents::Ratings(ratings) => &ratings.ratings,
+        _ => block.targets(),
     }
-    let shape = training_shape(parts, metadata.shape, config)?;
-    let blocks = (0..training.len()).map(|index| training.stub(index).clone()).collect();
-    Ok(((Data { shape, names: metadata.names, blocks }, training), validation))
 }
 
 /// Returns the plural noun for the samples of this kind of data.
@@ -94,8 +216,8 @@ fn samples(block: &Block) -> usize {
 }
 
 /// The state of the stratified selection sampling.
+#[derive(Serialize, Deserialize)]
 struct Sampler {
-    rng: Stream,
     /// The total number of samples to select.
     quota: usize,
     /// For each class, the number of samples not yet visited and how many of them to select. Data without
@@ -107,7 +229,7 @@ struct Sampler {
 }
 
 impl Sampler {
-    fn new(shape: &Shape, HoldOut { share, seed }: HoldOut) -> Result<Sampler> {
+    fn new(shape: &Shape, HoldOut { share, .. }: HoldOut) -> Result<Sampler> {
         let (total, groups) = match shape.kind {
             Kind::Ratings => (shape.samples, [shape.rows, shape.columns]),
             Kind::Labelled => (shape.rows, [shape.classes.len().max(1), 0]),
@@ -138,9 +260,7 @@ impl Sampler {
                 "--validation {share}: with {total} {noun}, {problem}; {allowed}"
             )));
         }
-        let rng = stream(seed, "validation", &[total as u64]);
         Ok(Sampler {
-            rng,
             quota,
             strata: vec![[0; 2]; shape.classes.len().max(1)],
             group_sizes: groups.map(|groups| vec![0; groups]),
@@ -166,6 +286,14 @@ impl Sampler {
         }
     }
 
+    /// Adds the counts of another rank's blocks.
+    fn add_counts(&mut self, other: Sampler) {
+        self.strata.iter_mut().zip(other.strata).for_each(|([count, _], [more, _])| *count += more);
+        for (sizes, more) in self.group_sizes.iter_mut().zip(other.group_sizes) {
+            sizes.iter_mut().zip(more).for_each(|(size, more)| *size += more);
+        }
+    }
+
     /// Returns the index of a sample's stratum.
     fn class(&self, block: &Block, index: usize) -> usize {
         block.classes().get(index).map_or(0, |class| (*class as usize).min(self.strata.len() - 1))
@@ -186,20 +314,13 @@ impl Sampler {
         remainders.iter().take(shortfall).for_each(|(_, class)| self.strata[*class][1] += 1);
     }
 
-    /// Returns the positions of a block's training samples and of its validation samples.
-    fn split(&mut self, block: &Block) -> Result<[Vec<usize>; 2]> {
-        if let Contents::Pairs(_) = block.contents {
-            return Err(Error::Usage(
-                "--validation: the training data are pairs, which may share rows; use --set \
-                 held_out=0.1 to hold out pairs, or --test to evaluate on other rows"
-                    .into(),
-            ));
-        }
-        let mut positions = [Vec::new(), Vec::new()];
+    /// Returns, for each sample of a block, whether it is held out.
+    fn select(&mut self, block: &Block, rng: &mut Stream) -> Vec<bool> {
+        let mut flags = Vec::with_capacity(samples(block));
         for index in 0..samples(block) {
             let class = self.class(block, index);
             let [remaining, quota] = &mut self.strata[class];
-            let is_drawn = self.rng.unit() * (*remaining as f64) < *quota as f64;
+            let is_drawn = rng.unit() * (*remaining as f64) < *quota as f64;
             *remaining -= 1;
             *quota -= usize::from(is_drawn);
             let mut group_sizes = self.group_sizes(block, index);
@@ -207,80 +328,47 @@ impl Sampler {
             if is_held {
                 group_sizes.iter_mut().flatten().for_each(|size| **size -= 1);
             }
-            positions[usize::from(is_held)].push(index);
+            flags.push(is_held);
         }
-        Ok(positions)
+        flags
     }
 }
 
-/// The running statistics of the training part or the validation part.
-#[derive(Default)]
-struct SplitStats {
-    blocks: u32,
-    rows: usize,
+/// The contribution of a block, or of several, to the [`Shape`].
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct BlockStats {
     entries: usize,
     samples: usize,
-    /// The count, sum, minimum and maximum of the targets or ratings.
-    targets: (usize, f64, f32, f32),
     squares: f64,
     /// The sum of the row weights, if there are any.
     weight: f64,
 }
 
-impl SplitStats {
-    /// Builds the next block from the samples of `block` at `positions`. Ratings stay in the block of their
-    /// user. Other rows are renumbered, and an empty selection yields no block.
-    fn next(&mut self, block: &Block, positions: &[usize]) -> Option<Block> {
-        let (id, first_row, end_row) = match block.contents {
-            Contents::Ratings(_) => (block.id, block.first_row, block.end_row),
-            _ if positions.is_empty() => return None,
-            _ => (self.blocks, self.rows, self.rows + positions.len()),
+impl BlockStats {
+    fn of(block: &Block) -> BlockStats {
+        let values = match &block.contents {
+            Contents::Ratings(ratings) => &ratings.ratings[..],
+            Contents::Sparse(rows) => &rows.values,
+            Contents::Dense(rows) => &rows.values,
+            Contents::Documents(_) | Contents::Pairs(_) => &[],
         };
-        let next = Block { id, first_row, end_row, contents: select_samples(block, positions) };
-        (self.blocks, self.rows) = (id + 1, end_row);
-        self.entries += next.entries();
-        self.samples += next.samples();
-        let (targets_or_ratings, values) = match &next.contents {
-            Contents::Ratings(ratings) => (&ratings.ratings[..], &ratings.ratings[..]),
-            Contents::Sparse(rows) => (&rows.targets[..], &rows.values[..]),
-            Contents::Dense(rows) => (&rows.targets[..], &rows.values[..]),
-            Contents::Documents(_) | Contents::Pairs(_) => (&[][..], &[][..]),
-        };
-        self.squares += sum_of_squares(values);
-        self.weight += next.weights().iter().map(|weight| f64::from(*weight)).sum::<f64>();
-        for target in targets_or_ratings {
-            let (count, sum, min, max) = match self.targets {
-                (0, ..) => (0, 0.0, *target, *target),
-                targets => targets,
-            };
-            self.targets = (count + 1, sum + f64::from(*target), min.min(*target), max.max(*target));
+        let weight = block.weights().iter().map(|weight| f64::from(*weight)).sum();
+        BlockStats {
+            entries: block.entries(),
+            samples: block.samples(),
+            squares: sum_of_squares(values),
+            weight,
         }
-        Some(next)
     }
-}
 
-/// Returns the shape of the training part after all blocks have been split. `shape` is that of the original
-/// data.
-fn training_shape([training, validation]: [SplitStats; 2], shape: Shape, config: HoldOut) -> Result<Shape> {
-    if validation.samples == 0 {
-        let (share, noun) = (config.share, sample_noun(shape.kind));
-        return Err(Error::Usage(format!(
-            "--validation {share}: none of the {noun} can be held out, because each is the only one of \
-             its class, user or item"
-        )));
+    fn add(self, other: BlockStats) -> BlockStats {
+        BlockStats {
+            entries: self.entries + other.entries,
+            samples: self.samples + other.samples,
+            squares: self.squares + other.squares,
+            weight: self.weight + other.weight,
+        }
     }
-    let (count, sum, min_target, max_target) = training.targets;
-    Ok(Shape {
-        rows: training.rows,
-        entries: training.entries,
-        samples: training.samples,
-        mean_target: sum / count.max(1) as f64,
-        min_target,
-        max_target,
-        mean_square: training.squares / training.samples.max(1) as f64,
-        total_weight: training.weight,
-        ..shape
-    })
 }
 
 /// Copies the samples of `block` at `positions`.

@@ -2,6 +2,7 @@
 //! The input is streamed and never held in memory as a whole.
 
 mod memory_guard;
+mod piece;
 
 use super::messages::similar_names;
 use super::multi_file::{RemainingFiles, skip_header};
@@ -10,6 +11,8 @@ use crate::location::require_local;
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 use memory_guard::MemoryGuard;
+pub(crate) use piece::Piece;
+use std::collections::VecDeque;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
 
@@ -30,6 +33,10 @@ pub(crate) struct Input {
     name: String,
     reader: DecodingReader,
     compression: &'static str,
+    /// The encoding and line endings of the current file.
+    detected: DetectedEncoding,
+    /// The part of the current file that is read, unless it is the whole file.
+    piece: Option<Piece>,
     buffer: Vec<u8>,
     start: usize,
     end: usize,
@@ -94,6 +101,8 @@ impl Input {
         let (name, compression) = (name.to_string(), decompressed.packing);
         Ok(Input {
             name,
+            detected: reader.found(),
+            piece: None,
             reader,
             compression,
             buffer: Vec::new(),
@@ -109,7 +118,33 @@ impl Input {
 
     /// Returns the detected encoding and line endings.
     pub(crate) fn detected_encoding(&self) -> DetectedEncoding {
-        self.reader.found()
+        self.detected
+    }
+
+    /// Returns whether reading can start after any line feed in the file.
+    pub(crate) fn is_seekable(&self) -> bool {
+        let is_stateless = |encoding: Encoding| {
+            !["utf-16", "iso-2022"].iter().any(|family| encoding.name().starts_with(family))
+        };
+        self.compression.is_empty()
+            && !self.detected.returns
+            && self.detected.encoding.is_some_and(is_stateless)
+    }
+
+    /// Returns the decoded start of the input, which is enough to detect its format and layout.
+    pub(crate) fn into_head(mut self) -> Result<Vec<u8>> {
+        self.first_lines()?;
+        Ok(self.buffer[self.start..self.end].to_vec())
+    }
+
+    /// Creates an input that consists of the decoded text `head`.
+    pub(crate) fn from_head(name: &str, head: Vec<u8>) -> Result<Input> {
+        Ok(Input { end: head.len(), buffer: head, ..Input::new(name, Box::new(std::io::empty()))? })
+    }
+
+    /// Returns whether the input was read to its end, and that end is in the middle of a file.
+    pub(crate) fn has_ended_within_file(&self) -> bool {
+        self.ended && self.piece.as_ref().is_some_and(Piece::ends_within_file)
     }
 
     /// Returns the one-based number of the last line read.
@@ -148,11 +183,23 @@ impl Input {
     /// # Errors
     /// Returns the errors of [`Input::open_as`].
     pub(crate) fn open_all(title: &str, files: Vec<String>, encoding: Option<&str>) -> Result<Input> {
+        Input::open_pieces(title, files.iter().map(|name| Piece::whole(name)).collect(), None, encoding)
+    }
+
+    /// Opens a sequence of files or parts of files. If a `placeholder` is given, an empty file of that name
+    /// precedes them.
+    pub(crate) fn open_pieces(
+        title: &str,
+        mut files: VecDeque<Piece>,
+        placeholder: Option<&str>,
+        encoding: Option<&str>,
+    ) -> Result<Input> {
+        let input = match placeholder {
+            Some(name) => Input::from_head(name, Vec::new())?,
+            None => files.pop_front().unwrap_or_else(|| Piece::whole("")).open(encoding)?,
+        };
         let (title, encoding) = (title.replace('\n', ", "), encoding.map(String::from));
-        let mut remaining =
-            RemainingFiles { title, files: files.into(), encoding, is_concatenated: false, first: None };
-        let first = remaining.files.pop_front().unwrap_or_default();
-        let input = Input::open_as(&first, remaining.encoding.as_deref())?;
+        let remaining = RemainingFiles { title, files, encoding, is_concatenated: false, first: None };
         Ok(Input { remaining: Some(Box::new(remaining)), ..input })
     }
 
@@ -177,8 +224,8 @@ impl Input {
             self.name = remaining.title; // Later messages refer to the whole dataset.
             return Ok(false);
         };
-        let mut next = Input::open_as(&file, remaining.encoding.as_deref())?;
-        if let Some(first) = &remaining.first {
+        let mut next = file.open(remaining.encoding.as_deref())?;
+        if let Some(first) = remaining.first.as_ref().filter(|_| file.starts_file()) {
             skip_header(&mut next, first)?;
         }
         *self = Input {
@@ -232,6 +279,11 @@ impl Input {
     /// # Errors
     /// Returns an error if the input cannot be read or decompressed, or if the line is too long.
     pub(crate) fn next_line(&mut self) -> Result<Option<&[u8]>> {
+        self.read_line(true)
+    }
+
+    /// Implements [`Input::next_line`]. It stops at the end of the current file unless `may_change_file` is set.
+    fn read_line(&mut self, may_change_file: bool) -> Result<Option<&[u8]>> {
         let mut searched = 0;
         self.line += 1;
         let length = loop {
@@ -245,7 +297,8 @@ impl Input {
             }
             if !self.fill()? {
                 if searched == 0 {
-                    if !self.remaining.as_ref().is_some_and(|remaining| remaining.is_concatenated)
+                    if !may_change_file
+                        || !self.remaining.as_ref().is_some_and(|remaining| remaining.is_concatenated)
                         || !self.next_file()?
                     {
                         return Ok(None);
@@ -278,7 +331,7 @@ impl Input {
     /// opens.
     pub(crate) fn for_each_row_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<bool>) -> Result<()> {
         let mut opened_at = 0;
-        while let Some(line) = self.next_line()? {
+        while let Some(line) = self.read_line(opened_at == 0)? {
             match visit(line) {
                 Ok(false) => opened_at = 0,
                 Ok(true) if opened_at > 0 => {}
@@ -369,13 +422,17 @@ impl Input {
     /// Creates an error at `line`.
     #[cold]
     pub(crate) fn error_at(&self, line: u64, message: impl std::fmt::Display) -> Error {
-        Error::Data(format!("{}:{line}: {message}", self.name))
+        Error::Data(format!("{}: {message}", self.location(line)))
+    }
+
+    /// Formats the file name and the line number within the whole file.
+    fn location(&self, line: u64) -> String {
+        format!("{}:{}", self.name, line + self.piece.as_ref().map_or(0, Piece::lines_before))
     }
 
     #[cold]
     fn read_error(&self, error: std::io::Error) -> Error {
-        let location =
-            if self.line == 0 { self.name.clone() } else { format!("{}:{}", self.name, self.line) };
+        let location = if self.line == 0 { self.name.clone() } else { self.location(self.line) };
         explain_io_error(&location, self.compression, error)
     }
 }

@@ -17,22 +17,25 @@
 //! - Entry points: `reader` for files and streams, `arrays` for data in memory, and `writer`.
 //! - Formats: `csv`, `columnar`, `svmlight`, `ratings`, `docword`, `idx`, `matrix_market`, `pair_file` and
 //!   `synth`.
-//! - Input: `input` (files and decompression), `multi_file`, `detect` (format detection) and `parse` (numbers
-//!   and tokens).
+//! - Input: `storage` (files), `input` (decompression and lines), `multi_file`, `detect` (format detection),
+//!   `parse` (numbers and tokens) and `dictionary` (categories and IDs).
+//! - Loading on several ranks: [`distributed`].
 //! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
 //!   `holdout`.
-//! - Data larger than memory: `spill`, `block_store`, `scratch_file` and `disk_buckets`.
+//! - Data larger than memory: `spill`, `block_store` and `scratch_file`.
 
 use serde::{Deserialize, Serialize};
 
 mod arrays;
+mod block_arrays;
 mod block_store;
 mod column_partition;
 mod columnar;
 mod compat;
 mod csv;
 mod detect;
-mod disk_buckets;
+mod dictionary;
+pub mod distributed;
 mod docword;
 mod feature_remap;
 mod holdout;
@@ -58,6 +61,8 @@ mod scratch_file;
 mod shuffle;
 mod source_files;
 mod spill;
+mod stats;
+mod storage;
 mod suggested_fix;
 mod summary;
 mod svmlight;
@@ -378,11 +383,47 @@ pub struct Names {
 pub struct Category {
     /// The name of the column.
     pub column: String,
-    /// Each categorical value with the index of its feature.
+    /// Each categorical value with the index of its feature. Empty if the values are hashed
+    /// ([`ReadOptions::hash_bits`]).
     pub words: Vec<(String, u32)>,
 }
 
 impl Names {
+    /// Returns a copy without the names whose number grows with the data: categories, users and items.
+    pub(crate) fn without_vocabulary(&self, shape: &Shape) -> Names {
+        let columns = match shape.kind {
+            Kind::Ratings => 0,
+            Kind::Labelled if !self.categories.is_empty() => self.numeric_features(shape),
+            Kind::Labelled | Kind::Documents => self.columns.len(),
+        };
+        // Older releases made categories of some values that now count as missing. The parser needs those.
+        let category = |Category { column, words }: &Category| Category {
+            column: column.clone(),
+            words: words.iter().filter(|(value, _)| dunlin_text::is_missing(value)).cloned().collect(),
+        };
+        Names {
+            rows: Vec::new(),
+            columns: self.columns[..columns].to_vec(),
+            classes: self.classes.clone(),
+            first_column: self.first_column,
+            far_columns: self.far_columns.clone(),
+            label: self.label.clone(),
+            weight: self.weight.clone(),
+            means: self.means.clone(),
+            origins: self.origins.clone(),
+            categories: self.categories.iter().map(category).collect(),
+        }
+    }
+
+    /// Returns the number of features that precede the one-hot or hashed ones.
+    pub(crate) fn numeric_features(&self, shape: &Shape) -> usize {
+        if self.categories.is_empty() {
+            return shape.columns;
+        }
+        let one_hot = self.categories.iter().map(|category| category.words.len()).sum();
+        shape.columns.saturating_sub(one_hot).min(self.columns.len())
+    }
+
     /// Returns the name of a row, or its zero-based index if it has none, escaped by [`tsv_cell`].
     pub fn row(&self, row: usize) -> String {
         tsv_cell(&name_or_index(&self.rows, row)).into_owned()

@@ -424,7 +424,7 @@ impl Matrix<'_> {
     }
 
     fn into_ratings(self, options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
-        let mut builder = RatingsBuilder::new(options, reference);
+        let mut builder = RatingsBuilder::new(options);
         self.for_each_row(|row, entries| {
             let user = (row + 1).to_string();
             for (column, value) in entries {

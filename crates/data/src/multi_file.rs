@@ -3,8 +3,9 @@
 //! The files are read as if concatenated. Matches of a pattern and files in a directory are in natural order,
 //! so `day-2` precedes `day-10`. Each file may have a header, which must match that of the first file.
 
-use super::input::Input;
+use super::input::{Input, Piece};
 use crate::location::require_local;
+use crate::storage;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Dialect, Hints, sniff};
 use std::collections::{HashSet, VecDeque};
@@ -18,7 +19,7 @@ pub(crate) struct RemainingFiles {
     /// The name of the whole dataset, for messages.
     pub(crate) title: String,
     /// The files that have not been opened yet.
-    pub(crate) files: VecDeque<String>,
+    pub(crate) files: VecDeque<Piece>,
     pub(crate) encoding: Option<String>,
     /// Whether reading lines continues into the next file automatically.
     pub(crate) is_concatenated: bool,
@@ -42,9 +43,25 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
         }
         return Ok(Some(all));
     }
+    let Some(mut found) = find(source)? else { return Ok(None) };
+    if found.is_empty() {
+        return Err(Error::Data(match Path::new(source).is_dir() {
+            true => format!("{source} is a directory without data files"),
+            false => format!("{source}: no files match this pattern"),
+        }));
+    }
+    // Spark and Hadoop write an empty file for an empty partition.
+    let has_data =
+        |name: &String| !storage::metadata(name).is_ok_and(|found| found.is_some_and(|file| file.bytes == 0));
+    found.drain(..found.iter().position(has_data).unwrap_or(0));
+    Ok(Some(found))
+}
+
+/// Lists the files, if any, in a directory or that match a pattern. Returns `None` if `source` is a plain path.
+pub(crate) fn find(source: &str) -> Result<Option<Vec<String>>> {
     let path = Path::new(source);
     let mut found = if path.is_dir() {
-        list_directory(path)?
+        regular_files(source, entries(path)?)?
     } else if !path.exists() && source.contains(['*', '?', '[']) {
         require_local(path)?;
         expand_glob(source)?
@@ -54,18 +71,8 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
     if found.len() > MAX_FILES {
         return Err(Error::Data(format!("{source}: {} files; the maximum is {MAX_FILES}", found.len())));
     }
-    found.sort_by_cached_key(|name| (natural_sort_key(name), name.clone()));
+    found.sort_by_cached_key(|name| sort_key(name));
     Ok(Some(found))
-}
-
-/// Lists the data files of a directory.
-fn list_directory(directory: &Path) -> Result<Vec<String>> {
-    let shown = directory.display().to_string();
-    let found = regular_files(&shown, entries(directory)?)?;
-    if found.is_empty() {
-        return Err(Error::Data(format!("{shown} is a directory without data files")));
-    }
-    Ok(found)
 }
 
 fn expand_glob(pattern: &str) -> Result<Vec<String>> {
@@ -75,11 +82,7 @@ fn expand_glob(pattern: &str) -> Result<Vec<String>> {
     // A recursive pattern matches directories together with their contents.
     let parents: HashSet<PathBuf> = paths.iter().filter_map(|path| Some(path.parent()?.into())).collect();
     paths.retain(|path| !parents.contains(path));
-    let found = regular_files(pattern, paths)?;
-    if found.is_empty() {
-        return Err(Error::Data(format!("{pattern}: no files match this pattern")));
-    }
-    Ok(found)
+    regular_files(pattern, paths)
 }
 
 /// Lists the entries of a directory, except hidden files, documentation and marker files.
@@ -140,7 +143,7 @@ fn may_hold_data(directory: &Path) -> Result<bool> {
 }
 
 /// Returns a key for natural sorting, in which runs of digits compare as numbers.
-fn natural_sort_key(name: &str) -> String {
+pub(crate) fn sort_key(name: &str) -> (String, String) {
     let (mut key, mut digits) = (String::new(), String::new());
     for character in name.chars().chain(['\0']) {
         if character.is_ascii_digit() {
@@ -153,7 +156,7 @@ fn natural_sort_key(name: &str) -> String {
         }
         key.push(character);
     }
-    key
+    (key, name.into())
 }
 
 /// Skips the title lines and header of `next`, if it has any.

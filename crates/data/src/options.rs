@@ -8,7 +8,11 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 /// The role in [`ReadOptions::columns`] of a column that is declared numeric.
-pub(crate) const NUMERIC: &str = "numeric";
+const NUMERIC: &str = "numeric";
+/// The key under which [`ReadOptions::columns`] stores [`ReadOptions::hash_bits`]. `ReadOptions` is a released
+/// type and cannot gain a field.
+const HASH_BITS: &str = "hash_bits";
+const MAX_HASH_BITS: u32 = 30;
 
 /// A file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,8 +236,14 @@ impl ReadOptions {
             }
             ("columns", _) => {
                 let roles = values.iter().map(|text| parse_column_role(text)).collect::<Result<Vec<_>>>()?;
-                self.columns.retain(|(role, _)| role == NUMERIC);
+                self.columns.retain(|(role, _)| role == NUMERIC || role == HASH_BITS);
                 self.columns.extend(roles);
+            }
+            ("hash-bits", [value]) => {
+                let bits = value.parse::<u32>().ok().filter(|bits| (1..=MAX_HASH_BITS).contains(bits));
+                let invalid = || Error::Usage(format!("--hash-bits {value}: expected 1 to {MAX_HASH_BITS}"));
+                self.columns.retain(|(role, _)| role != HASH_BITS);
+                self.columns.push((HASH_BITS.into(), bits.ok_or_else(invalid)?.to_string()));
             }
             _ => {
                 return Err(Error::Usage(format!(
@@ -248,6 +258,18 @@ impl ReadOptions {
     /// Returns the columns that are declared numeric.
     pub fn numeric_columns(&self) -> Vec<String> {
         self.columns.iter().filter(|(role, _)| role == NUMERIC).map(|(_, name)| name.clone()).collect()
+    }
+
+    /// Returns the pairs of a role and a column name that apply to ratings.
+    pub fn rating_columns(&self) -> impl Iterator<Item = &(String, String)> {
+        self.columns.iter().filter(|(role, _)| role != NUMERIC && role != HASH_BITS)
+    }
+
+    /// Returns `b` if categorical values are hashed into 2^b features instead of being one-hot encoded. Set it
+    /// as the option `hash-bits`.
+    pub fn hash_bits(&self) -> Option<u32> {
+        let (_, bits) = self.columns.iter().find(|(role, _)| role == HASH_BITS)?;
+        bits.parse().ok().filter(|bits| *bits <= MAX_HASH_BITS)
     }
 
     pub(crate) fn infers_categorical(&self) -> bool {

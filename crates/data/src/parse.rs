@@ -169,6 +169,24 @@ pub(crate) fn bad_label(token: &[u8]) -> String {
     }
 }
 
+/// Returns the position of the first `separator` from `at` on, or the length of `line`.
+///
+/// It compares eight bytes at a time. Most fields are too short for a call to `memchr` to pay off.
+#[inline(always)]
+pub(crate) fn field_end(line: &[u8], mut at: usize, separator: u8) -> usize {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    while let Some(bytes) = line[at..].first_chunk() {
+        let differences = u64::from_le_bytes(*bytes) ^ (ONES * u64::from(separator));
+        // The lowest set bit is in the first byte that is zero.
+        let zeros = differences.wrapping_sub(ONES) & !differences & (ONES << 7);
+        if zeros != 0 {
+            return at + zeros.trailing_zeros() as usize / 8;
+        }
+        at += 8;
+    }
+    at + line[at..].iter().take_while(|byte| **byte != separator).count()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@
 use super::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -70,7 +71,9 @@ pub(crate) struct ChunkQueue<T> {
     full: VecDeque<Chunk<T>>,
     last: Vec<T>,
     consumed: usize,
-    scratch: Option<Arc<ScratchFile>>,
+    scratch: Option<Scratch>,
+    /// The scratch file, which is created when the first chunk is full.
+    file: Option<Arc<ScratchFile>>,
     /// The error from spilling a chunk, which [`ChunkQueue::take`] reports.
     spill_error: Option<Error>,
 }
@@ -82,22 +85,25 @@ enum Chunk<T> {
     Spilled(ChunkLocation),
 }
 
-const CHUNK_LEN: usize = 1 << 17;
+pub(crate) const CHUNK_LEN: usize = 1 << 17;
 
 impl<T> Default for ChunkQueue<T> {
     fn default() -> ChunkQueue<T> {
-        ChunkQueue { full: VecDeque::new(), last: Vec::new(), consumed: 0, scratch: None, spill_error: None }
+        ChunkQueue {
+            full: VecDeque::new(),
+            last: Vec::new(),
+            consumed: 0,
+            scratch: None,
+            file: None,
+            spill_error: None,
+        }
     }
 }
 
 impl<T: bytemuck::Pod> ChunkQueue<T> {
     /// Creates an empty queue that spills full chunks to `scratch`, if given.
     pub(crate) fn new(scratch: Option<&Scratch>) -> ChunkQueue<T> {
-        match scratch.map(|scratch| scratch.file("reading")) {
-            None => ChunkQueue::default(),
-            Some(Ok(file)) => ChunkQueue { scratch: Some(file), ..ChunkQueue::default() },
-            Some(Err(error)) => ChunkQueue { spill_error: Some(error), ..ChunkQueue::default() },
-        }
+        ChunkQueue { scratch: scratch.cloned(), ..ChunkQueue::default() }
     }
 
     /// Appends a value.
@@ -112,20 +118,52 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
     /// Moves the last chunk, which is full, to the list of full chunks.
     #[cold]
     fn finish_chunk(&mut self) {
-        match &self.scratch {
-            None if self.spill_error.is_some() => self.last.clear(),
-            None => {
-                let full = std::mem::replace(&mut self.last, Vec::with_capacity(CHUNK_LEN));
-                self.full.push_back(Chunk::InMemory(full));
-            }
-            Some(file) => {
-                match file.append(&[cast_slice(&self.last)]) {
-                    Ok(location) => self.full.push_back(Chunk::Spilled(location)),
-                    Err(error) => (self.scratch, self.spill_error) = (None, Some(error)),
-                }
-                self.last.clear();
+        let Some(scratch) = &self.scratch else {
+            let full = std::mem::replace(&mut self.last, Vec::with_capacity(CHUNK_LEN));
+            return self.full.push_back(Chunk::InMemory(full));
+        };
+        if self.spill_error.is_none() {
+            let file = self.file.take().map_or_else(|| scratch.file("reading"), Ok);
+            match file.and_then(|file| self.file.insert(file).append(&[cast_slice(&self.last)])) {
+                Ok(location) => self.full.push_back(Chunk::Spilled(location)),
+                Err(error) => self.spill_error = Some(error),
             }
         }
+        self.last.clear();
+    }
+
+    /// Appends `values`.
+    #[inline(always)]
+    pub(crate) fn extend(&mut self, values: &[T]) {
+        match self.last.len() + values.len() <= CHUNK_LEN {
+            true => self.last.extend_from_slice(values),
+            false => values.iter().for_each(|value| self.push(*value)),
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.full.len() * CHUNK_LEN + self.last.len() - self.consumed
+    }
+
+    /// Returns the chunks of a queue from which nothing has been taken. Queues of equal length have chunks of
+    /// equal lengths.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = Result<Cow<'_, [T]>>> {
+        let full = self.full.iter().map(|chunk| match chunk {
+            Chunk::InMemory(values) => Ok(Cow::Borrowed(&values[..])),
+            Chunk::Spilled(location) => self.load(*location).map(Cow::Owned),
+        });
+        full.chain([Ok(Cow::Borrowed(&self.last[..]))])
+    }
+
+    fn load(&self, location: ChunkLocation) -> Result<Vec<T>> {
+        let mut values = vec![T::zeroed(); CHUNK_LEN];
+        self.file.iter().try_for_each(|file| file.read(location, &mut [cast_slice_mut(&mut values)]))?;
+        Ok(values)
+    }
+
+    /// Returns any error from spilling a chunk.
+    pub(crate) fn check(&mut self) -> Result<()> {
+        self.spill_error.take().map_or(Ok(()), Err)
     }
 
     /// Removes up to `count` values from the front.
@@ -133,15 +171,11 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
     /// # Errors
     /// Returns an error if a chunk could not be spilled or cannot be read back.
     pub(crate) fn take(&mut self, count: usize) -> Result<Vec<T>> {
-        if let Some(error) = self.spill_error.take() {
-            return Err(error);
-        }
+        self.check()?;
         let mut taken = Vec::with_capacity(count);
         while taken.len() < count {
-            if let (Some(Chunk::Spilled(location)), Some(file)) = (self.full.front(), &self.scratch) {
-                let mut loaded = vec![T::zeroed(); CHUNK_LEN];
-                file.read(*location, &mut [cast_slice_mut(&mut loaded)])?;
-                self.full[0] = Chunk::InMemory(loaded);
+            if let Some(Chunk::Spilled(location)) = self.full.front() {
+                self.full[0] = Chunk::InMemory(self.load(*location)?);
             }
             let front = match self.full.front() {
                 Some(Chunk::InMemory(front)) => front,

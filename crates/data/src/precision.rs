@@ -6,13 +6,14 @@
 
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
+use serde::{Deserialize, Serialize};
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
 const NOTICEABLE_ERROR: f64 = 1e-3;
 /// The rounding error, as a fraction of a column's range, above which a column without an origin is rejected.
 const MAX_ERROR: f64 = 1e-2;
 
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Column {
     index: u32,
     min: f64,
@@ -30,7 +31,7 @@ impl Column {
 
 /// A streaming check that tracks the columns whose range has so far been small compared with their magnitude.
 /// Most columns are cleared within a few rows and are no longer tracked.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PrecisionCheck {
     columns: Vec<Column>,
 }
@@ -65,6 +66,23 @@ impl PrecisionCheck {
         self.add(|column| {
             entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |at| entries[at].1)
         });
+    }
+
+    /// Combines the checks of several non-empty sets of rows. A column that any of them has cleared is cleared.
+    pub(crate) fn merge(checks: impl IntoIterator<Item = PrecisionCheck>) -> PrecisionCheck {
+        let intersect = |mut all: PrecisionCheck, other: PrecisionCheck| {
+            all.columns.retain_mut(|column| {
+                let Ok(at) = other.columns.binary_search_by_key(&column.index, |other| other.index) else {
+                    return false;
+                };
+                let Column { min, max, max_error, .. } = other.columns[at];
+                (column.min, column.max) = (column.min.min(min), column.max.max(max));
+                column.max_error = column.max_error.max(max_error);
+                true
+            });
+            all
+        };
+        checks.into_iter().reduce(intersect).unwrap_or(PrecisionCheck::new([]))
     }
 
     fn affected(&self) -> impl Iterator<Item = &Column> {

@@ -17,11 +17,11 @@ mod columns;
 mod ids;
 mod layout;
 mod lookup;
-mod out_of_core;
 #[cfg(test)]
 mod tests;
 
 use super::csv::is_missing_class;
+use super::distributed::{Boundary, Group, Splits};
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use super::parse::{Parsed, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
@@ -37,6 +37,7 @@ use dunlin_text::{
     Decimals, Dialect, FieldSplitter, Hints, Row, Separator, is_missing, parse_number, rows, sniff,
 };
 use layout::Layout;
+use serde::{Deserialize, Serialize};
 use std::io::Write;
 
 /// The role of a column that is not the user, the item or the rating. Roles index the fields in
@@ -121,6 +122,29 @@ fn split_field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
     (field, end.map(|end| &rest[end + width..]))
 }
 
+/// Counts of the rows of one split or of consecutive splits.
+#[derive(Default, Serialize, Deserialize)]
+struct Tally {
+    /// The number of rows, including dropped ones.
+    rows: u64,
+    /// The number of empty rows since the last complete row. They are an error unless they end the file.
+    trailing_empty_rows: u64,
+    /// The zero-based positions of the rows that were dropped because of missing values.
+    dropped_rows: Vec<u64>,
+    /// The number of user-item pairs without a rating.
+    unrated: u64,
+}
+
+impl Tally {
+    fn append(mut self, next: Tally) -> Tally {
+        self.dropped_rows.extend(next.dropped_rows.iter().map(|row| self.rows + row));
+        self.rows += next.rows;
+        self.trailing_empty_rows += next.trailing_empty_rows;
+        self.unrated += next.unrated;
+        self
+    }
+}
+
 /// The parser state and the ratings parsed so far.
 struct RatingsParser {
     format: LineFormat,
@@ -128,12 +152,7 @@ struct RatingsParser {
     missing: Missing,
     /// Whether a row of empty fields counts as a row, as it does for prediction.
     keeps_empty_rows: bool,
-    /// The number of empty rows since the last complete row. They are an error unless they end the file.
-    trailing_empty_rows: u64,
-    /// The zero-based positions of the rows that were dropped because of missing values.
-    dropped_rows: Vec<u64>,
-    /// The number of user-item pairs without a rating.
-    unrated: u64,
+    tally: Tally,
     splitter: FieldSplitter,
     /// Whether a quoted field continues on the next line.
     is_open: bool,
@@ -170,9 +189,7 @@ impl RatingsParser {
             columns,
             missing,
             keeps_empty_rows: is_prediction,
-            trailing_empty_rows: 0,
-            dropped_rows: Vec::new(),
-            unrated: 0,
+            tally: Tally::default(),
             splitter,
             is_open: false,
             builder,
@@ -193,9 +210,7 @@ impl RatingsParser {
             columns,
             missing,
             keeps_empty_rows: false,
-            trailing_empty_rows: 0,
-            dropped_rows: Vec::new(),
-            unrated: 0,
+            tally: Tally::default(),
             splitter,
             is_open: false,
             builder,
@@ -206,7 +221,7 @@ impl RatingsParser {
     fn parse_line(&mut self, line: &[u8]) -> Parsed<()> {
         match self.format.parse_fast(line) {
             Some((user, item, rating))
-                if !self.is_open && self.trailing_empty_rows == 0 && !self.lacks_id(user, item) =>
+                if !self.is_open && self.tally.trailing_empty_rows == 0 && !self.lacks_id(user, item) =>
             {
                 self.builder.add(user, item, rating)
             }
@@ -238,10 +253,10 @@ impl RatingsParser {
             return Ok(());
         }
         if is_empty && self.missing != Missing::Drop {
-            self.trailing_empty_rows += 1;
+            self.tally.trailing_empty_rows += 1;
             return Ok(());
         }
-        if self.trailing_empty_rows > 0 {
+        if self.tally.trailing_empty_rows > 0 {
             return Err(EMPTY_ROW.into());
         }
         let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
@@ -252,13 +267,13 @@ impl RatingsParser {
                 .get(*self.columns.width.end()..)
                 .is_some_and(|more| more.iter().all(|field| field.is_empty()));
         if self.columns.by_role[2] == ABSENT && has_valid_width && !self.lacks_id(user, item) {
-            self.unrated += u64::from(self.format.constant_rating.is_none());
+            self.tally.unrated += u64::from(self.format.constant_rating.is_none());
             return self.builder.add(user, item, self.format.constant_rating.unwrap_or(0.0));
         }
         let rating_text = std::str::from_utf8(rating).unwrap_or("?");
         let is_incomplete = self.lacks_id(user, item) || is_missing(rating_text);
         if has_valid_width && is_incomplete && self.missing == Missing::Drop {
-            self.dropped_rows.push((self.builder.len() + self.dropped_rows.len()) as u64);
+            self.tally.dropped_rows.push((self.builder.len() + self.tally.dropped_rows.len()) as u64);
             return Ok(());
         }
         if !has_valid_width || user.is_empty() || item.is_empty() || rating.is_empty() {
@@ -303,7 +318,7 @@ impl RatingsParser {
             "; add --missing drop"
         } else if rating_text.contains(',') && parse_number(rating_text, Decimals::Comma).is_some() {
             "; if the comma is a decimal mark, use --decimal comma"
-        } else if !column.is_empty() && self.builder.is_empty() {
+        } else if !column.is_empty() && self.builder.len() == 0 {
             "; --columns rating=NAME selects another column"
         } else {
             ""
@@ -323,48 +338,36 @@ fn parse_item_line(line: &[u8]) -> Option<&[u8]> {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line if the input is invalid, and [`Error::Usage`] if an option
 /// names an unknown column.
-pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
+pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
     let Reader { options, reference, .. } = reader;
     if options.missing == Missing::Mean {
         let message =
             "--missing mean applies only to features; to skip incomplete ratings, use --missing drop";
         return Err(Error::Usage(message.into()));
     }
-    let builder = RatingsBuilder::new(options, reference);
-    let head = input.first_lines()?;
+    let (head, group) = (splits.head.first_lines()?, splits.group());
     let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
-    let (mut parser, schema, warning) = if is_netflix {
-        input.concatenate_files(None);
-        (
-            RatingsParser::netflix(options.missing, builder),
-            Schema { header: Some(false), ..Schema::default() },
-            None,
-        )
-    } else {
-        let Layout { dialect, columns, hints, schema, warning } = Layout::detect(input, &head, reader)?;
-        input.skip(dialect.first_line - 1)?;
-        input.concatenate_files(Some((&dialect, hints)));
-        (RatingsParser::new(&dialect, columns, reader, builder), schema, warning)
+    let layout = (!is_netflix).then(|| Layout::detect(&splits.head, &head, reader)).transpose()?;
+    splits.divide(
+        layout
+            .as_ref()
+            .map_or(Boundary::File, |layout| Boundary::Row(layout.dialect.separator, layout.dialect.width)),
+    )?;
+    let parsed = splits.parse(|_, input| parse_split(input, layout.as_ref(), reader, group))?;
+    let (builders, tallies): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
+    let tally = splits.assignment.all_gather(tallies)?.into_iter().fold(Tally::default(), Tally::append);
+    let (schema, mut remarks): (Schema, Vec<String>) = match layout {
+        Some(Layout { schema, columns, warning, .. }) => {
+            (schema, columns.remark.into_iter().chain(warning).collect())
+        }
+        None => (Schema { header: Some(false), ..Schema::default() }, Vec::new()),
     };
-    let mut lines_since_empty_row = 0;
-    let parsed = input.for_each_row_line(|line| {
-        parser.parse_line(line)?;
-        lines_since_empty_row += u64::from(parser.trailing_empty_rows > 0);
-        Ok(parser.is_open)
-    });
-    parsed.map_err(|error| match lines_since_empty_row {
-        0 => error,
-        lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
-    })?;
-    let mut remarks: Vec<String> = parser.columns.remark.into_iter().chain(warning).collect();
-    let left_out = parser.dropped_rows;
-    remarks.extend(dropped_rows_warning(&left_out));
-    if parser.trailing_empty_rows > 0 {
-        let rows = count_with_noun(parser.trailing_empty_rows, "empty row");
+    remarks.extend(dropped_rows_warning(&tally.dropped_rows));
+    if tally.trailing_empty_rows > 0 {
+        let rows = count_with_noun(tally.trailing_empty_rows, "empty row");
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
-    let unlabelled = parser.unrated;
-    let (data, notes) = parser.builder.finish(input.name(), options, reference)?;
+    let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
     if reference.is_none() {
         for (role, ids) in [("user", &data.names.rows), ("item", &data.names.columns)] {
             if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
@@ -373,7 +376,42 @@ pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
         }
     }
     let understood = DetectedFormat { header: schema.header, remarks, ..DetectedFormat::default() };
-    Ok(Loaded { data, notes: Notes { unlabelled, left_out, understood, ..notes }, schema })
+    Ok(Loaded {
+        data,
+        notes: Notes { unlabelled: tally.unrated, left_out: tally.dropped_rows, understood, ..notes },
+        schema,
+    })
+}
+
+/// Parses one split of a table with this `layout`, or of the Netflix Prize layout if there is none.
+fn parse_split(
+    input: &mut Input,
+    layout: Option<&Layout>,
+    reader: Reader,
+    group: Group,
+) -> Result<(RatingsBuilder, Tally)> {
+    let builder = RatingsBuilder::new(reader.options);
+    let mut parser = match layout {
+        Some(Layout { dialect, columns, .. }) => {
+            input.skip(dialect.first_line - 1)?;
+            RatingsParser::new(dialect, columns.clone(), reader, builder)
+        }
+        None => RatingsParser::netflix(reader.options.missing, builder),
+    };
+    input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints)));
+    let (mut lines_since_empty_row, mut tick) = (0, group.progress_ticker());
+    let parsed = input.for_each_row_line(|line| {
+        tick();
+        parser.parse_line(line)?;
+        lines_since_empty_row += u64::from(parser.tally.trailing_empty_rows > 0);
+        Ok(parser.is_open)
+    });
+    parsed.map_err(|error| match lines_since_empty_row {
+        0 => error,
+        lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
+    })?;
+    let rows = (parser.builder.len() + parser.tally.dropped_rows.len()) as u64;
+    Ok((parser.builder, Tally { rows, ..parser.tally }))
 }
 
 /// Returns how strongly the first lines of a file suggest that it contains ratings.

@@ -2,19 +2,19 @@
 //! reading without a schema.
 
 use super::detect::detect;
+use super::distributed::{Group, Inputs, Splits};
 use super::input::Input;
 use super::messages::count_with_noun;
-use super::options::NUMERIC;
 use super::{
-    Data, Format, Kind, Missing, Notes, ReadOptions, Schema, columnar, csv, docword, idx, matrix_market,
-    multi_file, pair_rows, ratings, sample, svmlight, synth,
+    Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, columnar, csv, docword, idx,
+    matrix_market, multi_file, pair_rows, ratings, sample, svmlight, synth,
 };
 use dunlin_error::{Error, Result};
 use std::io::Read;
 use std::path::Path;
 
 mod replay;
-pub(crate) use replay::Replay;
+pub(crate) use replay::{Replay, decodes};
 
 /// The number of bytes of a stream that are kept for a second pass.
 const MAX_REPLAY_BYTES: usize = 16 << 20;
@@ -66,6 +66,8 @@ pub struct Reader<'a> {
     pub(crate) options: &'a ReadOptions,
     /// The training data that new rows are mapped to; `None` while the training data are being read.
     pub(crate) reference: Option<&'a Data>,
+    /// The complete names of the training data, if those in `reference` lack the vocabulary.
+    pub(crate) vocabulary: Option<&'a Names>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
     /// Whether the input is a data frame serialized as CSV, whose dialect needs no detection.
@@ -81,7 +83,15 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn with_reference(options: &'a ReadOptions, reference: Option<&'a Data>) -> Reader<'a> {
         let purpose = if reference.is_some() { Purpose::Either } else { Purpose::Training };
-        Reader { options, reference, schema: None, purpose, is_frame: false, legacy_rules: false }
+        Reader {
+            options,
+            reference,
+            vocabulary: None,
+            schema: None,
+            purpose,
+            is_frame: false,
+            legacy_rules: false,
+        }
     }
 
     /// Reads labeled rows with the features, categories and classes of `training`.
@@ -149,6 +159,26 @@ impl<'a> Reader<'a> {
         Ok(Loaded { data, ..loaded })
     }
 
+    /// Reads this rank's part of `inputs`.
+    pub(crate) fn read_inputs(self, inputs: Inputs, group: Group) -> Result<Loaded> {
+        match inputs {
+            Inputs::Source(source) => self.read(source),
+            Inputs::Files(files) => {
+                let encodings = (self.options.encoding.as_deref(), self.training_encoding());
+                self.parse_splits(&mut Splits::open(files, group, encodings)?)
+            }
+        }
+    }
+
+    fn training_encoding(self) -> Option<&'a str> {
+        self.schema.and_then(|schema| schema.encoding.as_deref())
+    }
+
+    /// Returns the names of the training data. Only rank 0 has all of them.
+    pub(crate) fn training_names(self) -> Option<&'a Names> {
+        self.vocabulary.or(self.reference.map(|reference| &reference.names))
+    }
+
     /// Reads `source` without pairing its rows.
     pub(crate) fn read_rows(self, source: &str) -> Result<Loaded> {
         let Reader { options, reference, .. } = self;
@@ -199,9 +229,12 @@ impl<'a> Reader<'a> {
     }
 
     fn parse(self, mut replay: Replay) -> Result<Loaded> {
-        let Reader { options, reference, .. } = self;
-        let training_encoding = self.schema.and_then(|schema| schema.encoding.as_deref());
-        let input = &mut replay.open(options.encoding.as_deref(), training_encoding)?;
+        let input = replay.open(self.options.encoding.as_deref(), self.training_encoding())?;
+        self.parse_splits(&mut Splits::whole(input, replay))
+    }
+
+    fn parse_splits(self, splits: &mut Splits) -> Result<Loaded> {
+        let (Reader { options, reference, .. }, input) = (self, &mut splits.head);
         let format = match options.format {
             Some(format) => format,
             // New rows may be too few, or have too few numbers, to be recognized as a table.
@@ -222,28 +255,30 @@ impl<'a> Reader<'a> {
                 "this model has features that need double precision; provide them as csv or svmlight",
             ));
         }
-        let mut loaded = match format {
-            Format::Svmlight => svmlight::read(input, &replay, self)?.into(),
-            Format::Ratings => ratings::read(input, self)?,
-            Format::Docword => docword::read(input, options, reference)?.into(),
-            Format::Idx => idx::read(input, options, reference)?.into(),
-            Format::Csv => csv::read(input, &replay, self)?,
-            Format::MatrixMarket => matrix_market::read(input, self)?.into(),
+        let mut loaded: Loaded = match format {
+            Format::Svmlight => svmlight::read(splits, self)?.into(),
+            Format::Ratings => ratings::read(splits, self)?,
+            Format::Docword => docword::read(splits, options, reference)?.into(),
+            Format::Csv => csv::read(splits, self)?,
+            Format::Idx => splits.parse(|_, input| idx::read(input, options, reference))?.remove(0).into(),
+            Format::MatrixMarket => {
+                splits.parse(|_, input| matrix_market::read(input, self))?.remove(0).into()
+            }
         };
-        if input.has_more() {
-            let name = format.name();
-            return Err(
-                input.file_error(format!("{name} data must be in a single file, but several were given"))
-            );
+        if splits.head.has_more() {
+            let message = format!("{} data must be in a single file, but several were given", format.name());
+            return Err(splits.head.file_error(message));
         }
         if self.purpose == Purpose::Evaluation && !options.any_labels && loaded.notes.unlabelled > 0 {
-            return Err(input.file_error(format!(
-                "{} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
+            return Err(Error::Data(format!(
+                "{}: {} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
                  selects the label column)",
+                splits.name(),
                 count_with_noun(loaded.notes.unlabelled, "row")
             )));
         }
-        loaded.notes.understood.record_encoding(input.detected_encoding());
+        loaded.notes.understood.remarks.append(&mut splits.encoding.remarks);
+        loaded.notes.understood.encoding = splits.encoding.encoding.take();
         loaded.schema.encoding.clone_from(&loaded.notes.understood.encoding);
         Ok(loaded)
     }
@@ -348,7 +383,8 @@ pub(crate) fn check_options_apply(name: &str, format: &str, options: &ReadOption
         ("--categorical", !options.categorical.is_empty(), &[Format::Csv]),
         ("--missing", options.missing != Missing::Refuse, &[Format::Csv, Format::Ratings]),
         ("--numeric", !options.numeric_columns().is_empty(), &[Format::Csv]),
-        ("--columns", options.columns.iter().any(|(role, _)| role != NUMERIC), &[Format::Ratings]),
+        ("--columns", options.rating_columns().next().is_some(), &[Format::Ratings]),
+        ("--hash-bits", options.hash_bits().is_some(), &[Format::Csv]),
         ("--header", options.header.is_some(), &[Format::Csv, Format::Ratings]),
         ("--decimal", options.decimal_comma.is_some(), &[Format::Csv, Format::Ratings]),
     ];

@@ -1,12 +1,14 @@
 //! Deterministic shuffling of labeled training rows.
 
 use super::block_store::BlockStore;
-use super::disk_buckets::Buckets;
+use super::distributed::{Exchange, Group, Part, malformed_message};
 use super::scratch_file::Scratch;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
 use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};
 use dunlin_rng::stream;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// Shuffles the rows of labeled data, keeping the number of rows in each block. The permutation depends only
 /// on the number of rows. Other data are returned unchanged, because their rows have names or were already
@@ -115,138 +117,151 @@ pub(crate) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
     if dense.classes.is_empty() { Contents::Sparse(sparse) } else { Contents::Dense(dense) }
 }
 
-/// Applies [`shuffle_rows`] to blocks on disk. It distributes the rows into one bucket per destination block,
-/// then orders each bucket.
+/// Applies [`shuffle_rows`] to blocks on disk.
 ///
 /// # Errors
 /// Returns [`Error::Data`] for more than 2^32 rows, and [`Error::Io`] or [`Error::Damaged`] if a scratch file
 /// fails.
 pub fn shuffle_on_disk(metadata: Data, store: BlockStore, scratch: &Scratch) -> Result<(Data, BlockStore)> {
-    let ends: Vec<usize> = metadata.blocks.iter().map(|block| block.end_row).collect();
-    let is_dense = match metadata.blocks.first().map(|block| &block.contents) {
-        Some(Contents::Sparse(_)) => false,
-        Some(Contents::Dense(_)) => true,
-        _ => return Ok((metadata, store)),
-    };
-    let destinations = destinations(metadata.shape.rows)?;
-    let mut buckets = Buckets::new(scratch, ends.len())?;
-    let (mut spare, mut record, mut width, mut has_targets_and_weights) = (None, Vec::new(), 0, [false; 2]);
-    for block_index in 0..store.len() {
-        let block = store.load(block_index, spare.take())?;
-        for row in 0..block.rows() {
-            let position = destinations[block.first_row + row] as usize;
+    shuffle(Part { data: metadata, store: Some(store) }, Some(scratch), Group::single())?.into_stored()
+}
+
+/// Applies [`shuffle_rows`] to blocks that are on disk or on several ranks. Each row is sent to the bucket of its
+/// new block, and each bucket is then put in order. All ranks must call this.
+pub(crate) fn shuffle(mut part: Part, scratch: Option<&Scratch>, group: Group) -> Result<Part> {
+    let stubs = part.stubs();
+    if !matches!(stubs.first().map(|block| &block.contents), Some(Contents::Sparse(_) | Contents::Dense(_))) {
+        return Ok(part);
+    }
+    if part.store.is_none() && group.size() == 1 {
+        return Ok(Part { data: shuffle_rows(part.data), store: None });
+    }
+    let (shape, local) = (part.data.shape.clone(), group.local_blocks(stubs.len()));
+    let first_row = |index: usize| stubs.get(index).map_or(shape.rows, |block| block.first_row);
+    let local_rows = first_row(local.start)..first_row(local.end);
+    let mut destinations = destinations(shape.rows, local_rows)?.into_iter();
+    let ends: Vec<u32> = stubs.iter().map(|block| block.end_row as u32).collect();
+    let mut exchange = Exchange::new(group, group.block_owners(stubs.len()), scratch)?;
+    let values_per_entry = if stubs[0].contents.is_dense() { 1 } else { 2 };
+    exchange.expect((HEADER_LEN * shape.rows + values_per_entry * shape.entries) / stubs.len());
+    let mut fields = OptionalFields::default();
+    for index in local {
+        let block = part.take_block(index)?;
+        fields = fields.or((!block.targets().is_empty(), !block.weights().is_empty()));
+        for (row, position) in (0..block.rows()).zip(&mut destinations) {
             let bucket = ends.partition_point(|end| *end <= position);
-            let start = if bucket == 0 { 0 } else { ends[bucket - 1] };
-            record.clear();
-            record.push((position - start) as u32);
-            has_targets_and_weights = [
-                has_targets_and_weights[0] || !block.targets().is_empty(),
-                has_targets_and_weights[1] || !block.weights().is_empty(),
+            let (columns, values) = row_entries(&block.contents, row);
+            let bits = |per_row: &[f32]| per_row.get(row).map_or(0, |value| value.to_bits());
+            let header = [
+                position,
+                block.classes()[row],
+                bits(block.targets()),
+                bits(block.weights()),
+                values.len() as u32,
             ];
-            let per_row = [block.targets(), block.weights()].map(|per_row| bits(per_row, row));
-            match &block.contents {
-                Contents::Sparse(rows) => {
-                    let entries = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
-                    record.extend([rows.classes[row], per_row[0], per_row[1], entries.len() as u32]);
-                    record.extend_from_slice(&rows.columns[entries.clone()]);
-                    record.extend_from_slice(cast_slice(&rows.values[entries]));
-                }
-                Contents::Dense(rows) => {
-                    width = rows.width;
-                    record.extend([rows.classes[row], per_row[0], per_row[1]]);
-                    record.extend_from_slice(cast_slice(&rows.values[row * width..][..width]));
-                }
-                Contents::Pairs(_) | Contents::Ratings(_) | Contents::Documents(_) => {}
-            }
-            buckets.push(bucket, &record)?;
+            exchange.push(bucket, [&header, columns, cast_slice(values)])?;
         }
-        spare = Some(block.contents);
     }
-    drop((store, spare, destinations));
-    let (mut shuffled, mut records, mut first_row) = (BlockStore::new(scratch)?, Vec::new(), 0);
-    for (bucket, end_row) in ends.into_iter().enumerate() {
-        buckets.take(bucket, &mut records)?;
-        let rows = end_row - first_row;
-        let contents = match is_dense {
-            true => dense_rows(&records, rows, width, has_targets_and_weights),
-            false => sparse_rows(&records, rows, has_targets_and_weights),
+    let names = part.data.names;
+    drop((part.store, destinations));
+    let mut buckets = exchange.finish()?;
+    let fields = group.all_reduce(fields, |all, more| *all = all.or((more.has_targets, more.has_weights)))?;
+    let local = group.local_blocks(stubs.len());
+    Part::build((shape, names), scratch, |store| {
+        let build = |(index, stub): (usize, Block)| match local.contains(&index) {
+            true => store(from_records(stub, &buckets.take(index)?, fields).ok_or_else(malformed_message)?),
+            false => store(stub),
         };
-        shuffled.push(&Block { id: bucket as u32, first_row, end_row, contents })?;
-        first_row = end_row;
+        stubs.into_iter().enumerate().map(build).collect()
+    })
+}
+
+/// The length of the header of a row's record: its new position, class, target, weight and number of values. The
+/// columns, if the row is sparse, and the values follow.
+const HEADER_LEN: usize = 5;
+
+/// The per-row fields that a dataset may lack.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct OptionalFields {
+    has_targets: bool,
+    has_weights: bool,
+}
+
+impl OptionalFields {
+    fn or(self, (has_targets, has_weights): (bool, bool)) -> OptionalFields {
+        OptionalFields {
+            has_targets: self.has_targets || has_targets,
+            has_weights: self.has_weights || has_weights,
+        }
     }
-    let blocks = (0..shuffled.len()).map(|at| shuffled.stub(at).clone()).collect();
-    Ok((Data { blocks, ..metadata }, shuffled))
 }
 
-/// Returns the bits of the target or weight of `row`, or 0 if the rows have none.
-fn bits(per_row: &[f32], row: usize) -> u32 {
-    per_row.get(row).map_or(0, |value| value.to_bits())
+/// Returns the columns and the values of a row. A dense row has no columns.
+fn row_entries(contents: &Contents, row: usize) -> (&[u32], &[f32]) {
+    match contents {
+        Contents::Sparse(rows) => {
+            let entries = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
+            (&rows.columns[entries.clone()], &rows.values[entries])
+        }
+        Contents::Dense(rows) => (&[], &rows.values[row * rows.width..][..rows.width]),
+        Contents::Pairs(_) | Contents::Ratings(_) | Contents::Documents(_) => (&[], &[]),
+    }
 }
 
-/// Returns the position of each of `rows` rows after shuffling.
-fn destinations(rows: usize) -> Result<Vec<u32>> {
-    let count = u32::try_from(rows).map_err(|_| {
-        Error::Data(format!("cannot shuffle {rows} rows with --memory; the maximum is {}", u32::MAX))
-    })?;
+/// Returns the position after shuffling of each of the `local` rows, out of `rows` in total.
+fn destinations(rows: usize, local: Range<usize>) -> Result<Vec<u32>> {
+    let count = u32::try_from(rows)
+        .map_err(|_| Error::Data(format!("cannot shuffle {rows} rows; the maximum is {}", u32::MAX)))?;
     let mut order: Vec<u32> = (0..count).collect();
     stream(0, "mix", &[rows as u64]).shuffle(&mut order);
-    let mut destinations = vec![0; rows];
-    order.iter().zip(0..).for_each(|(row, position)| destinations[*row as usize] = position);
+    let mut destinations = vec![0; local.len()];
+    for (row, position) in order.into_iter().zip(0..) {
+        if let Some(destination) = destinations.get_mut((row as usize).wrapping_sub(local.start)) {
+            *destination = position;
+        }
+    }
     Ok(destinations)
 }
 
-/// Builds a block's sparse rows from records of: position, class, target, weight, number of entries, columns,
-/// values.
-fn sparse_rows(records: &[u32], rows: usize, [has_targets, has_weights]: [bool; 2]) -> Contents {
-    let (mut starts, mut at) = (vec![0; rows], 0);
-    while let Some([position, _, _, _, length]) = records.get(at..at + 5) {
-        starts[*position as usize] = at;
-        at += 5 + 2 * *length as usize;
+/// Fills `stub` with the rows in `records`. Returns `None` unless there is exactly one record for each row.
+fn from_records(stub: Block, mut records: &[u32], fields: OptionalFields) -> Option<Block> {
+    let (is_dense, count) = (stub.contents.is_dense(), stub.rows());
+    let (mut ordered, mut entries) = (vec![None; count], 0);
+    while let Some(header @ [position, _, _, _, length]) = records.first_chunk::<HEADER_LEN>() {
+        let (length, slot) =
+            (*length as usize, ordered.get_mut((*position as usize).checked_sub(stub.first_row)?)?);
+        let record = records.split_off(..HEADER_LEN + if is_dense { length } else { 2 * length })?;
+        if slot.replace((header, record[HEADER_LEN..].split_at(if is_dense { 0 } else { length }))).is_some()
+        {
+            return None;
+        }
+        entries += length;
     }
-    let entries = (records.len() - 5 * rows) / 2;
-    let mut sparse = SparseRows {
-        offsets: Vec::with_capacity(rows + 1),
-        columns: Vec::with_capacity(entries),
+    let mut rows = SparseRows {
+        offsets: Vec::with_capacity(count + 1),
+        columns: Vec::with_capacity(if is_dense { 0 } else { entries }),
         values: Vec::with_capacity(entries),
-        classes: Vec::with_capacity(rows),
-        targets: Vec::with_capacity(if has_targets { rows } else { 0 }),
-        weights: Vec::with_capacity(if has_weights { rows } else { 0 }),
+        classes: Vec::with_capacity(count),
+        ..SparseRows::default()
     };
-    sparse.offsets.push(0);
-    for at in starts {
-        let count = records[at + 4] as usize;
-        let (columns, values) = records[at + 5..][..2 * count].split_at(count);
-        sparse.columns.extend_from_slice(columns);
-        sparse.values.extend_from_slice(cast_slice(values));
-        sparse.offsets.push(sparse.columns.len() as u32);
-        sparse.classes.push(records[at + 1]);
-        if has_targets {
-            sparse.targets.push(f32::from_bits(records[at + 2]));
-        }
-        if has_weights {
-            sparse.weights.push(f32::from_bits(records[at + 3]));
-        }
+    rows.offsets.push(0);
+    for row in ordered {
+        let ([_, class, target, weight, _], (columns, values)) = row?;
+        rows.columns.extend_from_slice(columns);
+        rows.values.extend_from_slice(cast_slice(values));
+        rows.offsets.push(rows.columns.len() as u32);
+        rows.classes.push(*class);
+        rows.targets.extend(fields.has_targets.then(|| f32::from_bits(*target)));
+        rows.weights.extend(fields.has_weights.then(|| f32::from_bits(*weight)));
     }
-    Contents::Sparse(sparse)
-}
-
-/// Builds a block's dense rows from records of: position, class, target, weight, `width` values.
-fn dense_rows(records: &[u32], rows: usize, width: usize, has_targets_and_weights: [bool; 2]) -> Contents {
-    let [targets, weights] =
-        has_targets_and_weights.map(|is_present| vec![0.0; if is_present { rows } else { 0 }]);
-    let (values, classes) = (vec![0.0; rows * width], vec![0; rows]);
-    let mut dense = DenseRows { width, values, classes, targets, weights };
-    for record in records.chunks_exact(width + 4) {
-        let position = record[0] as usize;
-        dense.classes[position] = record[1];
-        for (per_row, bits) in [&mut dense.targets, &mut dense.weights].into_iter().zip(&record[2..]) {
-            if let Some(value) = per_row.get_mut(position) {
-                *value = f32::from_bits(*bits);
-            }
+    let contents = match stub.contents {
+        Contents::Dense(DenseRows { width, .. }) => {
+            let SparseRows { values, classes, targets, weights, .. } = rows;
+            Contents::Dense(DenseRows { width, values, classes, targets, weights })
         }
-        dense.values[position * width..][..width].copy_from_slice(cast_slice(&record[4..]));
-    }
-    Contents::Dense(dense)
+        _ => Contents::Sparse(rows),
+    };
+    Some(Block { contents, ..stub })
 }
 
 #[cfg(test)]

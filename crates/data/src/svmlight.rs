@@ -4,6 +4,7 @@
 //! notation, or any number if targets are requested. A `qid:` token after the label is skipped, because it
 //! groups rows for ranking, which no model supports. Zero values are not stored.
 
+use super::distributed::{Boundary, Group, Splits};
 use super::feature_remap;
 use super::input::Input;
 use super::messages::excerpt;
@@ -12,8 +13,8 @@ use super::parse::{
     token_end,
 };
 use super::precision::{PrecisionCheck, SparseOrigins};
-use super::reader::{Reader, Replay};
-use super::row_builder::{LAST_COLUMN, LabelIndex, RowBuilder};
+use super::reader::Reader;
+use super::row_builder::{LAST_COLUMN, LabelIndex, RowBuilder, finish_splits};
 use super::{Contents, Data, Names, Notes};
 use dunlin_error::{Error, Result};
 use std::io::Write;
@@ -22,21 +23,23 @@ use std::io::Write;
 ///
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
-pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<(Data, Notes)> {
+pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<(Data, Notes)> {
     let Reader { options, reference, .. } = reader;
     let mut names = Names {
         origins: reference.map_or(Vec::new(), |reference| reference.names.origins.clone()),
         ..Names::default()
     };
-    let (mut rows, mut labels, mut precision) = parse(input, reader, &names.origins)?;
-    if replay.is_complete() && precision.move_origins(&mut names.origins, options) {
+    splits.divide(Boundary::Line)?;
+    let (mut rows, mut labels, mut precision) = parse_all(splits, reader, &names.origins)?;
+    if splits.is_repeatable() && precision.move_origins(&mut names.origins, options) {
         drop(rows);
-        *input = replay.reopen()?;
-        (rows, labels, precision) = parse(input, reader, &names.origins)?;
+        (rows, labels, precision) = parse_all(splits, reader, &names.origins)?;
     }
+    let source = splits.name();
     let warning = precision
-        .finish(input.name(), options, |column| (column + usize::from(!options.zero_based)).to_string())?;
-    let (mut data, mut notes) = rows.finish(input.name(), &labels, names, options, reference)?;
+        .finish(&source, options, |column| (column + usize::from(!options.zero_based)).to_string())?;
+    let (mut data, mut notes) =
+        finish_splits((rows, &splits.assignment), &source, &labels, names, options, reference)?;
     if reference.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
         data.names.origins.resize(data.shape.columns, 0.0);
     }
@@ -44,13 +47,38 @@ pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
     Ok((data, notes))
 }
 
-/// Parses all rows and subtracts `origins` from their features.
+/// Parses the local splits, and returns their rows with the labels and the precision check of all splits.
+fn parse_all(
+    splits: &mut Splits,
+    reader: Reader,
+    origins: &[f64],
+) -> Result<(Vec<RowBuilder>, LabelIndex, PrecisionCheck)> {
+    let group = splits.group();
+    let (mut builders, mut summaries) = (Vec::new(), Vec::new());
+    for (rows, labels, precision) in splits.parse(|_, input| parse(input, reader, origins, group))? {
+        summaries.push((labels.values, (rows.len() > 0).then_some(precision)));
+        builders.push(rows);
+    }
+    let (split_labels, checks): (Vec<_>, Vec<_>) =
+        splits.assignment.all_gather(summaries)?.into_iter().unzip();
+    let mut labels = LabelIndex::default();
+    let positions = |values: Vec<i64>| values.into_iter().map(|label| labels.position(label)).collect();
+    let positions: Vec<Vec<u32>> = split_labels.into_iter().map(positions).collect();
+    builders
+        .iter_mut()
+        .zip(splits.assignment.local())
+        .for_each(|(rows, split)| rows.map_labels(&positions[split]));
+    Ok((builders, labels, PrecisionCheck::merge(checks.into_iter().flatten())))
+}
+
+/// Parses the rows of one split and subtracts `origins` from their features.
 fn parse(
     input: &mut Input,
     reader: Reader,
     origins: &[f64],
+    group: Group,
 ) -> Result<(RowBuilder, LabelIndex, PrecisionCheck)> {
-    let Reader { options, reference, .. } = reader;
+    let (Reader { options, reference, .. }, mut tick) = (reader, group.progress_ticker());
     let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
     let origins =
         SparseOrigins::new(origins, reference.map_or(usize::MAX, |reference| reference.shape.columns));
@@ -58,6 +86,7 @@ fn parse(
     let first_index = u64::from(!options.zero_based);
     input.concatenate_files(None);
     input.for_each_line(|line| {
+        tick();
         let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
         let Some(label) =
             parse_row(line, first_index, &mut entries, (!options.targets).then_some(&mut labels))?

@@ -1,6 +1,7 @@
 //! Labels and sample weights of in-memory rows.
 
-use crate::row_builder::{LabelIndex, TargetStats, index_classes, shift_targets};
+use crate::row_builder::{LabelIndex, index_classes, shift_targets};
+use crate::stats::ValueStats;
 use crate::{Contents, Data, ReadOptions, UNKNOWN};
 use dunlin_error::{Error, Result};
 use std::borrow::Cow;
@@ -60,7 +61,7 @@ pub(super) struct RowLabels {
     targets: Vec<f32>,
     /// The distinct labels in ascending order.
     pub(super) labels: Vec<i64>,
-    pub(super) target_stats: TargetStats,
+    pub(super) target_stats: ValueStats,
     /// The offset that was subtracted from the targets.
     pub(super) target_origin: f64,
 }
@@ -94,7 +95,7 @@ impl RowLabels {
             classes: vec![default_class; count],
             targets: Vec::new(),
             labels: Vec::new(),
-            target_stats: TargetStats::default(),
+            target_stats: ValueStats::default(),
             target_origin: 0.0,
         };
         match labels {
@@ -148,7 +149,7 @@ impl RowLabels {
             )));
         }
         let (target_origin, targets) = shift_targets(&self.select(targets), options, reference);
-        Ok(RowLabels { target_stats: TargetStats::new(&targets), targets, target_origin, ..self })
+        Ok(RowLabels { target_stats: ValueStats::of(&targets), targets, target_origin, ..self })
     }
 
     /// Returns the original indices of the remaining rows, or `None` if no row was dropped.

@@ -53,7 +53,7 @@ pub(super) struct Plan {
     /// The number of numeric features. One-hot features follow them.
     pub(super) numeric_count: usize,
     /// The names of the features, the label and the categorical columns. For new data, they are those of the
-    /// training data.
+    /// training data, without the categories.
     pub(super) names: Names,
     /// Whether the labels in the sampled rows are numbers.
     pub(super) is_numeric_label: bool,

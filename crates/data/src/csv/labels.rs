@@ -12,7 +12,7 @@ use std::collections::HashMap;
 /// The distinct labels of a table, indexed in order of first appearance.
 #[derive(Default)]
 pub(super) struct LabelSet {
-    positions: HashMap<Vec<u8>, u32>,
+    positions: foldhash::HashMap<Vec<u8>, u32>,
     pub(super) list: Vec<Vec<u8>>,
 }
 

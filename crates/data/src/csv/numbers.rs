@@ -1,6 +1,7 @@
 //! Numbers as spreadsheets format them: `$1,200.50`, `5%`, `41 250,5`, `(3.20)`, `12 kg`.
 
 use dunlin_text::{Decimals, parse_number};
+use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
 const CURRENCY_NAMES: [&str; 14] =
@@ -106,7 +107,7 @@ fn remove_grouping(digits: &str) -> Option<Cow<'_, str>> {
 }
 
 /// The evidence that fields give about their decimal mark.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DecimalEvidence {
     /// Whether some field is a number only with a decimal point.
     pub(super) point: bool,

@@ -1,40 +1,21 @@
 //! Parsing of a table's rows into numeric features, one-hot features, labels and weights.
 
+use super::categories::Encoder;
 use super::columns::{Plan, Role};
-use super::labels::{
-    LabelSet, find_similar, fractional_label_error, is_missing_class, parse_weight, regression_targets,
-    resolve_classes,
-};
+use super::labels::{LabelSet, is_missing_class, parse_weight};
 use super::layout::{ExtraLine, Layout};
 use super::numbers::{self, FormattedNumber};
-use super::scale_check;
-use super::vocabulary::{Vocabulary, without_zero_fraction};
-use crate::input::Input;
-use crate::messages::{count_with_noun, dropped_rows_warning, excerpt};
-use crate::parse::{Parsed, bad_number, is_blank, parse_float_until};
+use super::tally::{TOTALS, Tally};
+use crate::messages::excerpt;
+use crate::parse::{Parsed, bad_number, field_end, is_blank, parse_float_until};
 use crate::precision::PrecisionCheck;
-use crate::reader::{Loaded, Purpose, Reader};
-use crate::row_builder::{LabelIndex, RowBuilder};
-use crate::{Category, DetectedFormat, Missing, Names, Notes, ReadOptions, Schema, UNKNOWN};
-use dunlin_error::Result;
-use dunlin_text::{Decimals, Dialect, is_missing};
-use std::collections::BTreeMap;
-use std::fmt;
+use crate::reader::{Purpose, Reader};
+use crate::row_builder::RowBuilder;
+use crate::{Missing, UNKNOWN};
+use dunlin_text::{Decimals, is_missing};
 
 /// The error for a row to predict that has no values.
 pub(super) const EMPTY_ROW: &str = "all values of the row are missing";
-
-/// The number of categories per column that are checked for variant spellings.
-const MAX_COMPARED_CATEGORIES: usize = 1000;
-
-/// The words that start a row of totals.
-const TOTALS: [&str; 9] =
-    ["total", "totals", "grand total", "sum", "summe", "gesamt", "totale", "合計", "合计"];
-
-/// The maximum number of features after one-hot encoding.
-const MAX_FEATURES: u32 = 1 << 24;
-/// The number of skipped values per column that a warning quotes.
-const MAX_EXAMPLES: usize = 5;
 
 /// A value that the plan does not accept.
 pub(super) struct BadValue {
@@ -52,11 +33,31 @@ enum Label {
     None,
 }
 
-/// The parser state and the rows parsed so far.
+/// The way in which the fast path parses a column.
+#[derive(Clone, Copy)]
+enum FastColumn {
+    /// Plain numbers, with their feature index.
+    Number(u32),
+    /// Categorical values, with their index in [`Names::categories`](crate::Names::categories).
+    Category(usize),
+    Other,
+}
+
+/// The rows of one split, and what was found while parsing them.
+pub(super) struct ParsedSplit {
+    pub(super) rows: RowBuilder,
+    pub(super) categories: Encoder,
+    pub(super) tally: Tally,
+    pub(super) precision: PrecisionCheck,
+}
+
+/// The parser of one split.
 pub(super) struct RowParser<'a> {
-    plan: Plan,
+    plan: &'a Plan,
     decimals: Decimals,
     has_header: bool,
+    /// Whether the split ends the table, so that it may end in footnotes.
+    is_last_split: bool,
     missing: Missing,
     targets: bool,
     reader: Reader<'a>,
@@ -64,58 +65,49 @@ pub(super) struct RowParser<'a> {
     labels: LabelSet,
     /// The numeric features of the current row.
     values: Vec<f64>,
-    /// The one-hot features that are set in the current row.
+    /// The IDs of the categorical values of the current row.
     one_hot: Vec<u32>,
     label: Label,
     class: Vec<u8>,
     /// The weight of the current row, if there is a weight column.
     weight: Option<f32>,
-    /// The number of training rows that were dropped because their weight is 0.
-    zero_weight_rows: u64,
     /// Whether the current row will be dropped because of a missing value.
     is_dropped: bool,
-    /// The zero-based positions of the rows that were dropped because of missing values.
-    dropped_rows: Vec<u64>,
-    unlabelled: u64,
-    /// The feature index of each value, for each categorical column.
-    categories: Vec<Vocabulary>,
-    features: u32,
-    /// Unseen categories, and text in columns that were declared numeric, by column position.
-    unusable: BTreeMap<usize, SkippedValues>,
-    /// The sum and count of each numeric feature of the training data.
-    sums: Vec<(f64, u64)>,
-    /// For each column, its feature index if the fast path can parse its numbers in place.
-    fast_columns: Vec<Option<u32>>,
+    categories: Encoder,
+    fast_columns: Vec<FastColumn>,
     /// The number of lines read.
     lines: u64,
     /// The first line and the count of the empty rows since the last row with values. They become rows of
     /// data only if another row follows.
     pending_empty_rows: Option<(u64, u64)>,
-    repeated_headers: u64,
     /// The first line and the count of the footnotes. No row of data may follow them.
     footnotes: Option<(u64, u64)>,
-    /// The entry of [`TOTALS`] that the last row starts with, and the number of rows that start with one.
-    total: (Option<&'static str>, u64),
-    /// Text in a data frame that counts as missing, by column position.
-    markers: BTreeMap<usize, SkippedValues>,
-    pub(super) precision: PrecisionCheck,
+    tally: Tally,
+    precision: PrecisionCheck,
     pub(super) bad_value: Option<BadValue>,
 }
 
 impl<'a> RowParser<'a> {
-    pub(super) fn new(plan: Plan, dialect: &Dialect, reader: Reader<'a>) -> RowParser<'a> {
+    pub(super) fn new(
+        plan: &'a Plan,
+        layout: &Layout,
+        reader: Reader<'a>,
+        is_last_split: bool,
+    ) -> RowParser<'a> {
         let Reader { options, reference, .. } = reader;
-        let known = |category: &Category| {
-            Vocabulary::from_entries(category.words.iter().map(|(value, feature)| (value.as_str(), *feature)))
-        };
         let fast_columns = plan.roles.iter().zip(&plan.formats).map(|(role, format)| match role {
-            Role::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => Some(*column),
-            _ => None,
+            Role::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => {
+                FastColumn::Number(*column)
+            }
+            Role::Categorical(category) => FastColumn::Category(*category),
+            _ => FastColumn::Other,
         });
-        let training_features = if reference.is_none() { plan.numeric_count } else { 0 };
+        let checked_features =
+            if reference.is_none() && !reader.legacy_rules { plan.numeric_count } else { 0 };
         RowParser {
             decimals: plan.decimals(),
-            has_header: !dialect.names.is_empty(),
+            has_header: !layout.dialect.names.is_empty(),
+            is_last_split,
             missing: options.missing,
             targets: options.targets,
             reader,
@@ -126,22 +118,14 @@ impl<'a> RowParser<'a> {
             label: Label::None,
             class: Vec::new(),
             weight: None,
-            zero_weight_rows: 0,
             is_dropped: false,
-            dropped_rows: Vec::new(),
-            unlabelled: 0,
-            categories: plan.names.categories.iter().map(known).collect(),
-            features: plan.numeric_count as u32,
-            unusable: BTreeMap::new(),
-            sums: vec![(0.0, 0); training_features],
+            categories: Encoder::new(plan, reader),
             fast_columns: fast_columns.collect(),
             lines: 0,
             pending_empty_rows: None,
-            repeated_headers: 0,
             footnotes: None,
-            total: (None, 0),
-            markers: BTreeMap::new(),
-            precision: PrecisionCheck::new(0..if reader.legacy_rules { 0 } else { training_features as u32 }),
+            tally: Tally::default(),
+            precision: PrecisionCheck::new(0..checked_features as u32),
             bad_value: None,
             plan,
         }
@@ -159,18 +143,19 @@ impl<'a> RowParser<'a> {
         parse: impl FnOnce(&mut Self) -> Parsed<()>,
     ) -> Parsed<()> {
         match layout.extra_line(fields.clone()) {
-            Some(ExtraLine::Header) => self.repeated_headers += 1,
+            Some(ExtraLine::Header) => self.tally.repeated_headers += 1,
+            Some(ExtraLine::Footnote) if !self.is_last_split => {
+                return Err(self.misplaced_footnote(self.lines));
+            }
             Some(ExtraLine::Footnote) => self.footnotes.get_or_insert((self.lines, 0)).1 += 1,
             None => {
                 if let Some(first) = fields.clone().find(|field| !field.is_empty()) {
                     if let Some((line, _)) = self.footnotes {
-                        let message = self.field_count_error(1);
-                        self.bad_value =
-                            Some(BadValue { message: message.clone(), lines_back: self.lines - line });
-                        return Err(message);
+                        return Err(self.misplaced_footnote(line));
                     }
-                    let total = TOTALS.into_iter().find(|total| first.eq_ignore_ascii_case(total.as_bytes()));
-                    self.total = (total, self.total.1 + u64::from(total.is_some()));
+                    self.tally.last_row_total =
+                        TOTALS.iter().position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
+                    self.tally.total_rows += u64::from(self.tally.last_row_total.is_some());
                 }
                 return parse(self).map_err(|message| {
                     // A wrong number of fields moves values into other columns, so it is the real problem.
@@ -184,6 +169,13 @@ impl<'a> RowParser<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the error for text without separators on `line`, which rows of data follow.
+    fn misplaced_footnote(&mut self, line: u64) -> String {
+        let message = self.field_count_error(1);
+        self.bad_value = Some(BadValue { message: message.clone(), lines_back: self.lines - line });
+        message
     }
 
     fn field_count_error(&self, count: usize) -> String {
@@ -234,25 +226,32 @@ impl<'a> RowParser<'a> {
                 at += 1;
             }
             let ends = |end: usize| end == line.len() || line[end] == separator;
-            let number = match self.fast_columns.get(position) {
+            let column = self.fast_columns.get(position).copied().unwrap_or(FastColumn::Other);
+            let number = match column {
                 // In a comma-separated table, a number with a decimal comma must be quoted.
-                Some(Some(column)) if self.decimals == Decimals::Comma => (separator != b',')
-                    .then(|| parse_float_until::<b','>(line, at, separator))
-                    .flatten()
-                    .map(|number| (*column, number)),
-                Some(Some(column)) => {
-                    parse_float_until::<b'.'>(line, at, separator).map(|number| (*column, number))
+                FastColumn::Number(_) if self.decimals == Decimals::Comma => {
+                    (separator != b',').then(|| parse_float_until::<b','>(line, at, separator)).flatten()
                 }
-                _ => None,
+                FastColumn::Number(_) => parse_float_until::<b'.'>(line, at, separator),
+                FastColumn::Category(_) | FastColumn::Other => None,
             };
-            match number {
-                Some((column, (value, end))) if ends(end) && (value as f32).is_finite() => {
+            match (column, number) {
+                (FastColumn::Number(column), Some((value, end)))
+                    if ends(end) && (value as f32).is_finite() =>
+                {
                     self.values[column as usize] = self.subtract_origin(column as usize, value);
                     at = end + 1;
                 }
                 _ => {
-                    let end = memchr::memchr(separator, &line[at..]).map_or(line.len(), |length| at + length);
-                    self.parse_field(position, line[at..end].trim_ascii())?;
+                    let end = field_end(line, at, separator);
+                    let field = line[at..end].trim_ascii();
+                    if let FastColumn::Category(category) = column
+                        && let Some(id) = self.categories.get(category, field)
+                    {
+                        self.one_hot.push(id);
+                    } else {
+                        self.parse_field(position, field)?;
+                    }
                     at = end + 1;
                 }
             }
@@ -288,30 +287,28 @@ impl<'a> RowParser<'a> {
         }
         let (label, weight) = (std::mem::replace(&mut self.label, Label::None), self.weight.take());
         if std::mem::take(&mut self.is_dropped) {
-            self.dropped_rows
-                .push((self.rows.len() + self.dropped_rows.len()) as u64 + self.zero_weight_rows);
+            self.tally
+                .dropped_rows
+                .push((self.rows.len() + self.tally.dropped_rows.len()) as u64 + self.tally.zero_weight_rows);
             self.one_hot.clear();
             return Ok(());
         }
         if weight == Some(0.0) && self.reader.reference.is_none() {
-            self.zero_weight_rows += 1;
+            self.tally.zero_weight_rows += 1;
             self.one_hot.clear();
             return Ok(());
         }
-        for ((sum, count), value) in
-            self.sums.iter_mut().zip(&self.values).filter(|(_, value)| !value.is_nan())
-        {
-            (*sum, *count) = (*sum + f64::from(*value as f32), *count + 1);
-        }
         self.values.iter().zip(0..).for_each(|(value, column)| self.rows.entry(column, *value as f32));
         self.precision.add(|column| self.values[column as usize]);
-        self.one_hot.sort_unstable();
-        self.one_hot.drain(..).for_each(|feature| self.rows.entry(feature, 1.0));
+        if !self.plan.names.categories.is_empty() {
+            self.rows.set_one_hot(&self.one_hot);
+            self.one_hot.clear();
+        }
         match label {
             Label::Class => self.rows.end_row(self.labels.position(&self.class)),
             Label::Target(target) => self.rows.end_row_with_target(target),
             Label::None => {
-                self.unlabelled += 1;
+                self.tally.unlabelled += 1;
                 match (self.targets, self.reader.reference) {
                     (true, _) => self.rows.end_row_with_target(0.0),
                     (false, Some(_)) => self.rows.end_row(UNKNOWN),
@@ -323,183 +320,17 @@ impl<'a> RowParser<'a> {
         Ok(())
     }
 
-    fn schema(&self, layout: &Layout) -> Schema {
-        let formats = self.plan.column_names.iter().zip(&self.plan.formats);
-        let marks = formats
-            .clone()
-            .filter_map(|(column_name, format)| Some((column_name.clone(), format.decimal_comma?)));
-        let formats = formats.filter(|(_, format)| !format.unit.is_empty());
-        Schema {
-            has_subheader: layout.has_subheader,
-            header: Some(self.has_header),
-            // A data frame is always serialized with decimal points, which says nothing about the user's
-            // files, so only a decimal comma is stored.
-            decimal_comma: self.plan.decimal_comma.filter(|comma| *comma || !self.reader.is_frame),
-            column_decimal_comma: marks.collect(),
-            columns: self.plan.column_names.clone(),
-            units: formats.map(|(column_name, format)| (column_name.clone(), format.unit.clone())).collect(),
-            ..Schema::default()
+    pub(super) fn finish(mut self) -> ParsedSplit {
+        self.tally.rows = self.rows.len() as u64;
+        self.tally.labels = self.labels.list;
+        self.tally.footnotes = self.footnotes.map_or(0, |(_, count)| count);
+        self.tally.trailing_empty_rows = self.pending_empty_rows.map_or(0, |(_, count)| count);
+        ParsedSplit {
+            rows: self.rows,
+            categories: self.categories,
+            tally: self.tally,
+            precision: self.precision,
         }
-    }
-
-    pub(super) fn finish(mut self, input: &Input, layout: &Layout) -> Result<Loaded> {
-        let Reader { options, reference, .. } = self.reader;
-        let schema = self.schema(layout);
-        self.rows.ensure_columns(self.features as usize);
-        if self.rows.len() == 0 && self.has_header {
-            let reason = match (self.dropped_rows.is_empty(), self.zero_weight_rows) {
-                (true, 0) if self.pending_empty_rows.is_some() => "all values are missing",
-                (true, 0) => "the file has only a header",
-                (false, 0) if self.missing == Missing::Mean => "every row is missing its label or weight",
-                (false, 0) => "every row has a missing value",
-                _ => "none has a weight above 0",
-            };
-            return Err(input.file_error(format!("no rows; {reason}")));
-        }
-        self.impute_means();
-        let needs_classes = options.needs_class_labels();
-        if reference.is_none() && self.plan.names.label.is_none() && (needs_classes || options.targets) {
-            return Err(input
-                .file_error("this model needs labels, but no label column is selected; use --label NAME"));
-        }
-        let resolved = resolve_classes(&self.labels, &self.plan, self.reader);
-        let (mut labels, mut classes, unknown_labels) =
-            resolved.map_err(|message| input.file_error(message))?;
-        if let Some(targets) = regression_targets(&self.labels, &self.plan).filter(|_| reference.is_none()) {
-            let column_name = self.plan.names.label.clone().unwrap_or_default();
-            if needs_classes {
-                return Err(input.file_error(fractional_label_error(&self.labels, &column_name)));
-            }
-            if !options.any_labels {
-                self.rows.set_targets(&targets);
-                (labels, classes) = (LabelIndex::default(), Vec::new());
-            }
-        }
-        let is_unlabeled = self.unlabelled == self.rows.len() as u64;
-        if reference.is_none() && is_unlabeled {
-            labels = LabelIndex::from_values(vec![0]);
-        }
-        let mut remarks = self.remarks(options);
-        remarks.extend(
-            self.precision.finish(input.name(), options, |column| self.plan.names.column_name(column))?,
-        );
-        if let (Some([one, other]), None) = (find_similar(classes.iter()), reference) {
-            remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
-        }
-        let (left_out, unlabelled, rows) = (self.dropped_rows, self.unlabelled, self.rows.len() as u64);
-        let names = Names { classes, ..self.plan.names };
-        let label = names.label.clone().filter(|_| reference.is_none() || !is_unlabeled);
-        let (data, notes) = self.rows.finish(input.name(), &labels, names, options, reference)?;
-        remarks.extend(notes.understood.remarks);
-        let understood =
-            DetectedFormat { header: Some(self.has_header), label, remarks, ..DetectedFormat::default() };
-        let notes = Notes {
-            dropped_entries: notes.dropped_entries + self.plan.unknown_columns as u64 * rows,
-            unknown_rows: notes.unknown_rows.saturating_sub(unlabelled),
-            unknown_labels: if unknown_labels.is_empty() { notes.unknown_labels } else { unknown_labels },
-            unlabelled,
-            left_out,
-            understood,
-            ..notes
-        };
-        Ok(Loaded { data, notes, schema })
-    }
-
-    /// Records the means, which new data may need even if the training data is complete, and imputes missing
-    /// values.
-    fn impute_means(&mut self) {
-        if !self.sums.is_empty() {
-            let mean = |(sum, count): &(f64, u64)| (sum / (*count).max(1) as f64) as f32;
-            self.plan.names.means = self.sums.iter().map(mean).collect();
-            if self.missing == Missing::Mean {
-                self.rows.set_imputed_values(&self.plan.names.means);
-            }
-        }
-    }
-
-    /// Returns the warnings and notes about the parsed rows.
-    fn remarks(&mut self, options: &ReadOptions) -> Vec<String> {
-        let mut remarks = std::mem::take(&mut self.plan.remarks);
-        if self.missing == Missing::Mean && !self.dropped_rows.is_empty() {
-            let needed = if self.plan.roles.contains(&Role::Weight) { "label or weight" } else { "label" };
-            remarks.push(format!(
-                "dropped {} without a {needed}",
-                count_with_noun(self.dropped_rows.len() as u64, "row")
-            ));
-        } else {
-            remarks.extend(dropped_rows_warning(&self.dropped_rows));
-        }
-        for Category { column, words } in
-            self.plan.names.categories.iter().filter(|_| self.reader.reference.is_none())
-        {
-            if let Some([one, other]) =
-                find_similar(words.iter().map(|(value, _)| value).take(MAX_COMPARED_CATEGORIES))
-            {
-                remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
-            }
-        }
-        if self.zero_weight_rows > 0 {
-            let count = count_with_noun(self.zero_weight_rows, "row");
-            remarks.push(format!("dropped {count} with weight 0"));
-        }
-        let variances = std::mem::take(&mut self.plan.variances);
-        remarks.extend(scale_check::warning(variances, options.units, self.rows.len() as f64));
-        for (position, values) in &self.unusable {
-            let problem = match self.plan.roles[*position] {
-                Role::Categorical(_) => "categories not seen in training",
-                _ => "non-numeric values",
-            };
-            remarks.push(format!(
-                "column {:?}: {problem} are treated as missing in {values}",
-                self.plan.column_names[*position]
-            ));
-        }
-        for (position, values) in &self.markers {
-            remarks.push(format!(
-                "column {:?}: text counts as missing in {values}",
-                self.plan.column_names[*position]
-            ));
-        }
-        if self.repeated_headers > 0 {
-            remarks.push(format!("skipped {}", count_with_noun(self.repeated_headers, "repeated header")));
-        }
-        if let Some((_, lines)) = self.footnotes {
-            remarks.push(format!("skipped {} of text below the table", count_with_noun(lines, "line")));
-        }
-        if let (Some(total), 1) = self.total {
-            remarks.push(format!(
-                "the last row starts with {total:?} but is read as data; remove it if it sums up the others"
-            ));
-        }
-        if let Some((_, rows)) = self.pending_empty_rows {
-            remarks.push(format!("skipped {} at the end of the table", count_with_noun(rows, "empty row")));
-        }
-        remarks
-    }
-}
-
-/// The values of one column that were treated as missing.
-#[derive(Default)]
-struct SkippedValues {
-    rows: u64,
-    examples: Vec<String>,
-}
-
-impl SkippedValues {
-    fn add(&mut self, field: &str) {
-        self.rows += 1;
-        if self.examples.len() < MAX_EXAMPLES {
-            let example = format!("{:?}", excerpt(field.as_bytes()));
-            if !self.examples.contains(&example) {
-                self.examples.push(example);
-            }
-        }
-    }
-}
-
-impl fmt::Display for SkippedValues {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}, such as {}", count_with_noun(self.rows, "row"), self.examples.join(", "))
     }
 }
 
@@ -535,7 +366,7 @@ impl RowParser<'_> {
     /// default.
     fn record_missing_marker(&mut self, position: usize, field: &str) {
         if self.reader.is_frame && self.reader.reference.is_none() && !field.is_empty() {
-            self.markers.entry(position).or_default().add(field);
+            self.tally.markers.entry(position).or_default().add(field);
         }
     }
 
@@ -563,7 +394,7 @@ impl RowParser<'_> {
             ));
         }
         if format.is_declared {
-            self.unusable.entry(position).or_default().add(field);
+            self.tally.unusable.entry(position).or_default().add(field);
             return Ok(None);
         }
         if !format.unit.is_empty() && FormattedNumber::split(field).is_some() {
@@ -662,9 +493,8 @@ impl RowParser<'_> {
 
     /// One-hot encodes a categorical value. A missing or unseen value sets none of the column's features.
     fn parse_category(&mut self, position: usize, category: usize, field: &str) -> Parsed<()> {
-        let vocabulary = &mut self.categories[category];
-        if let Some(feature) = vocabulary.get(field) {
-            self.one_hot.push(feature);
+        if let Some(id) = self.categories.get(category, field.as_bytes()) {
+            self.one_hot.push(id);
         } else if is_missing(field) || self.reader.legacy_rules && is_legacy_marker(field) {
             if self.missing == Missing::Refuse {
                 let marker =
@@ -673,27 +503,8 @@ impl RowParser<'_> {
             }
             self.is_dropped |= self.missing == Missing::Drop;
             self.record_missing_marker(position, field);
-        } else if self.reader.reference.is_some() {
-            match vocabulary.find(field) {
-                Some(feature) => self.one_hot.push(feature),
-                None => self.unusable.entry(position).or_default().add(field),
-            }
         } else {
-            let key = if self.reader.legacy_rules { field } else { without_zero_fraction(field) };
-            let feature = vocabulary.get(key).unwrap_or(self.features);
-            if feature == self.features {
-                if feature >= MAX_FEATURES {
-                    return Err(format!(
-                        "the categorical columns have more than {MAX_FEATURES} distinct values"
-                    ));
-                }
-                vocabulary.insert(key, feature);
-                let known = &mut self.plan.names.categories[category];
-                self.plan.names.columns.push(format!("{}={key}", known.column));
-                known.words.push((key.into(), feature));
-                self.features += 1;
-            }
-            self.one_hot.push(feature);
+            self.one_hot.push(self.categories.add(category, field)?);
         }
         Ok(())
     }

@@ -3,9 +3,13 @@
 use super::labels::is_missing_class;
 use super::layout::Layout;
 use super::numbers::{DecimalEvidence, FormattedNumber, is_currency};
-use crate::reader::Replay;
+use crate::distributed::Splits;
+use crate::input::Input;
+use dunlin_error::Result;
 use dunlin_text::{FieldSplitter, Row, is_missing};
+use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
+use std::ops::ControlFlow;
 use twox_hash::XxHash3_64;
 
 /// The number of text values per column among which distinct values are counted.
@@ -31,7 +35,7 @@ pub(super) enum ColumnType {
 }
 
 /// The statistics of one column. Memory use is bounded.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ColumnProfile {
     pub(super) missing: u64,
     /// The number of missing values that cannot be class names either.
@@ -179,7 +183,7 @@ fn is_digits(text: &str, max_length: usize) -> bool {
 }
 
 /// The statistics of all columns. Rows without any value are not included.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Profile {
     pub(super) columns: Vec<ColumnProfile>,
 }
@@ -195,17 +199,64 @@ impl Profile {
 
     /// Profiles up to `max_rows` rows, or returns `None` if the input cannot be reopened. It stops at
     /// malformed input, which the parser reports.
-    pub(super) fn scan(replay: &Replay, layout: &Layout, max_rows: u64) -> Option<Profile> {
-        let mut input = replay.reopen().ok()?;
-        layout.skip_header(&mut input).ok()?;
-        let mut columns = vec![ColumnProfile::default(); layout.width()];
-        let (mut splitter, mut rows) = (FieldSplitter::new(layout.dialect.separator), 0);
-        while rows < max_rows
-            && let Ok(Some(line)) = input.next_line()
-            && let Ok(is_complete) = splitter.add(line)
-        {
-            if is_complete
-                && splitter.fields().count() == columns.len()
+    ///
+    /// The statistics depend on the order of the rows, so the splits are scanned one after another.
+    pub(super) fn scan(splits: &mut Splits, layout: &Layout, max_rows: u64) -> Result<Option<Profile>> {
+        loop {
+            let columns = vec![ColumnProfile::default(); layout.width()];
+            let start =
+                Scan { profile: Some(Profile { columns }), remaining_rows: max_rows, misaligned_split: None };
+            let (local, mut tick): (Vec<usize>, _) =
+                (splits.assignment.local().collect(), splits.group().progress_ticker());
+            let scan = splits.assignment.fold_until(start, &mut |position, scan| {
+                let opened = splits
+                    .reopen(local[position])
+                    .and_then(|mut input| layout.skip_header(&mut input).map(|()| input));
+                Ok(match opened {
+                    Ok(mut input) => scan.add_split(local[position], &mut input, layout, &mut tick),
+                    Err(_) => {
+                        scan.profile.take_if(|_| local[position] == 0);
+                        ControlFlow::Break(())
+                    }
+                })
+            })?;
+            match scan.misaligned_split {
+                Some(split) => splits.extend_to_end_of_file(split),
+                None => return Ok(scan.profile),
+            }
+        }
+    }
+}
+
+/// The state of [`Profile::scan`].
+#[derive(Serialize, Deserialize)]
+struct Scan {
+    profile: Option<Profile>,
+    remaining_rows: u64,
+    /// A split that ends inside a quoted field.
+    misaligned_split: Option<usize>,
+}
+
+impl Scan {
+    /// Adds the rows of a split. Breaks unless the scan should continue with the next split.
+    fn add_split(
+        &mut self,
+        split: usize,
+        input: &mut Input,
+        layout: &Layout,
+        tick: &mut impl FnMut(),
+    ) -> ControlFlow<()> {
+        let Some(Profile { columns }) = &mut self.profile else { return ControlFlow::Break(()) };
+        let mut splitter = FieldSplitter::new(layout.dialect.separator);
+        while self.remaining_rows > 0 {
+            tick();
+            match input.next_line().map(|line| line.map(|line| splitter.add(line))) {
+                Ok(Some(Ok(false))) => continue,
+                Ok(Some(Ok(true))) => {}
+                Ok(None) if !splitter.is_open() => return ControlFlow::Continue(()),
+                _ => break,
+            }
+            if splitter.fields().count() == columns.len()
                 && !splitter.fields().all(<[u8]>::is_empty)
                 && layout.extra_line(splitter.fields()).is_none()
             {
@@ -213,9 +264,10 @@ impl Profile {
                     .iter_mut()
                     .zip(splitter.fields())
                     .for_each(|(column, field)| column.add(&String::from_utf8_lossy(field)));
-                rows += 1;
+                self.remaining_rows -= 1;
             }
         }
-        Some(Profile { columns })
+        self.misaligned_split = (splitter.is_open() && input.has_ended_within_file()).then_some(split);
+        ControlFlow::Break(())
     }
 }

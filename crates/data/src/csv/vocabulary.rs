@@ -15,7 +15,7 @@ impl Vocabulary {
     pub(super) fn from_entries<'a>(values: impl Iterator<Item = (&'a str, u32)>) -> Vocabulary {
         let mut vocabulary = Vocabulary::default();
         for (value, index) in values {
-            vocabulary.insert(value, index);
+            vocabulary.exact.insert(value.into(), index);
             vocabulary
                 .normalized
                 .entry(normalize(value))
@@ -23,10 +23,6 @@ impl Vocabulary {
                 .or_insert(Some(index));
         }
         vocabulary
-    }
-
-    pub(super) fn insert(&mut self, value: &str, index: u32) {
-        self.exact.insert(value.into(), index);
     }
 
     pub(super) fn get(&self, value: &str) -> Option<u32> {
@@ -39,6 +35,13 @@ impl Vocabulary {
             .or_else(|| self.get(without_zero_fraction(value)))
             .or_else(|| *self.normalized.get(&normalize(value))?)
     }
+}
+
+/// Returns whether `value` may match a differently spelled one in [`Vocabulary::find`].
+pub(super) fn has_variants(value: &str) -> bool {
+    value.bytes().all(|byte| byte.is_ascii_digit() || b".,-".contains(&byte))
+        || value.eq_ignore_ascii_case("true")
+        || value.eq_ignore_ascii_case("false")
 }
 
 /// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a

@@ -2,89 +2,221 @@
 
 use super::ids::Ids;
 use super::lookup::KnownIds;
-use super::out_of_core;
+use crate::distributed::{Assignment, Exchange, malformed_message};
 use crate::parse::Parsed;
-use crate::partition::partition_by_weight;
-use crate::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Shape, UNKNOWN};
+use crate::partition::{CHUNK_LEN, ChunkQueue, partition_by_weight};
+use crate::stats::ValueStats;
+use crate::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Reader, Shape, UNKNOWN};
 use dunlin_error::{Error, Result};
+use std::ops::Range;
 
-/// A builder that collects ratings and turns them into blocks.
-#[derive(Debug, Default)]
+/// A user, an item and the bits of a rating.
+type Record = [u32; 3];
+
+/// A builder that collects the ratings of one split, with provisional user and item indices.
+#[derive(Debug)]
 pub(crate) struct RatingsBuilder {
-    pub(super) users: Ids,
-    pub(super) items: Ids,
-    pub(super) ratings: Ratings,
-    /// The user IDs and the item IDs of the training data, when reading test data. Other IDs map to
-    /// [`UNKNOWN`].
-    known: Option<[KnownIds; 2]>,
-    /// The on-disk buffer, if the ratings are read out of core.
-    spilled: Option<out_of_core::SpilledRatings>,
+    users: Ids,
+    items: Ids,
+    records: ChunkQueue<Record>,
 }
 
 impl RatingsBuilder {
-    /// Creates an empty builder. If `reference` is given, its user and item indices are used.
-    pub(crate) fn new(options: &ReadOptions, reference: Option<&Data>) -> RatingsBuilder {
-        let spilled = options.scratch().map(out_of_core::SpilledRatings::new);
-        let known = reference
-            .map(|reference| [KnownIds::new(&reference.names.rows), KnownIds::new(&reference.names.columns)]);
-        RatingsBuilder { known, spilled, ..RatingsBuilder::default() }
+    pub(crate) fn new(options: &ReadOptions) -> RatingsBuilder {
+        RatingsBuilder {
+            users: Ids::default(),
+            items: Ids::default(),
+            records: ChunkQueue::new(options.scratch()),
+        }
     }
 
     /// Adds a rating.
     #[inline(always)]
     pub(crate) fn add(&mut self, user: &[u8], item: &[u8], rating: f32) -> Parsed<()> {
-        let (user, item) = if let Some([users, items]) = &self.known {
-            (users.find(user).unwrap_or(UNKNOWN), items.find(item).unwrap_or(UNKNOWN))
-        } else {
-            (self.users.add(user)?, self.items.add(item)?)
-        };
-        self.ratings.users.push(user);
-        self.ratings.items.push(item);
-        self.ratings.ratings.push(rating);
-        if let Some(spilled) = &mut self.spilled
-            && self.ratings.ratings.len() == out_of_core::BUFFERED_RATINGS
-        {
-            spilled.write(&mut self.ratings);
-        }
+        self.records.push([self.users.add(user)?, self.items.add(item)?, rating.to_bits()]);
         Ok(())
     }
 
     /// Returns the number of ratings added so far.
     pub(super) fn len(&self) -> usize {
-        self.spilled.as_ref().map_or(0, out_of_core::SpilledRatings::len) + self.ratings.ratings.len()
+        self.records.len()
     }
 
-    /// Returns whether no ratings are held in memory. Spilled ratings are not counted.
-    pub(super) fn is_empty(&self) -> bool {
-        self.ratings.ratings.is_empty()
-    }
-
-    /// Indexes the IDs, groups the ratings by user and splits them into blocks at user boundaries.
-    ///
-    /// # Errors
-    /// Returns [`Error::Data`] if there are no ratings.
+    /// Runs [`finish_splits`] for a dataset of one split.
     pub(crate) fn finish(
-        mut self,
+        self,
         source: &str,
         options: &ReadOptions,
         reference: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        if let Some(spilled) = self.spilled.take() {
-            return self.finish_spilled(spilled, source, options, reference);
-        }
-        if self.ratings.ratings.is_empty() {
-            return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
-        }
-        if let Some(reference) = reference {
-            return Ok(assign_to_training_blocks(self.ratings, reference));
-        }
-        let (user_index, rows) = self.users.into_index();
-        let (item_index, columns) = self.items.into_index();
-        self.ratings.users.iter_mut().for_each(|user| *user = user_index[*user as usize]);
-        self.ratings.items.iter_mut().for_each(|item| *item = item_index[*item as usize]);
-        let (shape, blocks) = into_blocks(self.ratings, (rows.len(), columns.len()), options.blocks);
-        Ok((Data { shape, names: Names { rows, columns, ..Names::default() }, blocks }, Notes::default()))
+        finish_splits((vec![self], &Assignment::single()), source, Reader::with_reference(options, reference))
     }
+}
+
+/// The ratings of one split, and the final index of each of its users and items.
+struct Split {
+    records: ChunkQueue<Record>,
+    users: Vec<u32>,
+    items: Vec<u32>,
+}
+
+impl Split {
+    #[inline(always)]
+    fn resolve(&self, [user, item, rating]: Record) -> Record {
+        let index = |indices: &[u32], id: u32| indices.get(id as usize).copied().unwrap_or(UNKNOWN);
+        [index(&self.users, user), index(&self.items, item), rating]
+    }
+
+    fn for_each(&self, mut visit: impl FnMut(Record)) -> Result<()> {
+        self.records.chunks().try_for_each(|chunk| {
+            chunk?.iter().for_each(|record| visit(self.resolve(*record)));
+            Ok(())
+        })
+    }
+}
+
+/// Indexes the IDs of all splits, groups the ratings by user and partitions them into blocks at user boundaries.
+/// `builders` holds the local splits. All ranks must call this.
+///
+/// Test ratings go to the training blocks that hold their users, and those of unknown users go at the end of the
+/// last block. A saved model has no blocks, so all ratings for it form one block in file order.
+///
+/// # Errors
+/// Returns [`Error::Data`] if there are no ratings.
+pub(super) fn finish_splits(
+    (builders, splits): (Vec<RatingsBuilder>, &Assignment),
+    source: &str,
+    reader: Reader,
+) -> Result<(Data, Notes)> {
+    let (group, training) = (splits.group, reader.training_names());
+    if group.all_reduce(builders.iter().map(RatingsBuilder::len).sum::<usize>(), |all, more| *all += more)?
+        == 0
+    {
+        return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
+    }
+    let (users, items, mut records): (Vec<_>, Vec<_>, Vec<_>) =
+        builders.into_iter().map(|builder| (builder.users, builder.items, builder.records)).collect();
+    records.iter_mut().try_for_each(ChunkQueue::check)?;
+    let (users, rows) = index_ids(users, splits, training.map(|names| &names.rows))?;
+    let (items, columns) = index_ids(items, splits, training.map(|names| &names.columns))?;
+    let local = records.into_iter().zip(users).zip(items).map(|((records, users), items)| Split {
+        records,
+        users,
+        items,
+    });
+    let local: Vec<Split> = local.collect();
+    let Some(reference) = reader.reference else {
+        let (users, items) = group.broadcast(0, Some((rows.len(), columns.len())))?;
+        let stats = splits.fold(ValueStats::default(), |split, stats| {
+            local[split].records.chunks().try_for_each(|chunk| {
+                stats.extend(chunk?.iter().map(|[_, _, rating]| f32::from_bits(*rating)));
+                Ok(())
+            })
+        })?;
+        let ranges = partition_users(&local, splits, users, reader.options.blocks)?;
+        let blocks = build_blocks(local, splits, (ranges, true), reader.options)?;
+        let names = Names { rows, columns, ..Names::default() };
+        return Ok((Data { shape: shape(&stats, users, items), names, blocks }, Notes::default()));
+    };
+    let mut unknown = (0, 0);
+    for split in &local {
+        split.for_each(|[user, item, _]| {
+            unknown = (unknown.0 + u64::from(user == UNKNOWN), unknown.1 + u64::from(item == UNKNOWN));
+        })?;
+    }
+    let (unknown_rows, unknown_columns) =
+        group.all_reduce(unknown, |all, more| *all = (all.0 + more.0, all.1 + more.1))?;
+    let mut ranges: Vec<Range<usize>> =
+        reference.blocks.iter().map(|block| block.first_row..block.end_row).collect();
+    let is_sorted = !ranges.is_empty();
+    ranges.extend((!is_sorted).then_some(0..reference.shape.rows));
+    let blocks = build_blocks(local, splits, (ranges, is_sorted), reader.options)?;
+    let data = Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks };
+    Ok((data, Notes { unknown_rows, unknown_columns, ..Notes::default() }))
+}
+
+/// Returns the final index of each ID in each local split. IDs are looked up among the `known` ones if those are
+/// given. Otherwise they are indexed, and rank 0 also gets them in that order.
+fn index_ids(
+    local: Vec<Ids>,
+    splits: &Assignment,
+    known: Option<&Vec<String>>,
+) -> Result<(Vec<Vec<u32>>, Vec<String>)> {
+    let mut names = Vec::new();
+    let indices = splits.unify(local, Ids::default, |all| {
+        let indices;
+        (indices, names) = all.into_index();
+        let Some(known) = known.map(|known| KnownIds::new(known)) else { return Ok(indices) };
+        Ok(indices
+            .iter()
+            .map(|index| known.find(names[*index as usize].as_bytes()).unwrap_or(UNKNOWN))
+            .collect())
+    })?;
+    Ok((indices, names))
+}
+
+/// Returns ranges of users with about equal numbers of ratings.
+fn partition_users(
+    local: &[Split],
+    splits: &Assignment,
+    users: usize,
+    blocks: usize,
+) -> Result<Vec<Range<usize>>> {
+    let mut counts = vec![0u64; users];
+    for split in local {
+        split.for_each(|[user, _, _]| {
+            counts.get_mut(user as usize).into_iter().for_each(|count| *count += 1)
+        })?;
+    }
+    let counts = splits
+        .group
+        .reduce(counts, |all, more| all.iter_mut().zip(more).for_each(|(all, more)| *all += more))?;
+    splits.group.broadcast(0, counts.map(|counts| partition_by_weight(&counts, blocks)))
+}
+
+/// Sends each rating to the block whose range has its user. Within a block, ratings are in file order, or, if
+/// `is_sorted`, by user and then in file order.
+fn build_blocks(
+    local: Vec<Split>,
+    splits: &Assignment,
+    (ranges, is_sorted): (Vec<Range<usize>>, bool),
+    options: &ReadOptions,
+) -> Result<Vec<Block>> {
+    let owners = splits.group.block_owners(ranges.len());
+    let mut exchange = Exchange::new(splits.group, owners, options.scratch())?;
+    for (index, mut split) in splits.local().zip(local) {
+        let block_of = |user: &u32| {
+            ranges.partition_point(|users| users.end <= *user as usize).min(ranges.len() - 1) as u32
+        };
+        let blocks: Vec<u32> = split.users.iter().map(block_of).collect();
+        exchange.set_order(index)?;
+        while split.records.len() > 0 {
+            for record in split.records.take(CHUNK_LEN.min(split.records.len()))? {
+                let block = blocks.get(record[0] as usize).ok_or_else(malformed_message)?;
+                exchange.push(*block as usize, [&split.resolve(record)])?;
+            }
+        }
+    }
+    let mut buckets = exchange.finish()?;
+    let build = |(users, id): (Range<usize>, u32)| {
+        let records = buckets.take(id as usize)?;
+        let records = records.as_chunks().0.iter().copied();
+        let ratings = match is_sorted {
+            true => sort_by_user(records, users.clone()).0,
+            false => {
+                let (users, items, ratings) =
+                    records.map(|[user, item, bits]| (user, item, f32::from_bits(bits))).collect();
+                Ratings { users, items, ratings }
+            }
+        };
+        options.store_block(Block {
+            id,
+            first_row: users.start,
+            end_row: users.end,
+            contents: Contents::Ratings(ratings),
+        })
+    };
+    ranges.into_iter().zip(0..).map(build).collect()
 }
 
 /// Groups `ratings` by user, splits them into blocks at user boundaries, and returns the shape and the
@@ -94,58 +226,31 @@ pub(crate) fn into_blocks(
     (users, items): (usize, usize),
     blocks: usize,
 ) -> (Shape, Vec<Block>) {
-    let mut stats = RatingStats::default();
-    stats.add(&ratings.ratings);
-    let (sorted, starts) = sort_by_user(&ratings, users);
+    let stats = ValueStats::of(&ratings.ratings);
+    let (sorted, starts) = sort_by_user(records(&ratings), 0..users);
     drop(ratings);
     let weights: Vec<u64> = starts.windows(2).map(|pair| (pair[1] - pair[0]) as u64).collect();
     let blocks = partition_by_weight(&weights, blocks).into_iter().zip(0..).map(|(users, id)| {
         let range = starts[users.start]..starts[users.end];
         Block { id, first_row: users.start, end_row: users.end, contents: slice_ratings(&sorted, range) }
     });
-    (stats.shape(users, items), blocks.collect())
+    (shape(&stats, users, items), blocks.collect())
 }
 
-/// Running statistics of rating values.
-pub(super) struct RatingStats {
-    count: usize,
-    sum: f64,
-    squares: f64,
-    min: f32,
-    max: f32,
-}
-
-impl Default for RatingStats {
-    fn default() -> RatingStats {
-        RatingStats { count: 0, sum: 0.0, squares: 0.0, min: f32::INFINITY, max: f32::NEG_INFINITY }
-    }
-}
-
-impl RatingStats {
-    pub(super) fn add(&mut self, ratings: &[f32]) {
-        self.count += ratings.len();
-        for rating in ratings {
-            let value = f64::from(*rating);
-            (self.sum, self.squares) = (self.sum + value, self.squares + value * value);
-            (self.min, self.max) = (self.min.min(*rating), self.max.max(*rating));
-        }
-    }
-
-    /// Returns the shape of the dataset. At least one rating must have been added.
-    pub(super) fn shape(&self, users: usize, items: usize) -> Shape {
-        Shape {
-            kind: Kind::Ratings,
-            rows: users,
-            columns: items,
-            entries: self.count,
-            samples: self.count,
-            classes: Vec::new(),
-            mean_target: self.sum / self.count as f64,
-            min_target: self.min,
-            max_target: self.max,
-            mean_square: self.squares / self.count as f64,
-            total_weight: 0.0,
-        }
+fn shape(stats: &ValueStats, users: usize, items: usize) -> Shape {
+    let (min_target, max_target) = stats.range();
+    Shape {
+        kind: Kind::Ratings,
+        rows: users,
+        columns: items,
+        entries: stats.count,
+        samples: stats.count,
+        classes: Vec::new(),
+        mean_target: stats.mean(),
+        min_target,
+        max_target,
+        mean_square: stats.mean_square(),
+        total_weight: 0.0,
     }
 }
 
@@ -166,7 +271,7 @@ pub(crate) fn assign_to_training_blocks(ratings: Ratings, reference: &Data) -> (
             notes,
         );
     }
-    let (ratings, starts) = sort_by_user(&ratings, users);
+    let (ratings, starts) = sort_by_user(records(&ratings), 0..users);
     let last = reference.blocks.len().saturating_sub(1);
     let blocks = reference.blocks.iter().enumerate().map(|(at, block)| {
         let end = if at == last { ratings.ratings.len() } else { starts[block.end_row] };
@@ -177,7 +282,7 @@ pub(crate) fn assign_to_training_blocks(ratings: Ratings, reference: &Data) -> (
     (Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks }, notes)
 }
 
-fn slice_ratings(ratings: &Ratings, range: std::ops::Range<usize>) -> Contents {
+fn slice_ratings(ratings: &Ratings, range: Range<usize>) -> Contents {
     Contents::Ratings(Ratings {
         users: ratings.users[range.clone()].to_vec(),
         items: ratings.items[range.clone()].to_vec(),
@@ -185,22 +290,28 @@ fn slice_ratings(ratings: &Ratings, range: std::ops::Range<usize>) -> Contents {
     })
 }
 
-/// Sorts ratings by user with a stable counting sort, unknown users last. Also returns the start offset of
-/// each user.
-fn sort_by_user(ratings: &Ratings, users: usize) -> (Ratings, Vec<usize>) {
-    let slot = |user: u32| if user == UNKNOWN { users } else { user as usize };
-    let mut starts = vec![0usize; users + 2];
-    ratings.users.iter().for_each(|user| starts[slot(*user) + 1] += 1);
-    (0..users + 1).for_each(|user| starts[user + 1] += starts[user]);
-    let (mut next, count) = (starts.clone(), ratings.ratings.len());
+fn records(ratings: &Ratings) -> impl ExactSizeIterator<Item = Record> + Clone {
+    let triples = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
+    triples.map(|((user, item), rating)| [*user, *item, rating.to_bits()])
+}
+
+/// Sorts ratings by user with a stable counting sort. Users outside `users` come last. Also returns the start
+/// offset of each user in the range, followed by that of the other users.
+fn sort_by_user(
+    records: impl ExactSizeIterator<Item = Record> + Clone,
+    users: Range<usize>,
+) -> (Ratings, Vec<usize>) {
+    let slot = |user: u32| (user as usize).wrapping_sub(users.start).min(users.len());
+    let mut starts = vec![0usize; users.len() + 2];
+    records.clone().for_each(|[user, _, _]| starts[slot(user) + 1] += 1);
+    (0..=users.len()).for_each(|user| starts[user + 1] += starts[user]);
+    let (mut next, count) = (starts.clone(), records.len());
     let mut sorted = Ratings { users: vec![0; count], items: vec![0; count], ratings: vec![0.0; count] };
-    for at in 0..count {
-        let to = &mut next[slot(ratings.users[at])];
-        sorted.users[*to] = ratings.users[at];
-        sorted.items[*to] = ratings.items[at];
-        sorted.ratings[*to] = ratings.ratings[at];
+    for [user, item, rating] in records {
+        let to = &mut next[slot(user)];
+        (sorted.users[*to], sorted.items[*to], sorted.ratings[*to]) = (user, item, f32::from_bits(rating));
         *to += 1;
     }
-    starts.truncate(users + 1);
+    starts.truncate(users.len() + 1);
     (sorted, starts)
 }

@@ -131,7 +131,7 @@ const KNOWN_NAMES: [&[&str]; 4] = [
 pub(super) const ABSENT: usize = usize::MAX;
 
 /// The positions of the user, item and rating columns.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub(super) struct ColumnPositions {
     /// The positions of the user, the item and the rating, in that order.
     pub(super) by_role: [usize; 3],
@@ -342,7 +342,7 @@ pub(super) fn requested_columns(
     options: &ReadOptions,
 ) -> Result<[Option<usize>; 4]> {
     let mut requested = [None; 4];
-    for (role, name) in &options.columns {
+    for (role, name) in options.rating_columns() {
         let Some(role) = ROLES.iter().position(|known| known == role) else {
             return Err(unknown_name_error("--columns: role", role, &ROLES));
         };

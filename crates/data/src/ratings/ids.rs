@@ -1,9 +1,13 @@
 //! Indexing of user and item IDs.
 
 use crate::UNKNOWN;
+use crate::dictionary::{Dictionary, Entries};
+use crate::distributed::Indexer;
 use crate::messages::excerpt;
 use crate::parse::{Parsed, parse_integer};
-use std::collections::HashMap;
+use dunlin_error::{Error, Result};
+use foldhash::HashMap;
+use serde::{Deserialize, Serialize};
 
 /// The maximum number of users or items.
 const MAX_IDS: usize = i32::MAX as usize;
@@ -17,7 +21,14 @@ pub(super) struct Ids {
     small: Vec<u32>,
     large: HashMap<u64, u32>,
     integers: Vec<u64>,
-    texts: Option<(HashMap<String, u32>, Vec<String>)>,
+    texts: Option<Dictionary>,
+}
+
+/// The IDs of an [`Ids`] in provisional order.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Keys {
+    Integers(Vec<u64>),
+    Texts(Entries),
 }
 
 impl Ids {
@@ -39,13 +50,17 @@ impl Ids {
 
     #[inline(always)]
     pub(super) fn get(&self, id: &[u8]) -> Option<u32> {
-        match (&self.texts, Ids::as_integer(id)) {
-            (None, Some(integer)) if integer < DENSE_LIMIT => {
-                self.small.get(integer as usize).copied().filter(|found| *found != UNKNOWN)
-            }
-            (None, Some(integer)) => self.large.get(&integer).copied(),
-            (None, None) => None,
-            (Some((map, _)), _) => std::str::from_utf8(id).ok().and_then(|id| map.get(id)).copied(),
+        match &self.texts {
+            None => self.get_integer(Ids::as_integer(id)?),
+            Some(texts) => texts.get(0, id),
+        }
+    }
+
+    #[inline(always)]
+    fn get_integer(&self, integer: u64) -> Option<u32> {
+        match integer < DENSE_LIMIT {
+            true => self.small.get(integer as usize).copied().filter(|found| *found != UNKNOWN),
+            false => self.large.get(&integer).copied(),
         }
     }
 
@@ -59,48 +74,77 @@ impl Ids {
 
     #[cold]
     fn insert(&mut self, id: &[u8]) -> Parsed<u32> {
-        let next = self.len() as u32;
         let text = std::str::from_utf8(id).map_err(|_| format!("ID {:?} is not UTF-8 text", excerpt(id)))?;
-        if next as usize == MAX_IDS {
-            return Err(format!("more than {MAX_IDS} distinct users or items"));
-        }
         match Ids::as_integer(id) {
-            Some(integer) if self.texts.is_none() => {
-                self.integers.push(integer);
-                if integer < DENSE_LIMIT {
-                    let length = self.small.len().max(integer as usize + 1);
-                    self.small.resize(length, UNKNOWN);
-                    self.small[integer as usize] = next;
-                } else {
-                    self.large.insert(integer, next);
-                }
-            }
+            Some(integer) if self.texts.is_none() => self.insert_integer(integer),
             _ => {
-                let (map, list) = self.texts.get_or_insert_with(|| {
-                    let list: Vec<String> = self.integers.iter().map(u64::to_string).collect();
-                    (list.iter().cloned().zip(0..).collect(), list)
+                self.next_index()?;
+                let texts = self.texts.get_or_insert_with(|| {
+                    let mut texts = Dictionary::new(1);
+                    for integer in &self.integers {
+                        texts.get_or_insert(0, &integer.to_string());
+                    }
+                    texts
                 });
-                map.insert(text.into(), next);
-                list.push(text.into());
+                Ok(texts.get_or_insert(0, text))
             }
+        }
+    }
+
+    fn insert_integer(&mut self, integer: u64) -> Parsed<u32> {
+        let next = self.next_index()?;
+        self.integers.push(integer);
+        if integer < DENSE_LIMIT {
+            let length = self.small.len().max(integer as usize + 1);
+            self.small.resize(length, UNKNOWN);
+            self.small[integer as usize] = next;
+        } else {
+            self.large.insert(integer, next);
         }
         Ok(next)
     }
 
     fn len(&self) -> usize {
-        self.texts.as_ref().map_or(self.integers.len(), |(_, list)| list.len())
+        self.texts.as_ref().map_or(self.integers.len(), Dictionary::len)
+    }
+
+    fn next_index(&self) -> Parsed<u32> {
+        match self.len() {
+            MAX_IDS => Err(format!("more than {MAX_IDS} distinct users or items")),
+            next => Ok(next as u32),
+        }
     }
 
     /// Returns the final index for each provisional index, and the IDs in final order.
     pub(super) fn into_index(self) -> (Vec<u32>, Vec<String>) {
         let count = self.len() as u32;
-        if let Some((_, list)) = self.texts {
-            return ((0..count).collect(), list);
+        if let Some(texts) = self.texts {
+            return ((0..count).collect(), texts.entries().iter().map(|(_, id)| id.into()).collect());
         }
         let mut order: Vec<u32> = (0..count).collect();
         order.sort_unstable_by_key(|at| self.integers[*at as usize]);
         let mut index = vec![0; count as usize];
         order.iter().zip(0..).for_each(|(at, position)| index[*at as usize] = position);
         (index, order.iter().map(|at| self.integers[*at as usize].to_string()).collect())
+    }
+}
+
+impl Indexer for Ids {
+    type Keys = Keys;
+
+    fn into_keys(self) -> Keys {
+        self.texts.map_or(Keys::Integers(self.integers), |texts| Keys::Texts(texts.into_entries()))
+    }
+
+    fn absorb(&mut self, keys: Keys) -> Result<Vec<u32>> {
+        let indices: Parsed<Vec<u32>> = match keys {
+            Keys::Integers(ids) if self.texts.is_none() => ids
+                .into_iter()
+                .map(|id| self.get_integer(id).map_or_else(|| self.insert_integer(id), Ok))
+                .collect(),
+            Keys::Integers(ids) => ids.iter().map(|id| self.add(id.to_string().as_bytes())).collect(),
+            Keys::Texts(ids) => ids.iter().map(|(_, id)| self.add(id.as_bytes())).collect(),
+        };
+        indices.map_err(Error::Data)
     }
 }

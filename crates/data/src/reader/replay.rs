@@ -55,7 +55,8 @@ impl<'a> Replay<'a> {
     /// Opens the input for the first pass. An `explicit` encoding always applies. The encoding of the
     /// `training` data applies if it can decode the input and the input is not valid Unicode.
     pub(super) fn open(&mut self, explicit: Option<&str>, training: Option<&str>) -> Result<Input> {
-        let applies = |name: &&str| !is_utf16(name) && !self.decodes(None) && self.decodes(Some(name));
+        let applies =
+            |name: &&str| !is_utf16(name) && !decodes((self.open)(None)) && decodes((self.open)(Some(name)));
         self.encoding = explicit.or_else(|| training.filter(applies)).map(String::from);
         match self.once.take() {
             Some(open) => open(self.encoding.as_deref()),
@@ -72,20 +73,20 @@ impl<'a> Replay<'a> {
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete
     }
+}
 
-    /// Returns whether the input decodes without errors and without guessing a code page.
-    fn decodes(&self, encoding: Option<&str>) -> bool {
-        let Ok(mut input) = (self.open)(encoding) else { return false };
-        input.concatenate_files(None);
-        loop {
-            let found = input.detected_encoding();
-            if found.how == EncodingSource::Guessed {
-                return found.encoding.is_none_or(|encoding| is_utf16(&encoding.name()));
-            }
-            match input.next_line() {
-                Ok(Some(_)) => {}
-                end => return end.is_ok(),
-            }
+/// Returns whether an opened `input` decodes without errors and without guessing a code page.
+pub(crate) fn decodes(input: Result<Input>) -> bool {
+    let Ok(mut input) = input else { return false };
+    input.concatenate_files(None);
+    loop {
+        let found = input.detected_encoding();
+        if found.how == EncodingSource::Guessed {
+            return found.encoding.is_none_or(|encoding| is_utf16(&encoding.name()));
+        }
+        match input.next_line() {
+            Ok(Some(_)) => {}
+            end => return end.is_ok(),
         }
     }
 }

@@ -58,31 +58,40 @@ impl ClassWeights {
     /// # Errors
     /// Returns [`Error::Usage`] if a weight is given for an unknown class.
     pub(crate) fn apply(&self, weights: &mut Vec<f32>, classes: &[u32], names: &[String]) -> Result<()> {
-        let factors = match self {
-            ClassWeights::None => return Ok(()),
-            ClassWeights::Balanced => balanced_factors(weights, classes, names.len()),
-            ClassWeights::Named(pairs) => named_factors(pairs, names)?,
-        };
+        if *self != ClassWeights::None {
+            let mut totals = vec![0.0; names.len()];
+            ClassWeights::add_totals(&mut totals, weights, classes);
+            ClassWeights::multiply(weights, classes, &self.factors(totals, names)?);
+        }
+        Ok(())
+    }
+
+    /// Adds the weight of each row to the total of its class.
+    pub(super) fn add_totals(totals: &mut [f64], weights: &[f32], classes: &[u32]) {
+        for (row, class) in classes.iter().enumerate() {
+            if let Some(total) = totals.get_mut(*class as usize) {
+                *total += weights.get(row).copied().map_or(1.0, f64::from);
+            }
+        }
+    }
+
+    /// Returns the factor of each class, given its total row weight and its name.
+    pub(super) fn factors(&self, totals: Vec<f64>, names: &[String]) -> Result<Vec<f64>> {
+        let mean = totals.iter().sum::<f64>() / totals.len().max(1) as f64;
+        match self {
+            ClassWeights::None => Ok(Vec::new()),
+            ClassWeights::Balanced => Ok(totals.into_iter().map(|total| mean / total).collect()),
+            ClassWeights::Named(pairs) => named_factors(pairs, names),
+        }
+    }
+
+    pub(super) fn multiply(weights: &mut Vec<f32>, classes: &[u32], factors: &[f64]) {
         weights.resize(classes.len(), 1.0);
         for (weight, class) in weights.iter_mut().zip(classes) {
             let factor = factors.get(*class as usize).copied().unwrap_or(1.0);
             *weight = (f64::from(*weight) * factor) as f32;
         }
-        Ok(())
     }
-}
-
-/// Returns the factor for each of `count` classes: the mean total weight of a class divided by the total
-/// weight of this class.
-fn balanced_factors(weights: &[f32], classes: &[u32], count: usize) -> Vec<f64> {
-    let mut totals = vec![0.0; count];
-    for (row, class) in classes.iter().enumerate() {
-        if let Some(total) = totals.get_mut(*class as usize) {
-            *total += weights.get(row).copied().map_or(1.0, f64::from);
-        }
-    }
-    let mean = totals.iter().sum::<f64>() / count.max(1) as f64;
-    totals.into_iter().map(|total| mean / total).collect()
 }
 
 fn named_factors(pairs: &[(String, f64)], names: &[String]) -> Result<Vec<f64>> {

@@ -68,34 +68,16 @@ impl LabelIndex {
     }
 }
 
-/// The mean, minimum and maximum of the targets, or 0 if there are none.
-#[derive(Default)]
-pub(crate) struct TargetStats {
-    pub(crate) mean: f64,
-    pub(crate) min: f32,
-    pub(crate) max: f32,
-}
-
-impl TargetStats {
-    pub(crate) fn new(targets: &[f32]) -> TargetStats {
-        let Some(first) = targets.first() else { return TargetStats::default() };
-        let sum: f64 = targets.iter().map(|target| f64::from(*target)).sum();
-        let fold = |pick: fn(f32, f32) -> f32| targets.iter().copied().fold(*first, pick);
-        TargetStats { mean: sum / targets.len() as f64, min: fold(f32::min), max: fold(f32::max) }
-    }
-
-    /// Returns a warning if the targets are large and their range spans fewer than a thousand
-    /// single-precision values.
-    pub(super) fn precision_warning(&self) -> Option<String> {
-        let TargetStats { min, max, .. } = *self;
-        let step = min.abs().next_up() - min.abs();
-        (min.abs() >= 1e4 && max - min < 1e3 * step).then(|| {
-            format!(
-                "targets near {min} are rounded to steps of {step}, which loses most of their variation; \
+/// Returns a warning if targets from `min` to `max` are large and their range spans fewer than a thousand
+/// single-precision values.
+pub(super) fn target_precision_warning(min: f32, max: f32) -> Option<String> {
+    let step = min.abs().next_up() - min.abs();
+    (min.abs() >= 1e4 && max - min < 1e3 * step).then(|| {
+        format!(
+            "targets near {min} are rounded to steps of {step}, which loses most of their variation; \
              subtract {min} from them first"
-            )
-        })
-    }
+        )
+    })
 }
 
 /// Returns the classes in ascending order and the class index of each of `values`. If `reference` is given,

@@ -6,6 +6,7 @@
 //! differences, and prediction adds the origin back.
 
 use crate::{Data, Names, ReadOptions, Shape};
+use serde::{Deserialize, Serialize};
 
 /// The magnitude above which single precision cannot represent every integer.
 const MAX_EXACT_INTEGER: f64 = (1u32 << f32::MANTISSA_DIGITS) as f64;
@@ -52,17 +53,40 @@ pub(crate) fn shift_targets(
     options: &ReadOptions,
     reference: Option<&Data>,
 ) -> (f64, Vec<f32>) {
-    let origin = match reference {
-        Some(reference) => reference.names.target_origin(&reference.shape),
-        None if options.shifts_targets() && !targets.is_empty() => choose_origin(targets),
-        None => 0.0,
-    };
-    (origin, targets.iter().map(|target| (target - origin) as f32).collect())
+    let origin = choose(TargetRange::of(targets), options, reference);
+    (origin, subtract(targets, origin))
 }
 
-fn choose_origin(targets: &[f64]) -> f64 {
-    let min = targets.iter().copied().fold(f64::INFINITY, f64::min);
-    let max = targets.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+/// The minimum and maximum of a non-empty set of targets.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct TargetRange {
+    min: f64,
+    max: f64,
+}
+
+impl TargetRange {
+    pub(super) fn of(targets: &[f64]) -> Option<TargetRange> {
+        targets.iter().map(|target| TargetRange { min: *target, max: *target }).reduce(TargetRange::union)
+    }
+
+    pub(super) fn union(self, other: TargetRange) -> TargetRange {
+        TargetRange { min: self.min.min(other.min), max: self.max.max(other.max) }
+    }
+}
+
+/// Returns the origin for targets in `range`.
+pub(super) fn choose(range: Option<TargetRange>, options: &ReadOptions, reference: Option<&Data>) -> f64 {
+    match reference {
+        Some(reference) => reference.names.target_origin(&reference.shape),
+        None => range.filter(|_| options.shifts_targets()).map_or(0.0, origin_of),
+    }
+}
+
+pub(super) fn subtract(targets: &[f64], origin: f64) -> Vec<f32> {
+    targets.iter().map(|target| (target - origin) as f32).collect()
+}
+
+fn origin_of(TargetRange { min, max }: TargetRange) -> f64 {
     let (middle, range) = (min.midpoint(max), max - min);
     let max_ratio = if middle.abs() > MAX_EXACT_INTEGER { 1.0 } else { MAX_MAGNITUDE_PER_RANGE };
     if middle.abs() <= max_ratio * range {

@@ -28,7 +28,7 @@ fn generate(
     let user_factors = factors(seed, "synth mf users", users, rank);
     let item_factors = factors(seed, "synth mf items", items, rank);
     let mut rng = parameters.row_stream("synth mf rows")?;
-    let mut builder = RatingsBuilder::new(options, reference);
+    let mut builder = RatingsBuilder::new(options);
     for _ in 0..count {
         let user = rng.below(users);
         // For a uniform u, x = u^2.5 has a density proportional to x^-0.6, so a few items are much more

@@ -8,14 +8,9 @@ use crate::{Data, ReadOptions};
 use dunlin_error::{Error, Result};
 use std::collections::{HashMap, HashSet};
 
-fn numeric_features(training: &Data) -> usize {
-    let one_hot = training.names.categories.iter().map(|category| category.words.len()).sum();
-    training.shape.columns.saturating_sub(one_hot)
-}
-
 /// Returns the names of the columns that the features of `training` come from.
 pub(in crate::csv) fn feature_columns(training: &Data) -> impl Iterator<Item = &String> {
-    let numeric = training.names.columns.iter().take(numeric_features(training));
+    let numeric = training.names.columns.iter().take(training.names.numeric_features(&training.shape));
     numeric.chain(training.names.categories.iter().map(|category| &category.column))
 }
 
@@ -40,8 +35,12 @@ impl Columns<'_> {
     /// Returns [`Error::Data`], with their names, if feature columns are missing.
     pub(super) fn plan_from_reference(&self, reference: &Data, profile: &Profile) -> Result<Plan> {
         let (options, names, width) = (self.reader.options, &reference.names, self.column_names.len());
-        let numeric_count = numeric_features(reference);
-        let mut plan = Plan { numeric_count, names: names.clone(), ..self.uniform_plan(Role::Skip) };
+        let numeric_count = names.numeric_features(&reference.shape);
+        let mut plan = Plan {
+            numeric_count,
+            names: names.without_vocabulary(&reference.shape),
+            ..self.uniform_plan(Role::Skip)
+        };
         let positions: HashMap<&str, usize> = self.column_names.iter().map(String::as_str).zip(0..).collect();
         // Case is ignored, except between training columns such as `x` and `X`.
         let is_other_column = |position: &usize| {

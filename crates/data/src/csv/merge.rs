@@ -1,0 +1,154 @@
+//! Combination of the parsed splits of a table into a dataset.
+
+use super::categories;
+use super::columns::Plan;
+use super::labels::{LabelSet, find_similar, fractional_label_error, regression_targets, resolve_classes};
+use super::layout::Layout;
+use super::parser::ParsedSplit;
+use super::scale_check;
+use super::tally::Tally;
+use crate::distributed::{Assignment, Splits};
+use crate::precision::PrecisionCheck;
+use crate::reader::{Loaded, Reader};
+use crate::row_builder::{LabelIndex, RowBuilder, finish_splits};
+use crate::{Category, DetectedFormat, Missing, Names, Notes, Schema};
+use dunlin_error::{Error, Result};
+
+/// The number of categories per column that are checked for variant spellings.
+const MAX_COMPARED_CATEGORIES: usize = 1000;
+
+/// Builds the dataset from the local splits. `precision` covers all splits. All ranks must call this.
+pub(super) fn finish(
+    parsed: Vec<ParsedSplit>,
+    precision: &PrecisionCheck,
+    splits: &Splits,
+    (mut plan, layout): (Plan, &Layout),
+    reader: Reader,
+) -> Result<Loaded> {
+    let (Reader { options, reference, .. }, source) = (reader, splits.name());
+    let data_error = |message: String| Error::Data(format!("{source}: {message}"));
+    let (schema, has_header) = (schema(&plan, layout, reader), !layout.dialect.names.is_empty());
+    let (mut builders, tally, label_set) =
+        merge_splits(parsed, &splits.assignment, &mut plan, reader, &source)?;
+    if tally.rows == 0 && has_header {
+        return Err(data_error(format!("no rows; {}", tally.reason_for_no_rows(options.missing))));
+    }
+    // New data may need the means even if the training data is complete.
+    if reference.is_none() && plan.numeric_count > 0 {
+        plan.names.means = means(&builders, &splits.assignment, plan.numeric_count, tally.rows)?;
+        if options.missing == Missing::Mean {
+            builders.iter_mut().for_each(|rows| rows.set_imputed_values(&plan.names.means));
+        }
+    }
+    let needs_classes = options.needs_class_labels();
+    if reference.is_none() && plan.names.label.is_none() && (needs_classes || options.targets) {
+        return Err(data_error(
+            "this model needs labels, but no label column is selected; use --label NAME".into(),
+        ));
+    }
+    let (mut labels, mut classes, unknown_labels) =
+        resolve_classes(&label_set, &plan, reader).map_err(data_error)?;
+    if let Some(targets) = regression_targets(&label_set, &plan).filter(|_| reference.is_none()) {
+        if needs_classes {
+            return Err(data_error(fractional_label_error(
+                &label_set,
+                plan.names.label.as_deref().unwrap_or_default(),
+            )));
+        }
+        if !options.any_labels {
+            builders.iter_mut().for_each(|rows| rows.set_targets(&targets));
+            (labels, classes) = (LabelIndex::default(), Vec::new());
+        }
+    }
+    let is_unlabeled = tally.unlabelled == tally.rows;
+    if reference.is_none() && is_unlabeled {
+        labels = LabelIndex::from_values(vec![0]);
+    }
+    let mut remarks = remarks(&mut plan, &tally, reader);
+    remarks.extend(precision.finish(&source, options, |column| plan.names.column_name(column))?);
+    if let (Some([one, other]), None) = (find_similar(classes.iter()), reference) {
+        remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
+    }
+    let names = Names { classes, ..plan.names };
+    let label = names.label.clone().filter(|_| reference.is_none() || !is_unlabeled);
+    let (data, notes) =
+        finish_splits((builders, &splits.assignment), &source, &labels, names, options, reference)?;
+    remarks.extend(notes.understood.remarks);
+    let notes = Notes {
+        dropped_entries: notes.dropped_entries + plan.unknown_columns as u64 * tally.rows,
+        unknown_rows: notes.unknown_rows.saturating_sub(tally.unlabelled),
+        unknown_labels: if unknown_labels.is_empty() { notes.unknown_labels } else { unknown_labels },
+        unlabelled: tally.unlabelled,
+        left_out: tally.dropped_rows,
+        understood: DetectedFormat { header: Some(has_header), label, remarks, ..DetectedFormat::default() },
+        ..notes
+    };
+    Ok(Loaded { data, notes, schema })
+}
+
+/// Maps the categories and labels of the local splits to those of the whole table. Returns the local rows, and the
+/// counts and labels of the whole table.
+fn merge_splits(
+    parsed: Vec<ParsedSplit>,
+    splits: &Assignment,
+    plan: &mut Plan,
+    reader: Reader,
+    source: &str,
+) -> Result<(Vec<RowBuilder>, Tally, LabelSet)> {
+    let (mut builders, encoders, mut tallies): (Vec<_>, Vec<_>, Vec<_>) =
+        parsed.into_iter().map(|split| (split.rows, split.categories, split.tally)).collect();
+    let resolved = categories::resolve(encoders, splits, plan, reader, source)?;
+    builders.iter_mut().for_each(|rows| rows.ensure_columns(resolved.width));
+    builders.iter_mut().zip(resolved.features).for_each(|(rows, features)| rows.map_one_hot(features));
+    tallies.iter_mut().zip(resolved.unseen).for_each(|(tally, unseen)| tally.unusable.extend(unseen));
+    let (tallies, mut labels) = (splits.all_gather(tallies)?, LabelSet::default());
+    let positions = |tally: &Tally| tally.labels.iter().map(|label| labels.position(label)).collect();
+    let positions: Vec<Vec<u32>> = tallies.iter().map(positions).collect();
+    builders.iter_mut().zip(splits.local()).for_each(|(rows, split)| rows.map_labels(&positions[split]));
+    Ok((builders, tallies.into_iter().fold(Tally::default(), Tally::append), labels))
+}
+
+/// Returns the mean of each of the numeric `columns` over the `rows` of all splits, ignoring missing values.
+fn means(builders: &[RowBuilder], splits: &Assignment, columns: usize, rows: u64) -> Result<Vec<f32>> {
+    let sums = splits.fold(vec![(0.0, 0); columns], |local, sums| builders[local].add_column_sums(sums))?;
+    Ok(sums
+        .into_iter()
+        .map(|(sum, missing)| (sum / rows.saturating_sub(missing).max(1) as f64) as f32)
+        .collect())
+}
+
+/// Returns the warnings and notes about the parsed rows.
+fn remarks(plan: &mut Plan, tally: &Tally, reader: Reader) -> Vec<String> {
+    let mut remarks = std::mem::take(&mut plan.remarks);
+    remarks.extend(tally.row_warnings(plan, reader.options.missing));
+    for Category { column, words } in plan.names.categories.iter().filter(|_| reader.reference.is_none()) {
+        if let Some([one, other]) =
+            find_similar(words.iter().map(|(value, _)| value).take(MAX_COMPARED_CATEGORIES))
+        {
+            remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
+        }
+    }
+    let variances = std::mem::take(&mut plan.variances);
+    remarks.extend(scale_check::warning(variances, reader.options.units, tally.rows as f64));
+    remarks.extend(tally.value_warnings(plan));
+    remarks
+}
+
+fn schema(plan: &Plan, layout: &Layout, reader: Reader) -> Schema {
+    let formats = plan.column_names.iter().zip(&plan.formats);
+    let marks = formats
+        .clone()
+        .filter_map(|(column_name, format)| Some((column_name.clone(), format.decimal_comma?)));
+    let formats = formats.filter(|(_, format)| !format.unit.is_empty());
+    Schema {
+        has_subheader: layout.has_subheader,
+        header: Some(!layout.dialect.names.is_empty()),
+        // A data frame is always serialized with decimal points, which says nothing about the user's
+        // files, so only a decimal comma is stored.
+        decimal_comma: plan.decimal_comma.filter(|comma| *comma || !reader.is_frame),
+        column_decimal_comma: marks.collect(),
+        columns: plan.column_names.clone(),
+        units: formats.map(|(column_name, format)| (column_name.clone(), format.unit.clone())).collect(),
+        ..Schema::default()
+    }
+}

@@ -1,0 +1,166 @@
+//! Counts of the rows and values that parsing has skipped or changed, and the warnings about them.
+
+use super::columns::{Plan, Role};
+use crate::Missing;
+use crate::messages::{count_with_noun, dropped_rows_warning, excerpt};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The words that start a row of totals.
+pub(super) const TOTALS: [&str; 9] =
+    ["total", "totals", "grand total", "sum", "summe", "gesamt", "totale", "合計", "合计"];
+/// The number of skipped values per column that a warning quotes.
+const MAX_EXAMPLES: usize = 5;
+
+/// The counts of one split or of consecutive splits.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Tally {
+    /// The number of rows that were kept.
+    pub(super) rows: u64,
+    /// The distinct labels of a split, in order of first appearance.
+    pub(super) labels: Vec<Vec<u8>>,
+    /// The number of training rows that were dropped because their weight is 0.
+    pub(super) zero_weight_rows: u64,
+    /// The zero-based positions of the rows that were dropped because of missing values.
+    pub(super) dropped_rows: Vec<u64>,
+    pub(super) unlabelled: u64,
+    /// Unseen categories, and text in columns that were declared numeric, by column position.
+    pub(super) unusable: BTreeMap<usize, SkippedValues>,
+    /// Text in a data frame that counts as missing, by column position.
+    pub(super) markers: BTreeMap<usize, SkippedValues>,
+    pub(super) repeated_headers: u64,
+    /// The number of lines of text below the table.
+    pub(super) footnotes: u64,
+    pub(super) trailing_empty_rows: u64,
+    /// The number of rows that start with one of [`TOTALS`].
+    pub(super) total_rows: u64,
+    /// The index in [`TOTALS`] of the word that the last row starts with.
+    pub(super) last_row_total: Option<usize>,
+}
+
+impl Tally {
+    fn parsed_rows(&self) -> u64 {
+        self.rows + self.zero_weight_rows + self.dropped_rows.len() as u64
+    }
+
+    /// Adds the counts of the `next` split. Its labels are ignored.
+    pub(super) fn append(mut self, next: Tally) -> Tally {
+        let offset = self.parsed_rows();
+        if next.parsed_rows() > 0 {
+            self.last_row_total = next.last_row_total;
+        }
+        self.dropped_rows.extend(next.dropped_rows.iter().map(|row| offset + row));
+        self.rows += next.rows;
+        self.zero_weight_rows += next.zero_weight_rows;
+        self.unlabelled += next.unlabelled;
+        merge_skipped(&mut self.unusable, next.unusable);
+        merge_skipped(&mut self.markers, next.markers);
+        self.repeated_headers += next.repeated_headers;
+        self.footnotes += next.footnotes;
+        self.trailing_empty_rows += next.trailing_empty_rows;
+        self.total_rows += next.total_rows;
+        self
+    }
+
+    /// Explains why a table with a header has no rows.
+    pub(super) fn reason_for_no_rows(&self, missing: Missing) -> &'static str {
+        match (self.dropped_rows.is_empty(), self.zero_weight_rows) {
+            (true, 0) if self.trailing_empty_rows > 0 => "all values are missing",
+            (true, 0) => "the file has only a header",
+            (false, 0) if missing == Missing::Mean => "every row is missing its label or weight",
+            (false, 0) => "every row has a missing value",
+            _ => "none has a weight above 0",
+        }
+    }
+
+    /// Returns the warnings about dropped rows.
+    pub(super) fn row_warnings(&self, plan: &Plan, missing: Missing) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if missing == Missing::Mean && !self.dropped_rows.is_empty() {
+            let needed = if plan.roles.contains(&Role::Weight) { "label or weight" } else { "label" };
+            let rows = count_with_noun(self.dropped_rows.len() as u64, "row");
+            warnings.push(format!("dropped {rows} without a {needed}"));
+        } else {
+            warnings.extend(dropped_rows_warning(&self.dropped_rows));
+        }
+        if self.zero_weight_rows > 0 {
+            warnings.push(format!("dropped {} with weight 0", count_with_noun(self.zero_weight_rows, "row")));
+        }
+        warnings
+    }
+
+    /// Returns the warnings about skipped values and lines.
+    pub(super) fn value_warnings(&self, plan: &Plan) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let column = |position: &usize| plan.column_names.get(*position).map_or("", String::as_str);
+        for (position, values) in &self.unusable {
+            let problem = match plan.roles.get(*position) {
+                Some(Role::Categorical(_)) => "categories not seen in training",
+                _ => "non-numeric values",
+            };
+            warnings
+                .push(format!("column {:?}: {problem} are treated as missing in {values}", column(position)));
+        }
+        for (position, values) in &self.markers {
+            warnings.push(format!("column {:?}: text counts as missing in {values}", column(position)));
+        }
+        if self.repeated_headers > 0 {
+            warnings.push(format!("skipped {}", count_with_noun(self.repeated_headers, "repeated header")));
+        }
+        if self.footnotes > 0 {
+            warnings
+                .push(format!("skipped {} of text below the table", count_with_noun(self.footnotes, "line")));
+        }
+        if let (Some(total), 1) = (self.last_row_total.and_then(|index| TOTALS.get(index)), self.total_rows) {
+            warnings.push(format!(
+                "the last row starts with {total:?} but is read as data; remove it if it sums up the others"
+            ));
+        }
+        if self.trailing_empty_rows > 0 {
+            let rows = count_with_noun(self.trailing_empty_rows, "empty row");
+            warnings.push(format!("skipped {rows} at the end of the table"));
+        }
+        warnings
+    }
+}
+
+/// The values of one column that were treated as missing.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct SkippedValues {
+    rows: u64,
+    examples: Vec<String>,
+}
+
+impl SkippedValues {
+    pub(super) fn add(&mut self, field: &str) {
+        self.add_rows(field, 1);
+    }
+
+    pub(super) fn add_rows(&mut self, field: &str, rows: u64) {
+        self.rows += rows;
+        if self.examples.len() < MAX_EXAMPLES {
+            self.add_example(format!("{:?}", excerpt(field.as_bytes())));
+        }
+    }
+
+    fn add_example(&mut self, example: String) {
+        if self.examples.len() < MAX_EXAMPLES && !self.examples.contains(&example) {
+            self.examples.push(example);
+        }
+    }
+}
+
+fn merge_skipped(all: &mut BTreeMap<usize, SkippedValues>, more: BTreeMap<usize, SkippedValues>) {
+    for (position, SkippedValues { rows, examples }) in more {
+        let values = all.entry(position).or_default();
+        values.rows += rows;
+        examples.into_iter().for_each(|example| values.add_example(example));
+    }
+}
+
+impl fmt::Display for SkippedValues {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}, such as {}", count_with_noun(self.rows, "row"), self.examples.join(", "))
+    }
+}

@@ -1,0 +1,39 @@
+//! Loading of a dataset by a group of ranks, each of which parses only a part of the input.
+//!
+//! 1. The ranks agree on the input files and on which ranks have each of them ([`FileSet`]).
+//! 2. The concatenated files are divided into *splits*: byte ranges that start at a row. Each split is parsed
+//!    by one rank, with dictionaries of its own (`splits`).
+//! 3. Dictionaries and statistics are merged in split order (`assignment`), which gives the same indices as
+//!    parsing all files in sequence.
+//! 4. Rows are sent to the ranks that host their blocks (`assembler`, `exchange`).
+//!
+//! The blocks are bitwise identical for any number of ranks and any placement of the files. Reading on one
+//! rank is the same code with a [`Group`] of one, in which nothing is serialized.
+//!
+//! Every rank ends with the [`Shape`](crate::Shape) of the whole dataset and a list of all blocks, in which
+//! those of other ranks are empty *stubs*. Only rank 0 has the names of categories, users and items.
+//!
+//! A few steps do not get faster with more ranks: floating-point sums are passed from split to split so that
+//! they are rounded identically, and every rank computes the whole shuffle permutation. They take a few
+//! nanoseconds per row or numeric value, whereas parsing takes tens of nanoseconds per value.
+
+mod assembler;
+mod assignment;
+mod backup;
+mod dataset;
+mod exchange;
+mod file_set;
+mod group;
+mod splits;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use assembler::Assembler;
+pub(crate) use assignment::{Assignment, Indexer};
+pub use backup::Backup;
+pub use dataset::{Dataset, Inputs, Part, Report};
+pub(crate) use exchange::Exchange;
+pub use file_set::{FileSet, Manifest};
+pub(crate) use group::malformed_message;
+pub use group::{Group, Transport};
+pub(crate) use splits::{Boundary, Splits};

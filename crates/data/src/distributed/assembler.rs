@@ -1,0 +1,118 @@
+//! Assembly of blocks, on the ranks that own them, from runs of consecutive rows that any rank may hold.
+
+use super::exchange::Exchange;
+use super::group::{Group, malformed_message};
+use crate::{Block, Contents, Scratch};
+use dunlin_error::Result;
+use std::ops::Range;
+
+/// A function that receives each finished block, including the stubs of other ranks, and returns what to keep
+/// of it. When data is kept on disk, it receives the blocks in order.
+pub(crate) type Complete<'a> = &'a mut dyn FnMut(Block) -> Result<Block>;
+
+/// A builder for a list of blocks. All ranks must create one and [finish](Assembler::finish) it.
+pub(crate) struct Assembler<'a> {
+    /// A stub for each block that is not finished yet.
+    blocks: Vec<Block>,
+    is_finished: Vec<bool>,
+    owners: Vec<usize>,
+    rank: usize,
+    /// Whether a whole local block can be finished as soon as it is added.
+    finishes_early: bool,
+    exchange: Exchange<'a>,
+    complete: Complete<'a>,
+}
+
+impl<'a> Assembler<'a> {
+    /// Creates a builder for the blocks described by `stubs`, which end up on their `owners`.
+    pub(crate) fn new(
+        group: Group<'a>,
+        (stubs, owners): (Vec<Block>, Vec<usize>),
+        scratch: Option<&Scratch>,
+        complete: Complete<'a>,
+    ) -> Result<Assembler<'a>> {
+        // A single rank adds whole blocks in order, so they need no detour through the disk.
+        let scratch = scratch.filter(|_| group.size() > 1);
+        Ok(Assembler {
+            is_finished: vec![false; stubs.len()],
+            blocks: stubs,
+            exchange: Exchange::new(group, owners.clone(), scratch)?,
+            owners,
+            rank: group.rank(),
+            finishes_early: scratch.is_none(),
+            complete,
+        })
+    }
+
+    /// Creates a builder for blocks with these row `ranges` and the same layout as `empty`, which end up on the
+    /// ranks that host them.
+    pub(crate) fn for_ranges(
+        group: Group<'a>,
+        (ranges, empty): (Vec<Range<usize>>, &Contents),
+        scratch: Option<&Scratch>,
+        complete: Complete<'a>,
+    ) -> Result<Assembler<'a>> {
+        let owners = group.block_owners(ranges.len());
+        let stub = |(rows, id): (Range<usize>, u32)| Block {
+            id,
+            first_row: rows.start,
+            end_row: rows.end,
+            contents: empty.to_empty(),
+        };
+        Assembler::new(group, (ranges.into_iter().zip(0..).map(stub).collect(), owners), scratch, complete)
+    }
+
+    /// Adds the whole contents of the block at `index`.
+    pub(crate) fn add_block(&mut self, index: usize, contents: Contents) -> Result<()> {
+        if self.finishes_early && self.owners[index] == self.rank {
+            return self.finish_block(index, contents);
+        }
+        self.send(index, &contents)
+    }
+
+    /// Adds the `rows` of the split with the index `split`. `take` returns the contents of the next rows, given
+    /// their range within the split.
+    pub(crate) fn add_rows(
+        &mut self,
+        split: usize,
+        rows: Range<usize>,
+        mut take: impl FnMut(Range<usize>) -> Result<Contents>,
+    ) -> Result<()> {
+        self.exchange.set_order(split)?;
+        let (mut index, mut start) =
+            (self.blocks.partition_point(|block| block.end_row <= rows.start), rows.start);
+        while start < rows.end {
+            let block = self.blocks.get(index).ok_or_else(malformed_message)?;
+            let end = block.end_row.min(rows.end);
+            let (is_whole, contents) =
+                (end - start == block.rows(), take(start - rows.start..end - rows.start)?);
+            if is_whole { self.add_block(index, contents) } else { self.send(index, &contents) }?;
+            (index, start) = (index + 1, end);
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, index: usize, contents: &Contents) -> Result<()> {
+        let (lengths, [first, second, third, fourth, fifth, sixth]) =
+            (contents.array_lengths()?, contents.arrays()?);
+        self.exchange.push(index, [&lengths, first, second, third, fourth, fifth, sixth])
+    }
+
+    fn finish_block(&mut self, index: usize, contents: Contents) -> Result<()> {
+        self.blocks[index] = (self.complete)(Block { contents, ..self.blocks[index] })?;
+        self.is_finished[index] = true;
+        Ok(())
+    }
+
+    /// Waits for the rows of all ranks and returns the blocks.
+    pub(crate) fn finish(self) -> Result<Vec<Block>> {
+        let Assembler { mut blocks, is_finished, exchange, complete, .. } = self;
+        let mut buckets = exchange.finish()?;
+        for (index, block) in blocks.iter_mut().enumerate().filter(|(index, _)| !is_finished[*index]) {
+            let contents =
+                block.contents.with_records(&buckets.take(index)?).ok_or_else(malformed_message)?;
+            *block = complete(Block { contents, ..*block })?;
+        }
+        Ok(blocks)
+    }
+}

@@ -1,0 +1,177 @@
+//! The training, test and validation data of a run, from input files to shuffled blocks.
+
+use super::file_set::FileSet;
+use super::group::Group;
+use crate::spill::SpillTarget;
+use crate::{
+    Block, BlockStore, Data, DetectedFormat, HoldOut, Loaded, Names, Notes, Reader, Schema, Scratch, Shape,
+    describe_data, holdout, shuffle,
+};
+use dunlin_error::{Error, Result};
+use std::borrow::Cow;
+use std::ops::Range;
+
+/// One rank's part of a list of blocks. The blocks of other ranks are stubs.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Part {
+    /// The shape, names and blocks. If there is a `store`, all of these blocks are stubs.
+    pub data: Data,
+    /// The blocks, if they are on disk.
+    pub store: Option<BlockStore>,
+}
+
+impl Part {
+    /// Creates a part from the blocks that `build` passes through the given function. They are written to
+    /// `scratch` if it is given.
+    pub(crate) fn build(
+        (shape, names): (Shape, Names),
+        scratch: Option<&Scratch>,
+        build: impl FnOnce(&mut dyn FnMut(Block) -> Result<Block>) -> Result<Vec<Block>>,
+    ) -> Result<Part> {
+        let spill = scratch.map(SpillTarget::new).transpose()?;
+        let blocks = build(&mut |block| SpillTarget::store(spill.as_ref(), block))?;
+        Ok(Part { data: Data { shape, names, blocks }, store: spill.map(|spill| spill.blocks()) })
+    }
+
+    /// Returns the block at `index`.
+    ///
+    /// # Errors
+    /// Returns an error if it cannot be read from disk.
+    pub fn block(&self, index: usize) -> Result<Cow<'_, Block>> {
+        match &self.store {
+            None => Ok(Cow::Borrowed(&self.data.blocks[index])),
+            Some(store) => store.load(index, None).map(Cow::Owned),
+        }
+    }
+
+    /// Returns the block at `index`, and frees its memory in this part.
+    pub(crate) fn take_block(&mut self, index: usize) -> Result<Block> {
+        let stub = self.data.blocks[index].to_stub();
+        match &self.store {
+            None => Ok(std::mem::replace(&mut self.data.blocks[index], stub)),
+            Some(store) => store.load(index, None),
+        }
+    }
+
+    /// Returns the data and the store of a part that is on disk.
+    pub(crate) fn into_stored(self) -> Result<(Data, BlockStore)> {
+        let store = self.store.ok_or_else(|| Error::Usage("the data is in memory, not on disk".into()))?;
+        Ok((self.data, store))
+    }
+
+    pub(crate) fn stubs(&self) -> Vec<Block> {
+        self.data.blocks.iter().map(Block::to_stub).collect()
+    }
+
+    /// Joins the parts of the ranks of one process, given with the blocks that each of them hosts.
+    fn join(parts: Vec<(Part, Range<usize>)>) -> Option<Part> {
+        let stores = parts.iter().filter_map(|(part, hosted)| Some((part.store.as_ref()?, hosted.clone())));
+        let store = BlockStore::gathered(stores);
+        let mut parts = parts.into_iter();
+        let mut data = parts.next()?.0.data;
+        for (mut part, hosted) in parts {
+            data.blocks[hosted.clone()].swap_with_slice(&mut part.data.blocks[hosted]);
+        }
+        Some(Part { data, store })
+    }
+}
+
+/// A source of data, as a group of ranks reads it.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Inputs<'a> {
+    /// Any source that [`Reader::read`] accepts. It can be read only by a group of one rank.
+    Source(&'a str),
+    /// Files that are [splittable](FileSet::is_splittable).
+    Files(&'a FileSet),
+}
+
+/// What the user should be told about a dataset. It is complete only on rank 0.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Report {
+    /// A description of the training data; see [`describe_data`].
+    pub description: String,
+    /// The shape of the training data before the validation data was held out.
+    pub full_shape: Shape,
+    /// The notes on the test data.
+    pub test_notes: Notes,
+}
+
+/// One rank's part of the data of a run. Only `train` has names.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Dataset {
+    /// The shuffled training data.
+    pub train: Part,
+    /// The test data.
+    pub test: Option<Part>,
+    /// The data that was held out from the training data.
+    pub validation: Option<Part>,
+    /// The schema of the training data.
+    pub schema: Schema,
+    /// The detected format of the training data.
+    pub format: DetectedFormat,
+}
+
+impl Dataset {
+    /// Reads the training data, holds out the `validation` data, reads the test data and shuffles the training
+    /// data. With a `scratch` directory, the data stays on disk. All ranks of `group` must call this.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reader::read`] and [`hold_out`](crate::hold_out), or an error if a rank fails.
+    pub fn load(
+        reader: Reader,
+        (train, test): (Inputs, Option<Inputs>),
+        validation: Option<HoldOut>,
+        scratch: Option<&Scratch>,
+        group: Group,
+    ) -> Result<(Dataset, Report)> {
+        let (Loaded { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
+        let (description, full_shape) = (describe_data(&data, &notes), data.shape.clone());
+        let mut report = Report { description, full_shape, test_notes: Notes::default() };
+        let (train, validation) = match validation {
+            None => (Part { data, store }, None),
+            Some(config) => {
+                let (train, mut held_out) = holdout::split(Part { data, store }, config, scratch, group)?;
+                held_out.data = holdout::pair_validation(held_out.data, reader.options)?;
+                (train, Some(held_out))
+            }
+        };
+        let test = test.map(|test| {
+            let Data { shape, names, .. } = &train.data;
+            // The readers copy the names of their reference, so it gets only the few that they need.
+            let reference =
+                Data { shape: shape.clone(), names: names.without_vocabulary(shape), blocks: train.stubs() };
+            let reader = Reader { vocabulary: Some(names), ..reader.for_evaluation(&reference, &schema) };
+            let (Loaded { data, notes, .. }, store) = reader.read_part(test, scratch, group)?;
+            report.test_notes = notes;
+            Result::Ok(Part { data: Data { names: Names::default(), ..data }, store })
+        });
+        let test = test.transpose()?;
+        let train = shuffle::shuffle(train, scratch, group)?;
+        Ok((Dataset { train, test, validation, schema, format: notes.understood }, report))
+    }
+
+    /// Returns the training, test and validation data.
+    pub fn parts(&self) -> [Option<&Part>; 3] {
+        [Some(&self.train), self.test.as_ref(), self.validation.as_ref()]
+    }
+
+    /// Joins the datasets of all ranks of one process, given in rank order. `blocks_of` has the same meaning as
+    /// in [`Transport`](super::Transport). Returns `None` if there are no ranks.
+    pub fn join(ranks: Vec<Dataset>, blocks_of: impl Fn(usize, usize) -> Range<usize>) -> Option<Dataset> {
+        let (schema, format) = ranks.first().map(|first| (first.schema.clone(), first.format.clone()))?;
+        let mut lists = [Vec::new(), Vec::new(), Vec::new()];
+        for (rank, Dataset { train, test, validation, .. }) in ranks.into_iter().enumerate() {
+            for (list, part) in lists.iter_mut().zip([Some(train), test, validation]) {
+                let Some(part) = part else { continue };
+                let hosted = blocks_of(rank, part.data.blocks.len());
+                list.push((part, hosted));
+            }
+        }
+        let [train, test, validation] = lists.map(Part::join);
+        Some(Dataset { train: train?, test, validation, schema, format })
+    }
+}

@@ -1,0 +1,203 @@
+//! The all-to-all exchange of records among ranks, in memory or through a scratch file.
+//!
+//! A record is a sequence of `u32` values that is addressed to a *bucket*, and each bucket belongs to a rank.
+//! Ranks exchange their pending records in rounds, which bounds the memory that messages take.
+
+use super::group::{Group, malformed_message};
+use crate::scratch_file::{ChunkLocation, Scratch, ScratchFile};
+use bytemuck::{cast_slice, cast_slice_mut, try_cast_slice};
+use dunlin_error::Result;
+use std::sync::Arc;
+
+/// The total length of the buffers of all buckets, in values (4 MB).
+const TOTAL_BUFFER_LEN: usize = 1 << 20;
+/// The number of values that a rank emits between two rounds (2 MB).
+const ROUND_LEN: usize = 1 << 19;
+
+/// The sending side of an exchange. All ranks must create one and [finish](Exchange::finish) it.
+pub(crate) struct Exchange<'a> {
+    group: Group<'a>,
+    owners: Vec<usize>,
+    /// The latest records of each bucket.
+    buffers: Vec<Vec<u32>>,
+    buffer_len: usize,
+    /// The sort key of the records that are being pushed.
+    order: u32,
+    /// The next message to each rank: a flag that marks the last one, then chunks of the form
+    /// `bucket, order, length, values...`.
+    messages: Vec<Vec<u32>>,
+    /// The number of values emitted since the last round.
+    pending: usize,
+    buckets: Buckets,
+}
+
+/// The records that a rank has received.
+pub(crate) struct Buckets {
+    file: Option<Arc<ScratchFile>>,
+    /// The chunks of each bucket, with their sort keys.
+    chunks: Vec<Vec<(u32, Chunk)>>,
+    /// The capacity with which a chunk in memory starts.
+    expected_len: usize,
+}
+
+enum Chunk {
+    Memory(Vec<u32>),
+    Disk(ChunkLocation, usize),
+}
+
+impl<'a> Exchange<'a> {
+    /// Creates one bucket per entry of `owners`. Records are kept in `scratch` if it is given.
+    pub(crate) fn new(
+        group: Group<'a>,
+        owners: Vec<usize>,
+        scratch: Option<&Scratch>,
+    ) -> Result<Exchange<'a>> {
+        let file = scratch.map(|scratch| scratch.unaligned_file("buckets")).transpose()?;
+        Ok(Exchange {
+            group,
+            buffers: vec![Vec::new(); owners.len()],
+            buffer_len: (TOTAL_BUFFER_LEN / owners.len().max(1)).clamp(64, 16 << 10),
+            order: 0,
+            messages: vec![vec![0]; group.size()],
+            pending: 0,
+            buckets: Buckets { file, chunks: owners.iter().map(|_| Vec::new()).collect(), expected_len: 0 },
+            owners,
+        })
+    }
+
+    /// Announces the typical number of values per bucket, if all records have the same sort key.
+    pub(crate) fn expect(&mut self, values: usize) {
+        self.buckets.expected_len = values + values / 8;
+    }
+
+    /// Sets the sort key of the following records. A bucket returns its records in ascending order of their
+    /// keys. Records with the same key from the same rank stay in the order in which they were pushed.
+    pub(crate) fn set_order(&mut self, order: usize) -> Result<()> {
+        if order as u32 != self.order {
+            self.flush_all()?;
+            self.order = order as u32;
+        }
+        Ok(())
+    }
+
+    /// Adds a record, given as its consecutive `parts`.
+    #[inline]
+    pub(crate) fn push<const N: usize>(&mut self, bucket: usize, parts: [&[u32]; N]) -> Result<()> {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        if self.buffers[bucket].len() + length > self.buffers[bucket].capacity() {
+            self.flush(bucket)?;
+            self.buffers[bucket].reserve_exact(length.max(self.buffer_len));
+        }
+        let buffer = &mut self.buffers[bucket];
+        parts.into_iter().for_each(|part| buffer.extend_from_slice(part));
+        if length > self.buffer_len {
+            self.flush(bucket)?;
+            self.buffers[bucket] = Vec::new();
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self, bucket: usize) -> Result<()> {
+        let (buffer, owner) = (&mut self.buffers[bucket], self.owners[bucket]);
+        if buffer.is_empty() {
+            return Ok(());
+        }
+        if owner == self.group.rank() {
+            self.buckets.append(bucket, self.order, buffer)?;
+        } else {
+            for chunk in buffer.chunks(u32::MAX as usize) {
+                self.messages[owner].extend([bucket as u32, self.order, chunk.len() as u32]);
+                self.messages[owner].extend_from_slice(chunk);
+            }
+        }
+        self.pending += buffer.len();
+        buffer.clear();
+        if self.pending >= ROUND_LEN {
+            self.round(false)?;
+        }
+        Ok(())
+    }
+
+    fn flush_all(&mut self) -> Result<()> {
+        (0..self.buffers.len()).try_for_each(|bucket| self.flush(bucket))
+    }
+
+    /// Sends one message to every other rank and receives one from each. Returns whether all ranks are done.
+    fn round(&mut self, is_done: bool) -> Result<bool> {
+        let (transport, rank, size) = (self.group.transport(), self.group.rank(), self.group.size());
+        for to in (1..size).map(|distance| (rank + distance) % size) {
+            self.messages[to][0] = u32::from(is_done);
+            transport.send(to, cast_slice(&self.messages[to]))?;
+            self.messages[to] = vec![0];
+        }
+        self.pending = 0;
+        let mut are_all_done = is_done;
+        for from in (1..size).map(|distance| (rank + size - distance) % size) {
+            transport.receive(from, &mut |bytes| {
+                let values: &[u32] = try_cast_slice(bytes).map_err(|_| malformed_message())?;
+                let (is_last, mut rest) = values.split_first().ok_or_else(malformed_message)?;
+                are_all_done &= *is_last == 1;
+                while let [bucket, order, length, tail @ ..] = rest {
+                    let is_local = self.owners.get(*bucket as usize) == Some(&rank);
+                    let chunk = tail.split_at_checked(*length as usize).filter(|_| is_local);
+                    let (chunk, tail) = chunk.ok_or_else(malformed_message)?;
+                    self.buckets.append(*bucket as usize, *order, chunk)?;
+                    rest = tail;
+                }
+                Ok(())
+            })?;
+        }
+        Ok(are_all_done)
+    }
+
+    /// Waits until all ranks have sent their records, and returns those of this rank's buckets.
+    pub(crate) fn finish(mut self) -> Result<Buckets> {
+        self.flush_all()?;
+        while !self.round(true)? {}
+        Ok(self.buckets)
+    }
+}
+
+impl Buckets {
+    fn append(&mut self, bucket: usize, order: u32, values: &[u32]) -> Result<()> {
+        let chunks = &mut self.chunks[bucket];
+        match (&self.file, chunks.iter_mut().rfind(|(known, _)| *known == order)) {
+            (Some(file), _) => {
+                chunks.push((order, Chunk::Disk(file.append(&[cast_slice(values)])?, values.len())))
+            }
+            (None, Some((_, Chunk::Memory(chunk)))) => chunk.extend_from_slice(values),
+            (None, _) => {
+                let mut chunk = Vec::with_capacity(self.expected_len.max(values.len()));
+                chunk.extend_from_slice(values);
+                chunks.push((order, Chunk::Memory(chunk)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the records of `bucket` and returns them concatenated.
+    pub(crate) fn take(&mut self, bucket: usize) -> Result<Vec<u32>> {
+        let mut chunks = std::mem::take(&mut self.chunks[bucket]);
+        if let [(_, Chunk::Memory(only))] = &mut chunks[..] {
+            return Ok(std::mem::take(only));
+        }
+        chunks.sort_by_key(|(order, _)| *order);
+        let length = |(_, chunk): &(u32, Chunk)| match chunk {
+            Chunk::Memory(values) => values.len(),
+            Chunk::Disk(_, length) => *length,
+        };
+        let mut records = Vec::with_capacity(chunks.iter().map(length).sum());
+        for (_, chunk) in chunks {
+            match (chunk, &self.file) {
+                (Chunk::Memory(values), _) => records.extend(values),
+                (Chunk::Disk(location, length), Some(file)) => {
+                    let start = records.len();
+                    records.resize(start + length, 0);
+                    file.read(location, &mut [cast_slice_mut(&mut records[start..])])?;
+                }
+                (Chunk::Disk(..), None) => unreachable!("chunks are spilled only to the scratch file"),
+            }
+        }
+        Ok(records)
+    }
+}

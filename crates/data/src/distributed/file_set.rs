@@ -1,0 +1,290 @@
+//! The input files of a dataset, and the ranks that have each of them.
+//!
+//! Every rank lists the source on its own host, and the dataset is the union of these listings. Files with the
+//! same name must be identical copies.
+
+use super::group::Group;
+use crate::detect::detect;
+use crate::input::Input;
+use crate::messages::join_truncated;
+use crate::storage::{self, Metadata};
+use crate::{Format, Pairing, ReadOptions, columnar, multi_file};
+use dunlin_error::{Error, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::{HashMap, HashSet};
+use std::hash::Hasher;
+use std::path::Path;
+use twox_hash::XxHash3_64;
+
+/// A file, as one rank sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Listed {
+    /// The line of the source that selects the file. Lines are concatenated in order.
+    line: usize,
+    name: String,
+    metadata: Metadata,
+}
+
+/// The files on one host; `None` if the source does not consist of regular files there.
+type Listing = Option<Vec<Listed>>;
+
+/// A file of the dataset.
+#[derive(Debug)]
+pub(super) struct File {
+    pub(super) name: String,
+    pub(super) bytes: u64,
+    /// The ranks that have the file, as ascending indices into [`FileSet::hosts`].
+    holders: Vec<usize>,
+    /// The metadata of this rank's copy.
+    local: Option<Metadata>,
+    /// Whether the copies differ in their metadata, so that their contents must be compared.
+    has_variants: bool,
+}
+
+/// The non-empty files of a dataset in reading order, on which all ranks agree.
+#[derive(Debug)]
+pub struct FileSet {
+    pub(super) source: String,
+    pub(super) files: Vec<File>,
+    /// Sets of ranks that have identical listings, ordered by their lowest rank. A shared file system gives one set.
+    hosts: Vec<Vec<usize>>,
+}
+
+/// The names and sizes of the files of a dataset. Once a run has started, they must not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest(Vec<(String, u64)>);
+
+/// Lists the non-empty files that `source` selects on this host, which may be none.
+fn list_local(source: &str) -> Listing {
+    let mut listing = Vec::new();
+    for (line, pattern) in source.lines().enumerate() {
+        if pattern == "-" || pattern.starts_with("synth:") || pattern.starts_with("sample:") {
+            return None;
+        }
+        for name in multi_file::find(pattern).ok()?.unwrap_or_else(|| vec![pattern.into()]) {
+            match storage::metadata(&name).ok()? {
+                Some(metadata) if metadata.bytes > 0 => listing.push(Listed { line, name, metadata }),
+                None if Path::new(&name).exists() => return None,
+                _ => {}
+            }
+        }
+    }
+    Some(listing)
+}
+
+impl Manifest {
+    /// Checks that `source` selects no other files on this host. Only file names and sizes are compared, since
+    /// directories may differ between hosts.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] with the first file that is not in any of the `manifests`.
+    pub fn check_complete(manifests: &[&Manifest], source: &str) -> Result<()> {
+        let key = |name: &str, bytes: u64| (name.rsplit('/').next().unwrap_or(name).to_string(), bytes);
+        let known: HashSet<_> = manifests
+            .iter()
+            .flat_map(|manifest| &manifest.0)
+            .map(|(name, bytes)| key(name, *bytes))
+            .collect();
+        match list_local(source)
+            .iter()
+            .flatten()
+            .find(|file| !known.contains(&key(&file.name, file.metadata.bytes)))
+        {
+            None => Ok(()),
+            Some(file) => Err(Error::Data(format!(
+                "{} holds data that is not part of the run, which training would skip; start all hosts together and with \
+                 the same path, or remove the file",
+                file.name
+            ))),
+        }
+    }
+}
+
+impl FileSet {
+    /// Lists `source` on all ranks. If a `manifest` is given, other files are ignored. Returns `None` if the
+    /// source is not a set of regular files, or if some part of it exists nowhere. The regular reader then
+    /// handles it or reports the problem.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] with the files of the `manifest` that no rank has, or an error if a rank fails.
+    pub fn list(source: &str, manifest: Option<&Manifest>, group: Group) -> Result<Option<FileSet>> {
+        let mut local = list_local(source);
+        if let Some(Manifest(expected)) = manifest {
+            let expected: HashMap<&String, u64> =
+                expected.iter().map(|(name, bytes)| (name, *bytes)).collect();
+            local
+                .get_or_insert_default()
+                .retain(|file| expected.get(&file.name) == Some(&file.metadata.bytes));
+        }
+        FileSet::merge(source, local, manifest, group)
+    }
+
+    /// Lists `source` as if this host had only the files whose positions satisfy `has_file`.
+    #[cfg(test)]
+    pub(super) fn list_where(
+        source: &str,
+        group: Group,
+        has_file: impl Fn(usize) -> bool,
+    ) -> Result<Option<FileSet>> {
+        let local =
+            list_local(source).into_iter().flatten().enumerate().filter(|(index, _)| has_file(*index));
+        FileSet::merge(source, Some(local.map(|(_, file)| file).collect()), None, group)
+    }
+
+    /// Combines the `local` listings of all ranks.
+    fn merge(
+        source: &str,
+        local: Listing,
+        manifest: Option<&Manifest>,
+        group: Group,
+    ) -> Result<Option<FileSet>> {
+        let hosts = group.all_reduce(vec![(local, vec![group.rank()])], |hosts, more| {
+            for (listing, ranks) in more {
+                match hosts.iter_mut().find(|(known, _)| *known == listing) {
+                    Some((_, known)) => known.extend(ranks),
+                    None => hosts.push((listing, ranks)),
+                }
+            }
+        })?;
+        if hosts.iter().any(|(listing, _)| listing.is_none()) {
+            return Ok(None);
+        }
+        let mut copies: Vec<(usize, &Listed)> = Vec::new();
+        for (host, (listing, _)) in hosts.iter().enumerate() {
+            copies.extend(listing.iter().flatten().map(|file| (host, file)));
+        }
+        copies.sort_by_cached_key(|(_, file)| (file.line, multi_file::sort_key(&file.name)));
+        let to_file = |copies: &[(usize, &Listed)]| {
+            let first = copies[0].1;
+            let local = copies.iter().find(|(host, _)| hosts[*host].1.contains(&group.rank()));
+            File {
+                name: first.name.clone(),
+                bytes: first.metadata.bytes,
+                holders: copies.iter().map(|(host, _)| *host).collect(),
+                local: local.map(|(_, copy)| copy.metadata.clone()),
+                has_variants: copies.iter().any(|(_, copy)| copy.metadata != first.metadata),
+            }
+        };
+        let files =
+            copies.chunk_by(|a, b| (a.1.line, &a.1.name) == (b.1.line, &b.1.name)).map(to_file).collect();
+        let found_lines: HashSet<usize> = copies.iter().map(|(_, file)| file.line).collect();
+        let set = FileSet {
+            source: source.into(),
+            files,
+            hosts: hosts.into_iter().map(|(_, ranks)| ranks).collect(),
+        };
+        match manifest {
+            Some(manifest) => set.check_has_all(manifest).map(|()| Some(set)),
+            None => Ok((!set.files.is_empty() && found_lines.len() == source.lines().count()).then_some(set)),
+        }
+    }
+
+    fn check_has_all(&self, manifest: &Manifest) -> Result<()> {
+        let found: HashSet<&String> = self.files.iter().map(|file| &file.name).collect();
+        let missing = manifest.0.iter().map(|(name, _)| name).filter(|name| !found.contains(name));
+        match join_truncated(missing.cloned()) {
+            names if names.is_empty() => Ok(()),
+            names => Err(Error::Data(format!(
+                "no remaining host has these input files, or they have changed: {names}; restore them on any host and \
+                 resume the run with --resume"
+            ))),
+        }
+    }
+
+    /// Returns the names and sizes of the files.
+    pub fn manifest(&self) -> Manifest {
+        Manifest(self.files.iter().map(|file| (file.name.clone(), file.bytes)).collect())
+    }
+
+    /// Returns the total size of the files.
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes).sum()
+    }
+
+    /// Returns whether rank 0 lacks any of the files.
+    pub fn is_spread(&self) -> bool {
+        self.files.iter().any(|file| file.holders[0] != 0)
+    }
+
+    /// Returns the ranks that have `file`, in ascending order.
+    pub(super) fn ranks_with(&self, file: &File) -> Vec<usize> {
+        let mut ranks: Vec<usize> =
+            file.holders.iter().flat_map(|host| &self.hosts[*host]).copied().collect();
+        ranks.sort_unstable();
+        ranks
+    }
+
+    /// Returns the lowest rank that has `file`.
+    pub(super) fn first_rank_with(&self, file: &File) -> usize {
+        self.hosts[file.holders[0]][0]
+    }
+
+    /// Returns the maximal runs of consecutive files that the same ranks have.
+    pub(super) fn runs(&self) -> impl Iterator<Item = &[File]> {
+        self.files.chunk_by(|a, b| a.holders == b.holders)
+    }
+
+    /// Returns whether ranks can parse different parts of these files. All ranks must call this.
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails, or if the first file is invalid and rank 0 does not have all files.
+    pub fn is_splittable(&self, options: &ReadOptions, group: Group) -> Result<bool> {
+        let first = &self.files[0];
+        let detect_format = || match options.format {
+            _ if columnar::is_columnar(&first.name)? => Ok(None),
+            Some(format) => Ok(Some(format)),
+            None => detect(&mut Input::open_as(&first.name, options.encoding.as_deref())?, options).map(Some),
+        };
+        let format = group.compute_on(self.first_rank_with(first), || match detect_format() {
+            Err(_) if !self.is_spread() => Ok(None),
+            result => result,
+        })?;
+        Ok(options.pairing == Pairing::None
+            && match format {
+                Some(Format::Csv | Format::Ratings | Format::Svmlight) => true,
+                Some(Format::Docword) => self.files.len() == 1,
+                Some(Format::Idx | Format::MatrixMarket) | None => false,
+            })
+    }
+
+    /// Compares the copies of each file, unless they have the same size and modification time. Returns the name
+    /// of a local file that differs from the copy on the lowest rank. All ranks must call this.
+    ///
+    /// # Errors
+    /// Returns an error if a file cannot be read or a rank fails.
+    pub fn find_differing_copy(&self, group: Group) -> Result<Option<&str>> {
+        let suspects: Vec<&File> = self.files.iter().filter(|file| file.has_variants).collect();
+        if suspects.is_empty() {
+            return Ok(None);
+        }
+        let checksum = |file: &&File| {
+            let Some(local) = &file.local else { return Ok(None) };
+            let mut hasher = XxHash3_64::new();
+            storage::scan(&file.name, 0..local.bytes, |bytes| {
+                hasher.write(bytes);
+                group.report_progress();
+            })?;
+            Ok(Some(hasher.finish()))
+        };
+        let local: Vec<Option<u64>> = suspects.iter().map(checksum).collect::<Result<_>>()?;
+        let expected = group.all_reduce(local.clone(), |first, later| {
+            first.iter_mut().zip(later).for_each(|(first, later)| *first = first.or(later));
+        })?;
+        let differing =
+            local.iter().zip(&expected).position(|(local, expected)| local.is_some() && local != expected);
+        Ok(differing.map(|index| suspects[index].name.as_str()))
+    }
+}
+
+impl File {
+    /// Checks that this rank's copy has not been written since it was listed.
+    pub(super) fn check_unchanged(&self) -> Result<()> {
+        match storage::metadata(&self.name)? == self.local {
+            true => Ok(()),
+            false => Err(Error::Data(format!(
+                "{} changed while it was being read; start the run again",
+                self.name
+            ))),
+        }
+    }
+}

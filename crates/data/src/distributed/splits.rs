@@ -1,0 +1,314 @@
+//! The input of a format reader, divided into splits that ranks parse independently.
+//!
+//! A split is a byte range of the concatenated files. Its bounds are first spaced evenly and then moved to the
+//! start of a row. Where a quoted field contains line breaks, that can only be a guess. The guess is verified by
+//! the preceding split, which must not end inside a quote. If it does, the file is parsed again as a whole.
+
+mod boundary;
+
+use super::assignment::Assignment;
+use super::file_set::FileSet;
+use super::group::{Group, SharedError};
+use crate::DetectedFormat;
+use crate::input::{Input, Piece};
+use crate::reader::{Replay, decodes};
+pub(crate) use boundary::Boundary;
+use dunlin_error::{Error, Result};
+use serde::{Deserialize, Serialize};
+
+/// The size in bytes below which a range of files is not divided further.
+const MIN_SPLIT_BYTES: u64 = 64 << 10;
+
+/// The input of a format reader.
+pub(crate) struct Splits<'a> {
+    /// The start of the first file, for detecting the format. All ranks have it.
+    pub(crate) head: Input,
+    /// The rank that parses each split.
+    pub(crate) assignment: Assignment<'a>,
+    /// The name of the first file.
+    first_file: String,
+    /// The encoding of the last file that was parsed, and any remark about it.
+    pub(crate) encoding: DetectedFormat,
+    origin: Origin<'a>,
+}
+
+enum Origin<'a> {
+    /// One split that consists of the whole input, which may be a stream. The first pass consumes `head`.
+    Whole {
+        replay: Replay<'a>,
+        is_head_consumed: bool,
+    },
+    Files(Files<'a>),
+}
+
+struct Files<'a> {
+    set: &'a FileSet,
+    /// The encoding to use instead of detecting one.
+    encoding: Option<String>,
+    /// The position of each file in the concatenation of all files, followed by their total size.
+    offsets: Vec<u64>,
+    /// The position at which each split starts, followed by the total size.
+    bounds: Vec<u64>,
+}
+
+/// The result of parsing a split, as the other ranks see it.
+#[derive(Serialize, Deserialize)]
+enum Outcome {
+    Parsed(DetectedFormat),
+    /// The split ended inside a row.
+    Misaligned,
+    Failed(SharedError),
+    /// See [`Splits::try_parse`].
+    Problem(String),
+}
+
+/// A value, or a problem with the data that other parsing rules may resolve.
+pub(crate) type Attempt<T> = std::result::Result<T, String>;
+
+impl<'a> Splits<'a> {
+    /// Creates one split from `input`, which `replay` can reopen.
+    pub(crate) fn whole(input: Input, replay: Replay<'a>) -> Splits<'a> {
+        Splits {
+            first_file: input.name().into(),
+            head: input,
+            assignment: Assignment::single(),
+            encoding: DetectedFormat::default(),
+            origin: Origin::Whole { replay, is_head_consumed: false },
+        }
+    }
+
+    /// Opens a set of files, which must be [divided](Splits::divide) before they are parsed. The encodings have
+    /// the same meaning as in [`Replay::open`].
+    pub(crate) fn open(
+        set: &'a FileSet,
+        group: Group<'a>,
+        (explicit, training): (Option<&str>, Option<&str>),
+    ) -> Result<Splits<'a>> {
+        let all_decode = |encoding: Option<&str>| {
+            let mut local = set.files.iter().filter(|file| set.first_rank_with(file) == group.rank());
+            let decodes = local.all(|file| decodes(Input::open_as(&file.name, encoding)));
+            group.all_reduce(decodes, |all, more| *all &= more)
+        };
+        let encoding = match training.filter(|name| explicit.is_none() && !name.starts_with("utf-16")) {
+            Some(name) if !all_decode(None)? && all_decode(Some(name))? => training,
+            _ => explicit,
+        };
+        let first = &set.files[0];
+        let owner = set.first_rank_with(first);
+        let head = group.compute_on(owner, || Input::open_as(&first.name, encoding)?.into_head())?;
+        let mut offsets = vec![0];
+        set.files.iter().for_each(|file| offsets.push(offsets[offsets.len() - 1] + file.bytes));
+        Ok(Splits {
+            head: Input::from_head(&first.name, head)?,
+            assignment: Assignment { group, owners: vec![owner] },
+            first_file: first.name.clone(),
+            encoding: DetectedFormat::default(),
+            origin: Origin::Files(Files {
+                set,
+                encoding: encoding.map(String::from),
+                offsets,
+                bounds: Vec::new(),
+            }),
+        })
+    }
+
+    pub(crate) fn group(&self) -> Group<'a> {
+        self.assignment.group
+    }
+
+    pub(crate) fn first_file(&self) -> &str {
+        &self.first_file
+    }
+
+    /// Returns the name of the whole dataset, for messages after it has been parsed.
+    pub(crate) fn name(&self) -> String {
+        match &self.origin {
+            Origin::Whole { .. } => self.head.name().into(),
+            Origin::Files(files) => files.set.source.replace('\n', ", "),
+        }
+    }
+
+    /// Returns whether the whole input can be parsed more than once.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        match &self.origin {
+            Origin::Whole { replay, .. } => replay.is_complete(),
+            Origin::Files(_) => true,
+        }
+    }
+
+    /// Returns the total size of the files, or `None` if the input is not divided.
+    pub(crate) fn divided_bytes(&self) -> Option<u64> {
+        match &self.origin {
+            Origin::Whole { .. } => None,
+            Origin::Files(files) => Some(files.set.bytes()),
+        }
+    }
+
+    /// Divides the files among the ranks that have them, at positions where `boundary` allows it.
+    pub(crate) fn divide(&mut self, boundary: Boundary) -> Result<()> {
+        let Origin::Files(files) = &mut self.origin else { return Ok(()) };
+        let group = self.assignment.group;
+        let (starts, owners) = plan(files.set, group.size());
+        self.assignment.owners = owners;
+        let aligned = self.assignment.local().map(|split| files.align(starts[split], boundary)).collect();
+        files.bounds = self.assignment.all_gather(group.agree(aligned)?)?;
+        files.bounds.push(files.set.bytes());
+        self.remove_empty_splits();
+        Ok(())
+    }
+
+    fn remove_empty_splits(&mut self) {
+        let Origin::Files(Files { bounds, .. }) = &mut self.origin else { return };
+        let (mut starts, mut owners) = (vec![0], Vec::new());
+        for (end, owner) in bounds[1..].iter().zip(&self.assignment.owners) {
+            if *end > starts[starts.len() - 1] {
+                starts.push(*end);
+                owners.push(*owner);
+            }
+        }
+        (*bounds, self.assignment.owners) = (starts, owners);
+    }
+
+    /// Extends `split`, which ends inside a row, to the end of its last file.
+    pub(crate) fn extend_to_end_of_file(&mut self, split: usize) {
+        if let Origin::Files(files) = &mut self.origin {
+            files.bounds[split + 1] = files.offsets[files.file_at(files.bounds[split + 1] - 1) + 1];
+        }
+        self.remove_empty_splits();
+    }
+
+    /// Opens `split` for an additional pass.
+    ///
+    /// Splits other than the first start with an empty file that has the name of the first file. A reader can
+    /// therefore skip the header and concatenate the remaining files in the same way for every split.
+    pub(crate) fn reopen(&self, split: usize) -> Result<Input> {
+        match &self.origin {
+            Origin::Whole { replay, .. } => replay.reopen(),
+            Origin::Files(files) => {
+                let pieces = files.pieces(split).map(|(_, piece)| piece).collect();
+                let placeholder = (split > 0).then_some(self.first_file.as_str());
+                Input::open_pieces(&files.set.source, pieces, placeholder, files.encoding.as_deref())
+            }
+        }
+    }
+
+    /// Calls `parse` with the index and the input of each local split, and returns the results. If any split
+    /// fails, all ranks return the error of the first one.
+    pub(crate) fn parse<T>(
+        &mut self,
+        mut parse: impl FnMut(usize, &mut Input) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        self.try_parse(|split, _, input| parse(split, input).map(Ok))?.map_err(Error::Data)
+    }
+
+    /// Works like [`Splits::parse`], but `parse` may also return a problem that the caller can resolve. Its
+    /// second argument is true for the last split.
+    pub(crate) fn try_parse<T>(
+        &mut self,
+        mut parse: impl FnMut(usize, bool, &mut Input) -> Result<Attempt<T>>,
+    ) -> Result<Attempt<Vec<T>>> {
+        if let Origin::Whole { replay, is_head_consumed } = &mut self.origin {
+            if std::mem::replace(is_head_consumed, true) {
+                self.head = replay.reopen()?;
+            }
+            let parsed = parse(0, true, &mut self.head)?;
+            self.encoding = encoding_of(&self.head);
+            return Ok(parsed.map(|value| vec![value]));
+        }
+        loop {
+            let (mut values, last) = (Vec::new(), self.assignment.owners.len() - 1);
+            let first_failure = self.parse_files(&mut |split, input| {
+                Ok(parse(split, split == last, input)?.map(|value| values.push(value)))
+            })?;
+            match first_failure {
+                None | Some((_, Outcome::Parsed(_))) => return Ok(Ok(values)),
+                Some((split, Outcome::Misaligned)) => self.extend_to_end_of_file(split),
+                Some((_, Outcome::Failed(error))) => return Err(error.into()),
+                Some((_, Outcome::Problem(problem))) => return Ok(Err(problem)),
+            }
+        }
+    }
+
+    /// Parses the local splits, and returns the first split of any rank that failed.
+    fn parse_files(
+        &mut self,
+        parse: &mut dyn FnMut(usize, &mut Input) -> Result<Attempt<()>>,
+    ) -> Result<Option<(usize, Outcome)>> {
+        let Origin::Files(files) = &self.origin else { return Ok(None) };
+        let mut parse_split = |split: usize| {
+            let mut input = self.reopen(split)?;
+            let parsed = parse(split, &mut input);
+            files.pieces(split).try_for_each(|(file, _)| files.set.files[file].check_unchanged())?;
+            Ok(match parsed {
+                Ok(Ok(())) => Outcome::Parsed(encoding_of(&input)),
+                _ if input.has_ended_within_file() => Outcome::Misaligned,
+                Ok(Err(problem)) => Outcome::Problem(problem),
+                Err(error) => return Err(error),
+            })
+        };
+        let (mut outcomes, mut has_failed) = (Vec::new(), false);
+        for split in self.assignment.local() {
+            let outcome = (!has_failed)
+                .then(|| parse_split(split).unwrap_or_else(|error| Outcome::Failed((&error).into())));
+            has_failed = !matches!(outcome, Some(Outcome::Parsed(_)));
+            outcomes.push(outcome);
+        }
+        for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
+            match outcome {
+                Some(Outcome::Parsed(encoding)) => self.encoding = encoding,
+                failure => return Ok(Some((split, failure.ok_or_else(super::malformed_message)?))),
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn encoding_of(input: &Input) -> DetectedFormat {
+    let mut format = DetectedFormat::default();
+    format.record_encoding(input.detected_encoding());
+    format
+}
+
+/// Returns the unaligned start and the owner of each split. Each run of files that the same ranks have is
+/// divided evenly among those ranks, or among the least loaded ones if the run is small.
+fn plan(set: &FileSet, ranks: usize) -> (Vec<u64>, Vec<usize>) {
+    let (mut starts, mut owners, mut loads, mut position) = (Vec::new(), Vec::new(), vec![0; ranks], 0);
+    for run in set.runs() {
+        let (mut holders, bytes) = (set.ranks_with(&run[0]), run.iter().map(|file| file.bytes).sum::<u64>());
+        holders.sort_by_key(|rank| loads[*rank]);
+        holders.truncate((bytes / MIN_SPLIT_BYTES).max(1) as usize);
+        holders.sort_unstable();
+        let count = holders.len() as u64;
+        for (rank, part) in holders.into_iter().zip(0..) {
+            starts.push(position + bytes * part / count);
+            owners.push(rank);
+            loads[rank] += bytes / count;
+        }
+        position += bytes;
+    }
+    (starts, owners)
+}
+
+impl Files<'_> {
+    /// Returns the index of the file that contains `position`.
+    fn file_at(&self, position: u64) -> usize {
+        self.offsets.partition_point(|offset| *offset <= position) - 1
+    }
+
+    /// Moves `position` to the start of a row of its file, or to either end of that file.
+    fn align(&self, position: u64, boundary: Boundary) -> Result<u64> {
+        let index = self.file_at(position);
+        let (file, start) = (&self.set.files[index], self.offsets[index]);
+        Ok(start + boundary.align(file, position - start, self.encoding.as_deref())?)
+    }
+
+    /// Returns the parts of files that make up `split`, each with the index of its file.
+    fn pieces(&self, split: usize) -> impl Iterator<Item = (usize, Piece)> {
+        let (start, end) = (self.bounds[split], self.bounds[split + 1]);
+        (self.file_at(start)..=self.file_at(end - 1)).map(move |index| {
+            let (file, offset) = (&self.set.files[index], self.offsets[index]);
+            let bytes = start.saturating_sub(offset)..(end - offset).min(file.bytes);
+            (index, Piece::new(&file.name, bytes, file.bytes))
+        })
+    }
+}

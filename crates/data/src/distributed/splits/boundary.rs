@@ -1,0 +1,98 @@
+//! The search for a position in a text file at which a split can start.
+
+use crate::distributed::file_set::File;
+use crate::input::Input;
+use crate::parse::{parse_integer, tokens};
+use crate::storage;
+use dunlin_error::{Error, Result};
+use dunlin_text::{FieldSplitter, Separator};
+use std::io::{BufRead, BufReader, Read};
+
+/// The number of bytes after a position in which the start of a row is searched.
+const WINDOW_BYTES: u64 = 64 << 10;
+/// The number of well-formed rows that must follow a line for it to count as the start of a row.
+const CONFIRMING_ROWS: usize = 16;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The positions at which a format can be divided.
+#[derive(Clone, Copy)]
+pub(crate) enum Boundary {
+    /// Only between files.
+    File,
+    /// Before any line.
+    Line,
+    /// Before any row of a table with this separator and number of columns.
+    Row(Separator, usize),
+    /// Before any line that starts with another integer than the previous line.
+    Key,
+}
+
+impl Boundary {
+    /// Returns the first position from `offset` on at which `file` can be divided. If it cannot be divided there,
+    /// returns the nearer one of its ends.
+    pub(super) fn align(self, file: &File, offset: u64, encoding: Option<&str>) -> Result<u64> {
+        let nearest_end = if offset <= file.bytes / 2 { 0 } else { file.bytes };
+        if offset == 0 || matches!(self, Boundary::File) {
+            return Ok(nearest_end);
+        }
+        let mut input = Input::open_as(&file.name, encoding)?;
+        // The header and the lines from which the format is detected stay in one split.
+        if !input.is_seekable() || offset <= input.first_lines()?.len() as u64 + WINDOW_BYTES / 16 {
+            return Ok(nearest_end);
+        }
+        let mut reader = BufReader::new(storage::open_range(&file.name, offset - 1..file.bytes)?);
+        let found = reader.skip_until(b'\n').and_then(|partial_line| {
+            let skipped = match self {
+                Boundary::Key => skip_key(&mut reader)?,
+                _ => {
+                    let mut window = Vec::new();
+                    reader.by_ref().take(WINDOW_BYTES).read_to_end(&mut window)?;
+                    self.find_row(&window)
+                }
+            };
+            Ok(skipped.map_or(file.bytes, |skipped| offset - 1 + (partial_line + skipped) as u64))
+        });
+        found.map_err(Error::io(&file.name))
+    }
+
+    /// Returns the position of the most plausible start of a row in `window`, which starts at a line.
+    fn find_row(self, window: &[u8]) -> Option<usize> {
+        // The decoder would remove a byte order mark at the start of a split.
+        let mut candidates = std::iter::once(0)
+            .chain(memchr::memchr_iter(b'\n', window).map(|end| end + 1))
+            .filter(|start| *start < window.len() && !window[*start..].starts_with(BYTE_ORDER_MARK));
+        let Boundary::Row(separator, width) = self else { return candidates.next() };
+        let first = candidates.clone().next();
+        candidates.take(1000).find(|start| has_rows(&window[*start..], separator, width)).or(first)
+    }
+}
+
+/// Returns whether `text` starts with rows of `width` fields.
+fn has_rows(text: &[u8], separator: Separator, width: usize) -> bool {
+    let (mut splitter, mut rows) = (FieldSplitter::new(separator), 0);
+    for line in text.split_inclusive(|byte| *byte == b'\n').filter_map(|line| line.strip_suffix(b"\n")) {
+        match splitter.add(line.strip_suffix(b"\r").unwrap_or(line)) {
+            Ok(false) => {}
+            Ok(true) if splitter.fields().count() != width => return false,
+            Ok(true) if rows + 1 == CONFIRMING_ROWS => return true,
+            Ok(true) => rows += 1,
+            Err(_) => return false,
+        }
+    }
+    rows > 0
+}
+
+/// Returns the number of bytes before the first line that starts with another integer than the first line.
+fn skip_key(reader: &mut impl BufRead) -> std::io::Result<Option<usize>> {
+    let (mut key, mut line, mut skipped) = (None, Vec::new(), 0);
+    while reader.read_until(b'\n', &mut line)? > 0 {
+        if let Some(found) = tokens(line.trim_ascii()).next().and_then(parse_integer)
+            && *key.get_or_insert(found) != found
+        {
+            return Ok(Some(skipped));
+        }
+        skipped += line.len();
+        line.clear();
+    }
+    Ok(None)
+}

@@ -1,0 +1,384 @@
+//! Property tests: any number of ranks loads exactly what the serial reader does.
+
+use super::*;
+use crate::testing::TestDir;
+use crate::{
+    Block, ClassWeights, Data, HoldOut, Kind, Missing, ReadOptions, Reader, Scratch, hold_out, shuffle_rows,
+};
+use dunlin_error::{Error, Result};
+use dunlin_rng::{Stream, stream};
+use std::fmt::Write;
+use std::ops::Range;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+struct Channels {
+    rank: usize,
+    senders: Vec<Sender<Vec<u8>>>,
+    receivers: Vec<Receiver<Vec<u8>>>,
+}
+
+fn share(rank: usize, ranks: usize, count: usize) -> Range<usize> {
+    count * rank / ranks..count * (rank + 1) / ranks
+}
+
+impl Transport for Channels {
+    fn rank(&self) -> usize {
+        self.rank
+    }
+
+    fn size(&self) -> usize {
+        self.senders.len()
+    }
+
+    fn blocks_of(&self, rank: usize, count: usize) -> Range<usize> {
+        share(rank, self.size(), count)
+    }
+
+    fn send(&self, to: usize, message: &[u8]) -> Result<()> {
+        self.senders[to].send(message.to_vec()).map_err(|_| Error::Damaged("a rank has ended".into()))
+    }
+
+    fn receive(&self, from: usize, read: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
+        let message = self.receivers[from].recv_timeout(Duration::from_secs(60));
+        read(&message.map_err(|error| Error::Damaged(error.to_string()))?)
+    }
+
+    fn report_progress(&self) {}
+}
+
+fn on_ranks<T: Send>(count: usize, body: impl Fn(Group) -> T + Sync) -> Vec<T> {
+    let mut ranks: Vec<_> =
+        (0..count).map(|rank| Channels { rank, senders: Vec::new(), receivers: Vec::new() }).collect();
+    for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
+        let (sender, receiver) = channel();
+        ranks[from].senders.push(sender);
+        ranks[to].receivers.push(receiver);
+    }
+    std::thread::scope(|scope| {
+        let body = &body;
+        let threads: Vec<_> =
+            ranks.into_iter().map(|rank| scope.spawn(move || body(Group::new(&rank)))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+/// The inputs and options of a run.
+struct Case {
+    directory: TestDir,
+    options: ReadOptions,
+    validation: Option<HoldOut>,
+}
+
+impl Case {
+    fn new(files: &[(String, String)], options: ReadOptions) -> Case {
+        let files: Vec<(&str, &str)> =
+            files.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
+        Case { directory: TestDir::with_files(&files), options, validation: None }
+    }
+
+    fn sources(&self) -> [String; 2] {
+        ["*train*", "*test*"].map(|pattern| self.directory.path(pattern))
+    }
+
+    /// Returns the training, test and validation data and the warnings, as the serial functions produce them.
+    fn serial(&self) -> Result<(Data, [Option<Vec<Block>>; 2], Vec<String>)> {
+        let ([train, test], reader) = (self.sources(), Reader::new(&self.options));
+        let loaded = reader.read(&train)?;
+        let description = crate::describe_data(&loaded.data, &loaded.notes);
+        let (train, validation) = match self.validation {
+            Some(config) => hold_out(loaded.data, config, &self.options)
+                .map(|(train, held)| (train, Some(held.blocks)))?,
+            None => (loaded.data, None),
+        };
+        let test = reader.for_evaluation(&train, &loaded.schema).read(&test)?;
+        Ok((
+            shuffle_rows(train),
+            [Some(test.data.blocks), validation],
+            [vec![description], test.notes.warnings()].concat(),
+        ))
+    }
+
+    /// Loads the data on one rank. With `placement`, each file is on a random, non-empty subset of the ranks.
+    fn load(
+        &self,
+        group: Group,
+        placement: Option<u64>,
+        scratch: Option<&Scratch>,
+    ) -> Result<(Dataset, Report)> {
+        let list = |source: &String| {
+            let has_file = |index: usize| {
+                let Some(seed) = placement else { return true };
+                let mut rng = stream(seed, "placement", &[index as u64]);
+                [rng.below(group.size()), rng.below(group.size())].contains(&group.rank())
+            };
+            FileSet::list_where(source, group, has_file).map(Option::unwrap)
+        };
+        let [train, test] = self.sources();
+        let (train, test) = (list(&train)?, list(&test)?);
+        assert!(train.is_splittable(&self.options, group)?);
+        let inputs = (Inputs::Files(&train), Some(Inputs::Files(&test)));
+        Dataset::load(Reader::new(&self.options), inputs, self.validation, scratch, group)
+    }
+
+    fn assert_matches_serial(&self, seed: u64) {
+        let mut rng = stream(seed, "cluster", &[]);
+        let (ranks, placement) = (2 + rng.below(6), (rng.below(2) == 0).then_some(seed));
+        let scratch = (rng.below(3) == 0).then(|| Scratch::new(&std::env::temp_dir()));
+        let results = on_ranks(ranks, |group| self.load(group, placement, scratch.as_ref()));
+        let (train, held_out, warnings) = match self.serial() {
+            Ok(expected) => expected,
+            Err(expected) => {
+                return results.iter().for_each(|result| {
+                    assert_eq!(result.as_ref().unwrap_err().to_string(), expected.to_string())
+                });
+            }
+        };
+        let (datasets, reports): (Vec<_>, Vec<_>) = results.into_iter().map(Result::unwrap).unzip();
+        assert_eq!(
+            [vec![reports[0].description.clone()], reports[0].test_notes.warnings()].concat(),
+            warnings,
+            "seed {seed}"
+        );
+        datasets.iter().for_each(|dataset| assert_eq!(dataset.train.data.shape, train.shape, "seed {seed}"));
+        assert!(datasets[0].train.data.names == train.names, "seed {seed}");
+        let [found_train, found_held_out @ ..] = all_blocks(datasets);
+        assert!(found_train == Some(train.blocks) && found_held_out == held_out, "seed {seed}");
+    }
+}
+
+/// Returns the training, test and validation blocks of all ranks.
+fn all_blocks(datasets: Vec<Dataset>) -> [Option<Vec<Block>>; 3] {
+    let ranks = datasets.len();
+    let dataset = Dataset::join(datasets, |rank, count| share(rank, ranks, count)).unwrap();
+    let blocks = |part: &Part| {
+        (0..part.data.blocks.len()).map(|index| part.block(index).unwrap().into_owned()).collect()
+    };
+    dataset.parts().map(|part| part.map(blocks))
+}
+
+/// Returns one to four training files and one test file of about 40 to 400 KB each.
+fn files(
+    rng: &mut Stream,
+    extension: &str,
+    header: &str,
+    mut row: impl FnMut(&mut Stream) -> String,
+) -> Vec<(String, String)> {
+    let names = (0..1 + rng.below(4))
+        .map(|part| format!("train-{part}.{extension}"))
+        .chain([format!("test.{extension}")]);
+    let mut file = |name: String| {
+        let (mut text, bytes) = (header.to_string(), 40_000 + rng.below(360_000));
+        while text.len() < bytes {
+            text += &row(rng);
+        }
+        (name, text)
+    };
+    names.collect::<Vec<_>>().into_iter().map(&mut file).collect()
+}
+
+fn options(rng: &mut Stream, kind: Kind) -> ReadOptions {
+    ReadOptions { kind: Some(kind), blocks: 1 + rng.below(40), ..ReadOptions::default() }
+}
+
+fn validation(rng: &mut Stream) -> Option<HoldOut> {
+    [None, Some(0.2), Some(0.002)][rng.below(3)].map(|share| HoldOut { share, seed: 3 })
+}
+
+fn table(seed: u64) -> Case {
+    let mut rng = stream(seed, "table", &[]);
+    let mut options = options(&mut rng, Kind::Labelled);
+    options.targets = rng.below(3) == 0;
+    options.missing = [Missing::Mean, Missing::Drop][rng.below(2)];
+    options.class_weight = if options.targets { ClassWeights::None } else { ClassWeights::Balanced };
+    (options.weight, options.ignore) = (Some("w".into()), vec!["note".into()]);
+    (options.categorical, options.from_origins) = (vec!["auto".into()], true);
+    if rng.below(4) == 0 {
+        options.set("hash-bits", &["3".into()]).unwrap();
+    }
+    let (cities, line_end, late_text) =
+        ([2, 3000][rng.below(2)], ["\n", "\r\n"][rng.below(2)], rng.below(2) == 0);
+    // Some notes have lines that look exactly like rows, so that no guess of a row's start can be right.
+    let notes =
+        ["plain", "\"a \"\"b\"\",\nc\"", &format!("\"{}\"", "\n1,2,a,3,1,x,0".repeat(40))].map(String::from);
+    let (note_kinds, mut rows) = (1 + rng.below(3), 0);
+    let row = |rng: &mut Stream| {
+        rows += 1;
+        let x = if rng.below(50) == 0 { String::new() } else { format!("{:.4}", rng.normal()) };
+        let time = 1_700_000_000.0 + rng.below(if rows < 300 { 1 } else { 5000 }) as f64;
+        let level =
+            if late_text && rows > 400 && rng.below(9) == 0 { "3+".into() } else { rng.below(3).to_string() };
+        let (city, weight, note) = (
+            rng.below(cities).min(rng.below(cities)),
+            rng.below(20) as f32 / 7.0,
+            &notes[rng.below(note_kinds)],
+        );
+        format!(
+            "{x},{time},city {},{level},{weight},{note},{}{line_end}",
+            city / (1 + 2000 / rows),
+            rng.below(3)
+        )
+    };
+    let files = files(&mut rng, "csv", &format!("x,time,city,level,w,note,label{line_end}"), row);
+    Case { validation: validation(&mut rng), ..Case::new(&files, options) }
+}
+
+#[test]
+fn tables_match_the_serial_reader() {
+    for seed in 0..16 {
+        let case = table(seed);
+        case.serial().unwrap();
+        case.assert_matches_serial(seed);
+    }
+}
+
+#[test]
+fn svmlight_matches_the_serial_reader() {
+    for seed in 0..8 {
+        let mut rng = stream(seed, "svmlight", &[]);
+        let step = [2, 100, 1_000_000][rng.below(3)];
+        let row = |rng: &mut Stream| {
+            let (mut line, mut index) = (rng.below(7).to_string(), 0);
+            for _ in 0..1 + rng.below(12) {
+                index += 1 + rng.below(step);
+                write!(line, " {index}:{:.3}", rng.normal()).unwrap();
+            }
+            line + "\n"
+        };
+        let case = Case::new(&files(&mut rng, "svm", "", row), options(&mut rng, Kind::Labelled));
+        let case = Case { validation: validation(&mut rng), ..case };
+        case.serial().unwrap();
+        case.assert_matches_serial(seed);
+    }
+}
+
+fn ratings(seed: u64) -> Case {
+    let mut rng = stream(seed, "ratings", &[]);
+    let text_odds = [20_000, usize::MAX][rng.below(2)];
+    let row = |rng: &mut Stream| {
+        // One user has half of the ratings.
+        let user = if rng.below(2) == 0 { 77 } else { rng.below(9000) << (30 * rng.below(2)) };
+        let item = if rng.below(text_odds) == 0 { "new".into() } else { rng.below(500).to_string() };
+        format!(
+            "{user},{item},{}\n",
+            if rng.below(99) == 0 { String::new() } else { format!("{:.3}", rng.normal()) }
+        )
+    };
+    let options = ReadOptions { missing: Missing::Drop, ..options(&mut rng, Kind::Ratings) };
+    let case = Case::new(&files(&mut rng, "csv", "user,item,rating\n", row), options);
+    Case { validation: validation(&mut rng), ..case }
+}
+
+#[test]
+fn ratings_match_the_serial_reader() {
+    for seed in 0..8 {
+        let case = ratings(seed);
+        case.serial().unwrap();
+        case.assert_matches_serial(seed);
+    }
+}
+
+#[test]
+fn documents_match_the_serial_reader() {
+    for seed in 0..6 {
+        let mut rng = stream(seed, "documents", &[]);
+        let mut file = |name: &str| {
+            let (mut text, mut entries, documents) = (String::new(), 0, 500 + rng.below(3000));
+            for document in 1..=documents {
+                for word in (1..=[0, 0, 30, 90][rng.below(4)]).step_by(1 + rng.below(3)) {
+                    writeln!(text, "{document} {word} {}", 1 + rng.below(3)).unwrap();
+                    entries += 1;
+                }
+            }
+            (format!("docword.{name}.txt"), format!("{documents}\n90\n{entries}\n{text}"))
+        };
+        let case = Case::new(&[file("train"), file("test")], options(&mut rng, Kind::Documents));
+        let case = Case { validation: validation(&mut rng), ..case };
+        case.serial().unwrap();
+        case.assert_matches_serial(seed);
+    }
+}
+
+#[test]
+fn errors_name_the_same_file_and_line_as_the_serial_reader() {
+    for (seed, bad_line) in
+        (0..).zip(["1,2\n", "1,2,3,4,5\n", "x,1,0\n", "\"1,2,0\n", "Source: a note\n", "\u{1},2,0\n"])
+    {
+        let mut rng = stream(seed, "errors", &[]);
+        let mut files = files(&mut rng, "csv", "a,b,label\n", |rng| {
+            format!("{},{},{}\n", rng.unit(), rng.unit(), rng.below(2))
+        });
+        let index = rng.below(files.len() - 1);
+        let (name, text) = &mut files[index];
+        let start = text[..text.len() * 3 / 4].rfind('\n').unwrap() + 1;
+        text.insert_str(start, bad_line);
+        let location = format!("{name}:{}:", 1 + text[..start].lines().count());
+        let case = Case::new(&files, options(&mut rng, Kind::Labelled));
+        let error = case.serial().unwrap_err().to_string();
+        assert!(error.contains(&location), "{error} lacks {location}");
+        (0..3).for_each(|cluster| case.assert_matches_serial(cluster));
+    }
+}
+
+#[test]
+fn empty_parts_are_skipped_and_other_columns_are_rejected() {
+    let part = |name: &str, text: &str| (name.to_string(), text.to_string());
+    let mut files = vec![
+        part("train-0.csv", ""),
+        part("train-1.csv", "a,label\n1,0\n"),
+        part("train-2.csv", "a,label\n"),
+    ];
+    files.extend([part("train-3.csv", "a,label\n2,1\n"), part("test.csv", "a,label\n3,1\n")]);
+    let case = Case::new(&files, ReadOptions::default());
+    assert_eq!(case.serial().unwrap().0.shape.rows, 2);
+    (0..6).for_each(|seed| case.assert_matches_serial(seed));
+    files.push(part("train-4.csv", "b,label\n2,1\n"));
+    let case = Case::new(&files, ReadOptions::default());
+    assert!(case.serial().unwrap_err().to_string().contains("train-4.csv: column 1 is \"b\""));
+    (0..6).for_each(|seed| case.assert_matches_serial(seed));
+}
+
+#[test]
+fn a_file_that_changes_after_it_was_listed_is_rejected() {
+    let case = ratings(0);
+    let errors = on_ranks(3, |group| {
+        let files = FileSet::list(&case.sources()[0], None, group).unwrap().unwrap();
+        group.compute_on(0, || {
+            let path = case.directory.path("train-0.csv");
+            std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + "1,2,3\n")
+                .map_err(Error::io(&path))
+        })?;
+        Dataset::load(Reader::new(&case.options), (Inputs::Files(&files), None), None, None, group).map(drop)
+    });
+    errors
+        .into_iter()
+        .for_each(|error| assert!(error.unwrap_err().to_string().contains("train-0.csv changed")));
+}
+
+#[test]
+fn backups_restore_all_blocks_unless_both_copies_are_lost() {
+    let scratch = Scratch::new(&std::env::temp_dir());
+    for (case, on_disk) in [(table(1), None), (ratings(1), Some(&scratch))] {
+        let (datasets, backups): (Vec<_>, Vec<_>) = on_ranks(4, |group| {
+            let (dataset, _) = case.load(group, None, on_disk).unwrap();
+            let backup = Backup::create(&dataset, &scratch, group).unwrap();
+            (dataset, backup)
+        })
+        .into_iter()
+        .unzip();
+        let expected = all_blocks(datasets);
+        // `None` stands for a rank that has just joined.
+        let restore = |ranks: &[Option<usize>]| -> Option<Vec<Dataset>> {
+            let backup = |group: Group| ranks[group.rank()].map(|rank| &backups[rank]);
+            on_ranks(ranks.len(), |group| Backup::restore(backup(group), on_disk, group).unwrap())
+                .into_iter()
+                .collect()
+        };
+        for ranks in
+            [&[Some(0), Some(1), Some(3)][..], &[Some(0), Some(1)], &[Some(0), None, Some(2), Some(3), None]]
+        {
+            assert!(all_blocks(restore(ranks).unwrap()) == expected, "{ranks:?}");
+        }
+        assert!(restore(&[Some(0), Some(2)]).is_none());
+    }
+}
