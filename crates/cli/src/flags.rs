@@ -96,6 +96,9 @@ macro_rules! flags_with_data_options {
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
                 numeric: Vec<String>, Rows;
+                /// Hash the values of categorical columns into 2^BITS features instead of one-hot encoding them
+                #[arg(value_name = "BITS")]
+                hash_bits: Option<usize>, Rows, "1 to 30";
                 /// Missing values: mean imputes features and drops rows without a label, drop drops every incomplete row
                 /// [default: an error]
                 #[arg(value_name = "mean|drop")]
@@ -141,6 +144,7 @@ macro_rules! flags_with_data_options {
                     ("ignore", &self.ignore),
                     ("categorical", &self.categorical),
                     ("numeric", &self.numeric),
+                    ("hash-bits", self.hash_bits.map(|bits| bits.to_string()).as_slice()),
                     ("missing", self.missing.as_slice()),
                     ("header", self.header.as_slice()),
                     ("decimal", self.decimal.as_slice()),

@@ -17,6 +17,7 @@ mod memory;
 mod migration;
 mod outputs;
 mod pairs;
+mod partitioned_loading;
 mod preemption;
 mod recommend;
 mod recovery;

@@ -279,7 +279,8 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
 
     /// Inspects the training data once, identically on every rank, and rejects data that cannot be learned
     /// from. Returns the number of clocks per epoch needed to keep the summed updates of `lanes` lanes from
-    /// overshooting. `blocks(lane, visit)` passes each block of any lane to `visit`.
+    /// overshooting. `blocks(lane, visit)` passes each block of any lane to `visit`. On several processes this may
+    /// send the blocks to every rank, so prefer initialization rounds ([`Plan::rounds`]) for large data.
     ///
     /// # Errors
     /// Returns [`Error::Data`] or [`Error::Usage`] with the problem and its fix, or any error from `blocks`.

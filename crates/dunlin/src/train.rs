@@ -43,6 +43,7 @@ mod lane;
 mod lane_migration;
 mod lane_state;
 mod load_balancer;
+pub mod loading;
 mod model_export;
 mod observer;
 mod plan;

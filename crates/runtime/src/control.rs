@@ -9,6 +9,7 @@
 
 use crate::rendezvous_log::RendezvousLog;
 use crate::timeouts::Timeouts;
+use crate::train::Loading;
 use dunlin::comm::RendezvousStatus;
 use dunlin::run::Run;
 use dunlin::train::{INTERRUPTED, JOINING, Source};
@@ -48,6 +49,8 @@ pub(crate) struct ValidationState {
     pub(crate) unchecked: Option<Run>,
     /// The checksum of each input file when this process first became the leader.
     pub(crate) input_checksums: Option<BTreeMap<String, String>>,
+    /// The way in which the run loads its data, once the ranks have agreed on it.
+    pub(crate) loading: Option<Loading>,
     /// The error to exit with if this process was rejected from a run that continues.
     pub(crate) rejection: Option<Error>,
 }

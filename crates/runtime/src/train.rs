@@ -3,6 +3,7 @@
 
 mod input;
 mod input_files;
+mod partitioned;
 mod progress;
 mod recovery_policy;
 mod signature;
@@ -10,6 +11,7 @@ mod validated_run;
 mod validation;
 
 pub use input::{load_source, log_data_warnings};
+pub(crate) use partitioned::Loading;
 pub use validated_run::{Completion, ValidatedRun, select_strategy};
 
 use crate::admission::AdmissionController;
@@ -24,10 +26,11 @@ use dunlin::comm::{self, Cluster, Comm};
 use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
-use dunlin::train::staging::{StagedInputs, stage_inputs};
+use dunlin::train::staging::stage_inputs;
 use dunlin::train::{INTERRUPTED, Observer, Source, has_begun};
 use dunlin::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
+use input::{Loader, resumed_fingerprint};
 use progress::ProgressPrinter;
 use recovery_policy::RetryBudget;
 use serde::{Deserialize, Serialize};
@@ -100,6 +103,12 @@ struct TrainJob {
     /// Data loaded before the ranks started. Ranks in other processes load their own.
     #[serde(skip)]
     source: Option<Arc<Source>>,
+    /// Whether the ranks agree on how to load the data, because none was loaded before they started.
+    loads_together: bool,
+    /// The fingerprint of the data of the run that is resumed. Other hosts may not see its directory.
+    resumed_fingerprint: Option<String>,
+    /// Whether the run continues after a worker fails.
+    can_recover: bool,
     /// Whether this attempt follows a failure, in which case the data format has already been logged.
     is_restart: bool,
     /// How workers on other hosts are validated. Processes on one host share their flags and files.
@@ -147,6 +156,9 @@ impl TrainJob {
             run: to_json(&run)?,
             quiet,
             events,
+            loads_together: source.is_none(),
+            resumed_fingerprint: resumed_fingerprint(&run),
+            can_recover,
             source: source.map(Arc::new),
             is_restart: false,
             validation: Validation::new(&run, &cluster, control),
@@ -182,7 +194,14 @@ impl TrainJob {
                 job.notify(|controller| controller.pause(&error));
                 (run, cluster) = attempt;
                 job.validation.iter_mut().for_each(|validation| validation.restart(&run));
-                job = TrainJob { run: to_json(&run)?, source: None, is_restart: true, ..job };
+                let resumed_fingerprint = resumed_fingerprint(&run).or(job.resumed_fingerprint);
+                job = TrainJob {
+                    run: to_json(&run)?,
+                    resumed_fingerprint,
+                    source: None,
+                    is_restart: true,
+                    ..job
+                };
                 continue;
             }
             job.notify(|controller| controller.fail(&error));
@@ -224,47 +243,50 @@ impl TrainJob {
         }
         // Keep the recovery state until training starts, because another rank may fail before then.
         let recovery_state = self.control.recovery_state().clone().filter(|_| self.is_restart);
-        let is_loaded =
-            recovery_state.as_ref().is_some_and(|recovery_state| recovery_state.has_lanes(run, comm.rank()));
         let log_format = comm.rank() == 0 && !self.quiet && !self.is_restart;
+        let resumed = self.resumed_fingerprint.as_deref();
+        let loader = Loader {
+            run,
+            resumed,
+            log_warnings: comm.rank() == 0,
+            log_format,
+            keeps_backup: self.can_recover,
+        };
+        let with_recovery_state = |source: Source| match &recovery_state {
+            Some(recovery_state) => Arc::new(source.recover_from(recovery_state)),
+            None => Arc::new(source),
+        };
         comm.describe("loading the data");
-        let load =
-            |staged: Option<StagedInputs>, rank: usize| match recovery_state.clone().filter(|_| is_loaded) {
-                Some(recovery_state) => Ok(recovery_state),
-                None => Self::read(
-                    staged.as_ref().map_or(run, |staged| &staged.run),
-                    recovery_state,
-                    rank == 0,
-                    log_format,
-                ),
-            };
-        let Some(validation) = &self.validation else { return load(None, comm.rank()) };
+        if self.loads_together
+            && let Some(source) = partitioned::load(
+                loader,
+                comm,
+                recovery_state.as_deref(),
+                self.validation.as_ref(),
+                &self.control,
+            )?
+        {
+            return Ok(with_recovery_state(source));
+        }
+        let reusable =
+            recovery_state.clone().filter(|recovery_state| recovery_state.has_lanes(run, comm.rank()));
+        let load = |run: &Run| match &reusable {
+            Some(source) => Ok(source.clone()),
+            None => {
+                recovery_state.iter().for_each(|recovery_state| recovery_state.forget_lanes());
+                Loader { run, ..loader }.load_all(1).map(with_recovery_state)
+            }
+        };
+        let Some(validation) = &self.validation else { return load(run) };
         validation.check_configuration(comm, run)?;
-        let staged = stage_inputs(comm, run, !is_loaded, |what| {
+        let staged = stage_inputs(comm, run, reusable.is_none(), |what| {
             if log_format {
                 log_line(&format!("dunlin: {what}"));
             }
         });
         let staged = staged.map_err(|error| validation.reject(comm, error))?;
-        let loaded = load(staged, comm.rank());
+        let loaded = load(staged.as_ref().map_or(run, |staged| &staged.run));
         validation.check_data(comm, run, loaded)
-    }
-
-    /// Reads the data, and carries over the `recovery_state` of the previous attempt.
-    fn read(
-        run: &Run,
-        recovery_state: Option<Arc<Source>>,
-        log_warnings: bool,
-        log_format: bool,
-    ) -> Result<Arc<Source>> {
-        if let Some(recovery_state) = &recovery_state {
-            recovery_state.forget_lanes();
-        }
-        let read = load_source(run, log_warnings, log_format)?;
-        Ok(Arc::new(match recovery_state {
-            Some(recovery_state) => read.recover_from(&recovery_state),
-            None => read,
-        }))
     }
 
     fn train(&self, comm: &mut Comm) -> Result<Outcome> {

@@ -32,12 +32,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         Missing::Mean => Some("mean".into()),
         Missing::Drop => Some("drop".into()),
     };
-    let columns = run
-        .read
-        .columns
-        .iter()
-        .filter(|(role, _)| role != "numeric")
-        .map(|(role, name)| format!("{role}={name}"));
+    let columns = run.read.rating_columns().map(|(role, name)| format!("{role}={name}"));
     // The cluster options depend on each other, so restore either all of them or none.
     let same_cluster = flags.workers.is_none() && flags.cluster.is_none() && flags.servers.is_none();
     let same_strategy = flags.strategy.is_none();
@@ -54,6 +49,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         ignore: run.read.ignore.clone(),
         categorical: run.read.categorical.clone(),
         numeric: run.read.numeric_columns(),
+        hash_bits: run.read.hash_bits().map(|bits| bits as usize),
         missing,
         header: run.read.header.map(|has_header| if has_header { "yes" } else { "no" }.to_string()),
         decimal: run.read.decimal_comma.map(|comma| if comma { "comma" } else { "point" }.to_string()),

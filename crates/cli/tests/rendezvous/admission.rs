@@ -41,23 +41,13 @@ fn train_with(worker: &TestDir, flags: [&str; 2]) -> [ProcessOutput; 2] {
 }
 
 #[test]
-fn files_that_only_a_worker_has_are_an_error() {
-    let extra = ("data/2.tsv", 2);
-    for (files, flags, skipped) in [
-        (&[extra][..], ["--train data"; 2], "data/2.tsv"),
-        (&[extra], ["--train data/*.tsv --min-workers 1"; 2], "data/2.tsv"),
-        (&[PARTS[0], PARTS[1], extra], ["--train data"; 2], "data/2.tsv"),
-        (&[("data/0.tsv", 2)], ["--train data"; 2], "data/0.tsv"),
-        (&[("data/day=2/0.tsv", 2)], ["--train data"; 2], "data/day=2"),
-        (&[extra], ["--train data/0.tsv", "--train data/2.tsv"], "data/2.tsv"),
-        (&[extra], ["--train data/0.tsv --test data"; 2], "data/2.tsv"),
+fn files_that_training_would_skip_are_an_error() {
+    for (file, flags) in [
+        (("data/0.tsv", 2), ["--train data"; 2]),
+        (("data/2.tsv", 2), ["--train data/0.tsv", "--train data/2.tsv"]),
     ] {
-        for rank in train_with(&host(files), flags) {
-            rank.assert_exit(2).assert_error(&[
-                "rank 1 on the host",
-                skipped,
-                "put all of its files on rank 0",
-            ]);
+        for rank in train_with(&host(&[file]), flags) {
+            rank.assert_exit(2).assert_error(&["rank 1 on the host", file.0, "would skip"]);
         }
     }
 }

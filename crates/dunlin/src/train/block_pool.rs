@@ -1,6 +1,9 @@
 //! The pool of blocks, in memory or on disk, that the ranks of a process share until each rank has claimed
 //! the blocks of its lanes.
 //!
+//! If the ranks have loaded the data together, each process has only the blocks of its own lanes, and empty
+//! stubs for the others. Methods that need all blocks take the [`Group`] of workers that hold them.
+//!
 //! Under rotation, a claimed block may be split by column into *cells*, one per row block of the model.
 //!
 //! A lane keeps its test and validation blocks (its *held-out* blocks) in one list and distinguishes them by
@@ -11,7 +14,8 @@ mod disk;
 mod memory;
 
 use super::lane::Lane;
-use crate::data::{Block, BlockStore, ColumnCounts, Data, Scratch, Shape};
+use crate::data::distributed::Group;
+use crate::data::{Block, BlockStore, ColumnCounts, Data, Scratch, Shape, extract_columns};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::{Error, Result};
@@ -178,24 +182,62 @@ impl BlockPool {
         }
     }
 
+    /// Works like [`BlockPool::for_each_block`], but each block is broadcast by the rank of `group` that has it.
+    /// All ranks must call this, and `visit` must break at the same block on all of them.
+    pub(super) fn for_each_shared_block(
+        &self,
+        group: Group,
+        range: Range<usize>,
+        visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
+    ) -> Result<()> {
+        if group.size() == 1 {
+            return self.for_each_block(range, visit);
+        }
+        let owners = group.block_owners(self.blocks());
+        for index in range {
+            let mut local = None;
+            self.for_each_block(index..index + 1, &mut |block| {
+                local = Some(block.clone());
+                ControlFlow::Continue(())
+            })?;
+            if visit(&group.broadcast(owners[index], local)?).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Runs [`Algorithm::survey`](crate::Algorithm::survey) over all training blocks.
-    pub(super) fn survey(&self, algorithm: &dyn DynAlgorithm, lanes: usize, seed: u64) -> Result<usize> {
+    pub(super) fn survey(
+        &self,
+        algorithm: &dyn DynAlgorithm,
+        lanes: usize,
+        seed: u64,
+        group: Group,
+    ) -> Result<usize> {
         let blocks = self.blocks();
-        algorithm
-            .survey(lanes, seed, &mut |lane, visit| self.for_each_block(share(blocks, lanes, lane), visit))
+        algorithm.survey(lanes, seed, &mut |lane, visit| {
+            self.for_each_shared_block(group, share(blocks, lanes, lane), visit)
+        })
     }
 
     /// Partitions the training columns into `count` ranges with roughly equal numbers of entries.
-    pub(super) fn partition_columns(&self, columns: usize, count: usize) -> Result<Vec<Range<usize>>> {
+    pub(super) fn partition_columns(
+        &self,
+        columns: usize,
+        count: usize,
+        group: Group,
+    ) -> Result<Vec<Range<usize>>> {
         let mut cached = lock(&self.column_ranges);
         match &*cached {
             Some(ranges) if ranges.len() == count => Ok(ranges.clone()),
             _ => {
                 let mut counts = ColumnCounts::new(columns);
-                self.for_each_block(0..self.blocks(), &mut |block| {
+                self.for_each_block(group.local_blocks(self.blocks()), &mut |block| {
                     counts.add(block);
                     ControlFlow::Continue(())
                 })?;
+                let counts = group.all_reduce(counts, ColumnCounts::merge)?;
                 Ok(cached.insert(counts.cut(count)).clone())
             }
         }
@@ -226,13 +268,27 @@ impl BlockPool {
         hosted: Range<usize>,
         options: &ClaimOptions,
         shape: &Shape,
+        group: Group,
     ) -> Result<Vec<Lane>> {
-        match &self.backing {
-            Backing::Memory(memory) => {
-                hosted.map(|lane| memory.take_columns(algorithm, lane, options, shape.columns)).collect()
+        let Backing::Memory(memory) = &self.backing else {
+            return Err(Error::Usage("on-disk data cannot be partitioned by columns".into()));
+        };
+        let columns = |lane: usize| share(shape.columns, options.lanes, lane);
+        // For each hosted lane, its columns of each block.
+        let mut parts: Vec<Vec<Result<Block>>> = hosted.clone().map(|_| Vec::new()).collect();
+        self.for_each_shared_block(group, 0..self.blocks(), &mut |block| {
+            for (lane, parts) in hosted.clone().zip(&mut parts) {
+                parts.push(extract_columns(&[block], columns(lane), lane as u32));
             }
-            Backing::Disk(_) => Err(Error::Usage("on-disk data cannot be partitioned by columns".into())),
-        }
+            ControlFlow::Continue(())
+        })?;
+        let build = |(lane, parts): (usize, Vec<Result<Block>>)| {
+            let parts = parts.into_iter().collect::<Result<Vec<_>>>()?;
+            let block =
+                extract_columns(&parts.iter().collect::<Vec<_>>(), 0..columns(lane).len(), lane as u32)?;
+            memory.column_lane(algorithm, lane, options, block)
+        };
+        hosted.clone().zip(parts).map(build).collect()
     }
 
     /// Drops unclaimed blocks, unless the pool is reusable.

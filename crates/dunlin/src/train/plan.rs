@@ -4,6 +4,7 @@
 use super::source::Source;
 use crate::algorithm::{Cut, StrategyKind};
 use crate::checkpoint::Manifest;
+use crate::data::distributed::Group;
 use crate::data::{Contents, Shape};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
@@ -58,9 +59,10 @@ impl Plan {
         run: &Run,
         source: &Source,
         resumed: Option<&Manifest>,
+        group: Group,
     ) -> Result<Plan> {
         let unsplittable_kind = unsplittable_kind(source)?;
-        let requested = source.pool.survey(algorithm, run.lanes, run.seed)?;
+        let requested = source.pool.survey(algorithm, run.lanes, run.seed, group)?;
         let plan = match (&run.strategy, algorithm.scheduled()) {
             _ if run.rotates() => {
                 let tables = &algorithm.plan().tables;
@@ -71,7 +73,7 @@ impl Plan {
                 let count = resumed_row_blocks(run, resumed).unwrap_or(run.lanes * per_lane);
                 match (tables.iter().any(|table| table.axis == Axis::Feature), unsplittable_kind) {
                     (true, Some(kind)) => return Err(unsplittable_error(algorithm.model().name, kind)),
-                    (true, None) => Plan::rotating_columns(source, count)?,
+                    (true, None) => Plan::rotating_columns(source, count, group)?,
                     (false, _) => Plan::rotating_classes(tables, count),
                 }
             }
@@ -88,8 +90,8 @@ impl Plan {
     }
 
     /// Plans `count` rotating row blocks of features, and splits the data along the same columns.
-    fn rotating_columns(source: &Source, count: usize) -> Result<Plan> {
-        let row_blocks = source.pool.partition_columns(source.shape.columns, count)?;
+    fn rotating_columns(source: &Source, count: usize, group: Group) -> Result<Plan> {
+        let row_blocks = source.pool.partition_columns(source.shape.columns, count, group)?;
         Ok(Plan { clocks_per_epoch: row_blocks.len(), row_blocks, splits_data: true, ..Plan::default() })
     }
 

@@ -5,7 +5,7 @@
 //! `crates/runtime/src/train/recovery_policy.rs` decides whether to retry.
 //!
 //! The processes keep the data of their lanes, so nothing is read again. Lanes with their own replicas
-//! continue from their current state (`recovery/replicas.rs`); other models resume from a checkpoint, as with
+//! continue from their current state (`recovery_state/replicas.rs`); other models resume from a checkpoint, as with
 //! `--resume`.
 
 mod replicas;
@@ -55,7 +55,7 @@ pub(super) fn planned_lanes(
     if let Some(preserved) = preserved {
         return source.join_claim_barriers(comm, algorithm).map(|()| preserved);
     }
-    let plan = Plan::new(algorithm, run, source, resumed)?;
+    let plan = source.with_holders(comm, run, |group| Plan::new(algorithm, run, source, resumed, group))?;
     let cells = plan.splits_data.then_some(&plan.row_blocks[..]);
     let hosted = Placement::even(run.lanes, run.workers).lanes_of(comm.rank());
     let lanes = source.take_lanes(comm, algorithm, run, hosted, cells)?;

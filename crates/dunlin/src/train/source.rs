@@ -1,13 +1,15 @@
 //! The data of a run, shared by the ranks of a process.
 
 use super::block_pool::{self, BlockPool, ClaimOptions, Header};
-use super::fingerprint::fingerprint_of;
+use super::fingerprint::{blockwise_fingerprint, fingerprint_of, is_blockwise};
 use super::interrupt::StopToken;
 use super::lane::Lane;
 use super::lane_migration::may_migrate;
+use super::loading::with_workers;
 use super::recovery_state::RecoveryState;
 use super::tables::is_partitioned;
 use crate::algorithm::Cut;
+use crate::data::distributed::{Backup, Dataset, Group, Part};
 use crate::data::{
     Block, BlockStore, Data, DetectedFormat, Names, Schema, Scratch, Shape, shuffle_on_disk, shuffle_rows,
 };
@@ -34,6 +36,10 @@ pub struct Source {
     /// State preserved from a run that was aborted by a worker failure.
     pub(super) recovery: RecoveryState,
     pub(super) stop: StopToken,
+    /// Whether the pool has only the blocks of this rank's lanes.
+    is_distributed: bool,
+    /// Copies of blocks from which a distributed source is rebuilt after a membership change.
+    backup: Option<Backup>,
 }
 
 impl Source {
@@ -60,10 +66,88 @@ impl Source {
 
     fn from_shuffled(train: Data, test: Option<Data>, fingerprint: String) -> Source {
         let (shape, names) = (train.shape.clone(), train.names.clone());
-        let pool = BlockPool::in_memory(train, test);
-        let (detected_format, recovery, stop) =
-            (DetectedFormat::default(), RecoveryState::default(), StopToken::default());
-        Source { shape, names, pool, fingerprint, detected_format, schema: Schema::default(), recovery, stop }
+        Source::from_pool((shape, names), BlockPool::in_memory(train, test), fingerprint)
+    }
+
+    fn from_pool((shape, names): (Shape, Names), pool: BlockPool, fingerprint: String) -> Source {
+        Source {
+            shape,
+            names,
+            pool,
+            fingerprint,
+            detected_format: DetectedFormat::default(),
+            schema: Schema::default(),
+            recovery: RecoveryState::default(),
+            stop: StopToken::default(),
+            is_distributed: false,
+            backup: None,
+        }
+    }
+
+    /// Creates this rank's source from its part of a `dataset`, which `group` has loaded. A run on it must have the
+    /// same ranks and lanes, unless the group has one rank. All ranks must call this.
+    ///
+    /// The fingerprint gets the same format as an `earlier` one of the same run, if that is given. `scratch` is the
+    /// directory of on-disk data.
+    ///
+    /// # Errors
+    /// Returns an error if the disk or a rank fails, or if another rank has sent an invalid block.
+    pub fn from_dataset(
+        dataset: Dataset,
+        earlier: Option<&str>,
+        scratch: Option<&Scratch>,
+        group: Group,
+    ) -> Result<Source> {
+        if group.size() > 1 {
+            check_blocks(&dataset, group)?;
+        }
+        let Dataset { train, test, validation, schema, format, .. } = dataset;
+        let blockwise =
+            is_blockwise(&train, earlier).then(|| blockwise_fingerprint(&train, group)).transpose()?;
+        let Part { mut data, store, .. } = train;
+        let metadata = (data.shape.clone(), std::mem::take(&mut data.names));
+        let pool = match store.zip(scratch) {
+            Some((store, scratch)) => BlockPool::on_disk(store, test.and_then(|test| test.store), scratch),
+            None => BlockPool::in_memory(data, test.map(|test| test.data)),
+        };
+        let pool = match validation {
+            Some(Part { store: Some(store), .. }) => pool.with_validation_on_disk(store)?,
+            Some(Part { data, .. }) => pool.with_validation(data)?,
+            None => pool,
+        };
+        let fingerprint = blockwise.map_or_else(|| sequential_fingerprint(&pool, group), Ok)?;
+        let source = Source::from_pool(metadata, pool, fingerprint).read_as(format).with_schema(schema);
+        Ok(Source { is_distributed: group.size() > 1, ..source })
+    }
+
+    /// Attaches the copies from which [`Source::restore`] rebuilds the data.
+    pub fn with_backup(self, backup: Option<Backup>) -> Source {
+        Source { backup, ..self }
+    }
+
+    /// Rebuilds the dataset for a new `group` from the backups of the ranks' `previous` sources. Returns it with its
+    /// fingerprint, or `None` if the input must be read again. All ranks must call this.
+    ///
+    /// # Errors
+    /// Returns an error if the disk or a rank fails.
+    pub fn restore(
+        previous: Option<&Source>,
+        scratch: Option<&Scratch>,
+        group: Group,
+    ) -> Result<Option<(Dataset, String)>> {
+        let fingerprint = group.broadcast(0, Some(previous.map(|source| source.fingerprint.clone())))?;
+        let previous = previous.filter(|source| Some(&source.fingerprint) == fingerprint.as_ref());
+        let mut dataset =
+            Backup::restore(previous.and_then(|source| source.backup.as_ref()), scratch, group)?;
+        if let Some((dataset, previous)) = dataset.as_mut().zip(previous) {
+            dataset.train.data.names = previous.names.clone();
+        }
+        Ok(dataset.zip(fingerprint))
+    }
+
+    /// Calls `body` with the group of ranks that together hold all blocks of this source.
+    pub(super) fn with_holders<T>(&self, comm: &mut Comm, run: &Run, body: impl FnOnce(Group) -> T) -> T {
+        if self.is_distributed { with_workers(comm, run, body) } else { body(Group::single()) }
     }
 
     /// Creates a source from on-disk data ([`crate::data::read_to_disk`]), using files in `scratch`. The
@@ -78,24 +162,8 @@ impl Source {
     ) -> Result<Source> {
         let (Data { shape, names, .. }, store) = shuffle_on_disk(train, store, scratch)?;
         let pool = BlockPool::on_disk(store, test.map(|(_, store)| store), scratch);
-        let fingerprint = fingerprint_of(|hash| {
-            pool.for_each_block(0..pool.blocks(), &mut |block| {
-                hash(block);
-                ControlFlow::Continue(())
-            })
-        })?;
-        let (detected_format, recovery, stop) =
-            (DetectedFormat::default(), RecoveryState::default(), StopToken::default());
-        Ok(Source {
-            shape,
-            names,
-            pool,
-            fingerprint,
-            detected_format,
-            schema: Schema::default(),
-            recovery,
-            stop,
-        })
+        let fingerprint = sequential_fingerprint(&pool, Group::single())?;
+        Ok(Source::from_pool((shape, names), pool, fingerprint))
     }
 
     /// Adds validation data, for example from [`hold_out`](crate::data::hold_out). Runs report its metrics as
@@ -147,9 +215,7 @@ impl Source {
         else {
             return Ok(None);
         };
-        let (detected_format, recovery, stop) =
-            (DetectedFormat::default(), RecoveryState::default(), StopToken::default());
-        Ok(Some(Source { shape, names, pool, fingerprint, detected_format, schema, recovery, stop }))
+        Ok(Some(Source::from_pool((shape, names), pool, fingerprint).with_schema(schema)))
     }
 
     /// Attaches the detected format of the training data, which is reported in the
@@ -217,12 +283,13 @@ impl Source {
         &self.shape
     }
 
-    /// Returns the names in the training data.
+    /// Returns the names in the training data. If the ranks have loaded it together, only rank 0 has those of
+    /// categories, users and items.
     pub fn names(&self) -> &Names {
         &self.names
     }
 
-    /// Returns a hexadecimal hash of the training data and its partitioning into blocks. It is empty for a
+    /// Returns a hash of the training data and its partitioning into blocks. It is empty for a
     /// source created by [`Source::without_fingerprint`].
     pub fn fingerprint(&self) -> &str {
         &self.fingerprint
@@ -291,7 +358,8 @@ impl Source {
             splits_held_out: is_partitioned(run, algorithm),
         };
         if algorithm.plan().cut == Cut::Columns {
-            let lanes = self.pool.take_columns(algorithm, hosted, &options, &self.shape)?;
+            let take = |group: Group| self.pool.take_columns(algorithm, hosted, &options, &self.shape, group);
+            let lanes = self.with_holders(comm, run, take)?;
             comm.barrier()?; // All ranks have copied their columns.
             self.pool.release();
             return Ok(lanes);
@@ -302,6 +370,31 @@ impl Source {
         }
         Ok(lanes)
     }
+}
+
+fn sequential_fingerprint(pool: &BlockPool, group: Group) -> Result<String> {
+    fingerprint_of(|hash| {
+        pool.for_each_shared_block(group, 0..pool.blocks(), &mut |block| {
+            hash(block);
+            ControlFlow::Continue(())
+        })
+    })
+}
+
+/// Checks the indices in this rank's blocks, whose rows came from the network.
+fn check_blocks(dataset: &Dataset, group: Group) -> Result<()> {
+    let shape = &dataset.train.data.shape;
+    for (list, part) in dataset.parts().into_iter().enumerate().filter_map(|(list, part)| Some((list, part?)))
+    {
+        for index in group.local_blocks(part.data.blocks.len()) {
+            if let Some(problem) = part.block(index)?.fault(shape, &(0..shape.columns), list > 0) {
+                return Err(Error::Damaged(format!(
+                    "received an invalid block while loading the data: {problem}"
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! Staging of input files that exist only on rank 0.
+//! Staging of input files that exist only on rank 0, for inputs that every rank reads in full: small ones, and
+//! formats that cannot be split.
 //!
-//! Ranks forward the files along a chain, so that each connection carries them once. Files are copied rather
-//! than blocks because a model may inspect all data before lanes take their blocks.
+//! Ranks forward the files along a chain, so that each connection carries them once.
 //!
 //! ```text
 //! rank 0 ── chunk ──▶ rank 2 ── chunk ──▶ rank 3 ── chunk ──▶ ...    each rank forwards, writes and acknowledges

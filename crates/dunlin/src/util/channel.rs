@@ -24,6 +24,8 @@ pub const SCHEDULE: Channel = Channel(Channel::USER.0 + 6);
 pub const FILES: Channel = Channel(Channel::USER.0 + 9);
 /// Staged input files.
 pub const STAGING: Channel = Channel(Channel::USER.0 + 12);
+/// Dictionaries, statistics and rows that ranks exchange while they load the data.
+pub const LOADING: Channel = Channel(Channel::USER.0 + 13);
 /// Progress announcements of workers under replica strategies.
 pub const PROGRESS: Channel = Channel(Channel::USER.0 + 11);
 /// Messages between replicas.

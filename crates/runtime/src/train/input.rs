@@ -1,18 +1,20 @@
 //! Loads the training, validation and test data of a run.
 
+use super::partitioned::InputFiles;
 use crate::console::log_line;
 use crate::output_paths::invalid_out_dir;
-use dunlin::checkpoint::run_metadata::RunMetadata;
-use dunlin::data::{
-    Data, Kind, Loaded, Notes, Reader, Scratch, Shape, describe_data, hold_out, hold_out_on_disk,
-};
+use dunlin::checkpoint::{self, run_metadata::RunMetadata};
+use dunlin::data::distributed::{Backup, Dataset, Group, Inputs, Report};
+use dunlin::data::{Kind, Notes, Reader, Scratch, Shape};
 use dunlin::run::Run;
+use dunlin::run::memory::scratch_folder;
 use dunlin::train::Source;
+use dunlin::train::loading::load_on_threads;
 use dunlin::{Error, Result};
 use dunlin_report::format::{file_list, plural};
 use std::path::Path;
 
-/// Loads the data of `run`.
+/// Loads all data of `run` into this process.
 ///
 /// If `log_warnings` is set, warnings about unusable data go to standard error. If `log_format` is set, so
 /// does the detected format of the training data, which only one rank needs to log.
@@ -20,76 +22,150 @@ use std::path::Path;
 /// # Errors
 /// Returns an error if the data cannot be read or parsed.
 pub fn load_source(run: &Run, log_warnings: bool, log_format: bool) -> Result<Source> {
-    if let Some(packed) = Source::packed(Path::new(&run.train))? {
-        let conflicts = [("--test", run.test.is_some()), ("--memory", run.memory.is_some())];
-        return match conflicts.iter().find(|(_, is_given)| *is_given) {
-            None => Ok(packed),
-            Some((flag, _)) => {
-                let text = "this file is already split into blocks for a run; remove the flag";
-                Err(Error::Usage(format!("{flag} with {}: {text}", run.train)))
-            }
-        };
-    }
-    let read = if run.memory.is_some() { source_on_disk } else { source_in_memory };
-    let reader = Reader::new(&run.read);
-    let source = read(run, reader, log_warnings, log_format);
-    let Some(expected) = resumed_fingerprint(run) else { return source };
-    let has_expected_fingerprint =
-        |source: &Result<Source>| source.as_ref().is_ok_and(|source| source.fingerprint() == expected);
-    if has_expected_fingerprint(&source) || run.train.lines().chain(run.test.as_deref()).any(is_stream) {
-        return source;
-    }
-    let legacy = read(run, reader.with_legacy_rules(), false, false);
-    if !has_expected_fingerprint(&legacy) {
-        return source;
-    }
-    if log_warnings {
-        log_line(
-            "dunlin: warning: an earlier release started this run and inferred different column types or classes; the run keeps them. \
-             Train a new model to use the corrected ones",
-        );
-    }
-    legacy
+    let resumed = resumed_fingerprint(run);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(run.workers);
+    Loader { run, resumed: resumed.as_deref(), log_warnings, log_format, keeps_backup: false }
+        .load_all(threads)
 }
 
-/// Returns the fingerprint of the training data of the run that is being resumed.
-fn resumed_fingerprint(run: &Run) -> Option<String> {
+/// Returns the fingerprint of the training data of the run that is being resumed. It is empty for a run of a
+/// release that stored it only in checkpoints.
+pub(super) fn resumed_fingerprint(run: &Run) -> Option<String> {
     let out = run.out.as_deref().filter(|_| run.resume)?;
-    RunMetadata::read(out, dunlin_models::MODELS).ok()??.data
+    let stored =
+        RunMetadata::read(out, dunlin_models::MODELS).ok().flatten().and_then(|metadata| metadata.data);
+    stored.or_else(|| checkpoint::any(out).then(String::new))
+}
+
+/// The options for loading the data of a run.
+#[derive(Clone, Copy)]
+pub(super) struct Loader<'a> {
+    pub(super) run: &'a Run,
+    /// The result of [`resumed_fingerprint`] on rank 0.
+    pub(super) resumed: Option<&'a str>,
+    pub(super) log_warnings: bool,
+    pub(super) log_format: bool,
+    /// Whether to keep copies of the blocks for recovery.
+    pub(super) keeps_backup: bool,
+}
+
+/// A function that reads a dataset with the given reader, into the given directory or into memory.
+type Read<'a> = &'a dyn Fn(Reader, Option<&Scratch>) -> Result<(Dataset, Report)>;
+
+impl Loader<'_> {
+    /// Loads all data into this process, on up to `threads` threads.
+    pub(super) fn load_all(self, threads: usize) -> Result<Source> {
+        let run = self.run;
+        if let Some(packed) = Source::packed(Path::new(&run.train))? {
+            let conflicts = [("--test", run.test.is_some()), ("--memory", run.memory.is_some())];
+            return match conflicts.iter().find(|(_, is_given)| *is_given) {
+                None => Ok(packed),
+                Some((flag, _)) => {
+                    let text = "this file is already split into blocks for a run; remove the flag";
+                    Err(Error::Usage(format!("{flag} with {}: {text}", run.train)))
+                }
+            };
+        }
+        let whole = (Inputs::Source(&run.train), run.test.as_deref().map(Inputs::Source));
+        let is_parallel = threads > 1 && InputFiles::are_worth_splitting(run)?;
+        self.load(Group::single(), &|reader, scratch| match is_parallel {
+            false => Dataset::load(reader, whole, run.held_out(), scratch, Group::single()),
+            true => load_on_threads(threads, &|group| {
+                let changed =
+                    || Error::Data(format!("{} changed while it was being read", file_list(&run.train)));
+                let files = InputFiles::list(run, None, group)?.ok_or_else(changed)?;
+                Dataset::load(reader, files.inputs(), run.held_out(), scratch, group)
+            }),
+        })
+    }
+
+    /// Loads this rank's part of the `files`. All ranks of `group` must call this.
+    pub(super) fn load_part(self, files: &InputFiles, group: Group) -> Result<Source> {
+        self.load(group, &|reader, scratch| {
+            Dataset::load(reader, files.inputs(), self.run.held_out(), scratch, group)
+        })
+    }
+
+    /// Rebuilds this rank's part from the backups of the `previous` sources, if they cover all blocks. All ranks of
+    /// `group` must call this.
+    pub(super) fn restore_part(self, previous: Option<&Source>, group: Group) -> Result<Option<Source>> {
+        let scratch = self.scratch()?;
+        let Some((dataset, fingerprint)) = Source::restore(previous, scratch.as_ref(), group)? else {
+            return Ok(None);
+        };
+        Loader { resumed: Some(&fingerprint), ..self }.to_source(dataset, scratch.as_ref(), group).map(Some)
+    }
+
+    /// Loads the data. If it differs from that of the resumed run, tries the inference rules of earlier releases.
+    fn load(self, group: Group, read: Read) -> Result<Source> {
+        let (run, scratch) = (self.run, self.scratch()?);
+        let reader = Reader::new(&run.read);
+        let source = read(reader, scratch.as_ref()).and_then(|(dataset, report)| {
+            self.log(&dataset, &report);
+            self.to_source(dataset, scratch.as_ref(), group)
+        });
+        let Some(expected) = self.resumed.filter(|fingerprint| !fingerprint.is_empty()) else {
+            return source;
+        };
+        let may_retry = match &source {
+            Ok(source) => source.fingerprint() != expected,
+            Err(error) => error.status() == Error::Data(String::new()).status(),
+        };
+        if !may_retry || run.train.lines().chain(run.test.as_deref()).any(is_stream) {
+            return source;
+        }
+        let legacy = read(reader.with_legacy_rules(), scratch.as_ref());
+        match legacy.and_then(|(dataset, _)| self.to_source(dataset, scratch.as_ref(), group)) {
+            Ok(legacy) if legacy.fingerprint() == expected => {
+                if self.log_warnings {
+                    log_line(
+                        "dunlin: warning: an earlier release started this run and inferred different column types or classes; the run \
+                         keeps them. Train a new model to use the corrected ones",
+                    );
+                }
+                Ok(legacy)
+            }
+            _ => source,
+        }
+    }
+
+    fn to_source(self, dataset: Dataset, scratch: Option<&Scratch>, group: Group) -> Result<Source> {
+        let keeps_backup = self.keeps_backup && group.size() > 1;
+        let backup = keeps_backup
+            .then(|| Backup::create(&dataset, &Scratch::new(&scratch_folder()), group))
+            .transpose()?;
+        // Order logs store the fingerprint in the format that all releases use.
+        let has_order_log = self.run.log_order.is_some() || self.run.replay.is_some();
+        let earlier = self.resumed.or(has_order_log.then_some(""));
+        Ok(Source::from_dataset(dataset, earlier, scratch, group)?.with_backup(backup))
+    }
+
+    /// Returns the directory for data that stays on disk, which is the run directory if there is one.
+    fn scratch(self) -> Result<Option<Scratch>> {
+        match (&self.run.out, self.run.memory) {
+            (_, None) => Ok(None),
+            (None, Some(_)) => Ok(Some(Scratch::new(&scratch_folder()))),
+            (Some(out), Some(_)) => {
+                let created = std::fs::create_dir_all(out)
+                    .map_err(Error::io(format!("cannot create {}", out.display())));
+                created.map(|()| Some(Scratch::new(out))).map_err(|error| invalid_out_dir(out, error))
+            }
+        }
+    }
+
+    fn log(self, dataset: &Dataset, report: &Report) {
+        if self.log_format {
+            log_line(&format!("dunlin: {}: {}", file_list(&self.run.train), report.description));
+            log_validation_size(&report.full_shape, &dataset.train.data.shape);
+        }
+        if let Some(test) = self.run.test.as_ref().filter(|_| self.log_warnings) {
+            log_data_warnings(test, &report.test_notes);
+        }
+    }
 }
 
 fn is_stream(source: &str) -> bool {
     source == "-" || std::fs::metadata(source).is_ok_and(|found| !found.is_file() && !found.is_dir())
-}
-
-fn source_in_memory(run: &Run, reader: Reader, log_warnings: bool, log_format: bool) -> Result<Source> {
-    let Loaded { data: train, notes, schema, .. } = reader.read(&run.train)?;
-    if log_format {
-        log_line(&format!("dunlin: {}: {}", file_list(&run.train), describe_data(&train, &notes)));
-    }
-    let full_shape = train.shape.clone();
-    let (train, validation) = match run.held_out() {
-        None => (train, None),
-        Some(split) => hold_out(train, split, &run.read).map(|(train, held_out)| (train, Some(held_out)))?,
-    };
-    if log_format {
-        log_validation_size(&full_shape, &train.shape);
-    }
-    let test: Option<Data> = match &run.test {
-        None => None,
-        Some(test) => {
-            let Loaded { data, notes, .. } = reader.for_evaluation(&train, &schema).read(test)?;
-            if log_warnings {
-                log_data_warnings(test, &notes);
-            }
-            Some(data)
-        }
-    };
-    let source = Source::new(train, test).read_as(notes.understood).with_schema(schema);
-    match validation {
-        Some(held_out) => source.validated_on(held_out),
-        None => Ok(source),
-    }
 }
 
 /// Logs the size of the validation split, given the shapes before and after it was held out.
@@ -107,48 +183,4 @@ fn log_validation_size(full_shape: &Shape, remaining: &Shape) {
 /// Logs the warnings from reading `test`, such as values that do not occur in the training data.
 pub fn log_data_warnings(test: &str, notes: &Notes) {
     notes.warnings().iter().for_each(|warning| log_line(&format!("dunlin: {}: {warning}", file_list(test))));
-}
-
-/// Loads data that stays on disk, in the run directory if there is one.
-fn source_on_disk(run: &Run, reader: Reader, log_warnings: bool, log_format: bool) -> Result<Source> {
-    let directory = match &run.out {
-        None => dunlin::run::memory::scratch_folder(),
-        Some(out) => {
-            let created =
-                std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())));
-            created.map_err(|error| invalid_out_dir(out, error))?;
-            out.clone()
-        }
-    };
-    let scratch = Scratch::new(&directory);
-    let (Loaded { data: train, notes, schema, .. }, blocks) = reader.read_to_disk(&run.train, &scratch)?;
-    if log_format {
-        log_line(&format!("dunlin: {}: {}", file_list(&run.train), describe_data(&train, &notes)));
-    }
-    let full_shape = train.shape.clone();
-    let ((train, blocks), validation) = match run.held_out() {
-        None => ((train, blocks), None),
-        Some(split) => hold_out_on_disk((train, blocks), split, &scratch)
-            .map(|(remaining, held_out)| (remaining, Some(held_out)))?,
-    };
-    if log_format {
-        log_validation_size(&full_shape, &train.shape);
-    }
-    let test = match &run.test {
-        None => None,
-        Some(test) => {
-            let (Loaded { data, notes, .. }, blocks) =
-                reader.for_evaluation(&train, &schema).read_to_disk(test, &scratch)?;
-            if log_warnings {
-                log_data_warnings(test, &notes);
-            }
-            Some((data, blocks))
-        }
-    };
-    let source =
-        Source::on_disk((train, blocks), test, &scratch)?.read_as(notes.understood).with_schema(schema);
-    match validation {
-        Some(held_out) => source.validated_on_disk(held_out),
-        None => Ok(source),
-    }
 }

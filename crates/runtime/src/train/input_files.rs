@@ -1,4 +1,4 @@
-//! Comparison of a worker's input files with the leader's. A run trains on the leader's files only.
+//! Comparison of a worker's input files with the leader's, for runs in which every rank reads all of them.
 
 use dunlin::data::{ReadOptions, source_files};
 use dunlin::run::Run;
@@ -33,8 +33,8 @@ impl Inputs {
             let is_read = reads_own_copy && self.0.contains_key(&*file.to_string_lossy());
             if !is_read && !known.contains(&checksum_of_input(&file)?) {
                 return Err(Error::Data(format!(
-                    "{} holds data that rank 0 does not have, which training would skip; a dataset cannot be split across hosts, \
-                     so put all of its files on rank 0 and keep the same copy or none on the other hosts",
+                    "{} holds data that rank 0 does not have, which training would skip; hosts can hold different parts only \
+                     of a table, svmlight or ratings dataset, at the same path and from the start of the run",
                     file.display()
                 )));
             }

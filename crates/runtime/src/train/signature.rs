@@ -7,6 +7,7 @@ use dunlin::table::io::checksum;
 use dunlin::{Error, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::path::Path;
 
 /// A digest for each option, keyed by the name that error messages use.
 pub(crate) struct Signature(BTreeMap<String, String>);
@@ -50,7 +51,8 @@ impl Signature {
     }
 
     /// Returns the signature of the flags, the run directory and the input files. Inputs that this host lacks
-    /// are omitted, because it receives copies of them from the leader.
+    /// are omitted, and so are directories and patterns, of which hosts may hold different parts. Both are checked
+    /// when the data is loaded.
     pub(crate) fn with_data(run: &Run) -> Signature {
         let mut signature = Signature::from_flags(run);
         // Hosts may mount the shared disk at different paths.
@@ -58,6 +60,7 @@ impl Signature {
         signature.insert("--out", &json!(directory));
         for (name, source) in [("the training data", Some(&run.train)), ("the test data", run.test.as_ref())]
         {
+            let source = source.filter(|source| source.lines().all(|line| Path::new(line).is_file()));
             let Some(Ok(files)) = source.map(|source| source_files(source, &run.read)) else { continue };
             if let Ok(checksums) =
                 files.iter().map(|file| checksum_of_input(file)).collect::<Result<Vec<_>>>()

@@ -1,5 +1,6 @@
 //! A validated run configuration, and the steps that lead from it to the training job.
 
+use super::partitioned::InputFiles;
 use super::{Output, load_source};
 use crate::cluster::{ClusterOptions, ClusterSpec};
 use crate::console::log_line;
@@ -113,8 +114,12 @@ impl ValidatedRun {
         if let (Some(out), false) = (&run.out, self.is_multi_host()) {
             output_paths::check_directory("--out", out)?;
         }
-        // In a multi-host run, each process loads the data that rank 0 specifies.
-        let source = if self.is_multi_host() { None } else { Some(load_source(run, true, log_format)?) };
+        // In a multi-host run, the ranks load the data that rank 0 specifies. Local processes share a large input.
+        let is_loaded_by_ranks = self.is_multi_host()
+            || matches!(self.backend, ClusterSpec::Processes)
+                && self.single_worker.is_none()
+                && InputFiles::are_worth_splitting(run)?;
+        let source = if is_loaded_by_ranks { None } else { Some(load_source(run, true, log_format)?) };
         if let Some(source) = &source {
             if self.single_worker.is_some()
                 && !model.gains_from_workers(&run.settings, Some(source.shape()))?

@@ -6,6 +6,7 @@
 
 use super::Signature;
 use super::input_files::{Inputs, mismatch};
+use super::partitioned::Manifests;
 use crate::console::log_line;
 use crate::control::RunControl;
 use dunlin::comm::rendezvous::environment::host_name;
@@ -64,15 +65,29 @@ impl Validation {
         }
         let inputs: Inputs = comm.broadcast(0, Message::default())?.head()?;
         let Some(local) = self.control.validation().unchecked.clone() else { return Ok(()) };
-        inputs.check_nothing_skipped([run, &local]).map_err(|error| match self.has_started {
-            true => self.reject(comm, error),
-            // Starting without this worker would train on a part of the dataset.
-            false => with_host(comm, &error),
-        })?;
+        inputs.check_nothing_skipped([run, &local]).map_err(|error| self.reject_extra_data(comm, error))?;
         let checked = inputs.check_test_files(run).and_then(|()| self.check_flags(&local, run));
         checked.map_err(|error| self.reject(comm, error))?;
         self.control.validation().unchecked = None;
         Ok(())
+    }
+
+    /// Compares this worker's flags and files with those of the leader's `run`, which loads its data in parts.
+    pub(super) fn check_partitioned(&self, comm: &Comm, run: &Run, manifests: &Manifests) -> Result<()> {
+        let Some(local) = self.control.validation().unchecked.clone().filter(|_| comm.rank() > 0) else {
+            return Ok(());
+        };
+        let checked = manifests.check_complete(run).and_then(|()| manifests.check_complete(&local));
+        checked.map_err(|error| self.reject_extra_data(comm, error))?;
+        self.check_flags(&local, run).map_err(|error| self.reject(comm, error))?;
+        self.control.validation().unchecked = None;
+        Ok(())
+    }
+
+    /// Returns the error for a worker that has data which training would skip.
+    fn reject_extra_data(&self, comm: &Comm, error: Error) -> Error {
+        // Starting without this worker would train on a part of the dataset.
+        if self.has_started { self.reject(comm, error) } else { with_host(comm, &error) }
     }
 
     fn check_flags(&self, local: &Run, run: &Run) -> Result<()> {

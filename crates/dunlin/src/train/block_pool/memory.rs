@@ -4,7 +4,7 @@
 use super::block_file::BlockRef;
 use super::{ClaimOptions, consumed_error, lock};
 use crate::Result;
-use crate::data::{Block, Data, extract_columns};
+use crate::data::{Block, Data};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::train::block_cache::Blocks;
@@ -156,31 +156,14 @@ impl InMemory {
         })
     }
 
-    /// Builds a lane from its column range, across all rows. `columns` is the total number of columns. The
-    /// rows stay in the pool for other lanes.
-    pub(super) fn take_columns(
+    /// Builds a lane from `block`, which holds its column range across all rows.
+    pub(super) fn column_lane(
         &self,
         algorithm: &dyn DynAlgorithm,
         lane: usize,
         options: &ClaimOptions,
-        columns: usize,
+        mut block: Block,
     ) -> Result<Lane> {
-        let mut block = {
-            let (train, lane_columns, id) =
-                (lock(&self.train), share(columns, options.lanes, lane), lane as u32);
-            // Keep only this lane's columns of blocks that are read from a file.
-            let mut parts = Vec::new();
-            for slot in train.iter().filter(|slot| matches!(slot, Slot::Disk(_))) {
-                parts.push(slot.read(|block| extract_columns(&[block], lane_columns.clone(), id))??);
-            }
-            let resident = train
-                .iter()
-                .filter_map(|slot| if let Slot::Memory(block) = slot { Some(block) } else { None });
-            match parts.is_empty() {
-                true => extract_columns(&resident.collect::<Vec<_>>(), lane_columns, id)?,
-                false => extract_columns(&parts.iter().collect::<Vec<_>>(), 0..lane_columns.len(), id)?,
-            }
-        };
         algorithm.arrange(&mut block, options.seed);
         Ok(Lane {
             number: lane,

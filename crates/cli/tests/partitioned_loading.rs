@@ -1,0 +1,106 @@
+//! Tests of runs in which each rank parses only a part of the input. The model must be bitwise identical to
+//! that of one worker.
+
+use crate::common::{RunningProcess, TestDir, addresses, assert_contains};
+use rustix::process::Signal;
+
+/// Returns a table with numeric and categorical columns, of about 40 bytes per row.
+fn table(seed: u64, rows: usize) -> String {
+    let mut rng = dunlin::rng::stream(seed, "table", &[]);
+    let row = |_| {
+        let (x, shop, city) = (rng.normal(), rng.below(400), rng.below(9));
+        let label = u8::from(x + (shop % 2) as f64 + rng.normal() > 0.5);
+        format!("{x:.6},{:.6},shop number {shop},city {city},{label}\n", rng.normal())
+    };
+    "x,y,shop,city,label\n".to_string() + &(0..rows).map(row).collect::<String>()
+}
+
+/// Creates a host with the given parts of a table in `data/`.
+fn host(parts: &[u64], rows: usize) -> TestDir {
+    let dir = TestDir::new();
+    std::fs::create_dir(dir.path("data")).unwrap();
+    for part in parts {
+        dir.write(&format!("data/part-{part}.csv"), table(*part, rows));
+    }
+    dir
+}
+
+/// Starts one rank of `line` on each host.
+fn start(hosts: &[TestDir], line: &str) -> Vec<RunningProcess> {
+    let list = addresses(hosts.len()).join("\n");
+    let start = |(rank, host): (usize, &TestDir)| {
+        host.write("hosts.txt", &list).start_line(&format!("{line} --cluster hosts:hosts.txt --rank {rank}"))
+    };
+    hosts.iter().enumerate().map(start).collect()
+}
+
+#[test]
+fn processes_and_threads_train_the_model_of_one_worker() {
+    let dir = host(&[0, 1], 30_000);
+    dir.write("test.csv", table(9, 500));
+    for (name, flags) in [
+        ("logistic", "--validation 0.1"),
+        ("logistic", "--hash-bits 8 --memory 200MB"),
+        ("mlp", "--set hidden=4 --set batch=6000"),
+        ("lasso", "--label x --strategy scheduled"),
+    ] {
+        let line = format!(
+            "train {name} --train data --test test.csv --categorical shop,city --lanes 3 --epochs 2 {flags}"
+        );
+        let train = |cluster: &str| {
+            let metrics =
+                dir.run_line(&format!("{line} {cluster} --json --out run")).assert_exit(0).json()["metrics"]
+                    .take();
+            let result = (metrics, dir.model("run"), dir.text("run/names.json"));
+            std::fs::remove_dir_all(dir.path("run")).unwrap();
+            result
+        };
+        let expected = train("--workers 1");
+        assert!(train("--workers 3 --cluster processes") == expected, "{line}");
+        assert!(train("--workers 2 --cluster threads") == expected, "{line}");
+    }
+}
+
+#[test]
+fn hosts_may_hold_different_parts() {
+    let line = "train logistic --train data --categorical shop,city --lanes 3 --epochs 3 --out run";
+    let (hosts, all) =
+        ([&[][..], &[0, 2, 3], &[1, 3, 10]].map(|parts| host(parts, 500)), host(&[0, 1, 2, 3, 10], 500));
+    start(&hosts, line).into_iter().for_each(|rank| drop(rank.wait().assert_exit(0)));
+    all.run_line(line).assert_exit(0);
+    assert!(hosts[0].model("run") == all.model("run"));
+}
+
+#[test]
+fn different_files_with_one_name_are_rejected() {
+    let hosts = [host(&[0], 500), host(&[1], 500)];
+    hosts[1].write("data/part-0.csv", table(2, 500));
+    for rank in start(&hosts, "train logistic --train data --categorical shop,city") {
+        rank.wait().assert_exit(2).assert_error(&["rank 1 on the host", "data/part-0.csv differs"]);
+    }
+}
+
+#[test]
+fn recovery_uses_copies_of_the_blocks_and_names_files_that_are_lost() {
+    let line = "train logistic --train data --categorical shop,city --lanes 4 --set tolerance=1e-12 --set solver=dual --epochs 30";
+    let slow = format!("{line} --slow random:1:10 --checkpoint-epochs 1 --out run");
+    let all = host(&[0, 1, 2, 3], 500);
+    all.run_line(&format!("{line} --out run")).assert_exit(0);
+    // Ranks 1 and 3 keep copies for each other.
+    for failed in [&[1][..], &[1, 3]] {
+        let hosts = [0, 1, 2, 3].map(|part| host(&[part], 500));
+        let mut ranks = start(&hosts, &slow);
+        ranks[0].wait_for_stderr("epoch    3 ");
+        failed.iter().for_each(|rank| ranks[*rank].signal(Signal::STOP));
+        failed.iter().for_each(|rank| ranks[*rank].signal(Signal::KILL));
+        let leader = ranks.remove(0).wait();
+        if failed.len() == 1 {
+            assert_contains(&leader.assert_exit(0).err, "recovering with the surviving workers");
+            assert!(hosts[0].model("run") == all.model("run"));
+        } else {
+            leader
+                .assert_exit(2)
+                .assert_error(&["no remaining host has", "data/part-1.csv, data/part-3.csv"]);
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The choice between the two ways in which the processes of a run load its data.
+//!
+//! With *partitioned* loading, each rank parses a part of the input and keeps only its own blocks. With
+//! *replicated* loading, each rank reads all of it. Both give the same blocks. Replicated loading is used for
+//! small inputs and for formats that cannot be split.
+
+use super::input::Loader;
+use super::input_files::mismatch;
+use super::validation::Validation;
+use crate::console::log_line;
+use crate::control::RunControl;
+use dunlin::comm::Comm;
+use dunlin::data::distributed::{FileSet, Group, Inputs, Manifest};
+use dunlin::run::Run;
+use dunlin::train::Source;
+use dunlin::train::loading::with_group;
+use dunlin::{Error, Result};
+use serde::{Deserialize, Serialize};
+
+/// The total size of the input files above which loading is partitioned.
+const MAX_REPLICATED_BYTES: u64 = 2 << 20;
+
+/// The way in which a run loads its data. It stays fixed when workers fail or join, so the dataset cannot change.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Loading {
+    Replicated,
+    Partitioned(Manifests),
+}
+
+/// The files of a run that loads its data in parts.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Manifests {
+    train: Manifest,
+    test: Option<Manifest>,
+}
+
+impl Manifests {
+    /// Checks that the sources of `run` select no other files on this host.
+    pub(super) fn check_complete(&self, run: &Run) -> Result<()> {
+        let manifests: Vec<&Manifest> = std::iter::once(&self.train).chain(&self.test).collect();
+        std::iter::once(&run.train)
+            .chain(&run.test)
+            .try_for_each(|source| Manifest::check_complete(&manifests, source))
+    }
+}
+
+/// The training and test files of all hosts.
+pub(super) struct InputFiles {
+    train: FileSet,
+    test: Option<FileSet>,
+}
+
+impl InputFiles {
+    /// Lists the files of `run`, or only those in `manifests`. Returns `None` unless all of its data are in files.
+    pub(super) fn list(run: &Run, manifests: Option<&Manifests>, group: Group) -> Result<Option<InputFiles>> {
+        let Some(train) = FileSet::list(&run.train, manifests.map(|known| &known.train), group)? else {
+            return Ok(None);
+        };
+        let Some(test) = &run.test else { return Ok(Some(InputFiles { train, test: None })) };
+        let test = FileSet::list(test, manifests.and_then(|known| known.test.as_ref()), group)?;
+        Ok(test.map(|test| InputFiles { train, test: Some(test) }))
+    }
+
+    /// Returns whether the ranks of `run` on this host would partition the loading.
+    pub(super) fn are_worth_splitting(run: &Run) -> Result<bool> {
+        let files = InputFiles::list(run, None, Group::single())?;
+        files.map_or(Ok(false), |files| files.should_split(run, Group::single()))
+    }
+
+    fn should_split(&self, run: &Run, group: Group) -> Result<bool> {
+        let is_large = self.sets().map(FileSet::bytes).sum::<u64>() > MAX_REPLICATED_BYTES;
+        let mut should_split = is_large || self.sets().any(FileSet::is_spread);
+        for set in self.sets() {
+            should_split = should_split && set.is_splittable(&run.read, group)?;
+        }
+        Ok(should_split)
+    }
+
+    fn sets(&self) -> impl Iterator<Item = &FileSet> {
+        std::iter::once(&self.train).chain(&self.test)
+    }
+
+    pub(super) fn inputs(&self) -> (Inputs<'_>, Option<Inputs<'_>>) {
+        (Inputs::Files(&self.train), self.test.as_ref().map(Inputs::Files))
+    }
+}
+
+/// Loads this rank's part of the data, or returns `None` if loading is replicated. `previous` is this process's
+/// source before a restart. All ranks must call this.
+pub(super) fn load(
+    loader: Loader,
+    comm: &mut Comm,
+    previous: Option<&Source>,
+    validation: Option<&Validation>,
+    control: &RunControl,
+) -> Result<Option<Source>> {
+    let (run, known) = (loader.run, control.validation().loading.clone());
+    let earlier = with_group(comm, run, |group| {
+        group.all_reduce(known, |first, later| *first = first.take().or(later))
+    })?;
+    let (loading, files) = match earlier {
+        Some(loading) => (loading, None),
+        None => with_group(comm, run, |group| choose(run, group))?,
+    };
+    control.validation().loading = Some(loading.clone());
+    let Loading::Partitioned(manifests) = loading else { return Ok(None) };
+    files.iter().try_for_each(|files| check_copies(files, comm, run, validation))?;
+    validation.map_or(Ok(()), |validation| validation.check_partitioned(comm, run, &manifests))?;
+    previous.inspect(|previous| previous.forget_lanes());
+    let files = match files {
+        Some(files) => files,
+        None => {
+            if let Some(restored) = with_group(comm, run, |group| loader.restore_part(previous, group))? {
+                return Ok(Some(restored));
+            }
+            if comm.rank() == 0 {
+                log_line(
+                    "dunlin: reading the input files again, because the remaining workers lack a copy of some data",
+                );
+            }
+            let files = with_group(comm, run, |group| InputFiles::list(run, Some(&manifests), group))?;
+            let files = files.ok_or_else(|| mismatch("training", &run.train))?;
+            check_copies(&files, comm, run, validation)?;
+            files
+        }
+    };
+    with_group(comm, run, |group| loader.load_part(&files, group)).map(Some)
+}
+
+/// Decides how a new run loads its data, and returns its files if that is in parts.
+fn choose(run: &Run, group: Group) -> Result<(Loading, Option<InputFiles>)> {
+    match InputFiles::list(run, None, group)? {
+        Some(files) if files.should_split(run, group)? => {
+            let manifests =
+                Manifests { train: files.train.manifest(), test: files.test.as_ref().map(FileSet::manifest) };
+            Ok((Loading::Partitioned(manifests), Some(files)))
+        }
+        _ => Ok((Loading::Replicated, None)),
+    }
+}
+
+/// Rejects a rank whose copy of a file differs from that of a lower rank. All ranks must call this.
+fn check_copies(
+    files: &InputFiles,
+    comm: &mut Comm,
+    run: &Run,
+    validation: Option<&Validation>,
+) -> Result<()> {
+    for (kind, set) in ["training", "test"].into_iter().zip(files.sets()) {
+        let Some(file) = with_group(comm, run, |group| set.find_differing_copy(group))? else { continue };
+        let error = Error::Data(format!(
+            "the {kind} data in {file} differs from that of another host; files with the same name must be identical, so give \
+             different parts different names"
+        ));
+        return Err(match validation {
+            Some(validation) => validation.reject(comm, error),
+            None => error,
+        });
+    }
+    Ok(())
+}
