@@ -24,19 +24,10 @@ pub(super) fn is_date(field: &str) -> bool {
 
 /// Parses a date in years 1 to 9999 as days since 1970-01-01. Returns `None` if it is invalid.
 pub(crate) fn days(text: &str) -> Option<i64> {
-    let mut parts = text.split(['-', '/']).map(|part| part.parse::<u16>().ok().map(i64::from));
+    let mut parts = text.split(['-', '/']).map(|part| part.parse::<u16>().ok());
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
-    let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    let february = if is_leap { 29 } else { 28 };
-    let lengths = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    let in_range = (1..=9999).contains(&year) && (1..=12).contains(&month) && parts.next().is_none();
-    if !in_range || day < 1 || day > lengths[month as usize - 1] {
-        return None;
-    }
-    let previous_years = year - 1;
-    let leap_days = previous_years / 4 - previous_years / 100 + previous_years / 400;
-    let days_before_month: i64 = lengths[..month as usize - 1].iter().sum();
-    Some(previous_years * 365 + leap_days + days_before_month + day - 1 - 719_162)
+    let date = chrono::NaiveDate::from_ymd_opt(year.into(), month.into(), day.into())?;
+    ((1..=9999).contains(&year) && parts.next().is_none()).then(|| date.to_epoch_days().into())
 }
 
 /// Parses 13:45, 13:45:10 or 13:45:10.250 as milliseconds since midnight.
