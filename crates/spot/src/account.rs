@@ -65,9 +65,9 @@ impl<'a> Account<'a> {
         self.spend(to, cost, step.change())
     }
 
-    /// Accounts for an interval whose layout change costs `cost_ms`. A migration that interrupts an
-    /// unfinished one replaces it and adds a restart. The initial start is free because every policy incurs
-    /// it.
+    /// Accounts for an interval whose layout change costs `cost_ms`. If an earlier migration is still
+    /// unfinished, the new one replaces it and also pays for a restart. The first start of a run is not
+    /// charged, because it costs every policy the same.
     pub fn spend(&mut self, to: Layout, cost_ms: f64, change: Change) -> Spent {
         let cost_ms = if self.started { cost_ms } else { 0.0 };
         self.started |= !to.is_idle();

@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[doc(alias = "CostModelVariant")]
 pub enum Rules {
-    /// Parcae's published model, including its quirks.
+    /// Parcae's cost model, exactly as its released code computes it.
     #[default]
     Published,
     /// A model of an efficient implementation; see [`corrected_rules`].
@@ -97,15 +97,15 @@ struct Stages {
     cut: Vec<std::ops::Range<usize>>,
     /// Time to copy each stage's state, in milliseconds.
     copy_ms: Vec<f64>,
-    /// The distinct copy times in ascending order, starting with 0. `copy_time_index` holds each stage's
-    /// index into them.
+    /// The distinct copy times in ascending order, starting with 0. For each stage, `copy_time_index` holds
+    /// the index of its copy time in this list.
     copy_times: Vec<f64>,
     copy_time_index: Vec<usize>,
     /// The longest copy time.
     max_copy_ms: f64,
     /// The sum of all copy times.
     total_copy_ms: f64,
-    /// Bytes of state up to the end of each stage.
+    /// For each stage, the total bytes of state in that stage and all earlier ones.
     ends: Vec<f64>,
 }
 
@@ -158,8 +158,8 @@ impl CostModel {
         CostModel { releases_unused: true, ..self }
     }
 
-    /// Returns the number of ready machines after `lost` of `machines` are preempted, of which `hit` were
-    /// active in `from`.
+    /// Returns the number of machines that a new layout can use without waiting for a rendezvous, after
+    /// `lost` of `machines` are preempted. `hit` of the preempted machines were active in `from`.
     pub(crate) fn ready(&self, machines: u32, lost: u32, hit: u32, from: Layout) -> u32 {
         if self.releases_unused { from.machines().saturating_sub(hit) } else { machines.saturating_sub(lost) }
     }
@@ -179,8 +179,8 @@ impl CostModel {
         &self.chances
     }
 
-    /// Returns G(D, P, change), the time to create a layout's communication groups. Corrected rules create
-    /// them in advance and charge only the fixed part.
+    /// Returns the time to create a layout's communication groups, in milliseconds. Corrected rules create
+    /// the groups in advance and charge only the part that does not depend on the layout.
     pub fn groups_ms(&self, layout: Layout, change: Change) -> f64 {
         if self.rules == Rules::Corrected {
             return self.profile.costs.base_group_ms;
@@ -203,8 +203,8 @@ impl CostModel {
         self.profile.costs.base_group_ms + layout_dependent_ms
     }
 
-    /// Returns R(D, P, change), the time to restart all processes: rendezvous (if machines join), creating
-    /// groups and building the model.
+    /// Returns the time to restart all processes, in milliseconds. It covers the rendezvous (if machines
+    /// join), creating the communication groups and building the model.
     pub fn restart_ms(&self, layout: Layout, change: Change) -> f64 {
         let costs = &self.profile.costs;
         let rendezvous = if change == Change::Add { costs.rendezvous_ms + costs.extra_add_ms } else { 0.0 };
@@ -214,7 +214,8 @@ impl CostModel {
             + costs.build_ms(self.profile.on_gpus(layout).stages)
     }
 
-    /// Returns the cost of an intra-stage migration to `layout`, which covers only groups and processes.
+    /// Returns the cost of an intra-stage migration to `layout`, in milliseconds. No state moves, so the cost
+    /// is the time to create the communication groups plus the per-process overhead.
     pub fn intra_stage_ms(&self, layout: Layout) -> f64 {
         self.groups_ms(layout, Change::Remove) + self.profile.costs.process_ms
     }

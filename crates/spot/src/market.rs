@@ -163,8 +163,8 @@ impl ZonePrices<'_> {
             return vec![(available, price(self.single_zone.unwrap_or("")))];
         };
         let mut groups: Vec<(u32, f64)> = zones.at(index).map(|(zone, count)| (count, price(zone))).collect();
-        // If the trace was modified after reading, the counts differ. The largest zone absorbs the
-        // difference.
+        // If the trace was modified after reading, the counts by zone may not add up to `available`. The
+        // largest zone absorbs the difference.
         let sum: u32 = groups.iter().map(|group| group.0).sum();
         let mut excess = sum.saturating_sub(available);
         while let Some(largest) = groups.iter_mut().max_by_key(|group| group.0).filter(|_| excess > 0) {

@@ -1,12 +1,12 @@
 //! Layout selection over a forecast horizon.
 //!
-//! [`Planner`] is Parcae's dynamic program, which treats a forecast path as certain. [`Stochastic`] plans
-//! over distributions of preemptions and arrivals.
+//! [`Planner`] is Parcae's dynamic program, which treats the predicted machine counts as certain.
+//! [`Stochastic`] plans over distributions of preemptions and arrivals.
 //!
-//! A migration can outlast its interval. [`Stochastic`] counts it exactly in the next interval, the one being
-//! decided, using the migration time still outstanding. Further ahead, the excess counts as negative
-//! training, so outstanding time need not be part of the state. [`Planner`] carries outstanding time along
-//! each path instead.
+//! A migration can take longer than its interval. [`Planner`] carries the outstanding migration time over to
+//! the next interval of each plan. [`Stochastic`] does so only for the interval that it is deciding. In later
+//! intervals, it gives such a migration a negative reward instead, so that the outstanding time need not be
+//! part of its state.
 
 mod cost_cache;
 mod deadline;

@@ -93,8 +93,8 @@ pub struct Profile {
     pub costs: Costs,
     /// Bytes of weight and optimizer state per parameter.
     pub bytes_per_parameter: f64,
-    /// Number of equal blocks in the model, for systems that require equal stages; 0 if it can be split
-    /// anywhere.
+    /// Number of equal blocks in the model, for systems that require equal stages; 0 if the model can be
+    /// split anywhere.
     pub cut_points: u32,
     /// Fraction of throughput lost to redundant computation, below 1.
     pub redundancy_overhead: f64,
@@ -280,8 +280,9 @@ impl Profile {
         self.layouts[0].machines()
     }
 
-    /// Partitions the layers into `stages` nearly equal contiguous ranges, longer ones first. With several
-    /// GPUs per machine, each range covers all stages of one machine.
+    /// Partitions the layers into `stages` contiguous ranges of nearly equal length, longer ones first. With
+    /// several GPUs per machine, `stages` counts machines, and each range covers the layers of all GPUs of
+    /// one machine.
     pub fn cut(&self, stages: u32) -> Vec<std::ops::Range<usize>> {
         let (count, machines, gpus) = (self.layers.len(), stages.max(1) as usize, self.gpus as usize);
         let stages = if gpus > 1 { self.stages_on(stages.max(1)) as usize } else { machines };

@@ -52,8 +52,9 @@ impl Availability {
         Availability { interval_ms, intervals: intervals.collect() }
     }
 
-    /// Returns a copy in which the first drop below `minimum` machines, after reaching that count, stops at
-    /// `minimum`. Later counts rise by the same amount.
+    /// Returns a copy without the first drop below `minimum` machines. Once the count has reached `minimum`,
+    /// the first preemption that would take it lower stops at `minimum` instead. The machines that this saves
+    /// stay for the rest of the trace.
     pub fn without_first_fall_below(&self, minimum: u32) -> Availability {
         let (mut reached, mut retained) = (false, 0);
         let adjusted = self.intervals.iter().map(|interval| {

@@ -200,8 +200,8 @@ impl Bamboo {
     }
 }
 
-/// Returns C(n - w, k) / C(n, k), the probability that `k` preemptions among `n` machines miss `w` given
-/// machines.
+/// Returns the probability that `k` preemptions among `n` machines affect none of `w` given machines, which
+/// is C(n - w, k) / C(n, k).
 pub(super) fn miss_probability(n: f64, w: f64, k: u32) -> f64 {
     (0..k)
         .map(|drawn| ((n - w - f64::from(drawn)) / (n - f64::from(drawn)).max(1.0)).clamp(0.0, 1.0))

@@ -162,8 +162,9 @@ impl Oobleck {
         mixes.max_by(|a, b| a.speed.total_cmp(&b.speed).then(b.machines().cmp(&a.machines())))
     }
 
-    /// Returns `pipelines` pipelines of `depth`, extending as many as fit to depth `next` if that is faster.
-    /// Throughputs add up, so extending either all that fit or none is optimal.
+    /// Returns a mix of `pipelines` pipelines of depth `depth`. If it is faster, as many of them as the spare
+    /// machines allow get the larger depth `next` instead. The throughputs of pipelines add up, so it is
+    /// optimal to deepen either as many as possible or none.
     fn mix(&self, machines: u32, pipelines: u32, depth: u32, next: Option<&u32>) -> Option<Mix> {
         let spare = machines.checked_sub(pipelines.checked_mul(depth)?)?;
         let pipeline_speed = self.speeds.per_pipeline(pipelines, depth)?;
@@ -224,7 +225,7 @@ impl Oobleck {
         let state_lost = match can_continue {
             true => stage_loss_probability(machines, interval.removed, mix.pipelines(), mix.max_depth())
                 .min(active_lost),
-            false => 1.0, // The next start loads a checkpoint.
+            false => 1.0, // Training stops, and it later resumes from a checkpoint.
         };
         let lost_s = (active_lost - state_lost).max(0.0) * self.in_iteration_s + state_lost * self.at_risk_s;
         spent.samples -= lost_s * mix.speed;

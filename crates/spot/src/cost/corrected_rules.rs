@@ -2,32 +2,34 @@
 //! network.
 //!
 //! A change goes from the layout `from`, with D pipelines of P stages, to the layout `to`, with D' pipelines
-//! of P' stages. `rate` is the throughput of a layout, and *victims* are the preempted machines.
+//! of P' stages. `rate` is the throughput of a layout. After the preemptions, the old layout still has D_v
+//! complete pipelines, where D_v is the smallest number of survivors in any stage.
 //!
 //! Costs are milliseconds of lost training *at the new layout's throughput*. The model differs from the
 //! published one as follows:
-//! - *Bytes.* Every byte that a machine lacks is sent, for all stages and pipelines; the published model
-//!   counts only the longest copy or the last stage's. Stages are assigned to survivors so as to minimize the
-//!   bytes moved, exactly. All machines receive concurrently, and the survivors of an old stage share the
+//! - *Bytes.* Every byte that a machine lacks is sent, for all stages and pipelines. The published model
+//!   counts only the longest copy or that of the last stage. Stages are assigned to survivors so that the
+//!   fewest bytes move. All machines receive concurrently, and the survivors of an old stage share the
 //!   sending evenly. Data that several machines need is forwarded along a chain, so its source sends it once.
 //!   State with no surviving copy comes from the parameter server over a single link. The slowest link
 //!   determines the transfer time T.
-//! - *Overlap.* During the transfer, the old layout trains on its complete pipelines: D_v = the minimum
-//!   number of survivors in any stage. The transfer then gets [`LINK_SHARE`] of each link and training runs
-//!   at 1 - [`SLOWED`]. The gradients of those steps are sent afterward so that the receiver can replay them.
-//!   If pausing is cheaper, training pauses for T.
-//! - *Groups* are created in advance. Only their fixed part (`base_group_ms`) and `process_ms` are charged,
-//!   as the pause F.
-//! - *Joining machines* rendezvous (`rendezvous_ms + extra_add_ms`) and build their stage in the background.
-//!   Machines that arrived in an earlier interval are ready. A layout waits only for arrivals of the current
-//!   interval, and trains on D_v pipelines meanwhile.
-//! - *Building* (`build_ms`) is charged when a machine's stage changes. It overlaps with training if that
-//!   machine is inactive (P is unchanged). Otherwise (P changes) training pauses, and the received state is
-//!   loaded from host memory.
+//! - *Overlap.* During the transfer, the old layout trains on its D_v complete pipelines. The transfer then
+//!   gets [`LINK_SHARE`] of each link, and training slows down by the fraction [`SLOWED`]. The gradients of
+//!   those steps are sent afterward so that the receiver can replay them. If pausing is cheaper, training
+//!   pauses for T.
+//! - *Communication groups* are created in advance. Only their fixed part (`base_group_ms`) and `process_ms`
+//!   are charged. Their sum is the pause F.
+//! - *Joining machines* rendezvous (`rendezvous_ms + extra_add_ms`, called `wait` below) and build their
+//!   stage in the background. Machines that arrived in an earlier interval are ready. A layout waits only for
+//!   arrivals of the current interval, and trains on D_v pipelines meanwhile.
+//! - *Building* a stage (`build_ms`, called `build` below) is charged when a machine's stage changes. If P is
+//!   unchanged, that machine is not training, so building overlaps with training. If P changes, training
+//!   pauses, and the received state is also loaded from host memory, which takes the time `load`.
 //! - *Layouts* include simulated depths and mixed layouts ([`crate::profile::Profile::with_shapes`]). Only
 //!   `parcae` and `parcae-truth` are restricted to measured layouts, like the published planner.
 //!
-//! With s = min(1, rate(D_v, P) / rate(to)) and L the transfer time at the overlapped rate:
+//! Let s = min(1, rate(D_v, P) / rate(to)) be the relative throughput during the migration, and L the
+//! duration of a transfer that overlaps with training. The cost in each case is:
 //!
 //! ```text
 //! no change                 0
@@ -42,8 +44,9 @@
 //! the case P' = P with s_K in place of s, or train until the transfer ends, in which case `build + load` is
 //! weighted by 1 - s_K. The cheaper option applies.
 //!
-//! The number of active victims and their pattern across stages have exact probabilities; the four most
-//! likely patterns are kept for each number. The affected stages are sampled once with a fixed seed.
+//! Costs are averaged over the number of active machines preempted and over how these are spread across the
+//! stages, both with exact probabilities. For each number, only the four most likely spreads are kept, and
+//! the stages that they affect are sampled once with a fixed seed.
 //!
 //! With a preemption notice of at least 25 s ([`CostModel::handing_over`]), draining machines also send, so
 //! no state is lost. If building and transfer fit in those 25 s, the entire old layout trains meanwhile.
@@ -52,8 +55,8 @@
 //! - If no layout fits, the run idles at no cost and the next start pays for fetching the model.
 //! - If a predicted preemption does not occur, the chosen layout stays and the machine becomes a spare. Using
 //!   it again is an ordinary layout change.
-//! - A migration that outlasts its interval continues in the next. Interrupting it with another adds R
-//!   (`CostModel::restart_ms`), which here excludes creating groups.
+//! - A migration that outlasts its interval continues in the next. Interrupting it with another adds the
+//!   restart time (`CostModel::restart_ms`), which here excludes creating groups.
 
 mod scenarios;
 pub(super) mod stage_assignment;
@@ -107,8 +110,8 @@ impl CostModel {
             .sum()
     }
 
-    /// Returns the distribution of the number of victims active in `from` when `lost` of `machines` are
-    /// preempted.
+    /// Returns each possible number of preempted machines that were active in `from`, with its probability,
+    /// when `lost` of `machines` are preempted.
     pub(crate) fn hits(&self, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
         scenarios::hits(self.chances(), machines, lost, from)
     }
@@ -203,8 +206,8 @@ impl CostModel {
             return stop_training_ms;
         }
         let shared = running.common(to);
-        // Shared pipelines train throughout. The others either stop immediately or train until the transfer
-        // ends.
+        // The pipelines that both layouts share keep training during the whole migration. The other pipelines
+        // either stop immediately or train until the transfer ends.
         let overlapped_ms = |layout: Layout| {
             let rate = self.profile.samples_per_second(layout);
             (rate > 0.0).then(|| self.overlapped_transfer_ms(transfer, relative_rate(layout), rate))
@@ -280,8 +283,8 @@ fn complete_pipelines(scenario: &Scenario, from: Layout) -> Layout {
     Layout::mixed(first, second)
 }
 
-/// Returns a layout's stages as byte ranges, ordered by depth. `ends` gives the stages' end offsets for a
-/// depth.
+/// Returns a layout's stages as byte ranges, starting with those of the shallower pipelines. `machines` holds
+/// the machine count of each stage, and `ends` returns the end offsets of the stages for a given depth.
 fn spans<'e>(layout: Layout, machines: &[u32], ends: impl Fn(u32) -> &'e [f64]) -> Vec<Span> {
     let group_spans = |run: Run| {
         let ends = ends(run.stages);

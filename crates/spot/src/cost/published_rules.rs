@@ -24,7 +24,7 @@ pub(crate) struct TargetCosts {
     intra_ms: f64,
     /// Cost of starting from idle.
     start_ms: f64,
-    /// Cost of replicating each stage across pipelines.
+    /// Time to copy the new stages to the other pipelines, or 0 if there is only one pipeline.
     replicate_ms: f64,
     /// Index of the layout's depth in the cost model.
     depth: Option<usize>,
@@ -37,9 +37,9 @@ pub(crate) struct SourceCosts {
     lost: u32,
     from: Layout,
     same_depth: SameDepthCache,
-    /// Victim patterns of the last stages, computed on demand.
+    /// The possible numbers of preempted machines in each of the last stages of `from`, computed on demand.
     patterns: Vec<VictimPattern>,
-    /// Fetch times by index of the new depth.
+    /// The mean time to fetch missing layers, indexed by the target's `TargetCosts::depth`.
     fetch_ms: Vec<f64>,
 }
 

@@ -12,8 +12,8 @@ use super::{Forecaster, Outlook, Settings};
 use crate::Interval;
 use event_process::EventProcess;
 
-/// The highest observed count is treated as the ceiling once the probability of never exceeding it by chance
-/// falls below this level.
+/// The significance level at which the highest observed count is accepted as the ceiling. That happens once
+/// the lack of arrivals at this count would have a lower probability if there were no ceiling.
 const CEILING_SIGNIFICANCE: f64 = 0.05;
 /// Smaller probabilities are dropped from the distribution of machine counts.
 const NEGLIGIBLE: f64 = 1e-9;

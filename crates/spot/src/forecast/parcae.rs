@@ -50,7 +50,7 @@ impl Parcae {
         Parcae { history, settings: *settings, factors: (1.0, 1.0), observations: 0 }
     }
 
-    /// Updates the factors of correction 3.
+    /// Updates the factors by which correction 3 scales predicted arrivals and preemptions.
     fn update_factors(&mut self, counts: &[f64]) {
         let (first, last) = (counts[0], counts[counts.len() - 1]);
         let factor = match (last - first).abs() {
@@ -65,7 +65,8 @@ impl Parcae {
         }
     }
 
-    /// Applies corrections 3, 4 and 5.
+    /// Scales the changes in `path`, limits its deviation and clips it (corrections 3, 4 and 5 of
+    /// [`Parcae`]).
     fn damped(&self, path: &[u32]) -> Vec<u32> {
         let (mut before, mut now, mut first) =
             (i64::from(self.history.last()), i64::from(self.history.last()), None);
@@ -82,7 +83,7 @@ impl Parcae {
         damped.collect()
     }
 
-    /// Applies correction 6.
+    /// Subtracts randomly sampled preemptions from a flat `path` (correction 6 of [`Parcae`]).
     fn sample_removals(&self, path: &mut [u32], history: &[f64]) {
         let removals: Vec<f64> = history.windows(2).map(|pair| (pair[0] - pair[1]).max(0.0)).collect();
         let sample_count = removals.len().max(1) as f64;
@@ -98,7 +99,7 @@ impl Parcae {
     }
 }
 
-/// Applies correction 1.
+/// Removes short excursions that return to their starting level (correction 1 of [`Parcae`]).
 fn remove_excursions(counts: &mut [f64]) {
     for length in [3, 2, 1] {
         for from in 0..counts.len().saturating_sub(length + 1) {
@@ -111,7 +112,7 @@ fn remove_excursions(counts: &mut [f64]) {
     }
 }
 
-/// Applies correction 2.
+/// Flattens the history before its last peak or trough (correction 2 of [`Parcae`]).
 fn flatten_before_extremum(counts: &mut [f64]) {
     let comparisons: [fn(f64, f64) -> bool; 2] = [|a, b| a > b, |a, b| a < b];
     for beyond in comparisons {

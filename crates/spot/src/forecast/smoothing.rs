@@ -155,7 +155,8 @@ fn holt(window: &[f64], constants: Constants) -> (f64, f64, f64) {
             row.iter_mut().zip(errors).for_each(|(sum, right)| *sum += left * right);
         }
     }
-    // The error is e0 + l e1 + t e2 for initial level l and trend t. Solve the normal equations for l and t.
+    // For initial level l and trend t, each error is e0 + l e1 + t e2, where e0, e1 and e2 are the errors of
+    // the three filters. Solve the normal equations for l and t.
     let [[data_squares, level_cross, trend_cross], [_, a, b], [_, _, d]] = products;
     let determinant = a * d - b * b;
     let (level, trend) = if determinant.abs() > 1e-9 * (a * d).max(1e-300) {

@@ -89,7 +89,8 @@ impl<'t> Fleet<'t> {
         best
     }
 
-    /// Returns the micro-batch splits on either side of the point where both depths take equally long.
+    /// Returns up to two ways to divide the micro-batches, each as the number per shallow pipeline and the
+    /// number per deep pipeline. They lie on either side of the point where both depths take equally long.
     fn splits(&mut self, shallow: Run, deep: Run, slowdown: &impl Fn(u32) -> f64) -> Option<Vec<Vec<u32>>> {
         let total_micro_batches = self.micro_batches();
         let deep_share =

@@ -99,7 +99,8 @@ impl<'a> Prices<'a> {
         }
     }
 
-    /// Removes the cached costs of changes from `from`. Return them with [`Prices::put`].
+    /// Removes the costs of changes from `from` from the cache and returns them, creating them if necessary.
+    /// The caller gives them back with [`Prices::put`].
     pub(super) fn take(&mut self, machines: u32, lost: u32, from: usize) -> CostRow {
         let cached = self.rows.remove(&self.key(machines, lost, from));
         cached.unwrap_or_else(|| match self.costs.rules() {
@@ -139,8 +140,8 @@ impl<'a> Prices<'a> {
         self.targets[to].lower_bound_ms()
     }
 
-    /// Returns costs under corrected rules. They depend only on the number of active victims and on whether
-    /// the run waits for arrivals, so cached entries serve all machine counts.
+    /// Returns costs under corrected rules. They depend only on the number of active machines preempted and
+    /// on whether the run waits for arrivals, so cached entries serve all machine counts.
     fn corrected(&mut self, machines: u32, lost: u32, from: usize, destinations: &[usize]) -> Vec<f64> {
         let (costs, layouts) = (self.costs, &self.layouts);
         let mut means = vec![0.0; destinations.len()];

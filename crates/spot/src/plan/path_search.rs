@@ -1,5 +1,8 @@
 //! One step of the dynamic program: the best partial plan for each layout.
 //!
+//! A plan is *migrating* if it ends with outstanding migration time, and *training* otherwise. Each layout
+//! keeps its best plan of each kind.
+//!
 //! Plans are tried in descending order of samples trained. A cheap lower bound on the migration cost
 //! ([`Prices::lower_bound`]) rules out most of them before the full cost is computed. The result equals that
 //! of an exhaustive search.
@@ -15,7 +18,7 @@ use crate::cost::Step;
 struct Source {
     partial: PartialPlan,
     from: usize,
-    /// Tie-breaker: the lower layout index wins, and then training wins over migrating.
+    /// The tie-breaker, where lower wins: twice the layout index, plus 1 for a migrating plan.
     order: usize,
 }
 

@@ -42,8 +42,8 @@ pub enum Aim {
 
 impl Aim {
     /// Returns each layout's cost per interval in samples, or an empty slice if cost is ignored.
-    pub(super) fn tolls(&self) -> &[f64] {
-        if let Aim::Tolls(tolls) = self { tolls } else { &[] }
+    pub(super) fn layout_costs(&self) -> &[f64] {
+        if let Aim::Tolls(layout_costs) = self { layout_costs } else { &[] }
     }
 
     /// Returns whether idling can be better than training.
@@ -61,13 +61,14 @@ impl Aim {
     pub(super) fn immediate(&self, index: usize, samples: f64, due: Due) -> (f64, Due) {
         match self {
             Aim::Samples => (samples, due),
-            Aim::Tolls(tolls) => (samples - tolls[index], due),
+            Aim::Tolls(layout_costs) => (samples - layout_costs[index], due),
             Aim::Finish { money, .. } => (-money[index], due.after_interval(samples)),
         }
     }
 
-    /// Returns the future value on `machines`. `samples` is this layout's expected output over the horizon,
-    /// and `best_samples` returns that of the best layout.
+    /// Returns the expected reward after the current interval, if it ends with `machines` machines. `samples`
+    /// is the expected output of the chosen layout over the horizon, and `best_samples` returns that of the
+    /// best layout. With a deadline, the difference between the two counts as additional work remaining.
     pub(super) fn future_value(
         &self,
         machines: u32,

@@ -6,16 +6,17 @@
 //! notice).
 //!
 //! Let R_r(c, a) be the samples of an interval that changes from layout c to a after r active machines of c
-//! were preempted (the *active victims*). The expected samples over the next h intervals, V_h, are:
+//! were preempted. The expected samples over the next h intervals, V_h, are:
 //!
 //! ```text
 //! after the draw:  V_h(m, c) = E_{m', r} [ max_{a fits m'} R_r(c, a) + V_{h-1}(m', a) ]
 //! before the draw: V_h(m, c) = max_a E_{m', r} [ R_r(c, a') + V_{h-1}(m', a') ],   a' = a adapted to m'
 //! ```
 //!
-//! V is cached until the outlook changes. Costs depend only on the number of active victims, so R_r is
-//! computed once per r rather than per machine count. The first interval's reward includes migration time carried over from earlier intervals. V has no
-//! carry-over: a migration that is longer than its interval gives that interval a negative reward.
+//! V is cached until the outlook changes. Migration costs depend on r but not on m, so R_r is computed once
+//! for all machine counts. The first interval's reward includes migration time carried over from earlier
+//! intervals. V has no carry-over: a migration that is longer than its interval gives that interval a
+//! negative reward.
 
 mod pruning;
 mod state_space;
@@ -25,11 +26,11 @@ use crate::account::{Standing, adapt, total_ms};
 use crate::cost::Step;
 use crate::forecast::Outlook;
 use crate::{Interval, Layout};
-use state_space::{StateSpace, VictimTables};
+use state_space::{PreemptionTables, StateSpace};
 use std::ops::RangeInclusive;
 
-/// Number of uncertain intervals that use their own forecast. They follow the intervals whose preemptions
-/// are already announced. Later intervals share one.
+/// Number of uncertain intervals that use their own forecast. They follow the intervals whose preemptions are
+/// already announced. All later intervals share one forecast.
 const NEAR_INTERVALS: usize = 1;
 /// Smaller probabilities are dropped from V.
 const NEGLIGIBLE: f64 = 1e-4;
@@ -53,7 +54,7 @@ struct Solution {
     outlook: Outlook,
     space: StateSpace,
     /// The per-layout costs for which V was computed.
-    tolls: Vec<f64>,
+    layout_costs: Vec<f64>,
     /// `far[h]` holds each state's expected samples over h intervals under `outlook`.
     far: Vec<Vec<f64>>,
 }
@@ -68,9 +69,9 @@ pub struct Stochastic<'a> {
     /// Number of layouts above which candidates are pruned.
     pruning_threshold: usize,
     aim: Aim,
-    hits: VictimTables,
+    preemption_probabilities: PreemptionTables,
     solution: Option<Solution>,
-    /// V for the first interval after the known ones.
+    /// Each state's V at the start of the first interval whose preemptions are not yet announced.
     near: Vec<f64>,
 }
 
@@ -94,14 +95,17 @@ impl<'a> Stochastic<'a> {
             timing,
             pruning_threshold: PRUNING_THRESHOLD,
             aim: Aim::Samples,
-            hits: VictimTables::default(),
+            preemption_probabilities: PreemptionTables::default(),
             solution: None,
             near: Vec::new(),
         }
     }
 
-    /// Sets the number of layouts up to which all are considered (default: 80). Larger tables are pruned to
-    /// near-optimal layouts that fill the possible machine counts, plus the layouts that those shrink to.
+    /// Sets the number of layouts up to which the planner considers all of them (default: 80).
+    ///
+    /// If more layouts fit, it keeps those that are within 10% of the best throughput for their size, and the
+    /// layouts that these become after preemptions. When it maximizes samples, it also drops layouts that
+    /// leave room for another pipeline at every machine count considered.
     pub fn considering(self, layouts: usize) -> Stochastic<'a> {
         Stochastic { pruning_threshold: layouts, solution: None, ..self }
     }
@@ -161,14 +165,15 @@ impl<'a> Stochastic<'a> {
         ranked
     }
 
-    /// Returns the samples of the first interval when `step`, to the layout with index `index`, costs
-    /// `cost_ms`.
+    /// Returns the samples trained in the first interval if it begins with the layout change `step`, which
+    /// costs `cost_ms`. `index` is the index of the target layout.
     fn reward(&self, standing: Standing, step: Step, index: usize, cost_ms: f64) -> f64 {
         let total = total_ms(self.prices.costs(), standing.owed_ms, step.to, cost_ms, step.change());
         self.prices.rate(index) * (self.interval_s - total / 1000.0)
     }
 
-    /// Adapts a layout to `machines` and returns the resulting index and its V.
+    /// Shrinks `layout`, whose index is `index`, to fit on `machines`. Returns the index of the result and
+    /// its V.
     fn adapted_value(&self, index: usize, layout: Layout, machines: u32) -> (usize, f64) {
         let space = self.solution.as_ref().map(|solution| &solution.space);
         let known = space.and_then(|space| {
@@ -281,12 +286,12 @@ impl<'a> Stochastic<'a> {
         self.aim.future_value(machines, value, best_samples, due)
     }
 
-    /// Returns whether `tolls` matches the current costs to within 1% of the largest.
-    fn layout_costs_match(&self, tolls: &[f64]) -> bool {
-        let current = self.aim.tolls();
+    /// Returns whether `cached_costs` matches the current per-layout costs to within 1% of the largest one.
+    fn layout_costs_match(&self, cached_costs: &[f64]) -> bool {
+        let current = self.aim.layout_costs();
         let tolerance = 0.01 * current.iter().copied().fold(0.0, f64::max);
-        current.len() == tolls.len()
-            && current.iter().zip(tolls).all(|(current, toll)| (current - toll).abs() <= tolerance)
+        current.len() == cached_costs.len()
+            && current.iter().zip(cached_costs).all(|(current, cached)| (current - cached).abs() <= tolerance)
     }
 
     /// Recomputes the long-range V unless the cached one is still valid.
@@ -297,7 +302,7 @@ impl<'a> Stochastic<'a> {
             (space.lowest == 0 || space.lowest + 6 <= machines)
                 && machines + 4 <= space.highest
                 && space.layouts.contains(&index)
-                && self.layout_costs_match(&solution.tolls)
+                && self.layout_costs_match(&solution.layout_costs)
                 && distance(&solution.outlook, outlook) < 0.05
         };
         if self.solution.as_ref().is_some_and(is_valid) {
@@ -314,7 +319,7 @@ impl<'a> Stochastic<'a> {
         let mut far = vec![vec![0.0; space.states()]];
         let transitions = space.transitions(
             &self.prices,
-            &mut self.hits,
+            &mut self.preemption_probabilities,
             outlook,
             self.timing,
             space.machine_counts(),
@@ -323,8 +328,8 @@ impl<'a> Stochastic<'a> {
         for h in 0..self.horizon {
             far.push(space.backup(self.timing, &transitions, &far[h]));
         }
-        let tolls = self.aim.tolls().to_vec();
-        self.solution = Some(Solution { outlook: outlook.clone(), space, tolls, far });
+        let layout_costs = self.aim.layout_costs().to_vec();
+        self.solution = Some(Solution { outlook: outlook.clone(), space, layout_costs, far });
     }
 
     /// Computes V over `horizon` intervals for the machine counts `machine_counts`, using `outlook` for the
@@ -340,7 +345,7 @@ impl<'a> Stochastic<'a> {
         let values = &far[horizon - NEAR_INTERVALS];
         let transitions = space.transitions(
             &self.prices,
-            &mut self.hits,
+            &mut self.preemption_probabilities,
             outlook,
             self.timing,
             machine_counts,

@@ -10,7 +10,7 @@ const REVERSION_WEIGHT: f64 = 1000.0;
 const FIRST_MINUTES: f64 = 60.0;
 /// Prior variance of the change per minute, and its weight in observations.
 const VARIANCE_PRIOR: (f64, f64) = (1.0, 10.0);
-/// Headroom above the highest observed count.
+/// Number of machines by which the model's maximum exceeds the highest observed count.
 const HEADROOM: u32 = 8;
 
 /// An estimator of [`Drift`] from running sums.

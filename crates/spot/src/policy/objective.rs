@@ -19,7 +19,7 @@ const COST_HORIZON: usize = 60;
 const EFFICIENCY_PRIOR: (f64, f64) = (0.95, 1800.0);
 /// Intervals after which the deadline table is recomputed.
 const REFRESH_INTERVALS: f64 = 30.0;
-/// Maximum number of machine-use options in the deadline table.
+/// Maximum number of options ([`Use`]) for how many machines to rent in the deadline table.
 const MAX_USES: usize = 40;
 
 /// A run's totals so far and the current prices.
@@ -62,7 +62,7 @@ pub struct Aimed<'a> {
     estimator: Walk,
     /// Samples and dollars for one hour of the initially cheapest layout.
     first_hour: Option<(f64, f64)>,
-    /// Units of probability per dollar.
+    /// The factor that converts dollars to units of probability, in which a deadline's reward is measured.
     money: Option<f64>,
     table: Option<DeadlineTable>,
     chance: Option<f64>,
@@ -113,7 +113,7 @@ impl<'a> Aimed<'a> {
                         observation.known_machines()
                     ));
                 };
-                self.planner.aim(Aim::Tolls(self.tolls(sample_value, totals.bill)));
+                self.planner.aim(Aim::Tolls(self.layout_costs(sample_value, totals.bill)));
                 format!("a million samples are worth ${:.4}", 1e6 * sample_value)
             }
             Objective::Deadline { samples, seconds } => {
@@ -179,7 +179,7 @@ impl<'a> Aimed<'a> {
 
     /// Returns each layout's cost per interval, in samples. `sample_value` can be 0 if machines have been
     /// free so far.
-    fn tolls(&self, sample_value: f64, bill: &Bill) -> Vec<f64> {
+    fn layout_costs(&self, sample_value: f64, bill: &Bill) -> Vec<f64> {
         let sample_value = sample_value.max(1e-30);
         self.dollars(bill).into_iter().map(|dollars| (dollars / sample_value).min(1e30)).collect()
     }

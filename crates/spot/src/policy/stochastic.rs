@@ -10,9 +10,9 @@ use crate::{Interval, Layout};
 /// Planning horizon, in intervals.
 const HORIZON: usize = 12;
 
-/// With preemption notices, the seconds of training by which a plan must beat the plan that assumes a
-/// constant machine count. Notices make the two plans nearly equal, so smaller predicted gains are noise.
-/// Without notices, there is no margin.
+/// The margin, in seconds of training, by which the stochastic plan must beat the plan that assumes a
+/// constant machine count. It applies only with preemption notices, which make the two plans so similar that
+/// smaller predicted gains are noise.
 const MARGIN_S: f64 = 6.0;
 
 /// A policy that plans with preemption and arrival probabilities learned online.

@@ -35,7 +35,8 @@ impl Finish {
                 time_to_train(turn, remaining).filter(|finish_s| *finish_s <= available_s * (1.0 + 1e-9));
             if let Some(finish_s) = finish_s {
                 let seconds = Some(start_s + finish_s);
-                // A policy that stops at the target has already been charged only up to that point.
+                // If the policy stopped at the target, `dollars` already covers only the time up to that
+                // point.
                 let stops = turn.spent.samples <= remaining * (1.0 + 1e-12);
                 let fraction = if stops { 1.0 } else { finish_s / interval_s };
                 return Finish { seconds, dollars: finish.dollars + dollars * fraction, samples, ..finish };

@@ -1,13 +1,16 @@
 //! The preemption scenarios over which migration costs are averaged.
+//!
+//! A *pattern* says how the preempted machines are spread over the stages, for example "one stage loses two
+//! machines and another loses one". A *scenario* also says which stages those are.
 
 use crate::hypergeometric::Chances;
 use crate::{Layout, Run};
 
-/// Maximum number of active victims for which patterns are enumerated. Above it, they are sampled.
+/// Patterns are enumerated if at most this many active machines are preempted, and sampled otherwise.
 const MAX_ENUMERATED: u32 = 8;
 /// Number of scenarios kept, whether enumerated or sampled.
 const MAX_SCENARIOS: usize = 4;
-/// Victim counts with a lower probability are ignored.
+/// A number of preempted active machines is ignored if its probability is below this value.
 const NEGLIGIBLE: f64 = 1e-6;
 
 /// A set of survivors and its probability.
@@ -20,8 +23,8 @@ pub(super) struct Scenario {
     pub(super) survivors: Vec<u32>,
 }
 
-/// Returns the normalized distribution of the number of victims active in `from`, when `lost` are drawn
-/// uniformly from `machines`.
+/// Returns each possible number of preempted machines that were active in `from`, with its probability, when
+/// `lost` of `machines` are preempted uniformly at random. The probabilities sum to 1.
 pub(super) fn hits(chances: &Chances, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
     let active = from.machines().min(machines);
     let lost = lost.min(machines);
@@ -43,9 +46,9 @@ pub(super) fn scenarios(chances: &Chances, hit: u32, from: Layout) -> Vec<Scenar
     patterns.into_iter().map(|(probability, survivors)| Scenario { probability, hit, survivors }).collect()
 }
 
-/// Returns the most likely patterns of `hit` victims over the stages of `from`, with normalized
-/// probabilities. The number of stages that lose 1, 2, ... machines is exact; the affected stages are sampled
-/// with a fixed seed.
+/// Returns the most likely scenarios in which `from` loses `hit` machines, as (probability, survivors per
+/// stage). The probabilities are exact for the patterns and are normalized to sum to 1. The stages that each
+/// pattern affects are sampled with a fixed seed.
 fn enumerate_scenarios(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let runs: Vec<Run> = from.runs().collect();
     let mut patterns = match runs.as_slice() {
@@ -74,7 +77,8 @@ fn enumerate_scenarios(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, V
     patterns
 }
 
-/// Returns patterns of `hit` victims over the stages of `run`, most likely first.
+/// Returns the most likely scenarios in which `run` loses `hit` machines, as (probability, survivors per
+/// stage), in descending order of probability.
 fn victim_patterns(chances: &Chances, run: Run, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let mut patterns = Vec::new();
     partitions(hit, run.pipelines.min(hit), run.stages, &mut Vec::new(), &mut |parts| {

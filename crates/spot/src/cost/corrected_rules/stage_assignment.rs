@@ -40,9 +40,11 @@ enum Shared {
     Neither,
 }
 
-/// Returns the transfer volumes for filling each new stage with `pipelines` machines. `old` and `new` are the
-/// stages' end offsets in bytes. Each old stage has at least `min_senders` senders, including draining
-/// machines.
+/// Returns the transfer volumes for filling each new stage with `pipelines` machines.
+///
+/// `old` and `new` are the stages' end offsets in bytes, and `survivors` holds the number of surviving
+/// machines in each old stage. Draining machines can send state although they do not survive, so every old
+/// stage is assumed to have at least `min_senders` senders.
 pub(in crate::cost) fn moved(
     old: &[f64],
     survivors: &[u32],
@@ -108,8 +110,8 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
     };
     // `best[c]` is the most bytes saved so far if the shared stage has at least c machines or slots left.
     let mut best: Vec<f64> = Vec::new();
-    // Machines assigned to each pair, indexed by the capacity left in the stage that it shares with the next
-    // pair.
+    // For each pair, the best number of machines to assign to it. There is one entry for each number of
+    // machines or slots that must remain in the stage that it shares with the next pair.
     let mut choices: Vec<u32> = Vec::with_capacity(pairs.len() * (pipelines as usize + 1));
     // For each pair, its offset in `choices` and whether it shares the same stage with both neighbors.
     let mut links = Vec::with_capacity(pairs.len());

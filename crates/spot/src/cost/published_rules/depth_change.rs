@@ -10,8 +10,8 @@ use crate::hypergeometric::Chances;
 use std::collections::HashMap;
 use std::ops::Range;
 
-/// Number of final stages whose victims are tracked exactly. Other replicated stages are assumed to keep a
-/// machine.
+/// Number of *tracked* stages: the last stages of the old layout, for which the number of preempted machines
+/// is modeled exactly. The earlier stages are assumed to keep enough machines.
 const TRACKED_STAGES: usize = 3;
 
 /// Maximum size of the dense cache for one pair of depths.
@@ -34,12 +34,12 @@ struct FetchTimes {
     first_tracked: usize,
     /// Maximum number of new stages that overlap one old stage.
     max_overlaps: u32,
-    /// Survivor count above which the result no longer changes.
+    /// The number of survivors in a tracked stage above which the fetch time no longer changes.
     max_useful: u32,
     /// The assignment of the new stages that overlap no tracked stage.
     assignment: Assignment,
-    /// Fetch times indexed by the tracked stages' survivor counts in base `max_useful + 1`. Indices from
-    /// [`MAX_DENSE_CACHE`] on are stored in `overflow`.
+    /// Cached fetch times. The index has one digit in base `max_useful + 1` per tracked stage, which is that
+    /// stage's number of survivors. Indices from [`MAX_DENSE_CACHE`] on are stored in `overflow`.
     cached: Vec<f64>,
     overflow: HashMap<usize, f64>,
 }
@@ -85,7 +85,8 @@ impl SourceCosts {
     ) -> f64 {
         let replicas = self.from.pipelines;
         let fetch = fetches.get_or_insert(old, new, replicas);
-        // No set of victims can leave a stage with fewer machines than the new stages need from it.
+        // If every stage is certain to keep as many machines as the new stages need from it, the preemptions
+        // do not affect the fetch time.
         if self.lost == 0 || replicas.saturating_sub(self.lost) >= fetch.max_overlaps {
             return fetch.ms(costs, old, new, replicas, [0; TRACKED_STAGES]);
         }

@@ -17,8 +17,8 @@ type PrefixState = (u32, u64, u64);
 /// targets small enough to be unaffected by the preemptions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SameDepthCache {
-    /// The probability that no active machine was preempted.
-    no_active_victims: Option<f64>,
+    /// The probability that only spare machines were preempted, if any.
+    layout_intact_probability: Option<f64>,
     /// Cached results of `SourceCosts::shortage`: the probability that no stage is short of machines, and the
     /// expected copy time. The index is 1 + the number of machines that a stage may lose. Index 0 is for
     /// targets with more pipelines.
@@ -54,17 +54,20 @@ impl SourceCosts {
         let cached = self.same_depth.cached[cache_index];
         let (all_stages_suffice, copy_ms) = cached.unwrap_or_else(|| self.shortage(costs, new_pipelines));
         self.same_depth.cached[cache_index] = Some((all_stages_suffice, copy_ms));
-        let unchanged =
-            if old_pipelines == new_pipelines { self.no_active_victims(costs.chances()) } else { 0.0 };
+        let unchanged = if old_pipelines == new_pipelines {
+            self.layout_intact_probability(costs.chances())
+        } else {
+            0.0
+        };
         let intra = (all_stages_suffice - unchanged).max(0.0) * to.intra_ms;
         let shortage = 1.0 - all_stages_suffice;
         if shortage <= 1e-12 { intra } else { intra + shortage * self.restart_ms(to) + copy_ms }
     }
 
-    fn no_active_victims(&mut self, chances: &Chances) -> f64 {
+    fn layout_intact_probability(&mut self, chances: &Chances) -> f64 {
         let (machines, lost, working) = (self.machines, self.lost, self.from.machines());
         let hit = || if lost == 0 { 1.0 } else { chances.hit(machines, working, lost, 0) };
-        *self.same_depth.no_active_victims.get_or_insert_with(hit)
+        *self.same_depth.layout_intact_probability.get_or_insert_with(hit)
     }
 
     /// Returns the probability that every stage keeps `new_pipelines` machines, and the mean copy time over

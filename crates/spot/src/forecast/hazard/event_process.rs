@@ -1,4 +1,7 @@
 //! The rate and size distribution of one event type: preemptions or arrivals.
+//!
+//! The *size* of an event is the number of machines that it affects, and the *age* is the number of intervals
+//! since the last event. Ages are grouped into buckets, each of which has its own event probability.
 
 use super::change_detection::ChangeDetector;
 

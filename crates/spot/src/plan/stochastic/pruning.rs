@@ -39,8 +39,8 @@ pub(super) fn considered_layouts(
     selected
 }
 
-/// Returns the positions of the selectable layouts, including idle if there are none or `include_idle` is
-/// set.
+/// Returns the positions in `layouts` of those that the planner may choose, which are the near-optimal ones.
+/// Idle is included if there are none or if `include_idle` is set.
 pub(super) fn selectable_layouts(prices: &Prices<'_>, layouts: &[usize], include_idle: bool) -> Vec<usize> {
     let near_optimal = near_best(prices, layouts.iter().copied().filter(|&index| index > 0));
     let positions: Vec<usize> = near_optimal.filter_map(|index| layouts.binary_search(&index).ok()).collect();

@@ -13,20 +13,21 @@ use crate::plan::{Aim, Prices};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-/// Larger numbers of active victims are costed as this number.
+/// If more active machines than this are preempted at once, the cost of this many is used.
 const MAX_VICTIMS: u32 = 8;
 /// How far the machine counts considered extend below and above the current count.
 const RANGE_BELOW: u32 = 16;
 const RANGE_ABOVE: u32 = 8;
-/// Cached distributions of the number of active victims, keyed by (machines, active machines).
+/// Cached distributions of the number of active machines preempted, keyed by (machines, active machines).
 #[derive(Clone, Debug, Default)]
-pub(super) struct VictimTables(HashMap<(u32, u32), Vec<f64>>);
+pub(super) struct PreemptionTables(HashMap<(u32, u32), Vec<f64>>);
 
-/// Length of a row of [`VictimTables`], covering 0 to `MAX_VICTIMS` victims.
+/// Length of a row of [`PreemptionTables`], covering 0 to `MAX_VICTIMS` preempted machines.
 const ROW_LENGTH: usize = MAX_VICTIMS as usize + 1;
 
-impl VictimTables {
-    /// Returns a table whose entry `k * ROW_LENGTH + r` is the probability that r of k victims are active.
+impl PreemptionTables {
+    /// Returns a table whose entry `k * ROW_LENGTH + r` is the probability that r of k preempted machines
+    /// were active.
     fn table(&mut self, chances: &Chances, machines: u32, active: u32) -> &[f64] {
         self.0.entry((machines, active)).or_insert_with(|| {
             let cells = (0..ROW_LENGTH * ROW_LENGTH).map(|cell| {
@@ -50,11 +51,13 @@ pub(super) struct Outcome {
 /// The transitions of every state over one interval.
 #[derive(Clone, Debug)]
 pub(super) struct Transitions {
-    /// Indexed by `row * size_classes + size_class`. Layouts with equal machine counts share a size class.
+    /// The outcomes of each state, at index `row * size_classes + size_class`. Layouts that use the same
+    /// number of machines have the same outcomes, so they share a *size class*.
     outcomes: Vec<Vec<Outcome>>,
     /// For each row, the probabilities and rows of the next machine count.
     rows: Vec<Vec<(f64, usize)>>,
-    /// The mean of R_r(c, a') for action i, at index `state * actions + i`. It is computed only for decisions
+    /// The mean of R_r(c, a') for each state and action, where a' is the action after shrinking to the
+    /// surviving machines. Action i is at index `state * actions + i`. It is computed only for decisions
     /// before the draw.
     rewards: Vec<f64>,
     /// For each state, whether its V is needed.
@@ -75,8 +78,9 @@ pub(super) struct StateSpace {
     size_classes: Vec<usize>,
     /// For each row, the number of leading actions that fit.
     fitting_actions: Vec<usize>,
-    /// For each row, the number of leading actions to evaluate if at most that row's machine count is
-    /// available. Each later action shrinks to the same layout as an earlier one.
+    /// For each row, the number of leading actions worth evaluating if no more than that row's machine count
+    /// can be available. With so few machines, each later action shrinks to the same layout as an earlier
+    /// one.
     distinct_actions: Vec<usize>,
     /// The rewards R_r(c, a), at `rewards[r][c * layouts + a]`.
     rewards: Vec<Vec<f64>>,
@@ -101,10 +105,10 @@ impl StateSpace {
         let layouts =
             considered_layouts(prices, lowest..=highest, current_layout, pruning_threshold, aim.may_wait());
         let mut rewards = rewards(prices, interval_s, &layouts);
-        if !aim.tolls().is_empty() {
-            let tolls: Vec<f64> = layouts.iter().map(|&index| aim.tolls()[index]).collect();
+        if !aim.layout_costs().is_empty() {
+            let layout_costs: Vec<f64> = layouts.iter().map(|&index| aim.layout_costs()[index]).collect();
             let rows = rewards.iter_mut().flat_map(|rewards| rewards.chunks_mut(layouts.len()));
-            rows.flat_map(|row| row.iter_mut().zip(&tolls))
+            rows.flat_map(|row| row.iter_mut().zip(&layout_costs))
                 .for_each(|(reward, layout_cost)| *reward -= layout_cost);
         }
         let prices: &Prices<'_> = prices;
@@ -188,7 +192,7 @@ impl StateSpace {
     pub(super) fn transitions(
         &self,
         prices: &Prices<'_>,
-        hits: &mut VictimTables,
+        preemption_probabilities: &mut PreemptionTables,
         outlook: &Outlook,
         timing: Timing,
         counts: RangeInclusive<u32>,
@@ -212,7 +216,7 @@ impl StateSpace {
                 let outcomes = &mut outcomes[row * size_classes + self.size_classes[position]];
                 if outcomes.is_empty() {
                     let active = prices.layouts()[self.layouts[position]].machines().min(machines);
-                    let table = hits.table(prices.costs().chances(), machines, active);
+                    let table = preemption_probabilities.table(prices.costs().chances(), machines, active);
                     *outcomes = self.outcomes_of(table, &draws);
                 }
             }
@@ -242,16 +246,16 @@ impl StateSpace {
         needed
     }
 
-    /// Returns one outcome per (active victims, resulting machine count), given a layout's victim
-    /// probabilities `table`.
+    /// Returns one outcome for each combination of the number of active machines preempted and the resulting
+    /// machine count. `table` is the layout's entry in [`PreemptionTables`].
     fn outcomes_of(&self, table: &[f64], draws: &[(f64, u32, u32)]) -> Vec<Outcome> {
         let row_of = |draw: &(f64, u32, u32)| self.row(draw.2);
         let first = draws.iter().map(row_of).min().unwrap_or(0);
         let rows = draws.iter().map(row_of).max().unwrap_or(0) + 1 - first;
         let mut probabilities = vec![0.0; ROW_LENGTH * rows];
         for draw in draws {
-            let hits = &table[draw.1.min(MAX_VICTIMS) as usize * ROW_LENGTH..][..ROW_LENGTH];
-            for (hit, hit_probability) in hits
+            let hit_probabilities = &table[draw.1.min(MAX_VICTIMS) as usize * ROW_LENGTH..][..ROW_LENGTH];
+            for (hit, hit_probability) in hit_probabilities
                 .iter()
                 .enumerate()
                 .filter(|(_, hit_probability)| draw.0 * **hit_probability >= NEGLIGIBLE)
@@ -288,7 +292,8 @@ impl StateSpace {
             let (means, redundant) = means.split_at_mut(self.distinct_actions[max_row]);
             redundant.fill(f64::NEG_INFINITY);
             let (c, fitting_actions) = (state % count, self.fitting_actions[min_row]);
-            let mut victim_probabilities = [0.0; ROW_LENGTH]; // Distribution of the number of active victims.
+            // Distribution of the number of active machines preempted.
+            let mut victim_probabilities = [0.0; ROW_LENGTH];
             outcomes.iter().for_each(|outcome| victim_probabilities[outcome.hit] += outcome.probability);
             for (probability, rewards_for_hit) in victim_probabilities
                 .iter()
@@ -423,8 +428,8 @@ fn max_sum(a: &[f64], b: &[f64]) -> f64 {
     best.into_iter().fold(rest, higher)
 }
 
-/// Returns R_r(c, a) for r up to [`MAX_VICTIMS`]: the samples of an interval that starts with r active
-/// victims.
+/// Returns R_r(c, a) for r up to [`MAX_VICTIMS`]: the samples of an interval at whose start r active machines
+/// are preempted.
 fn rewards(prices: &mut Prices<'_>, interval_s: f64, layouts: &[usize]) -> Vec<Vec<f64>> {
     let rewards_after = |lost: u32| {
         let mut rewards = Vec::with_capacity(layouts.len() * layouts.len());

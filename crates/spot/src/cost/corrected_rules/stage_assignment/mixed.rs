@@ -1,9 +1,15 @@
-//! Stage assignment for mixed layouts, whose overlapping stages do not form a staircase.
+//! Stage assignment for mixed layouts, to which the dynamic program of the parent module does not apply.
 //!
-//! A machine that already holds exactly a required stage keeps it, which is optimal. Let w be the bytes that
-//! a machine and a stage share. If machine i holds exactly stage c but is assigned r while j is assigned c,
-//! then w(j, r) >= |intersection of c, r and j| >= w(i, r) + w(j, c) - |c|, so swapping them loses nothing.
-//! The Hungarian method assigns the remaining machines in O(slots^2 machines).
+//! A machine that already holds exactly a required stage keeps it. The Hungarian method assigns the remaining
+//! machines in O(slots^2 machines).
+//!
+//! Keeping a stage is optimal. Let w(i, c) be the bytes that machine i already holds of stage c, and |c| the
+//! size of that stage. Suppose that machine i holds exactly stage c but is assigned stage r, while machine j
+//! is assigned c. Swapping the two assignments loses nothing, because
+//!
+//! ```text
+//! w(j, r) >= bytes common to c, r and machine j >= w(i, r) + w(j, c) - |c|
+//! ```
 
 use super::TransferBytes;
 
@@ -118,7 +124,8 @@ fn assign(old: &[Span], new: &[Span]) -> Vec<(usize, usize, u32)> {
             }
         }
     }
-    // Limit machines and slots to the number of overlapping counterparts; the rest save nothing.
+    // An old stage cannot usefully supply more machines than there are slots that overlap it, and vice versa.
+    // Capping both counts shrinks the assignment problem without changing the bytes saved.
     for (free, holder) in free.iter_mut().zip(old).filter(|(free, _)| **free > 0) {
         let overlapping = new
             .iter()
