@@ -63,27 +63,30 @@ pub const CENTRES: usize = 0;
 /// The index of the table of cluster sizes, (1, clusters). With mini-batches, a size counts all rows ever
 /// assigned.
 pub const SIZES: usize = 1;
-/// The row sum and row count of each cluster, (clusters, features + 1). They are kept for the next clock if
-/// few rows changed cluster.
+/// The index of the table with the sum and the count of each cluster's rows, (clusters, features + 1). They
+/// are kept for the next clock if few rows changed cluster.
 const TOTALS: usize = 2;
-/// The rows that each lane proposes as centers, stored as a priority and a row index per trial. A priority of
-/// 0 means no proposal.
+/// The index of the table of rows that each lane proposes as centers, stored as a priority and a row index
+/// per trial. A priority of 0 means no proposal.
 const PROPOSALS: usize = 3;
-/// The rows that seed empty clusters in this clock, (1, clusters): the row index + 1, or 0 for none.
+/// The index of the table of rows that seed empty clusters in this clock, (1, clusters). Each entry is the
+/// row index + 1, or 0 for none.
 const RESEEDS: usize = 4;
-/// Scalar state, indexed by [`ROUND`], [`CHOSEN`] or [`TOTALS_AGE`], [`MOVED`] and [`WITHIN_TOLERANCE`].
+/// The index of the table of scalar state. Its columns are [`ROUND`], [`CHOSEN`] (later reused as
+/// [`TOTALS_AGE`]), [`MOVED`] and [`WITHIN_TOLERANCE`].
 const STATE: usize = 5;
-/// With several trials: the candidates for the next center, (features, trials).
+/// The index of the table of candidates for the next center, (features, trials). It exists only with several
+/// trials.
 const CANDIDATES: usize = 6;
-/// With several trials: statistics of the candidates, (3, trials); see `kmeans/greedy.rs`.
+/// The index of the table of statistics of those candidates, (3, trials); see `kmeans/greedy.rs`.
 const TRIALS: usize = 7;
 
 /// The number of completed rounds of `begin`.
 const ROUND: usize = 0;
-/// During initialization: the most recently sampled row.
+/// The most recently sampled row, during initialization.
 const CHOSEN: usize = 1;
-/// After initialization, this replaces [`CHOSEN`]. It is the number of clocks since the totals were computed
-/// from scratch, or 0 if the next clock recomputes them.
+/// The number of clocks since the totals were computed from scratch, or 0 if the next clock recomputes them.
+/// It reuses the column of [`CHOSEN`] after initialization.
 const TOTALS_AGE: usize = 1;
 /// The fraction of rows that changed cluster in the last clock.
 const MOVED: usize = 2;
@@ -112,7 +115,8 @@ pub struct Kmeans {
     features: usize,
     isa: Isa,
     is_weighted: bool,
-    /// For weighted rows: the initial rows, sampled in proportion to their weights.
+    /// The indices of the rows that become initial centers, sampled in proportion to their weights. It is set
+    /// only if rows have weights.
     sampled_rows: OnceLock<Vec<usize>>,
     drifts: Mutex<Drifts>,
 }
@@ -125,9 +129,10 @@ pub struct Assigned {
     /// The cluster index of every row. Before the first pass, it is the number of clusters, meaning
     /// unassigned.
     clusters: Vec<u32>,
-    /// During initialization: the squared distance from the nearest center chosen so far.
+    /// Each row's squared distance from the nearest center chosen so far, during initialization.
     min_distances: Vec<f64>,
-    /// Rebuilt after restoring a checkpoint or migrating the lane.
+    /// The distance bounds that let rows be skipped. They are rebuilt after restoring a checkpoint or
+    /// migrating the lane.
     #[serde(skip)]
     bounds: Bounds,
     /// The nearest centers from the last evaluation, which the next step reuses.
@@ -136,8 +141,8 @@ pub struct Assigned {
 }
 
 impl Kmeans {
-    /// Returns the plan. The local state per row is a squared norm, a cluster and, during initialization, a
-    /// distance. Later it includes two bounds and the cached evaluation.
+    /// Returns the tables and the size of the local state. For each row, that state holds a squared norm and
+    /// a cluster, plus either a distance (during initialization) or two bounds and the cached evaluation.
     fn plan(&self, lanes: usize) -> Plan {
         let (clusters, features) = (self.config.clusters, self.features);
         let shared_table =
@@ -427,7 +432,8 @@ impl Algorithm for Kmeans {
         let reseeded = if self.config.batch == 0 { self.reseed(params) } else { 0 };
         let moved = (sums.get("moved") + reseeded as f64) / rows;
         let age = params.table::<f64>(STATE).row(0)[TOTALS_AGE] + 1.0;
-        // Subtracting sample weights would leave a rounding residue in a cluster that has lost all its rows.
+        // With sample weights, the totals are always recomputed, because subtracting weights would leave a
+        // rounding residue in a cluster that has lost all its rows.
         let can_reuse_totals = self.config.batch == 0 && !self.is_weighted && !counts.contains(&0.0);
         let reuses_totals = can_reuse_totals && moved <= MAX_MOVED_FRACTION && age < MAX_TOTALS_AGE;
         if !reuses_totals {

@@ -60,7 +60,7 @@ use dunlin_math::isa::{self, Isa};
 use input::{PreparedBlock, for_each_value, targets};
 use outer_loop::Progress;
 use problem::{Point, Scale};
-use protocol::{Clock, RoundState};
+use protocol::{ClockContext, RoundState};
 use serde::{Deserialize, Serialize};
 use settings::LassoSettings;
 pub use settings::{Config, Cut, Screening, Solver};
@@ -99,7 +99,7 @@ const LAMBDA: usize = 2;
 const SOLVED: usize = 3;
 /// 1 once the duality gap has been computed.
 const HAS_GAP: usize = 4;
-/// The first of two fields, ‖r‖² and yᵀr, both summed over lanes.
+/// The first of two fields, which hold ‖r‖² and yᵀr, both summed over lanes.
 const RESIDUAL_SUMS: usize = 5;
 const FIELDS: usize = 7;
 
@@ -119,9 +119,9 @@ pub struct Lasso {
     strategy: StrategyKind,
     /// The number of lanes, if the data is partitioned by columns.
     by_columns: Option<usize>,
-    /// The settings of the conjugate gradient solver, if it replaces `solver`.
+    /// The settings of the conjugate gradient solver. If they are set, that solver runs instead of `solver`.
     cg: Option<LassoSettings>,
-    /// The model that selects λ before `solver` starts, if no penalty is given.
+    /// A second model that selects λ by cross-validation before `solver` starts, if no penalty is given.
     selector: Option<Box<Lasso>>,
     /// The λ that `selector` chose, and its cross-validated RMSE.
     selected: OnceLock<[f64; 2]>,
@@ -326,8 +326,8 @@ impl Algorithm for Lasso {
             return Ok(());
         }
         if local.prepared.is_none() {
-            // A single lane computes correlations row by row, so it only needs to transpose the columns of
-            // its working set.
+            // A single lane computes correlations directly from the row-major data, so it needs column-major
+            // copies only of the columns in its working set.
             let is_single_lane = unit.lanes == 1 && self.solver == Solver::WorkingSet;
             let columns = if is_single_lane { Columns::lazy } else { Columns::new };
             local.prepared =
@@ -339,8 +339,8 @@ impl Algorithm for Lasso {
         }
         let Local { progress, rows, columns, prepared: Some(prepared), .. } = local else { return Ok(()) };
         if unit.lanes > 1 {
-            let clock = Clock { model: self, unit, params, progress, prepared, sums };
-            return if self.by_columns.is_some() { columns.step(clock) } else { rows.step(clock) };
+            let context = ClockContext { model: self, unit, params, progress, prepared, sums };
+            return if self.by_columns.is_some() { columns.step(context) } else { rows.step(context) };
         }
         let mut statuses = Vec::new();
         outer_loop::advance(

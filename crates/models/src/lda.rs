@@ -297,8 +297,8 @@ const DENSE_BASE_TOPICS: usize = 128;
 /// The topic count up to which the dense sampler is fastest for very long documents, whose long topic lists
 /// slow the sparse sampler.
 const DENSE_MAX_TOPICS: usize = 768;
-/// The topic count up to which `auto` prefers `sparse` to `mh`. `sparse` is slower per token but converges
-/// sooner.
+/// The topic count up to which `auto` prefers `sparse` to `mh`. `sparse` is slower per token but converges in
+/// less time.
 const SPARSE_MAX_TOPICS: usize = 20_000;
 
 impl Lda {

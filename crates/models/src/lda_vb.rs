@@ -46,12 +46,12 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LdaVb>();
 pub const LAMBDA: usize = 0;
 /// The index of the table Σ_w λ, with shape (1, topics).
 pub const TOTALS: usize = 1;
-/// The expected word-topic counts of the current clock, with shape (words, topics).
+/// The index of the table of the current clock's expected word-topic counts, with shape (words, topics).
 const STATISTICS: usize = 2;
-/// The table of shape (words, topics + 1) in which each row holds a word's exp E[log β], divided by a scale
-/// factor, followed by the logarithm of that factor.
+/// The index of the table of word weights, with shape (words, topics + 1). Each row holds a word's exp E[log
+/// β], divided by a scale factor, followed by the logarithm of that factor.
 const WEIGHTS: usize = 3;
-/// The table with the columns [`CLOCKS`] and [`STARTED`].
+/// The index of the table of scalar state, whose columns are [`CLOCKS`] and [`STARTED`].
 const STATE: usize = 4;
 
 /// The column that holds t, the number of completed batches.
@@ -172,7 +172,8 @@ impl LdaVb {
         DocumentFitter::new(self.words, self.config.topics, self.config.alpha, phi)
     }
 
-    /// Shifts the table's initial noise to mean 1, so that λ has the spread of Gamma(100, 1 / 100).
+    /// Initializes λ by shifting the table's initial Gaussian noise to mean 1, so that it approximates the
+    /// distribution Gamma(100, 1 / 100).
     fn start(params: &mut Params) {
         let mut lambda = params.table_mut::<f32>(LAMBDA);
         for word in 0..lambda.rows() {

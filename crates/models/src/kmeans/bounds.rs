@@ -2,9 +2,12 @@
 //!
 //! When a row is compared with all centers, it stores an upper bound on the distance to its assigned center
 //! and a lower bound on the distance to any other. Neither distance can change by more than the centers have
-//! moved since, so most rows can be skipped once the centers settle. A center's *drift* is its cumulative
-//! movement. The upper bound is stored minus the drift of the assigned center, and the lower bound plus the
-//! drift of the others, so skipped rows need no update.
+//! moved since, so most rows can be skipped once the centers settle.
+//!
+//! A center's *drift* is its cumulative movement. Before the bounds are stored, the current drift of the
+//! assigned center is subtracted from the upper bound, and that of the other centers is added to the lower
+//! bound. Applying the latest drifts in reverse then gives valid bounds at any later time, so skipped rows
+//! need no update.
 
 use super::centers::Centers;
 use super::kernel::Nearest;
@@ -30,7 +33,8 @@ impl Drifts {
     /// Adds one clock's movements, given their squares.
     pub(super) fn add(&mut self, squared_shifts: &[f64]) {
         let shifts: Vec<f64> = squared_shifts.iter().map(|square| square.sqrt()).collect();
-        // The largest movement of another center is the overall largest, except for the center that made it.
+        // For every center except the one that moved farthest, the largest movement of another center is the
+        // overall largest.
         let farthest_moved =
             (0..shifts.len()).reduce(|best, k| if shifts[k] > shifts[best] { k } else { best });
         let farthest_moved = farthest_moved.unwrap_or(0);

@@ -23,9 +23,10 @@ pub(super) struct Centers<'a> {
     pub(super) half_norms: Vec<[f32; 16]>,
     /// `half_norms` in double precision, computed on first use.
     exact_half_norms: OnceCell<Vec<f64>>,
-    /// Twice the rounding error of `half_norms`: first as an absolute error for the largest center, and then
-    /// as a fraction of ½‖c‖².
-    half_norm_error: [f32; 2],
+    /// Twice the rounding error of the largest half norm.
+    max_absolute_error: f32,
+    /// Twice the relative rounding error of any half norm.
+    relative_error: f32,
 }
 
 impl<'a> Centers<'a> {
@@ -52,8 +53,15 @@ impl<'a> Centers<'a> {
         let relative_error = 2.0 * rounding_error(table.rows() / 4);
         let largest =
             half_norms.iter().flatten().filter(|half| half.is_finite()).fold(0.0f32, |a, b| a.max(*b));
-        let half_norm_error = [relative_error * largest, relative_error];
-        Centers { flat, stride, half_norms, exact_half_norms: OnceCell::new(), half_norm_error }
+        let max_absolute_error = relative_error * largest;
+        Centers {
+            flat,
+            stride,
+            half_norms,
+            exact_half_norms: OnceCell::new(),
+            max_absolute_error,
+            relative_error,
+        }
     }
 
     /// Returns the matrix rows for a range of features, and their stride.
@@ -91,10 +99,12 @@ impl<'a> Centers<'a> {
         vectors.first_chunk()
     }
 
-    /// Returns how much the scores ½‖c‖² − x·c of two centers may differ through rounding alone, if one of
-    /// them is `score`. The row x has the given `squared_norm` and `entries` stored values.
+    /// Returns the largest difference between the scores ½‖c‖² − x·c of two centers that rounding alone can
+    /// explain, if one of the scores is `score`. The row x has the given `squared_norm` and `entries` stored
+    /// values.
     ///
-    /// The other center c matters only if it is closer to x. With d² = ‖x‖² + 2 score, this gives
+    /// The other center c matters only if it is closer to x than the center with `score`, whose squared
+    /// distance is d² = ‖x‖² + 2 score. This bounds the terms that are rounded:
     ///
     /// ```text
     /// ‖c‖ ≤ ‖x‖ + d        ‖c‖² ≤ 4 (‖x‖² + score)        ‖x‖ ‖c‖ ≤ 5/2 ‖x‖² + 2 score
@@ -102,10 +112,13 @@ impl<'a> Centers<'a> {
     #[inline(always)]
     pub(super) fn margin(&self, squared_norm: f32, score: f32, entries: usize) -> f32 {
         let score = if score > 0.0 { score } else { 0.0 };
-        let [largest, relative_error] = self.half_norm_error;
-        let half_norms = relative_error * 2.0 * (squared_norm + score);
+        let half_norm_error = self.relative_error * 2.0 * (squared_norm + score);
         rounding_error(entries) * (5.0 * squared_norm + 4.0 * score)
-            + if half_norms < largest { half_norms } else { largest }
+            + if half_norm_error < self.max_absolute_error {
+                half_norm_error
+            } else {
+                self.max_absolute_error
+            }
     }
 }
 

@@ -63,7 +63,8 @@ impl isa::Kernel for ResolveTies<'_> {
                     *score -= f64::from(value) * f64::from(*center);
                 }
             });
-            // The single-precision winner may now be one of the other centers.
+            // Double precision may select a different center, so the single-precision winner's score must
+            // bound the scores of the others.
             let mut best = Nearest { cluster: 0, score: f64::INFINITY, next: score };
             for (cluster, score) in scores.iter().enumerate() {
                 if *score < best.score {

@@ -1,9 +1,11 @@
-//! The nearest-center search, which minimizes the score ½‖c‖² − x·c, since ‖x − c‖² = ‖x‖² + 2 (½‖c‖² − x·c).
+//! The nearest-center search. It minimizes the *score* ½‖c‖² − x·c, which is equivalent to minimizing the
+//! distance because ‖x − c‖² = ‖x‖² + 2 score.
 //!
-//! Centers are stored feature-major, sixteen per vector, so every x·c is one chain of fused multiply-adds
-//! over ascending features. Zeros in x do not affect the chain, so dense and sparse rows and all tile shapes
-//! give bitwise identical results. Dense rows use a blocked matrix product: several rows by up to eight
-//! vectors in registers, over a panel of features that fits in the L1 cache.
+//! Centers are stored feature-major, so one SIMD vector holds one feature of sixteen centers. Every x·c is
+//! thus one chain of fused multiply-adds over ascending features. Zeros in x do not affect the chain, so
+//! dense and sparse rows and all tile shapes give bitwise identical results. Dense rows use a blocked matrix
+//! product. It keeps the sums for several rows and up to eight vectors of centers in registers, and runs over
+//! a *panel*: a range of features whose center values fit in the L1 cache.
 //!
 //! The search is in single precision; `exact.rs` resolves ties within its rounding error.
 
@@ -176,7 +178,8 @@ impl Tile<'_, '_> {
                 2 => self.sparse::<S, V, 2>(simd, offsets, columns, values),
                 _ => self.sparse::<S, V, 1>(simd, offsets, columns, values),
             },
-            // Use as many rows as still leaves registers for a center vector and the row values.
+            // Process as many rows at once as possible while leaving registers for a center vector and the
+            // row values.
             Rows::Dense { width, values, .. } if const { S::WIDE && V > 4 } => {
                 self.dense::<S, V, 3>(simd, width, values)
             }

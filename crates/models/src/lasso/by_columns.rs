@@ -1,8 +1,8 @@
-//! The working-set solver on data partitioned by columns, for more columns than rows. Each lane holds its
-//! columns over all rows, and the residual.
+//! The working-set solver on data partitioned by columns, which suits data with more columns than rows. Each
+//! lane holds all rows of its own columns and a copy of the whole residual.
 //!
-//! A round takes two clocks. In the first, every lane solves the subproblem, computes the residual r and
-//! the correlation x̃ᵀ r of each of its scaled columns x̃, and publishes the largest magnitude. In the second,
+//! A round takes two clocks. In the first, every lane solves the subproblem, computes the residual r and the
+//! correlation x̃ᵀ r of each of its scaled columns x̃, and publishes the largest magnitude. In the second,
 //! all lanes compute the same duality gap, and each publishes the raw values of its columns that most violate
 //! the optimality conditions. A column is thus sent once, when it enters the working set. Every lane then has
 //! it, so the Gram matrix, the subproblem and the residual are bitwise identical everywhere and need no
@@ -19,7 +19,7 @@ use super::input::gather;
 use super::kernel::{Matrix, SIMD_WIDTH, axpy, dot_f64, pairs, pairs_f64};
 use super::outer_loop::{Progress, Round, max_outside_set};
 use super::problem::Scale;
-use super::protocol::{Clock, Partitioning};
+use super::protocol::{ClockContext, Partitioning};
 use super::{CORRELATIONS, PRODUCTS};
 use crate::penalty::Penalty;
 use dunlin::placement::share;
@@ -187,7 +187,8 @@ impl ByColumns {
         progress.shrink_to(MAX_COLUMNS - new.min(MAX_COLUMNS))
     }
 
-    /// Writes as many of the `missing` columns as fit into this lane's slots.
+    /// Writes as many of the `missing` columns as fit into this lane's slots. The lane holds `width` columns,
+    /// starting at column `first`.
     fn send_columns(&self, unit: &Unit, params: &mut Params, first: usize, missing: &[u32], width: usize) {
         let slots = share(slots(unit.lanes), unit.lanes, unit.lane);
         let chosen = &missing[..missing.len().min(slots.len())];
@@ -203,8 +204,8 @@ impl Partitioning for ByColumns {
     const SUPPORTS_SCREENING: bool = true;
 
     /// Receives the new columns, solves the subproblem and computes the correlations of this lane's columns.
-    fn solve(&mut self, clock: &mut Clock, pending_lambda: Option<f64>) {
-        let Clock { model, unit, params, progress, prepared, sums } = clock;
+    fn solve(&mut self, context: &mut ClockContext, pending_lambda: Option<f64>) {
+        let ClockContext { model, unit, params, progress, prepared, sums } = context;
         let slots = slots(unit.lanes);
         let pending_lambda = pending_lambda.map(|lambda| (lambda, self.receive(slots, params)));
         if let Some((_, new)) = &pending_lambda {
@@ -233,7 +234,7 @@ impl Partitioning for ByColumns {
         params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = max_outside;
     }
 
-    fn round(&mut self, Clock { model, unit, params, prepared, .. }: &mut Clock) -> Round {
+    fn round(&mut self, ClockContext { model, unit, params, prepared, .. }: &mut ClockContext) -> Round {
         let slots = slots(unit.lanes);
         let table = params.table::<f64>(CORRELATIONS);
         let max_outside = (0..unit.lanes).map(|lane| table.row(slots + lane)[0]).fold(0.0, f64::max);
@@ -250,12 +251,12 @@ impl Partitioning for ByColumns {
         }
     }
 
-    fn finish_round(&mut self, _: &mut Clock, _: Round) {
+    fn finish_round(&mut self, _: &mut ClockContext, _: Round) {
         self.published_residual = Some(self.residual.clone());
     }
 
-    fn add_columns(&mut self, clock: &mut Clock, missing: Vec<u32>) -> Result<()> {
-        let Clock { model, unit, params, progress, prepared, .. } = clock;
+    fn add_columns(&mut self, context: &mut ClockContext, missing: Vec<u32>) -> Result<()> {
+        let ClockContext { model, unit, params, progress, prepared, .. } = context;
         self.make_room(slots(unit.lanes), progress)?;
         let first = share(model.width, unit.lanes, unit.lane).start;
         self.send_columns(unit, params, first, &missing, prepared.all_columns.len());

@@ -8,7 +8,7 @@
 
 use super::outer_loop::Round;
 use super::problem::Point;
-use super::protocol::{Clock, Partitioning};
+use super::protocol::{ClockContext, Partitioning};
 use super::{CORRELATIONS, PRODUCTS, RESIDUAL_SUMS, STATE};
 use crate::penalty::Penalty;
 use dunlin::Result;
@@ -36,8 +36,8 @@ pub(super) struct ByRows {
 
 impl ByRows {
     /// Reads the Gram matrix entries of the new columns and solves the subproblem.
-    fn solve_subproblem(&mut self, clock: &mut Clock, lambda: f64) {
-        let Clock { model, unit, params, progress, .. } = clock;
+    fn solve_subproblem(&mut self, context: &mut ClockContext, lambda: f64) {
+        let ClockContext { model, unit, params, progress, .. } = context;
         let new = std::mem::take(&mut self.new_columns);
         let first = progress.working_set.gram_columns;
         let table = params.table::<f64>(PRODUCTS);
@@ -65,11 +65,11 @@ impl ByRows {
 impl Partitioning for ByRows {
     const SUPPORTS_SCREENING: bool = false;
 
-    fn solve(&mut self, clock: &mut Clock, pending_lambda: Option<f64>) {
+    fn solve(&mut self, context: &mut ClockContext, pending_lambda: Option<f64>) {
         if let Some(lambda) = pending_lambda {
-            self.solve_subproblem(clock, lambda);
+            self.solve_subproblem(context, lambda);
         }
-        let Clock { unit, params, progress, prepared, .. } = clock;
+        let ClockContext { unit, params, progress, prepared, .. } = context;
         let (correlations, point) =
             prepared.correlations(unit.block, &progress.working_set, &prepared.all_columns);
         let mut table = params.table_mut::<f64>(CORRELATIONS);
@@ -79,7 +79,7 @@ impl Partitioning for ByRows {
         state.row_mut(0)[RESIDUAL_SUMS + 1] += point.with_target;
     }
 
-    fn round(&mut self, Clock { model, params, progress, .. }: &mut Clock) -> Round {
+    fn round(&mut self, ClockContext { model, params, progress, .. }: &mut ClockContext) -> Round {
         let rows = model.rows as f64;
         let sums = params.table::<f64>(CORRELATIONS).flat();
         let correlations: Vec<f64> = sums.iter().map(|sum| sum / rows).collect();
@@ -89,7 +89,7 @@ impl Partitioning for ByRows {
         Round::new(correlations, &progress.working_set, point)
     }
 
-    fn finish_round(&mut self, Clock { unit, params, .. }: &mut Clock, round: Round) {
+    fn finish_round(&mut self, ClockContext { unit, params, .. }: &mut ClockContext, round: Round) {
         self.correlations = round.correlations;
         if unit.lane == 0 {
             params.table_mut::<f64>(CORRELATIONS).flat_mut().fill(0.0);
@@ -97,8 +97,8 @@ impl Partitioning for ByRows {
         }
     }
 
-    fn add_columns(&mut self, clock: &mut Clock, mut missing: Vec<u32>) -> Result<()> {
-        let Clock { model, params, progress, prepared, .. } = clock;
+    fn add_columns(&mut self, context: &mut ClockContext, mut missing: Vec<u32>) -> Result<()> {
+        let ClockContext { model, params, progress, prepared, .. } = context;
         let (max_new, max_columns) = sizes(model.width);
         if progress.working_set.gram_columns < progress.working_set.len() {
             missing.clear();

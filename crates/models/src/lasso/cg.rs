@@ -1,11 +1,12 @@
-//! `solver=cg`: conjugate gradients for any penalty, with cross-validation if none is given.
+//! `solver=cg`: conjugate gradients for any penalty. If no penalty is given, cross-validation chooses it.
 //!
 //! The solver needs only products ZᵀZ v, where a row of Z is (features, 1, target). With few columns, the
 //! lanes sum ZᵀZ once and every worker continues without communication. With many, each clock is one pass
 //! over the data that multiplies one vector for each fold. All state is in tables and is updated in
 //! `end_clock`, so checkpoints and lane migration need nothing else.
 //!
-//! `products` makes the passes over the data, `fit` solves one problem, and `search` chooses the penalty.
+//! The module `products` makes the passes over the data, `fit` solves one regression problem, and `search`
+//! chooses the penalty.
 
 mod fit;
 mod products;
@@ -53,12 +54,13 @@ pub(super) struct Cg<'a> {
 }
 
 impl Cg<'_> {
-    /// Returns the number of parts that the rows are split into.
+    /// Returns the number of cross-validation folds, or 1 if the penalty is given.
     fn folds(&self) -> usize {
         if self.settings.selects_penalty() { FOLDS } else { 1 }
     }
 
-    /// Returns the number of simultaneous fits: fit 0 uses all rows, and fit k holds out fold k − 1.
+    /// Returns the number of regression problems (*fits*) that are solved together. Fit 0 uses all rows, and
+    /// fit k + 1 holds out fold k.
     fn fits(&self) -> usize {
         if self.settings.selects_penalty() { FOLDS + 1 } else { 1 }
     }
@@ -67,7 +69,8 @@ impl Cg<'_> {
         self.model.width <= MAX_GRAM_COLUMNS
     }
 
-    /// Returns the plan, keeping those of `tables` that all solvers share.
+    /// Returns the plan. It keeps the entries of `tables` that all solvers share and replaces the rest with
+    /// this solver's tables.
     pub(super) fn plan(&self, mut tables: Vec<TableSpec>) -> Plan {
         let table = |name, rows, width| {
             TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
@@ -94,8 +97,8 @@ impl Cg<'_> {
             Column {
                 deviation: variance.sqrt(),
                 magnitude: mean_square.sqrt(),
-                // Shift a column only if its mean exceeds its standard deviation. Such a column is mostly
-                // nonzero, so sparse rows stay sparse.
+                // Subtract a column's mean from its values only if it exceeds the standard deviation. Such a
+                // column is mostly nonzero, so sparse rows stay sparse.
                 shift: if mean_square > 2.0 * variance { scale.centre } else { 0.0 },
                 is_indicator: (mean_square - sums[0] / rows).abs() < 1e-9 * mean_square,
             }

@@ -65,8 +65,8 @@ impl Residual {
 pub(super) enum Column<'a> {
     /// A value for every row.
     Dense(&'a [f32]),
-    /// The stored rows and values. `shift` must be subtracted from every row, and `sum` is the sum of the
-    /// stored values.
+    /// A value for only some rows. `shift` must be subtracted from every row, including the others, and `sum`
+    /// is the sum of the stored values.
     Sparse { row_indices: &'a [u32], values: &'a [f32], shift: f64, sum: f64 },
 }
 

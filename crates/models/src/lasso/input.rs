@@ -43,7 +43,8 @@ impl PreparedBlock {
         indices: &[u32],
     ) -> (Vec<f64>, Point) {
         if !self.columns.is_fully_loaded() && working_set.nonzeros() == 0 {
-            // Only a single lane defers loading, and it has all rows.
+            // All coefficients are zero, so the residual equals the targets. Only a run with a single lane
+            // defers loading, so this block has all rows and the precomputed products apply.
             return (self.target_products.clone(), self.gap_terms(&self.target));
         }
         let residual = Residual::new(self.residual(block, working_set));

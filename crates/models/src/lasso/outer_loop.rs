@@ -1,7 +1,8 @@
 //! The outer loop of the working-set solver, and its driver for a single lane.
 //!
-//! For each λ in turn, a round computes the correlations of all columns and the duality gap, adds columns to
-//! the working set, and solves the subproblem.
+//! For each λ in turn, a *round* computes the correlations of all columns and the duality gap, adds columns
+//! to the working set, and solves the *subproblem*: the lasso restricted to the working set. A *coarse* solve
+//! of the subproblem stops early, and an *accurate* one runs to the tolerance.
 
 use super::input::PreparedBlock;
 use super::problem::{Point, lambdas};
@@ -43,12 +44,13 @@ pub(super) struct Progress {
     pub(super) lambdas: Vec<f64>,
     /// The number of λs solved so far.
     pub(super) solved: usize,
-    /// Warm-start λs before the first one, which get one round each. A small λ needs few Newton steps when
-    /// started near its optimum.
+    /// The remaining warm-start λs, which are larger than the first requested λ and get one round each. A
+    /// small λ needs few Newton steps when started near its optimum.
     warm_start_lambdas: Vec<f64>,
     /// The tolerance of the subproblem, as a multiple of the L1 penalty.
     inner_tolerance: f64,
-    /// The gap before the subproblem was solved accurately; `None` unless that happened in the last round.
+    /// The duality gap before the last round, if that round solved the subproblem accurately without adding
+    /// columns.
     previous_gap: Option<f64>,
     /// The gap at the current coefficients.
     gap: f64,
@@ -58,7 +60,7 @@ pub(super) struct Progress {
     is_new_lambda: bool,
 }
 
-/// The correlations and residual sums at the current coefficients.
+/// The correlations and residual sums that one round computes at the current coefficients.
 pub(super) struct Round {
     /// The correlations of this lane's columns, which start at `first`.
     pub(super) correlations: Vec<f64>,
@@ -119,11 +121,11 @@ impl Progress {
         self.is_new_lambda = true;
     }
 
-    /// Computes the duality gap, reports it to `report` and advances past every λ that has converged.
+    /// Computes the duality gap, passes it to `report` and advances past every λ that has converged.
     ///
     /// Returns the penalty to solve next and the columns to add to the working set. Returns `None` if the
-    /// path is complete, or if the next λ may need columns that were screened out of this round. Screening is
-    /// enabled by passing the `column_norms`.
+    /// path is complete, or if the next λ may need columns that were screened out of this round. An empty
+    /// `column_norms` disables screening.
     pub(super) fn check_convergence(
         &mut self,
         config: &Config,

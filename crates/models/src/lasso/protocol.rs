@@ -11,7 +11,7 @@ use dunlin::{Params, Result, Sums, Unit};
 use serde::{Deserialize, Serialize};
 
 /// The context of one lane in one clock.
-pub(super) struct Clock<'a> {
+pub(super) struct ClockContext<'a> {
     pub(super) model: &'a Lasso,
     pub(super) unit: &'a Unit<'a>,
     pub(super) params: &'a mut Params,
@@ -27,19 +27,20 @@ pub(super) trait Partitioning {
     const SUPPORTS_SCREENING: bool;
 
     /// Solves the subproblem if a λ is pending, and publishes this lane's inputs to the duality gap.
-    fn solve(&mut self, clock: &mut Clock, pending_lambda: Option<f64>);
+    fn solve(&mut self, context: &mut ClockContext, pending_lambda: Option<f64>);
 
     /// Reads the combined results of all lanes from the tables.
-    fn round(&mut self, clock: &mut Clock) -> Round;
+    fn round(&mut self, context: &mut ClockContext) -> Round;
 
-    /// Keeps the parts of `round` that are still needed after the convergence check, and clears the tables.
-    fn finish_round(&mut self, clock: &mut Clock, round: Round);
+    /// Saves the parts of `round` that are still needed after the convergence check, and clears the tables
+    /// for the next round.
+    fn finish_round(&mut self, context: &mut ClockContext, round: Round);
 
     /// Publishes this lane's part of the `missing` columns.
     ///
     /// # Errors
     /// Returns an error if there are too many nonzero coefficients.
-    fn add_columns(&mut self, clock: &mut Clock, missing: Vec<u32>) -> Result<()>;
+    fn add_columns(&mut self, context: &mut ClockContext, missing: Vec<u32>) -> Result<()>;
 }
 
 /// The phase of the current round, and the state that the next phase needs.
@@ -57,33 +58,34 @@ impl<P: Partitioning> RoundState<P> {
     ///
     /// # Errors
     /// Returns an error if there are too many nonzero coefficients.
-    pub(super) fn step(&mut self, mut clock: Clock) -> Result<()> {
+    pub(super) fn step(&mut self, mut context: ClockContext) -> Result<()> {
         self.is_solved = !self.is_solved;
         if self.is_solved {
-            self.partitioning.solve(&mut clock, self.pending_lambda.take());
+            self.partitioning.solve(&mut context, self.pending_lambda.take());
             return Ok(());
         }
-        self.check_convergence(clock)
+        self.check_convergence(context)
     }
 
-    fn check_convergence(&mut self, mut clock: Clock) -> Result<()> {
-        let mut round = self.partitioning.round(&mut clock);
-        let Clock { model, unit, prepared, .. } = clock;
-        if clock.progress.lambdas.is_empty() {
-            clock.progress.start(&model.resolved_config(), round.max_outside);
+    fn check_convergence(&mut self, mut context: ClockContext) -> Result<()> {
+        let mut round = self.partitioning.round(&mut context);
+        let ClockContext { model, unit, prepared, .. } = context;
+        if context.progress.lambdas.is_empty() {
+            context.progress.start(&model.resolved_config(), round.max_outside);
         }
         let screens = P::SUPPORTS_SCREENING && model.config.screening == Screening::GapSafe;
         let column_norms = if screens { &prepared.column_norms[..] } else { &[] };
         let mut statuses: Vec<(usize, LambdaStatus)> = Vec::new();
-        let next = clock.progress.check_convergence(&model.config, &mut round, column_norms, |at, status| {
-            statuses.push((at, status))
-        });
+        let next =
+            context.progress.check_convergence(&model.config, &mut round, column_norms, |at, status| {
+                statuses.push((at, status))
+            });
         if unit.lane == 0 {
-            model.publish(clock.params, clock.progress, &statuses);
+            model.publish(context.params, context.progress, &statuses);
         }
-        self.partitioning.finish_round(&mut clock, round);
+        self.partitioning.finish_round(&mut context, round);
         let Some((penalty, missing)) = next else { return Ok(()) };
         self.pending_lambda = Some(penalty.l1 / model.config.l1_ratio);
-        self.partitioning.add_columns(&mut clock, missing)
+        self.partitioning.add_columns(&mut context, missing)
     }
 }

@@ -164,7 +164,8 @@ enum SolverName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "Value")]
 pub(super) enum Scaling {
-    /// `None` with an explicit penalty; otherwise the better of `All` and `Numeric` on held-out rows.
+    /// Chooses `None` if the penalty is explicit, and otherwise whichever of `All` and `Numeric` is better on
+    /// held-out rows.
     Auto,
     None,
     All,

@@ -1,4 +1,5 @@
-//! Topic assignments of tokens, and the sampler state cached between visits.
+//! Topic assignments of tokens, and the sampler state that is cached while a block's cells are processed in
+//! turn.
 
 use super::Sampler;
 use super::mh::{FullDocuments, Order};
@@ -11,8 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Assignments {
     /// One cell per rotating row block, or a single cell if all rows are local.
     pub cells: Vec<Cell>,
-    /// Sampler state cached between visits. It is rebuilt on the first visit of every rotation, so a resumed
-    /// run has the same state.
+    /// The documents' topic counts, cached from one cell to the next. They are rebuilt before the first cell
+    /// of every epoch, so a resumed run has the same state.
     #[serde(skip)]
     pub(super) document_counts: DocumentCounts,
     /// The documents' log p(z), recorded every [`HISTORY_INTERVAL`](super::HISTORY_INTERVAL) sweeps.
@@ -87,7 +88,7 @@ impl Assignments {
         };
     }
 
-    /// Returns, for each document, the offset of its tokens from `cell` in an array of all tokens that is
+    /// Returns the offset at which each document's tokens of `cell` start, in an array of all tokens that is
     /// ordered by document and then by cell.
     pub(super) fn starts(&self, cell: usize) -> Vec<u32> {
         let mut start = 0;

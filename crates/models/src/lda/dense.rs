@@ -399,8 +399,8 @@ impl<'a> CountVectors<'a> {
         let (full, rest) = counts.as_chunks::<16>();
         let mut last = [0; 16];
         if has_partial_vector {
-            // Copy eight values at once if possible, and otherwise one at a time. A variable-length copy
-            // would compile to a function call for every word.
+            // The partial vector has at most four values or exactly eight, so copy a fixed number. A
+            // variable-length copy would compile to a function call for every word.
             match rest.first_chunk::<8>() {
                 Some(eight) => last.as_chunks_mut::<8>().0[0] = *eight,
                 None => (0..4).for_each(|i| last[i] = rest.get(i).copied().unwrap_or(0)),

@@ -51,7 +51,7 @@ pub(super) struct Token {
     document: u32,
 }
 
-/// The range of [`Order::tokens`] that holds the tokens of one word.
+/// The *run* of one word: the range of [`Order::tokens`] that holds its tokens.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Run {
     word: u32,
@@ -211,7 +211,7 @@ struct Topic {
 struct State<'a> {
     counts: &'a mut Counts,
     by_topic: Vec<Topic>,
-    /// The index of the current word's run; `u32::MAX` initially.
+    /// The index of the current word in [`Order::runs`]; `u32::MAX` initially.
     run: u32,
     prior: Prior,
     /// The smoothing weight c of the word proposal.

@@ -47,7 +47,7 @@ impl Lda {
             assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
             total += lgamma(prior_sum) - lgamma(prior_sum + assigned.len() as f64);
             for topic in assigned {
-                // Take each topic's count at its first token and reset it.
+                // `take` resets the count, so each topic is added only once.
                 total += rising.eval(std::mem::take(&mut counts[usize::from(topic)]));
             }
         }

@@ -1,10 +1,10 @@
 //! The sparse sampler, whose cost per token depends on the number of topics in its document.
 //!
-//! A block is processed word by word. For each word, all q_k = (n_wk + β) / (n_k + Vβ) are computed once,
-//! and two of them are updated whenever a token changes topic. A topic's weight splits into n_dk q_k,
-//! which is nonzero only for the document's topics, and α q_k, whose sum is maintained incrementally
-//! (Yu, Hsieh, Yun, Vishwanathan and Dhillon 2015). The second term is rarely selected, so it uses group
-//! sums instead of that paper's tree.
+//! A block is processed word by word. For each word, all q_k = (n_wk + β) / (n_k + Vβ) are computed once, and
+//! two of them are updated whenever a token changes topic. A topic's weight splits into two terms (Yu, Hsieh,
+//! Yun, Vishwanathan and Dhillon 2015). The first, n_dk q_k, is nonzero only for the document's topics. The
+//! sum of the second, α q_k, is maintained incrementally. A sample rarely falls in the second term, so this
+//! module searches it with sums over groups of topics instead of that paper's tree.
 //!
 //! Document counts are short (topic, count) lists that are rebuilt in each sweep.
 
@@ -71,7 +71,7 @@ impl Lists {
             assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
             let start = lists.topics.len();
             for topic in assigned {
-                // Take each topic's count at its first token and reset it.
+                // `take` resets the count, so each topic is listed only once.
                 let count = std::mem::take(&mut counts[usize::from(*topic)]);
                 if count > 0 {
                     lists.topics.push(*topic);
@@ -358,7 +358,8 @@ impl TokenSampler<'_, '_> {
         let old = usize::from(old_topic);
         let State { lists, document_sums, q, .. } = &mut *self.state;
         let Some(at) = lists.find(document, old_topic) else { return old_topic };
-        // Exclude this token from the counts, and handle its topic separately from the document's others.
+        // Exclude this token from the counts, and compute the weight of its old topic separately from those
+        // of the document's other topics.
         let inverse_without = self.prior.inverse(self.totals[old] - 1);
         let q_without = ((word.counts[old] - 1).max(0) as f32 + self.prior.beta) * inverse_without;
         let q_before = std::mem::take(&mut q[old]);

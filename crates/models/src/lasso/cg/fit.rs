@@ -76,7 +76,7 @@ pub(super) struct Request {
     pub(super) is_scored: bool,
 }
 
-/// The purpose of the pending product.
+/// The purpose of the matrix product that a fit has requested.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Phase {
     #[default]
@@ -326,8 +326,8 @@ impl Fit {
         self.phase = Phase::Step;
     }
 
-    /// Returns the largest of `slopes` after normalizing each to a correlation coefficient between its column
-    /// and the residual, and dividing it by the `unit` of that column.
+    /// Returns the largest correlation coefficient between a column and the residual, computed from the
+    /// subgradients `slopes`. Each coefficient is first divided by the `unit` of its column.
     fn max_correlation(&self, objective: &Objective, slopes: &[f64], unit: impl Fn(&Column) -> f64) -> f64 {
         let residual = self.train_error.sqrt();
         let pairs = slopes.iter().zip(objective.columns);
@@ -353,8 +353,8 @@ impl Fit {
 
     /// Returns the smaller of the relative duality gap, which needs an L1 penalty, and the relative gradient.
     fn gap(&self, objective: &Objective, slopes: &[f64]) -> f64 {
-        // With this unit, a result of 1e-6 is about the correlation that results from rounding a column to
-        // single precision.
+        // The unit is chosen so that a relative gradient of 1e-6 is about the correlation caused by rounding
+        // a column to single precision.
         let unit = |column: &Column| {
             0.1 * (column.magnitude / column.deviation).min(100.0) / (objective.rows as f64).sqrt()
         };

@@ -1,4 +1,5 @@
-//! Double-precision products with the matrix Z, whose rows are (features − shifts, 1, target − shift).
+//! Double-precision products with the matrix Z, whose rows are (features − `shifts`, 1, target −
+//! `target_shift`).
 //!
 //! A *fit* is one regression problem: fit 0 uses all rows, and fit k + 1 holds out fold k. Each fit may
 //! request the product with one vector.
@@ -24,8 +25,8 @@ impl Design<'_> {
         run_at(isa, Gram(self, fold))
     }
 
-    /// Returns, for each fit with a request v, ZᵀZ v over its training rows, followed by ‖Z v‖² over its
-    /// held-out rows.
+    /// Returns one result per fit. If the fit requests a vector v, the result is ZᵀZ v over its training
+    /// rows, followed by ‖Z v‖² over its held-out rows. Otherwise it is empty.
     pub(super) fn multiply(&self, isa: Isa, requests: &[Option<Request>]) -> Vec<Vec<f64>> {
         run_at(isa, Multiply(self, requests))
     }
@@ -36,7 +37,7 @@ impl Design<'_> {
     }
 }
 
-/// Computes the same as [`Design::multiply`], from the stacked Gram matrices of all fits.
+/// Computes the same results as [`Design::multiply`], from the stacked Gram matrices of all fits.
 pub(super) fn multiply_grams(isa: Isa, grams: Table<f64>, requests: &[Option<Request>]) -> Vec<Vec<f64>> {
     let multiply = |(fit, request): (usize, &Option<Request>)| {
         let Some(Request { vector, is_scored }) = request else { return Vec::new() };

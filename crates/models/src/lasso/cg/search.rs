@@ -1,7 +1,8 @@
 //! Selection of the penalty by cross-validation, followed by the final fit on all rows.
 //!
-//! For each candidate scaling, all folds follow a decreasing sequence of λs together, each starting from its
-//! previous solution. A fit on all rows accompanies them, so the best model so far is always available.
+//! The search compares one or two [`Scaling`]s of the columns. For each of them, the fits of all folds step
+//! through a decreasing sequence of λs together, each starting from its previous solution. A fit on all rows
+//! accompanies them, so the best model so far is always available.
 
 use super::MAX_GRAM_COLUMNS;
 use super::fit::{Column, Fit, Objective, Request};
@@ -79,7 +80,7 @@ impl Problem<'_> {
     }
 }
 
-/// The work that the fits are doing.
+/// The stage of the search.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Stage {
     /// Computing the gradient at zero.

@@ -1,17 +1,19 @@
-//! Scheduled coordinate descent on data partitioned by columns, the second scheme of STRADS, for more columns
-//! than rows.
+//! Scheduled coordinate descent on data partitioned by columns, which suits data with more columns than rows.
+//! This is the second partitioning scheme of STRADS (Lee et al. 2014).
 //!
 //! The residual of all rows is a table that every worker replicates. Only the lane that holds a selected
 //! column can compute x̃ᵀ r and the new coefficient, so it also contributes the change to the residual, and a
-//! round needs a single reduction. No lane holds both columns of every candidate pair. When their products
-//! are requested, the columns are sent and every worker multiplies them locally.
+//! round needs a single reduction. The scheduler also needs the products of pairs of candidate columns, which
+//! may be on different lanes. Those columns are sent, and every worker multiplies them locally.
 //!
-//! A round's message has one part for the selected columns (*picks*) and one for the candidate pairs:
+//! A round's message has one part for the selected columns (*picks*) and one for the candidate pairs.
+//! `shift`, `sum` and `vector` are the parts of a [`Column`] or a [`ResidualView`]:
 //!
 //! ```text
 //! picks:  x̃ᵀ r of each │ change to the residual: shift, sum, vector
 //! pairs:  shift, vector │ shift, vector │ ...   for each column that occurs in a pair
 //! ```
+//!
 //! A vector is sent as row indices and values, or densely if that is shorter.
 
 use super::{ResidualView, coordinate_update};

@@ -23,10 +23,12 @@ pub(super) struct Span {
 #[derive(Clone, Debug)]
 pub(super) struct Counts {
     pub(super) spans: Vec<Span>,
-    /// Linear-probing slots: the search for topic k starts at k modulo the document's slot count.
+    /// The hash tables of all documents, concatenated. They use linear probing: the search for topic k starts
+    /// at k modulo the document's slot count.
     ///
-    /// Slots are never freed. With two slots per token, an empty slot always ends a search as long as no
-    /// token moves twice. With one slot per topic, there are no collisions.
+    /// Slots are never freed. A document has either more than two slots per token or at least one slot per
+    /// topic. In the first case a search always ends, because each token occupies at most two slots during a
+    /// sweep: one for its old topic and one for its new topic. In the second case there are no collisions.
     slots: Vec<u32>,
     /// Counts by topic of the documents with more than 65535 tokens.
     dense_counts: Vec<u32>,

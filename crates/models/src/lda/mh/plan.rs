@@ -6,7 +6,8 @@ use crate::lda::dense::Sweep;
 use dunlin::rng::Lanes;
 use dunlin::table::prefetch;
 
-/// A proposal: `topic`, or the topic of the token at `index` if `topic` is [`NONE`].
+/// A proposed topic. It is `topic`, unless that is [`NONE`], in which case it is the current topic of the
+/// token at `index`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Proposal {
     index: u32,
@@ -27,7 +28,7 @@ pub(super) struct Plan {
     /// The indices of the token and its document.
     pub(super) token: (u32, u32),
     pub(super) word: u32,
-    /// The index of the word's run.
+    /// The index of the word in `Order::runs`.
     pub(super) run: u32,
     pub(super) by_document: Proposal,
     pub(super) by_word: Proposal,
@@ -72,7 +73,7 @@ impl ProposalDistribution {
 /// A generator of [`Plan`]s for consecutive tokens.
 pub(super) struct Planner<'a> {
     order: &'a Order,
-    /// The run of the token that was planned last.
+    /// The index in `Order::runs` of the word whose token was planned last.
     run: usize,
     document: ProposalDistribution,
     pub(super) word: ProposalDistribution,
