@@ -4,8 +4,8 @@
 //! time of every [`Machine`]. [`Audit::bill`] adds costs, and [`Audit::baselines`] estimates other policies
 //! on the same machines.
 //!
-//! All times are seconds since the first line. They never decrease, even if the clocks of the ledger's
-//! writers disagreed.
+//! All times are seconds since the first line of the ledger. They never decrease, even if the clocks of the
+//! ledger's writers disagreed.
 
 mod baselines;
 mod cost;
@@ -109,7 +109,7 @@ pub struct Layout {
     pub layout: String,
     /// The reason for this layout.
     pub why: String,
-    /// Seconds of training lost with the previous layout.
+    /// Seconds of training under the previous layout that had to be repeated.
     pub repeated_seconds: f64,
     /// Seconds without training.
     pub paused_seconds: f64,
@@ -124,7 +124,7 @@ pub struct Decision {
     pub at: f64,
     /// Number of available machines.
     pub machines: u32,
-    /// The layout at the time of the query.
+    /// The layout in use when the planner was queried.
     pub from: String,
     /// The chosen layout.
     pub to: String,

@@ -1,9 +1,9 @@
 //! Checkpoints, from which a run resumes even if all of its processes have failed.
 //!
 //! `saved/STEPS/` in the run directory contains the serialized layers (`layer-0`, `layer-1`, ...), `settled`
-//! (the global values of the last step) and `course.json` (the manifest). The directory gets its final name
-//! once it is complete, and the latest two are kept. A damaged checkpoint is skipped and renamed to
-//! `damaged-STEPS`.
+//! (the [global values](LayeredModel::settle) of the last step, such as its gradient norm) and `course.json`
+//! (the manifest). The directory gets its final name once it is complete, and the latest two are kept. A
+//! damaged checkpoint is skipped and renamed to `damaged-STEPS`.
 
 mod manifest;
 

@@ -39,7 +39,8 @@ pub struct Stage {
     /// memory.
     #[doc(alias = "recompute")]
     pub lean: bool,
-    /// Maximum number of lanes in flight. At least the number of stages from this one to the last.
+    /// Maximum number of lanes (micro-batches) whose forward pass has run but whose backward pass has not. It
+    /// is at least the number of stages from this one to the last.
     #[doc(alias = "max_in_flight")]
     pub ahead: u32,
 }

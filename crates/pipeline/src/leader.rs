@@ -11,8 +11,9 @@
 //! ```
 //!
 //! A step is committed by a single assignment, `self.steps += 1`. If a worker fails before the commit, other
-//! workers recompute its lanes. After the commit, every surviving worker can apply the update, because each
-//! holds the complete gradient of its layers.
+//! workers recompute its lanes. Lanes that the survivors had already finished are *salvaged*: their gradients
+//! are reused. After the commit, every surviving worker can apply the update, because each holds the complete
+//! gradient of its layers.
 
 mod admission;
 mod assignment;
@@ -36,7 +37,8 @@ const FULL_REPLICA: u64 = 0;
 /// Seconds to wait, after a worker reports an unreachable peer, for that peer's failure to be detected.
 const FAILURE_GRACE_S: f64 = 0.5;
 
-/// Number of unreachable-peer reports without a committed step after which the peer is removed.
+/// If more unreachable-peer reports than this arrive without a committed step in between, the reported peer
+/// is removed.
 const MAX_UNREACHABLE_REPORTS: usize = 3;
 
 /// Seconds that a new leader waits for workers whose state may be newer than its own.
@@ -78,7 +80,8 @@ enum Phase {
     /// Waiting for the gradient of a step.
     Training {
         since: f64,
-        /// Whether no lanes were salvaged, so that the step's duration reflects the layout's speed.
+        /// Whether this layout computes all lanes of the step, with none salvaged. Only then does the step's
+        /// duration reflect the layout's speed.
         is_full_step: bool,
         pending: BTreeSet<u64>,
         losses: Vec<(u32, f64)>,
@@ -127,7 +130,8 @@ pub(crate) struct Leader {
     /// Number of steps committed before this leader started.
     prior_steps: u64,
     view: u64,
-    /// The highest view known to any worker. An earlier leader may have gone past this leader's view.
+    /// The highest view that any worker has reported. It can exceed `view` if the worker trained under an
+    /// earlier leader.
     highest_view: u64,
     /// Number of committed steps.
     steps: u64,
@@ -292,9 +296,9 @@ impl Leader {
                 }
                 self.tick(now)?;
             }
-            // Act only after a grace period, because a failure of the peer itself would be detected soon. Use
-            // the leader's view, because the lost messages may belong to it even if the reporting worker has
-            // not entered it yet.
+            // Act only after a grace period, because if the peer itself has failed, the leader will soon
+            // detect that directly. Record the report under the leader's view, because the lost messages may
+            // belong to that view even if the reporting worker has not entered it yet.
             (PipelineMessage::PeerUnreachable { peer }, Phase::Migrating { .. } | Phase::Training { .. }) => {
                 self.unreachable_reports.push((now + FAILURE_GRACE_S, self.view, (id, peer)));
             }
@@ -425,7 +429,7 @@ impl Leader {
     fn start_layout(&mut self, now: f64) -> Result<()> {
         let replica_layers = self.members.get(&FULL_REPLICA).map_or(0, |replica| replica.layers.len());
         if self.steps >= self.spec.steps && replica_layers == self.spec.layers as usize {
-            self.end("steps"); // A finished run was started again.
+            self.end("steps"); // The run had already finished when it was started again.
             return Ok(());
         }
         self.pause.get_or_insert(Pause::since(now));
@@ -569,8 +573,8 @@ impl Leader {
         }
     }
 
-    /// Makes all workers drop their results for the current step. The new view invalidates messages in
-    /// flight.
+    /// Makes all workers drop their results for the current step, and sends them the `correction` for the
+    /// next attempt (see [`crate::LayeredModel::begin_step`]). The new view invalidates messages in flight.
     fn discard(&mut self, correction: &Arc<Buffer>) {
         self.view = self.view.max(self.highest_view) + 1;
         let active = self.members.iter().filter(|(_, member)| member.role.is_some());

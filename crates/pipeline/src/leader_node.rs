@@ -1,7 +1,7 @@
 //! The leader's process: the leader and the full-model replica, which share one endpoint name.
 //!
-//! The replica applies every update, so a stage can be restored even if its only worker fails. This costs one
-//! transfer of the gradient to this machine per step.
+//! The *full-model replica* is a worker that holds all layers and applies every update, so a stage can be
+//! restored even if its only worker fails. This costs one transfer of the gradient to this machine per step.
 
 use crate::leader::Leader;
 use crate::model::LayeredModel;

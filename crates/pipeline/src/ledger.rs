@@ -36,8 +36,8 @@ pub struct Line {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// Training starts, or resumes under a new leader. Earlier lines for `step` and later steps are rolled
-    /// back.
+    /// Training starts, or resumes under a new leader. Any earlier lines that committed `step` or later steps
+    /// no longer count.
     #[doc(alias = "Started")]
     Begun {
         /// The Dunlin version.
@@ -93,7 +93,7 @@ pub enum Event {
         /// A description of the cause.
         why: String,
     },
-    /// A new layout takes effect. Earlier lines for `step` and later steps are rolled back.
+    /// A new layout takes effect. Any earlier lines that committed `step` or later steps no longer count.
     Layout {
         /// The sequence number of the layout.
         view: u64,
@@ -107,11 +107,11 @@ pub enum Event {
         workers: Vec<u64>,
         /// The reason for this layout.
         why: String,
-        /// Number of lanes salvaged from an aborted step.
+        /// Number of lanes of an aborted step that had finished and need not be recomputed.
         #[serde(default)]
         kept_lanes: u32,
-        /// The duration of the aborted step, multiplied by the fraction of its workers that hold salvaged
-        /// lanes.
+        /// The seconds of the aborted step that count as useful: its duration, multiplied by the fraction of
+        /// its workers that hold such lanes.
         #[serde(default)]
         kept_seconds: f64,
         /// The rest of the aborted step's duration, which is repeated.
@@ -136,7 +136,7 @@ pub enum Event {
         /// The duration of the step.
         seconds: f64,
     },
-    /// The model was profiled. A new planner starts from this profile, without earlier observations.
+    /// The model was profiled. A new planner starts from this profile and ignores all earlier lines.
     #[doc(alias = "Profiled")]
     Surveyed {
         /// The measured model.
@@ -176,7 +176,8 @@ pub enum Event {
         /// The current estimate of the duration of a layout change.
         pause_seconds: f64,
     },
-    /// The planner was queried, with knowledge of all earlier lines. It answers while training continues.
+    /// The planner was queried. Its decision is based on all earlier lines, and it is computed while training
+    /// continues.
     #[doc(alias = "PlannerQueried")]
     Asked {
         /// Number of available machines.
@@ -191,7 +192,7 @@ pub enum Event {
     Decided {
         /// Number of machines available at the time of the query.
         machines: u32,
-        /// The layout at the time of the query.
+        /// The layout in use when the planner was queried.
         from: String,
         /// The chosen layout.
         to: String,

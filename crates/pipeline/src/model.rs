@@ -37,7 +37,8 @@ pub enum ForwardOutput {
 #[derive(Clone, Debug, Default)]
 pub struct Gradient {
     pub(crate) values: Vec<f32>,
-    /// The number of values received from the current lane, or `None` for the first lane.
+    /// The number of values received so far from the current lane, or `None` while the first lane is copied
+    /// in.
     offset: Option<usize>,
 }
 
@@ -66,8 +67,8 @@ impl Gradient {
 pub enum Review {
     /// Commit the step, and multiply its reported loss by this factor.
     Accept(f64),
-    /// Compute the step again, passing this non-empty correction to [`LayeredModel::begin_step`] on every
-    /// worker.
+    /// Compute the step again. The buffer is a non-empty *correction* that the model defines, such as scale
+    /// factors for its loss terms. Every worker passes it to [`LayeredModel::begin_step`].
     Repeat(Buffer),
 }
 

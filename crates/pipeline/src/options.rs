@@ -32,7 +32,8 @@ pub struct SpotOptions {
     pub on_demand: u32,
     /// The price of an on-demand instance in dollars per hour.
     pub on_demand_price: Option<f64>,
-    /// The name of the run, if any of its machines may become the leader.
+    /// The name of the run in the election coordinator. It is set only if any of the run's machines may
+    /// become the leader.
     pub name: Option<String>,
 }
 

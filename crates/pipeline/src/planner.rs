@@ -53,8 +53,8 @@ pub struct Planner {
     measured: BTreeMap<Layout, f64>,
     /// The largest machine count for which layouts are estimated.
     max_machines: u32,
-    /// The link and machine count from which `estimated` was computed. Estimation is slow, so it is updated
-    /// lazily.
+    /// The link and machine count from which `estimated` was computed. Estimation is slow, so it is repeated
+    /// only when these have changed and an estimate is needed.
     estimated_for: (Option<LinkProfile>, u32),
     pause_ms: f64,
     intervals: Vec<Interval>,

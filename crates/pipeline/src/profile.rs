@@ -89,7 +89,8 @@ impl ModelProfile {
             memory_gib: self.memory_gib,
             bytes_per_parameter: bytes / self.parameters().max(1.0),
             tied_embedding: false,
-            // The table assumes 2-byte gradient values, but these have 4 bytes.
+            // The layer table assumes 2 bytes per gradient value and this crate sends 4, so halve the
+            // bandwidth.
             all_reduce_gbit: 8e-9 * link.bytes_per_second / 2.0,
             network: Network::new([0.0, 1e9].map(|bytes| (bytes, link.ms(bytes))).to_vec())?,
             layers: self.layers.iter().map(layer).collect(),

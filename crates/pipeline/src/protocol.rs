@@ -155,7 +155,8 @@ pub(crate) enum PipelineMessage {
         lane: u32,
     },
     /// Between the replicas of a stage: gradient sums over the lanes that the sender has computed. Each of
-    /// `nodes` is a range of lanes. Body: the receiver's shard of the sum for each node.
+    /// `nodes` is a range of lanes. Body: for each node, the slice (*shard*) of its sum that the receiver
+    /// reduces.
     PartialSum {
         tag: StepTag,
         pipeline: u32,

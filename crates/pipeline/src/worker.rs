@@ -207,7 +207,7 @@ impl Worker {
             PipelineMessage::Layout { view, steps, role, fetch } if view > self.view => {
                 self.start_layout(model, (view, steps), role, fetch, body)?;
             }
-            // A request for a missing layer is ignored; the next layout corrects the source.
+            // A request for a layer that this worker lacks is ignored; the next layout names another source.
             PipelineMessage::FetchLayer { view, layer } if self.layers.contains(&layer) => {
                 let state = Arc::new(model.state(layer)?);
                 self.send(model, from, PipelineMessage::LayerState { view, layer }, state)?;
@@ -249,7 +249,9 @@ impl Worker {
                 self.advance_to(model, steps, &body)?;
                 self.end = Some(End::Finished);
             }
-            PipelineMessage::Failed { status: RankFailure::GONE, .. } => {} // The next leader resumes from the checkpoint.
+            // The leader lost state that it cannot recover in memory. Wait for the next leader, which resumes
+            // from the checkpoint.
+            PipelineMessage::Failed { status: RankFailure::GONE, .. } => {}
             PipelineMessage::Failed { status, .. } => self.end = Some(End::Failed(status)),
             _ => {}
         }

@@ -68,11 +68,8 @@ impl Audit {
     }
 
     /// Estimates the results with on-demand machines, with checkpoints only, without a forecast, and with
-    /// free layout changes. The spot baselines cost the run's own `bill`, because running machines are paid
-    /// for under any policy.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Audit::availability`] and [`replay`].
+    /// free layout changes. The baselines on spot machines are charged the run's own `bill`, because running
+    /// machines are paid for under any policy.
     pub fn baselines(&self, profile: &Profile, bill: &Bill) -> Result<Vec<Baseline>> {
         let costs = CostModel::new(profile);
         let interval_ms = (self.interval_seconds * 1000.0).max(1.0) as u64;

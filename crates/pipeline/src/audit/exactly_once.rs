@@ -67,8 +67,8 @@ impl fmt::Display for Proof {
 
 /// Returns the line indices of the committed steps in step order, excluding steps that were rolled back.
 ///
-/// A new leader may start from a checkpoint and then find a worker with newer state. The steps that it rolled
-/// back then count as committed again.
+/// A new leader may start from a checkpoint, which rolls back the later steps, and then find a worker that
+/// still has their result. Those steps then count as committed again.
 pub(super) fn committed(entries: &[TimedEvent<'_>]) -> Vec<usize> {
     let mut steps: Vec<(u64, usize)> = Vec::new();
     let mut rolled_back = BTreeMap::new();
@@ -120,8 +120,8 @@ pub(super) fn verify(plan: Option<&Plan>, entries: &[TimedEvent<'_>], committed:
         return Proof::NoSteps;
     }
     let steps_per_epoch = plan.steps_per_epoch();
-    // Only the last step of an epoch can differ from the batch size, and the incomplete epoch has not reached
-    // it.
+    // The incomplete epoch has only full batches, because only the last step of an epoch can have a different
+    // size.
     let beyond = (steps % steps_per_epoch) * u64::from(plan.batch);
     Proof::Holds { epochs: steps / steps_per_epoch, samples_beyond: beyond as u32 }
 }

@@ -70,7 +70,7 @@ struct Scan {
     running: BTreeMap<u64, usize>,
     parts: Vec<Part>,
     is_active: bool,
-    /// The time of the last step or layout in this part.
+    /// The time of the last step or layout in the current [`Part`].
     last_trained: Option<f64>,
 }
 
@@ -132,7 +132,7 @@ impl Scan {
 
     fn join(&mut self, at: f64, event: &Event) {
         let Event::Came { worker, host, zone, stays } = event else { return };
-        // A new leader may record running workers again.
+        // A new leader may log a worker that is already running, which must not create a second entry.
         self.running.entry(*worker).or_insert_with(|| {
             self.machines.push(Machine {
                 worker: *worker,
@@ -161,9 +161,11 @@ impl Scan {
         (self.is_active, self.last_trained) = (false, None);
     }
 
-    /// Handles a start event that follows a leader failure. If a later line mentions any of the running
-    /// machines, they survived. Otherwise they all failed together with the leader, which could not record
-    /// that, and the run was restarted, possibly much later.
+    /// Handles an [`Event::Begun`] that follows a leader failure.
+    ///
+    /// If a later line mentions any of the machines that were running, they all count as survivors. Otherwise
+    /// they failed together with the leader, which could not record that. Their lifetimes and the current
+    /// [`Part`] then end at the last step, because the run may have been restarted much later.
     fn restart(&mut self, at: f64, is_mentioned_again: impl Fn(u64) -> bool) {
         let Some(last_trained) = self.last_trained else { return };
         let previous_workers: Vec<u64> = self

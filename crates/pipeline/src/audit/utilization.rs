@@ -103,7 +103,7 @@ impl PhaseBuilder {
             return;
         }
         self.since = to;
-        // Merge equal phases, since a run may have millions of steps.
+        // Extend the previous phase if nothing has changed, since a run may have millions of steps.
         match self.phases.last_mut() {
             Some(last) if last.span.on == on && last.workers == workers => last.span.to = to,
             _ => self.phases.push(Phase { span: Span { from, to, on }, workers }),
@@ -125,7 +125,8 @@ pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Pha
                 let is_committed = committed.binary_search(&index).is_ok();
                 builder.attribute(*at, if is_committed { Use::Useful } else { Use::Repeated }, previous);
             }
-            // With too few machines, migration cannot start until the last required one has joined.
+            // If no machine has a role, the run has too few machines. That time counts as waiting until the
+            // last required machine has joined.
             Event::Came { .. } if previous.is_empty() => builder.attribute(*at, Use::Waiting, previous),
             Event::Layout { workers, kept_seconds, repeated_seconds, paused_seconds, .. } => {
                 let pause_start = at - paused_seconds;

@@ -1,4 +1,5 @@
-//! A checkpoint's manifest (stored as `course.json`): run settings, format version and checksums.
+//! A checkpoint's manifest: the run settings, format version and checksums. It is stored as `course.json` for
+//! compatibility.
 //!
 //! Format 0 has only the settings. Format 1 adds `format` and `checksums`.
 
@@ -17,7 +18,8 @@ pub(super) struct Manifest {
     format: u64,
     #[serde(flatten)]
     pub(super) spec: TrainingSpec,
-    /// XXH3 hashes by file name. The entry for this file covers the settings and the step count.
+    /// XXH3 hashes by file name. The entry for the manifest itself is a hash of the settings and the step
+    /// count.
     #[serde(default)]
     checksums: BTreeMap<String, String>,
 }

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use twox_hash::XxHash3_64;
 
-/// Seconds to wait for a failed leader's lock on the ledger to be released. Workers wait equally long for a
-/// leader. On NFS, the lock outlives its holder by a lease of 90 seconds.
+/// Seconds to wait for a failed leader's lock on the ledger to be released. It equals the time that workers
+/// wait for a leader, and must exceed the 90 seconds for which NFS keeps the lock of a failed host.
 const LOCK_TIMEOUT_S: f64 = 600.0;
 
 pub(super) struct Recorder {

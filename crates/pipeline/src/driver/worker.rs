@@ -73,7 +73,7 @@ struct WorkerDriver {
 enum LeaderStatus {
     /// Connected to the leader with this name.
     Connected(String),
-    /// Disconnected, with a clock since the disconnect and the last error.
+    /// Disconnected. Holds a clock that started at the disconnect, and the last error.
     Disconnected(Clock, String),
 }
 
@@ -85,7 +85,7 @@ impl WorkerDriver {
         if let LeaderStatus::Disconnected(clock, last_error) = &self.leader {
             let disconnected_for = Duration::from_secs_f64(clock.now().seconds());
             if disconnected_for > DRAIN_TIMEOUT && worker.is_draining() {
-                return Ok(false); // There is no leader that could move this worker's layers elsewhere.
+                return Ok(false); // Without a leader, nothing can move this worker's layers elsewhere.
             }
             let own_address = endpoint.name().split('/').next().unwrap_or_default();
             if disconnected_for > LOG_AFTER && !std::mem::replace(&mut self.has_logged, true) {
@@ -117,7 +117,7 @@ impl WorkerDriver {
         }
         match hooks.wish()? {
             Some(ControlRequest::Stop) => return Ok(false),
-            // The worker holds no state that others need.
+            // A worker without a role holds no state that others need, so it can exit without draining.
             Some(ControlRequest::Leave(_))
                 if !worker.has_role() && matches!(self.leader, LeaderStatus::Disconnected(..)) =>
             {

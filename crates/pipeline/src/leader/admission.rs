@@ -19,7 +19,8 @@ impl Leader {
     ) -> Result<()> {
         self.handle_failure(from, "it rejoined", now)?;
         if ![0, self.run].contains(&worker_state.run) && !self.members.is_empty() {
-            // The worker's state belongs to another run, and it may also be running another program.
+            // The worker's state belongs to another run, and the worker may even be running a different
+            // script, so tell it to exit.
             self.outbox.push(Envelope { to: from.into(), head: PipelineMessage::Exit, body: Arc::default() });
             return Ok(());
         }

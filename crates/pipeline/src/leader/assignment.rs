@@ -10,8 +10,8 @@ use dunlin_spot::Layout;
 use std::collections::BTreeMap;
 
 impl Leader {
-    /// Returns whether a role is held by a draining worker, or by a deprioritized one while a spare is
-    /// available.
+    /// Returns whether a role should move to another worker. That is the case if its worker is draining, or
+    /// if the policy has deprioritized its worker and a spare one is available.
     pub(super) fn needs_reassignment(&self) -> bool {
         let has_spare = self.eligible().any(|(id, member)| member.role.is_none() && !self.policy.shuns(*id));
         let mut assigned =

@@ -10,9 +10,11 @@ use std::collections::{BTreeSet, VecDeque};
 const MAX_HOSTS: usize = 4;
 /// Probe sizes in bytes, in the order in which they are sent.
 const SIZES: [usize; 4] = [0, 1 << 16, 1 << 19, 1 << 22];
-/// Number of probes per size. The fastest is used, because either side may be briefly busy.
+/// Number of probes per size. The fastest round trip is used, because the leader or the worker may be briefly
+/// busy.
 const PROBES_PER_SIZE: usize = 3;
-/// Minimum transfer time beyond the latency for a reliable bandwidth, in seconds.
+/// A bandwidth estimate is reliable only if the probe takes at least this many seconds longer than an empty
+/// one.
 const MIN_TRANSFER_S: f64 = 0.02;
 /// Seconds after which a host is admitted without a measurement.
 const TIMEOUT_S: f64 = 5.0;

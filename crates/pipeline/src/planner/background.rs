@@ -161,7 +161,7 @@ impl BackgroundPlanner {
     fn immediate_layout(&self, cluster: &ClusterState) -> (Layout, String) {
         let (running, current) = (cluster.there.len() as u32, cluster.layout);
         match (&self.last_decision, self.budget.as_ref().and_then(Budget::paid_machines)) {
-            // Use exactly the machines that are both paid for and running.
+            // The plan does not match the machines that are both paid for and running, so use exactly those.
             (Some((_, layout, _)), Some(budgeted)) if layout.machines() != budgeted.min(running) => {
                 let paid = budgeted.min(running);
                 let keeps_layout = current.machines() == paid;
@@ -230,7 +230,8 @@ impl LayoutPolicy for BackgroundPlanner {
         self.track_availability(cluster);
         self.collect_results(cluster.now);
         if cluster.layout.is_idle() {
-            // No step is delayed while idle. An error is reported with the next decision.
+            // Estimating on this thread is slow, but delays no step while the run is idle. An error is
+            // reported with the next decision.
             let _ = self.planner.estimate();
         }
         let (layout, why) = self.immediate_layout(cluster);

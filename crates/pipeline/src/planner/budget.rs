@@ -43,14 +43,16 @@ pub struct Budget {
     /// The leader's host name.
     leader_host: String,
     running: BTreeMap<u64, AvailableWorker>,
-    /// The machines that can be requested, each with the time of its pending request, if any.
+    /// The machines that are not running but can be requested, each with the time of its pending request, if
+    /// any.
     absent: Vec<(Machine, Option<f64>)>,
     /// The time and machine count of each recent plan.
     plans: VecDeque<(f64, u32)>,
     /// The running workers that are not among the cheapest machines that the plans need.
     deprioritized: BTreeSet<u64>,
     released: BTreeSet<u64>,
-    /// The workers that were ever released. One that is needed again may already be shutting down.
+    /// The running workers that were released at some point. Even if one is needed again, it may already be
+    /// shutting down, so its exit does not count as a preemption.
     ever_released: BTreeSet<u64>,
     /// Number of machines that were available to the last plan.
     offered: usize,
@@ -93,7 +95,7 @@ impl Budget {
                 Event::Gone { worker, .. } => {
                     running.remove(&worker).iter().for_each(|departed| self.on_leave(worker, departed))
                 }
-                // These workers rejoin with new IDs.
+                // The workers of the previous leader rejoin with new IDs, so they count as absent until then.
                 Event::Begun { .. } | Event::Ended { .. } => {
                     self.absent.extend(std::mem::take(&mut running).into_values().map(|entry| (entry, None)))
                 }
@@ -104,8 +106,8 @@ impl Budget {
         self
     }
 
-    /// Returns the price for planning, in dollars per hour. The leader's host is paid for anyway, so its
-    /// workers are never too expensive.
+    /// Returns the price that the planner uses, in dollars per hour. The leader's host is paid for anyway, so
+    /// the price of its workers is capped at the initial spot price.
     pub(super) fn price(&self, machine: &Machine, now: f64) -> f64 {
         let price = self.prices.of(machine, now);
         if machine.host == self.leader_host {
@@ -185,7 +187,8 @@ impl Budget {
     /// Selects the cheapest machines for the plans and requests those that are not running. Releases the
     /// rest, except as needed to keep `used` machines in the layout.
     pub(super) fn rebalance(&mut self, used: u32, now: f64) -> Vec<Event> {
-        // A plan that predates a worker must not release it.
+        // Skip a plan that was made for a different number of machines, so that it cannot release a worker
+        // that joined afterward.
         let is_plan_current = self.offered == self.running.len() + self.absent.len();
         let Some(budgeted) = self.paid_machines().filter(|_| is_plan_current) else { return Vec::new() };
         let mut events = Vec::new();

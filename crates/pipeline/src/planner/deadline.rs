@@ -65,8 +65,8 @@ impl Planner {
     }
 
     /// Returns the fastest of the layouts with the lowest cost per sample, using only machines that cost no
-    /// more than the initial spot price. Such machines cost the same whether they train now or just before
-    /// the deadline, and users prefer to finish early.
+    /// more than the initial spot price. Work on such machines costs the same now as just before the
+    /// deadline, so it is done now in order to finish early.
     fn cheapest_layout(&self, goal: &Goal, bill: &Bill) -> Option<Layout> {
         let machines =
             goal.prices.iter().filter(|price| **price <= PRICE_TOLERANCE * self.dollars.spot).count() as u32;

@@ -15,14 +15,14 @@ pub(super) struct Accumulator {
     step: u64,
     layers: Range<u32>,
     pub(super) sums: Sums,
-    /// The weighted losses of the finished lanes, in the last stage only. The first stage records the
-    /// `digest` of their samples.
+    /// The weighted losses of the finished lanes, in the last stage only.
     pub(super) losses: Vec<(u32, f64)>,
+    /// The digest of the finished lanes' samples, in the first stage only.
     pub(super) digest: u64,
     /// One [`crate::LayeredModel::lane_report`] for each finished lane.
     pub(super) reports: Vec<Buffer>,
-    /// Whether the lanes belong to a repeated attempt at the step. A new layout restarts from the first
-    /// attempt, so it cannot reuse such lanes.
+    /// Whether the lanes were computed with a correction ([`crate::model::Review::Repeat`]). A new layout
+    /// restarts the step without the correction, so it cannot reuse such lanes.
     pub(super) is_corrected: bool,
 }
 
@@ -49,7 +49,8 @@ impl Accumulator {
         loss: Option<f64>,
         backward: impl FnOnce(&mut Gradient) -> Result<T>,
     ) -> Result<T> {
-        // Accumulate directly into the sibling subtree, if there is one, to avoid a copy.
+        // If this lane completes a node of the reduction tree, add its gradient directly to the sum of its
+        // sibling, which avoids a copy.
         let leaf = Node::leaf(pass.lane as usize);
         let mut parents = self.sums.iter().map(|(left, _)| left.join(leaf, lane_count as usize)).enumerate();
         let (node, mut gradient) = match parents.find_map(|(index, parent)| Some((index, parent?))) {
