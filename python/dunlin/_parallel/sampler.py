@@ -63,7 +63,7 @@ class Cursor:
 class Epoch:
     """One iteration over a loader."""
 
-    #: Describes the dataset and its order. Loaders that are created anew for each epoch share a stream.
+    #: Describes the dataset and its order. Loaders that are recreated for each epoch share a stream.
     stream: str
     #: The number of the loader's first epoch, which distinguishes loaders of the same stream.
     origin: int

@@ -2,9 +2,9 @@
 //! (2014).
 //!
 //! Each column has `nonzeros` values. With probability `keep`, it is the previous column plus noise of
-//! relative size `jitter`, rescaled to the same variance; otherwise its rows and normal values are drawn
-//! anew. The target of a row x is x·w plus noise. The weights w are normally distributed on `support` columns
-//! and zero elsewhere, and the noise has `noise` times the standard deviation of x·w.
+//! relative size `jitter`, rescaled to the same variance; otherwise it gets new random rows and normally
+//! distributed values. The target of a row x is x·w plus noise. The weights w are normally distributed on
+//! `support` columns and zero elsewhere, and the noise has `noise` times the standard deviation of x·w.
 
 use super::{Generator, Parameters, rounded};
 use crate::row_builder::{LabelIndex, RowBuilder};
