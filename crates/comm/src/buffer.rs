@@ -5,9 +5,9 @@ use bytemuck::{Pod, Zeroable};
 /// Alignment of a [`Buffer`] in bytes: one cache line.
 const CACHE_LINE: usize = 64;
 
-/// The allocation unit of a [`Buffer`]. It is aligned to only 16 bytes, so that the allocator can let the OS
-/// map zero pages on first write. For a larger alignment, the allocator would zero the memory by writing to
-/// it.
+/// The allocation unit of a [`Buffer`], a quarter of a cache line. It is aligned to only 16 bytes, because
+/// the allocator can then use zero pages that the OS maps on first write. For a larger alignment, it would
+/// zero the memory by writing to it. A buffer reaches its own alignment by skipping up to three blocks.
 #[derive(Clone, Copy, Pod, Zeroable)]
 #[repr(C, align(16))]
 struct Block([u8; CACHE_LINE / 4]);

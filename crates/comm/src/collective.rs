@@ -21,7 +21,8 @@ pub use tree::{Node, Number, Op, TreeReducer};
 #[doc(hidden)]
 pub use self::TreeReducer as Folder;
 
-/// Arrays up to this size in bytes are sent to every rank. For larger arrays, each rank reduces one shard.
+/// Arrays up to this size in bytes are sent whole to every rank. A larger array is split into one *shard* per
+/// rank, and each rank reduces its own shard.
 const SMALL_BYTES: usize = 32 << 10;
 /// Up to this many ranks, small arrays are exchanged all-to-all in one step. That takes a quadratic number of
 /// messages, so larger clusters use a tree of ranks: two messages per rank, in 2·log2(ranks) steps.

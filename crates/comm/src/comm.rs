@@ -26,7 +26,7 @@ pub struct Comm {
     sent: Vec<u64>,
     received: Vec<u64>,
     counters: Counters,
-    /// The ranks that take part in collectives.
+    /// The ranks that take part in collectives, in ascending order.
     members: Vec<usize>,
     /// The index of this rank in `members`.
     member_index: usize,
@@ -258,7 +258,8 @@ impl Comm {
     /// other rank counts.
     pub fn recv(&mut self, channel: Channel, from: Option<usize>, what: &str) -> Result<Message> {
         let start = self.now();
-        // Tracking the progress of peers has a cost, so only long waits request it.
+        // Tracking the progress of peers has a cost, so wait without it first and turn it on only if that
+        // wait expires.
         let stall_timeout = self.waits.stall_timeout;
         let short_wait = if self.locality() == Locality::Simulator {
             stall_timeout
@@ -289,7 +290,7 @@ impl Comm {
             return Ok(Some(message));
         }
         let start = self.now();
-        // A rank with a service must receive from all peers.
+        // A rank with a service must receive from all peers, because any of them may send it a request.
         let only_peer = from.filter(|from| self.service.is_none() && *from != self.rank);
         let found = loop {
             let frame = match only_peer {

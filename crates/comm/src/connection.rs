@@ -88,8 +88,8 @@ const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 const SEND_FLAGS: SendFlags = SendFlags::empty();
 
 /// Whether sockets stay in blocking mode, which saves [`Connection::fill_blocking`] a system call. All other
-/// calls then pass `MSG_DONTWAIT`. That does not work on macOS, which ignores the flag when a send buffer is
-/// full.
+/// reads and writes then pass `MSG_DONTWAIT`. That does not work on macOS, which ignores the flag when a send
+/// buffer is full.
 const BLOCKING_SOCKETS: bool = !cfg!(target_os = "macos");
 
 /// Returns the number of bytes that a write accepted, or 0 if it would block.

@@ -214,7 +214,8 @@ struct IoThread {
     listener: HandshakeListener,
     commands: Receiver<Command>,
     waker: UnixStream,
-    /// The command sender and waker that connecting threads use to report back.
+    /// The command sender and waker through which the threads that open connections return their result to
+    /// this thread.
     self_sender: (Sender<Command>, UnixStream),
     events: Sender<EndpointEvent>,
     outgoing: BTreeMap<String, Outgoing>,

@@ -170,7 +170,8 @@ impl Shared {
         peer_progress.iter().flatten().filter(|peer| peer.rank != self.rank).cloned().collect()
     }
 
-    /// Records a progress report from `rank`. The first report does not reveal when the rank last advanced.
+    /// Records a progress report from `rank`. The first report leaves the time of its last progress
+    /// unchanged, because there is no earlier counter to compare it with.
     fn update_progress(
         &self,
         rank: usize,
@@ -265,8 +266,8 @@ impl AbortPolicy {
         }
     }
 
-    /// Returns how long the rank may take to observe this failure. An interrupt ends the run, as does a
-    /// leader failure without failover.
+    /// Returns how long the rank may take to observe this failure. That is at most one second if the failure
+    /// ends the run, as an error, an interrupt or a leader failure without failover does.
     fn timeout(&self, failure: &RankFailure) -> Duration {
         let is_fatal = (failure.rank == 0 && !self.has_failover)
             || ![RankFailure::GONE, RankFailure::JOINING].contains(&failure.status);

@@ -115,7 +115,8 @@ impl Rendezvous {
             }
             let streams: Vec<&TcpStream> = joined.values().map(|(stream, _)| stream).collect();
             for (stream, mut hello) in listener.poll(&identity, &streams) {
-                // A previous leader at this address may have assigned the same ID to another member.
+                // Assign a new member ID if the process has none, or if another process already has its ID.
+                // The latter happens if a previous leader at this address assigned that ID.
                 let is_taken = |member_id: usize| {
                     member_id >= identity.size
                         && joined.get(&member_id).is_some_and(|(_, other)| other.address != hello.address)
@@ -156,9 +157,10 @@ impl Rendezvous {
         ))
     }
 
-    /// Joins the leader at `leader`, and also returns its welcome and the job.
+    /// Joins the leader at the address `leader`. Returns the rendezvous, the leader's welcome and the encoded
+    /// job.
     ///
-    /// `check` is called periodically and may abort the wait. It receives whether the cluster is full, or
+    /// `check` is called periodically and may abort the wait. Its argument is whether the cluster is full, or
     /// `None` while the leader is unreachable.
     pub(crate) fn join(
         identity: Identity,

@@ -32,8 +32,8 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Minimum token length for TLS. An attacker who records or intercepts a handshake could brute-force a
-/// shorter token.
+/// Minimum length of the authentication token for TLS. An attacker who records or intercepts a handshake
+/// could brute-force a shorter token.
 pub(crate) const MIN_TOKEN_LENGTH: usize = 16;
 
 /// The timeout for each read or write of the handshake.

@@ -17,7 +17,8 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// result.
 const PIPELINE_DEPTH: usize = 2;
 
-/// A local subtree and its partial result. `None` refers to the array that is reduced in place.
+/// A subtree of this rank's leaves and its partial result. `None` means that the partial result is the array
+/// being reduced in place.
 pub(super) type LocalPart = (Node, Option<Arc<Buffer>>);
 
 /// Send buffers, reused once the link has released them.

@@ -246,7 +246,9 @@ impl HeartbeatMonitor {
             }
             Kind::Goodbye => {
                 peer.sent_goodbye = true;
-                let progress = u64::MAX; // Any new counter value works: the change records the goodbye as progress.
+                // Any new counter value would do, since a change of the counter makes the goodbye count as
+                // progress.
+                let progress = u64::MAX;
                 self.shared.update_progress(from, progress, Activity::Ended, None, now);
             }
             Kind::Lost => match postcard::from_bytes::<RankFailure>(&frame.head) {
@@ -254,7 +256,9 @@ impl HeartbeatMonitor {
                 Ok(failure) => self.suspect(failure, now),
                 Err(_) => {}
             },
-            _ => {} // No other kinds are sent here, and the handshake rejects newer peers.
+            // No other kinds are sent on a control connection, and the handshake rejects peers of other
+            // versions.
+            _ => {}
         }
     }
 
@@ -306,7 +310,8 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Records the first failure. Rank 0 broadcasts it before the local rank can react.
+    /// Records `failure` as the cause that ends the run, unless one is already recorded. Rank 0 broadcasts it
+    /// before its own rank's thread can react.
     fn decide(&mut self, mut failure: RankFailure, now: Time) {
         if self.closing_until.is_some() || self.shared.has_failed.load(Ordering::Acquire) {
             return;

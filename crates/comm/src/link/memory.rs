@@ -1,7 +1,8 @@
 //! The in-memory transport for threads of one process. Frames are passed by pointer.
 //!
-//! Before it sleeps, a waiting rank busy-polls (spins on) its mailbox, for less time than waking a sleeping
-//! thread takes. If each rank has its own core, it spins longer, for about 1.5 times that wake-up latency.
+//! Before it sleeps, a waiting rank *spins*: it busy-polls its mailbox. The spin is normally shorter than the
+//! time that it takes to wake a sleeping thread. If each rank has its own core, it lasts about 1.5 times that
+//! wake-up latency.
 
 use super::spin::{Spin, has_core_per_rank};
 use super::{Link, Locality, SharedServices};

@@ -32,8 +32,8 @@ use world::World;
 
 /// Virtual time charged for polling an empty inbox. Without it, a rank that polls in a loop would stop time.
 const POLL_COST: Duration = Duration::from_micros(1);
-/// The cost of a poll grows by [`POLL_COST`] after each run of this many consecutive empty polls, so that
-/// polling for minutes of virtual time does not take millions of iterations.
+/// The cost of a poll grows by [`POLL_COST`] after every this many consecutive empty polls, so that polling
+/// for minutes of virtual time does not take millions of iterations.
 const POLLS_PER_STEP: u32 = 16;
 
 /// A rank's permission to run. The yielding rank sets the flag and the owner clears it; the lock is held for
@@ -236,7 +236,8 @@ impl Link for SimLink {
     fn finish(&mut self) -> Result<()> {
         let mut drained = self.time;
         for _ in 0..2 {
-            // The first pass waits for sent frames to enter the NIC, the second for them to leave it.
+            // The first iteration waits for the sent frames to enter the simulated network interface, and the
+            // second for them to leave it.
             let world = self.hub.park(self.rank, self.hub.world(), (self.time, drained), true);
             self.time = world.time(self.rank);
             world.check(self.rank)?;

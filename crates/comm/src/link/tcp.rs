@@ -5,11 +5,11 @@
 //! socket buffers hold therefore cannot deadlock. The rank's own thread does this I/O, because a thread in
 //! between would double the round-trip time. While the rank computes, `io_thread` takes over.
 //!
-//! A wait first spins for some microseconds, which is cheaper than sleeping and being woken. It does so only
-//! if all ranks are on one host and each has its own core, since a network takes longer and a shared core has
-//! other work. A wait for a single connection then blocks in a read for a few milliseconds, and only
-//! afterwards polls all connections. A fast round trip thus costs each side one write and one read, as with
-//! plain blocking sockets.
+//! A wait first spins (busy-polls) for some microseconds, which is cheaper than sleeping and being woken. It
+//! spins only if all ranks are on one host and each has its own core, because a reply over a network takes
+//! too long and a shared core has other work to do. A wait for a single connection then blocks in a read for
+//! a few milliseconds, and only afterwards polls all connections. A fast round trip thus costs each side one
+//! write and one read, as with plain blocking sockets.
 
 mod io_thread;
 mod mesh;
@@ -80,7 +80,7 @@ impl TcpLink {
     fn receive_any(&mut self, from: Option<usize>, deadline: Time) -> Result<Option<Frame>> {
         let TcpLink { mesh, detector, clock, spin, .. } = self;
         let mut mesh = lock_mesh(mesh);
-        let from = from.filter(|_| !mesh.has_service()); // A rank with a service must receive from all peers.
+        let from = from.filter(|_| !mesh.has_service()); // A rank with a service must receive requests from all peers.
         if mesh.ready.is_empty() {
             detector.shared.set_waiting(true);
         }
@@ -119,8 +119,8 @@ impl Wait<'_> {
             if self.spin(deadline) {
                 continue;
             }
-            // Block in a read at most once: the waker cannot interrupt it, and saving a system call matters
-            // only for short waits.
+            // Block in a read at most once per wait. A failure cannot interrupt that read, and the system
+            // call that it saves matters only for short waits.
             let has_time = deadline.since(now) > 4 * READ_TIMEOUT;
             let blocking_peer =
                 if may_sleep_in_read && has_time { self.mesh.blocking_peer(from) } else { None };

@@ -29,7 +29,8 @@ struct Launcher {
     ranks: &'static str,
     /// The number of ranks on this host or, for Slurm, the number of hosts.
     local_count: &'static str,
-    /// The value that `local_count` has if all ranks are on this host. An empty name stands for the value 1.
+    /// The variable whose value `local_count` equals if all ranks are on this host. An empty name stands for
+    /// the value 1.
     total_count: &'static str,
     /// An ID that is shared by all ranks of a run and differs between runs.
     run_id: &'static str,
@@ -111,7 +112,7 @@ fn find(variable: Variables) -> Result<Option<LauncherEnv>> {
         }
     };
     let port = match (number(variable, "MASTER_PORT")?, variable(launcher.run_id)) {
-        // The torchrun agent itself listens on MASTER_PORT.
+        // The torchrun agent itself listens on MASTER_PORT, so use the next port in that case.
         (Some(port), _) => {
             port + usize::from(variable("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True"))
         }

@@ -316,10 +316,12 @@ fn parse_hello(frame: &Frame, identity: &Identity) -> std::result::Result<Hello,
     identity.rejection_reason(&hello).map_or(Ok(hello), Err)
 }
 
-/// Acknowledges a hello and reports whether a slot is free. The welcome may follow much later.
+/// Acknowledges a hello and reports whether the cluster has room for its sender. The welcome may follow much
+/// later.
 pub(crate) fn acknowledge_hello(stream: &TcpStream, has_slot: bool) {
     let frame = control_frame(Kind::Heartbeat, 0, 0, vec![u8::from(has_slot)]);
-    // Ignore errors. A later liveness check, which must not block, detects a closed connection.
+    // Ignore errors, because a later liveness check detects a closed connection. That check must not block,
+    // so make the socket non-blocking again.
     let _ = write_blocking(stream, &frame, Duration::from_millis(100));
     let _ = stream.set_nonblocking(true);
 }

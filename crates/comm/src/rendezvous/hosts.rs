@@ -75,7 +75,8 @@ pub struct Hosts {
 /// An active or pending member of the cluster.
 #[derive(Clone, Debug)]
 pub struct MemberInfo {
-    /// The member ID, which is stable while both the process and the leader are alive.
+    /// The member ID. Unlike the rank, it does not change at a restart, as long as both the process and the
+    /// leader are alive.
     pub number: usize,
     /// Its [`Hosts::label`].
     pub label: String,

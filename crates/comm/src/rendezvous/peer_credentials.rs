@@ -36,7 +36,8 @@ fn lsof_lists_peer(stream: &TcpStream) -> Option<bool> {
     // The absolute path also works when `PATH` lacks the system directories.
     let mut lsof = Command::new(if cfg!(target_os = "macos") { "/usr/sbin/lsof" } else { "lsof" });
     let (user, port) = (rustix::process::geteuid().as_raw().to_string(), format!("TCP:{}", peer.port()));
-    // Avoid blocking calls, name lookups and warnings, and print the names of sockets that match both filters.
+    // The options avoid blocking calls, name lookups and warnings, and print the addresses of the sockets
+    // that match both the user and the port.
     lsof.args(["-bnPw", "-Fn", "-a", "-u", &user, "-i", &port]);
     let (sender, receiver) = std::sync::mpsc::channel();
     let run = move || drop(sender.send(lsof.output()));

@@ -188,8 +188,9 @@ fn serve(text: &str, jobs: &[JobEntry]) -> Result<()> {
 fn join(spec: &ChildSpec) -> Result<(Rendezvous, Welcome, Buffer)> {
     let listener = HandshakeListener::open(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
     let identity = Identity { address: listener.address()?.to_string(), ..spec.identity.clone() };
-    // If the launcher dies before this process connects, no connection closes. It may even die before this
-    // process can query its parent, which is why the launcher passes its process ID.
+    // Check explicitly that the launcher is alive, because no connection closes if it dies before this
+    // process connects. It may even die before this process can query its parent, which is why the launcher
+    // passes its process ID.
     let check_launcher = |_| match parent_id() == spec.launcher {
         true => Ok(()),
         false => Err(Error::Launch("the process that started this rank has exited".into())),

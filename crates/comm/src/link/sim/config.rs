@@ -62,8 +62,8 @@ impl SimConfig {
     }
 }
 
-/// A network of full-duplex NICs, one per rank, connected by a non-blocking switch. A NIC handles one frame
-/// at a time in each direction, so all peers of a rank share its bandwidth.
+/// A network of full-duplex network interface cards (NICs), one per rank, connected by a non-blocking switch.
+/// A NIC handles one frame at a time in each direction, so all peers of a rank share its bandwidth.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Network {
     /// Bandwidth of each NIC in each direction. Must be positive.
@@ -76,7 +76,7 @@ pub struct Network {
 }
 
 impl Default for Network {
-    /// 1 Gbit/s, 100 µs, 10 % jitter.
+    /// Returns a network with 1 Gbit/s of bandwidth, 100 µs of latency and 10% jitter.
     fn default() -> Network {
         Network { bandwidth_bits_per_second: 1e9, latency_seconds: 100e-6, jitter: 0.1 }
     }

@@ -1,4 +1,4 @@
-//! The network model: NICs, links, and the events that deliver a frame.
+//! The network model: network interface cards (NICs), links, and the events that deliver a frame.
 //!
 //! ```text
 //! Submit ──▶ the sender's NIC (FIFO) ──latency──▶ Arrive (first byte)

@@ -63,8 +63,8 @@ struct Rank {
     /// Number of frames sent, frames received and status updates.
     progress_count: u64,
     /// The recent times at which the rank made progress, oldest first, at least [`HISTORY_RESOLUTION`] apart.
-    /// The latest time alone is not enough, because this rank may be ahead in virtual time of the rank that
-    /// asks for its progress.
+    /// The latest time alone is not enough, because another rank that is behind in virtual time must see only
+    /// the progress made up to its own time.
     progress_times: VecDeque<Time>,
     crashed: bool,
     is_hung: bool,

@@ -195,7 +195,8 @@ impl Mesh {
     /// requests to the service.
     fn accept_frames(&mut self, index: usize, first: usize) -> std::result::Result<(), String> {
         let mut position = first;
-        // Messages from the service to its own rank are appended after these frames.
+        // Visit only the frames that were read, because the service may append messages to its own rank after
+        // them.
         for _ in first..self.ready.len() {
             let Some(frame) = self.ready.get_mut(position) else { break };
             let (peer, rank) = (&mut self.peers[index], self.rank);

@@ -97,8 +97,8 @@ pub(super) fn find_leader(
     }
 }
 
-/// Returns a check that fails with [`Error::Lost`] once `resolver` names another leader than `leader`. It
-/// ends the rendezvous of a deposed leader and of the workers that wait for it.
+/// Returns a check that fails with [`Error::Lost`] once `resolver` names a leader other than `leader`. It
+/// ends the rendezvous on a leader that has been replaced, and on the workers that wait for that leader.
 pub(super) fn watch_leader(
     resolver: Option<impl Fn(&str) -> Option<String>>,
     local_address: &str,
