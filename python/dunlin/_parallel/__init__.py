@@ -2,7 +2,8 @@
 
 A *late joiner* is a process that joins after training has started, such as the replacement of a failed one. A
 *transaction* is a sequence of collectives that all surviving workers either commit or repeat. A *header* is a worker's
-description of the operation that it is about to perform. The *engine* is the Rust extension module.
+description of the operation that it is about to perform. The *engine* is the Rust extension module. A
+*slot* holds a parameter and the synchronization state of its gradient.
 
 The modules, in import order:
 

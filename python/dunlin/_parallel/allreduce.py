@@ -49,7 +49,7 @@ class AllReduce(Strategy):
         self._earlier_orders: dict[Slot, list[Slot]] = {}
         self._overlap: Overlap | None = None
         self._assignment_hooks: list[Any] = []
-        #: The weights of the backward passes since a closure was last called, and whether each was uneven.
+        #: The sampler's `weight` and `is_uneven` for each backward pass since a closure was last called.
         self._closure_weights: set[tuple[float, bool]] = set()
         #: Parameter checksums for the next round, and the step after which they are next computed.
         self._checksums: dict[str, int] = {}
@@ -228,7 +228,7 @@ class AllReduce(Strategy):
         if assigned or accumulated:
             headers = self._average(assigned + accumulated, unverified=unverified)
             for name, value in unverified.items():
-                # A gradient that is left from an earlier step is the same everywhere.
+                # A gradient left over from an earlier step is equal on all workers and needs no warning.
                 if any(header.get("unverified", {}).get(name) != value for header in headers):
                     self.group.warn_once(
                         "gradient",

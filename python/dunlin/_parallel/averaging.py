@@ -136,7 +136,7 @@ class Averaging(Strategy):
         """Start the engine's step, once the gradients are complete."""
         self.sampler.begin_backward(accumulates=True)
         self._check_step(optimizer)
-        # Only `auto` reads gradients. The others read the parameters here only to initialize their state.
+        # Only `auto` reads gradients. Other strategies read the parameters here only to initialize their state.
         reads_gradients = self.options.strategy == "auto"
         if reads_gradients or not self._has_stepped:
             self._read_parameters()

@@ -96,7 +96,7 @@ class BackwardHooks:
         @eager
         def after_pass() -> None:
             slot.returned_checksum = None
-            if slot.returned is not None:  # Accumulating the gradient would have reset it.
+            if slot.returned is not None:  # `returned` is reset when the gradient is accumulated.
                 with suppress(RuntimeError):  # The tensors of function transforms have no storage.
                     slot.returned_checksum = checksum(slot.returned[0])
 

@@ -112,7 +112,7 @@ class Loader:
         return sampler.members if self._session.options.splits_batches else [sampler.rank]
 
     def _shard(self) -> slice:
-        """Return the part of an epoch that `_members` share. Asynchronous workers each have their own."""
+        """Return the part of an epoch that `_members` split. Each asynchronous worker has a separate part."""
         sampler = self._session.sampler
         if self._session.options.splits_batches:
             return slice(0, None, 1)

@@ -113,7 +113,7 @@ class Sampler:
         self.assumes_mean = False
         #: Whether a background thread fetched the latest batch. Such batches are not tracked.
         self.is_in_background = False
-        # Replaced rather than modified, because a background thread may close an epoch.
+        # This dictionary is replaced rather than modified, because a background thread may close an epoch.
         self._open = WeakValueDictionary[int, Epoch]()
         #: For each stream, how many batches the script fetches ahead of its backward passes.
         self._lookahead: dict[str, int] = {}

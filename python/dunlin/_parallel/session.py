@@ -179,7 +179,7 @@ class Session:
         if self._strategy is None:
             return closure
         if not self.replica.track(optimizer):
-            if replica.has_module_parameters(optimizer):  # Optimizing inputs is normal.
+            if replica.has_module_parameters(optimizer):  # An optimizer of input tensors needs no warning.
                 self._strategy.group.warn_once(
                     "optimizer",
                     f"this {type(optimizer).__name__} optimizer has no parameter of a joined model, so each process "

@@ -19,7 +19,8 @@ Bytes = NDArray[np.uint8]
 
 _ALIGNMENT = 64
 _LENGTH_BYTES = 8
-#: The container types that this process has encoded, by name. Every worker runs all layers once at startup.
+#: The container types that this process has encoded, by name. These include the types that it receives,
+#: because every worker runs all layers once at startup.
 _CONTAINERS: dict[str, type] = {"builtins.tuple": tuple}
 
 

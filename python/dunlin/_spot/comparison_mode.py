@@ -12,7 +12,7 @@ from .model import Model
 from .nested import tensors
 
 _EVAL_MODULES = (nn.modules.batchnorm._BatchNorm, nn.modules.dropout._DropoutNd, nn.MultiheadAttention, nn.RReLU)
-#: TorchScript is being removed from PyTorch.
+#: `ScriptModule` may be missing, because TorchScript is being removed from PyTorch.
 _SCRIPT_MODULES = (torch.jit.ScriptModule,) if hasattr(torch.jit, "ScriptModule") else ()
 _NOISE = {"rand", "rand_like", "randn", "randn_like", "normal", "uniform", "bernoulli", "exponential"}
 #: Replaces all random values. It is within the usual range of the continuous distributions in `_NOISE`.

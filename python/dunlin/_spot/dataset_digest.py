@@ -22,7 +22,7 @@ _CHUNK_ELEMENTS = 1 << 22
 
 
 def checkpoint_digest(model: Model) -> int:
-    """Hashes the length and nine samples. Checkpoints store the result, so the encoding must not change."""
+    """Hashes the dataset's length and up to nine samples. Checkpoints store the hash, so it must not change."""
     count = len(model.dataset)
     digest = blake2b(str(count).encode(), digest_size=7)
     for index in sorted({count * part // 8 for part in range(8)} | {count - 1}):

@@ -82,7 +82,7 @@ class Fingerprint:
             on_leader, on_worker = (
                 min(set(a) - set(b), default="") for a, b in permutations([constants, worker.constants[name]])
             )
-            if on_leader and on_worker:  # additional calls on one side may be logging
+            if on_leader and on_worker:  # extra calls on only one side are allowed, since they may be for logging
                 return f"{name} calls `{on_worker}` on the worker but `{on_leader}` on the leader"
         return None
 

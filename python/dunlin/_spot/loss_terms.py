@@ -126,7 +126,7 @@ class _Tracer(Interceptor):
             if not isinstance(result, bool):
                 self._python_counts.update(leaves(result))
         elif name in ("tolist", "numpy") and not origin.terms:
-            self._python_counts.add(self._samples)  # any number may now be a count
+            self._python_counts.add(self._samples)  # from now on, any Python number may be derived from a count
 
     def _scale(self, scaled: Any, factor: Any, divides: bool = False) -> None:
         """Marks the terms in `scaled` if `factor` is a count."""

@@ -1,9 +1,8 @@
 """Normalizes the loss over the global batch.
 
 Averaging micro-batch losses by sample count is wrong for a term whose denominator depends on the data. A micro-batch
-with denominator `d` needs the factor `d / (D * share)`, but the global denominator `D` is known only after the step.
-
-Here `share` is the micro-batch's fraction of the samples.
+with denominator `d` and a fraction `share` of the samples needs the factor `d / (D * share)`, but the global
+denominator `D` is known only after the step.
 
 Each micro-batch therefore weights its loss in proportion to `d`, and the leader rescales the summed gradient. If the
 terms need different factors, no single scale is right, and the step is computed again with the exact factors.
@@ -69,7 +68,7 @@ def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tup
     first_term = next((term for term in terms if not term.is_empty), None)
     weight = 1.0
     if first_term is not None and (first_term.is_weighted or first_term.is_scaled) and not has_remainder and share < 1:
-        # Exactly 1 for an ordinary mean.
+        # The weight is exactly 1 for an ordinary mean.
         weight = _denominator(first_term, first_term.is_scaled) / (first_term.full_size or samples)
     return value, LaneLoss(share, weight, has_remainder, terms)
 

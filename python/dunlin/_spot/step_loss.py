@@ -30,7 +30,7 @@ from .normalization import LaneLoss, UnalignedTerms
 _MAX_CHECKED_BYTES = 1 << 18
 #: The relative rounding error of a loss value, with 32 bits and with 16 bits.
 _TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 3e-2
-#: Widens the tolerance where a difference would end the run, because the leader may have other hardware.
+#: Multiplies the tolerance in checks that end the run on failure, because the leader's hardware may differ.
 _FATAL_SLACK = 20
 
 #: A micro-batch's step, lane, number of samples, and share of the step's samples.

@@ -155,7 +155,7 @@ class _Reference:
 
     @cached_property
     def is_random(self) -> bool:
-        """Whether plain PyTorch disagrees with itself when it runs again, with other seeds if they vary."""
+        """Whether repeating the step in plain PyTorch changes the result. A split batch is repeated with new seeds."""
         reseeded = copy(self._model)
         for offset in [1, 2] if self._is_split else [0]:
             reseeded.seed = self._model.seed + offset
@@ -240,7 +240,8 @@ def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = Non
     with model.dry_run(), model.ties.restored():
         generator = torch.Generator().manual_seed(0)
         for parameter in nn.ModuleList(model.layers).parameters() if jitter else []:
-            if parameter.is_floating_point():  # `randint`, because `comparison_mode` replaces continuous noise
+            if parameter.is_floating_point():
+                # Use `randint`, because `comparison_mode` replaces continuous random values with a constant.
                 signs = torch.randint(-1, 2, parameter.shape, generator=generator).to(parameter)
                 parameter.data.mul_(1 + jitter * signs)
         value, target = model.load(0, 0, list(range(samples)))
