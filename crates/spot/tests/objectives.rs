@@ -11,6 +11,9 @@ use dunlin_spot::profile::Profile;
 use dunlin_spot::replay::{Replay, Supply, Terms, replay, replay_on};
 use dunlin_spot::trace::Availability;
 
+/// The price of one machine in the `bert` profile.
+const SPOT_DOLLARS_PER_HOUR: f64 = 0.918;
+
 fn bert() -> CostModel {
     CostModel::new(&Profile::built_in("bert").unwrap())
 }
@@ -43,8 +46,10 @@ fn cost_objective_selects_cheapest_layout_per_sample() {
     let (trace, costs) = (Availability::from_counts(60_000, &[16; 60]), bert());
     let result = replay_objective(&trace, &costs, "dollars", None);
     assert!(result.turns.iter().all(|turn| turn.spent.layout.to_string() == "1x2"));
-    let closed_form =
-        2.0 * 0.918 / 3600.0 / costs.profile().samples_per_second(result.turns[0].spent.layout) * 1e6;
+    let closed_form = 2.0 * SPOT_DOLLARS_PER_HOUR
+        / 3600.0
+        / costs.profile().samples_per_second(result.turns[0].spent.layout)
+        * 1e6;
     assert!((result.dollars_per_million_samples.unwrap() / closed_form - 1.0).abs() < 1e-9);
     assert!((result.hours.released - 14.0).abs() < 1e-9, "{:?}", result.hours);
     // If samples are worth enough, the cost objective maximizes throughput.
@@ -59,7 +64,9 @@ fn price_spikes_pause_or_shrink_the_run() {
     let rate = |layout| costs.profile().samples_per_second(layout);
     for (objective, expected) in [("dollars", "idle"), ("dollars:20", "smaller")] {
         let spike = if expected == "idle" { "9.18" } else { "1.5" };
-        let rows = format!("seconds,dollars_per_hour\n0,0.918\n1800,{spike}\n3600,0.918\n");
+        let rows = format!(
+            "seconds,dollars_per_hour\n0,{SPOT_DOLLARS_PER_HOUR}\n1800,{spike}\n3600,{SPOT_DOLLARS_PER_HOUR}\n"
+        );
         let result = replay_objective(&trace, &costs, objective, Some(&market(&trace, &costs, &rows)));
         let layout = |minute: usize| result.turns[minute].spent.layout;
         // Price changes are observed immediately, together with the machine count.
@@ -105,27 +112,27 @@ fn cost_objective_lowers_cost_per_sample() {
 #[test]
 fn easy_and_impossible_deadlines_have_probability_one_and_zero() {
     let (trace, costs) = (Availability::from_counts(60_000, &[16; 120]), bert());
-    let hour = costs.profile().samples_per_second(costs.profile().best(16)) * 3600.0;
-    let easy = replay_objective(&trace, &costs, &format!("deadline:{}@1", 0.2 * hour), None);
+    let samples_per_hour = costs.profile().samples_per_second(costs.profile().best(16)) * 3600.0;
+    let easy = replay_objective(&trace, &costs, &format!("deadline:{}@1", 0.2 * samples_per_hour), None);
     assert!(easy.turns.last().unwrap().spent.layout.is_idle(), "machines are released after finishing");
     let easy = easy.finish.unwrap();
     assert!(easy.chance.unwrap() > 0.999 && easy.seconds.unwrap() <= 3600.0, "{easy:?}");
-    let hard = replay_objective(&trace, &costs, &format!("deadline:{}@2", 9.0 * hour), None);
+    let hard = replay_objective(&trace, &costs, &format!("deadline:{}@2", 9.0 * samples_per_hour), None);
     let finish = hard.finish.unwrap();
     assert_eq!((finish.chance, finish.seconds, finish.dollars), (Some(0.0), None, 0.0));
     // Closed form: sixteen machines train at full speed and are charged until the target is reached.
-    let tight = replay_objective(&trace, &costs, &format!("deadline:{}@2", 1.95 * hour), None);
+    let tight = replay_objective(&trace, &costs, &format!("deadline:{}@2", 1.95 * samples_per_hour), None);
     let finish = tight.finish.unwrap();
     assert!((1.95 * 3600.0 - 1.0..=7200.0).contains(&finish.seconds.unwrap()), "{finish:?}");
-    assert!((finish.dollars - 1.95 * 16.0 * 0.918).abs() < 0.5, "{finish:?}");
+    assert!((finish.dollars - 1.95 * 16.0 * SPOT_DOLLARS_PER_HOUR).abs() < 0.5, "{finish:?}");
 }
 
 #[test]
 fn on_demand_machines_cover_a_spot_shortage() {
     let counts: Vec<u32> = (0..120).map(|minute| if minute < 30 { 16 } else { 2 }).collect();
     let (trace, costs) = (Availability::from_counts(60_000, &counts), bert());
-    let hour = costs.profile().samples_per_second(costs.profile().best(16)) * 3600.0;
-    let objective = Objective::Deadline { samples: 1.2 * hour, seconds: 7200.0 };
+    let samples_per_hour = costs.profile().samples_per_second(costs.profile().best(16)) * 3600.0;
+    let objective = Objective::Deadline { samples: 1.2 * samples_per_hour, seconds: 7200.0 };
     let replay_on_demand = |on_demand| {
         let supply = Supply { on_demand, boot_s: 0.0 };
         let terms = Terms { objective, supply, market: None };
@@ -135,14 +142,14 @@ fn on_demand_machines_cover_a_spot_shortage() {
     let with_on_demand = replay_on_demand(16);
     assert!(with_on_demand.finish.unwrap().seconds.is_some(), "{:?}", with_on_demand.finish);
     let paid = |minutes: std::ops::Range<usize>| with_on_demand.dollars_each[minutes].iter().sum::<f64>();
-    let spot_alone = 16.0 * 0.918 / 60.0;
+    let spot_alone = 16.0 * SPOT_DOLLARS_PER_HOUR / 60.0;
     assert!(
         paid(5..15) <= 10.0 * spot_alone + 1e-9,
         "no on-demand machines are used while spot machines suffice: {}",
         paid(5..15)
     );
     assert!(
-        paid(31..40) > 9.0 * 2.0 * 0.918 / 60.0 * 2.0,
+        paid(31..40) > 9.0 * 2.0 * SPOT_DOLLARS_PER_HOUR / 60.0 * 2.0,
         "on-demand machines are used afterward: {}",
         paid(31..40)
     );
