@@ -63,7 +63,7 @@ class Cursor:
 class Epoch:
     """One iteration over a loader."""
 
-    #: Describes the dataset and its order. Loaders that are created anew for each epoch share a stream.
+    #: Describes the dataset and its order. Loaders that are recreated for each epoch share a stream.
     stream: str
     #: The number of the loader's first epoch, which distinguishes loaders of the same stream.
     origin: int
@@ -113,7 +113,7 @@ class Sampler:
         self.assumes_mean = False
         #: Whether a background thread fetched the latest batch. Such batches are not tracked.
         self.is_in_background = False
-        # Replaced rather than modified, because a background thread may close an epoch.
+        # This dictionary is replaced rather than modified, because a background thread may close an epoch.
         self._open = WeakValueDictionary[int, Epoch]()
         #: For each stream, how many batches the script fetches ahead of its backward passes.
         self._lookahead: dict[str, int] = {}
