@@ -91,12 +91,22 @@ pub trait Kernel {
     type Out;
     /// Runs the computation.
     fn run(self) -> Self::Out;
+
+    /// Runs the computation on an x86-64 CPU without AVX2. Such CPUs are rare, so a kernel that specializes for
+    /// many sizes can shorten the build by using fewer here. The result must be bitwise identical.
+    #[inline(always)]
+    fn run_fallback(self) -> Self::Out
+    where
+        Self: Sized,
+    {
+        self.run()
+    }
 }
 
 /// Runs `kernel` at the process's level, capped at AVX2. Use it for auto-vectorized loops, which gain little
 /// from wider vectors.
 pub fn run<K: Kernel>(kernel: K) -> K::Out {
-    run_narrow(level(), kernel).unwrap_or_else(K::run)
+    run_narrow(level(), kernel).unwrap_or_else(run_fallback)
 }
 
 /// Runs `kernel` like [`run_vectorised`], but with at most AVX2.
@@ -120,13 +130,13 @@ pub fn run_narrow<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
 
 /// Runs `kernel` at `level`, capped at AVX2 and at what the CPU supports.
 pub fn run_at<K: Kernel>(level: Isa, kernel: K) -> K::Out {
-    run_narrow(level, kernel).unwrap_or_else(K::run)
+    run_narrow(level, kernel).unwrap_or_else(run_fallback)
 }
 
 /// Runs `kernel` at `level`, up to AVX-512. This compiles an additional AVX-512 copy of the kernel, so use it
 /// only for kernels that process at least sixteen values at a time and measurably benefit.
 pub fn run_wide<K: Kernel>(level: Isa, kernel: K) -> K::Out {
-    run_vectorised(level, kernel).unwrap_or_else(K::run)
+    run_vectorised(level, kernel).unwrap_or_else(run_fallback)
 }
 
 /// Runs `kernel` with the vector instructions of `level`. On architectures other than x86-64, it always runs
@@ -148,6 +158,13 @@ pub fn run_vectorised<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
         let _ = level;
         Ok(kernel.run())
     }
+}
+
+// If this function were inlined, the compiler would optimize the kernel again as part of each caller.
+#[cold]
+#[inline(never)]
+fn run_fallback<K: Kernel>(kernel: K) -> K::Out {
+    kernel.run_fallback()
 }
 
 #[cfg(target_arch = "x86_64")]

@@ -30,7 +30,7 @@ pub trait Kernel {
 pub fn run<K: Kernel>(level: Isa, kernel: K) -> K::Out {
     #[cfg(target_arch = "x86_64")]
     match level.min(Isa::detected()) {
-        Isa::Portable => kernel.run(Portable),
+        Isa::Portable => with_fallback(kernel),
         // SAFETY: the level is at most `Isa::detected`, which checked every required CPU feature.
         Isa::Avx2 => unsafe { with_avx2(kernel) },
         // SAFETY: as above.
@@ -41,6 +41,13 @@ pub fn run<K: Kernel>(level: Isa, kernel: K) -> K::Out {
         let _ = level;
         kernel.run(Portable)
     }
+}
+
+#[cfg(target_arch = "x86_64")]
+#[cold]
+#[inline(never)]
+fn with_fallback<K: Kernel>(kernel: K) -> K::Out {
+    kernel.run(Portable)
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -123,7 +130,8 @@ pub trait Simd: Copy {
     ) -> usize;
 }
 
-/// The scalar implementation.
+/// The scalar implementation. On x86-64, where it is rarely used, the larger operations are not inlined, which
+/// shortens the build.
 #[derive(Clone, Copy)]
 pub struct Portable;
 
@@ -136,7 +144,7 @@ impl Simd for Portable {
     fn floats(self, lanes: &[f32; 16]) -> [f32; 16] {
         *lanes
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn counts(self, counts: &[i32; 16]) -> [f32; 16] {
         counts.map(|count| count.max(0) as f32)
     }
@@ -148,31 +156,31 @@ impl Simd for Portable {
     fn splat(self, value: f32) -> [f32; 16] {
         [value; 16]
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn add(self, a: [f32; 16], b: [f32; 16]) -> [f32; 16] {
         std::array::from_fn(|i| a[i] + b[i])
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn sub(self, a: [f32; 16], b: [f32; 16]) -> [f32; 16] {
         std::array::from_fn(|i| a[i] - b[i])
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn mul(self, a: [f32; 16], b: [f32; 16]) -> [f32; 16] {
         std::array::from_fn(|i| a[i] * b[i])
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn fma(self, a: [f32; 16], b: [f32; 16], c: [f32; 16]) -> [f32; 16] {
         std::array::from_fn(|i| a[i].mul_add(b[i], c[i]))
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn min(self, a: [f32; 16], b: [f32; 16]) -> [f32; 16] {
         std::array::from_fn(|i| if a[i] < b[i] { a[i] } else { b[i] })
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn least(self, a: [f32; 16]) -> f32 {
         a.into_iter().fold(f32::INFINITY, |min, value| if value < min { value } else { min })
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn total(self, mut a: [f32; 16]) -> f32 {
         for half in [8, 4, 2, 1] {
             for i in 0..half {
@@ -181,11 +189,11 @@ impl Simd for Portable {
         }
         a[0]
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn at_most(self, a: [f32; 16], value: f32) -> u32 {
         (0..16).fold(0, |bits, i| bits | u32::from(a[i] <= value) << i)
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn scan(self, floats: [f32; 16]) -> ([f32; 16], [f32; 16]) {
         let mut sums = floats;
         for step in [1, 2, 4, 8] {
@@ -206,7 +214,7 @@ impl Simd for Portable {
     fn put(self, vectors: &mut [[f32; 16]], at: usize, value: f32) {
         vectors.as_flattened_mut()[at] = value;
     }
-    #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn hit(
         self,
         sums: &[[f32; 16]],

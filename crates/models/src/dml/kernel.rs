@@ -6,7 +6,7 @@
 
 use super::pairs::{Pairs, Rows};
 use dunlin::{Table, TableMut};
-use dunlin_math::isa::{Isa, Kernel, run_at, run_narrow};
+use dunlin_math::isa::{Isa, Kernel, run_at};
 
 /// The maximum norm of a relative step. A norm below 1 keeps L invertible at any learning rate.
 const MAX_STEP_NORM: f32 = 0.7;
@@ -59,7 +59,7 @@ impl Kernel for TrainBatches<'_, '_> {
 
 /// Returns the squared distance |L δ|² of each pair, in order.
 pub(super) fn distances(level: Isa, pass: &Pass, table: Table<f32>) -> Vec<f32> {
-    run_narrow(level, Distances(pass, table)).unwrap_or_else(Kernel::run)
+    run_at(level, Distances(pass, table))
 }
 
 struct Distances<'a, 't>(&'a Pass<'a>, Table<'t, f32>);
@@ -82,7 +82,7 @@ impl Kernel for Distances<'_, '_> {
 
 /// Passes L x for each row to `out`, in order and padded to the table's stride.
 pub(super) fn embeddings(level: Isa, rows: &Rows, scales: &[f32], table: Table<f32>, out: EmbeddingSink) {
-    run_narrow(level, Embeddings { rows, scales, table, out }).unwrap_or_else(Kernel::run);
+    run_at(level, Embeddings { rows, scales, table, out });
 }
 
 /// A callback that receives a row index and L x.

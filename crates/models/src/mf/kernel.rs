@@ -46,6 +46,8 @@ pub(super) fn run(level: Isa, pass: &Pass, tables: Tables) -> f64 {
         #[allow(unsafe_code)]
         // SAFETY: as above.
         Isa::Avx2 if Isa::detected() >= level => unsafe { run_avx2(pass, tables) },
+        // x86-64 CPUs without AVX2 are rare, so one loop serves all their ranks.
+        _ if cfg!(target_arch = "x86_64") => any_rank::<Portable>(pass, tables),
         _ => dispatch_rank::<Portable>(pass, tables),
     }
 }

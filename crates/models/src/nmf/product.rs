@@ -76,6 +76,13 @@ impl Kernel for Products<'_> {
     fn run(mut self) {
         chunks!(self.width, self.chunk);
     }
+
+    #[inline(always)]
+    fn run_fallback(mut self) {
+        for at in 0..self.width {
+            self.chunk::<1>(at);
+        }
+    }
 }
 
 impl Products<'_> {
@@ -209,6 +216,13 @@ impl Kernel for AddProducts<'_, '_, '_> {
     fn run(mut self) {
         let width = padded_width(self.width, self.totals.stride());
         chunks!(width, self.chunk);
+    }
+
+    #[inline(always)]
+    fn run_fallback(mut self) {
+        for at in 0..padded_width(self.width, self.totals.stride()) {
+            self.chunk::<1>(at);
+        }
     }
 }
 
