@@ -219,7 +219,7 @@ impl Comm {
         for from in self.others() {
             self.receive_parts(from, start, &mut all_parts)?;
         }
-        all_parts.sort_by_key(|(node, _, _)| node.start);
+        sort_by_leaf(&mut all_parts);
         Ok(all_parts)
     }
 
@@ -262,7 +262,7 @@ impl Comm {
         for child in &children {
             self.receive_parts(*child, 0, &mut all_parts)?;
         }
-        all_parts.sort_by_key(|(node, _, _)| node.start);
+        sort_by_leaf(&mut all_parts);
         let result = if member_index == 0 {
             Arc::new(combine::<T>(all_parts, leaves, length, op)?)
         } else {
@@ -281,6 +281,10 @@ impl Comm {
         }
         Ok(result)
     }
+}
+
+fn sort_by_leaf(parts: &mut [Part]) {
+    parts.sort_by_key(|(node, _, _)| node.start);
 }
 
 /// The values of a partial result, either shared or owned.

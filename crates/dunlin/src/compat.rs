@@ -128,21 +128,17 @@ mod methods {
     use crate::checkpoint::Position;
     use crate::data::Data;
     use crate::data_parallel::DataParallel;
-    use crate::placement::Placement;
-    use crate::replica::overlap::{BucketSender, OverlappedReduce};
-    use crate::replica::{Mailbox, ReplicaSpec, ReplicaSync};
+    use crate::replica::Mailbox;
     use crate::run::Run;
     use crate::run::best_model::{Best, MetricValues};
     use crate::run::event::KeptBy;
     use crate::run::memory::{Estimate, Needs};
-    use crate::schedule::Pipeline;
     use crate::strategy::async_rotation::AsyncRotation;
     use crate::strategy::replicas::Replicas;
     use crate::strategy::rotation::Rotation;
     use crate::strategy::scheduled::Scheduled;
     use crate::strategy::sparse_transfer::FeatureUsage;
     use crate::train::Source;
-    use crate::util::stats::Managed;
     use std::path::Path;
 
     #[doc(hidden)]
@@ -172,17 +168,6 @@ mod methods {
 
         pub fn is_limited(&self) -> bool {
             self.has_memory_limit()
-        }
-    }
-
-    #[doc(hidden)]
-    impl Placement {
-        pub fn dealt(work: &[f64], speeds: &[f64]) -> Placement {
-            Self::balanced(work, speeds)
-        }
-
-        pub fn dealt_within(work: &[f64], speeds: &[f64], max_lanes: usize) -> Option<Placement> {
-            Self::balanced_within(work, speeds, max_lanes)
         }
     }
 
@@ -253,13 +238,6 @@ mod methods {
     }
 
     #[doc(hidden)]
-    impl Managed {
-        pub fn words(&self) -> Option<String> {
-            self.describe()
-        }
-    }
-
-    #[doc(hidden)]
     impl ModelInfo {
         pub fn of_unseen_data(&self) -> Vec<&'static str> {
             self.held_out_metrics()
@@ -277,50 +255,6 @@ mod methods {
     impl StrategySpec {
         pub fn repeats(&self) -> bool {
             self.is_reproducible()
-        }
-    }
-
-    #[doc(hidden)]
-    impl ReplicaSpec {
-        pub fn repeats(&self) -> bool {
-            self.is_reproducible()
-        }
-
-        pub fn is_free(&self) -> bool {
-            self.is_asynchronous()
-        }
-
-        pub fn agree(&self) -> Box<dyn ReplicaSync> {
-            self.build()
-        }
-
-        pub fn keeps_step(&self) -> bool {
-            self.is_lockstep()
-        }
-    }
-
-    #[doc(hidden)]
-    impl OverlappedReduce<'_> {
-        pub fn beside<T>(self, work: impl FnOnce(&BucketSender) -> Result<T>) -> Result<T> {
-            self.run(work)
-        }
-    }
-
-    #[doc(hidden)]
-    impl BucketSender {
-        pub fn is_final(&self, array: &[f32], start: usize) {
-            self.release_from(array, start)
-        }
-    }
-
-    #[doc(hidden)]
-    impl Pipeline {
-        pub fn on_their_way(&self) -> usize {
-            self.rounds_in_flight()
-        }
-
-        pub fn most_before(&self, number: u64) -> usize {
-            self.max_in_flight(number)
         }
     }
 

@@ -21,9 +21,9 @@ use crate::placement::Placement;
 use crate::replica::overlap::ReducedBuckets;
 use crate::replica::{AllReduce, LaneGroup, Mailbox, Replica, ReplicaSpec, ReplicaSync, drain};
 use crate::{Error, Result};
-use dunlin_comm::collective::Op;
 use dunlin_comm::time::sleep;
 use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message, RankFailure};
+use dunlin_params::arithmetic::{all_reduce_f32, divide, extend_scaled};
 use overlap::BackgroundReduce;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -321,7 +321,7 @@ impl DataParallel {
         self.admit_pending(parameters)?;
         loop {
             self.gradient.clear();
-            self.gradient.extend(gradient.iter().map(|value| value * samples));
+            extend_scaled(&mut self.gradient, gradient, samples);
             self.gradient.extend([samples, 0.0]);
             let overlapped = match self.can_overlap(gradient.len()) {
                 true => self.finish_overlapped_reduce(has_changed),
@@ -336,7 +336,7 @@ impl DataParallel {
             }
         }
         let (sum, counts) = self.gradient.split_at(gradient.len());
-        gradient.iter_mut().zip(sum).for_each(|(value, sum)| *value = sum / counts[0].max(1.0));
+        divide(gradient, sum, counts[0].max(1.0));
         Ok(counts[0])
     }
 
@@ -391,10 +391,10 @@ impl DataParallel {
         loop {
             let comm = self.comm()?;
             let (mut sum, size) = (numbers.to_vec(), comm.size() as f32);
-            let reduced = comm.all_reduce(&mut sum, Op::Sum).map_err(Error::from);
+            let reduced = all_reduce_f32(comm, &mut sum);
             match catch_change(reduced)? {
                 Ok(()) => {
-                    numbers.iter_mut().zip(sum).for_each(|(number, sum)| *number = sum / size);
+                    divide(numbers, &sum, size);
                     return Ok(());
                 }
                 Err(change) => self.regroup(change, SyncPoint::Parameters, &mut [])?,

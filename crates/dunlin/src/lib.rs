@@ -26,17 +26,12 @@
 
 pub mod algorithm;
 pub mod checkpoint;
-pub mod codec;
 mod compat;
 pub mod data_parallel;
 pub mod error;
 pub mod model;
-pub mod placement;
-pub mod replica;
 pub mod run;
-pub mod schedule;
 pub mod strategy;
-pub mod table;
 pub mod train;
 pub mod util;
 
@@ -46,6 +41,8 @@ pub use data::{Block, Data, Shape};
 pub use dunlin_comm as comm;
 pub use dunlin_data as data;
 pub use dunlin_math::isa;
+#[doc(inline)]
+pub use dunlin_params::{codec, placement, replica, schedule, table};
 pub use dunlin_rng as rng;
 pub use error::{Error, Result};
 pub use table::sums::Sums;

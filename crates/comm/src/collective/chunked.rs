@@ -6,7 +6,7 @@
 //! messages need no chunk index.
 
 use super::tree::{Node, Number, Op};
-use super::{Part, combine};
+use super::{Part, combine, sort_by_leaf};
 use crate::{Buffer, Channel, Comm, Message, Result};
 use std::sync::Arc;
 
@@ -98,7 +98,7 @@ impl Comm {
                 for (_, from) in &others {
                     self.receive_parts(*from, 0, &mut all_parts)?;
                 }
-                all_parts.sort_by_key(|(node, _, _)| node.start);
+                sort_by_leaf(&mut all_parts);
                 let sum = Arc::new(combine::<T>(all_parts, leaves, range.len(), op)?);
                 for (_, to) in &others {
                     self.send(*to, Channel::COLLECTIVE, Message::shared(&(), sum.clone()))?;

@@ -307,4 +307,38 @@ mod tests {
         assert!(message("ssp:1000001").contains("from 0 to 1000000"));
         assert!("ssp:1000000".parse::<StrategySpec>().is_ok());
     }
+
+    #[test]
+    fn schedules_round_trip_through_text() {
+        for text in [
+            "scheduled",
+            "scheduled:all",
+            "scheduled:want=8",
+            "scheduled:dependency,want=32,depth=2,shards=2,theta=0.1,eta=0.05",
+            "scheduled:workingset,theta=0.25",
+        ] {
+            assert_eq!(text.parse::<StrategySpec>().unwrap().to_string(), text);
+        }
+    }
+
+    #[test]
+    fn invalid_schedules_list_the_allowed_values() {
+        let message = |text: &str| text.parse::<StrategySpec>().unwrap_err().to_string();
+        assert!(
+            message("scheduled:prority").contains("did you mean priority?"),
+            "{}",
+            message("scheduled:prority")
+        );
+        assert!(message("schedule").contains("did you mean scheduled?"));
+        assert!(message("scheduled:random,wnat=3").contains("did you mean want?"));
+        assert!(
+            message("scheduled:random,want=0")
+                .contains("\"want=0\"; expected the number of variables per round, from 1 to 4096")
+        );
+        assert!(message("scheduled:random,theta=2").contains("1 disables the check"));
+        assert!(message("scheduled:random,depth=x").contains("from 1 to 16"));
+        assert!(message("scheduled:random,priority").contains("may be followed only by want="));
+        assert!(message("scheduled:").contains("no policy"));
+        assert!(message("scheduled:eta=nan").contains("from 0 to 1"));
+    }
 }

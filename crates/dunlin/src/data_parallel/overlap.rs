@@ -7,6 +7,7 @@ use crate::codec::quantization::Format;
 use crate::replica::overlap::{BUCKET_LEN, BucketSender, ReducedBuckets, buckets, sum};
 use dunlin_comm::Comm;
 use dunlin_comm::collective::Op;
+use dunlin_params::arithmetic::{all_reduce_f32, scale};
 use std::thread::JoinHandle;
 
 /// The background thread that owns the communicator while it reduces finished buckets.
@@ -48,8 +49,7 @@ impl DataParallel {
         });
         self.final_from = Some(start.min(final_from));
         let part = start.min(final_from)..final_from;
-        let scaled = self.gradient[part.clone()].iter_mut().zip(&gradient[part]);
-        scaled.for_each(|(scaled, value)| *scaled = value * samples);
+        scale(&mut self.gradient[part.clone()], &gradient[part], samples);
         if self.background.is_none() {
             let (mut comm, (sender, receiver)) =
                 (self.comm.take().ok_or_else(left_group_error)?, BucketSender::new());
@@ -83,7 +83,7 @@ impl DataParallel {
         let remaining: Vec<Vec<f32>> = pending.map(|bucket| self.gradient[bucket].to_vec()).collect();
         let comm = self.comm()?;
         for mut bucket in remaining {
-            comm.all_reduce(&mut bucket, Op::Sum)?;
+            all_reduce_f32(comm, &mut bucket)?;
             reduced.push_back(bucket);
         }
         let mut modified = [u64::from(has_changed)];

@@ -9,11 +9,11 @@ use super::ps::place_shards;
 use super::{GatherTarget, Lanes, Report, Strategy, Task};
 use crate::codec::update::Afterwards;
 use crate::codec::{Entry, Part, add_neighbours};
-use crate::table::{Axis, Element, Params, Replica};
-use crate::table::{Geometry, with_type};
+use crate::table::{Axis, Geometry, Params};
 use crate::{Result, Sums};
-use dunlin_comm::collective::{Node, Op, TreeReducer};
+use dunlin_comm::collective::{Node, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Message};
+use dunlin_params::arithmetic::all_reduce_table;
 use std::sync::Arc;
 
 /// The per-worker state of the `allreduce` strategy.
@@ -66,26 +66,12 @@ impl AllReduce {
             params.add(&parts, &self.geometry);
             return Ok(sums);
         }
-        for (table_index, table) in self.geometry.iter().enumerate() {
+        for table_index in 0..self.geometry.len() {
             // Skip tables that no lane wrote. Models also use tables for the results of `end_clock`.
             if params.replicas[table_index].spec.axis == Axis::Example || totals[1 + table_index] == 0 {
                 continue;
             }
-            with_type!(table.element, T => {
-                let length = params.replicas[table_index].spec.rows * table.stride;
-                let parts = densify::<T>(&groups, table_index, length, &self.geometry);
-                let total = comm.all_reduce_tree::<T>(parts, self.lanes, length, Op::Sum)?;
-                let Replica { values, base, left, .. } = &mut params.replicas[table_index];
-                left.clear(); // Every row is overwritten below.
-                if let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) {
-                    let total = total.slice::<T>(0, length).unwrap_or_default();
-                    let rows = values.as_mut_slice().iter_mut().zip(base.as_mut_slice()).zip(total);
-                    rows.for_each(|((value, base), total)| {
-                        *base = Element::plus(*base, *total);
-                        *value = *base;
-                    });
-                }
-            });
+            all_reduce_table(comm, params, table_index, &groups, self.lanes, &self.geometry)?;
         }
         let parts = groups.into_iter().flatten();
         self.spare.extend(parts.filter_map(|(_, part)| Arc::into_inner(part.body)));
@@ -130,29 +116,6 @@ fn gather_parts(
     }
     parts.sort_by_key(|(node, _)| node.start);
     Ok(parts)
-}
-
-/// Returns the updates of table `table_index` as one dense array per group of lanes.
-fn densify<T: Element>(
-    groups: &[Vec<(Node, Part)>],
-    table_index: usize,
-    length: usize,
-    geometry: &[Geometry],
-) -> Vec<(Node, Buffer)> {
-    let mut arrays: Vec<(Node, Buffer)> = Vec::new();
-    for (group, (node, part)) in groups.iter().flat_map(|parts| parts.iter().enumerate()) {
-        if arrays.len() == group {
-            arrays.push((*node, Buffer::zeroed(length * size_of::<T>())));
-        }
-        for entry in part.entries.iter().filter(|entry| usize::from(entry.table) == table_index) {
-            let range = geometry[table_index].elements(entry.chunk as usize);
-            let target = arrays[group].1.slice_mut::<T>(range.start * size_of::<T>(), range.len());
-            if let (Some(target), Some(numbers)) = (target, part.numbers::<T>(entry, geometry)) {
-                numbers.copy_to(target);
-            }
-        }
-    }
-    arrays
 }
 
 /// Reduces the sums of all lanes along the lane tree. Each worker passes those of its lanes in order, and all

@@ -13,7 +13,6 @@
 mod backup;
 mod progress;
 
-use super::scheduled::add;
 use super::{GatherTarget, LaneProgress, Lanes, Report, Strategy, StrategyState, Task};
 use crate::algorithm::Replicated;
 use crate::codec::quantization::Format;
@@ -26,6 +25,7 @@ use crate::{Error, Result, Sums};
 use backup::Backup;
 use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm};
+use dunlin_params::arithmetic::{add_f64, all_reduce_f64, narrow, widen};
 use progress::{StragglerTracker, announce};
 
 /// The replica and state of one lane.
@@ -236,14 +236,12 @@ impl Replicas {
         for (index, lane_replica) in self.hosted.iter().enumerate() {
             let values = f32::slot(&lane_replica.tables[table]).map_or(&[][..], |array| array.as_slice());
             length = values.len();
-            let wide: Vec<f64> = values.iter().map(|value| f64::from(*value)).collect();
-            all.push(Node::leaf(self.first + index), Buffer::from(&wide[..]), add);
+            all.push(Node::leaf(self.first + index), Buffer::from(&widen(values)[..]), add_f64);
         }
         let lanes = self.placement.lanes();
-        let mean = comm.all_reduce_tree::<f64>(all.into_parts(), lanes, length, Op::Mean)?;
+        let mean = all_reduce_f64(comm, all.into_parts(), lanes, length, Op::Mean)?;
         let mean = mean.slice::<f64>(0, length).unwrap_or_default();
-        let narrow: Vec<f32> = mean.iter().map(|value| *value as f32).collect();
-        Ok(Storage::from_buffer(Type::F32, Buffer::from(&narrow[..])))
+        Ok(Storage::from_buffer(Type::F32, Buffer::from(&narrow(mean)[..])))
     }
 
     /// Records the relative distance of each hosted replica from `mean`.

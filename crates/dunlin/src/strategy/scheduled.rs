@@ -19,6 +19,7 @@ use crate::util::channel::SCHEDULE;
 use crate::{Result, Sums};
 use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Message};
+use dunlin_params::arithmetic::{add_f64, all_reduce_f64};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -158,7 +159,7 @@ impl Scheduled {
 
     /// Adds the partial sums of `lane` for the current round.
     pub fn push(&mut self, lane: usize, sums: Buffer) {
-        self.local.push(Node::leaf(lane), sums, add);
+        self.local.push(Node::leaf(lane), sums, add_f64);
     }
 
     /// Records that all changes have been applied to this worker's blocks.
@@ -191,7 +192,7 @@ impl Scheduled {
         if self.plan.depth == 1 {
             let local = |(node, sums): (Node, Arc<Buffer>)| (node, Arc::unwrap_or_clone(sums));
             let parts = parts.into_iter().map(local).collect();
-            return Ok(comm.all_reduce_tree::<f64>(parts, self.lanes, length, Op::Sum)?);
+            return all_reduce_f64(comm, parts, self.lanes, length, Op::Sum);
         }
         let (mut all, rank) = (parts, comm.rank());
         for from in (0..self.workers).filter(|from| *from != rank) {
@@ -199,7 +200,7 @@ impl Scheduled {
         }
         all.sort_by_key(|(node, _)| node.start);
         let mut reducer = TreeReducer::new(self.lanes);
-        all.into_iter().for_each(|(node, sums)| reducer.push(node, Arc::unwrap_or_clone(sums), add));
+        all.into_iter().for_each(|(node, sums)| reducer.push(node, Arc::unwrap_or_clone(sums), add_f64));
         match reducer.into_parts().pop() {
             Some((node, sums)) if node.start == 0 && node.end as usize == self.lanes => Ok(Arc::new(sums)),
             _ => Err(dunlin_comm::Error::BadMessage {
@@ -262,14 +263,6 @@ impl Scheduled {
         }
         self.sent.push_back(local);
         Ok(())
-    }
-}
-
-/// Computes `left[k] += right[k]` on `f64` elements.
-pub(crate) fn add(left: &mut Buffer, right: Buffer) {
-    let length = left.len() / size_of::<f64>();
-    if let (Some(left), Some(right)) = (left.slice_mut::<f64>(0, length), right.slice::<f64>(0, length)) {
-        left.iter_mut().zip(right).for_each(|(left, right)| *left += right);
     }
 }
 

@@ -9,10 +9,11 @@ use crate::Result;
 use crate::Sums;
 use crate::model::LocalState;
 use crate::schedule::{Change, Scheduled};
-use crate::strategy::scheduled::{Scheduled as Rounds, add};
+use crate::strategy::scheduled::Scheduled as Rounds;
 use crate::table::Params;
 use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Locality};
+use dunlin_params::arithmetic::{add_f64, all_reduce_f64};
 use std::sync::Arc;
 
 /// Runs the part of the current round that belongs to `lane`.
@@ -81,9 +82,9 @@ pub(super) fn reduce_statistics(state: &mut TrainingState) -> Result<Option<Arc<
             model.survey(block, &state.params, local, statistics);
             Ok(())
         })?;
-        reducer.push(Node::leaf(lane.number), sums, add);
+        reducer.push(Node::leaf(lane.number), sums, add_f64);
     }
-    Ok(Some(state.comm.all_reduce_tree::<f64>(reducer.into_parts(), state.run.lanes, len, Op::Sum)?))
+    Ok(Some(all_reduce_f64(state.comm, reducer.into_parts(), state.run.lanes, len, Op::Sum)?))
 }
 
 /// Applies all pending changes to every block at a synchronization point.

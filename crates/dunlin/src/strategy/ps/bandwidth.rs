@@ -11,10 +11,9 @@
 //! is 0.
 
 use crate::codec::quantization::Format;
-use crate::table::with_type;
-use crate::table::{Axis, Element, Merge, Params, Replica, Type};
+use crate::table::{Axis, Merge, Params, Type};
 use dunlin_comm::{Comm, Locality, Time};
-use dunlin_math::isa::{self, Kernel};
+use dunlin_params::arithmetic::append_importance;
 
 /// Minimum size of an early message.
 const MIN_MESSAGE_BYTES: f64 = 512.0;
@@ -107,9 +106,7 @@ pub(super) fn most_important(params: &Params, formats: &[Format], bytes: f64) ->
     for (table, replica) in params.replicas.iter().enumerate() {
         let is_shared = replica.tracked && replica.spec.axis != Axis::Example;
         if is_shared && replica.spec.merge == Merge::Sum {
-            with_type!(replica.spec.element, T => {
-                isa::run(Importance::<T> { replica, table, rows: &mut rows, element: std::marker::PhantomData });
-            });
+            append_importance(replica, table, &mut rows);
         }
     }
     rows.sort_unstable_by(|(left, ..), (right, ..)| right.total_cmp(left));
@@ -144,40 +141,10 @@ pub(super) fn select_rows(params: &mut Params, chosen: &[Vec<usize>]) -> Vec<Vec
     marks.collect()
 }
 
-/// A kernel that appends the written rows of a table with their importance.
-struct Importance<'a, T> {
-    replica: &'a Replica,
-    table: usize,
-    rows: &'a mut Vec<(f32, usize, usize)>,
-    element: std::marker::PhantomData<T>,
-}
-
-impl<T: Element> Kernel for Importance<'_, T> {
-    type Out = ();
-
-    #[inline(always)]
-    fn run(self) {
-        let Replica { spec, values, base, touched, .. } = self.replica;
-        let (Some(values), Some(base)) = (T::slot(values), T::slot(base)) else { return };
-        let (values, base, stride) = (values.as_slice(), base.as_slice(), spec.stride());
-        for row in touched.iter().enumerate().filter(|(_, touched)| **touched == 1).map(|(row, _)| row) {
-            let range = row * stride..(row + 1) * stride;
-            let numbers = values[range.clone()].iter().zip(&base[range]);
-            let sum: f32 = numbers.fold(0.0, |sum, (value, base)| {
-                let (update, base) = (value.minus(*base).to_f64() as f32, base.to_f64() as f32);
-                sum + if base == 0.0 { update } else { update / base }.abs()
-            });
-            if sum != 0.0 {
-                self.rows.push((sum / spec.width.max(1) as f32, self.table, row));
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::TableSpec;
+    use crate::table::{Replica, TableSpec};
 
     fn tables() -> Params {
         let specs = [

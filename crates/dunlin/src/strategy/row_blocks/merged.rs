@@ -13,10 +13,10 @@ use crate::codec::update::Afterwards;
 use crate::codec::{Entry, Part, add_neighbours};
 use crate::placement::Placement;
 use crate::strategy::{Lanes, Report};
-use crate::table::{Axis, Element, Params, Replica, Storage};
-use crate::table::{Geometry, with_type};
+use crate::table::{Axis, Geometry, Params, Storage};
 use dunlin_comm::Message;
 use dunlin_comm::collective::{Node, TreeReducer};
+use dunlin_params::arithmetic::add_changes;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -126,7 +126,8 @@ impl MergedTables {
             let replica = &params.replicas[*table];
             let mut values = snapshot.map_or(&replica.values, |snapshot| &snapshot[index]).clone();
             if let Some(previous_view) = previous_view {
-                add_update(&mut values, &previous_view.tables[index], replica);
+                let view = &previous_view.tables[index];
+                add_changes(&mut values, &view.values, &view.base, &view.touched, replica.spec.stride());
             }
             TableCopy { base: values.clone(), values, touched: vec![0; replica.spec.rows] }
         };
@@ -253,18 +254,4 @@ fn swap(view: &mut View, tables: &[usize], params: &mut Params) {
         std::mem::swap(&mut replica.base, &mut view.base);
         std::mem::swap(&mut replica.touched, &mut view.touched);
     }
-}
-
-/// Adds to `values` the changes made to `view` since its creation.
-fn add_update(values: &mut Storage, view: &TableCopy, replica: &Replica) {
-    let stride = replica.spec.stride();
-    with_type!(replica.spec.element, T => {
-        let slots = (T::slot_mut(values), T::slot(&view.values), T::slot(&view.base));
-        let (Some(values), Some(current), Some(base)) = slots else { return };
-        let (values, current, base) = (values.as_mut_slice(), current.as_slice(), base.as_slice());
-        let rows = view.touched.iter().enumerate().filter(|(_, touched)| **touched == 1);
-        for index in rows.flat_map(|(row, _)| row * stride..(row + 1) * stride) {
-            values[index] = Element::plus(values[index], Element::minus(current[index], base[index]));
-        }
-    });
 }

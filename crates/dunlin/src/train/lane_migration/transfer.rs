@@ -209,7 +209,7 @@ pub(super) fn send_lane(state: &mut TrainingState, lane: Lane, to: usize) -> Res
     for (blocks, chunk) in [(&lane.blocks, Chunk::Train), (&lane.held_out, Chunk::HeldOut)] {
         blocks.prefetch(std::iter::empty());
         for index in 0..blocks.len() {
-            let bytes = postcard::to_stdvec(&*blocks.get(index)?).map_err(|error| {
+            let bytes = dunlin_params::blocks::serialize(&*blocks.get(index)?).map_err(|error| {
                 Error::Damaged(format!("cannot serialize lane {number} for migration: {error}"))
             })?;
             transfer.send(state.comm, chunk, &bytes)?;
@@ -289,7 +289,7 @@ fn decode_block(
     cells: usize,
     is_held_out: bool,
 ) -> Result<Block> {
-    let block: Block = postcard::from_bytes(message.body.bytes())
+    let block: Block = dunlin_params::blocks::deserialize(message.body.bytes())
         .map_err(|e| message.bad(format!("an invalid data block: {e}")))?;
     let shape = &state.source.shape;
     let columns = if cells > 1 { state.plan.row_blocks[cell].clone() } else { 0..shape.columns };

@@ -1,6 +1,6 @@
 use super::*;
-use crate::TableSpec;
 use crate::rng::{Stream, stream};
+use crate::table::TableSpec;
 use dunlin_comm::collective::{Node, TreeReducer};
 
 /// Returns a random, partly zero chunk of `count` elements in rows of `stride`.

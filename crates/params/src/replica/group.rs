@@ -1,11 +1,11 @@
 //! Messaging and reductions between lanes, independent of their placement.
 
 use super::compression;
+use crate::channel::LANE_MESSAGES;
 use crate::codec::quantization::Format;
 use crate::placement::{Placement, share};
 use crate::replica::overlap::{ReducedBuckets, buckets};
-use crate::util::channel::LANE_MESSAGES;
-use crate::util::stats::Report;
+use crate::stats::Report;
 use crate::{Error, Result};
 use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Locality, Message};
@@ -26,9 +26,11 @@ pub struct Mailbox {
     #[doc(alias = "sync_points")]
     pub meetings: u64,
     /// Whether long arrays are reduced in buckets ([`buckets`]). All workers agree on this.
-    pub(crate) uses_buckets: bool,
+    #[doc(hidden)]
+    pub uses_buckets: bool,
     /// The buckets of the next gradient that are already reduced.
-    pub(crate) reduced: ReducedBuckets,
+    #[doc(hidden)]
+    pub reduced: ReducedBuckets,
     /// The collected statistics.
     pub report: Report,
 }
@@ -88,7 +90,8 @@ impl Mailbox {
     ///
     /// # Errors
     /// Returns an error on a worker failure or timeout.
-    pub(crate) fn new(comm: &mut Comm, placement: &Placement) -> Result<Mailbox> {
+    #[doc(hidden)]
+    pub fn new(comm: &mut Comm, placement: &Placement) -> Result<Mailbox> {
         let mut mailbox = Mailbox::default();
         if !comm.locality().is_one_process() && placement.lanes() == placement.workers() {
             let mut is_remote = [u64::from(comm.locality() == Locality::Network)];

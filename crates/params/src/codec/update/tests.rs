@@ -1,6 +1,6 @@
 use super::*;
-use crate::TableSpec;
 use crate::rng::stream;
+use crate::table::TableSpec;
 
 /// Returns two lanes' copies of a table of counts.
 fn copies() -> [Params; 2] {

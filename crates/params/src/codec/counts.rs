@@ -20,7 +20,7 @@ fn chunks(bytes: usize) -> Geometry {
 ///
 /// # Examples
 /// ```
-/// use dunlin::{codec, table::Type};
+/// use dunlin_params::{codec, table::Type};
 /// use dunlin_comm::{Buffer, Message};
 /// let mut counts = [0i32; 1000];
 /// (counts[7], counts[500]) = (3, 90);

@@ -1,6 +1,6 @@
 //! Statistics that strategies collect on a worker.
 
-use crate::util::humanize::format_bytes;
+use dunlin_text::humanize::format_bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use std::collections::BTreeMap;
 

@@ -93,6 +93,11 @@ impl Params {
 
     /// Adds the chunks of `part` that `keep` accepts to the tables as of the start of the clock.
     pub fn add_part(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
+        self.add_chunks(part, &keep, geometry);
+    }
+
+    // This and the similar private methods below are not generic, so that their loops are compiled in this crate.
+    fn add_chunks(&mut self, part: &Part, keep: &dyn Fn(&Entry) -> bool, geometry: &[Geometry]) {
         for_each_chunk(part, keep, geometry, &mut AddSink { replicas: &mut self.replicas, geometry });
     }
 
@@ -103,6 +108,10 @@ impl Params {
 
     /// Adds chunks like [`Params::add_part`], preserving the writes of the current clock.
     pub fn add_under(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
+        self.add_chunks_under(part, &keep, geometry);
+    }
+
+    fn add_chunks_under(&mut self, part: &Part, keep: &dyn Fn(&Entry) -> bool, geometry: &[Geometry]) {
         for_each_chunk(
             part,
             keep,
@@ -118,7 +127,11 @@ impl Params {
     }
 
     /// Encodes the current values of the (table, chunk) pairs in `wanted`, which must ascend.
-    pub fn read(&self, wanted: impl Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
+    pub fn read(&self, mut wanted: impl Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
+        self.read_chunks(&mut wanted, geometry)
+    }
+
+    fn read_chunks(&self, wanted: &mut dyn Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
         let mut writer = Writer::new(geometry, Buffer::new());
         for (table, chunk) in wanted {
             let range = geometry[table].elements(chunk);

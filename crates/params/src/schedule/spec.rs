@@ -75,7 +75,8 @@ impl Schedule {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] with a message to append to the strategy's name.
-    pub(crate) fn parse(text: &str) -> Result<Schedule> {
+    #[doc(hidden)]
+    pub fn parse(text: &str) -> Result<Schedule> {
         let mut schedule = Schedule::default();
         for (index, part) in text.split(',').enumerate() {
             match part.split_once('=') {
@@ -115,7 +116,7 @@ impl Schedule {
             "eta" => self.eta = real(0.0, "expected a multiple of the mean change, from 0 to 1")?,
             _ => {
                 let suggestion =
-                    crate::util::humanize::did_you_mean(key, &["want", "depth", "shards", "theta", "eta"]);
+                    dunlin_text::humanize::did_you_mean(key, &["want", "depth", "shards", "theta", "eta"]);
                 return Err(Error::Usage(format!("no option {key}{suggestion}; expected {OPTIONS}")));
             }
         }
@@ -129,8 +130,8 @@ impl Schedule {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::strategy::StrategySpec;
-    /// let StrategySpec::Scheduled(schedule) = "scheduled:dependency,want=8".parse().unwrap() else { panic!() };
+    /// use dunlin_params::schedule::Schedule;
+    /// let schedule = Schedule { want: Some(8), ..Schedule::default() };
     /// let plan = schedule.resolve(100, 2).unwrap();
     /// assert_eq!((plan.want, plan.candidates, plan.theta), (8, 12, Some(0.1)));
     /// assert_eq!(plan.clocks_per_epoch(), 14, "13 rounds of 8, and one that only checks the first candidates");
@@ -171,7 +172,7 @@ fn policy(word: &str) -> Result<Policy> {
     let names = Policy::ALL.map(Policy::word);
     let found = Policy::ALL.into_iter().find(|policy| policy.word() == word);
     found.ok_or_else(|| {
-        let suggestion = crate::util::humanize::did_you_mean(word, &names);
+        let suggestion = dunlin_text::humanize::did_you_mean(word, &names);
         let names = names.join(", ");
         Error::Usage(format!(
             "no policy {word}{suggestion}; expected one of {names}, optionally followed by {OPTIONS}"
@@ -251,41 +252,6 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::strategy::StrategySpec;
-
-    #[test]
-    fn specs_round_trip_through_text() {
-        for text in [
-            "scheduled",
-            "scheduled:all",
-            "scheduled:want=8",
-            "scheduled:dependency,want=32,depth=2,shards=2,theta=0.1,eta=0.05",
-            "scheduled:workingset,theta=0.25",
-        ] {
-            assert_eq!(text.parse::<StrategySpec>().unwrap().to_string(), text);
-        }
-    }
-
-    #[test]
-    fn invalid_specs_list_the_allowed_values() {
-        let message = |text: &str| text.parse::<StrategySpec>().unwrap_err().to_string();
-        assert!(
-            message("scheduled:prority").contains("did you mean priority?"),
-            "{}",
-            message("scheduled:prority")
-        );
-        assert!(message("schedule").contains("did you mean scheduled?"));
-        assert!(message("scheduled:random,wnat=3").contains("did you mean want?"));
-        assert!(
-            message("scheduled:random,want=0")
-                .contains("\"want=0\"; expected the number of variables per round, from 1 to 4096")
-        );
-        assert!(message("scheduled:random,theta=2").contains("1 disables the check"));
-        assert!(message("scheduled:random,depth=x").contains("from 1 to 16"));
-        assert!(message("scheduled:random,priority").contains("may be followed only by want="));
-        assert!(message("scheduled:").contains("no policy"));
-        assert!(message("scheduled:eta=nan").contains("from 0 to 1"));
-    }
 
     #[test]
     fn plan_covers_the_variables_or_is_rejected() {

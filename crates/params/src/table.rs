@@ -167,7 +167,7 @@ impl TableSpec {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::TableSpec;
+    /// use dunlin_params::table::TableSpec;
     /// let stride = |width| TableSpec::new("t", 1, width).stride();
     /// assert_eq!([1, 3, 10, 20, 32, 100].map(stride), [1, 4, 16, 24, 32, 112]);
     /// ```

@@ -61,7 +61,7 @@ impl Format {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::codec::quantization::Format;
+    /// use dunlin_params::codec::quantization::Format;
     /// assert_eq!(Format::Bf16.round(1.003), 1.0);
     /// assert_eq!(Format::F16.round(1e6), 65504.0, "the excess stays in the residual");
     /// ```
@@ -198,7 +198,7 @@ impl Transfer {
         let names: Vec<String> = tables.iter().map(|table| table.name.clone()).collect();
         for (name, format) in &self.tables {
             let Some(table) = tables.iter().find(|table| table.name == *name) else {
-                let suggestion = crate::util::humanize::did_you_mean(name, &names);
+                let suggestion = dunlin_text::humanize::did_you_mean(name, &names);
                 return invalid(format!(
                     "{model} has no table {name}{suggestion} (it has {})",
                     names.join(", ")
@@ -208,7 +208,7 @@ impl Transfer {
                 return invalid(format!("table {name} of {model} {}", unquantized_reason(table.element)));
             }
         }
-        let shared = || tables.iter().filter(|table| table.axis != crate::Axis::Example);
+        let shared = || tables.iter().filter(|table| table.axis != crate::table::Axis::Example);
         if !self.is_exact() && shared().all(|table| self.of(table) == Format::F32) {
             let reason = shared().next().map_or("is not shared", |table| unquantized_reason(table.element));
             return invalid(format!(

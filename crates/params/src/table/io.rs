@@ -20,8 +20,11 @@ pub const MODEL: &str = "model.safetensors";
 /// # Errors
 /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
 pub fn to_bytes(params: &Params, keep: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
-    let selected = params.replicas.iter().filter(|replica| keep(replica));
-    let tensors = selected.flat_map(|replica| {
+    serialize(&params.replicas.iter().filter(|replica| keep(replica)).collect::<Vec<_>>())
+}
+
+fn serialize(replicas: &[&Replica]) -> Result<Vec<u8>> {
+    let tensors = replicas.iter().flat_map(|&replica| {
         let table_tensors = tensors_of(&replica.spec).into_iter();
         table_tensors.map(move |(name, shape, first)| (name, Tensor { replica, shape, first }))
     });

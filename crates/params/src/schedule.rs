@@ -35,9 +35,9 @@ pub use spec::{Plan, Policy, Schedule};
 pub use tree::SumTree;
 
 use crate::Result;
-use crate::Sums;
-use crate::data::Block;
 use crate::table::Params;
+use crate::table::sums::Sums;
+use dunlin_data::Block;
 
 /// The update of one variable by `pull`.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -71,13 +71,13 @@ pub trait Scheduled<Local> {
     /// before the first round, including after a resume.
     ///
     /// # Errors
-    /// Returns [`crate::Error::Data`] if the block cannot be used.
+    /// Returns [`dunlin_error::Error::Data`] if the block cannot be used.
     fn prepare(&self, _block: &Block, _params: &Params, _local: &mut Local) -> Result<()> {
         Ok(())
     }
 
     /// Returns a custom encoding of a round's sums, for data partitioned by columns
-    /// ([`Cut::Columns`](crate::algorithm::Cut::Columns)). Called once when a run starts or resumes. By
+    /// (`Cut::Columns`). Called once when a run starts or resumes. By
     /// default, `pull` and the scheduler use the sums directly.
     fn exchange(&self) -> Option<Box<dyn Exchange>> {
         None

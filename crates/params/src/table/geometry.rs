@@ -25,7 +25,7 @@ impl Geometry {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::{TableSpec, table::Geometry};
+    /// use dunlin_params::table::{Geometry, TableSpec};
     /// let narrow = Geometry::new(&TableSpec::new("items", 1000, 32)); // 128 bytes per row, 512 rows per chunk
     /// assert_eq!((narrow.chunks, narrow.rows(1), narrow.elements(1)), (2, 512..1000, 512 * 32..1000 * 32));
     /// let wide = Geometry::new(&TableSpec::new("classes", 2, 40_000)); // 160 kB per row, 3 chunks per row

@@ -25,7 +25,7 @@ pub struct Due {
 ///
 /// # Examples
 /// ```
-/// use dunlin::placement::due;
+/// use dunlin_params::placement::due;
 /// let parts = |clocks| (0..clocks).map(move |part| due(2, clocks, part, true));
 /// assert_eq!(parts(5).map(|due| (due.blocks.start, due.visits)).collect::<Vec<_>>(),
 ///     [(0, [0, 3]), (0, [1, 3]), (0, [2, 3]), (1, [0, 2]), (1, [1, 2])]);
@@ -114,7 +114,7 @@ impl Placement {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::placement::Placement;
+    /// use dunlin_params::placement::Placement;
     /// let balanced = Placement::balanced(&[1.0; 24], &[1.0, 0.5, 1.0, 1.0]);
     /// assert_eq!(balanced.cuts(), [0, 7, 10, 17, 24]);
     /// ```
@@ -127,7 +127,7 @@ impl Placement {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::placement::Placement;
+    /// use dunlin_params::placement::Placement;
     /// let balanced = |limit| Placement::balanced_within(&[1.0; 12], &[1.0, 0.5, 1.0], limit);
     /// assert_eq!(balanced(12).unwrap().cuts(), [0, 5, 7, 12]);
     /// assert_eq!((balanced(4).unwrap().cuts(), balanced(3)), (&[0, 4, 8, 12][..], None));
