@@ -9,6 +9,10 @@ use std::collections::BTreeMap;
 /// The metrics of an evaluation, by name.
 pub type MetricValues = BTreeMap<String, f64>;
 
+/// The prefix under which a run stores values of its latest evaluation in [`Best::metrics`]. They are
+/// checkpointed that way, because neither [`Best`] nor the manifest can gain a field.
+const LATEST: &str = "latest ";
+
 /// The best evaluation so far, by one metric.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Best {
@@ -18,10 +22,11 @@ pub struct Best {
     pub rises: bool,
     /// Completed epochs at the best evaluation.
     pub epochs: usize,
-    /// All metrics of the best evaluation.
+    /// All metrics of the best evaluation. In a checkpoint, names that start with `latest ` describe the most
+    /// recent evaluation instead.
     #[serde(with = "non_finite_as_null")]
     pub metrics: MetricValues,
-    /// Number of evaluations since the best one, except those of the best model itself.
+    /// Number of evaluations since the best one, except repeated evaluations of an unchanged model.
     pub since: usize,
     /// Completed epochs at the last evaluation.
     pub seen: usize,
@@ -39,12 +44,45 @@ impl Best {
         is_better || (best_value.is_nan() && !new_value.is_nan())
     }
 
-    /// Returns whether `metrics` come from the best model itself. Some solvers spend epochs on a line search
-    /// without changing the model, which is not a lack of improvement.
+    /// Returns the metrics whose values tell models apart.
+    fn identifying_metrics(&self) -> [&str; 2] {
+        ["train_objective", &self.metric]
+    }
+
+    /// Returns whether `metrics` come from the same model as the previous evaluation. Some solvers spend epochs
+    /// on a line search without changing the model, which is not a lack of improvement.
     fn is_same_model(&self, metrics: &MetricValues) -> bool {
-        let is_equal =
-            |name: &str| metrics.get(name).is_some_and(|value| self.metrics.get(name) == Some(value));
-        is_equal("train_objective") && is_equal(&self.metric)
+        self.identifying_metrics().into_iter().all(|name| {
+            let previous = self.metrics.get(&format!("{LATEST}{name}")).or_else(|| self.metrics.get(name));
+            previous.is_some() && previous == metrics.get(name)
+        })
+    }
+
+    /// Records an evaluation like [`Best::record`], but does not count it if the model has not changed since
+    /// the previous one.
+    pub(crate) fn track(
+        best: &mut Option<Best>,
+        monitored: (String, bool),
+        epochs: usize,
+        metrics: &MetricValues,
+    ) -> bool {
+        if let Some(best) = best.as_mut().filter(|best| best.is_same_model(metrics)) {
+            best.seen = best.seen.max(epochs);
+        }
+        let is_best = Best::record(best, monitored, epochs, metrics);
+        if let Some(best) = best.as_mut().filter(|_| !is_best) {
+            let entry = |name| (format!("{LATEST}{name}"), metrics.get(name).copied().unwrap_or(f64::NAN));
+            let latest = best.identifying_metrics().map(entry);
+            best.metrics.extend(latest);
+        }
+        is_best
+    }
+
+    /// Returns the metrics of the best evaluation, without the entries that [`Best::track`] adds.
+    pub(crate) fn best_metrics(&self) -> MetricValues {
+        let mut metrics = self.metrics.clone();
+        metrics.retain(|name, _| !name.starts_with(LATEST));
+        metrics
     }
 
     /// Records an evaluation after `epochs` epochs and returns whether it is the best. Tracking restarts if
@@ -58,7 +96,7 @@ impl Best {
         match best.as_mut().filter(|best| best.metric == metric && !best.is_beaten_by(metrics)) {
             Some(best) => {
                 // An epoch may be evaluated again after a resume or recovery.
-                best.since += usize::from(epochs > best.seen && !best.is_same_model(metrics));
+                best.since += usize::from(epochs > best.seen);
                 best.seen = epochs;
                 false
             }
@@ -154,6 +192,22 @@ mod tests {
             Best::record(&mut best, ("loss".into(), rises), 8, &metric_values(&[("loss", sign * 9.0)]));
             assert_eq!(best.unwrap().since, 1, "a repeated epoch is not counted");
         }
+    }
+
+    #[test]
+    fn an_unchanged_model_counts_once_even_across_a_checkpoint() {
+        // (train_objective, test_loss, evaluations counted since the best)
+        let history =
+            [(9.0, 2.0, 0), (9.0, 2.0, 0), (8.0, 3.0, 1), (8.0, 3.0, 1), (8.0, 3.0, 1), (7.0, 3.0, 2)];
+        let mut best = None;
+        for ((objective, loss, since), epochs) in history.into_iter().zip(1..) {
+            let metrics = metric_values(&[("train_objective", objective), ("test_loss", loss)]);
+            Best::track(&mut best, ("test_loss".into(), false), epochs, &metrics);
+            best = serde_json::from_str(&serde_json::to_string(&best).unwrap()).unwrap();
+            assert_eq!(best.as_ref().map(|best| (best.since, best.seen)), Some((since, epochs)));
+        }
+        let expected = metric_values(&[("train_objective", 9.0), ("test_loss", 2.0)]);
+        assert_eq!(best.unwrap().best_metrics(), expected);
     }
 
     #[test]

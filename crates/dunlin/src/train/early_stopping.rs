@@ -41,7 +41,7 @@ impl<'a> EarlyStopping<'a> {
         let (info, epochs) = (state.algorithm.model().details, state.position.epochs);
         let monitored = if self.run.compares() { monitored_metric(self.run, info, metrics) } else { None };
         let is_best = monitored
-            .is_some_and(|monitored| Best::record(&mut self.best_model.best, monitored, epochs, metrics));
+            .is_some_and(|monitored| Best::track(&mut self.best_model.best, monitored, epochs, metrics));
         if is_best
             && self.run.keeps_best()
             && let Some(tables) = snapshot_tables(state)?

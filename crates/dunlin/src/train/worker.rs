@@ -471,7 +471,7 @@ impl<'a> Worker<'a> {
         };
         let retained = self.early_stopping.take_best_model();
         let best = retained.as_ref().and_then(|retained| retained.best.clone());
-        let metrics = best.as_ref().map_or(last_metrics, |best| best.metrics.clone());
+        let metrics = best.as_ref().map_or(last_metrics, Best::best_metrics);
         let kept_by = best.map(|Best { epochs, metric, .. }| KeptBy { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
