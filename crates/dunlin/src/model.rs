@@ -158,7 +158,11 @@ impl Model {
                 description.map_or(String::new(), |setting| format!("expected {}; ", setting.range));
             *slot = serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into()));
             settings = (self.check)(settings).map_err(|reason| {
-                let reason = humanize::describe_types(&reason);
+                // Serde's list of variants would repeat the allowed values, and can be incomplete.
+                let reason = match description.is_some() && reason.starts_with("unknown variant") {
+                    true => "unknown value".into(),
+                    false => humanize::describe_types(&reason),
+                };
                 Error::Usage(format!("--set {key}={text}: {reason} ({allowed}the default is {default})"))
             })?;
         }

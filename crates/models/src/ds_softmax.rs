@@ -51,7 +51,7 @@ use crate::kernel::Rows;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
-use crate::linear::settings::{BaseConfig, Extended};
+use crate::linear::settings::{AddedSolver, BaseConfig, Extended};
 use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, quasi_newton, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
@@ -60,12 +60,11 @@ use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSp
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
 use evaluate::{finish, initial_statistics, macro_f1};
 use reserve::MultiplierUpdate;
-use settings::ModelSettings;
 pub use settings::{Config, Solver};
 use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, ModelSettings>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, Extended<Config>>();
 
 /// Doubly separable multinomial logistic regression.
 #[derive(Clone, Debug)]
@@ -228,6 +227,7 @@ impl DsSoftmax {
 }
 
 impl BaseConfig for Config {
+    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs, AddedSolver::Pcg];
     const HAS_BOOLEAN_BIAS: bool = true;
 
     fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
@@ -235,12 +235,11 @@ impl BaseConfig for Config {
     }
 }
 
-impl Build<DsSoftmax> for ModelSettings {
+impl Build<DsSoftmax> for Extended<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        let ModelSettings { linear, is_pcg } = self;
-        let bias =
-            if linear.is_bias_auto && !linear.is_legacy { Bias::Auto } else { linear.base.bias.into() };
-        let (config, shape) = (&Config { bias: bias.is_enabled(), ..linear.base.clone() }, context.shape);
+        let uses_pcg = self.added_solver == Some(AddedSolver::Pcg);
+        let bias = if self.is_bias_auto && !self.is_legacy { Bias::Auto } else { self.base.bias.into() };
+        let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.passes) {
@@ -251,12 +250,11 @@ impl Build<DsSoftmax> for ModelSettings {
         }
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
-        let objective = linear.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
-        let is_auto = config.solver == Solver::Auto && !is_pcg;
-        let plbfgs = linear.select(objective, is_auto, context)?.map(Plbfgs::transposed);
-        let uses_pcg = *is_pcg;
+        let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
+        let is_auto = config.solver == Solver::Auto && !uses_pcg;
+        let plbfgs = self.select(objective, is_auto, context)?.map(Plbfgs::transposed);
         let has_newton_tables = match config.solver {
-            Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !linear.is_legacy) => false,
+            Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };
@@ -299,7 +297,7 @@ impl Algorithm for DsSoftmax {
     type Local = Local;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        ModelSettings { linear: Extended::from(config), is_pcg: false }.build(context)
+        Extended::from(config).build(context)
     }
 
     fn epochs_per_update(&self) -> usize {

@@ -93,3 +93,13 @@ fn documented_tables_match_actual_tables() {
         assert_eq!(documented, actual, "{}", model.name);
     }
 }
+
+#[test]
+fn an_unknown_solver_lists_the_allowed_ones_once() {
+    let error = |model, solver| find(model).unwrap().settings([("solver", solver)]).unwrap_err().to_string();
+    assert_eq!(
+        error("ds-softmax", "x"),
+        "--set solver=x: unknown value (expected auto, pcg, plbfgs, newton, dual or stochastic; the default is \"auto\")"
+    );
+    assert!(error("softmax", "pcg").contains("unknown value"));
+}

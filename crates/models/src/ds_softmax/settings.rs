@@ -1,10 +1,8 @@
 //! Settings of [`DsSoftmax`](super::DsSoftmax).
 
-use crate::linear::settings::Extended;
 use dunlin::algorithm::Settings;
 use dunlin::data::{ReadOptions, ScaleSensitivity};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
-use serde_json::{Map, Value};
+use serde::{Deserialize, Serialize};
 
 /// Settings of [`DsSoftmax`](super::DsSoftmax).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -52,41 +50,5 @@ impl Default for Config {
 impl Settings for Config {
     fn reading(&self, options: &mut ReadOptions) {
         options.units = ScaleSensitivity::Weights;
-    }
-}
-
-/// The settings of the entry in [`crate::MODELS`]: those of the linear classifiers, plus `solver=pcg`.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ModelSettings {
-    pub(super) linear: Extended<Config>,
-    /// Whether `solver=pcg` is set. `linear` then holds `auto`.
-    pub(super) is_pcg: bool,
-}
-
-impl Settings for ModelSettings {
-    fn reading(&self, options: &mut ReadOptions) {
-        self.linear.reading(options);
-    }
-}
-
-impl Serialize for ModelSettings {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields = serde_json::to_value(&self.linear).map_err(ser::Error::custom)?;
-        if self.is_pcg {
-            fields["solver"] = "pcg".into();
-        }
-        fields.serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for ModelSettings {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ModelSettings, D::Error> {
-        let mut fields = Map::deserialize(deserializer)?;
-        let is_pcg = fields.get("solver").is_some_and(|solver| solver == "pcg");
-        if is_pcg {
-            fields.remove("solver");
-        }
-        let linear = serde_json::from_value(Value::Object(fields)).map_err(de::Error::custom)?;
-        Ok(ModelSettings { linear, is_pcg })
     }
 }

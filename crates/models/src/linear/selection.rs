@@ -2,7 +2,7 @@
 //! less memory.
 
 use super::plbfgs::{Loss, Objective, Plbfgs};
-use super::settings::{Extended, Standardize};
+use super::settings::{AddedSolver, Extended, Standardize};
 use super::{Bias, quasi_newton};
 use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, ScaleSensitivity};
@@ -64,7 +64,8 @@ impl<C> Extended<C> {
         context: &TrainingContext,
     ) -> Result<Option<Plbfgs>> {
         let fail = |text: String| Err(Error::Usage(format!("{}: {text}", objective.model)));
-        let is_required = self.is_plbfgs || self.standardize == Standardize::Always;
+        let is_required =
+            self.added_solver == Some(AddedSolver::Plbfgs) || self.standardize == Standardize::Always;
         if is_required && !is_solver_auto {
             return fail("standardise=true needs solver=plbfgs or solver=auto".into());
         }

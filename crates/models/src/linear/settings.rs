@@ -32,8 +32,27 @@ pub(crate) enum Standardize {
     Never,
 }
 
+/// A solver that the public `Solver` enums have no variant for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AddedSolver {
+    Plbfgs,
+    Pcg,
+}
+
+impl AddedSolver {
+    /// Returns the value of the `solver` setting.
+    fn name(self) -> &'static str {
+        match self {
+            AddedSolver::Plbfgs => "plbfgs",
+            AddedSolver::Pcg => "pcg",
+        }
+    }
+}
+
 /// The public `Config` of a linear classifier.
 pub(crate) trait BaseConfig: Settings {
+    /// The solvers that the model offers besides those of its `Solver` enum.
+    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs];
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
 
@@ -47,8 +66,8 @@ pub(crate) struct Extended<C> {
     pub(crate) base: C,
     /// Whether `c=auto` is set. `base` then holds the default.
     pub(crate) is_c_auto: bool,
-    /// Whether `solver=plbfgs` is set. `base` then holds `auto`.
-    pub(crate) is_plbfgs: bool,
+    /// The solver, if `base` cannot name it. `base` then holds `auto`.
+    pub(crate) added_solver: Option<AddedSolver>,
     /// Whether `bias=auto` is set for a boolean `bias`. `base` then holds the default.
     pub(crate) is_bias_auto: bool,
     pub(crate) standardize: Standardize,
@@ -63,7 +82,7 @@ impl<C: Clone> From<&C> for Extended<C> {
         Extended {
             base,
             is_c_auto: false,
-            is_plbfgs: false,
+            added_solver: None,
             is_bias_auto: false,
             standardize,
             is_legacy: true,
@@ -94,13 +113,12 @@ impl<C: BaseConfig> Settings for Extended<C> {
 impl<C: BaseConfig> Serialize for Extended<C> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serde_json::to_value(&self.base).map_err(ser::Error::custom)?;
-        let extra = [
-            (self.is_c_auto, "c", "auto"),
-            (self.is_plbfgs, "solver", "plbfgs"),
-            (self.is_bias_auto, "bias", "auto"),
-        ];
+        let extra = [(self.is_c_auto, "c", "auto"), (self.is_bias_auto, "bias", "auto")];
         for (_, name, value) in extra.into_iter().filter(|(is_set, ..)| *is_set) {
             fields[name] = value.into();
+        }
+        if let Some(solver) = self.added_solver {
+            fields["solver"] = solver.name().into();
         }
         fields[STANDARDIZE.name] = match self.standardize {
             Standardize::Auto => "auto".into(),
@@ -131,9 +149,10 @@ impl<'de, C: BaseConfig> Deserialize<'de> for Extended<C> {
         let mut take = |name: &str, value: &str| {
             fields.get(name).is_some_and(|given| given == value) && fields.remove(name).is_some()
         };
-        let (is_c_auto, is_plbfgs) = (take("c", "auto"), take("solver", "plbfgs"));
+        let is_c_auto = take("c", "auto");
+        let added_solver = C::ADDED_SOLVERS.iter().copied().find(|solver| take("solver", solver.name()));
         let is_bias_auto = C::HAS_BOOLEAN_BIAS && take("bias", "auto");
         let base = serde_json::from_value(Value::Object(fields)).map_err(de::Error::custom)?;
-        Ok(Extended { base, is_c_auto, is_plbfgs, is_bias_auto, standardize, is_legacy })
+        Ok(Extended { base, is_c_auto, added_solver, is_bias_auto, standardize, is_legacy })
     }
 }
