@@ -109,6 +109,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     for (name, model, metric, floor, epochs) in [
         ("mf", &mf[..], "train_rmse", 0.0, 30),
         ("dual", softmax, "train_objective", 1.0, 100),
+        ("pcg", &format!("{softmax} --set solver=pcg"), "train_objective", 1.0, 30),
         ("paper", &format!("{softmax} --set solver=stochastic"), "train_objective", 1.0, 30),
     ] {
         let run = |out: &str, epochs: usize, strategy: &str, extra_flags: &str| {

@@ -323,6 +323,13 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         1
     }
 
+    /// Returns whether a lane must see the updates of all earlier epochs to the
+    /// [`Axis::Whole`](crate::Axis::Whole) tables. Otherwise, under `rotation:async`, it may start an epoch
+    /// before the other lanes' updates of the previous one have arrived.
+    fn needs_merged_tables(&self) -> bool {
+        false
+    }
+
     /// Returns the coordinate-descent interface, for models that allow [`StrategyKind::Scheduled`].
     fn scheduled(&self) -> Option<&dyn Scheduled<Self::Local>> {
         None

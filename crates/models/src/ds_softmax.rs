@@ -304,6 +304,10 @@ impl Algorithm for DsSoftmax {
         if self.uses_pcg { 2 } else { 1 }
     }
 
+    fn needs_merged_tables(&self) -> bool {
+        self.uses_pcg
+    }
+
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
         let labeled_rows = Rows::new(unit.block);
         let mut local = match (local, labeled_rows) {

@@ -35,6 +35,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn plan(&self) -> &Plan;
     /// Calls [`Algorithm::epochs_per_update`].
     fn epochs_per_update(&self) -> usize;
+    /// Calls [`Algorithm::needs_merged_tables`].
+    fn needs_merged_tables(&self) -> bool;
     /// Calls [`Algorithm::survey`].
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize>;
     /// Calls [`Algorithm::arrange`].
@@ -112,6 +114,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn epochs_per_update(&self) -> usize {
         self.algorithm.epochs_per_update()
+    }
+
+    fn needs_merged_tables(&self) -> bool {
+        self.algorithm.needs_merged_tables()
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {

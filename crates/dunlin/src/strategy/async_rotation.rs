@@ -217,6 +217,12 @@ impl AsyncRotation {
         AsyncRotation { usage, ..self }
     }
 
+    /// Makes a lane start a lap only after the merged tables include all earlier laps.
+    pub(crate) fn waiting_for_merges(mut self) -> AsyncRotation {
+        self.merged.ahead = 0;
+        self
+    }
+
     fn update_queue_length(&mut self, lane: usize) {
         self.queue_lengths[lane] = self.held.values().filter(|token| token.lane == lane).count() as u32;
     }

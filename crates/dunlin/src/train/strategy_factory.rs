@@ -195,6 +195,8 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
     let interleaves = state.algorithm.model().interleaves_passes;
     let rotation =
         AsyncRotation::new(params, run, &state.clocks, row_blocks, interleaves, script, partitioned)?;
+    let rotation =
+        if state.algorithm.needs_merged_tables() { rotation.waiting_for_merges() } else { rotation };
     Ok(Box::new(rotation.with_sparse_transfer(usage)))
 }
 

@@ -43,7 +43,9 @@ pub(in crate::strategy) struct MergedTables {
     /// Number of merged laps.
     pub(in crate::strategy) laps: u64,
     /// Number of laps, 0 or 1, that a lane may run ahead of the merged laps.
-    ahead: u64,
+    pub(in crate::strategy) ahead: u64,
+    /// Number of laps by which received updates may be ahead of the merged laps.
+    window: u64,
     placement: Placement,
     hosted: Range<usize>,
     /// Views by lane and lap, kept until the lap is merged.
@@ -70,6 +72,7 @@ impl MergedTables {
             tables: (0..params.replicas.len()).filter(is_merged).collect(),
             laps,
             ahead,
+            window: 2 * ahead,
             placement: lanes.hosting.clone(),
             hosted: lanes.hosted.clone(),
             views: BTreeMap::new(),
@@ -183,7 +186,7 @@ impl MergedTables {
         geometry: &[Geometry],
     ) -> Result<()> {
         let is_new = !self.arrived.iter().any(|(other_lap, other, _)| (*other_lap, *other) == (lap, lanes));
-        let is_current = lap.checked_sub(self.laps).is_some_and(|ahead| ahead <= 2 * self.ahead);
+        let is_current = lap.checked_sub(self.laps).is_some_and(|ahead| ahead <= self.window);
         if !is_current || !is_new || !self.nodes_of(message.from).contains(&lanes) {
             let Node { start, end } = lanes;
             let what = format!("unexpected updates of lanes {start}..{end} in lap {lap}");

@@ -170,6 +170,19 @@ fn resumes_under_the_other_rotation() {
     }
 }
 
+/// Without evaluations between them, fast lanes reach the next lap before the slow one has sent its sums.
+#[test]
+fn asynchronous_lanes_wait_for_the_sums_of_the_previous_lap() {
+    let mut run = configure("ds-softmax", MANY_CLASSES, 3, &[("solver", "pcg")]);
+    (run.stop.epochs, run.eval_every) = (8, 8);
+    let expected = train(&run).outcome.metrics["train_objective"];
+    let (strategy, slow) = ("rotation:async".parse().unwrap(), vec![Slow::Rank { rank: 1, factor: 3.0 }]);
+    let run = Run { workers: 3, strategy, slow, compute_ns: 1e5, ..run };
+    let outcome = crate::train(&Cluster::Sim(SimConfig::new(3, 1)), &run, &load(&run)).unwrap();
+    let found = outcome.metrics["train_objective"];
+    assert!((found / expected - 1.0).abs() < 1e-5, "got {found}, expected {expected}");
+}
+
 #[test]
 fn lane_migration_does_not_change_the_model() {
     let mut run = configure("ds-softmax", MANY_CLASSES, 12, &[("solver", "pcg")]);
