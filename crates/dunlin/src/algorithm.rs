@@ -16,6 +16,7 @@ use crate::data::{Block, Names, ReadOptions, Shape};
 use crate::replica::overlap::BucketSender;
 use crate::rng::{Stream, stream};
 use crate::schedule::Scheduled;
+use crate::sharding::Sharded;
 use crate::table::{Params, TableSpec};
 use crate::{Error, Result, Sums};
 use serde::{Serialize, de::DeserializeOwned};
@@ -332,6 +333,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
 
     /// Returns the coordinate-descent interface, for models that allow [`StrategyKind::Scheduled`].
     fn scheduled(&self) -> Option<&dyn Scheduled<Self::Local>> {
+        None
+    }
+
+    /// Returns the solver if it runs on sharded features. The engine then calls it instead of `step`, and does
+    /// not synchronize the tables. It needs a synchronous strategy, and [`serial::Serial`] cannot run it.
+    fn sharded(&self) -> Option<&dyn Sharded<Self::Local>> {
         None
     }
 

@@ -12,6 +12,7 @@
 //! | [`codec`] | Tracking, encoding and quantization of parameter updates |
 //! | [`placement`] | Assignment of blocks to lanes and of lanes to workers |
 //! | [`schedule`] | Variable scheduling for coordinate descent |
+//! | [`sharding`] | Ownership of features by lanes, and the exchange of shared features |
 //! | [`replica`] | Synchronization of model replicas: all-reduce, local SGD, gossip and others |
 //! | [`algorithm`] | The trait that models implement, and its serial reference driver |
 //! | [`run`] | Run configuration, memory estimates and events |
@@ -35,6 +36,7 @@ pub mod placement;
 pub mod replica;
 pub mod run;
 pub mod schedule;
+pub mod sharding;
 pub mod strategy;
 pub mod table;
 pub mod train;

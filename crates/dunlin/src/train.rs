@@ -20,7 +20,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `step`, `scheduled_rounds` | One clock of one lane |
+//! | `step`, `scheduled_rounds`, `sharded_epochs` | One clock of one lane |
 //! | `evaluation` | Metrics and divergence detection |
 //! | `early_stopping` | `--patience` and the best model |
 //! | `checkpointing`, `resume` | Writing checkpoints and restoring them |
@@ -49,6 +49,7 @@ mod plan;
 mod recovery_state;
 mod resume;
 mod scheduled_rounds;
+mod sharded_epochs;
 mod source;
 pub mod staging;
 mod state;

@@ -238,7 +238,7 @@ impl BaseConfig for Config {
 impl Build<DsSoftmax> for Extended<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
         let uses_pcg = self.added_solver == Some(AddedSolver::Pcg);
-        let bias = if self.is_bias_auto && !self.is_legacy { Bias::Auto } else { self.base.bias.into() };
+        let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
         let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
@@ -254,7 +254,7 @@ impl Build<DsSoftmax> for Extended<Config> {
         let is_auto = config.solver == Solver::Auto && !uses_pcg;
         let plbfgs = self.select(objective, is_auto, context)?.map(Plbfgs::transposed);
         let has_newton_tables = match config.solver {
-            Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy) => false,
+            Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy()) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };

@@ -35,13 +35,14 @@
 //! [`softmax`](crate::softmax) explains why dual ascent does not support bounded staleness.
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] differs in two ways: it has an
-//! intercept by default, and it also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto`
-//! then prefers (`linear/selection.rs`).
+//! intercept by default, and it also offers preconditioned L-BFGS (`linear/plbfgs.rs`) and conjugate gradients on
+//! sharded features (`logistic/pcg.rs`), which `solver=auto` then prefers (`linear/selection.rs`).
 
 mod details;
 pub mod dual;
 mod kernel;
 pub mod newton;
+mod pcg;
 pub mod proximal;
 pub mod scheduled;
 mod settings;
@@ -53,7 +54,7 @@ use crate::kernel::Rows;
 pub use crate::linear::Bias;
 use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs::{self, Plbfgs};
-use crate::linear::settings::{BaseConfig, Extended};
+use crate::linear::settings::{AddedSolver, BaseConfig, Extended};
 use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, mean_per_row, quasi_newton, test_metrics,
     weights_text,
@@ -63,10 +64,12 @@ use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
+use dunlin::sharding::Sharded;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
 use kernel::{Entropy, Losses, Margins};
-use serde::{Deserialize, Serialize};
+use pcg::{BlockState, Pcg};
+use serde::{Deserialize, Deserializer, Serialize};
 pub use settings::{Config, Penalty, Solver};
 
 /// The entry in [`crate::MODELS`].
@@ -76,7 +79,7 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Logis
 #[derive(Clone, Debug)]
 pub struct Logistic {
     config: Config,
-    /// The resolved solver. It is [`Solver::Auto`] only with `plbfgs`.
+    /// The resolved solver. It is [`Solver::Auto`] only with `plbfgs` and `pcg`.
     solver: Solver,
     /// The resolved kind of intercept, which is never [`Bias::Auto`].
     bias: Bias,
@@ -86,6 +89,8 @@ pub struct Logistic {
     isa: Isa,
     /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
+    /// The conjugate gradient solver, if it is in use.
+    pcg: Option<Pcg>,
     /// For `solver=proximal`: the maximum age, in clocks, of the weights that a step is computed from.
     delay: u64,
 }
@@ -105,10 +110,24 @@ pub struct Local {
     /// The row scores from the last evaluation, which `solver=newton` reuses.
     #[serde(skip)]
     cached_scores: EvalCache<Vec<f32>>,
+    /// The state of `solver=pcg`. It must stay last, because the checkpoints of other solvers end before it.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "none_if_absent")]
+    pcg: Option<BlockState>,
+}
+
+/// Deserializes a trailing field. Checkpoints do not name their fields, so an absent one shows as an error.
+fn none_if_absent<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> std::result::Result<Option<BlockState>, D::Error> {
+    Ok(Option::deserialize(deserializer).unwrap_or(None))
 }
 
 impl Logistic {
-    fn plan(&self) -> Plan {
+    fn plan(&self, context: &TrainingContext) -> Plan {
+        if self.pcg.is_some() {
+            let local_bytes = Pcg::state_bytes(context.shape, context.at_hand);
+            return Plan { local_bytes, ..Plan::new(vec![TableSpec::new("weights", self.rows(), 1)]) };
+        }
         if let Some(solver) = &self.plbfgs {
             return Plan::new(solver.tables(TableSpec::new("weights", self.rows(), 1)));
         }
@@ -163,6 +182,27 @@ impl Logistic {
         let Some((rows, labels)) = Rows::new(block) else { return Vec::new() };
         let weights = params.table::<f32>(WEIGHTS).flat();
         run_at(self.isa, Margins { rows, count: labels.len(), weights, bias: self.bias() })
+    }
+
+    /// Returns the penalty, the lower bound on the optimum and the number of nonzero weights, for the solvers
+    /// that keep complete tables.
+    fn summarize_tables(&self, train: &Sums, params: &Params) -> [f64; 3] {
+        let weights = params.table::<f32>(WEIGHTS).flat();
+        let penalized = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
+        let l2_penalty = 0.5 * penalized.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
+        let penalty = match self.config.penalty {
+            Penalty::L2 => l2_penalty,
+            Penalty::L1 => weights.iter().map(|w| f64::from(w.abs())).sum(),
+        };
+        let (penalty, dual) = match (&self.plbfgs, self.solver) {
+            (Some(solver), _) => solver.penalty_and_bound(params),
+            _ if self.bias == Bias::Free => (penalty, quasi_newton::lower_bound(params)),
+            (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - l2_penalty),
+            (_, Solver::Coordinate) => (penalty, train.get("bound")),
+            (_, Solver::Proximal) => (penalty, proximal::lower_bound(self, params)),
+            _ => (penalty, newton::lower_bound(params)),
+        };
+        [penalty, dual, weights.iter().filter(|w| **w != 0.0).count() as f64]
     }
 
     fn dual_pass(&self, unit: &Unit, params: &mut Params, duals: &mut Duals) -> Result<()> {
@@ -277,6 +317,8 @@ fn requires_scheduled_error() -> Error {
 }
 
 impl BaseConfig for Config {
+    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs, AddedSolver::Pcg];
+
     fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
         options.from_origins = settings.base.bias.may_be_free();
         settings.allow_any_units(settings.base.solver == Solver::Auto, settings.base.bias, options);
@@ -296,29 +338,33 @@ impl Build<Logistic> for Extended<Config> {
         }
         let mut objective = self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias);
         objective.is_l1 = config.penalty == Penalty::L1;
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
-        let bias = match plbfgs {
-            Some(_) => config.bias.resolve("logistic", true)?,
-            None => match Logistic::resolve_bias(config, context)? {
-                Bias::None if config.bias == Bias::Auto && !self.is_legacy => Bias::Costly,
+        let is_auto = config.solver == Solver::Auto;
+        let pcg = self.selects_sharded(&objective, is_auto, context)?.then(|| Pcg::new(objective, shape));
+        let plbfgs = if pcg.is_some() { None } else { self.select(objective, is_auto, context)? };
+        let is_preconditioned = pcg.is_some() || plbfgs.is_some();
+        let bias = match is_preconditioned {
+            true => config.bias.resolve("logistic", true)?,
+            false => match Logistic::resolve_bias(config, context)? {
+                Bias::None if config.bias == Bias::Auto && !self.is_legacy() => Bias::Costly,
                 bias => bias,
             },
         };
         let model = Logistic {
             config: config.clone(),
-            solver: if plbfgs.is_some() {
+            solver: if is_preconditioned {
                 Solver::Auto
             } else {
                 Logistic::choose_solver(config, bias, context)?
             },
             plbfgs,
+            pcg,
             bias,
             train_rows: shape.rows,
             features: shape.columns,
             isa: isa::level(),
             delay: delay(context.staleness),
         };
-        let plan = model.plan();
+        let plan = model.plan(context);
         Ok((model, plan))
     }
 }
@@ -340,6 +386,10 @@ impl Algorithm for Logistic {
         check_rows("logistic", unit.block, self.features, 2)?;
         if let Some(solver) = &self.plbfgs {
             solver.begin(unit.block, params);
+        }
+        if self.pcg.is_some() {
+            let rows = Rows::new(unit.block).map_or(0, |(_, classes)| classes.len());
+            return Ok(Local { pcg: Some(BlockState::new(rows)), ..Local::default() });
         }
         if self.solver == Solver::Newton && self.bias != Bias::Free {
             newton::begin(self, unit, params);
@@ -378,6 +428,9 @@ impl Algorithm for Logistic {
         if let Some(solver) = &self.plbfgs {
             return solver.end_clock(sums, params);
         }
+        if self.pcg.is_some() {
+            return Ok(());
+        }
         if let Some(problem) = self.problem() {
             return problem.end_clock(sums, params);
         }
@@ -391,9 +444,17 @@ impl Algorithm for Logistic {
         (self.solver == Solver::Coordinate).then_some(self)
     }
 
+    fn sharded(&self) -> Option<&dyn Sharded<Local>> {
+        self.pcg.as_ref().map(|solver| solver as &dyn Sharded<Local>)
+    }
+
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
         let Some((_, classes)) = Rows::new(unit.block) else { return };
-        let mut margins = self.margins(unit.block, params);
+        let sharded = local.and_then(|local| local.pcg.as_ref());
+        let mut margins = sharded.map_or_else(|| self.margins(unit.block, params), BlockState::margins);
+        if let Some(state) = sharded.filter(|_| unit.counts_rows) {
+            state.add_model_sums(sums);
+        }
         if let Some(local) = local.filter(|_| self.solver == Solver::Newton && self.bias != Bias::Free) {
             local.cached_scores.put(params, &[WEIGHTS], margins.clone());
         }
@@ -407,27 +468,16 @@ impl Algorithm for Logistic {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let weights = params.table::<f32>(WEIGHTS).flat();
-        let penalized = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
-        let l2_penalty = 0.5 * penalized.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
-        let penalty = match self.config.penalty {
-            Penalty::L2 => l2_penalty,
-            Penalty::L1 => weights.iter().map(|w| f64::from(w.abs())).sum(),
-        };
-        let (penalty, dual) = match (&self.plbfgs, self.solver) {
-            (Some(solver), _) => solver.penalty_and_bound(params),
-            _ if self.bias == Bias::Free => (penalty, quasi_newton::lower_bound(params)),
-            (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - l2_penalty),
-            (_, Solver::Coordinate) => (penalty, train.get("bound")),
-            (_, Solver::Proximal) => (penalty, proximal::lower_bound(self, params)),
-            _ => (penalty, newton::lower_bound(params)),
+        let [penalty, dual, nonzeros] = match self.pcg {
+            Some(_) => ["penalty", "bound", "nonzeros"].map(|name| train.get(name)),
+            None => self.summarize_tables(train, params),
         };
         let primal = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![
             ("train_objective", primal),
             ("dual_objective", dual),
             ("relative_gap", (primal - dual) / primal.abs().max(f64::MIN_POSITIVE)),
-            ("nonzeros", weights.iter().filter(|w| **w != 0.0).count() as f64),
+            ("nonzeros", nonzeros),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));

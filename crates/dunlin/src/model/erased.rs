@@ -6,6 +6,7 @@ use crate::Sums;
 use crate::algorithm::{Algorithm, LaneBlocks, Measured, Plan, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
+use crate::sharding::{ShardGroup, Sharded};
 use crate::table::Params;
 use crate::{Error, Result};
 use std::any::Any;
@@ -49,6 +50,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()>;
     /// Calls [`Algorithm::scheduled`].
     fn scheduled(&self) -> Option<Box<dyn Scheduled<LocalState> + '_>>;
+    /// Calls [`Algorithm::sharded`].
+    fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>>;
     /// Calls [`Algorithm::measure`].
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
     /// Calls [`Algorithm::metrics`].
@@ -147,6 +150,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
             .map(|model| Box::new(ErasedScheduled(model)) as Box<dyn Scheduled<LocalState>>)
     }
 
+    fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>> {
+        self.algorithm.sharded().map(|solver| Box::new(ErasedSharded(solver)) as Box<dyn Sharded<LocalState>>)
+    }
+
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
         self.algorithm.measure(unit, params, local.map(LocalState::get), sums);
     }
@@ -171,6 +178,20 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     fn deserialize_local(&self, bytes: &[u8]) -> Option<Option<LocalState>> {
         let local: Option<A::Local> = postcard::from_bytes(bytes).ok()?;
         Some(local.map(LocalState::new))
+    }
+}
+
+/// An adapter that erases the local state type of a [`Sharded`] solver.
+struct ErasedSharded<'a, L>(&'a dyn Sharded<L>);
+
+impl<L: Send + 'static> Sharded<LocalState> for ErasedSharded<'_, L> {
+    fn epoch(&self, group: &mut ShardGroup, locals: &mut [Vec<&mut LocalState>]) -> Result<()> {
+        let lanes = locals.iter_mut().map(|lane| lane.iter_mut().map(|local| local.get_mut()).collect());
+        self.0.epoch(group, &mut lanes.collect::<Vec<_>>())
+    }
+
+    fn weights(&self, first: &LocalState, owned: &mut [f32], trailing: &mut [f32]) {
+        self.0.weights(first.get(), owned, trailing);
     }
 }
 

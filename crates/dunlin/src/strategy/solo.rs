@@ -5,7 +5,8 @@ use crate::table::Params;
 use crate::{Result, Sums};
 use dunlin_comm::Comm;
 
-/// The strategy of every run with one lane, regardless of the requested strategy.
+/// The strategy of every run with one lane, regardless of the requested strategy. It also orders the clocks
+/// of solvers with [sharded features](crate::sharding), which exchange their values themselves.
 #[derive(Debug, Default)]
 pub struct Solo {
     ended: Option<Sums>,

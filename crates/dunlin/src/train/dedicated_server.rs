@@ -18,6 +18,10 @@ pub(super) fn serve(
     comm: &mut Comm,
     checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
 ) -> Result<Outcome> {
+    // Lanes with sharded features exchange their values directly, so the server stays idle.
+    if algorithm.sharded().is_some() {
+        return wait_for_end(comm);
+    }
     let clock: u64 = comm.recv(CONTROL, Some(0), "the start of the run")?.head()?;
     let mut params = make_tables(algorithm, run, 0..0);
     if let Some((checkpoint, _)) = checkpoint.filter(|(checkpoint, _)| !checkpoint.is_start()) {
@@ -26,6 +30,10 @@ pub(super) fn serve(
     let shards = place_shards(&params, run.workers..comm.size());
     install_shards(&run.strategy, comm, &params, run.workers, run.lanes, &shards, clock);
     comm.send(0, CONTROL, Message::default())?;
+    wait_for_end(comm)
+}
+
+fn wait_for_end(comm: &mut Comm) -> Result<Outcome> {
     while comm.recv_deadline(CONTROL, Some(0), comm.now() + Duration::from_secs(3600))?.is_none() {}
     Ok(Outcome::default())
 }

@@ -7,9 +7,9 @@
 use super::block_pool::is_validation;
 use super::cluster_status::ClusterStatus;
 use super::lane::Lane;
-use super::scheduled_rounds;
 use super::state::TrainingState;
 use super::stop_protocol::StopProtocol;
+use super::{scheduled_rounds, sharded_epochs};
 use crate::algorithm::metadata::validation_name;
 use crate::algorithm::{Measured, Unit};
 use crate::checkpoint::Position;
@@ -118,6 +118,7 @@ impl CarriedState {
 /// Evaluates the model. Every rank gets the same result.
 pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Evaluation> {
     let statistics = scheduled_rounds::reduce_statistics(state)?;
+    sharded_epochs::fetch_held_out_weights(state)?;
     let sums = match state.is_partitioned() {
         true => evaluate_by_lap(state, stop_protocol)?,
         false => evaluate_complete_tables(state)?,

@@ -2,6 +2,7 @@
 
 use super::early_stopping::BestModel;
 use super::lane_state::LaneSerializer;
+use super::sharded_epochs::gather_weights;
 use super::state::TrainingState;
 use crate::strategy::GatherTarget;
 use crate::table::io::{self, TablesFile};
@@ -26,6 +27,7 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
         None => {
             // The strategy gathers the rotating tables.
             gather_example_rows(state)?;
+            gather_weights(state)?;
             let clock = state.clock_of(state.position) + state.evaluation_clocks;
             state.strategy.meet(state.comm, &mut state.params, clock, GatherTarget::Rank0)?;
         }
@@ -45,6 +47,7 @@ pub(super) fn snapshot_tables(state: &mut TrainingState) -> Result<Option<Vec<u8
         return Ok(None);
     }
     gather_example_rows(state)?;
+    gather_weights(state)?;
     let is_partitioned = state.is_partitioned();
     if is_partitioned {
         let clock = state.clock_of(state.position) + state.evaluation_clocks;

@@ -4,6 +4,7 @@ use super::lane::Lane;
 use super::lane_state::LaneSerializer;
 use super::plan::Plan;
 use super::recovery_state::PlannedLanes;
+use super::sharded_epochs::Sharding;
 use super::strategy_factory::RestoredState;
 use super::tables::{is_partitioned, make_tables};
 use super::{Observer, Source};
@@ -36,6 +37,7 @@ pub(super) struct TrainingState<'a> {
     pub(super) clocks: Lanes,
     pub(super) strategy: Box<dyn Strategy>,
     pub(super) restored: RestoredState,
+    pub(super) sharding: Sharding,
     /// Number of clocks before the first epoch, used by the initialization rounds of `Algorithm::begin`.
     pub(super) init_clocks: u64,
     /// Clocks spent rotating partitioned tables for evaluation. The strategy counts these clocks although
@@ -77,6 +79,7 @@ impl<'a> TrainingState<'a> {
             clocks,
             strategy: Box::new(Solo::default()),
             restored: RestoredState::default(),
+            sharding: Sharding::default(),
             init_clocks,
             evaluation_clocks: 0,
             visits: Vec::new(),

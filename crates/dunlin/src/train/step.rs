@@ -1,8 +1,8 @@
 //! One clock of one lane: runs the model on the lane's blocks and prefetches the next ones.
 
 use super::lane::Lane;
-use super::scheduled_rounds;
 use super::state::TrainingState;
+use super::{scheduled_rounds, sharded_epochs};
 use crate::algorithm::Unit;
 use crate::placement::{Due, block_order, due};
 use crate::run::Slow;
@@ -28,15 +28,17 @@ pub(super) fn run_clock(
         _ => format!(" with row block {row_block}"),
     };
     state.comm.describe(&format!("lane {lane}{rows} at clock {clock}"));
+    let blocked_before = state.sharding.blocked_seconds;
     let sums = match clock.checked_sub(state.init_clocks) {
         None => initialize_lane(state, lane, row_block, clock as usize)?,
         Some(_) if state.plan.schedule.is_some() => scheduled_rounds::run_round(state, lane)?,
         Some(clock) => train_lane(state, lane, row_block, clock as usize, strategy_clock)?,
     };
-    let compute_seconds = state.comm.now().since(start).as_secs_f64();
+    let blocked = state.sharding.blocked_seconds - blocked_before;
+    let compute_seconds = (state.comm.now().since(start).as_secs_f64() - blocked).max(0.0);
     inject_delay(state, clock, compute_seconds);
     let end = state.comm.now();
-    let seconds = end.since(start).as_secs_f64();
+    let seconds = (end.since(start).as_secs_f64() - blocked).max(0.0);
     times.compute_seconds += seconds;
     if clock >= state.init_clocks {
         state.lanes[lane - state.clocks.hosted.start].load.seconds += seconds;
@@ -86,6 +88,12 @@ fn train_lane(
     let slot = lane - state.clocks.hosted.start;
     let (epoch, part) = (clock / state.plan.clocks_per_epoch, clock % state.plan.clocks_per_epoch);
     let mut sums = Sums::default();
+    if state.algorithm.sharded().is_some() {
+        if (slot, part) == (0, 0) {
+            sharded_epochs::run_epoch(state)?;
+        }
+        return Ok(sums);
+    }
     let blocks = state.lanes[slot].locals.len();
     let order = block_order(state.run.seed, lane, epoch, blocks);
     let Due { blocks: due, visits: [visit, visits] } = due_work(state, blocks, part);

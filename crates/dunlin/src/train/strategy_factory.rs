@@ -66,6 +66,7 @@ pub(super) struct RestoredState {
 pub(super) fn install_strategy(state: &mut TrainingState) -> Result<()> {
     state.strategy = make_strategy(state)?;
     state.restored.rows.clear();
+    state.sharding.shards.clear();
     Ok(())
 }
 
@@ -78,7 +79,7 @@ fn make_strategy(state: &mut TrainingState) -> Result<Box<dyn Strategy>> {
             Scheduled::new(&state.params, plan, run.workers, &state.clocks, partials, run.seed, clocks);
         return Ok(Box::new(strategy.with_exchange(model.exchange())));
     }
-    if run.lanes == 1 {
+    if run.lanes == 1 || state.algorithm.sharded().is_some() {
         return Ok(Box::new(Solo::default()));
     }
     let clock = state.clocks.clocks[0];

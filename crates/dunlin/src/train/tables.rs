@@ -23,7 +23,8 @@ pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<u
     let replicas = algorithm.plan().tables.iter().cloned().enumerate().map(|(table, spec)| {
         let is_per_example = spec.axis == Axis::Example;
         let rotates = run.strategy.rotates() && spec.axis.rotates();
-        let is_shared = run.lanes > 1 && !is_per_example && !rotates && !has_replicas(run, algorithm);
+        let is_private = is_per_example || has_replicas(run, algorithm) || algorithm.sharded().is_some();
+        let is_shared = run.lanes > 1 && !is_private && !rotates;
         let mut replica = Replica::new(spec, is_shared);
         if rotates && is_partitioned(run, algorithm) {
             replica.values = Storage::zeroed(replica.spec.element, 0);

@@ -359,7 +359,8 @@ impl<'a> Worker<'a> {
     /// Exchanges the status of all workers.
     fn gather_status(&mut self) -> Result<ClusterStatus> {
         let state = &mut self.state;
-        let report = self.migrator.total_report(state.strategy.report());
+        let mut report = self.migrator.total_report(state.strategy.report());
+        report.blocked_seconds += state.sharding.blocked_seconds;
         let lane_loads = self.migrator.lane_loads(state);
         let is_checkpoint_due =
             self.checkpointer.is_due(state.comm, state.position, state.position.clock == 0);

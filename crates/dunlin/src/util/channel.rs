@@ -26,5 +26,7 @@ pub const FILES: Channel = Channel(Channel::USER.0 + 9);
 pub const STAGING: Channel = Channel(Channel::USER.0 + 12);
 /// Progress announcements of workers under replica strategies.
 pub const PROGRESS: Channel = Channel(Channel::USER.0 + 11);
+/// Values of sharded features.
+pub const SHARDS: Channel = Channel(Channel::USER.0 + 24);
 /// Messages between replicas.
 pub const LANE_MESSAGES: Channel = Channel(Channel::USER.0 + 10);

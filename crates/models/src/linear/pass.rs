@@ -249,7 +249,7 @@ fn is_sampled(row: usize, sample_period: usize) -> bool {
 
 /// Adds curvature × x xᵀ of one row to `triangle`. The entries must be sorted by column.
 #[inline(always)]
-pub(super) fn add_outer_product(entries: &[(usize, f64)], row_curvature: f64, triangle: &mut [f64]) {
+pub(crate) fn add_outer_product(entries: &[(usize, f64)], row_curvature: f64, triangle: &mut [f64]) {
     for (index, (column, value)) in entries.iter().enumerate() {
         let (scaled, sums) = (row_curvature * value, &mut triangle[row_start(*column)..][..=*column]);
         for (other, value) in &entries[..=index] {

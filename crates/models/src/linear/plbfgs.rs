@@ -18,6 +18,10 @@ mod features;
 mod preconditioner;
 mod search;
 
+pub(crate) use bound::MAX_SCORE_CHANGE;
+pub(crate) use features::Statistics;
+pub(crate) use preconditioner::RIDGE;
+
 use super::Bias;
 use super::cholesky::row_start;
 use super::settings::Standardize;

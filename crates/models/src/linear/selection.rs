@@ -18,6 +18,9 @@ const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
 /// Sparse rows with more nonzeros than this are assumed to be images rather than tabular data.
 const MAX_TABLE_NONZEROS: usize = 128;
 
+/// With fewer features, the vectors of `plbfgs` are cheap to replicate, and its dense block covers more of them.
+const MIN_SHARDED_FEATURES: usize = 1 << 15;
+
 /// Returns the mean of C ‖x‖² over the rows.
 fn condition(c: f64, shape: &Shape) -> f64 {
     c * shape.mean_weight() * shape.mean_square
@@ -37,7 +40,7 @@ impl<C> Extended<C> {
 
     fn standardize_with(&self, bias: Bias) -> Standardize {
         match self.standardize {
-            Standardize::Auto if self.is_legacy || !self.is_c_auto || bias != Bias::Auto => {
+            Standardize::Auto if self.is_legacy() || !self.is_c_auto || bias != Bias::Auto => {
                 Standardize::Never
             }
             choice => choice,
@@ -48,6 +51,32 @@ impl<C> Extended<C> {
     pub(crate) fn allow_any_units(&self, is_solver_auto: bool, bias: Bias, options: &mut ReadOptions) {
         if is_solver_auto && self.standardize_with(bias) != Standardize::Never {
             options.units = ScaleSensitivity::NoMatter;
+        }
+    }
+
+    /// Returns whether `logistic` uses `pcg`, which `auto` prefers to `plbfgs` for many features and short rows.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if `pcg` is requested where it cannot run.
+    pub(crate) fn selects_sharded(
+        &self,
+        objective: &Objective,
+        is_solver_auto: bool,
+        context: &TrainingContext,
+    ) -> Result<bool> {
+        let is_synchronous = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
+        let (is_supported, shape) = (is_synchronous && !objective.is_l1, context.shape);
+        match self.added_solver {
+            Some(AddedSolver::Pcg) if !is_supported => Err(Error::Usage(format!(
+                "{}: solver=pcg needs penalty=l2 and --strategy allreduce or bsp; use solver=auto otherwise",
+                objective.model
+            ))),
+            Some(solver) => Ok(solver == AddedSolver::Pcg),
+            None => {
+                let per_row = shape.entries / shape.rows.max(1);
+                let is_wide = shape.columns >= MIN_SHARDED_FEATURES && per_row <= MAX_TABLE_NONZEROS;
+                Ok(self.rules >= 3 && is_solver_auto && is_supported && is_wide && per_row < shape.rows)
+            }
         }
     }
 
@@ -69,7 +98,7 @@ impl<C> Extended<C> {
         if is_required && !is_solver_auto {
             return fail("standardise=true needs solver=plbfgs or solver=auto".into());
         }
-        if !is_required && (self.is_legacy || !is_solver_auto) {
+        if !is_required && (self.is_legacy() || !is_solver_auto) {
             return Ok(None);
         }
         let (situation, fix, fallback) = match context.strategy {

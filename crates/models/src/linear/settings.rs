@@ -18,10 +18,14 @@ pub(crate) const STANDARDIZE: Setting = setting(
 
 pub(crate) const AUTO_RULES: Setting = setting(
     "auto_rules",
-    "1 or 2",
-    "version of the rules that resolve auto; runs stored with version 1 keep their solver and intercept",
+    "1, 2 or 3",
+    "version of the rules that resolve auto; stored runs keep their version, and with it their solver and intercept",
 )
 .before("1");
+
+/// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, and version 3
+/// added `pcg`.
+const LATEST_RULES: u8 = 3;
 
 /// Whether the penalty applies to the weights of standardized features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +60,7 @@ pub(crate) trait BaseConfig: Settings {
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
 
-    /// Updates the read options that [`Settings::reading`] has set, for runs with `auto_rules=2`.
+    /// Updates the read options that [`Settings::reading`] has set, unless `auto_rules` is 1.
     fn extend_reading(settings: &Extended<Self>, options: &mut ReadOptions);
 }
 
@@ -71,22 +75,22 @@ pub(crate) struct Extended<C> {
     /// Whether `bias=auto` is set for a boolean `bias`. `base` then holds the default.
     pub(crate) is_bias_auto: bool,
     pub(crate) standardize: Standardize,
-    /// Whether `auto_rules=1` is set, which keeps the solver selection of earlier releases.
-    pub(crate) is_legacy: bool,
+    /// The value of `auto_rules`.
+    pub(crate) rules: u8,
+}
+
+impl<C> Extended<C> {
+    /// Returns whether the solver selection is that of earlier releases.
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.rules == 1
+    }
 }
 
 /// A plain `Config` keeps the solver and table layout that it was released with.
 impl<C: Clone> From<&C> for Extended<C> {
     fn from(base: &C) -> Extended<C> {
         let (base, standardize) = (base.clone(), Standardize::Auto);
-        Extended {
-            base,
-            is_c_auto: false,
-            added_solver: None,
-            is_bias_auto: false,
-            standardize,
-            is_legacy: true,
-        }
+        Extended { base, is_c_auto: false, added_solver: None, is_bias_auto: false, standardize, rules: 1 }
     }
 }
 
@@ -95,7 +99,7 @@ impl<C: BaseConfig> Default for Extended<C> {
         Extended {
             is_c_auto: true,
             is_bias_auto: C::HAS_BOOLEAN_BIAS,
-            is_legacy: false,
+            rules: LATEST_RULES,
             ..Extended::from(&C::default())
         }
     }
@@ -104,7 +108,7 @@ impl<C: BaseConfig> Default for Extended<C> {
 impl<C: BaseConfig> Settings for Extended<C> {
     fn reading(&self, options: &mut ReadOptions) {
         self.base.reading(options);
-        if !self.is_legacy {
+        if !self.is_legacy() {
             C::extend_reading(self, options);
         }
     }
@@ -124,7 +128,7 @@ impl<C: BaseConfig> Serialize for Extended<C> {
             Standardize::Auto => "auto".into(),
             choice => (choice == Standardize::Always).into(),
         };
-        fields[AUTO_RULES.name] = if self.is_legacy { 1 } else { 2 }.into();
+        fields[AUTO_RULES.name] = self.rules.into();
         fields.serialize(serializer)
     }
 }
@@ -141,10 +145,9 @@ impl<'de, C: BaseConfig> Deserialize<'de> for Extended<C> {
             _ => Standardize::Auto,
         };
         // Runs stored before `auto_rules` existed lack it, so a missing value means version 1.
-        let is_legacy = match fields.remove(AUTO_RULES.name) {
-            Some(value) if value == 2 => false,
-            Some(value) if value != 1 => return Err(invalid(AUTO_RULES, value)),
-            _ => true,
+        let rules = fields.remove(AUTO_RULES.name).unwrap_or(1.into());
+        let Some(rules) = (1..=LATEST_RULES).find(|version| rules == *version) else {
+            return Err(invalid(AUTO_RULES, rules));
         };
         let mut take = |name: &str, value: &str| {
             fields.get(name).is_some_and(|given| given == value) && fields.remove(name).is_some()
@@ -153,6 +156,6 @@ impl<'de, C: BaseConfig> Deserialize<'de> for Extended<C> {
         let added_solver = C::ADDED_SOLVERS.iter().copied().find(|solver| take("solver", solver.name()));
         let is_bias_auto = C::HAS_BOOLEAN_BIAS && take("bias", "auto");
         let base = serde_json::from_value(Value::Object(fields)).map_err(de::Error::custom)?;
-        Ok(Extended { base, is_c_auto, added_solver, is_bias_auto, standardize, is_legacy })
+        Ok(Extended { base, is_c_auto, added_solver, is_bias_auto, standardize, rules })
     }
 }

@@ -23,10 +23,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         INTERCEPT,
         setting(
             "solver",
-            "auto, plbfgs, newton, dual, coordinate or proximal",
-            "preconditioned L-BFGS, Newton's method, dual coordinate ascent (l2 only), coordinate \
-             descent or proximal gradient; auto uses coordinate with --strategy scheduled, proximal \
-             with ssp, essp and asp, and otherwise plbfgs unless newton or dual is faster",
+            "auto, pcg, plbfgs, newton, dual, coordinate or proximal",
+            "conjugate gradients on sharded features (l2 only), preconditioned L-BFGS, Newton's method, dual \
+             coordinate ascent (l2 only), coordinate descent or proximal gradient; auto uses coordinate with \
+             --strategy scheduled, proximal with ssp, essp and asp, pcg for many sparse features, and otherwise \
+             plbfgs unless newton or dual is faster",
         ),
         TOLERANCE,
         CLASS_WEIGHT,

@@ -17,7 +17,7 @@ use crate::linear::dot;
 use dunlin::Params;
 
 /// A change of this size in a score multiplies the odds by 22,000.
-const MAX_SCORE_CHANGE: f64 = 10.0;
+pub(crate) const MAX_SCORE_CHANGE: f64 = 10.0;
 
 impl Plbfgs {
     /// Returns the largest possible decrease of the objective from the accepted point, whose summed loss is

@@ -11,21 +11,52 @@ const MAX_SPARSE_NUMERIC_FEATURES: usize = 256;
 /// A variance below this fraction of the mean square is rounding error.
 const MIN_RELATIVE_VARIANCE: f64 = 1e-13;
 
-struct Statistics {
-    variance: f64,
+/// The statistics of one feature.
+pub(crate) struct Statistics {
+    pub(crate) variance: f64,
     /// The fraction of rows in which the feature is nonzero.
     density: f64,
     /// False for constant features and for indicators, whose only values are 0 and 1.
     is_numeric: bool,
 }
 
-/// Returns whether the features look like tabular data that has not been standardized.
-fn needs_standardizing(features: &[Statistics]) -> bool {
-    let numeric = || features.iter().filter(|feature| feature.is_numeric);
-    let count = numeric().count();
-    let is_dense = 2.0 * numeric().map(|feature| feature.density).sum::<f64>() >= count as f64;
-    let is_scaled = numeric().all(|feature| (0.25..=4.0).contains(&feature.variance));
-    (is_dense || count <= MAX_SPARSE_NUMERIC_FEATURES) && !is_scaled
+impl Statistics {
+    /// Creates the statistics from weighted sums over the rows: Σ x and Σ x², and the weights of the rows in
+    /// which x is nonzero and in which it is neither 0 nor 1.
+    pub(crate) fn new(moments: [f64; 2], [nonzero, other]: [f64; 2], total_weight: f64) -> Statistics {
+        let [mean, square] = moments.map(|sum| sum / total_weight);
+        let variance = (square - mean * mean).max(0.0);
+        let is_numeric = other > 0.0 && variance > MIN_RELATIVE_VARIANCE * square;
+        Statistics { variance, density: nonzero / total_weight, is_numeric }
+    }
+
+    /// Adds the feature to the number of numeric features, the sum of their densities and the number of them
+    /// whose variance is far from 1.
+    pub(crate) fn add_to(&self, [count, density, unscaled]: &mut [f64; 3]) {
+        if self.is_numeric {
+            *count += 1.0;
+            *density += self.density;
+            *unscaled += f64::from(!(0.25..=4.0).contains(&self.variance));
+        }
+    }
+
+    /// Returns the square of the feature's scale in the penalty.
+    pub(crate) fn squared_scale(&self, standardizes: bool) -> f64 {
+        if standardizes && self.is_numeric { self.variance } else { 1.0 }
+    }
+}
+
+impl Standardize {
+    /// Returns whether to standardize, given the totals of [`Statistics::add_to`] over all features. `auto`
+    /// standardizes features that look like unscaled tabular data.
+    pub(crate) fn resolve(self, [count, density, unscaled]: [f64; 3]) -> bool {
+        match self {
+            Standardize::Auto => {
+                (2.0 * density >= count || count <= MAX_SPARSE_NUMERIC_FEATURES as f64) && unscaled > 0.0
+            }
+            choice => choice == Standardize::Always,
+        }
+    }
 }
 
 impl Plbfgs {
@@ -60,20 +91,17 @@ impl Plbfgs {
     pub(super) fn initialize_features(&self, total_weight: f64, params: &mut Params) -> f64 {
         let [mut moments, mut table] = params.tables_mut::<f64, 2>([MOMENTS, FEATURES]);
         let statistics = |input: usize| {
-            let [mean, square] = [0, 1].map(|power| moments.row(input)[power] / total_weight);
-            let variance = (square - mean * mean).max(0.0);
-            let is_numeric = table.row(input)[1] > 0.0 && variance > MIN_RELATIVE_VARIANCE * square;
-            Statistics { variance, density: table.row(input)[0] / total_weight, is_numeric }
+            let (moments, counts) = (moments.row(input), table.row(input));
+            Statistics::new([moments[0], moments[1]], [counts[0], counts[1]], total_weight)
         };
         let features: Vec<Statistics> = (0..self.penalized).map(statistics).collect();
         moments.flat_mut().fill(0.0);
-        let standardizes = match self.objective.standardize {
-            Standardize::Auto => needs_standardizing(&features),
-            choice => choice == Standardize::Always,
-        };
+        let mut totals = [0.0; 3];
+        features.iter().for_each(|feature| feature.add_to(&mut totals));
+        let standardizes = self.objective.standardize.resolve(totals);
         let mut ranking = Vec::with_capacity(features.len());
         for (input, feature) in features.iter().enumerate() {
-            let square = if standardizes && feature.is_numeric { feature.variance } else { 1.0 };
+            let square = feature.squared_scale(standardizes);
             let coefficient = if self.objective.is_l1 { square.sqrt() } else { square };
             let row = table.row_mut(input);
             let geometric_mean = (row[2] / row[0].max(f64::MIN_POSITIVE)).exp();

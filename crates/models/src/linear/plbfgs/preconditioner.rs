@@ -16,7 +16,7 @@ use dunlin::Params;
 
 /// The fraction of Σ h x² added to the diagonal. It exceeds the rounding error of centering, which keeps S
 /// positive definite.
-const RIDGE: f64 = 1e-12;
+pub(crate) const RIDGE: f64 = 1e-12;
 
 impl Plbfgs {
     /// Centers the curvature sums of this epoch and stores them for the following steps.

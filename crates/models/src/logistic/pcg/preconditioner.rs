@@ -1,0 +1,376 @@
+//! The approximate Hessian M of `linear/plbfgs/preconditioner.rs`, on sharded features. With row curvatures h,
+//! their total T and the h-weighted feature means μ:
+//!
+//! ```text
+//! M = A + T μ μᵀ        A = penalty + S        S ≈ Σ h (x − μ)(x − μ)ᵀ
+//! ```
+//!
+//! S is diagonal except in a small dense block of the highest-variance features, which every lane holds. The
+//! block is estimated from a sample of rows that does not depend on the lanes.
+
+use super::line_search::Trial;
+use super::{Epoch, Feature};
+use crate::linear::Bias;
+use crate::linear::cholesky::{factorize, rescale_to_diagonal, row_start, solve_vector};
+use crate::linear::pass::add_outer_product;
+use crate::linear::plbfgs::{MAX_SCORE_CHANGE, RIDGE, Statistics};
+use dunlin::Result;
+use dunlin::sharding::LocalRows;
+use dunlin_math::isa::{Isa, Kernel, run_at};
+use dunlin_math::loops::ln;
+use serde::{Deserialize, Serialize};
+
+/// Number of sampled rows per feature of the dense block.
+pub(super) const SAMPLES_PER_MEMBER: usize = 64;
+/// The preconditioner is recomputed when the total curvature has changed by this factor. A feature's sampled
+/// scatter is replaced with the exact one when they differ by this factor.
+const MAX_RATIO: f64 = 2.0;
+/// Maximum number of iterations between two computations of the preconditioner.
+const MAX_AGE: u32 = 10;
+
+/// The part of the preconditioner that all lanes hold. The rest is in each [`Feature`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Preconditioner {
+    /// The features of the dense block, in ascending order.
+    members: Vec<u32>,
+    /// The Cholesky factor of A within the block.
+    factor: Vec<f64>,
+    /// T.
+    total_curvature: f64,
+    /// Number of iterations since it was computed.
+    age: u32,
+}
+
+impl Preconditioner {
+    /// Returns the number of features in the dense block.
+    pub(super) fn size(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Records an iteration that ended at `trial`, and returns whether the preconditioner is out of date.
+    pub(super) fn advance(&mut self, trial: &Trial) -> bool {
+        self.age += 1;
+        self.age >= MAX_AGE || !is_close(trial.total_curvature, self.total_curvature)
+    }
+
+    /// Multiplies the dense block's part of a vector by A⁻¹.
+    pub(super) fn solve_block(&self, isa: Isa, vector: &mut [f64]) {
+        run_at(isa, Solve { factor: &self.factor, vector });
+    }
+
+    /// Returns the θ for which the preconditioned gradient of the weights is z = A⁻¹g − θ A⁻¹μ, and the
+    /// intercept's entry of z. The arguments are μᵀA⁻¹g, μᵀA⁻¹μ and the derivative by the intercept.
+    pub(super) fn eliminate_intercept(
+        &self,
+        bias: Bias,
+        [product, square]: [f64; 2],
+        gradient: f64,
+    ) -> (f64, f64) {
+        let total = self.total_curvature;
+        // Eliminating the intercept leaves the matrix A + κ μ μᵀ, which the Sherman-Morrison formula inverts.
+        let (inverse, kappa) = match bias {
+            Bias::Auto | Bias::Free => (1.0 / total, 0.0),
+            Bias::Costly => (1.0 / (total + 1.0), total / (total + 1.0)),
+            Bias::None => (0.0, total),
+        };
+        let shift = (total * inverse * gradient + kappa * product) / (1.0 + kappa * square);
+        (shift, inverse * (gradient - total * (product - shift * square)))
+    }
+}
+
+fn is_close(left: f64, right: f64) -> bool {
+    left <= MAX_RATIO * right && right <= MAX_RATIO * left
+}
+
+/// Returns Σ h (x − μ)² with a small ridge, given Σ h x, Σ h x² and Σ h.
+fn scatter([sum, square]: [f64; 2], total: f64) -> f64 {
+    (square - sum * sum / total).max(0.0) + RIDGE * square
+}
+
+/// Sorts `[score, feature]` pairs by descending score, and keeps the first `count`.
+fn keep_highest(candidates: &mut Vec<[f64; 2]>, count: usize) {
+    let order =
+        |left: &[f64; 2], right: &[f64; 2]| right[0].total_cmp(&left[0]).then(left[1].total_cmp(&right[1]));
+    if candidates.len() > count {
+        candidates.select_nth_unstable_by(count, order);
+        candidates.truncate(count);
+    }
+    candidates.sort_unstable_by(order);
+}
+
+struct Solve<'a> {
+    factor: &'a [f64],
+    vector: &'a mut [f64],
+}
+
+impl Kernel for Solve<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        solve_vector(self.factor, self.vector);
+    }
+}
+
+/// A kernel that replaces a triangle with this many rows by its Cholesky factor.
+struct Factorize<'a>(&'a mut [f64], usize);
+
+impl Kernel for Factorize<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        factorize(self.0, self.1);
+    }
+}
+
+/// A kernel that accumulates the weighted statistics of the features. Indicators, which are most of them, touch
+/// only the small vector `ones`.
+struct Count<'a> {
+    rows: LocalRows<'a>,
+    /// The weight of the rows in which a feature is 1.
+    ones: &'a mut [[f64; 1]],
+    /// Σ 1, Σ x, Σ x² and Σ ln |x| over the other nonzero values.
+    others: &'a mut [[f64; 4]],
+    count: usize,
+}
+
+impl Kernel for Count<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        for row in 0..self.count {
+            let ((columns, values), weight) = (self.rows.row(row), self.rows.block().weight(row));
+            for (column, value) in columns.iter().zip(values) {
+                if *value == 1.0 {
+                    self.ones[*column as usize][0] += weight;
+                } else if *value != 0.0 {
+                    let (x, log) = (f64::from(*value), f64::from(ln(value.abs().max(f32::MIN_POSITIVE))));
+                    for (sum, term) in self.others[*column as usize].iter_mut().zip([1.0, x, x * x, log]) {
+                        *sum = weight.mul_add(term, *sum);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// A kernel that adds h x xᵀ of the sampled rows to a triangle over the dense block and a last feature that is
+/// always 1.
+struct SampleBlock<'a> {
+    rows: LocalRows<'a>,
+    curvatures: &'a [f32],
+    stride: usize,
+    /// The one-based position in the block of each local feature, or 0.
+    positions: &'a [u16],
+    size: usize,
+    triangle: &'a mut [f64],
+}
+
+impl Kernel for SampleBlock<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        let first_row = self.rows.block().first_row;
+        let mut entries = Vec::new();
+        for row in
+            (first_row.next_multiple_of(self.stride) - first_row..self.curvatures.len()).step_by(self.stride)
+        {
+            let (columns, values) = self.rows.row(row);
+            entries.clear();
+            for (column, value) in columns.iter().zip(values) {
+                if let Some(position) = self.positions[*column as usize].checked_sub(1) {
+                    entries.push((usize::from(position), f64::from(*value)));
+                }
+            }
+            entries.push((self.size, 1.0));
+            add_outer_product(&entries, f64::from(self.curvatures[row]), self.triangle);
+        }
+    }
+}
+
+impl Epoch<'_, '_> {
+    /// Creates the owned features, chooses the dense block and computes the preconditioner at zero weights,
+    /// where a row's curvature is C / 4 times its weight.
+    pub(super) fn initialize_preconditioner(&mut self, total_curvature: f64) -> Result<()> {
+        let (mut ones, mut others) = (Vec::new(), Vec::new());
+        for (lane, states) in self.rows.iter().enumerate() {
+            let length = self.group.features(lane).len();
+            let (mut lane_ones, mut lane_others) = (vec![[0.0]; length], vec![[0.0; 4]; length]);
+            self.group.for_each_block(lane, &mut |block, rows| {
+                let count = states[block].scores.len();
+                run_at(
+                    self.solver.isa,
+                    Count { rows, ones: &mut lane_ones, others: &mut lane_others, count },
+                );
+            })?;
+            ones.push(lane_ones);
+            others.push(lane_others);
+        }
+        self.group.reduce(&mut ones)?;
+        self.group.reduce(&mut others)?;
+        let curvature = 0.25 * self.solver.objective.c;
+        let summarize = |lane: usize, index: usize| {
+            let ([ones], [count, sum, square, log]) = (ones[lane][index], others[lane][index]);
+            let moments = [ones + sum, ones + square];
+            let magnitude = if count > 0.0 { libm::exp(log / (ones + count)) } else { 1.0 };
+            (Statistics::new(moments, [ones + count, count], total_curvature / curvature), moments, magnitude)
+        };
+        let tally = |lane: usize| {
+            let mut totals = [0.0; 3];
+            let numeric = (0..self.group.owned(lane)).filter(|index| others[lane][*index][0] > 0.0);
+            numeric.for_each(|index| summarize(lane, index).0.add_to(&mut totals));
+            totals.to_vec()
+        };
+        let totals: Vec<_> = (0..self.lanes.len()).map(tally).collect();
+        let totals = self.group.sum(&totals)?;
+        let standardizes = self.solver.objective.standardize.resolve([totals[0], totals[1], totals[2]]);
+
+        let (mut moments, mut nominees) = (Vec::new(), Vec::new());
+        for (lane, state) in self.lanes.iter_mut().enumerate() {
+            let owned = &self.group.features(lane)[..self.group.owned(lane)];
+            let (mut lane_moments, mut candidates) = (Vec::with_capacity(owned.len()), Vec::new());
+            state.features.reserve_exact(owned.len());
+            for (index, feature) in owned.iter().enumerate() {
+                let (statistics, sums, magnitude) = summarize(lane, index);
+                let coefficient = statistics.squared_scale(standardizes);
+                state.features.push(Feature {
+                    coefficient,
+                    magnitude: magnitude as f32,
+                    ..Feature::default()
+                });
+                lane_moments.push(sums.map(|sum| curvature * sum));
+                // Correlations matter most between the features that the penalty restrains least.
+                candidates.push([statistics.variance / coefficient, f64::from(*feature)]);
+            }
+            keep_highest(&mut candidates, self.solver.block);
+            moments.push(lane_moments);
+            nominees.push(candidates.into_flattened());
+        }
+        let mut candidates = self.group.concatenate(&nominees)?.as_chunks::<2>().0.to_vec();
+        keep_highest(&mut candidates, self.solver.block);
+        let mut members: Vec<u32> = candidates.into_iter().map(|[_, feature]| feature as u32).collect();
+        members.sort_unstable();
+        for (lane, state) in self.lanes.iter_mut().enumerate() {
+            let owned = &self.group.features(lane)[..self.group.owned(lane)];
+            let locate = |(position, feature)| Some((owned.binary_search(feature).ok()?, position));
+            state.members = members.iter().enumerate().filter_map(locate).collect();
+        }
+        self.search.preconditioner.members = members;
+        self.set_preconditioner(&moments, total_curvature)
+    }
+
+    /// Recomputes the preconditioner from the rows' current curvatures.
+    pub(super) fn refresh_preconditioner(&mut self, total_curvature: f64) -> Result<()> {
+        let (mut moments, c) = (Vec::new(), self.solver.objective.c);
+        for (lane, states) in self.rows.iter().enumerate() {
+            let mut sums = vec![[0.0; 2]; self.group.features(lane).len()];
+            self.group.for_each_block(lane, &mut |block, rows| {
+                for (row, curvature) in states[block].curvatures.iter().enumerate() {
+                    let ((columns, values), h) = (rows.row(row), c * f64::from(*curvature));
+                    for (column, value) in columns.iter().zip(values) {
+                        let ([sum, square], x) = (&mut sums[*column as usize], f64::from(*value));
+                        *sum += h * x;
+                        *square += h * x * x;
+                    }
+                }
+            })?;
+            moments.push(sums);
+        }
+        self.group.reduce(&mut moments)?;
+        self.set_preconditioner(&moments, total_curvature)
+    }
+
+    /// Sets the preconditioner, given Σ h x and Σ h x² of each lane's owned features, and Σ h.
+    fn set_preconditioner(&mut self, moments: &[Vec<[f64; 2]>], total: f64) -> Result<()> {
+        let (isa, size) = (self.solver.isa, self.search.preconditioner.size());
+        let mut parts = Vec::new();
+        for (lane, moments) in moments.iter().enumerate() {
+            let mut part = self.sample_block(lane)?;
+            let state = &mut *self.lanes[lane];
+            for (feature, moments) in state.features.iter_mut().zip(moments) {
+                let scatter = scatter(*moments, total);
+                feature.mean = moments[0] / total;
+                feature.inverse = 1.0 / (feature.coefficient + scatter);
+                feature.solved_mean = feature.inverse * feature.mean;
+                feature.reach =
+                    (MAX_SCORE_CHANGE / (scatter / total).sqrt().min(feature.magnitude.into())) as f32;
+            }
+            let mut exact = vec![[0.0; 3]; size];
+            for (index, position) in &state.members {
+                let Feature { mean, coefficient, .. } = state.features[*index];
+                exact[*position] = [mean, scatter(moments[*index], total), coefficient];
+            }
+            part.extend(exact.into_flattened());
+            parts.push(part);
+        }
+        let sums = self.group.sum(&parts)?;
+        let (sample, exact) = sums.split_at(row_start(size + 1));
+        let exact = exact.as_chunks::<3>().0;
+        let mut factor = estimate_block(sample, exact, total);
+        run_at(isa, Factorize(&mut factor, size));
+
+        let preconditioner = &mut self.search.preconditioner;
+        (preconditioner.factor, preconditioner.total_curvature, preconditioner.age) = (factor, total, 0);
+        let mut means: Vec<f64> = exact.iter().map(|[mean, ..]| *mean).collect();
+        preconditioner.solve_block(isa, &mut means);
+        for lane in &mut self.lanes {
+            lane.members
+                .iter()
+                .for_each(|(index, position)| lane.features[*index].solved_mean = means[*position]);
+        }
+        Ok(())
+    }
+
+    /// Returns the sums of [`SampleBlock`] over the rows of a hosted lane.
+    fn sample_block(&self, lane: usize) -> Result<Vec<f64>> {
+        let members = &self.search.preconditioner.members;
+        // Few features are members, so a small filter rules out most of them without a search.
+        let mut filter = [false; 1 << 14];
+        members.iter().for_each(|member| filter[*member as usize % filter.len()] = true);
+        let position = |feature: &u32| match filter[*feature as usize % filter.len()] {
+            true => members.binary_search(feature).map_or(0, |position| position as u16 + 1),
+            false => 0,
+        };
+        let positions: Vec<u16> = self.group.features(lane).iter().map(position).collect();
+        let (size, stride) = (members.len(), self.solver.sample_stride);
+        let mut sums = vec![0.0; row_start(size + 1)];
+        self.group.for_each_block(lane, &mut |block, rows| {
+            let curvatures = &self.rows[lane][block].curvatures;
+            let kernel =
+                SampleBlock { rows, curvatures, stride, positions: &positions, size, triangle: &mut sums };
+            run_at(self.solver.isa, kernel);
+        })?;
+        Ok(sums)
+    }
+}
+
+/// Returns the triangle of A within the dense block. `sample` holds the sums of [`SampleBlock`], `exact` the
+/// mean, scatter and penalty coefficient of each member, and `total` the curvature of all rows.
+fn estimate_block(sample: &[f64], exact: &[[f64; 3]], total: f64) -> Vec<f64> {
+    let (products, last_row) = sample.split_at(row_start(exact.len()));
+    let sampled_total = last_row[exact.len()];
+    let (mut triangle, mut diagonal) = (vec![0.0; products.len()], Vec::new());
+    for (row, [_, exact_scatter, _]) in exact.iter().enumerate() {
+        let start = row_start(row);
+        if sampled_total > 0.0 {
+            let scale = total / sampled_total;
+            for column in 0..row {
+                let centered = products[start + column] - last_row[row] * last_row[column] / sampled_total;
+                triangle[start + column] = scale * centered;
+            }
+            triangle[start + row] = scale * scatter([last_row[row], products[start + row]], sampled_total);
+        }
+        // Rescaling would break exact dependencies, such as those among the indicators of one column. It is
+        // therefore reserved for features that the sample misrepresents.
+        let sampled = triangle[start + row];
+        diagonal.push(if is_close(sampled, *exact_scatter) { sampled } else { *exact_scatter });
+    }
+    rescale_to_diagonal(&mut triangle, &diagonal, 1.0);
+    for (row, [.., coefficient]) in exact.iter().enumerate() {
+        triangle[row_start(row) + row] += coefficient;
+    }
+    triangle
+}
