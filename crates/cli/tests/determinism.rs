@@ -62,11 +62,13 @@ determinism_tests! {
     svm_hinge: "svm --train sample:digits --set loss=hinge", ["allreduce"];
     ds_softmax: "ds-softmax --train sample:digits --set solver=dual", ["rotation"];
     ds_softmax_pcg: "ds-softmax --train sample:digits --set solver=pcg", ["rotation"];
+    ds_softmax_auto: "ds-softmax --train sample:digits", ["rotation"];
     ds_softmax_stochastic: "ds-softmax --train sample:digits --set solver=stochastic --set bias=true", ["rotation"];
     dml: "dml --train sample:digits --set solver=descent", ["bsp", "allreduce"];
     dml_closed: "dml --train sample:digits --set solver=closed", ["bsp", "allreduce"];
     dml_nca: "dml --train sample:digits --set references=300", ["bsp", "allreduce"];
     logistic: "logistic --train synth:softmax?classes=2 --set solver=newton", ["allreduce", "bsp"];
+    logistic_pcg: "logistic --train synth:softmax?classes=2&columns=3000&nonzeros=10 --set solver=pcg", ["allreduce", "bsp"];
     logistic_dual: "logistic --train synth:softmax?classes=2 --set solver=dual", ["allreduce"];
     logistic_proximal: "logistic --train synth:softmax?classes=2 --set solver=proximal --set penalty=l1", ["bsp"];
     logistic_scheduled: "logistic --train synth:softmax?classes=2 --set penalty=l1", ["scheduled:dependency,want=6,depth=2"];

@@ -108,7 +108,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     let strategies = ["rotation", "rotation:async"];
     for (name, model, metric, floor, epochs) in [
         ("mf", &mf[..], "train_rmse", 0.0, 30),
-        ("dual", softmax, "train_objective", 1.0, 100),
+        ("dual", &format!("{softmax} --set solver=dual"), "train_objective", 1.0, 100),
         ("pcg", &format!("{softmax} --set solver=pcg"), "train_objective", 1.0, 30),
         ("paper", &format!("{softmax} --set solver=stochastic"), "train_objective", 1.0, 30),
     ] {

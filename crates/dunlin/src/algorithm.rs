@@ -318,10 +318,10 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the number of epochs between changes of the parameters. The engine rejects runs that would
-    /// stop before the first change.
-    fn epochs_per_update(&self) -> usize {
-        1
+    /// Returns whether the epoch with index `epoch` can change the model or its metrics. The engine reuses the
+    /// previous evaluation if it cannot, and rejects runs that would stop before the first change.
+    fn changes_model(&self, _epoch: usize) -> bool {
+        true
     }
 
     /// Returns whether a lane must see the updates of all earlier epochs to the

@@ -21,8 +21,8 @@
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
 //! (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane (`linear/selection.rs`), and conjugate
-//! gradients (`ds_softmax/pcg.rs`), which need the same number of epochs on any number of lanes. That entry
-//! has an intercept by default.
+//! gradients (`ds_softmax/pcg.rs`), which need the same number of epochs on any number of lanes and which
+//! `auto` prefers on several. That entry has an intercept by default.
 //!
 //! # Dual ascent on several lanes
 //!
@@ -82,6 +82,8 @@ pub struct DsSoftmax {
     plbfgs: Option<Plbfgs>,
     /// Whether conjugate gradients are in use. [`Solver`] has no variant for them either.
     uses_pcg: bool,
+    /// Number of laps that conjugate gradients spend on initialization.
+    pcg_init_laps: usize,
 }
 
 /// Index of the weight table, which has shape (classes, features + bias).
@@ -100,7 +102,7 @@ impl DsSoftmax {
             return Plan::new(solver.tables(weights));
         }
         if self.uses_pcg {
-            return pcg::plan(weights, self.rows);
+            return Plan { rounds: self.pcg_init_laps, ..pcg::plan(weights, self.rows) };
         }
         let tables =
             if self.has_newton_tables { self.problem().tables(weights, self.width()) } else { vec![weights] };
@@ -237,7 +239,7 @@ impl BaseConfig for Config {
 
 impl Build<DsSoftmax> for Extended<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        let uses_pcg = self.added_solver == Some(AddedSolver::Pcg);
+        let is_pcg_requested = self.added_solver == Some(AddedSolver::Pcg);
         let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
         let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
@@ -251,8 +253,9 @@ impl Build<DsSoftmax> for Extended<Config> {
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
         let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
-        let is_auto = config.solver == Solver::Auto && !uses_pcg;
+        let is_auto = config.solver == Solver::Auto && !is_pcg_requested;
         let plbfgs = self.select(objective, is_auto, context)?.map(Plbfgs::transposed);
+        let uses_pcg = is_pcg_requested || (is_auto && self.prefers_rotating_pcg(&objective, context));
         let has_newton_tables = match config.solver {
             Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy()) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
@@ -276,6 +279,8 @@ impl Build<DsSoftmax> for Extended<Config> {
             isa: isa::level(),
             plbfgs,
             uses_pcg,
+            // `auto` must return a trained model after any number of epochs, so it starts one lap earlier.
+            pcg_init_laps: if is_pcg_requested { 1 } else { 2 },
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
@@ -300,8 +305,8 @@ impl Algorithm for DsSoftmax {
         Extended::from(config).build(context)
     }
 
-    fn epochs_per_update(&self) -> usize {
-        if self.uses_pcg { 2 } else { 1 }
+    fn changes_model(&self, epoch: usize) -> bool {
+        !self.uses_pcg || (epoch + self.pcg_init_laps).is_multiple_of(2)
     }
 
     fn needs_merged_tables(&self) -> bool {
@@ -358,7 +363,7 @@ impl Algorithm for DsSoftmax {
             return Ok(());
         }
         if self.uses_pcg {
-            return self.pcg_visit(unit, unit.epoch + 1, params, local);
+            return self.pcg_visit(unit, unit.epoch + self.pcg_init_laps, params, local);
         }
         if self.uses_newton(unit) {
             return self.problem().evaluate(unit, params, sums);

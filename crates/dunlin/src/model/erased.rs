@@ -34,8 +34,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn model(&self) -> Model;
     /// Returns the plan from the algorithm's constructor.
     fn plan(&self) -> &Plan;
-    /// Calls [`Algorithm::epochs_per_update`].
-    fn epochs_per_update(&self) -> usize;
+    /// Calls [`Algorithm::changes_model`].
+    fn changes_model(&self, epoch: usize) -> bool;
     /// Calls [`Algorithm::needs_merged_tables`].
     fn needs_merged_tables(&self) -> bool;
     /// Calls [`Algorithm::survey`].
@@ -115,8 +115,8 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         &self.plan
     }
 
-    fn epochs_per_update(&self) -> usize {
-        self.algorithm.epochs_per_update()
+    fn changes_model(&self, epoch: usize) -> bool {
+        self.algorithm.changes_model(epoch)
     }
 
     fn needs_merged_tables(&self) -> bool {

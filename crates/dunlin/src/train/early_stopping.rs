@@ -116,11 +116,11 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
         Some(patience) => format!("--patience {patience}"),
         None => "--keep best".into(),
     };
-    let period = state.algorithm.epochs_per_update();
-    if (1..period).contains(&run.stop.epochs) {
+    let (epochs, changes_model) = (run.stop.epochs, |epoch| state.algorithm.changes_model(epoch));
+    if epochs > 0 && !(0..epochs).any(changes_model) {
         return Err(Error::Usage(format!(
-            "--epochs {}: this solver changes the model only every {period} epochs; use --epochs {period} or more",
-            run.stop.epochs
+            "--epochs {epochs}: this solver has not changed the model by then; use --epochs {} or more",
+            epochs + 1
         )));
     }
     let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());

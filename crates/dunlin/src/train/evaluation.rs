@@ -36,6 +36,8 @@ pub(super) struct Evaluator {
     /// The training objective at the first evaluation.
     first_objective: Option<f64>,
     latest: Option<Evaluation>,
+    /// The position of the latest evaluation.
+    position: Position,
     /// Number of strategy remarks already emitted.
     reported_remarks: usize,
 }
@@ -81,6 +83,18 @@ impl Evaluator {
             Some((name, value)) => Some((name, *value)),
             None => has_exploded.then_some(("train_objective", objective)),
         }
+    }
+
+    /// Evaluates the model, or takes the latest evaluation if the model has not changed since.
+    pub(super) fn evaluate(
+        &mut self,
+        state: &mut TrainingState,
+        stop_protocol: &StopProtocol,
+    ) -> Result<Evaluation> {
+        let (before, now) = (std::mem::replace(&mut self.position, state.position), state.position);
+        let is_unchanged = (before.clock, now.clock) == (0, 0)
+            && !(before.epochs..now.epochs).any(|epoch| state.algorithm.changes_model(epoch));
+        self.latest.take().filter(|_| is_unchanged).map_or_else(|| evaluate(state, stop_protocol), Ok)
     }
 
     pub(super) fn set_latest(&mut self, evaluation: Evaluation) {

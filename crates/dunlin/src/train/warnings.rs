@@ -40,7 +40,7 @@ pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Ou
     let fix = match run.strategy.is_stale() {
         true => "stale reads need a slow first-order solver, so use --strategy allreduce",
         false if run.rotates() && run.settings["solver"] != "pcg" => {
-            "use --set solver=pcg, increase --epochs, or train softmax"
+            "increase --epochs, train softmax, or use --set solver=pcg if auto has not chosen it"
         }
         false => "standardize the features, strengthen the penalty or increase --epochs",
     };

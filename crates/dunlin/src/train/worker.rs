@@ -396,7 +396,7 @@ impl<'a> Worker<'a> {
     /// [`Measured`](crate::algorithm::Measured).
     fn evaluate_and_report(&mut self, status: ClusterStatus) -> Result<Option<bool>> {
         let start = self.state.comm.now();
-        let evaluation = evaluate(&mut self.state, &self.stop_protocol)?;
+        let evaluation = self.evaluator.evaluate(&mut self.state, &self.stop_protocol)?;
         let duration = self.state.comm.now().since(start).as_secs_f64();
         self.checkpointer.record_evaluation(duration);
         self.state.position.evaluation_seconds += duration;

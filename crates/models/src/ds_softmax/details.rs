@@ -27,7 +27,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "solver",
             "auto, pcg, plbfgs, newton, dual or stochastic",
             "preconditioned conjugate gradients, plbfgs and newton as for softmax (one lane only), dual ascent, or the stochastic \
-             steps of the DS-MLR paper; auto: as for softmax on one lane, else dual",
+             steps of the DS-MLR paper; auto: as for softmax on one lane, else pcg, or dual for large \
+             models with few rows",
         ),
         TOLERANCE,
         setting(

@@ -8,8 +8,8 @@
 //! 2. The *gradient lap* takes the best step and accumulates the gradient g and the curvature there, using
 //!    the softmax normalizers that the search lap stored for each row.
 //!
-//! Initialization is a gradient lap at zero weights. Each epoch is one lap, so the weights change in every
-//! second epoch.
+//! Initialization is a gradient lap at zero weights and, under `solver=auto`, also the first search lap. Each
+//! epoch is one lap, so the weights change in every second epoch.
 //!
 //! The direction is updated as d ← −z + β d, with z = P⁻¹g and the β of Hestenes and Stiefel. P is the
 //! preconditioner of `plbfgs` without its dense block. For each class,
@@ -144,16 +144,16 @@ fn conjugacy(sums: &LapSums) -> f64 {
 }
 
 impl DsSoftmax {
-    /// Creates the state of the unit's rows if it is missing, and adds them to the gradient at zero weights.
+    /// Creates the state of the unit's rows if it is missing, and runs its part of an initialization lap.
     pub(super) fn pcg_begin(&self, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
         if let (Some((_, labels)), true) = (Rows::new(unit.block), local.offsets.is_empty()) {
             let states = vec![RowState::at_zero_weights(self.classes); labels.len()];
             local.offsets = bytemuck::cast_slice(&states).to_vec();
         }
-        self.pcg_visit(unit, 0, params, local)
+        self.pcg_visit(unit, unit.epoch, params, local)
     }
 
-    /// Processes the unit's rows and the resident classes in `lap`, which is 0 for initialization.
+    /// Processes the unit's rows and the resident classes in `lap`, counted from the start of initialization.
     ///
     /// # Errors
     /// Returns [`Error::Diverged`] if the gradient is not finite.

@@ -21,6 +21,9 @@ const MAX_TABLE_NONZEROS: usize = 128;
 /// With fewer features, the vectors of `plbfgs` are cheap to replicate, and its dense block covers more of them.
 const MIN_SHARDED_FEATURES: usize = 1 << 15;
 
+/// Up to this number of weights, the working memory of `pcg` for `ds-softmax` is at most 40 MB.
+const MAX_SMALL_MODEL_WEIGHTS: usize = 1 << 21;
+
 /// Returns the mean of C ‖x‖² over the rows.
 fn condition(c: f64, shape: &Shape) -> f64 {
     c * shape.mean_weight() * shape.mean_square
@@ -78,6 +81,15 @@ impl<C> Extended<C> {
                 Ok(self.rules >= 3 && is_solver_auto && is_supported && is_wide && per_row < shape.rows)
             }
         }
+    }
+
+    /// Returns whether `auto` uses `pcg` for `ds-softmax`. Its working memory is five values per weight, and that
+    /// of dual ascent is one per row and class. Large models keep dual ascent where it needs less.
+    pub(crate) fn prefers_rotating_pcg(&self, objective: &Objective, context: &TrainingContext) -> bool {
+        let (inputs, outputs) = objective.dimensions(context.shape);
+        let fits =
+            inputs.saturating_mul(outputs) <= MAX_SMALL_MODEL_WEIGHTS || 5 * inputs <= context.shape.rows;
+        self.rules >= 3 && context.lanes > 1 && fits
     }
 
     /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among

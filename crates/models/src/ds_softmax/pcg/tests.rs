@@ -1,7 +1,9 @@
 //! Tests of conjugate gradients against scikit-learn and full-batch L-BFGS, and with the engine's features.
 
 use super::line_search::{Line, Search};
-use crate::ds_softmax::WEIGHTS;
+use crate::ds_softmax::{Config, WEIGHTS};
+use crate::linear::settings::Extended;
+use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{HoldOut, Scratch, hold_out, read, read_to_disk};
 use dunlin::model::SavedModel;
@@ -110,6 +112,28 @@ fn epochs_do_not_depend_on_the_lanes() {
             trained.outcome.epochs
         });
         assert!(epochs == [epochs[0]; 3] && epochs[0] <= 16, "bias = {bias}: {epochs:?}");
+    }
+}
+
+#[test]
+fn auto_runs_pcg_one_lap_ahead_and_older_rules_keep_dual_ascent() {
+    let trained = |epochs, settings: &[(&str, &str)]| {
+        let mut run = configure("ds-softmax", MANY_CLASSES, 2, settings);
+        run.stop.epochs = epochs;
+        weights(&train(&run).model)
+    };
+    assert_eq!(trained(1, &[]), trained(2, &[("solver", "pcg")]));
+    assert_eq!(trained(1, &[("auto_rules", "2")]), trained(1, &[("solver", "dual")]));
+}
+
+#[test]
+fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
+    let run = configure("ds-softmax", MANY_CLASSES, 2, &[]);
+    let shape = dunlin::Shape { columns: 100_000, ..load(&run).shape().clone() };
+    for (rows, uses_pcg) in [(400_000, false), (600_000, true)] {
+        let shape = dunlin::Shape { rows, ..shape.clone() };
+        let context = TrainingContext { lanes: 2, ..TrainingContext::alone(StrategyKind::Rotation, &shape) };
+        assert_eq!(Extended::<Config>::default().build(&context).unwrap().0.uses_pcg, uses_pcg);
     }
 }
 
