@@ -14,7 +14,7 @@ use crate::table::Params;
 /// A worker's sharding state.
 #[derive(Default)]
 pub(super) struct Sharding {
-    /// The shard of each hosted lane. Empty until its first use, and after lanes have moved.
+    /// The shard of each hosted lane. Empty until its first use. Lanes do not migrate under these strategies.
     pub(super) shards: Vec<Shard>,
     /// Total time that epochs have waited for other workers.
     pub(super) blocked_seconds: f64,
@@ -62,11 +62,8 @@ fn with_group(
 /// Runs an epoch of all hosted lanes.
 pub(super) fn run_epoch(state: &mut TrainingState) -> Result<()> {
     let samples_per_row = state.source.shape.samples as f64 / state.source.shape.rows.max(1) as f64;
-    for slot in 0..state.lanes.len() {
-        let samples = samples_per_row * state.lanes[slot].rows.len() as f64;
-        state.lanes[slot].load.samples += samples;
-        state.charge_compute(samples)?;
-    }
+    let rows: usize = state.lanes.iter().map(|lane| lane.rows.len()).sum();
+    state.charge_compute(samples_per_row * rows as f64)?;
     state.sharding.blocked_seconds +=
         with_group(state, |solver, group, locals, _| solver.epoch(group, locals))?;
     Ok(())

@@ -66,7 +66,6 @@ pub(super) struct RestoredState {
 pub(super) fn install_strategy(state: &mut TrainingState) -> Result<()> {
     state.strategy = make_strategy(state)?;
     state.restored.rows.clear();
-    state.sharding.shards.clear();
     Ok(())
 }
 

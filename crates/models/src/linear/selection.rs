@@ -20,6 +20,8 @@ const MAX_TABLE_NONZEROS: usize = 128;
 
 /// With fewer features, the vectors of `plbfgs` are cheap to replicate, and its dense block covers more of them.
 const MIN_SHARDED_FEATURES: usize = 1 << 15;
+/// Longer rows can have more correlated features than the dense block of the sharded solver holds.
+const MAX_SHARDED_NONZEROS: usize = 256;
 
 /// Up to this number of weights, the working memory of `pcg` for `ds-softmax` is at most 40 MB.
 const MAX_SMALL_MODEL_WEIGHTS: usize = 1 << 21;
@@ -77,8 +79,10 @@ impl<C> Extended<C> {
             Some(solver) => Ok(solver == AddedSolver::Pcg),
             None => {
                 let per_row = shape.entries / shape.rows.max(1);
-                let is_wide = shape.columns >= MIN_SHARDED_FEATURES && per_row <= MAX_TABLE_NONZEROS;
-                Ok(self.rules >= 3 && is_solver_auto && is_supported && is_wide && per_row < shape.rows)
+                let is_wide = shape.columns >= MIN_SHARDED_FEATURES && per_row <= MAX_SHARDED_NONZEROS;
+                let is_faster =
+                    per_row < shape.rows && (context.lanes > 1 || !has_better_solver(objective, context));
+                Ok(self.rules >= 3 && is_solver_auto && is_supported && is_wide && is_faster)
             }
         }
     }

@@ -1,1 +1,174 @@
-//! Tests.
+//! Tests of the sharded solver against scikit-learn and `plbfgs`, and with the engine's features.
+
+use crate::linear::testing::data;
+use crate::logistic::tests::{OPTIMA, reference_data};
+use crate::logistic::{MODEL, Penalty, WEIGHTS};
+use dunlin::comm::{Cluster, SimConfig};
+use dunlin::data::{Contents, Scratch, read, read_to_disk};
+use dunlin::model::SavedModel;
+use dunlin::run::Run;
+use dunlin::run::event::{Event, Outcome};
+use dunlin::train::Source;
+use dunlin::util::temp_dir::TempDir;
+
+/// A dataset for which `auto` selects this solver. Most of its features occur in one lane or not at all.
+const WIDE: &str = "synth:softmax?n=2000&columns=40000&nonzeros=12&classes=2";
+
+fn configure(lanes: usize, settings: &[(&str, &str)]) -> Run {
+    let mut run = Run { lanes, ..MODEL.run(WIDE).unwrap() };
+    run.settings = MODEL.settings(settings.iter().copied()).unwrap();
+    (run.read.blocks, run.stop.epochs) = (lanes, 200);
+    run
+}
+
+fn load(run: &Run) -> Source {
+    Source::new(read(&run.train, &run.read, None).unwrap(), None)
+}
+
+fn train(run: &Run, source: &Source) -> (Outcome, SavedModel) {
+    MODEL.fit(&Cluster::Threads(run.workers), run, source, &mut |_| {}).unwrap()
+}
+
+fn weights(model: &SavedModel) -> Vec<u32> {
+    model.params.table::<f32>(WEIGHTS).flat().iter().map(|weight| weight.to_bits()).collect()
+}
+
+fn assert_optimal(outcome: &Outcome, optimum: f64, tolerance: f64) {
+    let [found, bound] = ["train_objective", "dual_objective"].map(|name| outcome.metrics[name]);
+    assert_eq!(outcome.reason, "converged", "{:?}", outcome.metrics);
+    assert!((found / optimum - 1.0).abs() <= tolerance + 1e-6, "got {found}, expected {optimum}");
+    assert!(bound <= optimum * (1.0 + 1e-6), "the bound {bound} is above {optimum}");
+}
+
+#[test]
+fn matches_scikit_learn_on_dense_and_sparse_rows() {
+    for (_, c, bias, optimum) in OPTIMA.into_iter().filter(|(penalty, ..)| *penalty == Penalty::L2) {
+        let (c, bias) = (c.to_string(), bias.to_string());
+        // With 8 lanes, most of them own no feature.
+        for (lanes, blocks, dense) in [(1, 1, false), (3, 7, true), (8, 8, false)] {
+            let run =
+                configure(lanes, &[("solver", "pcg"), ("c", &c), ("bias", &bias), ("tolerance", "1e-6")]);
+            assert_optimal(&train(&run, &Source::new(reference_data(blocks, dense), None)).0, optimum, 1e-6);
+        }
+    }
+}
+
+#[test]
+fn auto_needs_the_same_epochs_on_any_number_of_lanes() {
+    let reference = configure(1, &[("solver", "plbfgs"), ("c", "1"), ("tolerance", "1e-6")]);
+    let optimum = train(&reference, &load(&reference)).0.metrics["train_objective"];
+    let epochs = [1, 8, 32].map(|lanes| {
+        let run = configure(lanes, &[("c", "1")]);
+        let (outcome, _) = train(&run, &load(&run));
+        assert_optimal(&outcome, optimum, 1e-3);
+        outcome.epochs
+    });
+    assert!(epochs == [epochs[0]; 3] && epochs[0] <= 12, "{epochs:?}");
+}
+
+#[test]
+fn only_the_latest_rules_select_it_and_l1_is_rejected() {
+    let source = load(&configure(1, &[]));
+    let tables = |settings: &[(&str, &str)]| MODEL.tables(&configure(1, settings).settings, source.shape());
+    assert_eq!(tables(&[]).unwrap(), tables(&[("solver", "pcg")]).unwrap());
+    assert_eq!(tables(&[("auto_rules", "2")]).unwrap(), tables(&[("solver", "plbfgs")]).unwrap());
+    let error = tables(&[("solver", "pcg"), ("penalty", "l1")]).unwrap_err();
+    assert!(error.to_string().contains("needs penalty=l2"), "{error}");
+}
+
+#[test]
+fn standardizes_weighted_rows_like_plbfgs() {
+    let (mut rows, labels) = crate::linear::testing::rows(300, 8, 2);
+    for (index, row) in rows.iter_mut().enumerate() {
+        (row[0], row[1], row[2]) = (1e4 * (3.0 + row[0]), 1e-3 * row[1], (index % 2) as f32);
+    }
+    let [reference, found] = ["plbfgs", "pcg"].map(|solver| {
+        let mut data = data(&rows, &labels, 2, 3, false);
+        for block in &mut data.blocks {
+            let Contents::Sparse(rows) = &mut block.contents else { unreachable!() };
+            rows.weights = (block.first_row..block.end_row).map(|row| 1.0 + (row % 3) as f32).collect();
+        }
+        data.shape.total_weight = 600.0;
+        train(&configure(3, &[("solver", solver), ("tolerance", "1e-6")]), &Source::new(data, None)).0
+    });
+    assert_optimal(&found, reference.metrics["train_objective"], 2e-6);
+}
+
+/// Training metrics come from cached scores, and test metrics from the weights that each worker has fetched.
+#[test]
+fn metrics_match_the_saved_model() {
+    let run = Run { workers: 2, ..configure(5, &[("c", "1")]) };
+    let [training, test] =
+        [WIDE.into(), format!("{WIDE}&part=test")].map(|name| read(&name, &run.read, None).unwrap());
+    let (outcome, model) = train(&run, &Source::new(training.clone(), Some(test.clone())));
+    let log_loss =
+        |data| model.evaluate(data).unwrap().iter().find(|(name, _)| *name == "test_log_loss").unwrap().1;
+    assert!((log_loss(&test) / outcome.metrics["test_log_loss"] - 1.0).abs() < 1e-9);
+    let penalized = &model.params.table::<f32>(WEIGHTS).flat()[..training.shape.columns];
+    let penalty: f64 = penalized.iter().map(|weight| 0.5 * f64::from(*weight).powi(2)).sum();
+    let objective = training.shape.rows as f64 * log_loss(&training) + penalty;
+    assert!((objective / outcome.metrics["train_objective"] - 1.0).abs() < 1e-6);
+}
+
+#[test]
+fn servers_and_disk_storage_do_not_change_the_model() {
+    let mut run = configure(12, &[("tolerance", "1e-12")]);
+    run.stop.epochs = 6;
+    let expected = weights(&train(&run, &load(&run)).1);
+
+    let served = Run { workers: 2, servers: 1, strategy: "bsp".parse().unwrap(), ..run.clone() };
+    let (_, model) = MODEL.fit(&Cluster::Threads(3), &served, &load(&run), &mut |_| {}).unwrap();
+    assert!(weights(&model) == expected);
+
+    let directory = TempDir::new("pcg").unwrap();
+    let scratch = Scratch::new(directory.path());
+    let (data, _, store) = read_to_disk(WIDE, &run.read, None, &scratch).unwrap();
+    let source = Source::on_disk((data, store), None, &scratch).unwrap();
+    assert!(weights(&train(&Run { workers: 2, memory: Some(1 << 30), ..run }, &source).1) == expected);
+}
+
+#[test]
+fn features_that_only_one_lane_uses_are_not_exchanged() {
+    let bytes_per_epoch = |is_shared: bool| {
+        // Each of the two lanes has 20 rows with 2,000 features.
+        let is_used = |row: usize, column: usize| {
+            column % 20 == row % 20 && column / 2000 == if is_shared { 0 } else { row / 20 }
+        };
+        let row = |row| (0..4000).map(|column| f32::from(is_used(row, column))).collect();
+        let rows: Vec<Vec<f32>> = (0..40).map(row).collect();
+        let labels: Vec<u32> = (0..40).map(|row| u32::from(row % 3 == 0)).collect();
+        let mut run = Run { workers: 2, ..configure(2, &[("solver", "pcg"), ("tolerance", "1e-300")]) };
+        run.stop.epochs = 4;
+        let mut sent = Vec::new();
+        let mut record = |event: &Event| {
+            if let Event::Evaluated { bytes_sent, .. } = event {
+                sent.push(*bytes_sent);
+            }
+        };
+        let source = Source::new(data(&rows, &labels, 2, 2, false), None);
+        MODEL.fit(&Cluster::Sim(SimConfig::new(2, 1)), &run, &source, &mut record).unwrap();
+        sent.windows(2).map(|pair| pair[1] - pair[0]).min().unwrap()
+    };
+    // A shared feature costs 8 bytes for its gradient and 4 for its direction.
+    let (disjoint, shared) = (bytes_per_epoch(false), bytes_per_epoch(true));
+    assert!(disjoint < 12_000 && shared > 12 * 2000, "{disjoint} and {shared} bytes");
+}
+
+#[test]
+fn extreme_values_give_an_error_or_finite_weights() {
+    for value in [0.0, 1e-30, 3e30] {
+        let rows = [vec![value, 1.0], vec![-value, 1.0], vec![value, 0.0], vec![0.0, 0.0]];
+        let (run, source) = (
+            configure(2, &[("solver", "pcg"), ("c", "1e9")]),
+            Source::new(data(&rows, &[0, 1, 1, 1], 2, 2, false), None),
+        );
+        match MODEL.fit(&Cluster::Threads(2), &Run { workers: 2, ..run }, &source, &mut |_| {}) {
+            Ok((_, model)) => {
+                assert!(model.params.table::<f32>(WEIGHTS).flat().iter().all(|weight| weight.is_finite()))
+            }
+            Err(error) => {
+                assert!(value > 1.0 && error.to_string().contains("scale the features down"), "{error}")
+            }
+        }
+    }
+}
