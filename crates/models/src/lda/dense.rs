@@ -87,7 +87,7 @@ impl<const N: usize, const HAS_PARTIAL_VECTOR: bool> Kernel for FixedSweep<'_, N
     fn run<S: Simd>(self, simd: S) {
         let zero = simd.splat(0.0);
         let (mut factor, mut sums, mut row, mut topics) =
-            ([zero; N], [zero; N], [zero; N], [[Topic::default(); 16]; N]);
+            ([zero; N], [zero; N], [zero; N], [Topics::default(); N]);
         sweep(simd, self.0, HAS_PARTIAL_VECTOR, [&mut factor, &mut sums, &mut row], &mut topics);
     }
 }
@@ -96,21 +96,35 @@ impl<const N: usize, const HAS_PARTIAL_VECTOR: bool> Kernel for FixedSweep<'_, N
 fn sweep_dynamic<S: Simd>(simd: S, kernel: Dense, vectors: usize, has_partial_vector: bool) {
     let zero = vec![simd.splat(0.0); vectors];
     let (mut factor, mut sums, mut row, mut topics) =
-        (zero.clone(), zero.clone(), zero, vec![[Topic::default(); 16]; vectors]);
+        (zero.clone(), zero.clone(), zero, vec![Topics::default(); vectors]);
     sweep(simd, kernel, has_partial_vector, [&mut factor, &mut sums, &mut row], &mut topics);
 }
 
-/// A topic's counts for the current document, excluding the tokens being sampled.
+/// The counts of 16 topics for the current document, excluding the tokens being sampled.
+///
+/// Each field is a vector, so that starting a document takes a few vector operations. That cost matters under
+/// rotation, where a document is started once per cell.
 #[derive(Clone, Copy, Default)]
-struct Topic {
+struct Topics {
     /// The topic's number of tokens, n_k.
-    total: i32,
+    total: [i32; 16],
     /// The topic's number of tokens in the document, n_dk.
-    in_document: i32,
+    in_document: [i32; 16],
     /// The document factor, (n_dk + α) / (n_k + Vβ).
-    factor: f32,
+    factor: [f32; 16],
     /// The factor with one more token, precomputed to keep the division off the critical path.
-    next_factor: f32,
+    next_factor: [f32; 16],
+}
+
+impl Topics {
+    /// Returns the document factor of topic `i` with `extra` more tokens.
+    #[inline(always)]
+    fn factor_with(&self, i: usize, extra: i32, prior: Prior) -> f32 {
+        // Overflow checks would prevent vectorization.
+        let (in_document, total) =
+            (self.in_document[i].wrapping_add(extra), self.total[i].wrapping_add(extra));
+        (in_document as f32 + prior.alpha) * prior.inverse(total)
+    }
 }
 
 /// The sampling state of a document. Vectors have one element per topic and are zero-padded.
@@ -121,7 +135,7 @@ struct DocumentSampler<'a, S: Simd> {
     sums: &'a mut [S::Floats],
     /// The smoothed counts n_wk + β of the next token's word, excluding the tokens being sampled.
     row: &'a mut [S::Floats],
-    topics: &'a mut [[Topic; 16]],
+    topics: &'a mut [Topics],
     /// The number of topics.
     count: usize,
     prior: Prior,
@@ -141,18 +155,15 @@ impl<S: Simd> DocumentSampler<'_, S> {
     /// Starts a document whose counts are already set in `topics`.
     #[inline(always)]
     fn begin(&mut self, simd: S) {
-        let (prior, count) = (self.prior, self.count);
-        for topic in &mut self.topics.as_flattened_mut()[..count] {
-            topic.factor = (topic.in_document as f32 + prior.alpha) * prior.inverse(topic.total);
-            topic.next_factor =
-                ((topic.in_document + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
-        }
-        for (factor, topics) in self.factor.iter_mut().zip(&*self.topics) {
-            let mut lanes = [0.0; 16];
-            for (lane, topic) in lanes.iter_mut().zip(topics) {
-                *lane = topic.factor;
+        let prior = self.prior;
+        for (v, topics) in self.topics.iter_mut().enumerate() {
+            let used = (self.count - 16 * v).min(16) as i32;
+            for i in 0..16 {
+                let factor = topics.factor_with(i, 0, prior);
+                topics.factor[i] = if (i as i32) < used { factor } else { 0.0 };
+                topics.next_factor[i] = topics.factor_with(i, 1, prior);
             }
-            *factor = simd.floats(&lanes);
+            self.factor[v] = simd.floats(&topics.factor);
         }
     }
 
@@ -170,13 +181,13 @@ impl<S: Simd> DocumentSampler<'_, S> {
     #[inline(always)]
     fn remove_token(&mut self, simd: S, old: usize, count: &mut i32) -> CumulativeWeights<S> {
         let prior = self.prior;
-        let topic = &mut self.topics.as_flattened_mut()[old];
-        topic.in_document -= 1;
-        topic.total -= 1;
+        let (topics, i) = (&mut self.topics[old / 16], old % 16);
+        topics.in_document[i] -= 1;
+        topics.total[i] -= 1;
         *count -= 1;
-        topic.next_factor = topic.factor;
-        topic.factor = (topic.in_document as f32 + prior.alpha) * prior.inverse(topic.total);
-        simd.put(self.factor, old, topic.factor);
+        topics.next_factor[i] = topics.factor[i];
+        topics.factor[i] = topics.factor_with(i, 0, prior);
+        simd.put(self.factor, old, topics.factor[i]);
         simd.put(self.row, old, prior.word(*count));
         let (factor, sums, row) = (&*self.factor, &mut *self.sums, &*self.row);
         // Accumulate in groups of four to shorten the dependency chain.
@@ -203,12 +214,12 @@ impl<S: Simd> DocumentSampler<'_, S> {
         word: usize,
     ) -> f32 {
         let prior = self.prior;
-        let topic = &mut self.topics.as_flattened_mut()[new];
-        topic.in_document += 1;
-        topic.total += 1;
-        let before = std::mem::replace(&mut topic.factor, topic.next_factor);
-        let after = topic.factor;
-        topic.next_factor = ((topic.in_document + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
+        let (topics, i) = (&mut self.topics[new / 16], new % 16);
+        topics.in_document[i] += 1;
+        topics.total[i] += 1;
+        let (before, after) = (topics.factor[i], topics.next_factor[i]);
+        topics.factor[i] = after;
+        topics.next_factor[i] = topics.factor_with(i, 1, prior);
         simd.put(self.factor, new, after);
         let word_factor = prior.word(*counts.at(word, new));
         let word_count = counts.at_mut(assigned_word, new);
@@ -249,7 +260,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
             }
             if delta < 0.0 {
                 let counts = &word_topic.padded(word)[..topics];
-                new = sample_scalar(self.topics.as_flattened(), counts, self.prior, rng.unit_f32());
+                new = sample_scalar(self.topics, counts, self.prior, rng.unit_f32());
             }
             assigned[at] = new as u16;
             let assigned_word = word;
@@ -289,14 +300,14 @@ fn sweep<S: Simd>(
     kernel: Dense,
     has_partial_vector: bool,
     [factor, sums, row]: [&mut [S::Floats]; 3],
-    topic_buffer: &mut [[Topic; 16]],
+    topic_buffer: &mut [Topics],
 ) {
     let Dense { sweep: mut kernel, counts: mut document_counts, ahead } = kernel;
     let (prior, count) = (kernel.prior, kernel.totals.len());
     let mut sampler = DocumentSampler::<S> { factor, sums, row, topics: topic_buffer, count, prior };
     let vectors = sampler.factor.len();
-    for (topic, total) in sampler.topics.as_flattened_mut().iter_mut().zip(&*kernel.totals) {
-        topic.total = *total;
+    for (topics, totals) in sampler.topics.iter_mut().zip(kernel.totals.chunks(16)) {
+        topics.total[..totals.len()].copy_from_slice(totals);
     }
     let (words, counts) = (&kernel.documents.words[..], &kernel.documents.counts[..]);
     let mut token = 0;
@@ -308,15 +319,17 @@ fn sweep<S: Simd>(
         }
         let assigned = &mut kernel.topics[token..token + tokens];
         token += tokens;
-        let flat = sampler.topics.as_flattened_mut();
         match &document_counts {
             Some(counts) => {
-                let counts = counts[document * vectors..][..vectors].as_flattened();
-                flat.iter_mut().zip(counts).for_each(|(topic, count)| topic.in_document = *count);
+                for (topics, counts) in sampler.topics.iter_mut().zip(&counts[document * vectors..]) {
+                    topics.in_document = *counts;
+                }
             }
             None => {
-                flat.iter_mut().for_each(|topic| topic.in_document = 0);
-                assigned.iter().for_each(|topic| flat[usize::from(*topic)].in_document += 1);
+                sampler.topics.iter_mut().for_each(|topics| topics.in_document = [0; 16]);
+                for topic in assigned.iter().map(|topic| usize::from(*topic)) {
+                    sampler.topics[topic / 16].in_document[topic % 16] += 1;
+                }
             }
         }
         sampler.begin(simd);
@@ -330,13 +343,13 @@ fn sweep<S: Simd>(
             [has_partial_vector, ahead],
         );
         if let Some(counts) = &mut document_counts {
-            let counts = counts[document * vectors..][..vectors].as_flattened_mut();
-            let topic_counts = sampler.topics.as_flattened();
-            counts.iter_mut().zip(topic_counts).for_each(|(count, topic)| *count = topic.in_document);
+            for (counts, topics) in counts[document * vectors..].iter_mut().zip(&*sampler.topics) {
+                *counts = topics.in_document;
+            }
         }
     }
-    for (topic, total) in sampler.topics.as_flattened().iter().zip(kernel.totals) {
-        *total = topic.total;
+    for (topics, totals) in sampler.topics.iter().zip(kernel.totals.chunks_mut(16)) {
+        totals.copy_from_slice(&topics.total[..totals.len()]);
     }
 }
 
@@ -368,11 +381,11 @@ impl<S: Simd> CumulativeWeights<S> {
 
 /// Samples a topic with weights `factor` · (n_wk + β), without SIMD.
 #[cold]
-fn sample_scalar(topics: &[Topic], counts: &[i32], prior: Prior, uniform: f32) -> usize {
-    let weight = |(topic, count): (&Topic, &i32)| topic.factor * prior.word(*count);
-    let mut threshold = uniform * topics.iter().zip(counts).map(weight).sum::<f32>();
-    for (topic, pair) in topics.iter().zip(counts).enumerate() {
-        threshold -= weight(pair);
+fn sample_scalar(topics: &[Topics], counts: &[i32], prior: Prior, uniform: f32) -> usize {
+    let weight = |(topic, count): (usize, &i32)| topics[topic / 16].factor[topic % 16] * prior.word(*count);
+    let mut threshold = uniform * counts.iter().enumerate().map(weight).sum::<f32>();
+    for (topic, count) in counts.iter().enumerate() {
+        threshold -= weight((topic, count));
         if threshold < 0.0 {
             return topic;
         }
