@@ -30,6 +30,20 @@ fn assert_deterministic(line: &str, strategies: &[&str]) {
     }
 }
 
+/// With test data, every worker evaluates the complete table. Without it, lanes evaluate the rows that they hold.
+#[test]
+fn lda_evaluates_rows_in_place_with_the_same_result() {
+    let dir = TestDir::new();
+    let line = "train lda --train sample:documents --set topics=20 --lanes 3 --workers 2 --epochs 3 --json";
+    let [complete, in_place] =
+        ["--test sample:documents-test --out complete", "--out in-place"].map(|flags| {
+            let outcome = dunlin(&dir, &format!("{line} {flags}")).assert_exit(0).json();
+            outcome["metrics"]["train_loglik"].as_f64().unwrap()
+        });
+    assert!((in_place / complete - 1.0).abs() < 1e-12, "got {in_place}, expected {complete}");
+    assert!(dir.model("complete") == dir.model("in-place"));
+}
+
 macro_rules! determinism_tests {
     ($($name:ident: $line:literal, $strategies:expr;)*) => {
         $(#[test]

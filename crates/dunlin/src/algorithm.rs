@@ -352,6 +352,17 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     #[doc(alias = "evaluate")]
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums);
 
+    /// Returns whether [`Algorithm::measure_rows`] covers everything that the training metrics need from the
+    /// rotating tables. Without held-out data, `rotation` then evaluates the rows where they are, and `measure`
+    /// and `metrics` must not read those tables.
+    fn measures_rows(&self) -> bool {
+        false
+    }
+
+    /// Adds the evaluation terms of the available rows of the rotating tables to `sums`. If the engine uses this
+    /// method, it passes each row exactly once.
+    fn measure_rows(&self, _params: &Params, _sums: &mut Sums) {}
+
     /// Computes the metrics from the sums over all training blocks and any test blocks. Called on every rank
     /// with the same sums. It may read the tables, for example for regularization terms.
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;

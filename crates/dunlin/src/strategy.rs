@@ -182,6 +182,22 @@ pub trait Strategy: Send {
     #[doc(alias = "synchronize")]
     fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()>;
 
+    /// Completes the rotating tables on all workers, if the strategy has deferred that at the synchronization
+    /// point after `clock` clocks. All workers call this before they save the tables or move lanes.
+    ///
+    /// # Blocking
+    /// Waits for all workers.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Strategy::next`].
+    fn assemble(&mut self, _comm: &mut Comm, _params: &mut Params, _clock: u64) -> Result<()> {
+        Ok(())
+    }
+
+    /// If the strategy defers [`Strategy::assemble`], calls `visit` with each row block that the hosted lane
+    /// `lane` holds. Valid after [`Strategy::meet`].
+    fn visit_resident_rows(&mut self, _lane: usize, _params: &mut Params, _visit: &mut dyn FnMut(&Params)) {}
+
     /// Returns the state of the hosted lane `lane` that is not in the tables. Valid after [`Strategy::meet`].
     #[doc(alias = "lane_state")]
     fn keep(&self, _lane: usize) -> StrategyState<'_> {

@@ -251,11 +251,22 @@ impl Algorithm for Lda {
         }
     }
 
+    fn measures_rows(&self) -> bool {
+        true
+    }
+
+    fn measure_rows(&self, params: &Params, sums: &mut Sums) {
+        sums.add("word_terms", self.word_terms(params));
+        sums.add("row_blocks", 1.0);
+    }
+
     /// Returns `train_loglik` (the joint log-likelihood log p(w, z), in nats), `train_loglik_per_token`, and
     /// `heldout_loglik_per_token` (the mean log-likelihood of the held-out halves of the test documents).
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         self.plateau.update(train, self.config.least_gain);
-        let log_likelihood = train.get("documents_loglik") + self.words_loglik(params);
+        let word_terms =
+            if train.get("row_blocks") > 0.0 { train.get("word_terms") } else { self.word_terms(params) };
+        let log_likelihood = train.get("documents_loglik") + self.words_loglik(params, word_terms);
         let per_token = log_likelihood / train.get("tokens").max(1.0);
         let mut metrics = vec![("train_loglik", log_likelihood), ("train_loglik_per_token", per_token)];
         if let Some(test) = test {

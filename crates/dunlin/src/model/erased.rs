@@ -54,6 +54,10 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>>;
     /// Calls [`Algorithm::measure`].
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
+    /// Calls [`Algorithm::measures_rows`].
+    fn measures_rows(&self) -> bool;
+    /// Calls [`Algorithm::measure_rows`].
+    fn measure_rows(&self, params: &Params, sums: &mut Sums);
     /// Calls [`Algorithm::metrics`].
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
     /// Calls [`Algorithm::predict`].
@@ -156,6 +160,14 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
         self.algorithm.measure(unit, params, local.map(LocalState::get), sums);
+    }
+
+    fn measures_rows(&self) -> bool {
+        self.algorithm.measures_rows()
+    }
+
+    fn measure_rows(&self, params: &Params, sums: &mut Sums) {
+        self.algorithm.measure_rows(params, sums);
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {

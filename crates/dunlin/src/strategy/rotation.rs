@@ -110,6 +110,10 @@ pub struct Rotation {
     copies: Copies,
     /// Whether no work has been done since the last synchronization point.
     is_synced: bool,
+    /// Whether synchronization points leave it to [`Strategy::assemble`] to complete the tables.
+    defers_assembly: bool,
+    /// Whether the model's tables hold all current rows. Irrelevant if they are partitioned.
+    is_assembled: bool,
     /// Whether the rotating tables are partitioned.
     partitioned: bool,
     /// The last clock reported by the receiver of the first hosted lane; `None` if backpressure is disabled.
@@ -147,6 +151,8 @@ impl Rotation {
             merged: MergedTables::new(params, lanes, (laps, 0), false),
             copies: Copies::default(),
             is_synced: true,
+            defers_assembly: false,
+            is_assembled: true,
             partitioned: partitioned.is_some(),
             receiver_clock: None,
             report: Report::default(),
@@ -159,6 +165,11 @@ impl Rotation {
             rotation.held.insert((lane, clock), held);
         }
         Ok(rotation)
+    }
+
+    /// Sets whether the tables are completed only on request. All workers must pass the same value.
+    pub(crate) fn with_deferred_assembly(self, defers_assembly: bool) -> Rotation {
+        Rotation { defers_assembly, ..self }
     }
 
     /// Returns the row block that visits `lane` at `clock`.
@@ -197,7 +208,7 @@ impl Rotation {
     }
 
     fn begin_visit(&mut self, params: &mut Params, lane: usize, clock: u64) {
-        self.is_synced = false;
+        (self.is_synced, self.is_assembled) = (false, false);
         let row_block = self.row_block(lane, clock);
         let held = self.held.remove(&(lane, clock)).unwrap_or_default();
         for (table, values) in self.rotating.iter().zip(held) {
@@ -347,6 +358,36 @@ impl Strategy for Rotation {
             GatherTarget::Everywhere => self.synchronize(comm, params, clock),
             GatherTarget::Rank0 if self.partitioned => self.gather_on_rank0(comm, params, clock),
             GatherTarget::Rank0 => Ok(()),
+        }
+    }
+
+    fn assemble(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
+        if !self.partitioned && !self.is_assembled {
+            self.exchange_copies(comm, params, clock)?;
+        }
+        Ok(())
+    }
+
+    fn visit_resident_rows(&mut self, lane: usize, params: &mut Params, visit: &mut dyn FnMut(&Params)) {
+        if !self.defers_assembly {
+            return;
+        }
+        let clock = self.clocks[lane - self.hosted.start];
+        for clock in clock..clock + self.per_lane as u64 {
+            let first = self.row_blocks[self.row_block(lane, clock)].start;
+            let Some(held) = self.held.get_mut(&(lane, clock)) else { continue };
+            let mut firsts = vec![first; held.len()];
+            let mut swap = |params: &mut Params| {
+                for ((table, values), first) in
+                    self.rotating.iter().zip(held.iter_mut().flatten()).zip(&mut firsts)
+                {
+                    std::mem::swap(&mut params.replicas[*table].values, values);
+                    std::mem::swap(&mut params.replicas[*table].first, first);
+                }
+            };
+            swap(params);
+            visit(params);
+            swap(params);
         }
     }
 

@@ -181,7 +181,7 @@ impl<'a> Checkpointer<'a> {
         let Some(out) = self.run.checkpoint_dir() else { return Ok(()) };
         let start = state.comm.now();
         self.wait(state.comm, state.observer)?;
-        super::sharded_epochs::gather_weights(state)?;
+        super::model_export::complete_tables(state)?;
         let mut parts = Vec::new();
         for lane in &state.lanes {
             parts.push(state.serializer().lane_state(lane)?.into_file(lane.number)?);

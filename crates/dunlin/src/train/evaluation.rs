@@ -18,7 +18,7 @@ use crate::run::best_model::MetricValues;
 use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
 use crate::strategy::{GatherTarget, Task};
-use crate::{Error, Result, Sums};
+use crate::{Error, Params, Result, Sums};
 use dunlin_comm::collective::Node;
 
 /// The factor by which the objective must exceed its first value to count as diverged.
@@ -133,10 +133,14 @@ impl CarriedState {
 pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Evaluation> {
     let statistics = scheduled_rounds::reduce_statistics(state)?;
     sharded_epochs::fetch_held_out_weights(state)?;
-    let sums = match state.is_partitioned() {
+    let mut sums = match state.is_partitioned() {
         true => evaluate_by_lap(state, stop_protocol)?,
         false => evaluate_complete_tables(state)?,
     };
+    for (lane, [train, ..]) in state.lanes.iter().zip(&mut sums) {
+        let measure = &mut |params: &Params| state.algorithm.measure_rows(params, train);
+        state.strategy.visit_resident_rows(lane.number, &mut state.params, measure);
+    }
     let mut reduce = |split: usize| -> Result<Sums> {
         let lanes = state.lanes.iter().zip(&sums);
         let leaves = lanes.map(|(lane, sums)| (Node::leaf(lane.number), sums[split].clone()));

@@ -125,6 +125,7 @@ impl<'a> Migrator<'a> {
             return Err(dunlin_comm::Error::BadMessage { from: 0, what }.into());
         };
         let clock = state.slowest_clock();
+        state.strategy.assemble(state.comm, &mut state.params, clock)?;
         self.earlier_report.merge(state.strategy.report());
         self.move_lanes(state, &old, &new)?;
         state.clocks = Lanes::new(new, rank, clock);

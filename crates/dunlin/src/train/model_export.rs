@@ -27,7 +27,7 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
         None => {
             // The strategy gathers the rotating tables.
             gather_example_rows(state)?;
-            gather_weights(state)?;
+            complete_tables(state)?;
             let clock = state.clock_of(state.position) + state.evaluation_clocks;
             state.strategy.meet(state.comm, &mut state.params, clock, GatherTarget::Rank0)?;
         }
@@ -36,6 +36,17 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
         0 => state.observer.finished(Some(&state.params), state.source),
         _ => Ok(()),
     }
+}
+
+/// Completes the tables on rank 0 that synchronization points leave incomplete because evaluation does not need
+/// them. Partitioned tables stay partitioned.
+///
+/// # Blocking
+/// Waits for all workers.
+pub(super) fn complete_tables(state: &mut TrainingState) -> Result<()> {
+    let clock = state.slowest_clock();
+    state.strategy.assemble(state.comm, &mut state.params, clock)?;
+    gather_weights(state)
 }
 
 /// Gathers and serializes the current model. Returns it on rank 0, unless the observer does not want a model.
@@ -47,7 +58,7 @@ pub(super) fn snapshot_tables(state: &mut TrainingState) -> Result<Option<Vec<u8
         return Ok(None);
     }
     gather_example_rows(state)?;
-    gather_weights(state)?;
+    complete_tables(state)?;
     let is_partitioned = state.is_partitioned();
     if is_partitioned {
         let clock = state.clock_of(state.position) + state.evaluation_clocks;

@@ -59,16 +59,22 @@ impl Lda {
     /// ```text
     /// log p(w | z) = Σ_k [ lgamma(Vβ) − lgamma(Vβ + n_k) + Σ_w (lgamma(n_wk + β) − lgamma(β)) ]
     /// ```
-    pub(super) fn words_loglik(&self, params: &Params) -> f64 {
-        let (rising, prior_sum) =
-            (LogRisingFactorial::new(self.config.beta), self.words as f64 * self.config.beta);
-        let (counts, totals) = (params.table::<i32>(WORD_TOPIC), params.table::<i32>(TOTALS));
+    ///
+    /// `word_terms` is the total of [`Lda::word_terms`] over all words.
+    pub(super) fn words_loglik(&self, params: &Params, word_terms: f64) -> f64 {
+        let prior_sum = self.words as f64 * self.config.beta;
+        let totals = params.table::<i32>(TOTALS).row(0).iter();
+        totals.fold(word_terms, |sum, total| {
+            sum + (lgamma(prior_sum) - lgamma(prior_sum + f64::from((*total).max(0))))
+        })
+    }
+
+    /// Returns Σ_k (lgamma(n_wk + β) − lgamma(β)), summed over the available words.
+    pub(super) fn word_terms(&self, params: &Params) -> f64 {
+        let (rising, counts) = (LogRisingFactorial::new(self.config.beta), params.table::<i32>(WORD_TOPIC));
         let mut sum = 0.0;
-        for word in 0..counts.rows() {
+        for word in counts.range() {
             sum += counts.row(word).iter().map(|count| rising.eval(*count)).sum::<f64>();
-        }
-        for total in totals.row(0) {
-            sum += lgamma(prior_sum) - lgamma(prior_sum + f64::from((*total).max(0)));
         }
         sum
     }

@@ -1,5 +1,5 @@
 //! Synchronization points of `rotation`. Every worker sends the others a copy of its row blocks, unless the
-//! tables are partitioned.
+//! tables are partitioned or their assembly is deferred.
 
 use super::{Packet, Rotation};
 use crate::Result;
@@ -30,13 +30,20 @@ impl Rotation {
             let what = self.merged.describe_wait();
             self.wait(comm, params, &what)?;
         }
-        if !self.partitioned {
-            let others: Vec<usize> = self.others(comm.rank()).collect();
-            self.send_copies(comm, &others, clock)?;
-            self.receive_copies(comm, params, clock)?;
+        if !self.partitioned && !self.defers_assembly {
+            self.exchange_copies(comm, params, clock)?;
         }
         self.report.held_bytes = self.held_bytes();
         self.is_synced = true;
+        Ok(())
+    }
+
+    /// Completes the rotating tables on every worker.
+    pub(super) fn exchange_copies(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
+        let others: Vec<usize> = self.others(comm.rank()).collect();
+        self.send_copies(comm, &others, clock)?;
+        self.receive_copies(comm, params, clock)?;
+        self.is_assembled = true;
         Ok(())
     }
 
