@@ -101,6 +101,13 @@ fn predict_with<D: Dot, const WITH_PENALTY: bool>(
     mut out: impl FnMut(usize, f32, f32),
 ) {
     for (at, (user, item)) in users.iter().zip(items).enumerate() {
+        if let (Some(user), Some(item)) =
+            (users.get(at + PREFETCH_DISTANCE), items.get(at + PREFETCH_DISTANCE))
+        {
+            for (factors, _) in [model.row(0, *user), model.row(1, *item)] {
+                (0..factors.len()).step_by(16).for_each(|at| prefetch(&factors[at..]));
+            }
+        }
         let ((p, user_bias), (q, item_bias)) = (model.row(0, *user), model.row(1, *item));
         let product = if p.len() == q.len() { D::dot(p, q) } else { 0.0 };
         let penalty = if WITH_PENALTY {
