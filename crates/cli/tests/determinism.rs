@@ -30,6 +30,20 @@ fn assert_deterministic(line: &str, strategies: &[&str]) {
     }
 }
 
+/// With test data, every worker evaluates the complete table. Without it, lanes evaluate the rows that they hold.
+#[test]
+fn lda_evaluates_rows_in_place_with_the_same_result() {
+    let dir = TestDir::new();
+    let line = "train lda --train sample:documents --set topics=20 --lanes 3 --workers 2 --epochs 3 --json";
+    let [complete, in_place] =
+        ["--test sample:documents-test --out complete", "--out in-place"].map(|flags| {
+            let outcome = dunlin(&dir, &format!("{line} {flags}")).assert_exit(0).json();
+            outcome["metrics"]["train_loglik"].as_f64().unwrap()
+        });
+    assert!((in_place / complete - 1.0).abs() < 1e-12, "got {in_place}, expected {complete}");
+    assert!(dir.model("complete") == dir.model("in-place"));
+}
+
 macro_rules! determinism_tests {
     ($($name:ident: $line:literal, $strategies:expr;)*) => {
         $(#[test]
@@ -62,11 +76,13 @@ determinism_tests! {
     svm_hinge: "svm --train sample:digits --set loss=hinge", ["allreduce"];
     ds_softmax: "ds-softmax --train sample:digits --set solver=dual", ["rotation"];
     ds_softmax_pcg: "ds-softmax --train sample:digits --set solver=pcg", ["rotation"];
+    ds_softmax_auto: "ds-softmax --train sample:digits", ["rotation"];
     ds_softmax_stochastic: "ds-softmax --train sample:digits --set solver=stochastic --set bias=true", ["rotation"];
     dml: "dml --train sample:digits --set solver=descent", ["bsp", "allreduce"];
     dml_closed: "dml --train sample:digits --set solver=closed", ["bsp", "allreduce"];
     dml_nca: "dml --train sample:digits --set references=300", ["bsp", "allreduce"];
     logistic: "logistic --train synth:softmax?classes=2 --set solver=newton", ["allreduce", "bsp"];
+    logistic_pcg: "logistic --train synth:softmax?classes=2&columns=3000&nonzeros=10 --set solver=pcg", ["allreduce", "bsp"];
     logistic_dual: "logistic --train synth:softmax?classes=2 --set solver=dual", ["allreduce"];
     logistic_proximal: "logistic --train synth:softmax?classes=2 --set solver=proximal --set penalty=l1", ["bsp"];
     logistic_scheduled: "logistic --train synth:softmax?classes=2 --set penalty=l1", ["scheduled:dependency,want=6,depth=2"];

@@ -16,6 +16,7 @@ use crate::data::{Block, Names, ReadOptions, Shape};
 use crate::replica::overlap::BucketSender;
 use crate::rng::{Stream, stream};
 use crate::schedule::Scheduled;
+use crate::sharding::Sharded;
 use crate::table::{Params, TableSpec};
 use crate::{Error, Result, Sums};
 use serde::{Serialize, de::DeserializeOwned};
@@ -318,14 +319,27 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the number of epochs between changes of the parameters. The engine rejects runs that would
-    /// stop before the first change.
-    fn epochs_per_update(&self) -> usize {
-        1
+    /// Returns whether the epoch with index `epoch` can change the model or its metrics. The engine reuses the
+    /// previous evaluation if it cannot, and rejects runs that would stop before the first change.
+    fn changes_model(&self, _epoch: usize) -> bool {
+        true
+    }
+
+    /// Returns whether a lane must see the updates of all earlier epochs to the
+    /// [`Axis::Whole`](crate::Axis::Whole) tables. Otherwise, under `rotation:async`, it may start an epoch
+    /// before the other lanes' updates of the previous one have arrived.
+    fn needs_merged_tables(&self) -> bool {
+        false
     }
 
     /// Returns the coordinate-descent interface, for models that allow [`StrategyKind::Scheduled`].
     fn scheduled(&self) -> Option<&dyn Scheduled<Self::Local>> {
+        None
+    }
+
+    /// Returns the solver if it runs on sharded features. The engine then calls it instead of `step`, and does
+    /// not synchronize the tables. It needs a synchronous strategy, and [`serial::Serial`] cannot run it.
+    fn sharded(&self) -> Option<&dyn Sharded<Self::Local>> {
         None
     }
 
@@ -338,6 +352,29 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// are.
     #[doc(alias = "evaluate")]
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums);
+
+    /// Returns the number of training samples from which [`Algorithm::measure_sample`] evaluates one, or 1 if the
+    /// model is always evaluated exactly. Models with a convergence test must return 1.
+    fn sampling_period(&self) -> usize {
+        1
+    }
+
+    /// Evaluates a fixed sample of a training block. The engine uses this instead of `measure` for evaluations
+    /// that only report progress, and never for the final metrics or for stop criteria.
+    fn measure_sample(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums) {
+        self.measure(unit, params, local, sums);
+    }
+
+    /// Returns whether [`Algorithm::measure_rows`] covers everything that the training metrics need from the
+    /// rotating tables. Without held-out data, `rotation` then evaluates the rows where they are, and `measure`
+    /// and `metrics` must not read those tables.
+    fn measures_rows(&self) -> bool {
+        false
+    }
+
+    /// Adds the evaluation terms of the available rows of the rotating tables to `sums`. If the engine uses this
+    /// method, it passes each row exactly once.
+    fn measure_rows(&self, _params: &Params, _sums: &mut Sums) {}
 
     /// Computes the metrics from the sums over all training blocks and any test blocks. Called on every rank
     /// with the same sums. It may read the tables, for example for regularization terms.

@@ -21,8 +21,8 @@
 //!
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
 //! (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane (`linear/selection.rs`), and conjugate
-//! gradients (`ds_softmax/pcg.rs`), which need the same number of epochs on any number of lanes. That entry
-//! has an intercept by default.
+//! gradients (`ds_softmax/pcg.rs`), which need the same number of epochs on any number of lanes and which
+//! `auto` prefers on several. That entry has an intercept by default.
 //!
 //! # Dual ascent on several lanes
 //!
@@ -51,7 +51,7 @@ use crate::kernel::Rows;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
-use crate::linear::settings::{BaseConfig, Extended};
+use crate::linear::settings::{AddedSolver, BaseConfig, Extended};
 use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, quasi_newton, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
@@ -60,12 +60,11 @@ use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSp
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
 use evaluate::{finish, initial_statistics, macro_f1};
 use reserve::MultiplierUpdate;
-use settings::ModelSettings;
 pub use settings::{Config, Solver};
 use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, ModelSettings>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, Extended<Config>>();
 
 /// Doubly separable multinomial logistic regression.
 #[derive(Clone, Debug)]
@@ -83,6 +82,8 @@ pub struct DsSoftmax {
     plbfgs: Option<Plbfgs>,
     /// Whether conjugate gradients are in use. [`Solver`] has no variant for them either.
     uses_pcg: bool,
+    /// Number of laps that conjugate gradients spend on initialization.
+    pcg_init_laps: usize,
 }
 
 /// Index of the weight table, which has shape (classes, features + bias).
@@ -101,7 +102,7 @@ impl DsSoftmax {
             return Plan::new(solver.tables(weights));
         }
         if self.uses_pcg {
-            return pcg::plan(weights, self.rows);
+            return Plan { rounds: self.pcg_init_laps, ..pcg::plan(weights, self.rows) };
         }
         let tables =
             if self.has_newton_tables { self.problem().tables(weights, self.width()) } else { vec![weights] };
@@ -228,6 +229,7 @@ impl DsSoftmax {
 }
 
 impl BaseConfig for Config {
+    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs, AddedSolver::Pcg];
     const HAS_BOOLEAN_BIAS: bool = true;
 
     fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
@@ -235,12 +237,11 @@ impl BaseConfig for Config {
     }
 }
 
-impl Build<DsSoftmax> for ModelSettings {
+impl Build<DsSoftmax> for Extended<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        let ModelSettings { linear, is_pcg } = self;
-        let bias =
-            if linear.is_bias_auto && !linear.is_legacy { Bias::Auto } else { linear.base.bias.into() };
-        let (config, shape) = (&Config { bias: bias.is_enabled(), ..linear.base.clone() }, context.shape);
+        let is_pcg_requested = self.added_solver == Some(AddedSolver::Pcg);
+        let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
+        let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.passes) {
@@ -251,12 +252,12 @@ impl Build<DsSoftmax> for ModelSettings {
         }
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
-        let objective = linear.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
-        let is_auto = config.solver == Solver::Auto && !is_pcg;
-        let plbfgs = linear.select(objective, is_auto, context)?.map(Plbfgs::transposed);
-        let uses_pcg = *is_pcg;
+        let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
+        let is_auto = config.solver == Solver::Auto && !is_pcg_requested;
+        let plbfgs = self.select(objective, is_auto, context)?.map(Plbfgs::transposed);
+        let uses_pcg = is_pcg_requested || (is_auto && self.prefers_rotating_pcg(&objective, context));
         let has_newton_tables = match config.solver {
-            Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !linear.is_legacy) => false,
+            Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy()) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };
@@ -278,6 +279,8 @@ impl Build<DsSoftmax> for ModelSettings {
             isa: isa::level(),
             plbfgs,
             uses_pcg,
+            // `auto` must return a trained model after any number of epochs, so it starts one lap earlier.
+            pcg_init_laps: if is_pcg_requested { 1 } else { 2 },
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
@@ -299,11 +302,15 @@ impl Algorithm for DsSoftmax {
     type Local = Local;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        ModelSettings { linear: Extended::from(config), is_pcg: false }.build(context)
+        Extended::from(config).build(context)
     }
 
-    fn epochs_per_update(&self) -> usize {
-        if self.uses_pcg { 2 } else { 1 }
+    fn changes_model(&self, epoch: usize) -> bool {
+        !self.uses_pcg || (epoch + self.pcg_init_laps).is_multiple_of(2)
+    }
+
+    fn needs_merged_tables(&self) -> bool {
+        self.uses_pcg
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
@@ -356,7 +363,7 @@ impl Algorithm for DsSoftmax {
             return Ok(());
         }
         if self.uses_pcg {
-            return self.pcg_visit(unit, unit.epoch + 1, params, local);
+            return self.pcg_visit(unit, unit.epoch + self.pcg_init_laps, params, local);
         }
         if self.uses_newton(unit) {
             return self.problem().evaluate(unit, params, sums);

@@ -6,6 +6,7 @@ use crate::Sums;
 use crate::algorithm::{Algorithm, LaneBlocks, Measured, Plan, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
+use crate::sharding::{ShardGroup, Sharded};
 use crate::table::Params;
 use crate::{Error, Result};
 use std::any::Any;
@@ -33,8 +34,10 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn model(&self) -> Model;
     /// Returns the plan from the algorithm's constructor.
     fn plan(&self) -> &Plan;
-    /// Calls [`Algorithm::epochs_per_update`].
-    fn epochs_per_update(&self) -> usize;
+    /// Calls [`Algorithm::changes_model`].
+    fn changes_model(&self, epoch: usize) -> bool;
+    /// Calls [`Algorithm::needs_merged_tables`].
+    fn needs_merged_tables(&self) -> bool;
     /// Calls [`Algorithm::survey`].
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize>;
     /// Calls [`Algorithm::arrange`].
@@ -47,8 +50,18 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()>;
     /// Calls [`Algorithm::scheduled`].
     fn scheduled(&self) -> Option<Box<dyn Scheduled<LocalState> + '_>>;
+    /// Calls [`Algorithm::sharded`].
+    fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>>;
     /// Calls [`Algorithm::measure`].
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
+    /// Calls [`Algorithm::sampling_period`].
+    fn sampling_period(&self) -> usize;
+    /// Calls [`Algorithm::measure_sample`].
+    fn measure_sample(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
+    /// Calls [`Algorithm::measures_rows`].
+    fn measures_rows(&self) -> bool;
+    /// Calls [`Algorithm::measure_rows`].
+    fn measure_rows(&self, params: &Params, sums: &mut Sums);
     /// Calls [`Algorithm::metrics`].
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
     /// Calls [`Algorithm::predict`].
@@ -110,8 +123,12 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         &self.plan
     }
 
-    fn epochs_per_update(&self) -> usize {
-        self.algorithm.epochs_per_update()
+    fn changes_model(&self, epoch: usize) -> bool {
+        self.algorithm.changes_model(epoch)
+    }
+
+    fn needs_merged_tables(&self) -> bool {
+        self.algorithm.needs_merged_tables()
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
@@ -141,8 +158,28 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
             .map(|model| Box::new(ErasedScheduled(model)) as Box<dyn Scheduled<LocalState>>)
     }
 
+    fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>> {
+        self.algorithm.sharded().map(|solver| Box::new(ErasedSharded(solver)) as Box<dyn Sharded<LocalState>>)
+    }
+
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
         self.algorithm.measure(unit, params, local.map(LocalState::get), sums);
+    }
+
+    fn sampling_period(&self) -> usize {
+        self.algorithm.sampling_period()
+    }
+
+    fn measure_sample(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
+        self.algorithm.measure_sample(unit, params, local.map(LocalState::get), sums);
+    }
+
+    fn measures_rows(&self) -> bool {
+        self.algorithm.measures_rows()
+    }
+
+    fn measure_rows(&self, params: &Params, sums: &mut Sums) {
+        self.algorithm.measure_rows(params, sums);
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
@@ -165,6 +202,20 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     fn deserialize_local(&self, bytes: &[u8]) -> Option<Option<LocalState>> {
         let local: Option<A::Local> = postcard::from_bytes(bytes).ok()?;
         Some(local.map(LocalState::new))
+    }
+}
+
+/// An adapter that erases the local state type of a [`Sharded`] solver.
+struct ErasedSharded<'a, L>(&'a dyn Sharded<L>);
+
+impl<L: Send + 'static> Sharded<LocalState> for ErasedSharded<'_, L> {
+    fn epoch(&self, group: &mut ShardGroup, locals: &mut [Vec<&mut LocalState>]) -> Result<()> {
+        let lanes = locals.iter_mut().map(|lane| lane.iter_mut().map(|local| local.get_mut()).collect());
+        self.0.epoch(group, &mut lanes.collect::<Vec<_>>())
+    }
+
+    fn weights(&self, first: &LocalState, owned: &mut [f32], trailing: &mut [f32]) {
+        self.0.weights(first.get(), owned, trailing);
     }
 }
 

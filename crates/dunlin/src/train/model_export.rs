@@ -2,6 +2,7 @@
 
 use super::early_stopping::BestModel;
 use super::lane_state::LaneSerializer;
+use super::sharded_epochs::gather_weights;
 use super::state::TrainingState;
 use crate::strategy::GatherTarget;
 use crate::table::io::{self, TablesFile};
@@ -26,6 +27,7 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
         None => {
             // The strategy gathers the rotating tables.
             gather_example_rows(state)?;
+            complete_tables(state)?;
             let clock = state.clock_of(state.position) + state.evaluation_clocks;
             state.strategy.meet(state.comm, &mut state.params, clock, GatherTarget::Rank0)?;
         }
@@ -34,6 +36,17 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
         0 => state.observer.finished(Some(&state.params), state.source),
         _ => Ok(()),
     }
+}
+
+/// Completes the tables on rank 0 that synchronization points leave incomplete because evaluation does not need
+/// them. Partitioned tables stay partitioned.
+///
+/// # Blocking
+/// Waits for all workers.
+pub(super) fn complete_tables(state: &mut TrainingState) -> Result<()> {
+    let clock = state.slowest_clock();
+    state.strategy.assemble(state.comm, &mut state.params, clock)?;
+    gather_weights(state)
 }
 
 /// Gathers and serializes the current model. Returns it on rank 0, unless the observer does not want a model.
@@ -45,6 +58,7 @@ pub(super) fn snapshot_tables(state: &mut TrainingState) -> Result<Option<Vec<u8
         return Ok(None);
     }
     gather_example_rows(state)?;
+    complete_tables(state)?;
     let is_partitioned = state.is_partitioned();
     if is_partitioned {
         let clock = state.clock_of(state.position) + state.evaluation_clocks;

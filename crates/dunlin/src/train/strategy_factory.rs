@@ -78,7 +78,7 @@ fn make_strategy(state: &mut TrainingState) -> Result<Box<dyn Strategy>> {
             Scheduled::new(&state.params, plan, run.workers, &state.clocks, partials, run.seed, clocks);
         return Ok(Box::new(strategy.with_exchange(model.exchange())));
     }
-    if run.lanes == 1 {
+    if run.lanes == 1 || state.algorithm.sharded().is_some() {
         return Ok(Box::new(Solo::default()));
     }
     let clock = state.clocks.clocks[0];
@@ -190,11 +190,15 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
     if run.strategy == StrategySpec::Rotation {
         let has_backpressure = state.comm.locality() != Locality::Threads;
         let rotation = Rotation::new(params, &state.clocks, row_blocks, clock, partitioned)?;
+        let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
+        let rotation = rotation.with_deferred_assembly(state.algorithm.measures_rows() && !has_held_out);
         return Ok(Box::new(rotation.with_backpressure(has_backpressure).with_sparse_transfer(usage)));
     }
     let interleaves = state.algorithm.model().interleaves_passes;
     let rotation =
         AsyncRotation::new(params, run, &state.clocks, row_blocks, interleaves, script, partitioned)?;
+    let rotation =
+        if state.algorithm.needs_merged_tables() { rotation.waiting_for_merges() } else { rotation };
     Ok(Box::new(rotation.with_sparse_transfer(usage)))
 }
 

@@ -359,7 +359,8 @@ impl<'a> Worker<'a> {
     /// Exchanges the status of all workers.
     fn gather_status(&mut self) -> Result<ClusterStatus> {
         let state = &mut self.state;
-        let report = self.migrator.total_report(state.strategy.report());
+        let mut report = self.migrator.total_report(state.strategy.report());
+        report.blocked_seconds += state.sharding.blocked_seconds;
         let lane_loads = self.migrator.lane_loads(state);
         let is_checkpoint_due =
             self.checkpointer.is_due(state.comm, state.position, state.position.clock == 0);
@@ -395,7 +396,7 @@ impl<'a> Worker<'a> {
     /// [`Measured`](crate::algorithm::Measured).
     fn evaluate_and_report(&mut self, status: ClusterStatus) -> Result<Option<bool>> {
         let start = self.state.comm.now();
-        let evaluation = evaluate(&mut self.state, &self.stop_protocol)?;
+        let evaluation = self.evaluator.evaluate(&mut self.state, &self.stop_protocol)?;
         let duration = self.state.comm.now().since(start).as_secs_f64();
         self.checkpointer.record_evaluation(duration);
         self.state.position.evaluation_seconds += duration;
@@ -464,14 +465,14 @@ impl<'a> Worker<'a> {
         self.stop_protocol.close();
         self.checkpointer.wait(self.state.comm, self.state.observer)?;
         // Reuse the last evaluation, since nothing has changed. There is none if a resumed run was already
-        // finished.
-        let Evaluation { metrics: last_metrics, converged } = match self.evaluator.take_latest() {
+        // finished, or if the run was stopped after an estimate.
+        let Evaluation { metrics: last_metrics, converged, .. } = match self.evaluator.take_latest() {
             Some(evaluation) => evaluation,
             None => evaluate(&mut self.state, &self.stop_protocol)?,
         };
         let retained = self.early_stopping.take_best_model();
         let best = retained.as_ref().and_then(|retained| retained.best.clone());
-        let metrics = best.as_ref().map_or(last_metrics, |best| best.metrics.clone());
+        let metrics = best.as_ref().map_or(last_metrics, Best::best_metrics);
         let kept_by = best.map(|Best { epochs, metric, .. }| KeptBy { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;

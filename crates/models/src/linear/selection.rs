@@ -2,7 +2,7 @@
 //! less memory.
 
 use super::plbfgs::{Loss, Objective, Plbfgs};
-use super::settings::{Extended, Standardize};
+use super::settings::{AddedSolver, Extended, Standardize};
 use super::{Bias, quasi_newton};
 use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, ScaleSensitivity};
@@ -17,6 +17,14 @@ const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
 const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
 /// Sparse rows with more nonzeros than this are assumed to be images rather than tabular data.
 const MAX_TABLE_NONZEROS: usize = 128;
+
+/// With fewer features, the vectors of `plbfgs` are cheap to replicate, and its dense block covers more of them.
+const MIN_SHARDED_FEATURES: usize = 1 << 15;
+/// Longer rows can have more correlated features than the dense block of the sharded solver holds.
+const MAX_SHARDED_NONZEROS: usize = 256;
+
+/// Up to this number of weights, the working memory of `pcg` for `ds-softmax` is at most 40 MB.
+const MAX_SMALL_MODEL_WEIGHTS: usize = 1 << 21;
 
 /// Returns the mean of C ‖x‖² over the rows.
 fn condition(c: f64, shape: &Shape) -> f64 {
@@ -37,7 +45,7 @@ impl<C> Extended<C> {
 
     fn standardize_with(&self, bias: Bias) -> Standardize {
         match self.standardize {
-            Standardize::Auto if self.is_legacy || !self.is_c_auto || bias != Bias::Auto => {
+            Standardize::Auto if self.is_legacy() || !self.is_c_auto || bias != Bias::Auto => {
                 Standardize::Never
             }
             choice => choice,
@@ -49,6 +57,43 @@ impl<C> Extended<C> {
         if is_solver_auto && self.standardize_with(bias) != Standardize::Never {
             options.units = ScaleSensitivity::NoMatter;
         }
+    }
+
+    /// Returns whether `logistic` uses `pcg`, which `auto` prefers to `plbfgs` for many features and short rows.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if `pcg` is requested where it cannot run.
+    pub(crate) fn selects_sharded(
+        &self,
+        objective: &Objective,
+        is_solver_auto: bool,
+        context: &TrainingContext,
+    ) -> Result<bool> {
+        let is_synchronous = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
+        let (is_supported, shape) = (is_synchronous && !objective.is_l1, context.shape);
+        match self.added_solver {
+            Some(AddedSolver::Pcg) if !is_supported => Err(Error::Usage(format!(
+                "{}: solver=pcg needs penalty=l2 and --strategy allreduce or bsp; use solver=auto otherwise",
+                objective.model
+            ))),
+            Some(solver) => Ok(solver == AddedSolver::Pcg),
+            None => {
+                let per_row = shape.entries / shape.rows.max(1);
+                let is_wide = shape.columns >= MIN_SHARDED_FEATURES && per_row <= MAX_SHARDED_NONZEROS;
+                let is_faster =
+                    per_row < shape.rows && (context.lanes > 1 || !has_better_solver(objective, context));
+                Ok(self.rules >= 3 && is_solver_auto && is_supported && is_wide && is_faster)
+            }
+        }
+    }
+
+    /// Returns whether `auto` uses `pcg` for `ds-softmax`. Its working memory is five values per weight, and that
+    /// of dual ascent is one per row and class. Large models keep dual ascent where it needs less.
+    pub(crate) fn prefers_rotating_pcg(&self, objective: &Objective, context: &TrainingContext) -> bool {
+        let (inputs, outputs) = objective.dimensions(context.shape);
+        let fits =
+            inputs.saturating_mul(outputs) <= MAX_SMALL_MODEL_WEIGHTS || 5 * inputs <= context.shape.rows;
+        self.rules >= 3 && context.lanes > 1 && fits
     }
 
     /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among
@@ -64,11 +109,12 @@ impl<C> Extended<C> {
         context: &TrainingContext,
     ) -> Result<Option<Plbfgs>> {
         let fail = |text: String| Err(Error::Usage(format!("{}: {text}", objective.model)));
-        let is_required = self.is_plbfgs || self.standardize == Standardize::Always;
+        let is_required =
+            self.added_solver == Some(AddedSolver::Plbfgs) || self.standardize == Standardize::Always;
         if is_required && !is_solver_auto {
             return fail("standardise=true needs solver=plbfgs or solver=auto".into());
         }
-        if !is_required && (self.is_legacy || !is_solver_auto) {
+        if !is_required && (self.is_legacy() || !is_solver_auto) {
             return Ok(None);
         }
         let (situation, fix, fallback) = match context.strategy {

@@ -18,10 +18,14 @@ pub(crate) const STANDARDIZE: Setting = setting(
 
 pub(crate) const AUTO_RULES: Setting = setting(
     "auto_rules",
-    "1 or 2",
-    "version of the rules that resolve auto; runs stored with version 1 keep their solver and intercept",
+    "1, 2 or 3",
+    "version of the rules that resolve auto; stored runs keep their version, and with it their solver and intercept",
 )
 .before("1");
+
+/// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, and version 3
+/// added `pcg`.
+const LATEST_RULES: u8 = 3;
 
 /// Whether the penalty applies to the weights of standardized features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,12 +36,31 @@ pub(crate) enum Standardize {
     Never,
 }
 
+/// A solver that the public `Solver` enums have no variant for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AddedSolver {
+    Plbfgs,
+    Pcg,
+}
+
+impl AddedSolver {
+    /// Returns the value of the `solver` setting.
+    fn name(self) -> &'static str {
+        match self {
+            AddedSolver::Plbfgs => "plbfgs",
+            AddedSolver::Pcg => "pcg",
+        }
+    }
+}
+
 /// The public `Config` of a linear classifier.
 pub(crate) trait BaseConfig: Settings {
+    /// The solvers that the model offers besides those of its `Solver` enum.
+    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs];
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
 
-    /// Updates the read options that [`Settings::reading`] has set, for runs with `auto_rules=2`.
+    /// Updates the read options that [`Settings::reading`] has set, unless `auto_rules` is 1.
     fn extend_reading(settings: &Extended<Self>, options: &mut ReadOptions);
 }
 
@@ -47,27 +70,27 @@ pub(crate) struct Extended<C> {
     pub(crate) base: C,
     /// Whether `c=auto` is set. `base` then holds the default.
     pub(crate) is_c_auto: bool,
-    /// Whether `solver=plbfgs` is set. `base` then holds `auto`.
-    pub(crate) is_plbfgs: bool,
+    /// The solver, if `base` cannot name it. `base` then holds `auto`.
+    pub(crate) added_solver: Option<AddedSolver>,
     /// Whether `bias=auto` is set for a boolean `bias`. `base` then holds the default.
     pub(crate) is_bias_auto: bool,
     pub(crate) standardize: Standardize,
-    /// Whether `auto_rules=1` is set, which keeps the solver selection of earlier releases.
-    pub(crate) is_legacy: bool,
+    /// The value of `auto_rules`.
+    pub(crate) rules: u8,
+}
+
+impl<C> Extended<C> {
+    /// Returns whether the solver selection is that of earlier releases.
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.rules == 1
+    }
 }
 
 /// A plain `Config` keeps the solver and table layout that it was released with.
 impl<C: Clone> From<&C> for Extended<C> {
     fn from(base: &C) -> Extended<C> {
         let (base, standardize) = (base.clone(), Standardize::Auto);
-        Extended {
-            base,
-            is_c_auto: false,
-            is_plbfgs: false,
-            is_bias_auto: false,
-            standardize,
-            is_legacy: true,
-        }
+        Extended { base, is_c_auto: false, added_solver: None, is_bias_auto: false, standardize, rules: 1 }
     }
 }
 
@@ -76,7 +99,7 @@ impl<C: BaseConfig> Default for Extended<C> {
         Extended {
             is_c_auto: true,
             is_bias_auto: C::HAS_BOOLEAN_BIAS,
-            is_legacy: false,
+            rules: LATEST_RULES,
             ..Extended::from(&C::default())
         }
     }
@@ -85,7 +108,7 @@ impl<C: BaseConfig> Default for Extended<C> {
 impl<C: BaseConfig> Settings for Extended<C> {
     fn reading(&self, options: &mut ReadOptions) {
         self.base.reading(options);
-        if !self.is_legacy {
+        if !self.is_legacy() {
             C::extend_reading(self, options);
         }
     }
@@ -94,19 +117,18 @@ impl<C: BaseConfig> Settings for Extended<C> {
 impl<C: BaseConfig> Serialize for Extended<C> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serde_json::to_value(&self.base).map_err(ser::Error::custom)?;
-        let extra = [
-            (self.is_c_auto, "c", "auto"),
-            (self.is_plbfgs, "solver", "plbfgs"),
-            (self.is_bias_auto, "bias", "auto"),
-        ];
+        let extra = [(self.is_c_auto, "c", "auto"), (self.is_bias_auto, "bias", "auto")];
         for (_, name, value) in extra.into_iter().filter(|(is_set, ..)| *is_set) {
             fields[name] = value.into();
+        }
+        if let Some(solver) = self.added_solver {
+            fields["solver"] = solver.name().into();
         }
         fields[STANDARDIZE.name] = match self.standardize {
             Standardize::Auto => "auto".into(),
             choice => (choice == Standardize::Always).into(),
         };
-        fields[AUTO_RULES.name] = if self.is_legacy { 1 } else { 2 }.into();
+        fields[AUTO_RULES.name] = self.rules.into();
         fields.serialize(serializer)
     }
 }
@@ -123,17 +145,17 @@ impl<'de, C: BaseConfig> Deserialize<'de> for Extended<C> {
             _ => Standardize::Auto,
         };
         // Runs stored before `auto_rules` existed lack it, so a missing value means version 1.
-        let is_legacy = match fields.remove(AUTO_RULES.name) {
-            Some(value) if value == 2 => false,
-            Some(value) if value != 1 => return Err(invalid(AUTO_RULES, value)),
-            _ => true,
+        let rules = fields.remove(AUTO_RULES.name).unwrap_or(1.into());
+        let Some(rules) = (1..=LATEST_RULES).find(|version| rules == *version) else {
+            return Err(invalid(AUTO_RULES, rules));
         };
         let mut take = |name: &str, value: &str| {
             fields.get(name).is_some_and(|given| given == value) && fields.remove(name).is_some()
         };
-        let (is_c_auto, is_plbfgs) = (take("c", "auto"), take("solver", "plbfgs"));
+        let is_c_auto = take("c", "auto");
+        let added_solver = C::ADDED_SOLVERS.iter().copied().find(|solver| take("solver", solver.name()));
         let is_bias_auto = C::HAS_BOOLEAN_BIAS && take("bias", "auto");
         let base = serde_json::from_value(Value::Object(fields)).map_err(de::Error::custom)?;
-        Ok(Extended { base, is_c_auto, is_plbfgs, is_bias_auto, standardize, is_legacy })
+        Ok(Extended { base, is_c_auto, added_solver, is_bias_auto, standardize, rules })
     }
 }

@@ -1,7 +1,9 @@
 //! Tests of conjugate gradients against scikit-learn and full-batch L-BFGS, and with the engine's features.
 
 use super::line_search::{Line, Search};
-use crate::ds_softmax::WEIGHTS;
+use crate::ds_softmax::{Config, WEIGHTS};
+use crate::linear::settings::Extended;
+use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{HoldOut, Scratch, hold_out, read, read_to_disk};
 use dunlin::model::SavedModel;
@@ -114,6 +116,28 @@ fn epochs_do_not_depend_on_the_lanes() {
 }
 
 #[test]
+fn auto_runs_pcg_one_lap_ahead_and_older_rules_keep_dual_ascent() {
+    let trained = |epochs, settings: &[(&str, &str)]| {
+        let mut run = configure("ds-softmax", MANY_CLASSES, 2, settings);
+        run.stop.epochs = epochs;
+        weights(&train(&run).model)
+    };
+    assert_eq!(trained(1, &[]), trained(2, &[("solver", "pcg")]));
+    assert_eq!(trained(1, &[("auto_rules", "2")]), trained(1, &[("solver", "dual")]));
+}
+
+#[test]
+fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
+    let run = configure("ds-softmax", MANY_CLASSES, 2, &[]);
+    let shape = dunlin::Shape { columns: 100_000, ..load(&run).shape().clone() };
+    for (rows, uses_pcg) in [(400_000, false), (600_000, true)] {
+        let shape = dunlin::Shape { rows, ..shape.clone() };
+        let context = TrainingContext { lanes: 2, ..TrainingContext::alone(StrategyKind::Rotation, &shape) };
+        assert_eq!(Extended::<Config>::default().build(&context).unwrap().0.uses_pcg, uses_pcg);
+    }
+}
+
+#[test]
 fn reaches_a_tight_tolerance_with_several_blocks_per_lane_and_either_rotation() {
     let optimum = many_classes_optimum("true");
     for (strategy, lanes) in [("rotation", 1), ("rotation", 3), ("rotation:async", 3)] {
@@ -168,6 +192,19 @@ fn resumes_under_the_other_rotation() {
         (run.strategy, run.resume, run.stop.epochs) = (after.parse().unwrap(), true, 16);
         train(&run).assert_converged(optimum, 1e-3);
     }
+}
+
+/// Without evaluations between them, fast lanes reach the next lap before the slow one has sent its sums.
+#[test]
+fn asynchronous_lanes_wait_for_the_sums_of_the_previous_lap() {
+    let mut run = configure("ds-softmax", MANY_CLASSES, 3, &[("solver", "pcg")]);
+    (run.stop.epochs, run.eval_every) = (8, 8);
+    let expected = train(&run).outcome.metrics["train_objective"];
+    let (strategy, slow) = ("rotation:async".parse().unwrap(), vec![Slow::Rank { rank: 1, factor: 3.0 }]);
+    let run = Run { workers: 3, strategy, slow, compute_ns: 1e5, ..run };
+    let outcome = crate::train(&Cluster::Sim(SimConfig::new(3, 1)), &run, &load(&run)).unwrap();
+    let found = outcome.metrics["train_objective"];
+    assert!((found / expected - 1.0).abs() < 1e-5, "got {found}, expected {expected}");
 }
 
 #[test]
