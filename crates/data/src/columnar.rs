@@ -4,7 +4,6 @@
 //! rules apply as for CSV. Only the required columns are read: user, item and rating for ratings, and all
 //! columns except those in `--ignore` for features.
 
-#[cfg(feature = "parquet")]
 mod to_csv;
 
 use super::{Data, ReadOptions, storage};
@@ -28,16 +27,7 @@ pub(crate) fn open(
     if !is_columnar(first)? {
         return Ok(None);
     }
-    #[cfg(feature = "parquet")]
-    return to_csv::open(files, options, reference).map(Some);
-    #[cfg(not(feature = "parquet"))]
-    {
-        let _ = (options, reference);
-        Err(Error::Data(format!(
-            "{first}: cannot read a Parquet or Arrow file, because this build lacks the parquet feature; reinstall \
-             with `cargo install ... --features parquet`, or save the file as CSV"
-        )))
-    }
+    to_csv::open(files, options, reference).map(Some)
 }
 
 /// Returns whether `name` is a Parquet or Arrow file.

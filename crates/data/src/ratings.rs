@@ -29,7 +29,6 @@ use super::reader::{Loaded, Purpose, Reader};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, assign_to_training_blocks, into_blocks};
 pub(crate) use columns::RatingsEvidence;
-#[cfg(feature = "parquet")]
 pub(crate) use columns::find_named_columns;
 use columns::{ABSENT, ColumnPositions};
 use dunlin_error::{Error, Result};

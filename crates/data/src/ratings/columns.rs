@@ -212,7 +212,6 @@ pub(super) fn classify(dialect: &Dialect, rows: &[Row]) -> RatingsEvidence {
 
 /// Returns the positions of the user, the item and the rating if `options` or the column names identify all
 /// three.
-#[cfg(feature = "parquet")]
 pub(crate) fn find_named_columns(names: &[String], options: &ReadOptions) -> Option<[usize; 3]> {
     let requested = requested_columns("", names, options).ok()?;
     let [user, item, rating, _] = assign_roles_by_name(names, requested);
