@@ -14,7 +14,7 @@
 
 use super::cholesky::row_start;
 use crate::kernel::Rows;
-use dunlin_math::isa::{Isa, Kernel, run_at};
+use dunlin_math::isa::Kernel;
 
 /// A smooth loss function of one row's scores.
 pub(crate) trait Loss: Copy {
@@ -75,34 +75,30 @@ pub(super) fn group_width(columns: usize) -> usize {
     }
 }
 
-/// A pass over groups of `W` columns. Each width is a kernel of its own, because compilation time grows faster
-/// than the length of a function.
-struct FixedPass<'a, L, const W: usize>(Pass<'a, L>);
-
-impl<L: Loss, const W: usize> Kernel for FixedPass<'_, L, W> {
+impl<L: Loss> Kernel for Pass<'_, L> {
+    /// The loss.
     type Out = f64;
 
     #[inline(always)]
     fn run(self) -> f64 {
-        let mut pass = self.0;
-        let groups = pass.columns.div_ceil(W);
-        match pass.rows.is_mostly_dense(pass.size) {
-            true => pass.run_dense::<W>(groups),
-            false => pass.run_sparse::<W>(groups),
+        match group_width(self.columns) {
+            _ if L::IS_SINGLE_COLUMN => self.run_with_width::<1>(),
+            1 => self.run_with_width::<1>(),
+            2 => self.run_with_width::<2>(),
+            4 => self.run_with_width::<4>(),
+            12 => self.run_with_width::<12>(),
+            _ => self.run_with_width::<8>(),
         }
     }
 }
 
 impl<L: Loss> Pass<'_, L> {
-    /// Runs the pass with the instruction set `isa` and returns the loss.
-    pub(super) fn run(self, isa: Isa) -> f64 {
-        match group_width(self.columns) {
-            _ if L::IS_SINGLE_COLUMN => run_at(isa, FixedPass::<L, 1>(self)),
-            1 => run_at(isa, FixedPass::<L, 1>(self)),
-            2 => run_at(isa, FixedPass::<L, 2>(self)),
-            4 => run_at(isa, FixedPass::<L, 4>(self)),
-            12 => run_at(isa, FixedPass::<L, 12>(self)),
-            _ => run_at(isa, FixedPass::<L, 8>(self)),
+    #[inline(always)]
+    fn run_with_width<const W: usize>(mut self) -> f64 {
+        let groups = self.columns.div_ceil(W);
+        match self.rows.is_mostly_dense(self.size) {
+            true => self.run_dense::<W>(groups),
+            false => self.run_sparse::<W>(groups),
         }
     }
 

@@ -235,7 +235,7 @@ impl<L: Loss> Problem<L> {
             gradient: &mut sum,
             curvature: curvature.as_deref_mut(),
         };
-        let loss = pass.run(self.isa);
+        let loss = run_at(self.isa, pass);
         if !loss.is_finite() && state.evaluations == 0.0 {
             return Err(self.diverged(&format!("the loss of block {} is {loss}", unit.block.id)));
         }
