@@ -59,6 +59,12 @@ impl Contents {
         }
     }
 
+    /// Returns the contents as one record; see [`Contents::with_records`].
+    pub(crate) fn to_record(&self) -> Result<Vec<u32>> {
+        let lengths = self.array_lengths()?;
+        Ok([&[&lengths[..]], &self.arrays()?[..]].concat().concat())
+    }
+
     /// Returns contents with this layout and the rows in `records`. Each record holds the
     /// [`array_lengths`](Contents::array_lengths) of consecutive rows, followed by their arrays. Returns `None` if a
     /// record is truncated.

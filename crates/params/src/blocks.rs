@@ -2,7 +2,9 @@
 //!
 //! Serialization visits every element, so these functions instantiate it here, where it is optimized for speed.
 
-use dunlin_data::Block;
+use dunlin_data::{Block, Contents};
+use std::hash::Hasher;
+use twox_hash::XxHash3_64;
 
 /// Serializes `block` with postcard.
 ///
@@ -18,4 +20,58 @@ pub fn serialize(block: &Block) -> postcard::Result<Vec<u8>> {
 /// Returns an error if `bytes` is not a serialized block.
 pub fn deserialize(bytes: &[u8]) -> postcard::Result<Block> {
     postcard::from_bytes(bytes)
+}
+
+/// Returns the checksum of serialized data.
+#[inline(never)]
+pub fn checksum(bytes: &[u8]) -> u64 {
+    XxHash3_64::oneshot(bytes)
+}
+
+/// A hasher for a sequence of blocks.
+#[derive(Default)]
+pub struct BlockHasher {
+    hasher: XxHash3_64,
+    /// The buffer is reused, because allocating it costs more than filling it.
+    bytes: Vec<u8>,
+}
+
+impl BlockHasher {
+    /// Appends `block` to the sequence.
+    pub fn write(&mut self, block: &Block) {
+        self.bytes.clear();
+        self.bytes = serialize_for_hashing(block, std::mem::take(&mut self.bytes)).unwrap_or_default();
+        self.hasher.write(&self.bytes);
+    }
+
+    /// Returns the hash of the sequence.
+    pub fn finish(&self) -> u64 {
+        self.hasher.finish()
+    }
+}
+
+/// Serializes a block with postcard, omitting the trailing zero that encodes an empty weight list.
+/// Checkpoints written before sample weights were added therefore keep valid fingerprints.
+fn serialize_for_hashing(block: &Block, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
+    let serialize_rows = |contents: &Contents, bytes: Vec<u8>| {
+        let mut bytes = postcard::to_extend(contents, bytes)?;
+        let is_unweighted = match contents {
+            Contents::Dense(rows) => rows.weights.is_empty(),
+            Contents::Sparse(rows) => rows.weights.is_empty(),
+            _ => false,
+        };
+        if is_unweighted {
+            bytes.pop();
+        }
+        Ok(bytes)
+    };
+    let bytes = postcard::to_extend(&(block.id, block.first_row, block.end_row), bytes)?;
+    match &block.contents {
+        Contents::Pairs(pairs) => {
+            let variant: u32 = 4; // The variant index of `Contents::Pairs`.
+            let bytes = serialize_rows(&pairs.rows, postcard::to_extend(&variant, bytes)?)?;
+            postcard::to_extend(&(&pairs.pairs, &pairs.similar), bytes)
+        }
+        contents => serialize_rows(contents, bytes),
+    }
 }

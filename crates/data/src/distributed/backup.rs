@@ -47,10 +47,7 @@ impl Copies {
         while !own.is_empty() || !partner.is_empty() {
             if let Some(index) = own.next() {
                 let block = part.block(index)?;
-                let record = [&[&block.contents.array_lengths()?[..]], &block.contents.arrays()?[..]]
-                    .concat()
-                    .concat();
-                transport.send(to, cast_slice(&record))?;
+                transport.send(to, cast_slice(&block.contents.to_record()?))?;
                 match part.store {
                     Some(_) => copies.locations[index] = Some((0, index)),
                     None => copies.write(0, index, &block),

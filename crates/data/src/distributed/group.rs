@@ -1,5 +1,7 @@
 //! Collective operations among the ranks that load a dataset.
 
+use crate::Block;
+use bytemuck::{cast_slice, pod_collect_to_vec};
 use dunlin_error::{Error, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -181,6 +183,18 @@ impl<'a> Group<'a> {
             self.broadcast_bytes(root, encode(&value)?)?;
         }
         Ok(value)
+    }
+
+    /// Returns, on all ranks, the `block` of rank `root`. The other ranks pass its stub.
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails.
+    pub fn broadcast_block(self, root: usize, block: &Block) -> Result<Block> {
+        let record = if self.rank() == root { block.contents.to_record()? } else { Vec::new() };
+        let bytes = self.broadcast_bytes(root, cast_slice(&record).to_vec())?;
+        let contents =
+            block.contents.with_records(&pod_collect_to_vec(&bytes)).ok_or_else(malformed_message)?;
+        Ok(Block { contents, ..*block })
     }
 
     /// Broadcasts along a binomial tree.

@@ -194,17 +194,19 @@ impl BlockPool {
             return self.for_each_block(range, visit);
         }
         let owners = group.block_owners(self.blocks());
-        for index in range {
-            let mut local = None;
-            self.for_each_block(index..index + 1, &mut |block| {
-                local = Some(block.clone());
-                ControlFlow::Continue(())
-            })?;
-            if visit(&group.broadcast(owners[index], local)?).is_break() {
-                break;
+        let (mut owners, mut result) = (owners[range.clone()].iter(), Ok(()));
+        self.for_each_block(range, &mut |block| match owners
+            .next()
+            .map(|owner| group.broadcast_block(*owner, block))
+        {
+            Some(Ok(block)) => visit(&block),
+            Some(Err(error)) => {
+                result = Err(error);
+                ControlFlow::Break(())
             }
-        }
-        Ok(())
+            None => ControlFlow::Break(()),
+        })?;
+        result
     }
 
     /// Runs [`Algorithm::survey`](crate::Algorithm::survey) over all training blocks.

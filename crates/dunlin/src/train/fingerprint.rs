@@ -7,7 +7,7 @@
 use crate::Result;
 use crate::data::distributed::{Group, Part};
 use crate::data::{Block, Contents};
-use std::hash::Hasher;
+use dunlin_params::blocks::{BlockHasher, checksum};
 
 /// The start of a blockwise fingerprint.
 const BLOCKWISE_PREFIX: &str = "blocks-";
@@ -25,45 +25,14 @@ pub(super) fn is_blockwise(train: &Part, earlier: Option<&str>) -> bool {
 pub(super) fn blockwise_fingerprint(train: &Part, group: Group) -> Result<String> {
     let local = group.local_blocks(train.data.blocks.len()).map(|index| train.block(index)?.checksum());
     let checksums: Vec<u64> = group.concat(local.collect::<Result<_>>()?)?;
-    Ok(format!("{BLOCKWISE_PREFIX}{:016x}", twox_hash::XxHash3_64::oneshot(bytemuck::cast_slice(&checksums))))
+    Ok(format!("{BLOCKWISE_PREFIX}{:016x}", checksum(bytemuck::cast_slice(&checksums))))
 }
 
 /// Returns the sequential fingerprint of all blocks that `for_each_block` yields.
 pub(super) fn fingerprint_of(
     for_each_block: impl FnOnce(&mut dyn FnMut(&Block)) -> Result<()>,
 ) -> Result<String> {
-    let (mut hasher, mut bytes) = (twox_hash::XxHash3_64::new(), Vec::new());
-    for_each_block(&mut |block| {
-        bytes.clear();
-        // Reuse the buffer, because allocating it costs more than filling it.
-        bytes = serialize_block(block, std::mem::take(&mut bytes)).unwrap_or_default();
-        hasher.write(&bytes);
-    })?;
+    let mut hasher = BlockHasher::default();
+    for_each_block(&mut |block| hasher.write(block))?;
     Ok(format!("{:016x}", hasher.finish()))
-}
-
-/// Serializes a block with postcard, omitting the trailing zero that encodes an empty weight list.
-/// Checkpoints written before sample weights were added therefore keep valid fingerprints.
-pub(super) fn serialize_block(block: &Block, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
-    let serialize_rows = |contents: &Contents, bytes: Vec<u8>| {
-        let mut bytes = postcard::to_extend(contents, bytes)?;
-        let is_unweighted = match contents {
-            Contents::Dense(rows) => rows.weights.is_empty(),
-            Contents::Sparse(rows) => rows.weights.is_empty(),
-            _ => false,
-        };
-        if is_unweighted {
-            bytes.pop();
-        }
-        Ok(bytes)
-    };
-    let bytes = postcard::to_extend(&(block.id, block.first_row, block.end_row), bytes)?;
-    match &block.contents {
-        Contents::Pairs(pairs) => {
-            let variant: u32 = 4; // The variant index of `Contents::Pairs`.
-            let bytes = serialize_rows(&pairs.rows, postcard::to_extend(&variant, bytes)?)?;
-            postcard::to_extend(&(&pairs.pairs, &pairs.similar), bytes)
-        }
-        contents => serialize_rows(contents, bytes),
-    }
 }

@@ -12,13 +12,13 @@ use super::VALIDATION;
 use crate::data::{Block, Contents, Data, Names, RowPairs, Schema, Shape, for_each_shuffled};
 use crate::train::fingerprint::fingerprint_of;
 use crate::{Error, Result};
+use dunlin_params::blocks;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use twox_hash::XxHash3_64;
 
 /// A prefix that no text file has. The last byte is the format version.
 const MAGIC: [u8; 16] = *b"\0\0dunlin-blocks\x01";
@@ -55,12 +55,12 @@ struct FileWriter {
 }
 
 impl FileWriter {
-    fn write(&mut self, value: &impl Serialize) -> Result<Extent> {
+    fn write(&mut self, serialized: postcard::Result<Vec<u8>>) -> Result<Extent> {
         let serialization_error = |error| Error::Damaged(format!("{}: {error}", self.context));
-        let bytes = postcard::to_stdvec(value).map_err(serialization_error)?;
+        let bytes = serialized.map_err(serialization_error)?;
         self.file.write_all(&bytes).map_err(Error::io(&self.context))?;
         let extent =
-            Extent { offset: self.offset, length: bytes.len() as u64, checksum: XxHash3_64::oneshot(&bytes) };
+            Extent { offset: self.offset, length: bytes.len() as u64, checksum: blocks::checksum(&bytes) };
         self.offset += extent.length;
         Ok(extent)
     }
@@ -85,7 +85,7 @@ pub(in crate::train) fn write(
     let fingerprint = fingerprint_of(|hash| {
         for_each_shuffled(train.blocks, |block| {
             hash(&block);
-            extents.push(writer.write(&block));
+            extents.push(writer.write(blocks::serialize(&block)));
         });
         Ok(())
     })?;
@@ -93,7 +93,9 @@ pub(in crate::train) fn write(
     let mut write_blocks = |data: Option<Data>, id_flag: u32| {
         let blocks =
             data.map(|data| data.blocks.into_iter().map(|block| Block { id: block.id | id_flag, ..block }));
-        blocks.map(|blocks| blocks.map(|block| writer.write(&block)).collect::<Result<_>>()).transpose()
+        blocks
+            .map(|blocks| blocks.map(|block| writer.write(blocks::serialize(&block))).collect::<Result<_>>())
+            .transpose()
     };
     let [test, validation] = held_out;
     let held_out = [write_blocks(test, 0)?, write_blocks(validation, VALIDATION)?];
@@ -107,7 +109,7 @@ pub(in crate::train) fn write(
     };
     let schema =
         serde_json::to_string(schema).map_err(|error| Error::Damaged(format!("{context}: {error}")))?;
-    let Extent { offset, length, checksum } = writer.write(&(header, schema))?;
+    let Extent { offset, length, checksum } = writer.write(postcard::to_stdvec(&(header, schema)))?;
     let footer = [offset, length, checksum].map(u64::to_le_bytes).concat();
     let written = writer.file.write_all(&footer).and_then(|()| writer.file.flush());
     written.map_err(Error::io(context))
@@ -123,17 +125,17 @@ struct BlockFile {
 }
 
 impl BlockFile {
-    fn read<T: for<'a> Deserialize<'a>>(&self, extent: Extent) -> Result<T> {
+    fn read<T>(&self, extent: Extent, deserialize: fn(&[u8]) -> postcard::Result<T>) -> Result<T> {
         let Extent { offset, length, checksum } = extent;
         if offset.checked_add(length).is_none_or(|end| end > self.length) {
             return Err(self.damaged("the file is truncated"));
         }
         let mut bytes = vec![0; length as usize];
         self.file.read_exact_at(&mut bytes, offset).map_err(Error::io(&self.name))?;
-        if XxHash3_64::oneshot(&bytes) != checksum {
+        if blocks::checksum(&bytes) != checksum {
             return Err(self.damaged("checksum mismatch"));
         }
-        postcard::from_bytes(&bytes).map_err(|_| self.damaged("it was written by another version of dunlin"))
+        deserialize(&bytes).map_err(|_| self.damaged("it was written by another version of dunlin"))
     }
 
     #[cold]
@@ -157,7 +159,7 @@ impl BlockRef {
     /// # Errors
     /// Returns [`Error::Io`] if reading fails, or [`Error::Damaged`] if the block is corrupt.
     pub(super) fn load(&self) -> Result<Block> {
-        let block: Block = self.file.read(self.extent)?;
+        let block: Block = self.file.read(self.extent, blocks::deserialize)?;
         match validation_error(&block, &self.shape, self.is_held_out) {
             None => Ok(block),
             Some(fault) => Err(self.file.damaged(&fault)),
@@ -204,12 +206,12 @@ pub(super) fn open(path: &Path) -> Result<Option<OpenedFile>> {
     }
     let [offset, length, checksum] = footer.map(u64::from_le_bytes);
     let extent = Extent { offset, length, checksum };
-    let header = match file.read::<(Header, String)>(extent) {
+    let header = match file.read::<(Header, String)>(extent, |bytes| postcard::from_bytes(bytes)) {
         Ok((header, schema)) => Header {
             schema: serde_json::from_str(&schema).map_err(|_| file.damaged("its schema is invalid"))?,
             ..header
         },
-        Err(_) => file.read(extent)?,
+        Err(_) => file.read(extent, |bytes| postcard::from_bytes(bytes))?,
     };
     let (file, shape) = (Arc::new(file), Arc::new(header.shape.clone()));
     let block_refs = |extents: &Vec<Extent>, is_held_out| {
