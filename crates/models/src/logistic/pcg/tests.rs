@@ -130,7 +130,8 @@ fn servers_and_disk_storage_do_not_change_the_model() {
 #[test]
 fn features_that_only_one_lane_uses_are_not_exchanged() {
     let bytes_per_epoch = |is_shared: bool| {
-        // Each of the two lanes has 20 rows with 2,000 features.
+        // Each row has 100 features, alone or with one other row. The shuffle puts about half of the 20 pairs
+        // on different lanes.
         let is_used = |row: usize, column: usize| {
             column % 20 == row % 20 && column / 2000 == if is_shared { 0 } else { row / 20 }
         };
@@ -151,7 +152,7 @@ fn features_that_only_one_lane_uses_are_not_exchanged() {
     };
     // A shared feature costs 8 bytes for its gradient and 4 for its direction.
     let (disjoint, shared) = (bytes_per_epoch(false), bytes_per_epoch(true));
-    assert!(disjoint < 12_000 && shared > 12 * 2000, "{disjoint} and {shared} bytes");
+    assert!(disjoint < 8_000 && shared > disjoint + 12 * 500, "{disjoint} and {shared} bytes");
 }
 
 #[test]
