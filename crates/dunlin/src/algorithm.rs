@@ -353,18 +353,6 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     #[doc(alias = "evaluate")]
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums);
 
-    /// Returns the number of training samples from which [`Algorithm::measure_sample`] evaluates one, or 1 if the
-    /// model is always evaluated exactly. Models with a convergence test must return 1.
-    fn sampling_period(&self) -> usize {
-        1
-    }
-
-    /// Evaluates a fixed sample of a training block. The engine uses this instead of `measure` for evaluations
-    /// that only report progress, and never for the final metrics or for stop criteria.
-    fn measure_sample(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums) {
-        self.measure(unit, params, local, sums);
-    }
-
     /// Returns whether [`Algorithm::measure_rows`] covers everything that the training metrics need from the
     /// rotating tables. Without held-out data, `rotation` then evaluates the rows where they are, and `measure`
     /// and `metrics` must not read those tables.

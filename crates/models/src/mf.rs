@@ -51,12 +51,6 @@ const CACHED_BYTES: usize = 4 << 20;
 /// applies if the tables fit in [`CACHED_BYTES`]. The second, part of an L2 cache, applies otherwise.
 const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
 
-/// The size of the sample from which progress reports estimate the training metrics. It gives the RMSE a relative
-/// standard error of about 0.3%.
-const SAMPLED_RATINGS: usize = 1 << 16;
-/// Datasets with fewer than this many times the sample size are always evaluated exactly.
-const MIN_SAMPLING_PERIOD: usize = 32;
-
 /// Biased matrix factorization. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct Mf {
@@ -64,8 +58,6 @@ pub struct Mf {
     level: Isa,
     users: usize,
     items: usize,
-    /// Number of training ratings.
-    ratings: usize,
     mean: f32,
     range: (f32, f32),
     /// The rating scale s.
@@ -154,46 +146,6 @@ impl Mf {
         kernel::weighted_squared_norms(self.level, model, table_index, rows.start, &counts)
     }
 
-    /// Adds the errors of `ratings`, which belong to `block`, to `sums`, and for training data also the objective.
-    fn evaluate(
-        &self,
-        block: &Block,
-        ratings: &Ratings,
-        params: &Params,
-        is_training: bool,
-        sums: &mut Sums,
-    ) {
-        let model = self.model(params);
-        let (low, high) = self.range;
-        let (mut clipped, mut squared, mut penalty) = (0.0, 0.0, 0.0);
-        let add_errors = |at: usize, predicted: f32, rating_penalty: f32| {
-            let rating = ratings.ratings[at];
-            let (clipped_error, error) =
-                (f64::from(rating - predicted.clamp(low, high)), f64::from(rating - predicted));
-            clipped += clipped_error * clipped_error;
-            squared += error * error;
-            penalty += f64::from(rating_penalty);
-        };
-        let (rows, columns) = (block.first_row..block.end_row, params.table::<f32>(ITEMS).range());
-        let (users, items) = (&ratings.users[..], &ratings.items[..]);
-        // If rows have many ratings each, compute each row's norm once. Otherwise compute it while the row is
-        // in the cache.
-        let has_many_per_row = users.len() > 2 * (rows.len() + columns.len());
-        match is_training && !has_many_per_row {
-            true => kernel::predict::<true>(self.level, &model, users, items, add_errors),
-            false => kernel::predict::<false>(self.level, &model, users, items, add_errors),
-        }
-        if is_training {
-            if has_many_per_row {
-                penalty = self.weighted_squared_norms(&model, USERS, rows, users)
-                    + self.weighted_squared_norms(&model, ITEMS, columns, items);
-            }
-            sums.add("objective", 0.5 * (squared + self.config.regularisation * penalty));
-        }
-        sums.add("clipped_squared_error", clipped);
-        sums.add("ratings", ratings.ratings.len() as f64);
-    }
-
     fn model<'a>(&self, params: &'a Params) -> Model<'a> {
         let tables = [params.table(USERS), params.table(ITEMS)];
         Model {
@@ -270,7 +222,6 @@ impl Algorithm for Mf {
             level: dunlin_math::isa::level(),
             users: shape.rows,
             items: shape.columns,
-            ratings: shape.entries,
             mean: shape.mean_target as f32,
             range: (shape.min_target, shape.max_target),
             unit: if config.unit > 0.0 { config.unit as f32 } else { unit(shape) },
@@ -396,25 +347,35 @@ impl Algorithm for Mf {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Sides>, sums: &mut Sums) {
         let Some(ratings) = ratings(unit.block) else { return };
-        self.evaluate(unit.block, ratings, params, local.is_some(), sums);
-    }
-
-    fn sampling_period(&self) -> usize {
-        Some(self.ratings / SAMPLED_RATINGS).filter(|period| *period >= MIN_SAMPLING_PERIOD).unwrap_or(1)
-    }
-
-    fn measure_sample(&self, unit: &Unit, params: &Params, _: Option<&Sides>, sums: &mut Sums) {
-        let Some(ratings) = ratings(unit.block) else { return };
-        // A random start gives every rating the same probability, even in cells shorter than the period.
-        let (period, keys) = (self.sampling_period(), [u64::from(unit.block.id), unit.row_block as u64]);
-        let start = dunlin::rng::stream(0, "mf-sample", &keys).below(period);
-        let sampled = || (start..ratings.ratings.len()).step_by(period);
-        let sample = Ratings {
-            users: sampled().map(|at| ratings.users[at]).collect(),
-            items: sampled().map(|at| ratings.items[at]).collect(),
-            ratings: sampled().map(|at| ratings.ratings[at]).collect(),
+        let model = self.model(params);
+        let (low, high) = self.range;
+        let (mut clipped, mut squared, mut penalty) = (0.0, 0.0, 0.0);
+        let add_errors = |at: usize, predicted: f32, rating_penalty: f32| {
+            let rating = ratings.ratings[at];
+            let (clipped_error, error) =
+                (f64::from(rating - predicted.clamp(low, high)), f64::from(rating - predicted));
+            clipped += clipped_error * clipped_error;
+            squared += error * error;
+            penalty += f64::from(rating_penalty);
         };
-        self.evaluate(unit.block, &sample, params, true, sums);
+        let (rows, columns) = (unit.block.first_row..unit.block.end_row, params.table::<f32>(ITEMS).range());
+        let (users, items) = (&ratings.users[..], &ratings.items[..]);
+        // If rows have many ratings each, compute each row's norm once. Otherwise compute it while the row is
+        // in the cache.
+        let has_many_per_row = users.len() > 2 * (rows.len() + columns.len());
+        match local.is_some() && !has_many_per_row {
+            true => kernel::predict::<true>(self.level, &model, users, items, add_errors),
+            false => kernel::predict::<false>(self.level, &model, users, items, add_errors),
+        }
+        if local.is_some() {
+            if has_many_per_row {
+                penalty = self.weighted_squared_norms(&model, USERS, rows, users)
+                    + self.weighted_squared_norms(&model, ITEMS, columns, items);
+            }
+            sums.add("objective", 0.5 * (squared + self.config.regularisation * penalty));
+        }
+        sums.add("clipped_squared_error", clipped);
+        sums.add("ratings", ratings.ratings.len() as f64);
     }
 
     /// Returns `train_rmse` and `test_rmse`, with predictions clipped to the range of the training ratings,

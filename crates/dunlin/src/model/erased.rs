@@ -54,10 +54,6 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>>;
     /// Calls [`Algorithm::measure`].
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
-    /// Calls [`Algorithm::sampling_period`].
-    fn sampling_period(&self) -> usize;
-    /// Calls [`Algorithm::measure_sample`].
-    fn measure_sample(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
     /// Calls [`Algorithm::measures_rows`].
     fn measures_rows(&self) -> bool;
     /// Calls [`Algorithm::measure_rows`].
@@ -164,14 +160,6 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
         self.algorithm.measure(unit, params, local.map(LocalState::get), sums);
-    }
-
-    fn sampling_period(&self) -> usize {
-        self.algorithm.sampling_period()
-    }
-
-    fn measure_sample(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
-        self.algorithm.measure_sample(unit, params, local.map(LocalState::get), sums);
     }
 
     fn measures_rows(&self) -> bool {

@@ -14,7 +14,6 @@ use crate::algorithm::metadata::validation_name;
 use crate::algorithm::{Measured, Unit};
 use crate::checkpoint::Position;
 use crate::data::Block;
-use crate::model::{DynAlgorithm, LocalState};
 use crate::run::best_model::MetricValues;
 use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
@@ -29,8 +28,6 @@ const DIVERGENCE_FACTOR: f64 = 1e3;
 pub(super) struct Evaluation {
     pub(super) metrics: MetricValues,
     pub(super) converged: Option<bool>,
-    /// Whether the training metrics come from a sample.
-    pub(super) is_estimate: bool,
 }
 
 /// A worker's record of its evaluations. All ranks record the same metrics.
@@ -97,13 +94,7 @@ impl Evaluator {
         let (before, now) = (std::mem::replace(&mut self.position, state.position), state.position);
         let is_unchanged = (before.clock, now.clock) == (0, 0)
             && !(before.epochs..now.epochs).any(|epoch| state.algorithm.changes_model(epoch));
-        let run = state.run;
-        let is_progress_only = now.epochs < run.stop.epochs && run.stop.until.is_none() && !run.compares();
-        let is_estimate = is_progress_only && state.algorithm.sampling_period() > 1;
-        match self.latest.take().filter(|latest| is_unchanged && (is_estimate || !latest.is_estimate)) {
-            Some(latest) => Ok(latest),
-            None => evaluate_with(state, stop_protocol, is_estimate),
-        }
+        self.latest.take().filter(|_| is_unchanged).map_or_else(|| evaluate(state, stop_protocol), Ok)
     }
 
     pub(super) fn set_latest(&mut self, evaluation: Evaluation) {
@@ -114,9 +105,8 @@ impl Evaluator {
         self.latest.as_ref().map(|latest| &latest.metrics)
     }
 
-    /// Takes the latest evaluation, unless it is an estimate.
     pub(super) fn take_latest(&mut self) -> Option<Evaluation> {
-        self.latest.take().filter(|latest| !latest.is_estimate)
+        self.latest.take()
     }
 }
 
@@ -141,27 +131,11 @@ impl CarriedState {
 
 /// Evaluates the model. Every rank gets the same result.
 pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Evaluation> {
-    evaluate_with(state, stop_protocol, false)
-}
-
-/// A function that evaluates a training block.
-type MeasureTraining = fn(&dyn DynAlgorithm, &Unit, &Params, Option<&LocalState>, &mut Sums);
-
-/// Evaluates the model, using only a sample of the training data if `is_estimate` is true.
-fn evaluate_with(
-    state: &mut TrainingState,
-    stop_protocol: &StopProtocol,
-    is_estimate: bool,
-) -> Result<Evaluation> {
-    let measure: MeasureTraining = match is_estimate {
-        true => |algorithm, unit, params, local, sums| algorithm.measure_sample(unit, params, local, sums),
-        false => |algorithm, unit, params, local, sums| algorithm.measure(unit, params, local, sums),
-    };
     let statistics = scheduled_rounds::reduce_statistics(state)?;
     sharded_epochs::fetch_held_out_weights(state)?;
     let mut sums = match state.is_partitioned() {
-        true => evaluate_by_lap(state, stop_protocol, measure)?,
-        false => evaluate_complete_tables(state, measure)?,
+        true => evaluate_by_lap(state, stop_protocol)?,
+        false => evaluate_complete_tables(state)?,
     };
     for (lane, [train, ..]) in state.lanes.iter().zip(&mut sums) {
         let measure = &mut |params: &Params| state.algorithm.measure_rows(params, train);
@@ -180,7 +154,7 @@ fn evaluate_with(
         let values = sums.slice::<f64>(0, model.survey_numbers()).unwrap_or_default();
         model.judge(values, &state.params, &mut train);
     }
-    Ok(Evaluation { is_estimate, ..compute_metrics(state, &train, [test.as_ref(), validation.as_ref()]) })
+    Ok(compute_metrics(state, &train, [test.as_ref(), validation.as_ref()]))
 }
 
 /// Computes the metrics from the sums of the training data and of any test and validation data.
@@ -198,11 +172,11 @@ pub(super) fn compute_metrics(
         let held_out_metrics = all_metrics.into_iter().filter(|(name, _)| info.needs_test(name));
         metrics.extend(held_out_metrics.map(|(name, value)| (validation_name(name), value)));
     }
-    Evaluation { metrics, converged, is_estimate: false }
+    Evaluation { metrics, converged }
 }
 
 /// Returns the sums of each hosted lane, computed on complete tables.
-fn evaluate_complete_tables(state: &TrainingState, measure: MeasureTraining) -> Result<Vec<SplitSums>> {
+fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
     let evaluate_lane = |lane: &Lane| {
         let mut sums = SplitSums::default();
         lane.blocks.prefetch(0..lane.blocks.len());
@@ -212,7 +186,7 @@ fn evaluate_complete_tables(state: &TrainingState, measure: MeasureTraining) -> 
                 let block = lane.blocks.get(index * lane.cells + cell)?;
                 let mut unit = evaluation_unit(state, lane, &block, cell, [cell, lane.cells]);
                 unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
-                measure(&*state.algorithm, &unit, &state.params, local.as_ref(), &mut sums[0]);
+                state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
             }
         }
         lane.held_out.prefetch(0..lane.held_out.len());
@@ -235,11 +209,7 @@ fn evaluate_complete_tables(state: &TrainingState, measure: MeasureTraining) -> 
 }
 
 /// Returns the sums of each hosted lane, computed in one read-only lap of the row blocks.
-fn evaluate_by_lap(
-    state: &mut TrainingState,
-    stop_protocol: &StopProtocol,
-    measure: MeasureTraining,
-) -> Result<Vec<SplitSums>> {
+fn evaluate_by_lap(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Vec<SplitSums>> {
     let mut carried: Vec<CarriedState> = state.lanes.iter().map(CarriedState::new).collect();
     let mut sums: Vec<SplitSums> = state.lanes.iter().map(|_| SplitSums::default()).collect();
     let from = state.slowest_clock();
@@ -252,15 +222,7 @@ fn evaluate_by_lap(
                 let slot = lane - state.clocks.hosted.start;
                 let visit = (clock - from) as usize;
                 let (lane_carried, lane_sums) = (&mut carried[slot], &mut sums[slot]);
-                evaluate_row_block(
-                    state,
-                    &state.lanes[slot],
-                    row_block,
-                    visit,
-                    lane_carried,
-                    lane_sums,
-                    measure,
-                )?;
+                evaluate_row_block(state, &state.lanes[slot], row_block, visit, lane_carried, lane_sums)?;
                 state.strategy.wrote(state.comm, &mut state.params, lane, clock, Some(Sums::default()))?;
                 *state.clocks.clock_mut(lane) += 1;
             }
@@ -286,7 +248,6 @@ fn evaluate_row_block(
     visit: usize,
     CarriedState(carried): &mut CarriedState,
     sums: &mut SplitSums,
-    measure: MeasureTraining,
 ) -> Result<()> {
     let visits = state.plan.row_blocks.len();
     let [train_state, held_out_state] = carried;
@@ -297,7 +258,7 @@ fn evaluate_row_block(
         // Every lane visits every row block once per lap, so this counts each row exactly once.
         unit.counts_rows = index == 0 && row_block * state.run.lanes / visits == lane.number;
         std::mem::swap(&mut sums[0].carried, carried);
-        measure(&*state.algorithm, &unit, &state.params, local.as_ref(), &mut sums[0]);
+        state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
         std::mem::swap(&mut sums[0].carried, carried);
     }
     for (index, carried) in held_out_state.iter_mut().enumerate() {

@@ -465,8 +465,8 @@ impl<'a> Worker<'a> {
         self.stop_protocol.close();
         self.checkpointer.wait(self.state.comm, self.state.observer)?;
         // Reuse the last evaluation, since nothing has changed. There is none if a resumed run was already
-        // finished, or if the run was stopped after an estimate.
-        let Evaluation { metrics: last_metrics, converged, .. } = match self.evaluator.take_latest() {
+        // finished.
+        let Evaluation { metrics: last_metrics, converged } = match self.evaluator.take_latest() {
             Some(evaluation) => evaluation,
             None => evaluate(&mut self.state, &self.stop_protocol)?,
         };

@@ -459,31 +459,3 @@ fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
     (0..5).for_each(|_| model.epoch().unwrap());
     assert!(metric(&model, None, "train_rmse") < 500.0); // Predicting the mean gives an RMSE of about 500.
 }
-
-#[test]
-fn only_progress_reports_of_large_datasets_are_estimates() {
-    use dunlin::run::event::Event;
-    let mut run = dunlin::run::Run { lanes: 2, ..MODEL.run("ratings").unwrap() };
-    (run.settings, run.stop.epochs) = (MODEL.settings([("rank", "2")]).unwrap(), 2);
-    let history = |run: &dunlin::run::Run| {
-        let mut data = synthetic(2000, 100, 100, 4, 1);
-        data.shape.entries = SAMPLED_RATINGS * MIN_SAMPLING_PERIOD;
-        let mut history = Vec::new();
-        let mut record = |event: &Event| {
-            if let Event::Evaluated { metrics, .. } = event {
-                history.push(metrics["train_rmse"]);
-            }
-        };
-        let source = dunlin::train::Source::new(data, None);
-        MODEL.fit(&dunlin::comm::Cluster::Threads(1), run, &source, &mut record).unwrap();
-        history
-    };
-    let sampled = history(&run);
-    run.stop.until = Some("train_rmse<=0".parse().unwrap());
-    let exact = history(&run);
-    assert!(
-        sampled[0] != exact[0] && (sampled[0] / exact[0] - 1.0).abs() < 0.04,
-        "{sampled:?} and {exact:?}"
-    );
-    assert_eq!(sampled[1], exact[1]);
-}
