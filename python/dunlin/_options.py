@@ -24,6 +24,7 @@ class ReadOptions(TypedDict, total=False):
     decimal: str | None
     encoding: str | None
     format: str | None
+    hash_bits: int | None
     zero_based: bool | None
     vocabulary: str | PathLike[str] | None
     blocks: int | None
@@ -38,7 +39,7 @@ def to_flags(options: Mapping[str, Any], column_names: list[str]) -> _core.Flags
             hint = f"did you mean {close[0]!r}?" if close else "the settings of a model go in train(set={...})"
             raise TypeError(f"unexpected keyword argument {name!r}; {hint}")
         if value is not None and (name != "zero_based" or value):
-            flags[name] = _values(name, value, column_names)
+            flags["hash-bits" if name == "hash_bits" else name] = _values(name, value, column_names)
     return flags
 
 

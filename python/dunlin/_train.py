@@ -156,7 +156,8 @@ def train(
     - a matrix of word counts with one row per document.
 
     `options` are the CLI's reading options: `label`, `weight`, `ignore`, `categorical`, `numeric`, `missing`,
-    `columns`, `header`, `decimal`, `encoding`, `format`, `zero_based`, `vocabulary` and `blocks`. In a table in memory,
+    `columns`, `header`, `decimal`, `encoding`, `format`, `hash_bits`, `zero_based`, `vocabulary` and `blocks`.
+    In a table in memory,
     text columns are one-hot encoded and missing values are imputed by default. A `DataWarning` reports what was
     skipped or imputed, and a `ConvergenceWarning` that the solver needs more `epochs`.
 

@@ -320,3 +320,15 @@ def test_implicit_accepts_pairs_without_counts():
     np.testing.assert_allclose(dunlin.train("implicit", pairs).predict(pairs), expected, atol=1e-6)
     with pytest.raises(ValueError, match="implicit"):
         dunlin.train("mf", pairs)
+
+
+def test_hashed_categories_predict_like_one_hot_ones(tmp_path):
+    rng = np.random.default_rng(0)
+    shops = rng.integers(30, size=600)
+    rows = [f"{rng.normal():.3f},shop {shop},{shop % 2}\n" for shop in shops]
+    path = tmp_path / "rows.csv"
+    path.write_text("x,shop,label\n" + "".join(rows))
+    hashed = dunlin.train("logistic", path, categorical="shop", hash_bits=14, out=tmp_path / "run")
+    for model in (hashed, dunlin.load(tmp_path / "run")):
+        assert list(model.predict(path)) == list(shops % 2)
+    assert "shop 7" not in (tmp_path / "run" / "names.json").read_text()
