@@ -12,6 +12,7 @@ import numpy as np
 from . import _core, _tables
 from ._ids import UNKNOWN, Ids, as_ids  # Pickles of earlier releases refer to `dunlin._data.Ids`.
 from ._messages import Code, literal, warn
+from ._paths import input_path
 from ._tables import Column, column_names, to_text
 
 #: Options that make the table reader necessary even for a numeric array.
@@ -21,9 +22,9 @@ _COLUMN_OPTIONS = {"label", "weight", "ignore", "categorical", "numeric", "missi
 def file_list(data: object) -> str | None:
     """Returns the paths in `data`, one per line, or `None` if `data` is not a path or a list of paths."""
     if isinstance(data, str | os.PathLike):
-        return os.fspath(data) if isinstance(data, str) else str(os.fspath(data))
+        return input_path(data)
     if isinstance(data, list) and data and all(isinstance(name, str | os.PathLike) for name in data):
-        return "\n".join(str(os.fspath(name)) for name in data)
+        return "\n".join(input_path(name) for name in data)
     return None
 
 

@@ -1,4 +1,4 @@
-"""Validation of output paths."""
+"""Conversion and validation of paths."""
 
 from __future__ import annotations
 
@@ -7,6 +7,12 @@ import re
 
 #: One slash is enough, because `pathlib` collapses `s3://bucket` to `s3:/bucket`.
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")
+_COLLAPSED_STORE_URL = re.compile(r"^(s3a?|gs|az|abfss?):/(?!/)")
+
+
+def input_path(path: str | os.PathLike[str]) -> str:
+    """Returns the path or object store URL `path` as a string, restoring the slash that `pathlib` removes."""
+    return _COLLAPSED_STORE_URL.sub(r"\1://", str(os.fspath(path)))
 
 
 def local_path(path: str | os.PathLike[str], argument: str) -> str:

@@ -511,7 +511,9 @@ fn word_map(words: u64, vocabulary: &[String], reference: Option<&Data>) -> Word
 /// Reads the vocabulary that the options name or that is next to `source`. Returns an empty list if there is
 /// none.
 pub(crate) fn read_vocabulary(source: &str, options: &ReadOptions, words: u64) -> Result<Vec<String>> {
-    let Some(path) = options.vocabulary.clone().or_else(|| find_vocabulary(source)) else {
+    let Some(path) =
+        options.vocabulary.clone().map_or_else(|| find_vocabulary(source), |path| Ok(Some(path)))?
+    else {
         return Ok(Vec::new());
     };
     let mut input = Input::open(&path.to_string_lossy())?;
@@ -535,15 +537,16 @@ pub(crate) fn read_vocabulary(source: &str, options: &ReadOptions, words: u64) -
 
 /// Finds `vocab.NAME.txt` next to `docword.NAME.txt`. Suffixes of NAME such as `.train` are removed until a
 /// file is found.
-pub(crate) fn find_vocabulary(source: &str) -> Option<PathBuf> {
-    let mut name = base_name(source).strip_prefix("docword.")?.strip_suffix(".txt")?;
-    let directory = Path::new(source).parent()?;
-    loop {
-        if let Some(found) = find_maybe_compressed(&directory.join(format!("vocab.{name}.txt"))) {
-            return Some(found);
+pub(crate) fn find_vocabulary(source: &str) -> Result<Option<PathBuf>> {
+    let name = base_name(source).strip_prefix("docword.").and_then(|name| name.strip_suffix(".txt"));
+    for name in std::iter::successors(name, |name| Some(name.rsplit_once('.')?.0)) {
+        if let Some(found) =
+            find_maybe_compressed(&Path::new(source).with_file_name(format!("vocab.{name}.txt")))?
+        {
+            return Ok(Some(found));
         }
-        name = &name[..name.rfind('.')?];
     }
+    Ok(None)
 }
 
 /// Writes documents with a header and one-based IDs.

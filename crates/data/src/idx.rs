@@ -94,24 +94,36 @@ pub(crate) fn looks_like(head: &[u8]) -> bool {
     matches!(head, [0, 0, element, 1..=MAX_DIMENSIONS, ..] if Element::from_code(*element).is_some())
 }
 
-/// Finds the training images in a directory, or the test images if `test` is set.
+/// Finds the training images in a local directory, or the test images if `test` is set.
 pub(crate) fn find_images(directory: &Path, test: bool) -> Option<PathBuf> {
+    if !directory.is_dir() {
+        return None;
+    }
     let names: &[&str] = if test { &["t10k", "test"] } else { &["train"] };
     let styles = ["images-idx3-ubyte", "images.idx3-ubyte"];
     names.iter().find_map(|name| {
-        styles.iter().find_map(|style| find_maybe_compressed(&directory.join(format!("{name}-{style}"))))
+        styles
+            .iter()
+            .find_map(|style| find_maybe_compressed(&directory.join(format!("{name}-{style}"))).ok()?)
     })
 }
 
 /// Finds the labels file for an images file. It has the same name with `labels` in place of `images`, and any
 /// dimension and type suffix.
-pub(crate) fn find_labels(images: &str) -> Option<PathBuf> {
+pub(crate) fn find_labels(images: &str) -> Result<Option<PathBuf>> {
     let name = base_name(images);
-    let directory = Path::new(images).parent()?;
     let other = name.replace("images", "labels").replace("idx3", "idx1");
-    if let Some(found) = find_maybe_compressed(&directory.join(&other)).filter(|_| other != name) {
-        return Some(found);
+    if other != name
+        && let Some(found) = find_maybe_compressed(&Path::new(images).with_file_name(other))?
+    {
+        return Ok(Some(found));
     }
+    Ok(find_labels_of_any_type(images))
+}
+
+/// Searches the local directory of an images file for labels with another dimension or type suffix.
+fn find_labels_of_any_type(images: &str) -> Option<PathBuf> {
+    let (name, directory) = (base_name(images), Path::new(images).parent()?);
     let start = format!("{}labels", &name[..name.find("images")?]);
     let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     let files = std::fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
@@ -133,7 +145,7 @@ pub(crate) fn read(
     options: &ReadOptions,
     reference: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let Some(path) = find_labels(input.name()) else {
+    let Some(path) = find_labels(input.name())? else {
         if reference.is_some() {
             return read_pair(input, None, options, reference);
         }

@@ -7,7 +7,8 @@ mod piece;
 use super::messages::similar_names;
 use super::multi_file::{RemainingFiles, skip_header};
 use super::parse::Parsed;
-use crate::location::require_local;
+use crate::location::{is_remote, reject_unsupported_url};
+use crate::storage;
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 use memory_guard::MemoryGuard;
@@ -51,12 +52,16 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    /// Opens a file as [`Input::open_as`] does, detecting its encoding.
+    /// Opens a file as [`Input::open_as`] does, detecting its encoding. It reads the current version of an object,
+    /// because companion files are not part of a listing.
     pub(crate) fn open(source: &str) -> Result<Input> {
+        if is_remote(source) {
+            storage::refresh(source)?;
+        }
         Input::open_as(source, None)
     }
 
-    /// Opens a file, or standard input for `-`, with the given encoding or a detected one.
+    /// Opens a file, an object, or standard input for `-`, with the given encoding or a detected one.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the file does not exist (suggesting similar names) or is a directory,
@@ -65,10 +70,13 @@ impl Input {
         if source == "-" {
             return Input::new_as("standard input", Box::new(std::io::stdin()), encoding);
         }
+        if is_remote(source) {
+            return Input::new_as(source, storage::open_range(source, 0..u64::MAX)?, encoding);
+        }
         let path = Path::new(source);
         match std::fs::metadata(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                require_local(path)?;
+                reject_unsupported_url(path)?;
                 Err(Error::Data(missing_file_message(path)))
             }
             Err(error) => Err(Error::io(source)(error)),
@@ -456,13 +464,15 @@ fn explain_io_error(location: &str, compression: &str, error: std::io::Error) ->
 }
 
 /// Returns the path of the file at `path` or of its `.gz` or `.zst` variant, whichever exists.
-pub(crate) fn find_maybe_compressed(path: &Path) -> Option<std::path::PathBuf> {
-    ["", ".gz", ".zst"].iter().find_map(|suffix| {
+pub(crate) fn find_maybe_compressed(path: &Path) -> Result<Option<std::path::PathBuf>> {
+    for suffix in ["", ".gz", ".zst"] {
         let mut name = path.as_os_str().to_owned();
         name.push(suffix);
-        let full = std::path::PathBuf::from(name);
-        full.is_file().then_some(full)
-    })
+        if storage::exists(&name.to_string_lossy())? {
+            return Ok(Some(name.into()));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns a file's name without its directory and compression suffix.

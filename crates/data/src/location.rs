@@ -1,5 +1,6 @@
 //! Validation of the locations that users give for input and output.
 
+use crate::storage::Provider;
 use dunlin_error::{Error, Result};
 use std::path::Path;
 
@@ -7,6 +8,28 @@ use std::path::Path;
 /// `s3:/bucket`.
 const STORAGE_SCHEMES: [&str; 10] =
     ["s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "hdfs", "http", "https"];
+
+/// Returns whether `name` is a URL in an object store from which input data can be read.
+///
+/// # Examples
+/// ```
+/// use dunlin_data::location::is_remote;
+/// assert!(is_remote("s3://bucket/day-*.csv") && !is_remote("data/day-1.csv"));
+/// ```
+pub fn is_remote(name: &str) -> bool {
+    Provider::of(name).is_some()
+}
+
+/// Rejects an input `path` that is not [remote](is_remote) but looks like a URL.
+pub(crate) fn reject_unsupported_url(path: &Path) -> Result<()> {
+    require_local(path).map_err(|_| {
+        Error::Usage(format!(
+            "{}: unsupported URL; use a local path, or a URL that starts with s3://, s3a://, gs://, az://, abfs:// or \
+             abfss://",
+            path.display()
+        ))
+    })
+}
 
 /// Rejects a URL, which the file system would treat as a relative path below a directory such as `s3:`.
 ///

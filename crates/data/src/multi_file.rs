@@ -4,7 +4,7 @@
 //! so `day-2` precedes `day-10`. Each file may have a header, which must match that of the first file.
 
 use super::input::{Input, Piece};
-use crate::location::require_local;
+use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Dialect, Hints, sniff};
@@ -60,10 +60,13 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
 /// Lists the files, if any, in a directory or that match a pattern. Returns `None` if `source` is a plain path.
 pub(crate) fn find(source: &str) -> Result<Option<Vec<String>>> {
     let path = Path::new(source);
-    let mut found = if path.is_dir() {
+    let mut found = if is_remote(source) {
+        let Some(objects) = storage::list_objects(source)? else { return Ok(None) };
+        objects
+    } else if path.is_dir() {
         regular_files(source, entries(path)?)?
     } else if !path.exists() && source.contains(['*', '?', '[']) {
-        require_local(path)?;
+        reject_unsupported_url(path)?;
         expand_glob(source)?
     } else {
         return Ok(None);
@@ -94,7 +97,7 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Returns true for hidden files, documentation, and markers such as Spark's `_SUCCESS`.
-fn is_metadata(path: &Path) -> bool {
+pub(crate) fn is_metadata(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     name.starts_with(['.', '_'])
         || name.starts_with("readme")

@@ -2,34 +2,57 @@
 
 use super::input::Input;
 use super::{Pairing, ReadOptions, docword, idx, multi_file};
+use crate::location::is_remote;
+use crate::storage;
 use dunlin_error::Result;
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-/// Returns the sorted paths of all files that reading `source` with these `options` opens, including
-/// vocabularies, IDX label files and pair lists. Synthetic data and built-in samples have no files.
+/// Returns the sorted paths of all local files that reading `source` with these `options` opens, including
+/// vocabularies, IDX label files and pair lists. Synthetic data and built-in samples have no files, and objects
+/// are omitted because every host reads them from their store.
 ///
 /// # Errors
 /// Returns [`dunlin_error::Error::Data`] if a file is missing or cannot be opened.
 pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
     let is_virtual =
         |source: &str| source == "-" || source.starts_with("synth:") || source.starts_with("sample:");
-    let named = match is_virtual(source) {
-        true => Vec::new(), // A generator's query string may look like a glob pattern.
-        false => multi_file::expand(source)?.unwrap_or_else(|| vec![source.to_string()]),
-    };
+    let mut named = Vec::new();
+    // A generator's query string may look like a glob pattern.
+    for line in source.lines().filter(|line| !is_virtual(line) && !is_remote(line)) {
+        named.extend(multi_file::expand(line)?.unwrap_or_else(|| vec![line.to_string()]));
+    }
+    if source.is_empty() {
+        named.push(String::new()); // Opening it reports the error.
+    }
     let mut files = Vec::new();
-    for name in named.iter().filter(|name| !is_virtual(name)) {
+    for name in &named {
         drop(Input::open(name)?); // Report unreadable files early.
         files.push(PathBuf::from(name));
-        files.extend(docword::find_vocabulary(name).into_iter().chain(idx::find_labels(name)));
+        files.extend(docword::find_vocabulary(name)?.into_iter().chain(idx::find_labels(name)?));
     }
     files.extend(options.vocabulary.clone());
     if let Pairing::File(list) = &options.pairing {
         files.push(list.into());
     }
+    files.retain(|file| !is_remote(&file.to_string_lossy()));
     files.sort();
     files.dedup();
     Ok(files)
+}
+
+/// Returns the current version of each object that `source` selects in an object store, by URL. No data is downloaded.
+///
+/// # Errors
+/// Returns an error if a URL selects nothing or a request fails.
+pub fn object_versions(source: &str) -> Result<BTreeMap<String, String>> {
+    let mut versions = BTreeMap::new();
+    for line in source.lines().filter(|line| is_remote(line)) {
+        for name in multi_file::find(line)?.unwrap_or_else(|| vec![line.to_string()]) {
+            versions.extend(storage::metadata(&name)?.map(|object| (name, object.version)));
+        }
+    }
+    Ok(versions)
 }
 
 /// Returns the relative path at which `tar` would extract `path`, without its root and anything up to the

@@ -1,6 +1,27 @@
 //! Access to input files by name: their size and version, and ranged reads.
+//!
+//! A name is a local path or the URL of an object in S3, Google Cloud Storage or Azure Blob Storage. Listing a source
+//! ([`list_objects`]) or looking an object up again ([`refresh`]) *pins* the current version of each object in this
+//! process. [`metadata`] then needs no request, and reads fail if the object has been replaced since.
 
+mod bucket;
+mod failure;
+mod listing;
+#[cfg(test)]
+mod mock;
+mod object_reader;
+mod provider;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+use crate::location::is_remote;
+use bucket::Bucket;
 use dunlin_error::{Error, Result};
+use failure::Failure;
+pub(crate) use listing::list_objects;
+use object_reader::ObjectReader;
+pub(crate) use provider::Provider;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::time::UNIX_EPOCH;
@@ -15,6 +36,9 @@ pub(crate) struct Metadata {
 
 /// Returns the metadata of `name`, or `None` if it is not a regular file.
 pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
+    if is_remote(name) {
+        return bucket::pinned(name).map_or_else(|| refresh(name), |pinned| Ok(Some(pinned)));
+    }
     let found = match std::fs::metadata(name) {
         Ok(found) if found.is_file() => found,
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(Error::io(name)(error)),
@@ -24,8 +48,34 @@ pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
     Ok(Some(Metadata { bytes: found.len(), version: modified.as_nanos().to_string() }))
 }
 
+/// Works like [`metadata`], but ignores and replaces the pinned version of an object.
+pub(crate) fn refresh(name: &str) -> Result<Option<Metadata>> {
+    if !is_remote(name) {
+        return metadata(name);
+    }
+    let (bucket, key) = Bucket::open(name)?;
+    bucket.head(key).map_err(|failure| failure.at(name))
+}
+
+/// Returns whether the optional file `name`, such as a vocabulary, exists.
+pub(crate) fn exists(name: &str) -> Result<bool> {
+    if !is_remote(name) {
+        return Ok(std::path::Path::new(name).is_file());
+    }
+    Ok(refresh(name)?.is_some())
+}
+
+/// Returns the error for the object `name`, which no longer has the version with which the run started.
+pub(crate) fn changed(name: &str) -> Error {
+    Failure::Changed.at(name)
+}
+
 /// Opens the `bytes` of the file `name`.
-pub(crate) fn open_range(name: &str, bytes: Range<u64>) -> Result<Box<dyn Read>> {
+pub(crate) fn open_range(name: &str, bytes: Range<u64>) -> Result<Box<dyn Read + Send>> {
+    if is_remote(name) {
+        let missing = || Error::Data(format!("{name}: no such object; check the bucket and the key"));
+        return Ok(Box::new(ObjectReader::open(name, metadata(name)?.ok_or_else(missing)?, bytes)?));
+    }
     let mut file = std::fs::File::open(name).map_err(Error::io(name))?;
     file.seek(SeekFrom::Start(bytes.start)).map_err(Error::io(name))?;
     Ok(Box::new(file.take(bytes.end - bytes.start)))

@@ -12,11 +12,12 @@ fn urls_are_rejected_before_anything_is_written() {
         "train mf --train sample:ratings --out s3:/bucket/run",
         "train job.toml",
         "spot run --workers 1 -- train mf --train sample:ratings --out s3://bucket/run",
-        "train mf --train s3://bucket/ratings.csv",
-        "data gs://bucket/part-*.csv",
     ] {
         dir.run_line(line).assert_exit(2).assert_error(&["URLs and object stores are not supported"]);
         assert!(!dir.path("s3:").exists(), "{line}");
+    }
+    for line in ["train mf --train hdfs://cluster/ratings.csv", "data gs:/bucket/part-*.csv"] {
+        dir.run_line(line).assert_exit(2).assert_error(&["unsupported URL", "s3://"]);
     }
 }
 

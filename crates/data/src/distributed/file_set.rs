@@ -1,11 +1,13 @@
 //! The input files of a dataset, and the ranks that have each of them.
 //!
 //! Every rank lists the source on its own host, and the dataset is the union of these listings. Files with the
-//! same name must be identical copies.
+//! same name must be identical copies. Objects in a store are listed in the same way, and all ranks must see the same
+//! version of them.
 
 use super::group::Group;
 use crate::detect::detect;
 use crate::input::Input;
+use crate::location::is_remote;
 use crate::messages::join_truncated;
 use crate::storage::{self, Metadata};
 use crate::{Format, Pairing, ReadOptions, columnar, multi_file};
@@ -37,6 +39,8 @@ pub(super) struct File {
     holders: Vec<usize>,
     /// The metadata of this rank's copy.
     local: Option<Metadata>,
+    /// The version of an object; `None` for a local file, whose modification time may differ between hosts.
+    object_version: Option<String>,
     /// Whether the copies differ in their metadata, so that their contents must be compared.
     has_variants: bool,
 }
@@ -50,26 +54,31 @@ pub struct FileSet {
     hosts: Vec<Vec<usize>>,
 }
 
-/// The names and sizes of the files of a dataset. Once a run has started, they must not change.
+/// The names and sizes of the files of a dataset, and the versions of those that are objects. Once a run has started,
+/// they must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest(Vec<(String, u64)>);
+pub struct Manifest(Vec<(String, u64, Option<String>)>);
 
 /// Lists the non-empty files that `source` selects on this host, which may be none.
 fn list_local(source: &str) -> Listing {
+    try_list_local(source).ok()?
+}
+
+fn try_list_local(source: &str) -> Result<Listing> {
     let mut listing = Vec::new();
     for (line, pattern) in source.lines().enumerate() {
         if pattern == "-" || pattern.starts_with("synth:") || pattern.starts_with("sample:") {
-            return None;
+            return Ok(None);
         }
-        for name in multi_file::find(pattern).ok()?.unwrap_or_else(|| vec![pattern.into()]) {
-            match storage::metadata(&name).ok()? {
+        for name in multi_file::find(pattern)?.unwrap_or_else(|| vec![pattern.into()]) {
+            match storage::metadata(&name)? {
                 Some(metadata) if metadata.bytes > 0 => listing.push(Listed { line, name, metadata }),
-                None if Path::new(&name).exists() => return None,
+                None if Path::new(&name).exists() => return Ok(None),
                 _ => {}
             }
         }
     }
-    Some(listing)
+    Ok(Some(listing))
 }
 
 impl Manifest {
@@ -83,7 +92,7 @@ impl Manifest {
         let known: HashSet<_> = manifests
             .iter()
             .flat_map(|manifest| &manifest.0)
-            .map(|(name, bytes)| key(name, *bytes))
+            .map(|(name, bytes, _)| key(name, *bytes))
             .collect();
         match list_local(source)
             .iter()
@@ -106,12 +115,16 @@ impl FileSet {
     /// handles it or reports the problem.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] with the files of the `manifest` that no rank has, or an error if a rank fails.
+    /// Returns [`Error::Data`] with the files of the `manifest` that no rank has, or an error if a rank fails or
+    /// cannot list an object store.
     pub fn list(source: &str, manifest: Option<&Manifest>, group: Group) -> Result<Option<FileSet>> {
-        let mut local = list_local(source);
+        let mut local = match manifest.is_none() && source.lines().any(is_remote) {
+            true => group.agree(try_list_local(source))?,
+            false => list_local(source),
+        };
         if let Some(Manifest(expected)) = manifest {
             let expected: HashMap<&String, u64> =
-                expected.iter().map(|(name, bytes)| (name, *bytes)).collect();
+                expected.iter().map(|(name, bytes, _)| (name, *bytes)).collect();
             local
                 .get_or_insert_default()
                 .retain(|file| expected.get(&file.name) == Some(&file.metadata.bytes));
@@ -162,6 +175,7 @@ impl FileSet {
                 bytes: first.metadata.bytes,
                 holders: copies.iter().map(|(host, _)| *host).collect(),
                 local: local.map(|(_, copy)| copy.metadata.clone()),
+                object_version: is_remote(&first.name).then(|| first.metadata.version.clone()),
                 has_variants: copies.iter().any(|(_, copy)| copy.metadata != first.metadata),
             }
         };
@@ -173,15 +187,28 @@ impl FileSet {
             files,
             hosts: hosts.into_iter().map(|(_, ranks)| ranks).collect(),
         };
+        set.check_object_versions(manifest)?;
         match manifest {
             Some(manifest) => set.check_has_all(manifest).map(|()| Some(set)),
             None => Ok((!set.files.is_empty() && found_lines.len() == source.lines().count()).then_some(set)),
         }
     }
 
+    /// Checks that all ranks see the same version of each object, and that it is the one in `manifest`.
+    fn check_object_versions(&self, manifest: Option<&Manifest>) -> Result<()> {
+        let entries = manifest.iter().flat_map(|manifest| &manifest.0);
+        let expected: HashMap<_, _> = entries.map(|(name, _, version)| (name, version)).collect();
+        let has_changed = |file: &&File| {
+            file.has_variants
+                || expected.get(&file.name).is_some_and(|version| **version != file.object_version)
+        };
+        let changed = self.files.iter().filter(|file| file.object_version.is_some()).find(has_changed);
+        changed.map_or(Ok(()), |file| Err(storage::changed(&file.name)))
+    }
+
     fn check_has_all(&self, manifest: &Manifest) -> Result<()> {
         let found: HashSet<&String> = self.files.iter().map(|file| &file.name).collect();
-        let missing = manifest.0.iter().map(|(name, _)| name).filter(|name| !found.contains(name));
+        let missing = manifest.0.iter().map(|(name, ..)| name).filter(|name| !found.contains(name));
         match join_truncated(missing.cloned()) {
             names if names.is_empty() => Ok(()),
             names => Err(Error::Data(format!(
@@ -193,7 +220,12 @@ impl FileSet {
 
     /// Returns the names and sizes of the files.
     pub fn manifest(&self) -> Manifest {
-        Manifest(self.files.iter().map(|file| (file.name.clone(), file.bytes)).collect())
+        Manifest(
+            self.files
+                .iter()
+                .map(|file| (file.name.clone(), file.bytes, file.object_version.clone()))
+                .collect(),
+        )
     }
 
     /// Returns the total size of the files.

@@ -1,25 +1,39 @@
 //! Comparison of a worker's input files with the leader's, for runs in which every rank reads all of them.
 
-use dunlin::data::{ReadOptions, source_files};
+use dunlin::data::{ReadOptions, object_versions, source_files};
 use dunlin::run::Run;
 use dunlin::table::io::checksum_of_file;
+use dunlin::util::location::is_remote;
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// The leader's input files with their checksums.
+/// The leader's input files with their checksums, and its objects with their versions.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Inputs(pub(super) BTreeMap<String, String>);
 
 impl Inputs {
     /// Checksums the files of `run`, calling `progress` before each.
     pub(super) fn scan(run: &Run, mut progress: impl FnMut()) -> Result<Inputs> {
-        let entry = |file: PathBuf| {
+        let mut inputs = objects_of(run)?;
+        for file in dunlin::train::staging::files(run)? {
             progress();
-            Ok((file.to_string_lossy().into_owned(), checksum_of_input(&file)?))
-        };
-        dunlin::train::staging::files(run)?.into_iter().map(entry).collect::<Result<_>>().map(Inputs)
+            inputs.insert(file.to_string_lossy().into_owned(), checksum_of_input(&file)?);
+        }
+        Ok(Inputs(inputs))
+    }
+
+    /// Fails if this worker sees other objects, or other versions of them, than the leader did.
+    pub(super) fn check_objects(&self, run: &Run) -> Result<()> {
+        let objects = objects_of(run)?;
+        let mut names = objects.keys().chain(self.0.keys().filter(|name| is_remote(name)));
+        match names.find(|name| objects.get(*name) != self.0.get(*name)) {
+            None => Ok(()),
+            Some(name) => Err(Error::Data(format!(
+                "{name}: the object was added, changed or deleted during the run; start the run again"
+            ))),
+        }
     }
 
     /// Fails if the leader's or the worker's flags select local data that training would skip.
@@ -28,7 +42,7 @@ impl Inputs {
         let local: BTreeSet<PathBuf> = sources.flat_map(|source| local_files(source)).collect();
         let known: BTreeSet<&String> = self.0.values().collect();
         // A worker that lacks any file reads staged copies of all of them instead of its own.
-        let reads_own_copy = self.0.keys().all(|name| Path::new(name).exists());
+        let reads_own_copy = self.0.keys().all(|name| is_remote(name) || Path::new(name).exists());
         for file in local {
             let is_read = reads_own_copy && self.0.contains_key(&*file.to_string_lossy());
             if !is_read && !known.contains(&checksum_of_input(&file)?) {
@@ -52,6 +66,13 @@ impl Inputs {
         }
         Ok(())
     }
+}
+
+/// Returns the version of each object that `run` reads from an object store.
+fn objects_of(run: &Run) -> Result<BTreeMap<String, String>> {
+    let mut objects = object_versions(&run.train)?;
+    objects.extend(object_versions(run.test.as_deref().unwrap_or_default())?);
+    Ok(objects)
 }
 
 /// Returns the error for a worker whose `kind` of data in `source` differs from the leader's.

@@ -66,7 +66,8 @@ impl Validation {
         let inputs: Inputs = comm.broadcast(0, Message::default())?.head()?;
         let Some(local) = self.control.validation().unchecked.clone() else { return Ok(()) };
         inputs.check_nothing_skipped([run, &local]).map_err(|error| self.reject_extra_data(comm, error))?;
-        let checked = inputs.check_test_files(run).and_then(|()| self.check_flags(&local, run));
+        let checked = inputs.check_test_files(run).and_then(|()| inputs.check_objects(run));
+        let checked = checked.and_then(|()| self.check_flags(&local, run));
         checked.map_err(|error| self.reject(comm, error))?;
         self.control.validation().unchecked = None;
         Ok(())

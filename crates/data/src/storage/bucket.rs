@@ -1,0 +1,232 @@
+//! Requests to a bucket, and the clients and object versions that a process remembers.
+
+use super::Metadata;
+use super::failure::{Failure, Reply};
+use super::provider::{Client, Provider, Settings};
+use super::transport::Trace;
+use bytes::Bytes;
+use dunlin_error::{Error, Result};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use object_store::list::PaginatedListOptions;
+use object_store::path::Path;
+use object_store::{GetOptions, ObjectMeta};
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use tokio::runtime::Runtime;
+
+/// The maximum number of objects that one listing may return, before they are filtered.
+const MAX_LISTED_OBJECTS: usize = 5_000_000;
+/// The start of the version of an object without a strong ETag.
+const MODIFIED: &str = "modified at ";
+
+#[derive(Default)]
+struct Cache {
+    /// The client of each bucket, and the settings with which it was created.
+    clients: HashMap<String, (Settings, Arc<dyn Client>)>,
+    /// The pinned version of each object, by URL.
+    pins: HashMap<String, Metadata>,
+}
+
+/// The cache of one process. A forked child appends its own, since it must use neither the connections of its parent
+/// nor a lock that another thread held during the fork.
+struct ProcessCache {
+    process: u32,
+    cache: Mutex<Cache>,
+    child: OnceLock<Box<ProcessCache>>,
+}
+
+fn cache() -> MutexGuard<'static, Cache> {
+    static FIRST: OnceLock<Box<ProcessCache>> = OnceLock::new();
+    let (process, mut slot) = (std::process::id(), &FIRST);
+    loop {
+        let entry = slot.get_or_init(|| {
+            Box::new(ProcessCache { process, cache: Mutex::default(), child: OnceLock::new() })
+        });
+        if entry.process == process {
+            return entry.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        }
+        slot = &entry.child;
+    }
+}
+
+/// Returns the metadata that the object `name` had when it was last listed or looked up.
+pub(super) fn pinned(name: &str) -> Option<Metadata> {
+    cache().pins.get(name).cloned()
+}
+
+/// The keys that a listing found.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) objects: Vec<(String, Metadata)>,
+    /// The "directories" of a listing that is not recursive, without a trailing slash.
+    pub(super) directories: Vec<String>,
+}
+
+/// The body of a response.
+pub(super) struct Download {
+    frames: BoxStream<'static, object_store::Result<Bytes>>,
+    trace: Trace,
+}
+
+/// A blocking client for a bucket.
+pub(super) struct Bucket {
+    provider: Provider,
+    /// The URL of the bucket, without a trailing slash.
+    url: String,
+    client: Arc<dyn Client>,
+    /// A runtime without threads or file descriptors, which only times the retries.
+    runtime: Runtime,
+}
+
+impl Bucket {
+    /// Returns the bucket of the URL `name` and the key within it. Keys are not percent-encoded.
+    pub(super) fn open(name: &str) -> Result<(Bucket, &str)> {
+        let invalid = |problem: &str| Error::Usage(format!("{name}: {problem}"));
+        let (provider, (scheme, rest)) = Provider::of(name)
+            .zip(name.split_once("://"))
+            .ok_or_else(|| invalid("not an object store URL"))?;
+        if rest
+            .split_once('@')
+            .is_some_and(|(user, _)| user.split('/').next().is_some_and(|u| u.contains(':')))
+        {
+            return Err(Error::Usage(format!(
+                "{scheme}:// URLs must not contain credentials; set {}",
+                provider.credential_variables()
+            )));
+        }
+        let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
+        let is_allowed = |c: char| {
+            c.is_ascii_alphanumeric() || "-._".contains(c) || c == '@' && provider == Provider::Azure
+        };
+        if bucket.is_empty() || !bucket.chars().all(is_allowed) {
+            return Err(invalid(&format!(
+                "invalid bucket name; expected {scheme}://BUCKET/KEY, with a custom server in {}",
+                provider.endpoint_variable()
+            )));
+        }
+        if key.starts_with('/') || Path::parse(key).is_err() {
+            return Err(invalid(
+                "a key must not contain control characters or the segments '', '.' and '..'",
+            ));
+        }
+        let url = format!("{scheme}://{bucket}");
+        let settings = provider.settings(&url);
+        let known =
+            cache().clients.get(&url).filter(|known| known.0 == settings).map(|known| known.1.clone());
+        let client = match known {
+            Some(client) => client,
+            None => {
+                let client = provider.connect(&url, &settings).map_err(|problem| invalid(&problem))?;
+                cache().clients.insert(url.clone(), (settings, client.clone()));
+                client
+            }
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        Ok((Bucket { provider, url, client, runtime: runtime.map_err(Error::io(name))? }, key))
+    }
+
+    /// Returns the URL of `key`.
+    pub(super) fn url_of(&self, key: &str) -> String {
+        format!("{}/{key}", self.url)
+    }
+
+    /// Makes later reads of `key` expect this version, and returns its URL.
+    pub(super) fn pin(&self, key: &str, metadata: Metadata) -> String {
+        let url = self.url_of(key);
+        cache().pins.insert(url.clone(), metadata);
+        url
+    }
+
+    /// Looks up `key` and pins its current version. Returns `None` if the object or the bucket does not exist.
+    pub(super) fn head(&self, key: &str) -> Reply<Option<Metadata>> {
+        if key.is_empty() || key.ends_with('/') {
+            return Ok(None);
+        }
+        let (path, trace) = (self.path(key)?, Trace::default());
+        let options = GetOptions { head: true, extensions: trace.extensions(), ..GetOptions::default() };
+        match self.wait(&trace, self.client.get_opts(&path, options)) {
+            Ok(found) => {
+                let metadata = to_metadata(&found.meta);
+                self.pin(key, metadata.clone());
+                Ok(Some(metadata))
+            }
+            Err(failure) if failure.status() == Some(404) => {
+                cache().pins.remove(&self.url_of(key));
+                Ok(None)
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Lists the non-empty objects whose keys start with `prefix`. Empty objects have no rows, and many tools create
+    /// them to mark directories.
+    pub(super) fn list(&self, prefix: &str, is_recursive: bool) -> Reply<Listing> {
+        let (mut listing, mut page_token) = (Listing::default(), None);
+        loop {
+            let trace = Trace::default();
+            let options = PaginatedListOptions {
+                delimiter: (!is_recursive).then(|| "/".into()),
+                page_token,
+                extensions: trace.extensions(),
+                ..PaginatedListOptions::default()
+            };
+            let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
+            let page = self.wait(&trace, self.client.list_paginated(prefix, options))?;
+            let objects = page.result.objects.iter().filter(|object| object.size > 0);
+            listing.objects.extend(objects.map(|object| (object.location.to_string(), to_metadata(object))));
+            listing.directories.extend(page.result.common_prefixes.iter().map(Path::to_string));
+            if listing.objects.len() > MAX_LISTED_OBJECTS {
+                return Err(Failure::TooManyObjects(MAX_LISTED_OBJECTS));
+            }
+            page_token = page.page_token.filter(|token| !token.is_empty());
+            if page_token.is_none() {
+                return Ok(listing);
+            }
+        }
+    }
+
+    /// Requests the `bytes` of `key`, provided that the object still has the `expected` version.
+    pub(super) fn get(&self, key: &str, expected: &Metadata, bytes: Range<u64>) -> Reply<Download> {
+        let (path, trace) = (self.path(key)?, Trace::default());
+        let has_etag = !expected.version.starts_with(MODIFIED);
+        let options = GetOptions {
+            if_match: has_etag.then(|| format!("\"{}\"", expected.version)),
+            range: Some(bytes.into()),
+            extensions: trace.extensions(),
+            ..GetOptions::default()
+        };
+        let found = self.wait(&trace, self.client.get_opts(&path, options)).map_err(Failure::of_pinned)?;
+        // Some servers ignore If-Match.
+        let actual = to_metadata(&found.meta);
+        let is_comparable = has_etag != actual.version.starts_with(MODIFIED);
+        if actual.bytes != expected.bytes || is_comparable && actual.version != expected.version {
+            return Err(Failure::Changed);
+        }
+        Ok(Download { frames: found.into_stream(), trace })
+    }
+
+    /// Returns the next part of `download`, or `None` at its end.
+    pub(super) fn receive(&self, download: &mut Download) -> Reply<Option<Bytes>> {
+        let Download { frames, trace } = download;
+        self.wait(trace, async { frames.next().await.transpose() }).map_err(Failure::of_pinned)
+    }
+
+    fn path(&self, key: &str) -> Reply<Path> {
+        Path::parse(key).map_err(|error| Failure::new(self.provider, &error.into(), &Trace::default()))
+    }
+
+    fn wait<T>(&self, trace: &Trace, request: impl Future<Output = object_store::Result<T>>) -> Reply<T> {
+        self.runtime.block_on(request).map_err(|error| Failure::new(self.provider, &error, trace))
+    }
+}
+
+fn to_metadata(object: &ObjectMeta) -> Metadata {
+    // Azure quotes an ETag in a header, but not in a listing.
+    let version = match object.e_tag.as_deref().filter(|tag| !tag.starts_with("W/")) {
+        Some(tag) => tag.trim_matches('"').into(),
+        None => format!("{MODIFIED}{}", object.last_modified.timestamp()),
+    };
+    Metadata { bytes: object.size, version }
+}

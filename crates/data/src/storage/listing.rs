@@ -1,0 +1,102 @@
+//! The objects that a prefix or a glob pattern selects.
+
+use super::Metadata;
+use super::bucket::Bucket;
+use crate::multi_file::is_metadata;
+use dunlin_error::{Error, Result};
+use glob::{MatchOptions, Pattern};
+
+const WILDCARDS: [char; 3] = ['*', '?', '['];
+
+/// Keys with their metadata.
+type Objects = Vec<(String, Metadata)>;
+
+/// Returns the URLs of the non-empty objects that the URL `source` selects, in no particular order, or `None` if it
+/// names a single object. Either way, it pins their current versions.
+///
+/// # Errors
+/// Returns [`Error::Data`] if `source` selects nothing or would skip a subdirectory, or the error of a request.
+pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
+    let (bucket, key) = Bucket::open(source)?;
+    let object = match bucket.head(key) {
+        Ok(Some(object)) if object.bytes > 0 => return Ok(None),
+        // Access may be limited to the keys below a prefix. If it is not, the listing gives a more specific error.
+        Err(failure) if !matches!(failure.status(), Some(300..500)) => return Err(failure.at(source)),
+        object => object,
+    };
+    let (key, is_pattern) = (key.trim_end_matches('/'), key.contains(WILDCARDS));
+    let objects =
+        if is_pattern { match_pattern(source, &bucket, key)? } else { list_prefix(source, &bucket, key)? };
+    if !objects.is_empty() {
+        return Ok(Some(objects.into_iter().map(|(key, metadata)| bucket.pin(&key, metadata)).collect()));
+    }
+    if is_pattern {
+        return Err(Error::Data(format!("{source}: no objects match this pattern")));
+    }
+    match object.map_err(|failure| failure.at(source))? {
+        Some(_) => Ok(None),
+        None => Err(Error::Data(format!(
+            "{source}: no such object, and no data files under this prefix; check the key, which is case-sensitive"
+        ))),
+    }
+}
+
+fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects> {
+    let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
+    let mut objects = Vec::new();
+    for (key, metadata) in bucket.list(&prefix, true).map_err(|failure| failure.at(source))?.objects {
+        if key.starts_with(&prefix) && is_data(source, bucket, &key, prefix.len())? {
+            objects.push((key, metadata));
+        }
+    }
+    Ok(objects)
+}
+
+/// Lists the objects that match `pattern` or are in a `key=value` directory that matches it.
+fn match_pattern(source: &str, bucket: &Bucket, pattern: &str) -> Result<Objects> {
+    let (prefix, rest) = pattern.split_at(pattern.find(WILDCARDS).unwrap_or(0));
+    let is_recursive = rest.contains('/') || rest.contains("**");
+    let pattern = Pattern::new(pattern).map_err(|error| Error::Usage(format!("{source}: {error}")))?;
+    let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
+    let matches = |key: &str| pattern.matches_with(key, options);
+    let list =
+        |prefix: &str, is_recursive| bucket.list(prefix, is_recursive).map_err(|failure| failure.at(source));
+    let mut listing = list(prefix, is_recursive)?;
+    for directory in listing.directories.iter().filter(|directory| matches(directory)) {
+        listing.objects.extend(list(&format!("{directory}/"), true)?.objects);
+    }
+    let mut objects = Vec::new();
+    for (key, metadata) in listing.objects {
+        let matching_directory =
+            || key.rmatch_indices('/').map(|(end, _)| &key[..end]).find(|path| matches(path));
+        let is_selected = matches(&key)
+            || match matching_directory() {
+                Some(path) => is_data(source, bucket, &key, path.rfind('/').map_or(0, |slash| slash + 1))?,
+                None => false,
+            };
+        if is_selected {
+            objects.push((key, metadata));
+        }
+    }
+    Ok(objects)
+}
+
+/// Returns whether `key` is a data file of the directory that its first `start` bytes name.
+///
+/// # Errors
+/// Returns [`Error::Data`] if it is a data file in a subdirectory whose name is not of the form `key=value`.
+fn is_data(source: &str, bucket: &Bucket, key: &str, start: usize) -> Result<bool> {
+    let is_partition = |name: &str| !name.starts_with(['.', '=']) && name.contains('=');
+    let mut names = key[start..].split('/');
+    let file = names.next_back().unwrap_or_default();
+    let mut others = names.filter(|name| !is_partition(name));
+    if is_metadata(file.as_ref()) || others.clone().any(|name| is_metadata(name.as_ref())) {
+        return Ok(false);
+    }
+    let Some(name) = others.next() else { return Ok(true) };
+    let parent = bucket.url_of(&key[..start]);
+    Err(Error::Data(format!(
+        "{source}: subdirectories such as {name} are not read; select the files with a pattern, such as \
+         '{parent}**/*.csv' for all levels or '{parent}*.csv' for the top level"
+    )))
+}

@@ -1,0 +1,154 @@
+"""Reading from S3, against a MinIO server on loopback.
+
+Every client has an explicit endpoint and static credentials, so none contacts a cloud metadata service.
+"""
+
+import hashlib
+import hmac
+import multiprocessing
+import os
+import shutil
+import socket
+import subprocess
+import time
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import quote
+
+import dunlin
+import numpy as np
+import pytest
+
+pytestmark = pytest.mark.skipif(
+    not shutil.which("minio"), reason="minio is not on the PATH; `./check integrations` installs it with micromamba"
+)
+
+USER, SECRET = "tester", "a-secret-for-tests"
+TRAIN = ["train", "logistic", "--label", "y", "--lanes", "4", "--epochs", "3"]
+
+
+def free_address():
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def put(address, path, body=b""):
+    """Creates a bucket or an object with a request in AWS Signature Version 4, and returns the HTTP status."""
+    path, now = quote(path), time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    digest, scope = hashlib.sha256(body).hexdigest(), f"{now[:8]}/us-east-1/s3/aws4_request"
+    headers = {"host": address, "x-amz-content-sha256": digest, "x-amz-date": now}
+    names = ";".join(headers)
+    request = "\n".join(["PUT", path, "", *(f"{name}:{value}" for name, value in headers.items()), "", names, digest])
+    key = f"AWS4{SECRET}".encode()
+    for part in [
+        *scope.split("/"),
+        f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}",
+    ]:
+        key = hmac.digest(key, part.encode(), "sha256")
+    headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={USER}/{scope},SignedHeaders={names},Signature={key.hex()}"
+    connection = HTTPConnection(address, timeout=30)
+    try:
+        connection.request("PUT", path, body, headers)
+        return connection.getresponse().status
+    except ConnectionError:
+        return None
+    finally:
+        connection.close()
+
+
+@pytest.fixture(scope="module")
+def minio(tmp_path_factory):
+    """Starts a server with the bucket `data`, and returns its address."""
+    home, address = tmp_path_factory.mktemp("minio"), free_address()
+    settings = {"MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
+    command = [shutil.which("minio"), "server", "--quiet", "--address", address, home / "disk"]
+    with subprocess.Popen(command, env={"HOME": str(home), "PATH": os.environ["PATH"], **settings}) as server:
+        try:
+            deadline = time.monotonic() + 60
+            while put(address, "/data") != 200:
+                assert server.poll() is None, "MinIO exited"
+                assert time.monotonic() < deadline, "MinIO did not start"
+                time.sleep(0.1)
+            yield address
+        finally:
+            server.kill()
+
+
+@pytest.fixture(autouse=True)
+def environment(minio, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{minio}")
+    monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", USER)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+
+
+def table(seed, rows):
+    rng = np.random.default_rng(seed)
+    x, city = rng.normal(size=(rows, 4)), rng.integers(50, size=rows)
+    y = x @ [1, -2, 0.5, 0] + city % 2 + rng.normal(size=rows) > 0
+    lines = (f"{a:.6f},{b:.6f},{c:.6f},{d:.6f},c{k},{t:d}\n" for (a, b, c, d), k, t in zip(x, city, y * 1, strict=True))
+    return ("a,b,c,d,city,y\n" + "".join(lines)).encode()
+
+
+def store(minio, key, contents):
+    """Writes `contents` to the bucket and to a local file with the same relative path."""
+    assert put(minio, f"/data/{key}", contents) == 200
+    Path(key).parent.mkdir(parents=True, exist_ok=True)
+    Path(key).write_bytes(contents)
+
+
+def cli(*arguments, status=0):
+    result = subprocess.run(["dunlin", *arguments], capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == status, result.stderr
+    return result.stderr if status else result.stdout
+
+
+# Loading is replicated for the smaller size, and partitioned for the larger one.
+@pytest.mark.parametrize("rows", [300, 30_000])
+def test_processes_train_the_same_model_as_from_local_files(minio, rows):
+    parts, test = f"parts{rows}", f"test {rows}+.csv"
+    for part in (1, 2, 10):
+        store(minio, f"{parts}/part-{part}.csv", table(part, rows))
+    store(minio, f"{parts}/_SUCCESS", b"{}")
+    store(minio, test, table(0, 200))
+    url = f"s3://data/{test}"
+    cli(*TRAIN, "--train", parts, "--test", test, "--out", "local")
+    cluster = ["--workers", "3", "--cluster", "processes"]
+    cli(*TRAIN, *cluster, "--train", f"s3://data/{parts}", "--test", url, "--out", "remote")
+    assert Path("remote/model.safetensors").read_bytes() == Path("local/model.safetensors").read_bytes()
+    predictions = cli("predict", "remote", url)
+    assert predictions == cli("predict", "local", test)
+    assert len(predictions.splitlines()) >= 200
+    assert cli("eval", "remote", url).replace(url, test) == cli("eval", "remote", test)
+    assert f"{3 * rows:,}" in cli("data", f"s3a://data/{parts}/part-*.csv", "--label", "y")
+
+
+def test_python_reads_the_current_version_also_after_fork(minio):
+    def predictions(source):
+        return dunlin.train("logistic", source, label="y", epochs=2).predict(source)
+
+    def check():
+        np.testing.assert_array_equal(predictions(Path("s3://data/new.csv")), predictions("new.csv"))
+
+    for seed in (1, 2):
+        store(minio, "new.csv", table(seed, 100))
+        check()
+    child = multiprocessing.get_context("fork").Process(target=check, daemon=True)
+    child.start()
+    check()
+    child.join(60)
+    assert child.exitcode == 0
+
+
+def test_errors_name_the_url_and_the_fix(monkeypatch):
+    assert "s3://absent/a.csv: the bucket does not exist" in cli("data", "s3://absent/a.csv", status=2)
+    assert "s3://data/a.csv: no such object" in cli(*TRAIN, "--train", "s3://data/a.csv", status=2)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "another-secret")
+    message = cli("data", "s3://data/a.csv", status=2)
+    assert "SignatureDoesNotMatch" in message
+    assert "AWS_SECRET_ACCESS_KEY" in message
+    assert "another-secret" not in message
