@@ -1,6 +1,6 @@
 //! Validation of the locations that users give for input and output.
 
-use crate::storage::Provider;
+pub use crate::storage::is_remote;
 use dunlin_error::{Error, Result};
 use std::path::Path;
 
@@ -8,17 +8,6 @@ use std::path::Path;
 /// `s3:/bucket`.
 const STORAGE_SCHEMES: [&str; 10] =
     ["s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "hdfs", "http", "https"];
-
-/// Returns whether `name` is a URL in an object store from which input data can be read.
-///
-/// # Examples
-/// ```
-/// use dunlin_data::location::is_remote;
-/// assert!(is_remote("s3://bucket/day-*.csv") && !is_remote("data/day-1.csv"));
-/// ```
-pub fn is_remote(name: &str) -> bool {
-    Provider::of(name).is_some()
-}
 
 /// Rejects an input `path` that is not [remote](is_remote) but looks like a URL.
 pub(crate) fn reject_unsupported_url(path: &Path) -> Result<()> {

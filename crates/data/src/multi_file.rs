@@ -5,7 +5,7 @@
 
 use super::input::{Input, Piece};
 use crate::location::{is_remote, reject_unsupported_url};
-use crate::storage;
+use crate::storage::{self, is_metadata};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Dialect, Hints, sniff};
 use std::collections::{HashSet, VecDeque};
@@ -94,15 +94,6 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
         || std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
     let paths = list().map_err(Error::io(directory.display().to_string()))?;
     Ok(paths.into_iter().filter(|path| !is_metadata(path)).collect())
-}
-
-/// Returns true for hidden files, documentation, and markers such as Spark's `_SUCCESS`.
-pub(crate) fn is_metadata(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    name.starts_with(['.', '_'])
-        || name.starts_with("readme")
-        || name.starts_with("license")
-        || name.ends_with(".md")
 }
 
 /// Returns the regular files among `paths`, the entries of the dataset `source`.

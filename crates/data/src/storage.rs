@@ -15,15 +15,15 @@ mod provider;
 mod tests;
 mod transport;
 
-use crate::location::is_remote;
 use bucket::Bucket;
 use dunlin_error::{Error, Result};
 use failure::Failure;
 pub(crate) use listing::list_objects;
 use object_reader::ObjectReader;
-pub(crate) use provider::Provider;
+use provider::Provider;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
+use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 /// The size and version of a file.
@@ -32,6 +32,26 @@ pub(crate) struct Metadata {
     pub(crate) bytes: u64,
     /// A value that changes whenever the file is written.
     pub(crate) version: String,
+}
+
+/// Returns whether `name` is a URL in an object store from which input data can be read.
+///
+/// # Examples
+/// ```
+/// use dunlin_data::location::is_remote;
+/// assert!(is_remote("s3://bucket/day-*.csv") && !is_remote("data/day-1.csv"));
+/// ```
+pub fn is_remote(name: &str) -> bool {
+    Provider::of(name).is_some()
+}
+
+/// Returns true for hidden files, documentation, and markers such as Spark's `_SUCCESS`.
+pub(crate) fn is_metadata(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    name.starts_with(['.', '_'])
+        || name.starts_with("readme")
+        || name.starts_with("license")
+        || name.ends_with(".md")
 }
 
 /// Returns the metadata of `name`, or `None` if it is not a regular file.
@@ -60,7 +80,7 @@ pub(crate) fn refresh(name: &str) -> Result<Option<Metadata>> {
 /// Returns whether the optional file `name`, such as a vocabulary, exists.
 pub(crate) fn exists(name: &str) -> Result<bool> {
     if !is_remote(name) {
-        return Ok(std::path::Path::new(name).is_file());
+        return Ok(Path::new(name).is_file());
     }
     Ok(refresh(name)?.is_some())
 }

@@ -1,8 +1,7 @@
 //! The objects that a prefix or a glob pattern selects.
 
-use super::Metadata;
 use super::bucket::Bucket;
-use crate::multi_file::is_metadata;
+use super::{Metadata, is_metadata};
 use dunlin_error::{Error, Result};
 use glob::{MatchOptions, Pattern};
 

@@ -39,7 +39,7 @@ pub(super) type Settings = Vec<(String, String)>;
 
 /// A kind of object store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Provider {
+pub(super) enum Provider {
     S3,
     Gcs,
     Azure,
@@ -47,7 +47,7 @@ pub(crate) enum Provider {
 
 impl Provider {
     /// Returns the store that the URL `name` refers to, if any.
-    pub(crate) fn of(name: &str) -> Option<Provider> {
+    pub(super) fn of(name: &str) -> Option<Provider> {
         match name.split_once("://")?.0 {
             "s3" | "s3a" => Some(Provider::S3),
             "gs" => Some(Provider::Gcs),
