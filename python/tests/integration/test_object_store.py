@@ -24,7 +24,8 @@ pytestmark = pytest.mark.skipif(
 )
 
 USER, SECRET = "tester", "a-secret-for-tests"
-TRAIN = ["train", "logistic", "--label", "y", "--lanes", "4", "--epochs", "3"]
+COLUMNS = ["--label", "y", "--categorical", "city"]
+TRAIN = ["train", "logistic", *COLUMNS, "--lanes", "4", "--epochs", "3"]
 
 
 def free_address():
@@ -124,12 +125,12 @@ def test_processes_train_the_same_model_as_from_local_files(minio, rows):
     assert predictions == cli("predict", "local", test)
     assert len(predictions.splitlines()) >= 200
     assert cli("eval", "remote", url).replace(url, test) == cli("eval", "remote", test)
-    assert f"{3 * rows:,}" in cli("data", f"s3a://data/{parts}/part-*.csv", "--label", "y")
+    assert f"{3 * rows:,}" in cli("data", f"s3a://data/{parts}/part-*.csv", *COLUMNS)
 
 
 def test_python_reads_the_current_version_also_after_fork(minio):
     def predictions(source):
-        return dunlin.train("logistic", source, label="y", epochs=2).predict(source)
+        return dunlin.train("logistic", source, label="y", categorical=["city"], epochs=2).predict(source)
 
     def check():
         np.testing.assert_array_equal(predictions(Path("s3://data/new.csv")), predictions("new.csv"))
