@@ -1,39 +1,56 @@
-//! The reader for Parquet and Arrow files (`.parquet`, `.arrow`, `.feather`).
+//! The reader for Parquet files and for Arrow IPC files and streams.
 //!
-//! Record batches are converted to CSV one at a time and passed to the table or ratings reader, so the same
-//! rules apply as for CSV. Only the required columns are read: user, item and rating for ratings, and all
-//! columns except those in `--ignore` for features.
+//! `file` reads record batches, `values` decodes their arrays, and `table` presents the files of a dataset as
+//! one table. The `typed` modules of the table, ratings and docword readers add its rows to the same builders
+//! as rows of text.
+//!
+//! A row group or record batch belongs to the split that contains its first byte.
 
-mod to_csv;
+mod file;
+mod id_cache;
+mod ipc;
+mod parquet;
+mod partitions;
+mod schema;
+mod table;
+#[cfg(test)]
+pub(crate) mod tests;
+mod values;
+mod vectors;
 
-use super::{Data, ReadOptions, storage};
-use dunlin_error::{Error, Result};
-use std::io::Read;
+use crate::distributed::Splits;
+use crate::reader::{check_kind, check_options_apply};
+use crate::{Format, Loaded, ReadOptions, Reader, csv, docword, ratings};
+use dunlin_error::Result;
+pub(crate) use file::{is_columnar, nearest_batch_start};
+pub(crate) use id_cache::IdCache;
+pub(crate) use partitions::is_partition;
+pub(crate) use schema::{Field, Origin, Type};
+pub(crate) use table::{Batch, Column, RowError, Table};
+pub(crate) use values::{Cell, Scalars, widen};
+pub(crate) use vectors::Vectors;
 
-/// A CSV stream and the options for reading it.
-pub(crate) type Opened = (Box<dyn Read>, ReadOptions);
-
-/// Opens `files` if the first is a Parquet or Arrow file.
+/// Reads the files as features, ratings or documents. All ranks must call this.
 ///
 /// # Errors
-/// Returns [`Error::Data`] if the file is corrupt, has no readable columns, or this build lacks the `parquet`
-/// feature.
-pub(crate) fn open(
-    files: &[String],
-    options: &ReadOptions,
-    reference: Option<&Data>,
-) -> Result<Option<Opened>> {
-    let Some(first) = files.first() else { return Ok(None) };
-    if !is_columnar(first)? {
-        return Ok(None);
+/// Returns [`dunlin_error::Error::Data`] with the file and row if a file is damaged, has other columns than
+/// the first or has an invalid value.
+pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
+    let table = Table::open(splits, reader)?;
+    let mut options = ReadOptions { encoding: None, header: None, ..reader.options.clone() };
+    if table.format != Format::Csv {
+        options.ignore.retain(|name| !table.fields.iter().any(|field| field.name == *name));
     }
-    to_csv::open(files, options, reference).map(Some)
-}
-
-/// Returns whether `name` is a Parquet or Arrow file.
-pub(crate) fn is_columnar(name: &str) -> Result<bool> {
-    let Some(file) = storage::metadata(name).ok().flatten() else { return Ok(false) };
-    let mut magic = Vec::new();
-    storage::open_range(name, 0..file.bytes.min(6))?.read_to_end(&mut magic).map_err(Error::io(name))?;
-    Ok(magic.starts_with(b"PAR1") || magic == b"ARROW1")
+    if let Some(kind) = table.format.kind() {
+        check_kind(&table.file, table.format.name(), kind, &options, reader.reference)?;
+    }
+    if reader.reference.is_none() {
+        check_options_apply(&table.file, table.format.name(), &options)?;
+    }
+    let reader = Reader { options: &options, is_frame: true, ..reader };
+    match table.format {
+        Format::Ratings => ratings::typed::read(splits, &table, reader),
+        Format::Docword => docword::typed::read(splits, &table, reader).map(Loaded::from),
+        _ => csv::typed::read(splits, &table, reader),
+    }
 }

@@ -21,14 +21,16 @@ mod scale_check;
 mod tally;
 #[cfg(test)]
 mod tests;
+pub(crate) mod typed;
 mod vocabulary;
 
-use super::distributed::{Boundary, Group, Splits};
+use super::distributed::{Attempt, Boundary, Group, Splits};
 use super::input::Input;
 use super::precision::PrecisionCheck;
 use super::reader::{Loaded, Reader};
 use super::{Fix, ReadOptions};
-use columns::Columns;
+pub(crate) use columns::feature_columns;
+use columns::{Columns, Plan};
 use dunlin_error::{Error, Result};
 use dunlin_text::{AmbiguousDialect, FieldSplitter, Hints, Separator, parse_number, rows, sniff};
 pub(crate) use labels::is_missing_class;
@@ -65,24 +67,46 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
         rows(&head, &layout.dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
     sample.retain(|row| layout.extra_line(row.fields.iter().map(String::as_bytes)).is_none());
     let columns = Columns::new(&file, &layout.dialect, &sample, reader);
-    let scan = |splits: &mut Splits, max_rows| {
-        Profile::scan(splits, &layout, max_rows)
-            .map(|profile| profile.unwrap_or_else(|| columns.sample.clone()))
-    };
-    let mut plan = columns.plan(&columns.sample)?;
+    let (plan, group) = (columns.plan(&columns.sample)?, splits.group());
     splits.divide(Boundary::Row(layout.dialect.separator, layout.width()))?;
+    read_by_plan(
+        splits,
+        (plan, &columns, &layout),
+        &|splits, max_rows| Profile::scan(splits, &layout, max_rows),
+        &|splits, plan| {
+            splits.try_parse(|_, is_last, input| {
+                parse(input, &layout, RowParser::new(plan, &layout, reader, is_last), group)
+            })
+        },
+    )
+}
+
+/// A function that profiles up to a number of rows, or returns `None` if they cannot be read again.
+type ScanRows<'a> = &'a dyn Fn(&mut Splits, u64) -> Result<Option<Profile>>;
+/// A function that parses the local splits.
+type ParseRows<'a> = &'a dyn Fn(&mut Splits, &Plan) -> Result<Attempt<Vec<ParsedSplit>>>;
+
+/// Parses the rows by the `plan` for the sample, and revises the plan until it fits all of them.
+fn read_by_plan(
+    splits: &mut Splits,
+    (mut plan, columns, layout): (Plan, &Columns, &Layout),
+    scan: ScanRows,
+    parse: ParseRows,
+) -> Result<Loaded> {
+    let (reader, file) = (columns.reader, splits.first_file().to_string());
+    let scan = |splits: &mut Splits, max_rows| {
+        scan(splits, max_rows).map(|profile| profile.unwrap_or_else(|| columns.sample.clone()))
+    };
     if plan.needs_larger_sample {
         plan = columns.plan(&scan(splits, MAX_TRACKED_VALUES)?)?;
     }
-    let (can_retry, group) = (splits.is_repeatable() && !reader.legacy_rules, splits.group());
+    let can_retry = splits.is_repeatable() && !reader.legacy_rules;
     let (mut full_profile, mut moved_origins) = (None, false);
     loop {
         columns.check_features(&plan)?;
         let attempt = match plan.questions().next() {
             Some(question) => Err(format!("{file}: {question}")),
-            None => splits.try_parse(|_, is_last, input| {
-                parse(input, &layout, RowParser::new(&plan, &layout, reader, is_last), group)
-            })?,
+            None => parse(splits, &plan)?,
         };
         match attempt {
             Ok(parsed) => {
@@ -94,7 +118,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
                     || moved_origins
                     || !precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    return merge::finish(parsed, &precision, splits, (plan, &layout), reader);
+                    return merge::finish(parsed, &precision, splits, (plan, layout), reader);
                 }
                 plan.names.origins.resize(plan.numeric_count, 0.0);
                 moved_origins = true;
@@ -106,7 +130,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
                 };
                 let revised = columns.plan(profile)?;
                 if !can_retry || revised.parses_like(&plan) {
-                    return Err(Error::Data(diagnosis::describe(&problem, &columns, &plan, profile)));
+                    return Err(Error::Data(diagnosis::describe(&problem, columns, &plan, profile)));
                 }
                 plan = revised;
             }

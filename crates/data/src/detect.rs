@@ -25,6 +25,8 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
             input.file_error(
                 "this is a workbook (.xlsx) or zip archive; save the sheet as CSV, or extract the archive",
             )
+        } else if [&b"PAR1"[..], b"ARROW1", b"\xff\xff\xff\xff"].iter().any(|magic| head.starts_with(magic)) {
+            input.file_error("Parquet and Arrow files cannot be read from a pipe or a compressed file; pass the file itself")
         } else if line > 1 {
             input.error_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[at]))
         } else {

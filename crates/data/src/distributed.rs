@@ -36,4 +36,4 @@ pub(crate) use exchange::Exchange;
 pub use file_set::{FileSet, Manifest};
 pub(crate) use group::malformed_message;
 pub use group::{Group, Transport};
-pub(crate) use splits::{Boundary, Splits};
+pub(crate) use splits::{Attempt, Boundary, FileRange, Splits};

@@ -4,6 +4,8 @@
 //! count`, with one-based IDs and documents in ascending order. The vocabulary is a separate file in which
 //! line n is word n.
 
+pub(crate) mod typed;
+
 use super::distributed::{Assembler, Assignment, Boundary, Group, Splits};
 use super::input::{Input, base_name, find_maybe_compressed};
 use super::messages::{excerpt, with_separators};

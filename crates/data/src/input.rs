@@ -10,7 +10,7 @@ use super::parse::Parsed;
 use crate::location::require_local;
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
-use memory_guard::MemoryGuard;
+pub(crate) use memory_guard::MemoryGuard;
 pub(crate) use piece::Piece;
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read};

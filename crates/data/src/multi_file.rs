@@ -5,7 +5,7 @@
 
 use super::input::{Input, Piece};
 use crate::location::require_local;
-use crate::storage;
+use crate::{columnar, storage};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Dialect, Hints, sniff};
 use std::collections::{HashSet, VecDeque};
@@ -96,10 +96,23 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
 /// Returns true for hidden files, documentation, and markers such as Spark's `_SUCCESS`.
 fn is_metadata(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    name.starts_with(['.', '_'])
+    let has_metadata_name = name.starts_with(['.', '_'])
         || name.starts_with("readme")
         || name.starts_with("license")
-        || name.ends_with(".md")
+        || name.ends_with(".md");
+    has_metadata_name && !is_partition(path)
+}
+
+/// Returns true for a `key=value` directory.
+fn is_partition(path: &Path) -> bool {
+    columnar::is_partition(&path.file_name().unwrap_or_default().to_string_lossy()) && path.is_dir()
+}
+
+/// Returns the files in a `key=value` directory at any depth, or `None` if they are not Parquet or Arrow files.
+fn partition_files(source: &str, directory: &Path) -> Result<Option<Vec<String>>> {
+    let files = regular_files(source, entries(directory)?)?;
+    let first = files.iter().find(|name| std::fs::metadata(name).is_ok_and(|file| file.len() > 0));
+    Ok(first.map_or(Ok(true), |first| columnar::is_columnar(first))?.then_some(files))
 }
 
 /// Returns the regular files among `paths`, the entries of the dataset `source`.
@@ -120,11 +133,15 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
             return Err(Error::Data(format!(
                 "{shown}: broken symbolic link in the dataset {source}; repair or remove it"
             )));
+        } else if is_partition(&path)
+            && let Some(nested) = partition_files(source, &path)?
+        {
+            files.extend(nested);
         } else if path.is_dir() && may_hold_data(&path)? {
             let parent = path.parent().unwrap_or(&path);
             return Err(Error::Data(format!(
                 "{source}: subdirectories such as {shown} are not read; select the files with a pattern, such as '{}' for all \
-                 levels or '{}' for the top level. Directory names such as region=1 do not become columns",
+                 levels or '{}' for the top level. Directory names such as region=1 become columns only for Parquet and Arrow files",
                 parent.join("**/*.csv").display(),
                 parent.join("*.csv").display()
             )));

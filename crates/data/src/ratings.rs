@@ -19,6 +19,7 @@ mod layout;
 mod lookup;
 #[cfg(test)]
 mod tests;
+pub(crate) mod typed;
 
 use super::csv::is_missing_class;
 use super::distributed::{Boundary, Group, Splits};
@@ -338,12 +339,7 @@ fn parse_item_line(line: &[u8]) -> Option<&[u8]> {
 /// Returns [`Error::Data`] with the file and line if the input is invalid, and [`Error::Usage`] if an option
 /// names an unknown column.
 pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
-    let Reader { options, reference, .. } = reader;
-    if options.missing == Missing::Mean {
-        let message =
-            "--missing mean applies only to features; to skip incomplete ratings, use --missing drop";
-        return Err(Error::Usage(message.into()));
-    }
+    check_missing(reader.options)?;
     let (head, group) = (splits.head.first_lines()?, splits.group());
     let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
     let layout = (!is_netflix).then(|| Layout::detect(&splits.head, &head, reader)).transpose()?;
@@ -353,6 +349,21 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
             .map_or(Boundary::File, |layout| Boundary::Row(layout.dialect.separator, layout.dialect.width)),
     )?;
     let parsed = splits.parse(|_, input| parse_split(input, layout.as_ref(), reader, group))?;
+    finish(parsed, splits, layout, reader)
+}
+
+fn check_missing(options: &ReadOptions) -> Result<()> {
+    let message = "--missing mean applies only to features; to skip incomplete ratings, use --missing drop";
+    if options.missing == Missing::Mean { Err(Error::Usage(message.into())) } else { Ok(()) }
+}
+
+/// Builds the dataset from the local splits. All ranks must call this.
+fn finish(
+    parsed: Vec<(RatingsBuilder, Tally)>,
+    splits: &Splits,
+    layout: Option<Layout>,
+    reader: Reader,
+) -> Result<Loaded> {
     let (builders, tallies): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
     let tally = splits.assignment.all_gather(tallies)?.into_iter().fold(Tally::default(), Tally::append);
     let (schema, mut remarks): (Schema, Vec<String>) = match layout {
@@ -367,7 +378,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
     let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
-    if reference.is_none() {
+    if reader.reference.is_none() {
         for (role, ids) in [("user", &data.names.rows), ("item", &data.names.columns)] {
             if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
                 remarks.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));

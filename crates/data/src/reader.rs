@@ -2,12 +2,12 @@
 //! reading without a schema.
 
 use super::detect::detect;
-use super::distributed::{Group, Inputs, Splits};
+use super::distributed::{FileSet, Group, Inputs, Splits};
 use super::input::Input;
 use super::messages::count_with_noun;
 use super::{
     Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, columnar, csv, docword, idx,
-    matrix_market, multi_file, pair_rows, ratings, sample, svmlight, synth,
+    matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
 };
 use dunlin_error::{Error, Result};
 use std::io::Read;
@@ -70,7 +70,7 @@ pub struct Reader<'a> {
     pub(crate) vocabulary: Option<&'a Names>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
-    /// Whether the input is a data frame serialized as CSV, whose dialect needs no detection.
+    /// Whether the input is a data frame serialized as CSV or a columnar file, whose dialect needs no detection.
     pub(crate) is_frame: bool,
     pub(crate) legacy_rules: bool,
 }
@@ -163,11 +163,18 @@ impl<'a> Reader<'a> {
     pub(crate) fn read_inputs(self, inputs: Inputs, group: Group) -> Result<Loaded> {
         match inputs {
             Inputs::Source(source) => self.read(source),
+            Inputs::Files(files) if files.is_columnar(group)? => self.read_columnar(files, group),
             Inputs::Files(files) => {
                 let encodings = (self.options.encoding.as_deref(), self.training_encoding());
                 self.parse_splits(&mut Splits::open(files, group, encodings)?)
             }
         }
+    }
+
+    fn read_columnar(self, files: &FileSet, group: Group) -> Result<Loaded> {
+        let splits = &mut Splits::open_columnar(files, group)?;
+        let loaded = columnar::read(splits, self)?;
+        self.check_has_labels(&loaded, splits).map(|()| loaded)
     }
 
     fn training_encoding(self) -> Option<&'a str> {
@@ -208,12 +215,16 @@ impl<'a> Reader<'a> {
         }
         let files = multi_file::expand(source)?;
         let all = files.clone().unwrap_or_else(|| vec![source.to_string()]);
-        if let Some((_, as_csv)) = columnar::open(&all, options, reference)? {
-            let replay = Replay::new(|_| match columnar::open(&all, options, reference)? {
-                Some((table, _)) => Input::new(source, table),
-                None => Err(Error::Data(format!("{source} changed while it was being read"))),
-            });
-            return Reader { options: &as_csv, is_frame: true, ..self }.parse(replay);
+        let is_empty = |name: &&String| matches!(storage::metadata(name), Ok(Some(file)) if file.bytes == 0);
+        if all.iter().find(|name| !is_empty(name)).map_or(Ok(false), |first| columnar::is_columnar(first))? {
+            if let Some(files) = FileSet::list(source, None, Group::single())? {
+                return self.read_columnar(&files, Group::single());
+            }
+            all.iter().filter(|name| !is_pipe(name)).try_for_each(|name| Input::open(name).map(drop))?;
+            let name = source.replace('\n', ", ");
+            return Err(Error::Data(format!(
+                "{name}: Parquet and Arrow input must consist of non-empty regular files"
+            )));
         }
         let replay = Replay::new(|encoding| match &files {
             Some(files) => Input::open_all(source, files.clone(), encoding),
@@ -269,7 +280,16 @@ impl<'a> Reader<'a> {
             let message = format!("{} data must be in a single file, but several were given", format.name());
             return Err(splits.head.file_error(message));
         }
-        if self.purpose == Purpose::Evaluation && !options.any_labels && loaded.notes.unlabelled > 0 {
+        self.check_has_labels(&loaded, splits)?;
+        loaded.notes.understood.remarks.append(&mut splits.encoding.remarks);
+        loaded.notes.understood.encoding = splits.encoding.encoding.take();
+        loaded.schema.encoding.clone_from(&loaded.notes.understood.encoding);
+        Ok(loaded)
+    }
+
+    /// Rejects evaluation data in which some rows have no label.
+    fn check_has_labels(self, loaded: &Loaded, splits: &Splits) -> Result<()> {
+        if self.purpose == Purpose::Evaluation && !self.options.any_labels && loaded.notes.unlabelled > 0 {
             return Err(Error::Data(format!(
                 "{}: {} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
                  selects the label column)",
@@ -277,10 +297,7 @@ impl<'a> Reader<'a> {
                 count_with_noun(loaded.notes.unlabelled, "row")
             )));
         }
-        loaded.notes.understood.remarks.append(&mut splits.encoding.remarks);
-        loaded.notes.understood.encoding = splits.encoding.encoding.take();
-        loaded.schema.encoding.clone_from(&loaded.notes.understood.encoding);
-        Ok(loaded)
+        Ok(())
     }
 }
 

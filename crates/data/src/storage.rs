@@ -25,7 +25,7 @@ pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
 }
 
 /// Opens the `bytes` of the file `name`.
-pub(crate) fn open_range(name: &str, bytes: Range<u64>) -> Result<Box<dyn Read>> {
+pub(crate) fn open_range(name: &str, bytes: Range<u64>) -> Result<Box<dyn Read + Send>> {
     let mut file = std::fs::File::open(name).map_err(Error::io(name))?;
     file.seek(SeekFrom::Start(bytes.start)).map_err(Error::io(name))?;
     Ok(Box::new(file.take(bytes.end - bytes.start)))

@@ -80,6 +80,14 @@ impl Encoder {
         Some(id)
     }
 
+    /// Counts another occurrence of a value whose ID the caller has kept.
+    #[inline(always)]
+    pub(super) fn count(&mut self, id: u32) {
+        if let (Some(counts), None) = (&mut self.occurrences, &self.hashing) {
+            counts[id as usize] += 1;
+        }
+    }
+
     /// Returns the ID of a value that is not missing. With hashing, the ID is the feature.
     pub(super) fn add(&mut self, column: usize, value: &str) -> std::result::Result<u32, String> {
         if let Some(Hashing { seeds, mask }) = &self.hashing {

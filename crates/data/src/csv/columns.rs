@@ -3,15 +3,17 @@
 
 mod inference;
 mod matching;
+mod typed;
 
 use super::numbers;
 use super::profile::{ColumnType, Profile};
 use super::scale_check::variance;
+use crate::columnar::Field;
 use crate::messages::{join_truncated, unknown_name_error};
 use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, parse_number};
-pub(super) use matching::feature_columns;
+pub(crate) use matching::feature_columns;
 use std::collections::{HashMap, HashSet};
 
 /// The role of a column.
@@ -21,6 +23,8 @@ pub(super) enum Role {
     Number(u32),
     /// A categorical column, with its index in [`Names::categories`]. Each distinct value becomes a feature.
     Categorical(usize),
+    /// A column of vectors, with the feature index of their first element.
+    Vector(u32),
     /// The label.
     Label,
     /// The sample weight.
@@ -153,6 +157,10 @@ pub(super) struct Columns<'a> {
     column_names: Vec<String>,
     /// The position and original name of each column that repeats the name of another.
     renamed: Vec<(usize, String)>,
+    /// The declared types of the columns. Empty for a text file.
+    fields: &'a [Field],
+    /// Whether the user has given a decimal comma for the text columns among `fields`.
+    text_decimal_comma: Option<bool>,
 }
 
 impl<'a> Columns<'a> {
@@ -177,9 +185,11 @@ impl<'a> Columns<'a> {
             dialect,
             reader,
             rows,
-            sample: Profile::from_rows(rows, width),
+            sample: Profile::empty(std::iter::repeat_n(false, width)).with_rows(rows),
             column_names,
             renamed,
+            fields: &[],
+            text_decimal_comma: None,
         }
     }
 
@@ -289,6 +299,7 @@ impl<'a> Columns<'a> {
             None => self.plan_training(profile)?,
         };
         self.check_renamed(&mut plan)?;
+        self.apply_types(&mut plan)?;
         Ok(plan)
     }
 
@@ -337,6 +348,18 @@ impl<'a> Columns<'a> {
             plan.remarks.push(format!("column {:?} has the weights of rows", self.column_names[position]));
         }
         let label = self.choose_label(options, &mut plan, &categorical)?;
+        for position in (0..width).filter(|position| self.is_pandas_index(*position)) {
+            let is_requested = label == Some(position)
+                || categorical.contains(&position)
+                || plan.formats[position].is_declared;
+            if !is_requested && plan.roles[position] == Role::Number(0) {
+                plan.roles[position] = Role::Skip;
+                plan.remarks.push(format!(
+                    "column {:?} is the pandas index and was left out",
+                    self.column_names[position]
+                ));
+            }
+        }
         if let Some(position) = label {
             if plan.roles[position] == Role::Weight {
                 let column_name = &self.column_names[position];
@@ -359,8 +382,12 @@ impl<'a> Columns<'a> {
         let numeric: Vec<usize> =
             (0..width).filter(|position| matches!(plan.roles[*position], Role::Number(_))).collect();
         if options.from_origins {
-            plan.names.origins =
-                numeric.iter().map(|position| origin(&self.sampled_numbers(&plan, *position))).collect();
+            plan.names.origins = vec![0.0; plan.numeric_count];
+            for (position, role) in plan.roles.iter().enumerate() {
+                if let Role::Number(feature) = role {
+                    plan.names.origins[*feature as usize] = origin(&self.sampled_numbers(&plan, position));
+                }
+            }
         }
         if plan.names.origins.iter().all(|origin| *origin == 0.0) {
             plan.names.origins = Vec::new();
@@ -401,12 +428,21 @@ impl<'a> Columns<'a> {
             if !matches!(plan.roles[position], Role::Number(_)) {
                 continue;
             }
+            if let Some(size) = self.vector_size(position).filter(|_| !categorical.contains(&position)) {
+                plan.roles[position] = Role::Vector(plan.numeric_count as u32);
+                plan.names.columns.extend((0..size).map(|index| format!("{column_name}[{index}]")));
+                plan.numeric_count += size;
+                continue;
+            }
             let column_type = if categorical.contains(&position) {
                 ColumnType::Categorical
             } else if self.reader.options.infers_categorical() && !plan.formats[position].is_declared {
                 // Data frames must load without options, so numeric ID columns are skipped automatically. For
                 // a file, the error message suggests `--ignore` instead.
-                let is_id = self.reader.is_frame && !self.reader.legacy_rules && self.is_numeric_id(position);
+                let is_id = self.reader.is_frame
+                    && self.fields.is_empty()
+                    && !self.reader.legacy_rules
+                    && self.is_numeric_id(position);
                 if is_id { ColumnType::Identifier } else { self.column_type(position, profile) }
             } else {
                 ColumnType::Numeric
@@ -491,6 +527,7 @@ impl<'a> Columns<'a> {
         if let Some(named) = self.find_conventional_label().filter(is_free) {
             return Ok(Some(named));
         }
+        let is_free = |position: &usize| is_free(position) && self.may_guess_label(*position);
         plan.is_label_guessed = true;
         let text_columns: Vec<usize> = (0..self.column_names.len())
             .filter(is_free)

@@ -82,7 +82,7 @@ impl Findings {
                 Role::Label if options.targets => (column.has_numbers(), column.missing),
                 Role::Label if !plan.is_numeric_label => (false, column.missing_classes),
                 Role::Label | Role::Categorical(_) | Role::Weight => (false, column.missing),
-                Role::Skip | Role::Empty => continue,
+                Role::Vector(_) | Role::Skip | Role::Empty => continue,
             };
             if format.is_declared {
                 missing += non_numeric;

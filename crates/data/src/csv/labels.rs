@@ -1,6 +1,7 @@
 //! Interpretation of labels (integer classes, text classes or regression targets) and of sample weights.
 
 use super::columns::Plan;
+use super::numbers::parse_unitless;
 use super::vocabulary::Vocabulary;
 use crate::Reader;
 use crate::messages::excerpt;
@@ -17,6 +18,10 @@ pub(super) struct LabelSet {
 }
 
 impl LabelSet {
+    pub(super) fn get(&self, label: &[u8]) -> Option<u32> {
+        self.positions.get(label).copied()
+    }
+
     pub(super) fn position(&mut self, label: &[u8]) -> u32 {
         if let Some(position) = self.positions.get(label) {
             return *position;
@@ -73,7 +78,9 @@ pub(super) fn resolve_classes(
         labels.list.iter().map(|label| String::from_utf8_lossy(label).into_owned()).collect();
     let known = reader.reference.map(|reference| &reference.names.classes).filter(|known| !known.is_empty());
     let decimals = plan.label().map_or(plan.decimals(), |position| plan.column_decimals(position));
-    let integer = |label: &String| match parse_number(label, decimals).filter(|_| !reader.legacy_rules) {
+    // A boolean column of a Parquet file has the classes 0 and 1, which a CSV file spells `false` and `true`.
+    let number = if reader.reference.is_some() { parse_unitless } else { parse_number };
+    let integer = |label: &String| match number(label, decimals).filter(|_| !reader.legacy_rules) {
         Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
         None => parse::parse_label(label.as_bytes()).ok(),
     };

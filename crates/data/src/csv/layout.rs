@@ -63,6 +63,11 @@ impl Layout {
         })
     }
 
+    /// Returns the layout of a table that is not stored as text.
+    pub(super) fn of_typed_table(dialect: Dialect) -> Layout {
+        Layout { dialect, has_subheader: false, hints: Hints::default(), skips_extra_lines: false }
+    }
+
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
     pub(super) fn extra_line<'f>(&self, mut fields: impl Iterator<Item = &'f [u8]>) -> Option<ExtraLine> {
         let (names, first) = (&self.dialect.names, fields.next().filter(|_| self.skips_extra_lines)?);

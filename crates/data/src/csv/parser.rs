@@ -1,5 +1,7 @@
 //! Parsing of a table's rows into numeric features, one-hot features, labels and weights.
 
+mod typed;
+
 use super::categories::Encoder;
 use super::columns::{Plan, Role};
 use super::labels::{LabelSet, is_missing_class, parse_weight};
@@ -13,6 +15,7 @@ use crate::reader::{Purpose, Reader};
 use crate::row_builder::RowBuilder;
 use crate::{Missing, UNKNOWN};
 use dunlin_text::{Decimals, is_missing};
+pub(super) use typed::BatchParser;
 
 /// The error for a row to predict that has no values.
 pub(super) const EMPTY_ROW: &str = "all values of the row are missing";
@@ -29,6 +32,8 @@ pub(super) struct BadValue {
 enum Label {
     /// A class, whose text is in [`RowParser::class`].
     Class,
+    /// A class, with its position in [`RowParser::labels`].
+    Known(u32),
     Target(f64),
     None,
 }
@@ -65,6 +70,8 @@ pub(super) struct RowParser<'a> {
     labels: LabelSet,
     /// The numeric features of the current row.
     values: Vec<f64>,
+    /// The ascending features of the current row that may be non-zero; `None` for all of them.
+    listed_features: Option<Vec<u32>>,
     /// The IDs of the categorical values of the current row.
     one_hot: Vec<u32>,
     label: Label,
@@ -114,6 +121,7 @@ impl<'a> RowParser<'a> {
             rows: RowBuilder::new(options, reference),
             labels: LabelSet::default(),
             values: vec![0.0; plan.numeric_count],
+            listed_features: None,
             one_hot: Vec::new(),
             label: Label::None,
             class: Vec::new(),
@@ -298,7 +306,14 @@ impl<'a> RowParser<'a> {
             self.one_hot.clear();
             return Ok(());
         }
-        self.values.iter().zip(0..).for_each(|(value, column)| self.rows.entry(column, *value as f32));
+        match &self.listed_features {
+            None => {
+                self.values.iter().zip(0..).for_each(|(value, column)| self.rows.entry(column, *value as f32))
+            }
+            Some(listed) => listed
+                .iter()
+                .for_each(|column| self.rows.entry(*column, self.values[*column as usize] as f32)),
+        }
         self.precision.add(|column| self.values[column as usize]);
         if !self.plan.names.categories.is_empty() {
             self.rows.set_one_hot(&self.one_hot);
@@ -306,6 +321,7 @@ impl<'a> RowParser<'a> {
         }
         match label {
             Label::Class => self.rows.end_row(self.labels.position(&self.class)),
+            Label::Known(position) => self.rows.end_row(position),
             Label::Target(target) => self.rows.end_row_with_target(target),
             Label::None => {
                 self.tally.unlabelled += 1;
@@ -355,7 +371,7 @@ impl RowParser<'_> {
                     excerpt(field)
                 ));
             }
-            Some(Role::Skip | Role::Empty) | None => Ok(()),
+            Some(Role::Vector(_) | Role::Skip | Role::Empty) | None => Ok(()),
         };
         parsed.inspect_err(|message| {
             self.bad_value = Some(BadValue { message: message.clone(), lines_back: 0 })

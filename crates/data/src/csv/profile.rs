@@ -3,6 +3,7 @@
 use super::labels::is_missing_class;
 use super::layout::Layout;
 use super::numbers::{DecimalEvidence, FormattedNumber, is_currency};
+use crate::columnar::Cell;
 use crate::distributed::Splits;
 use crate::input::Input;
 use dunlin_error::Result;
@@ -37,6 +38,8 @@ pub(super) enum ColumnType {
 /// The statistics of one column. Memory use is bounded.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ColumnProfile {
+    /// Whether the file declares the values as text, so that none of them counts as a number.
+    pub(super) is_declared_text: bool,
     pub(super) missing: u64,
     /// The number of missing values that cannot be class names either.
     pub(super) missing_classes: u64,
@@ -61,19 +64,16 @@ impl ColumnProfile {
             return;
         }
         self.values += 1;
-        let number =
-            FormattedNumber::split(field).and_then(|number| Some((number.any_value()?, number.unit)));
+        let number = (!self.is_declared_text)
+            .then(|| FormattedNumber::split(field))
+            .flatten()
+            .and_then(|number| Some((number.any_value()?, number.unit)));
         match number.filter(|(value, _)| (*value as f32).is_finite()) {
             Some((value, unit)) => {
                 self.decimals.add(field);
                 self.has_fractions |= value.fract() != 0.0;
                 if unit.is_empty() {
-                    self.unitless += 1;
-                    if self.distinct_unitless.len() <= MAX_LEVELS && !self.distinct_unitless.contains(&value)
-                    {
-                        self.distinct_unitless.push(value);
-                    }
-                    return;
+                    return self.add_unitless(value);
                 }
                 match self.units.iter().position(|(known, _)| *known == unit) {
                     Some(at) => self.units[at].1 += 1,
@@ -88,6 +88,24 @@ impl ColumnProfile {
         if self.values - self.unitless <= MAX_TRACKED_VALUES {
             self.distinct_text.insert(XxHash3_64::oneshot(field.as_bytes()));
         }
+    }
+
+    fn add_unitless(&mut self, value: f64) {
+        self.unitless += 1;
+        if self.distinct_unitless.len() <= MAX_LEVELS && !self.distinct_unitless.contains(&value) {
+            self.distinct_unitless.push(value);
+        }
+    }
+
+    /// Adds a value of a typed column.
+    pub(super) fn add_cell(&mut self, cell: Cell) {
+        let value = cell.number();
+        if !(value as f32).is_finite() {
+            return self.add(cell.text(&mut String::new()));
+        }
+        self.values += 1;
+        self.has_fractions = self.has_fractions || value.fract() != 0.0;
+        self.add_unitless(value);
     }
 
     /// Returns the unit of the column's numbers, or an empty string. A suffix such as `kg` could also be part
@@ -189,12 +207,17 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    pub(super) fn from_rows(rows: &[Row], width: usize) -> Profile {
-        let mut columns = vec![ColumnProfile::default(); width];
+    /// Creates a profile without rows, given whether each column is declared as text.
+    pub(super) fn empty(is_text: impl Iterator<Item = bool>) -> Profile {
+        let column = |is_declared_text| ColumnProfile { is_declared_text, ..ColumnProfile::default() };
+        Profile { columns: is_text.map(column).collect() }
+    }
+
+    pub(super) fn with_rows(mut self, rows: &[Row]) -> Profile {
         for row in rows {
-            columns.iter_mut().zip(&row.fields).for_each(|(column, field)| column.add(field));
+            self.columns.iter_mut().zip(&row.fields).for_each(|(column, field)| column.add(field));
         }
-        Profile { columns }
+        self
     }
 
     /// Profiles up to `max_rows` rows, or returns `None` if the input cannot be reopened. It stops at

@@ -224,6 +224,11 @@ impl FileSet {
         self.files.chunk_by(|a, b| a.holders == b.holders)
     }
 
+    /// Returns whether the first file is a Parquet or Arrow file. All ranks must call this.
+    pub(crate) fn is_columnar(&self, group: Group) -> Result<bool> {
+        group.compute_on(self.first_rank_with(&self.files[0]), || columnar::is_columnar(&self.files[0].name))
+    }
+
     /// Returns whether ranks can parse different parts of these files. All ranks must call this.
     ///
     /// # Errors
@@ -231,7 +236,8 @@ impl FileSet {
     pub fn is_splittable(&self, options: &ReadOptions, group: Group) -> Result<bool> {
         let first = &self.files[0];
         let detect_format = || match options.format {
-            _ if columnar::is_columnar(&first.name)? => Ok(None),
+            // These can be divided like CSV files, whatever they hold.
+            _ if columnar::is_columnar(&first.name)? => Ok(Some(Format::Csv)),
             Some(format) => Ok(Some(format)),
             None => detect(&mut Input::open_as(&first.name, options.encoding.as_deref())?, options).map(Some),
         };

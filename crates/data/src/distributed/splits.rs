@@ -14,7 +14,9 @@ use crate::input::{Input, Piece};
 use crate::reader::{Replay, decodes};
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::ops::{ControlFlow, Range};
 
 /// The size in bytes below which a range of files is not divided further.
 const MIN_SPLIT_BYTES: u64 = 64 << 10;
@@ -49,6 +51,14 @@ struct Files<'a> {
     offsets: Vec<u64>,
     /// The position at which each split starts, followed by the total size.
     bounds: Vec<u64>,
+}
+
+/// The part of a file that belongs to a split.
+pub(crate) struct FileRange<'a> {
+    pub(crate) name: &'a str,
+    /// The size of the whole file.
+    pub(crate) size: u64,
+    pub(crate) bytes: Range<u64>,
 }
 
 /// The result of parsing a split, as the other ranks see it.
@@ -96,6 +106,23 @@ impl<'a> Splits<'a> {
         let first = &set.files[0];
         let owner = set.first_rank_with(first);
         let head = group.compute_on(owner, || Input::open_as(&first.name, encoding)?.into_head())?;
+        Splits::with_head(set, group, head, encoding)
+    }
+
+    /// Opens and divides a set of Parquet or Arrow files. Their splits are read as [`FileRange`]s.
+    pub(crate) fn open_columnar(set: &'a FileSet, group: Group<'a>) -> Result<Splits<'a>> {
+        let mut splits = Splits::with_head(set, group, Vec::new(), None)?;
+        splits.divide(Boundary::Batch).map(|()| splits)
+    }
+
+    fn with_head(
+        set: &'a FileSet,
+        group: Group<'a>,
+        head: Vec<u8>,
+        encoding: Option<&str>,
+    ) -> Result<Splits<'a>> {
+        let first = &set.files[0];
+        let owner = set.first_rank_with(first);
         let mut offsets = vec![0];
         set.files.iter().for_each(|file| offsets.push(offsets[offsets.len() - 1] + file.bytes));
         Ok(Splits {
@@ -120,12 +147,17 @@ impl<'a> Splits<'a> {
         &self.first_file
     }
 
+    /// Returns the paths or patterns that select the input, one per line.
+    pub(crate) fn source(&self) -> &str {
+        match &self.origin {
+            Origin::Whole { .. } => self.head.name(),
+            Origin::Files(files) => &files.set.source,
+        }
+    }
+
     /// Returns the name of the whole dataset, for messages after it has been parsed.
     pub(crate) fn name(&self) -> String {
-        match &self.origin {
-            Origin::Whole { .. } => self.head.name().into(),
-            Origin::Files(files) => files.set.source.replace('\n', ", "),
-        }
+        self.source().replace('\n', ", ")
     }
 
     /// Returns whether the whole input can be parsed more than once.
@@ -185,7 +217,10 @@ impl<'a> Splits<'a> {
         match &self.origin {
             Origin::Whole { replay, .. } => replay.reopen(),
             Origin::Files(files) => {
-                let pieces = files.pieces(split).map(|(_, piece)| piece).collect();
+                let pieces = files
+                    .ranges(split)
+                    .map(|range| Piece::new(range.name, range.bytes, range.size))
+                    .collect();
                 let placeholder = (split > 0).then_some(self.first_file.as_str());
                 Input::open_pieces(&files.set.source, pieces, placeholder, files.encoding.as_deref())
             }
@@ -229,23 +264,61 @@ impl<'a> Splits<'a> {
         }
     }
 
-    /// Parses the local splits, and returns the first split of any rank that failed.
-    fn parse_files(
-        &mut self,
-        parse: &mut dyn FnMut(usize, &mut Input) -> Result<Attempt<()>>,
-    ) -> Result<Option<(usize, Outcome)>> {
-        let Origin::Files(files) = &self.origin else { return Ok(None) };
-        let mut parse_split = |split: usize| {
-            let mut input = self.reopen(split)?;
-            let parsed = parse(split, &mut input);
-            files.pieces(split).try_for_each(|(file, _)| files.set.files[file].check_unchanged())?;
-            Ok(match parsed {
-                Ok(Ok(())) => Outcome::Parsed(encoding_of(&input)),
-                _ if input.has_ended_within_file() => Outcome::Misaligned,
-                Ok(Err(problem)) => Outcome::Problem(problem),
-                Err(error) => return Err(error),
-            })
-        };
+    /// Works like [`Splits::try_parse`] for [columnar](Splits::open_columnar) files.
+    pub(crate) fn try_parse_ranges<T>(
+        &self,
+        mut parse: impl FnMut(&[FileRange]) -> Result<Attempt<T>>,
+    ) -> Result<Attempt<Vec<T>>> {
+        let (files, mut values) = (self.files()?, Vec::new());
+        let outcomes = self.gather_outcomes(&mut |split| {
+            let parsed = parse(&files.ranges(split).collect::<Vec<_>>());
+            files.check_unchanged(split)?;
+            Ok(parsed?
+                .map(|value| values.push(value))
+                .map_or_else(Outcome::Problem, |()| Outcome::Parsed(DetectedFormat::default())))
+        })?;
+        match outcomes.into_iter().find(|outcome| !matches!(outcome, Some(Outcome::Parsed(_)))) {
+            None => Ok(Ok(values)),
+            Some(Some(Outcome::Problem(problem))) => Ok(Err(problem)),
+            Some(Some(Outcome::Failed(error))) => Err(error.into()),
+            Some(_) => Err(super::malformed_message()),
+        }
+    }
+
+    /// Passes `state` through the ranges of all splits in order, until `step` breaks or fails. Returns the state
+    /// or the error on all ranks.
+    pub(crate) fn scan_ranges<S: Serialize + DeserializeOwned>(
+        &self,
+        state: S,
+        mut step: impl FnMut(&mut S, &FileRange) -> Result<ControlFlow<()>>,
+    ) -> Result<S> {
+        let (files, local): (_, Vec<usize>) = (self.files()?, self.assignment.local().collect());
+        let (state, error) =
+            self.assignment.fold_until((state, None::<SharedError>), &mut |position, (state, error)| {
+                Ok(files.ranges(local[position]).try_for_each(|range| {
+                    step(state, &range).unwrap_or_else(|cause| {
+                        // A file that is being rewritten looks damaged.
+                        *error =
+                            Some((&files.check_unchanged(local[position]).err().unwrap_or(cause)).into());
+                        ControlFlow::Break(())
+                    })
+                }))
+            })?;
+        error.map_or(Ok(state), |error| Err(error.into()))
+    }
+
+    fn files(&self) -> Result<&Files<'a>> {
+        match &self.origin {
+            Origin::Files(files) => Ok(files),
+            Origin::Whole { .. } => Err(self.head.file_error("a stream cannot be read in ranges")),
+        }
+    }
+
+    /// Parses the local splits until one fails, and returns the outcomes of all splits.
+    fn gather_outcomes(
+        &self,
+        parse_split: &mut dyn FnMut(usize) -> Result<Outcome>,
+    ) -> Result<Vec<Option<Outcome>>> {
         let (mut outcomes, mut has_failed) = (Vec::new(), false);
         for split in self.assignment.local() {
             let outcome = (!has_failed)
@@ -253,7 +326,27 @@ impl<'a> Splits<'a> {
             has_failed = !matches!(outcome, Some(Outcome::Parsed(_)));
             outcomes.push(outcome);
         }
-        for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
+        self.assignment.all_gather(outcomes)
+    }
+
+    /// Parses the local splits, and returns the first split of any rank that failed.
+    fn parse_files(
+        &mut self,
+        parse: &mut dyn FnMut(usize, &mut Input) -> Result<Attempt<()>>,
+    ) -> Result<Option<(usize, Outcome)>> {
+        let files = self.files()?;
+        let outcomes = self.gather_outcomes(&mut |split| {
+            let mut input = self.reopen(split)?;
+            let parsed = parse(split, &mut input);
+            files.check_unchanged(split)?;
+            Ok(match parsed {
+                Ok(Ok(())) => Outcome::Parsed(encoding_of(&input)),
+                _ if input.has_ended_within_file() => Outcome::Misaligned,
+                Ok(Err(problem)) => Outcome::Problem(problem),
+                Err(error) => return Err(error),
+            })
+        })?;
+        for (split, outcome) in outcomes.into_iter().enumerate() {
             match outcome {
                 Some(Outcome::Parsed(encoding)) => self.encoding = encoding,
                 failure => return Ok(Some((split, failure.ok_or_else(super::malformed_message)?))),
@@ -302,13 +395,22 @@ impl Files<'_> {
         Ok(start + boundary.align(file, position - start, self.encoding.as_deref())?)
     }
 
-    /// Returns the parts of files that make up `split`, each with the index of its file.
-    fn pieces(&self, split: usize) -> impl Iterator<Item = (usize, Piece)> {
+    /// Returns the indices of the files that `split` overlaps.
+    fn indices(&self, split: usize) -> Range<usize> {
+        self.file_at(self.bounds[split])..self.file_at(self.bounds[split + 1] - 1) + 1
+    }
+
+    fn check_unchanged(&self, split: usize) -> Result<()> {
+        self.set.files[self.indices(split)].iter().try_for_each(|file| file.check_unchanged())
+    }
+
+    /// Returns the parts of files that make up `split`.
+    fn ranges(&self, split: usize) -> impl Iterator<Item = FileRange<'_>> {
         let (start, end) = (self.bounds[split], self.bounds[split + 1]);
-        (self.file_at(start)..=self.file_at(end - 1)).map(move |index| {
+        self.indices(split).map(move |index| {
             let (file, offset) = (&self.set.files[index], self.offsets[index]);
             let bytes = start.saturating_sub(offset)..(end - offset).min(file.bytes);
-            (index, Piece::new(&file.name, bytes, file.bytes))
+            FileRange { name: &file.name, size: file.bytes, bytes }
         })
     }
 }

@@ -8,14 +8,14 @@ use dunlin_text::humanize::format_bytes;
 
 /// The memory limits of this process and its usage when reading began.
 #[derive(Clone, Copy)]
-pub(super) struct MemoryGuard {
+pub(crate) struct MemoryGuard {
     start: Usage,
     physical_limit: Option<u64>,
     address_space_limit: Option<u64>,
 }
 
 impl MemoryGuard {
-    pub(super) fn new() -> MemoryGuard {
+    pub(crate) fn new() -> MemoryGuard {
         MemoryGuard {
             start: Usage::current().unwrap_or_default(),
             physical_limit: memory::physical_limit(),
@@ -29,7 +29,7 @@ impl MemoryGuard {
     ///
     /// # Errors
     /// Returns a message with the memory usage and the limit if there is not enough room.
-    pub(super) fn check(&self, buffered: usize, extra: usize) -> Result<(), String> {
+    pub(crate) fn check(&self, buffered: usize, extra: usize) -> Result<(), String> {
         let Some(now) = Usage::current() else { return Ok(()) };
         for (used, start, limit, source) in [
             (now.resident, self.start.resident, self.physical_limit, "machine or container"),

@@ -33,8 +33,21 @@ impl RatingsBuilder {
     /// Adds a rating.
     #[inline(always)]
     pub(crate) fn add(&mut self, user: &[u8], item: &[u8], rating: f32) -> Parsed<()> {
-        self.records.push([self.users.add(user)?, self.items.add(item)?, rating.to_bits()]);
+        let (user, item) = (self.users.add(user)?, self.items.add(item)?);
+        self.add_indexed(user, item, rating);
         Ok(())
+    }
+
+    /// Returns the sets of users and of items.
+    #[inline(always)]
+    pub(super) fn ids(&mut self) -> [&mut Ids; 2] {
+        [&mut self.users, &mut self.items]
+    }
+
+    /// Adds a rating whose user and item are given by their indices in [`RatingsBuilder::ids`].
+    #[inline(always)]
+    pub(super) fn add_indexed(&mut self, user: u32, item: u32, rating: f32) {
+        self.records.push([user, item, rating.to_bits()]);
     }
 
     /// Returns the number of ratings added so far.

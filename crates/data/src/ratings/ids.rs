@@ -14,6 +14,9 @@ const MAX_IDS: usize = i32::MAX as usize;
 /// Integer IDs below this limit are looked up in an array, and larger ones in a hash map.
 const DENSE_LIMIT: u64 = 1 << 22;
 
+/// IDs from this value on have too many digits for [`parse_integer`], and are stored as text.
+const INTEGER_LIMIT: u64 = 10u64.pow(18);
+
 /// A set of IDs, each with a provisional index in order of first appearance. No strings are stored as long as
 /// all IDs are plain integers.
 #[derive(Debug, Default)]
@@ -70,6 +73,13 @@ impl Ids {
             Some(found) => Ok(found),
             None => self.insert(id),
         }
+    }
+
+    /// Works like [`Ids::add`] with the digits of `id`, or returns `None` if they would be stored as text.
+    #[inline(always)]
+    pub(super) fn add_integer(&mut self, id: i64) -> Option<Parsed<u32>> {
+        let id = u64::try_from(id).ok().filter(|id| *id < INTEGER_LIMIT && self.texts.is_none())?;
+        Some(self.get_integer(id).map_or_else(|| self.insert_integer(id), Ok))
     }
 
     #[cold]

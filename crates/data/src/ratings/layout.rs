@@ -43,7 +43,21 @@ impl Layout {
         }
         let sample: Vec<Row> =
             rows(head, &dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
-        let mut columns = find_columns(input.name(), &dialect, &sample, reader, stored)?;
+        Layout::from_sample(input.name(), dialect, &sample, hints, reader)
+    }
+
+    /// Chooses the columns and the number format of a table that starts with the rows in `sample`.
+    pub(super) fn from_sample(
+        file: &str,
+        mut dialect: Dialect,
+        sample: &[Row],
+        hints: Hints,
+        reader: Reader,
+    ) -> Result<Layout> {
+        let empty = Schema::default();
+        let stored = reader.schema.unwrap_or(&empty);
+        let stored_decimals = stored.decimal_comma.filter(|_| reader.options.decimal_comma.is_none());
+        let mut columns = find_columns(file, &dialect, sample, reader, stored)?;
         let mut warning = None;
         if is_rating_guessed(&dialect, &columns, reader, stored) {
             let name = &columns.rating;

@@ -9,7 +9,7 @@ use dunlin_error::{Error, Result};
 use std::collections::{HashMap, HashSet};
 
 /// Returns the names of the columns that the features of `training` come from.
-pub(in crate::csv) fn feature_columns(training: &Data) -> impl Iterator<Item = &String> {
+pub(crate) fn feature_columns(training: &Data) -> impl Iterator<Item = &String> {
     let numeric = training.names.columns.iter().take(training.names.numeric_features(&training.shape));
     numeric.chain(training.names.categories.iter().map(|category| &category.column))
 }
@@ -57,8 +57,8 @@ impl Columns<'_> {
                 .or_else(|| self.find_by_name(name).filter(|position| !is_other_column(position)))
         };
         let features = names.columns.get(..numeric_count).unwrap_or_default();
-        let mut absent = Vec::new();
-        for (name, index) in features.iter().zip(0..) {
+        let (is_in_vector, mut absent) = (self.match_vectors(&mut plan, reference)?, Vec::new());
+        for (name, index) in features.iter().zip(0..).filter(|(_, index)| !is_in_vector[*index as usize]) {
             match find(name) {
                 Some(position) => plan.roles[position] = Role::Number(index),
                 None => absent.push(name.as_str()),
@@ -79,7 +79,8 @@ impl Columns<'_> {
         if let Some(position) = weight.filter(|position| plan.roles[*position] == Role::Skip) {
             plan.roles[position] = Role::Weight;
         }
-        let has_feature_names = !features.is_empty() || !names.categories.is_empty();
+        let has_feature_names =
+            !features.is_empty() || !names.categories.is_empty() || is_in_vector.contains(&true);
         // Columns without names are assumed to be in the order of the training data.
         let is_positional =
             self.dialect.names.is_empty() && width == numeric_count && names.categories.is_empty();

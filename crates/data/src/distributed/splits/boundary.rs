@@ -1,9 +1,9 @@
-//! The search for a position in a text file at which a split can start.
+//! The search for a position in a file at which a split can start.
 
 use crate::distributed::file_set::File;
 use crate::input::Input;
 use crate::parse::{parse_integer, tokens};
-use crate::storage;
+use crate::{columnar, storage};
 use dunlin_error::{Error, Result};
 use dunlin_text::{FieldSplitter, Separator};
 use std::io::{BufRead, BufReader, Read};
@@ -25,6 +25,8 @@ pub(crate) enum Boundary {
     Row(Separator, usize),
     /// Before any line that starts with another integer than the previous line.
     Key,
+    /// Before any row group or record batch of a Parquet or Arrow file.
+    Batch,
 }
 
 impl Boundary {
@@ -34,6 +36,9 @@ impl Boundary {
         let nearest_end = if offset <= file.bytes / 2 { 0 } else { file.bytes };
         if offset == 0 || matches!(self, Boundary::File) {
             return Ok(nearest_end);
+        }
+        if matches!(self, Boundary::Batch) {
+            return Ok(columnar::nearest_batch_start(&file.name, file.bytes, offset));
         }
         let mut input = Input::open_as(&file.name, encoding)?;
         // The header and the lines from which the format is detected stay in one split.

@@ -1,0 +1,211 @@
+//! A file of record batches in any of the supported formats, and protection against damaged ones.
+
+use super::ipc::{self, IpcFile};
+use super::parquet::ParquetFile;
+use crate::storage;
+use arrow_array::RecordBatch;
+use arrow_schema::SchemaRef;
+use dunlin_error::{Error, Result};
+use std::cell::Cell;
+use std::io::Read;
+use std::ops::Range;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::Once;
+
+/// The number of bytes at the end of a file that are read in the hope that they include the whole footer.
+const TAIL_BYTES: u64 = 64 << 10;
+
+/// Record batches. A decoding error is an [`Error::Damaged`] that does not name the file.
+pub(super) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>;
+
+/// How many of the selected rows the caller expects to use.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Extent {
+    FirstRows,
+    AllRows,
+}
+
+#[derive(Clone, Copy)]
+enum Container {
+    Parquet,
+    IpcFile,
+    IpcStream,
+}
+
+fn detect(name: &str, size: u64) -> Result<Option<Container>> {
+    let start = read_range(name, 0..size.min(16))?;
+    // The header of a CSV file may start with the same letters.
+    let is_binary = start.iter().any(|byte| *byte < b' ' && !b"\t\n\r".contains(byte));
+    Ok(match &start[..] {
+        [b'P', b'A', b'R', b'1', ..] if is_binary => Some(Container::Parquet),
+        [b'A', b'R', b'R', b'O', b'W', b'1', ..] if is_binary => Some(Container::IpcFile),
+        [0xff, 0xff, 0xff, 0xff, ..] if is_binary => Some(Container::IpcStream),
+        _ => None,
+    })
+}
+
+/// Returns whether `name` is a Parquet or Arrow file.
+pub(crate) fn is_columnar(name: &str) -> Result<bool> {
+    let Some(file) = storage::metadata(name).ok().flatten() else { return Ok(false) };
+    Ok(file.bytes > 0 && detect(name, file.bytes)?.is_some())
+}
+
+/// Returns the position nearest to `offset` at which a file of this `size` can be divided.
+pub(crate) fn nearest_batch_start(name: &str, size: u64, offset: u64) -> u64 {
+    // If the file cannot be opened, the split that gets it reports the error.
+    let starts = BatchFile::open(name, size).map(|file| file.starts().to_vec()).unwrap_or_default();
+    let candidates = [0].into_iter().chain(starts.into_iter().skip(1)).chain([size]);
+    candidates.min_by_key(|start| start.abs_diff(offset)).unwrap_or(0)
+}
+
+/// An open file whose schema has been read.
+pub(super) struct BatchFile<'a> {
+    name: &'a str,
+    size: u64,
+    contents: Contents,
+}
+
+enum Contents {
+    Parquet(ParquetFile),
+    IpcFile(IpcFile),
+    IpcStream(SchemaRef),
+}
+
+impl<'a> BatchFile<'a> {
+    pub(super) fn open(name: &'a str, size: u64) -> Result<BatchFile<'a>> {
+        let contents = guard(|| match detect(name, size)? {
+            Some(Container::Parquet) => ParquetFile::open(name, size).map(Contents::Parquet),
+            Some(Container::IpcFile) => IpcFile::open(name, size).map(Contents::IpcFile),
+            Some(Container::IpcStream) => ipc::stream_schema(name, size).map(Contents::IpcStream),
+            None => Err(Error::Data(format!(
+                "{name}: not a Parquet or Arrow file, unlike the first file of the dataset; remove it, or select \
+                 the files with a pattern such as '*.parquet'"
+            ))),
+        });
+        Ok(BatchFile { name, size, contents: contents.map_err(|error| locate(name, error))? })
+    }
+
+    pub(super) fn schema(&self) -> &SchemaRef {
+        match &self.contents {
+            Contents::Parquet(file) => file.schema(),
+            Contents::IpcFile(file) => &file.schema,
+            Contents::IpcStream(schema) => schema,
+        }
+    }
+
+    /// Returns the ascending positions of the parts that can be read separately.
+    fn starts(&self) -> &[u64] {
+        match &self.contents {
+            Contents::Parquet(file) => &file.starts,
+            Contents::IpcFile(file) => &file.starts,
+            Contents::IpcStream(_) => &[0],
+        }
+    }
+
+    fn parts_in(&self, bytes: &Range<u64>) -> Range<usize> {
+        let index = |position: u64| self.starts().partition_point(|start| *start < position);
+        index(bytes.start)..index(bytes.end)
+    }
+
+    /// Returns the non-empty batches that start in `bytes`, with the `columns` at these ascending positions.
+    pub(super) fn batches<'b>(
+        &'b self,
+        bytes: &Range<u64>,
+        columns: &'b [usize],
+        extent: Extent,
+    ) -> Batches<'b> {
+        let parts = self.parts_in(bytes);
+        let opened = guard(|| match &self.contents {
+            _ if parts.is_empty() => Ok(Box::new(std::iter::empty()) as Batches),
+            Contents::Parquet(file) => Ok(file.batches(self.name, parts, columns, extent)),
+            Contents::IpcFile(file) => file.batches(self.name, parts, columns),
+            Contents::IpcStream(_) => ipc::stream_batches(self.name, self.size, columns),
+        });
+        let mut batches = opened.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))));
+        let guarded = std::iter::from_fn(move || guard(|| batches.next().transpose()).transpose());
+        Box::new(guarded.filter(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0)))
+    }
+
+    /// Formats the location of the zero-based `row` among the batches from the position `start` on.
+    pub(super) fn location(&self, start: u64, row: usize) -> String {
+        let before = match &self.contents {
+            Contents::Parquet(file) => file.rows_before(self.parts_in(&(0..start)).end),
+            _ => {
+                let batches = self.batches(&(0..start), &[], Extent::AllRows);
+                batches.map_while(Result::ok).map(|batch| batch.num_rows() as u64).sum()
+            }
+        };
+        format!("{}: row {}", self.name, before.saturating_add(row as u64 + 1))
+    }
+}
+
+/// Creates a decoding error, to which [`locate`] adds the location.
+pub(super) fn damaged(cause: impl std::fmt::Display) -> Error {
+    Error::Damaged(cause.to_string())
+}
+
+/// Turns a decoding error into a message for the user, and returns any other error unchanged.
+pub(super) fn locate(location: &str, error: Error) -> Error {
+    match error {
+        Error::Damaged(cause) => {
+            let cause: String = cause.lines().next().unwrap_or_default().chars().take(200).collect();
+            Error::Data(format!(
+                "{location}: the file is damaged or incomplete ({cause}); write or copy it again"
+            ))
+        }
+        other => other,
+    }
+}
+
+/// Runs `decode` and turns a panic into a decoding error. The decoders panic on some kinds of damage.
+pub(super) fn guard<T>(decode: impl FnOnce() -> Result<T>) -> Result<T> {
+    thread_local!(static IS_GUARDED: Cell<bool> = const { Cell::new(false) });
+    static SILENCE: Once = Once::new();
+    SILENCE.call_once(|| {
+        let report = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            if !IS_GUARDED.get() {
+                report(info);
+            }
+        }));
+    });
+    let was_guarded = IS_GUARDED.replace(true);
+    let outcome = panic::catch_unwind(AssertUnwindSafe(decode));
+    IS_GUARDED.set(was_guarded);
+    outcome.unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+        Err(damaged(text.unwrap_or("invalid data")))
+    })
+}
+
+/// Appends the next `count` bytes of `reader`, which reads the file `name`, to `buffer`.
+pub(super) fn read_more(name: &str, reader: impl Read, count: u64, buffer: &mut Vec<u8>) -> Result<()> {
+    buffer.try_reserve_exact(count as usize).map_err(damaged)?;
+    match reader.take(count).read_to_end(buffer).map_err(Error::io(name))? as u64 == count {
+        true => Ok(()),
+        false => Err(damaged("unexpected end of file")),
+    }
+}
+
+pub(super) fn read_range(name: &str, bytes: Range<u64>) -> Result<Vec<u8>> {
+    let mut buffer = Vec::new();
+    read_more(name, storage::open_range(name, bytes.clone())?, bytes.end - bytes.start, &mut buffer)?;
+    Ok(buffer)
+}
+
+/// Returns the footer of a file that ends with the footer, its 32-bit length and `magic`.
+pub(super) fn read_footer(name: &str, size: u64, magic: &[u8]) -> Result<Vec<u8>> {
+    let mut tail = read_range(name, size.saturating_sub(TAIL_BYTES)..size)?;
+    let split = tail.strip_suffix(magic).and_then(|rest| rest.split_last_chunk());
+    let (rest, length) = split.ok_or_else(|| damaged("it has no footer"))?;
+    let (available, length) = (rest.len(), u32::from_le_bytes(*length) as usize);
+    let tail_start = size - tail.len() as u64;
+    tail.truncate(available);
+    if length <= available {
+        return Ok(tail.split_off(available - length));
+    }
+    let start = tail_start.checked_sub((length - available) as u64);
+    let mut footer = read_range(name, start.ok_or_else(|| damaged("invalid footer length"))?..tail_start)?;
+    footer.append(&mut tail);
+    Ok(footer)
+}

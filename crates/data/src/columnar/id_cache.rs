@@ -1,0 +1,58 @@
+//! A cache of the IDs that a reader has assigned to the values of a column.
+
+use super::values::{Scalars, Values};
+use crate::UNKNOWN;
+use std::rc::Rc;
+
+/// The number of integers that are cached. Each integer has one possible slot.
+const INTEGER_SLOTS: usize = 1 << 12;
+
+/// The IDs of dictionary entries and of integers, which then need not be hashed or formatted for every row.
+#[derive(Default)]
+pub(crate) struct IdCache {
+    dictionary: Option<Rc<Values>>,
+    /// The ID of each entry of `dictionary`, or [`UNKNOWN`].
+    entries: Vec<u32>,
+    integers: Vec<(i64, u32)>,
+}
+
+impl IdCache {
+    /// Prepares for the rows of the next batch.
+    pub(crate) fn start_batch(&mut self, column: &Scalars) {
+        if column.is_dictionary
+            && !self.dictionary.as_ref().is_some_and(|known| Rc::ptr_eq(known, &column.values))
+        {
+            (self.dictionary, self.entries) = (Some(column.values.clone()), vec![UNKNOWN; column.values.len]);
+        }
+    }
+
+    /// Returns the ID of the value in `row`, or [`UNKNOWN`] if it is not cached.
+    #[inline(always)]
+    pub(crate) fn get(&self, column: &Scalars, row: usize) -> u32 {
+        let id = match &column.indices {
+            Some(indices) if column.is_dictionary => self.entries.get(indices[row] as usize).copied(),
+            _ => column.get(row).integer().and_then(|integer| {
+                self.integers
+                    .get(integer as usize % INTEGER_SLOTS)
+                    .filter(|slot| slot.0 == integer)
+                    .map(|slot| slot.1)
+            }),
+        };
+        id.unwrap_or(UNKNOWN)
+    }
+
+    /// Records the ID of the value in `row`, if that kind of value is cached.
+    #[inline]
+    pub(crate) fn insert(&mut self, column: &Scalars, row: usize, id: u32) {
+        match &column.indices {
+            Some(indices) if column.is_dictionary => {
+                self.entries.get_mut(indices[row] as usize).into_iter().for_each(|entry| *entry = id);
+            }
+            _ => {
+                let Some(integer) = column.get(row).integer() else { return };
+                self.integers.resize(INTEGER_SLOTS, (0, UNKNOWN));
+                self.integers[integer as usize % INTEGER_SLOTS] = (integer, id);
+            }
+        }
+    }
+}

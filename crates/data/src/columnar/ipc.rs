@@ -1,0 +1,107 @@
+//! Record batches from the Arrow IPC file and stream formats.
+
+use super::file::{Batches, damaged, read_footer, read_more, read_range};
+use crate::storage;
+use arrow_buffer::Buffer;
+use arrow_ipc::reader::{FileDecoder, StreamReader};
+use arrow_ipc::{Block, MetadataVersion};
+use arrow_schema::{ArrowError, SchemaRef};
+use dunlin_error::{Error, Result};
+use std::io::{BufReader, ErrorKind, Read};
+use std::ops::Range;
+
+/// The footer of an IPC file.
+pub(super) struct IpcFile {
+    pub(super) schema: SchemaRef,
+    /// The position of each batch.
+    pub(super) starts: Vec<u64>,
+    version: MetadataVersion,
+    dictionaries: Vec<(Block, Range<u64>)>,
+    batches: Vec<(Block, Range<u64>)>,
+}
+
+impl IpcFile {
+    pub(super) fn open(name: &str, size: u64) -> Result<IpcFile> {
+        let bytes = read_footer(name, size, b"ARROW1")?;
+        let footer = arrow_ipc::root_as_footer(&bytes).map_err(damaged)?;
+        let schema = footer.schema().ok_or_else(|| damaged("it has no schema"))?;
+        if !schema.endianness().equals_to_target_endianness() {
+            return Err(Error::Data(format!("{name}: big-endian Arrow files are not supported")));
+        }
+        let locate = |block: &Block| {
+            let [start, header, body] = [block.offset(), block.metaDataLength().into(), block.bodyLength()]
+                .map(|value| u64::try_from(value).unwrap_or(u64::MAX));
+            match start.saturating_add(header).saturating_add(body) {
+                end if end < size => Ok((*block, start..end)),
+                _ => Err(damaged("a batch lies outside the file")),
+            }
+        };
+        let listed = footer.recordBatches().ok_or_else(|| damaged("it has no list of batches"))?;
+        let batches: Vec<_> = listed.iter().map(locate).collect::<Result<_>>()?;
+        if !batches.is_sorted_by(|(_, a), (_, b)| a.end <= b.start) {
+            return Err(damaged("its batches overlap"));
+        }
+        Ok(IpcFile {
+            schema: arrow_ipc::convert::try_fb_to_schema(schema).map_err(damaged)?.into(),
+            starts: batches.iter().map(|(_, bytes)| bytes.start).collect(),
+            version: footer.version(),
+            dictionaries: footer.dictionaries().into_iter().flatten().map(locate).collect::<Result<_>>()?,
+            batches,
+        })
+    }
+
+    /// Returns the `columns` of a non-empty range of batches, which it fetches with one read.
+    pub(super) fn batches<'a>(
+        &'a self,
+        name: &'a str,
+        range: Range<usize>,
+        columns: &[usize],
+    ) -> Result<Batches<'a>> {
+        let mut decoder =
+            FileDecoder::new(self.schema.clone(), self.version).with_projection(columns.to_vec());
+        for (block, bytes) in &self.dictionaries {
+            decoder
+                .read_dictionary(block, &Buffer::from_vec(read_range(name, bytes.clone())?))
+                .map_err(damaged)?;
+        }
+        let mut position = self.starts[range.start];
+        let mut reader = storage::open_range(name, position..self.batches[range.end - 1].1.end)?;
+        Ok(Box::new(self.batches[range].iter().map(move |(block, bytes)| {
+            let mut gap = reader.by_ref().take(bytes.start - std::mem::replace(&mut position, bytes.end));
+            std::io::copy(&mut gap, &mut std::io::sink()).map_err(Error::io(name))?;
+            let mut buffer = Vec::new();
+            read_more(name, &mut reader, bytes.end - bytes.start, &mut buffer)?;
+            let batch = decoder.read_record_batch(block, &Buffer::from_vec(buffer)).map_err(damaged)?;
+            batch.ok_or_else(|| damaged("a batch has no header"))
+        })))
+    }
+}
+
+fn open_stream(
+    name: &str,
+    size: u64,
+    columns: Option<Vec<usize>>,
+) -> Result<StreamReader<impl Read + use<>>> {
+    let reader = BufReader::new(storage::open_range(name, 0..size)?);
+    StreamReader::try_new(reader, columns).map_err(|error| stream_error(name, error))
+}
+
+fn stream_error(name: &str, error: ArrowError) -> Error {
+    match error {
+        ArrowError::IoError(_, cause)
+            if !matches!(cause.kind(), ErrorKind::UnexpectedEof | ErrorKind::InvalidData) =>
+        {
+            Error::io(name)(cause)
+        }
+        other => damaged(other),
+    }
+}
+
+pub(super) fn stream_schema(name: &str, size: u64) -> Result<SchemaRef> {
+    Ok(open_stream(name, size, None)?.schema())
+}
+
+pub(super) fn stream_batches<'a>(name: &'a str, size: u64, columns: &[usize]) -> Result<Batches<'a>> {
+    let batches = open_stream(name, size, Some(columns.to_vec()))?;
+    Ok(Box::new(batches.map(move |batch| batch.map_err(|error| stream_error(name, error)))))
+}

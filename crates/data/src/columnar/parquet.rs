@@ -1,0 +1,154 @@
+//! Record batches from the row groups of a Parquet file.
+
+mod chunks;
+
+use super::file::{Batches, Extent, damaged, read_footer};
+use arrow_schema::{DataType, Schema, SchemaRef};
+use chunks::Chunks;
+use dunlin_error::Result;
+use parquet::arrow::ProjectionMask;
+use parquet::arrow::arrow_reader::{
+    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
+};
+use parquet::basic::Encoding;
+use parquet::file::metadata::{
+    ColumnChunkMetaData, ParquetMetaDataOptions, ParquetMetaDataReader, ParquetStatisticsPolicy,
+};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The approximate number of values in a batch, which keeps it in the CPU cache.
+const BATCH_VALUES: u64 = 1 << 17;
+const MAX_BATCH_ROWS: u64 = 8192;
+const MIN_BATCH_ROWS: u64 = 64;
+
+/// The footer of a Parquet file.
+pub(super) struct ParquetFile {
+    metadata: ArrowReaderMetadata,
+    size: u64,
+    /// The position of each row group. If the groups are stored out of order, it is raised to that of the
+    /// preceding group.
+    pub(super) starts: Vec<u64>,
+}
+
+impl ParquetFile {
+    pub(super) fn open(name: &str, size: u64) -> Result<ParquetFile> {
+        let options = ParquetMetaDataOptions::new()
+            .with_encoding_stats_as_mask(true)
+            .with_column_stats_policy(ParquetStatisticsPolicy::SkipAll);
+        let footer = read_footer(name, size, b"PAR1")?;
+        let metadata =
+            ParquetMetaDataReader::decode_metadata_with_options(&footer, Some(&options)).map_err(damaged)?;
+        let rows: i128 = metadata.row_groups().iter().map(|group| i128::from(group.num_rows())).sum();
+        if rows != metadata.file_metadata().num_rows().into() {
+            return Err(damaged("its row counts disagree"));
+        }
+        let mut start = 0;
+        let starts = metadata.row_groups().iter().map(|group| {
+            let first = group.columns().iter().map(|chunk| chunk.byte_range().0).min();
+            start = first.unwrap_or(0).clamp(start, size - 1);
+            start
+        });
+        let starts = starts.collect();
+        let metadata =
+            ArrowReaderMetadata::try_new(Arc::new(metadata), ArrowReaderOptions::new()).map_err(damaged)?;
+        Ok(ParquetFile { metadata, size, starts })
+    }
+
+    pub(super) fn schema(&self) -> &SchemaRef {
+        self.metadata.schema()
+    }
+
+    pub(super) fn rows_before(&self, group: usize) -> u64 {
+        let groups = &self.metadata.metadata().row_groups()[..group];
+        groups.iter().fold(0, |rows, group| rows.saturating_add(group.num_rows() as u64))
+    }
+
+    /// Returns the `columns` of a range of row groups.
+    pub(super) fn batches<'a>(
+        &'a self,
+        name: &'a str,
+        groups: Range<usize>,
+        columns: &'a [usize],
+        extent: Extent,
+    ) -> Batches<'a> {
+        Box::new(groups.flat_map(move |group| {
+            self.read_group(name, group, columns, extent)
+                .unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
+        }))
+    }
+
+    fn read_group(
+        &self,
+        name: &str,
+        index: usize,
+        columns: &[usize],
+        extent: Extent,
+    ) -> Result<Batches<'static>> {
+        let (group, leaves) = (self.metadata.metadata().row_group(index), self.metadata.parquet_schema());
+        let mut remaining = u64::try_from(group.num_rows()).map_err(damaged)?;
+        if remaining == 0 {
+            return Ok(Box::new(std::iter::empty()));
+        }
+        let mask = ProjectionMask::roots(leaves, columns.iter().copied());
+        let selected: Vec<(usize, &ColumnChunkMetaData)> = (0..group.num_columns())
+            .filter(|leaf| mask.leaf_included(*leaf))
+            .map(|leaf| (leaves.get_column_root_idx(leaf), group.column(leaf)))
+            .collect();
+        let values =
+            selected.iter().fold(0u64, |sum, (_, chunk)| sum.saturating_add(chunk.num_values() as u64));
+        let rows = (BATCH_VALUES / (values / remaining).max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS);
+        let chunks = Chunks::new(name, self.size, selected.iter().map(|(_, chunk)| *chunk), extent)?;
+        let mut reader = ParquetRecordBatchReaderBuilder::new_with_metadata(
+            chunks.clone(),
+            self.with_fast_types(&selected),
+        )
+        .with_row_groups(vec![index])
+        .with_projection(mask)
+        .with_batch_size(rows as usize)
+        .build()
+        .map_err(damaged)?;
+        Ok(Box::new(std::iter::from_fn(move || match reader.next() {
+            Some(Err(error)) => Some(Err(chunks.take_error().unwrap_or_else(|| damaged(error)))),
+            Some(Ok(batch)) if batch.num_rows() as u64 <= remaining => {
+                remaining -= batch.num_rows() as u64;
+                Some(Ok(batch))
+            }
+            None if remaining == 0 => None,
+            _ => Some(Err(damaged("a row group does not have the declared number of rows"))),
+        })))
+    }
+
+    /// Returns metadata that decodes each of the `chunks` of text as a dictionary if it is stored as one. The
+    /// decoder would otherwise build or expand a dictionary, at the cost of a hash or a copy per row.
+    fn with_fast_types(&self, chunks: &[(usize, &ColumnChunkMetaData)]) -> ArrowReaderMetadata {
+        let mut fields = self.schema().fields().to_vec();
+        for (root, chunk) in chunks {
+            let stored = match fields[*root].data_type() {
+                DataType::Dictionary(_, values) => values,
+                other => other,
+            };
+            let data_type = match stored {
+                DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View if is_dictionary(chunk) => {
+                    DataType::Dictionary(DataType::Int32.into(), DataType::Utf8.into())
+                }
+                other => other.clone(),
+            };
+            fields[*root] = Arc::new(fields[*root].as_ref().clone().with_data_type(data_type));
+        }
+        let options = ArrowReaderOptions::new().with_schema(Arc::new(Schema::new(fields)));
+        ArrowReaderMetadata::try_new(self.metadata.metadata().clone(), options)
+            .unwrap_or_else(|_| self.metadata.clone())
+    }
+}
+
+/// Returns whether all pages of `chunk` are likely to be dictionary-encoded. Writers switch to the plain encoding
+/// when the dictionary gets large, and only some of them record that.
+fn is_dictionary(chunk: &ColumnChunkMetaData) -> bool {
+    [Encoding::RLE_DICTIONARY, Encoding::PLAIN_DICTIONARY].into_iter().any(|encoding| {
+        match chunk.page_encoding_stats_mask() {
+            Some(pages) => pages.is_only(encoding),
+            None => chunk.encodings_mask().is_set(encoding),
+        }
+    })
+}

@@ -1,0 +1,52 @@
+//! Columns that are stored in the names of `key=value` directories, as Hive, Spark and Arrow write them.
+
+/// The value that stands for null.
+const NULL_VALUE: &str = "__HIVE_DEFAULT_PARTITION__";
+
+/// Returns whether a directory with this name is a partition.
+pub(crate) fn is_partition(name: &str) -> bool {
+    !name.starts_with(['.', '=']) && name.contains('=')
+}
+
+/// Returns the key and the value of each partition in the path of a file. A null value is empty.
+pub(super) fn parse(path: &str) -> Vec<(String, String)> {
+    let directories = path.rsplit_once('/').map_or("", |(directories, _)| directories).split('/');
+    let pairs = directories.filter(|name| is_partition(name)).filter_map(|name| name.split_once('='));
+    pairs
+        .map(|(key, value)| {
+            (unescape(key), if value == NULL_VALUE { String::new() } else { unescape(value) })
+        })
+        .collect()
+}
+
+/// Returns the part of `path` below the directory that `source` names, or in which its pattern starts.
+pub(super) fn relative_path<'a>(path: &'a str, source: &str) -> &'a str {
+    let path = path.trim_start_matches("./");
+    let below = |line: &str| {
+        let line = line.trim_start_matches("./");
+        let fixed = line.split(['*', '?', '[']).next().unwrap_or_default();
+        let directory =
+            if fixed == line { line } else { &fixed[..fixed.rfind('/').map_or(0, |end| end + 1)] };
+        let is_in_directory = |rest: &&str| rest.is_empty() || rest.starts_with('/') || line.ends_with('/');
+        path.strip_prefix(line).filter(is_in_directory).or_else(|| match line {
+            "." => Some(path),
+            _ => path.strip_prefix(directory).filter(|_| fixed != line),
+        })
+    };
+    source.lines().find_map(below).unwrap_or(path)
+}
+
+/// Decodes escapes such as `%2F`.
+fn unescape(text: &str) -> String {
+    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    while let [first, others @ ..] = rest {
+        let digit = |index: usize| char::from(*others.get(index)?).to_digit(16);
+        let (byte, length) = match (first, digit(0), digit(1)) {
+            (b'%', Some(high), Some(low)) => ((high * 16 + low) as u8, 3),
+            _ => (*first, 1),
+        };
+        bytes.push(byte);
+        rest = &rest[length..];
+    }
+    String::from_utf8(bytes).unwrap_or_else(|_| text.into())
+}

@@ -1,0 +1,236 @@
+//! The columns of a dataset, as derived from the Arrow schema and the path of its first file.
+
+use super::file::{BatchFile, Extent, guard, locate};
+use super::partitions;
+use super::vectors::{SPARK_FIELDS, Vectors};
+use crate::distributed::FileRange;
+use crate::{Format, Kind, Reader, csv, ratings};
+use arrow_schema::{DataType, Schema};
+use dunlin_error::{Error, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+
+/// The maximum size of a vector. Each element takes memory for its name and weights, even if it is always 0.
+const MAX_VECTOR_SIZE: usize = 1 << 24;
+
+/// The type of a column.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Type {
+    /// Numbers, booleans or durations.
+    Number,
+    /// Strings, dates or times.
+    Text,
+    /// Values without a declared type, which is then inferred as for a CSV file.
+    Unknown,
+    /// Vectors of this size.
+    Vector(usize),
+    /// Values that cannot be read, with a description.
+    Unsupported(String),
+}
+
+/// The place where a column is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    Column,
+    /// A column that holds a named pandas index.
+    Index,
+    /// One element of a column of lists.
+    Element {
+        index: usize,
+        length: usize,
+    },
+    /// The names of `key=value` directories.
+    Directory,
+}
+
+/// A column of a dataset.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Field {
+    pub(crate) name: String,
+    pub(crate) value_type: Type,
+    pub(crate) origin: Origin,
+    /// Whether `--ignore` names the column.
+    pub(crate) is_ignored: bool,
+    pub(super) key: Key,
+}
+
+/// The name of a column in a file, and the number of earlier columns with that name.
+pub(super) type Key = (String, usize);
+
+impl Field {
+    /// Returns whether the column has one readable value per row.
+    pub(crate) fn is_scalar(&self) -> bool {
+        matches!(self.value_type, Type::Number | Type::Text | Type::Unknown)
+    }
+
+    /// Returns whether another file may store this column as `data_type`.
+    pub(super) fn accepts(&self, data_type: &DataType) -> bool {
+        match (&self.value_type, self.origin, scalar_type(data_type)) {
+            (_, Origin::Element { .. }, _) => is_list(data_type),
+            (Type::Vector(_), ..) => is_list(data_type) || is_spark_vector(data_type),
+            (Type::Unknown, _, Some(_)) | (_, _, Some(Type::Unknown)) => true,
+            (expected, _, found) => found.as_ref() == Some(expected),
+        }
+    }
+}
+
+fn scalar_type(data_type: &DataType) -> Option<Type> {
+    use DataType::*;
+    match data_type {
+        Dictionary(_, values) if !matches!(**values, Dictionary(..)) => scalar_type(values),
+        Null => Some(Type::Unknown),
+        Boolean | Duration(_) => Some(Type::Number),
+        Utf8 | LargeUtf8 | Utf8View | Binary | LargeBinary | BinaryView | FixedSizeBinary(_) => {
+            Some(Type::Text)
+        }
+        Date32 | Date64 | Timestamp(..) | Time32(_) | Time64(_) => Some(Type::Text),
+        other => other.is_numeric().then_some(Type::Number),
+    }
+}
+
+/// Returns whether `data_type` is a list of numbers.
+fn is_list(data_type: &DataType) -> bool {
+    match data_type {
+        DataType::List(item) | DataType::LargeList(item) | DataType::FixedSizeList(item, _) => {
+            item.data_type().is_numeric() || *item.data_type() == DataType::Boolean
+        }
+        _ => false,
+    }
+}
+
+fn is_spark_vector(data_type: &DataType) -> bool {
+    let DataType::Struct(fields) = data_type else { return false };
+    let [kind, size, indices, values] =
+        SPARK_FIELDS.map(|name| fields.find(name).map(|(_, field)| field.data_type()));
+    [kind, size].iter().all(|found| found.is_some_and(DataType::is_integer))
+        && [indices, values].iter().all(|found| found.is_some_and(is_list))
+}
+
+/// Returns the key and the position of each column, except for the unnamed index that pandas writes.
+pub(super) fn keys(schema: &Schema) -> Vec<(Key, usize)> {
+    let mut counts = HashMap::new();
+    let names = schema.fields().iter().map(|field| field.name()).zip(0..);
+    let key = |(name, position): (&String, usize)| {
+        let count = counts.entry(name.clone()).and_modify(|count| *count += 1).or_insert(0);
+        ((name.clone(), *count), position)
+    };
+    names.filter(|(name, _)| !name.starts_with("__index_level_")).map(key).collect()
+}
+
+fn pandas_index(schema: &Schema) -> Vec<String> {
+    let metadata = schema.metadata().get("pandas").and_then(|text| serde_json::from_str(text).ok());
+    let metadata: serde_json::Value = metadata.unwrap_or_default();
+    let columns = metadata["index_columns"].as_array().into_iter().flatten();
+    columns.filter_map(|column| column.as_str().map(String::from)).collect()
+}
+
+/// Returns the text format whose rules apply to a table with these column `names`.
+fn choose_format(names: &[String], reader: Reader) -> Format {
+    let options = reader.options;
+    let has_table_options = options.label.is_some() || !options.categorical.is_empty();
+    match (options.format, options.kind.or(reader.reference.map(|reference| reference.shape.kind))) {
+        (Some(format @ (Format::Ratings | Format::Docword)), _) => format,
+        (None, Some(Kind::Ratings)) => Format::Ratings,
+        (None, Some(Kind::Documents)) => Format::Docword,
+        (None, None) if !has_table_options && ratings::find_named_columns(names, options).is_some() => {
+            Format::Ratings
+        }
+        _ => Format::Csv,
+    }
+}
+
+/// Returns the keys of the directories that are columns: those below the `source`, and any that a model needs.
+fn directory_keys(path: &str, source: &str, reader: Reader) -> Vec<String> {
+    let below = partitions::parse(partitions::relative_path(path, source));
+    let is_needed = |key: &String| {
+        reader.schema.is_some_and(|schema| schema.columns.contains(key))
+            || reader
+                .reference
+                .is_some_and(|reference| csv::feature_columns(reference).any(|name| name == key))
+    };
+    let mut keys = Vec::new();
+    for (key, _) in partitions::parse(path) {
+        if !keys.contains(&key) && (below.iter().any(|(other, _)| *other == key) || is_needed(&key)) {
+            keys.push(key);
+        }
+    }
+    keys
+}
+
+/// Returns the length of the first list or vector in a column that is not null.
+fn first_length(file: &BatchFile, range: &FileRange, position: usize) -> Result<Option<usize>> {
+    for batch in file.batches(&(0..range.size), &[position], Extent::FirstRows) {
+        let vectors = batch.and_then(|batch| guard(|| Vectors::decode(batch.column(0))));
+        if let Some(length) =
+            vectors.map_err(|error| locate(range.name, error))?.sizes.into_iter().flatten().next()
+        {
+            return Ok(Some(length));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the format and the columns of the dataset `source`, whose first file with rows is `file`.
+///
+/// Under the legacy rules, the columns are those of the CSV text to which earlier releases converted the file.
+pub(super) fn describe(
+    file: &BatchFile,
+    range: &FileRange,
+    source: &str,
+    reader: Reader,
+) -> Result<(Format, Vec<Field>)> {
+    let (schema, is_legacy) = (file.schema(), reader.legacy_rules);
+    let (keys, index) = (keys(schema), pandas_index(schema));
+    let mut names: Vec<String> = keys.iter().map(|((name, _), _)| name.clone()).collect();
+    let mut directories = directory_keys(range.name, source, reader);
+    directories.retain(|key| !is_legacy && !names.contains(key));
+    names.extend(directories.iter().cloned());
+    let format = choose_format(&names, reader);
+    let new_field = |key: Key, value_type, origin| {
+        let is_ignored = reader.options.ignore.iter().any(|name| {
+            *name == key.0 || !names.contains(name) && name.trim().to_lowercase() == key.0.to_lowercase()
+        });
+        Field { name: key.0.clone(), value_type, origin, is_ignored, key }
+    };
+    let mut fields = Vec::new();
+    for (key, position) in keys {
+        let data_type = schema.field(position).data_type();
+        let origin = if index.contains(&key.0) && !is_legacy { Origin::Index } else { Origin::Column };
+        let unsupported = || Type::Unsupported(format!("has type {data_type}"));
+        let mut field = new_field(key, scalar_type(data_type).unwrap_or_else(unsupported), origin);
+        if is_legacy && format == Format::Ratings && (data_type.is_temporal() || !field.is_scalar())
+            || is_legacy && format == Format::Csv && reader.options.ignore.contains(&field.name)
+        {
+            continue;
+        }
+        if (is_list(data_type) || is_spark_vector(data_type))
+            && !field.is_ignored
+            && format != Format::Ratings
+        {
+            match first_length(file, range, position)? {
+                None | Some(0) => field.value_type = Type::Unsupported("starts without values".into()),
+                Some(length) if length > MAX_VECTOR_SIZE => {
+                    field.value_type = Type::Unsupported(format!(
+                        "has {length} values per row (the maximum is {MAX_VECTOR_SIZE})"
+                    ));
+                }
+                Some(length) if format == Format::Csv && is_list(data_type) => {
+                    fields.extend((0..length).map(|index| Field {
+                        name: format!("{}[{index}]", field.name),
+                        value_type: Type::Number,
+                        origin: Origin::Element { index, length },
+                        ..field.clone()
+                    }));
+                    continue;
+                }
+                Some(length) => field.value_type = Type::Vector(length),
+            }
+        }
+        fields.push(field);
+    }
+    fields.extend(directories.into_iter().map(|key| new_field((key, 0), Type::Unknown, Origin::Directory)));
+    match fields.is_empty() {
+        true => Err(Error::Data(format!("{}: no columns to read", range.name))),
+        false => Ok((format, fields)),
+    }
+}

@@ -1,0 +1,328 @@
+//! The files of a dataset as one table, whose columns are matched by name.
+
+use super::file::{BatchFile, Extent, guard, locate};
+use super::partitions;
+use super::schema::{self, Field, Key, Origin, Type};
+use super::values::{Scalars, Values};
+use super::vectors::{Lists, Vectors, check_lengths};
+use crate::distributed::{Attempt, FileRange, Group, Splits};
+use crate::input::MemoryGuard;
+use crate::{Format, Reader};
+use arrow_array::{ArrayRef, RecordBatch};
+use dunlin_error::{Error, Result};
+use dunlin_text::{Decimals, Dialect, Row, Separator};
+use std::collections::{HashMap, HashSet};
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+/// The limits of the sample, which are those of a CSV file.
+const SAMPLE_ROWS: usize = 200;
+const MIN_SAMPLE_ROWS: usize = 3;
+const SAMPLE_BYTES: usize = 64 << 10;
+/// The approximate number of values that are decoded at a time.
+const BATCH_VALUES: usize = 1 << 16;
+const MIN_BATCH_ROWS: usize = 64;
+const MAX_BATCH_ROWS: usize = 8192;
+/// The number of batches between two checks of the memory usage.
+const MEMORY_CHECK_INTERVAL: usize = 16;
+
+/// A problem in one row of a batch.
+pub(crate) struct RowError {
+    pub(crate) row: usize,
+    pub(crate) message: String,
+}
+
+/// A decoded column of a batch.
+pub(crate) enum Column {
+    Scalars(Scalars),
+    Vectors(Vectors),
+}
+
+/// Consecutive rows of the selected columns.
+pub(crate) struct Batch {
+    pub(crate) rows: usize,
+    pub(crate) columns: Vec<Column>,
+}
+
+impl Batch {
+    /// Returns the columns that have one value per row.
+    pub(crate) fn scalars(&self) -> impl Iterator<Item = &Scalars> {
+        self.columns.iter().filter_map(|column| match column {
+            Column::Scalars(scalars) => Some(scalars),
+            Column::Vectors(_) => None,
+        })
+    }
+}
+
+type Visit<'a> = &'a mut dyn FnMut(&Batch) -> std::result::Result<ControlFlow<()>, RowError>;
+
+/// The columns of a dataset, on which all ranks agree.
+pub(crate) struct Table<'a> {
+    /// The first file that has rows. It defines the columns.
+    pub(crate) file: String,
+    /// The text format whose rules apply.
+    pub(crate) format: Format,
+    pub(crate) fields: Vec<Field>,
+    source: String,
+    group: Group<'a>,
+    /// Whether other files may have further columns. Training would silently lose those as features.
+    allows_more_columns: bool,
+}
+
+/// The place of a selected column in one file.
+enum Source {
+    /// The column at this position of the file's schema.
+    Column(usize),
+    Directory(Rc<Values>),
+}
+
+/// The state of reading the selected columns of one file.
+struct Decoder<'a> {
+    fields: Vec<(&'a Field, Source)>,
+    /// The ascending positions of the columns to read.
+    projection: Vec<usize>,
+    /// The last dictionary of each field.
+    dictionaries: Vec<Option<(ArrayRef, Rc<Values>)>>,
+    checks_lengths: bool,
+}
+
+impl<'a> Table<'a> {
+    /// Determines the columns. All ranks must call this.
+    pub(crate) fn open(splits: &Splits<'a>, reader: Reader) -> Result<Table<'a>> {
+        let source = splits.source().to_string();
+        let found = splits.scan_ranges(None, |found, range| {
+            let file = BatchFile::open(range.name, range.size)?;
+            if !has_rows(&file, range)? {
+                return Ok(ControlFlow::Continue(()));
+            }
+            *found = Some((range.name.to_string(), schema::describe(&file, range, &source, reader)?));
+            Ok(ControlFlow::Break(()))
+        })?;
+        let (file, (format, fields)) =
+            found.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
+        let allows_more_columns = reader.reference.is_some() || reader.legacy_rules || format != Format::Csv;
+        Ok(Table { file, format, fields, source, group: splits.group(), allows_more_columns })
+    }
+
+    /// Returns the dialect of the equivalent CSV file.
+    pub(crate) fn dialect(&self, decimals: Decimals) -> Dialect {
+        let names: Vec<String> = self.fields.iter().map(|field| field.name.clone()).collect();
+        Dialect { separator: Separator::Byte(b','), decimals, width: names.len(), names, first_line: 2 }
+    }
+
+    /// Returns the positions of the columns that have one value per row and are not ignored.
+    pub(crate) fn scalar_positions(&self) -> Vec<usize> {
+        let is_used =
+            |position: &usize| self.fields[*position].is_scalar() && !self.fields[*position].is_ignored;
+        (0..self.fields.len()).filter(is_used).collect()
+    }
+
+    /// Returns the first rows as text, in which only the scalar columns at `positions` have values. All ranks must
+    /// call this.
+    pub(crate) fn sample(&self, splits: &Splits, positions: &[usize]) -> Result<Vec<Row>> {
+        // Sizes are those of a CSV file in which all text is quoted.
+        let header_bytes: usize =
+            positions.iter().map(|position| self.fields[*position].name.len() + 3).sum();
+        let start = (Vec::<Vec<String>>::new(), header_bytes);
+        let (rows, _) = splits.scan_ranges(start, |(rows, bytes), range| {
+            let mut buffer = String::new();
+            let scanned = self.scan(range, positions, |batch| {
+                for row in 0..batch.rows {
+                    let mut fields = vec![String::new(); self.fields.len()];
+                    for (position, column) in positions.iter().zip(batch.scalars()) {
+                        let text = column.get(row).text(&mut buffer);
+                        let is_quoted = self.fields[*position].value_type == Type::Text && !text.is_empty();
+                        *bytes += text.len() + if is_quoted { 3 } else { 1 };
+                        fields[*position] = text.into();
+                    }
+                    if rows.len() == SAMPLE_ROWS || *bytes > SAMPLE_BYTES && rows.len() >= MIN_SAMPLE_ROWS {
+                        return ControlFlow::Break(());
+                    }
+                    rows.push(fields);
+                }
+                ControlFlow::Continue(())
+            });
+            // A later error is reported when the rows are read, unless its column turns out to be unused.
+            scanned.or_else(|error| if rows.is_empty() { Err(error) } else { Ok(ControlFlow::Break(())) })
+        })?;
+        Ok(rows.into_iter().zip(2..).map(|(fields, line)| Row { line, fields }).collect())
+    }
+
+    /// Passes the columns at `positions` to `visit` until it breaks. The lengths of lists are not checked.
+    pub(crate) fn scan(
+        &self,
+        range: &FileRange,
+        positions: &[usize],
+        mut visit: impl FnMut(&Batch) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>> {
+        self.read_range(range, positions, Extent::FirstRows, &mut |batch| Ok(visit(batch)))?
+            .map_err(Error::Data)
+    }
+
+    /// Passes the columns at `positions` of all rows to `visit`. The inner error is that of `visit`, with the file
+    /// and row.
+    pub(crate) fn read(
+        &self,
+        ranges: &[FileRange],
+        positions: &[usize],
+        mut visit: impl FnMut(&Batch) -> std::result::Result<(), RowError>,
+    ) -> Result<Attempt<()>> {
+        let (memory, mut batches) = (MemoryGuard::new(), 0);
+        for range in ranges {
+            let mut out_of_memory = false;
+            let outcome = self.read_range(range, positions, Extent::AllRows, &mut |batch| {
+                batches += 1;
+                if batches % MEMORY_CHECK_INTERVAL == 0
+                    && let Err(message) = memory.check(0, 0)
+                {
+                    out_of_memory = true;
+                    return Err(RowError { row: 0, message });
+                }
+                visit(batch).map(ControlFlow::Continue)
+            })?;
+            if let Err(problem) = outcome {
+                return if out_of_memory { Err(Error::Data(problem)) } else { Ok(Err(problem)) };
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    fn read_range(
+        &self,
+        range: &FileRange,
+        positions: &[usize],
+        extent: Extent,
+        visit: Visit,
+    ) -> Result<Attempt<ControlFlow<()>>> {
+        let file = BatchFile::open(range.name, range.size)?;
+        let mut decoder = match self.match_columns(&file, range.name, positions, extent) {
+            Ok(decoder) => decoder,
+            // Writers cannot infer column types for an empty part.
+            Err(_) if !has_rows(&file, range)? => return Ok(Ok(ControlFlow::Continue(()))),
+            Err(problem) => {
+                let name = range.name;
+                return Err(Error::Data(format!(
+                    "{name}: {problem}; all files of a dataset must have the same columns"
+                )));
+            }
+        };
+        let step = (BATCH_VALUES / positions.len().max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS);
+        let (projection, mut first_row) = (decoder.projection.clone(), 0);
+        let location = |row: usize| file.location(range.bytes.start, row);
+        for batch in file.batches(&range.bytes, &projection, extent) {
+            let batch = batch.map_err(|error| locate(&location(first_row), error))?;
+            for offset in (0..batch.num_rows()).step_by(step) {
+                let rows = step.min(batch.num_rows() - offset);
+                let describe =
+                    |RowError { row, message }| format!("{}: {message}", location(first_row + row));
+                let decoded = guard(|| decoder.decode(&batch.slice(offset, rows)));
+                let decoded = decoded.map_err(|error| locate(&location(first_row), error))?;
+                match visit(&decoded.map_err(|error| Error::Data(describe(error)))?) {
+                    Ok(ControlFlow::Continue(())) => first_row += rows,
+                    outcome => return Ok(outcome.map_err(describe)),
+                }
+                self.group.report_progress();
+            }
+        }
+        Ok(Ok(ControlFlow::Continue(())))
+    }
+
+    /// Finds the columns at `positions` in the file at `path`. The error describes how it differs from the first.
+    fn match_columns(
+        &self,
+        file: &BatchFile,
+        path: &str,
+        positions: &[usize],
+        extent: Extent,
+    ) -> std::result::Result<Decoder<'_>, String> {
+        let (keys, first) = (schema::keys(file.schema()), &self.file);
+        if !self.allows_more_columns {
+            let known: HashSet<&Key> = self.fields.iter().map(|field| &field.key).collect();
+            let directories = partitions::parse(partitions::relative_path(path, &self.source));
+            let mut all = keys
+                .iter()
+                .map(|(key, _)| key.clone())
+                .chain(directories.into_iter().map(|(key, _)| (key, 0)));
+            if let Some((name, _)) = all.find(|key| !known.contains(key)) {
+                return Err(format!("it has a column {name:?}, which {first} lacks"));
+            }
+        }
+        let (columns, directories): (HashMap<Key, usize>, _) =
+            (keys.into_iter().collect(), partitions::parse(path));
+        let (mut fields, mut projection) = (Vec::new(), Vec::new());
+        for field in positions.iter().map(|position| &self.fields[*position]) {
+            let name = &field.key.0;
+            let directory =
+                directories.iter().rfind(|(key, _)| key == name && field.origin == Origin::Directory);
+            let source = match (columns.get(&field.key), directory) {
+                (Some(column), _) => {
+                    let data_type = file.schema().field(*column).data_type();
+                    if !field.accepts(data_type) {
+                        return Err(format!(
+                            "column {name:?} has type {data_type}, which does not match its type in {first}"
+                        ));
+                    }
+                    projection.push(*column);
+                    Source::Column(*column)
+                }
+                (None, Some((_, value))) => Source::Directory(Values::from_text(value).into()),
+                (None, None) => return Err(format!("no column {name:?}, which {first} has")),
+            };
+            fields.push((field, source));
+        }
+        projection.sort_unstable();
+        projection.dedup();
+        Ok(Decoder {
+            dictionaries: vec![None; fields.len()],
+            fields,
+            projection,
+            checks_lengths: extent == Extent::AllRows,
+        })
+    }
+}
+
+fn has_rows(file: &BatchFile, range: &FileRange) -> Result<bool> {
+    let first = file.batches(&(0..range.size), &[], Extent::FirstRows).next().transpose();
+    first.map(|batch| batch.is_some()).map_err(|error| locate(range.name, error))
+}
+
+impl Decoder<'_> {
+    /// Decodes a batch of the projected columns. The inner error is for a list or vector of the wrong length.
+    fn decode(&mut self, batch: &RecordBatch) -> Result<std::result::Result<Batch, RowError>> {
+        let (rows, mut columns, mut last_lists) = (batch.num_rows(), Vec::new(), None);
+        for ((field, source), dictionary) in self.fields.iter().zip(&mut self.dictionaries) {
+            let position = match source {
+                Source::Column(position) => *position,
+                Source::Directory(value) => {
+                    columns.push(Column::Scalars(Scalars::constant(value, rows)));
+                    continue;
+                }
+            };
+            let array = batch.column(self.projection.partition_point(|other| *other < position));
+            let mut checked = Ok(());
+            columns.push(match (&field.value_type, field.origin) {
+                (Type::Vector(size), _) => {
+                    let vectors = Vectors::decode(array)?;
+                    checked = check_lengths(&field.name, vectors.sizes.iter().copied(), *size);
+                    Column::Vectors(vectors)
+                }
+                (_, Origin::Element { index, length }) => {
+                    let lists = match last_lists.take() {
+                        Some((known, lists)) if known == position => lists,
+                        _ => {
+                            let lists = Lists::decode(array)?;
+                            checked = check_lengths(&field.key.0, lists.lengths(), length);
+                            lists
+                        }
+                    };
+                    Column::Scalars(last_lists.insert((position, lists)).1.element(index))
+                }
+                _ => Column::Scalars(Scalars::decode(array, dictionary)?),
+            });
+            if let (Err(error), true) = (checked, self.checks_lengths) {
+                return Ok(Err(error));
+            }
+        }
+        Ok(Ok(Batch { rows, columns }))
+    }
+}

@@ -1,0 +1,345 @@
+//! Decoding of Arrow arrays of numbers, text and dates.
+
+use super::file::damaged;
+use arrow_array::cast::AsArray;
+use arrow_array::types::*;
+use arrow_array::{Array, ArrayRef};
+use arrow_schema::{DataType, TimeUnit};
+use chrono::{DateTime, NaiveTime, Timelike};
+use dunlin_error::Result;
+use std::fmt::Write;
+use std::rc::Rc;
+
+/// The index in [`Scalars::indices`] of a null value.
+pub(super) const NULL: u32 = u32::MAX;
+const SECONDS_PER_DAY: i64 = 86_400;
+
+/// One value of a column.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Cell<'a> {
+    /// Null, NaN or empty text.
+    Null,
+    Integer(i64),
+    Single(f32),
+    Double(f64),
+    /// Digits, and the number of them that follow the decimal point.
+    Decimal(&'a i128, i8),
+    /// Text without surrounding whitespace.
+    Text(&'a str),
+}
+
+impl<'a> Cell<'a> {
+    /// Returns the nearest `f64`, or NaN if the value is null or text.
+    #[inline(always)]
+    pub(crate) fn number(self) -> f64 {
+        match self {
+            Cell::Null | Cell::Text(_) => f64::NAN,
+            Cell::Integer(value) => value as f64,
+            Cell::Single(value) => value.into(),
+            Cell::Double(value) => value,
+            // Both operands are exact, so the quotient is correctly rounded.
+            Cell::Decimal(digits, scale @ 0..=18) if digits.unsigned_abs() < 1 << 53 => {
+                *digits as i64 as f64 / 10i64.pow(scale as u32) as f64
+            }
+            Cell::Decimal(..) => self.text(&mut String::new()).parse().unwrap_or(f64::NAN),
+        }
+    }
+
+    /// Returns the value if [`Cell::text`] formats it as an integer. It may return `None` even so.
+    #[inline(always)]
+    pub(crate) fn integer(self) -> Option<i64> {
+        let exact = |value: f64, limit: u64| {
+            let integer = value as i64;
+            (integer.unsigned_abs() < limit && (integer as f64).to_bits() == value.to_bits())
+                .then_some(integer)
+        };
+        match self {
+            Cell::Integer(value) => Some(value),
+            Cell::Single(value) => exact(value.into(), 1 << 24),
+            Cell::Double(value) => exact(value, 1 << 53),
+            Cell::Decimal(digits, 0) => i64::try_from(*digits).ok(),
+            _ => None,
+        }
+    }
+
+    /// Returns the value as a field of a CSV file. A number is formatted in `buffer`.
+    #[inline]
+    pub(crate) fn text<'b>(self, buffer: &'b mut String) -> &'b str
+    where
+        'a: 'b,
+    {
+        buffer.clear();
+        // Writing to a `String` cannot fail.
+        let _ = match self {
+            Cell::Null => return "",
+            Cell::Text(text) => return text,
+            Cell::Integer(value) => write!(buffer, "{value}"),
+            Cell::Single(value) => write!(buffer, "{value}"),
+            Cell::Double(value) => write!(buffer, "{value}"),
+            Cell::Decimal(digits, scale @ ..=0) => {
+                let zeros = if *digits == 0 { 0 } else { scale.unsigned_abs().into() };
+                write!(buffer, "{digits}{:0<zeros$}", "")
+            }
+            Cell::Decimal(digits, scale) => {
+                let (sign, width) = (if *digits < 0 { "-" } else { "" }, scale as usize + 1);
+                write!(buffer, "{sign}{:0width$}", digits.unsigned_abs())
+                    .map(|()| buffer.insert(buffer.len() - scale as usize, '.'))
+            }
+        };
+        buffer
+    }
+}
+
+/// Returns the `f64` that the shortest decimal form of `value` denotes, as a CSV file would have it. This differs
+/// from a cast only if an offset is subtracted before the result is rounded back.
+pub(crate) fn widen(value: f32, buffer: &mut String) -> f64 {
+    match Cell::Single(value).integer() {
+        Some(_) => value.into(),
+        None => Cell::Single(value).text(buffer).parse().unwrap_or(f64::NAN),
+    }
+}
+
+enum Data {
+    Integers(Vec<i64>),
+    Singles(Vec<f32>),
+    Doubles(Vec<f64>),
+    Decimals(Vec<i128>, i8),
+    /// The concatenated values, and the start of each followed by the total length.
+    Text(String, Vec<usize>),
+}
+
+/// A decoded array.
+pub(super) struct Values {
+    data: Data,
+    pub(super) len: usize,
+    /// Whether each value is null; empty if none is.
+    nulls: Vec<bool>,
+}
+
+impl Values {
+    #[inline(always)]
+    pub(super) fn get(&self, index: usize) -> Cell<'_> {
+        if self.nulls.get(index) == Some(&true) {
+            return Cell::Null;
+        }
+        let cell = match &self.data {
+            Data::Integers(values) => values.get(index).map(|value| Cell::Integer(*value)),
+            Data::Singles(values) => {
+                values.get(index).filter(|value| !value.is_nan()).map(|value| Cell::Single(*value))
+            }
+            Data::Doubles(values) => {
+                values.get(index).filter(|value| !value.is_nan()).map(|value| Cell::Double(*value))
+            }
+            Data::Decimals(values, scale) => values.get(index).map(|digits| Cell::Decimal(digits, *scale)),
+            Data::Text(text, starts) => match starts.get(index..index + 2) {
+                Some(&[start, end]) if start < end => Some(Cell::Text(&text[start..end])),
+                _ => None,
+            },
+        };
+        cell.unwrap_or(Cell::Null)
+    }
+
+    pub(super) fn from_text(text: &str) -> Values {
+        Values { data: texts([Some(text)].into_iter(), push_text), len: 1, nulls: Vec::new() }
+    }
+
+    pub(super) fn decode(array: &dyn Array) -> Result<Values> {
+        use DataType::*;
+        let data = match array.data_type() {
+            Null => Data::Integers(Vec::new()),
+            Boolean => Data::Integers(array.as_boolean().values().iter().map(i64::from).collect()),
+            Int8 => Data::Integers(convert::<Int8Type, _>(array)),
+            Int16 => Data::Integers(convert::<Int16Type, _>(array)),
+            Int32 => Data::Integers(convert::<Int32Type, _>(array)),
+            Int64 => Data::Integers(convert::<Int64Type, _>(array)),
+            UInt8 => Data::Integers(convert::<UInt8Type, _>(array)),
+            UInt16 => Data::Integers(convert::<UInt16Type, _>(array)),
+            UInt32 => Data::Integers(convert::<UInt32Type, _>(array)),
+            UInt64 => Data::Decimals(convert::<UInt64Type, _>(array), 0),
+            Float16 => Data::Singles(convert::<Float16Type, _>(array)),
+            Float32 => Data::Singles(convert::<Float32Type, _>(array)),
+            Float64 => Data::Doubles(convert::<Float64Type, _>(array)),
+            Decimal32(_, scale) => Data::Decimals(convert::<Decimal32Type, _>(array), *scale),
+            Decimal64(_, scale) => Data::Decimals(convert::<Decimal64Type, _>(array), *scale),
+            Decimal128(_, scale) => Data::Decimals(convert::<Decimal128Type, _>(array), *scale),
+            Decimal256(_, scale) => {
+                let array = array.as_primitive::<Decimal256Type>();
+                match array.values().iter().map(|digits| digits.to_i128()).collect() {
+                    Some(digits) => Data::Decimals(digits, *scale),
+                    None => {
+                        texts((0..array.len()).map(|row| Some(array.value_as_string(row))), |text, value| {
+                            *text += &value
+                        })
+                    }
+                }
+            }
+            Duration(unit) => Data::Doubles(
+                ticks(array).into_iter().map(|ticks| ticks as f64 / per_second(unit) as f64).collect(),
+            ),
+            Utf8 => texts(array.as_string::<i32>().iter(), push_text),
+            LargeUtf8 => texts(array.as_string::<i64>().iter(), push_text),
+            Utf8View => texts(array.as_string_view().iter(), push_text),
+            Binary => texts(array.as_binary::<i32>().iter(), push_bytes),
+            LargeBinary => texts(array.as_binary::<i64>().iter(), push_bytes),
+            BinaryView => texts(array.as_binary_view().iter(), push_bytes),
+            FixedSizeBinary(16) => texts(array.as_fixed_size_binary().iter(), push_uuid),
+            FixedSizeBinary(_) => texts(array.as_fixed_size_binary().iter(), push_bytes),
+            Date32 => times(array, |text, days| push_timestamp(text, days * SECONDS_PER_DAY, 1, false)),
+            Date64 => times(array, |text, ticks| push_timestamp(text, ticks, 1000, false)),
+            Timestamp(unit, zone) => {
+                times(array, |text, ticks| push_timestamp(text, ticks, per_second(unit), zone.is_some()))
+            }
+            Time32(unit) | Time64(unit) => {
+                times(array, |text, ticks| match to_date_time(ticks, per_second(unit)) {
+                    Some(time) => push_time(text, time.time()),
+                    None => *text += &ticks.to_string(),
+                })
+            }
+            other => return Err(damaged(format!("unexpected values of type {other}"))),
+        };
+        let nulls = array.nulls().filter(|nulls| nulls.null_count() > 0);
+        let nulls = nulls.map(|nulls| nulls.iter().map(|is_valid| !is_valid).collect()).unwrap_or_default();
+        Ok(Values { data, len: array.len(), nulls })
+    }
+}
+
+fn convert<T: ArrowPrimitiveType, U: From<T::Native>>(array: &dyn Array) -> Vec<U> {
+    array.as_primitive::<T>().values().iter().map(|value| U::from(*value)).collect()
+}
+
+fn texts<T>(values: impl Iterator<Item = Option<T>>, push: impl Fn(&mut String, T)) -> Data {
+    let (mut text, mut starts) = (String::new(), Vec::with_capacity(values.size_hint().0 + 1));
+    starts.push(0);
+    for value in values {
+        value.into_iter().for_each(|value| push(&mut text, value));
+        starts.push(text.len());
+    }
+    Data::Text(text, starts)
+}
+
+fn push_text(text: &mut String, value: &str) {
+    text.push_str(value.trim_ascii());
+}
+
+/// Appends bytes as text. Some writers do not mark their strings as UTF-8.
+fn push_bytes(text: &mut String, value: &[u8]) {
+    for chunk in value.trim_ascii().utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+}
+
+fn push_uuid(text: &mut String, value: &[u8]) {
+    for (index, byte) in value.iter().enumerate() {
+        let _ = write!(text, "{}{byte:02x}", if [4, 6, 8, 10].contains(&index) { "-" } else { "" });
+    }
+}
+
+/// Returns the integers that represent an array of dates, times or durations.
+fn ticks(array: &dyn Array) -> Vec<i64> {
+    let data = array.to_data();
+    match array.data_type() {
+        DataType::Date32 | DataType::Time32(_) => {
+            data.buffer::<i32>(0)[..array.len()].iter().map(|ticks| i64::from(*ticks)).collect()
+        }
+        _ => data.buffer::<i64>(0)[..array.len()].to_vec(),
+    }
+}
+
+fn times(array: &dyn Array, push: impl Fn(&mut String, i64)) -> Data {
+    texts(ticks(array).into_iter().map(Some), push)
+}
+
+fn per_second(unit: &TimeUnit) -> i64 {
+    match unit {
+        TimeUnit::Second => 1,
+        TimeUnit::Millisecond => 1_000,
+        TimeUnit::Microsecond => 1_000_000,
+        TimeUnit::Nanosecond => 1_000_000_000,
+    }
+}
+
+fn to_date_time(ticks: i64, per_second: i64) -> Option<chrono::NaiveDateTime> {
+    let nanoseconds = ticks.rem_euclid(per_second) * (1_000_000_000 / per_second);
+    DateTime::from_timestamp(ticks.div_euclid(per_second), nanoseconds as u32).map(|time| time.naive_utc())
+}
+
+/// Appends a timestamp in the form that the Python package uses for DataFrames.
+fn push_timestamp(text: &mut String, ticks: i64, per_second: i64, is_utc: bool) {
+    let Some(time) = to_date_time(ticks, per_second) else { return text.push_str(&ticks.to_string()) };
+    let _ = write!(text, "{}", time.date());
+    if is_utc || time.time() != NaiveTime::MIN {
+        text.push(' ');
+        push_time(text, time.time());
+    }
+    text.push_str(if is_utc { "+00:00" } else { "" });
+}
+
+fn push_time(text: &mut String, time: NaiveTime) {
+    let _ = write!(text, "{:02}:{:02}:{:02}", time.hour(), time.minute(), time.second());
+    let _ = match time.nanosecond() {
+        0 => Ok(()),
+        fraction if fraction % 1000 == 0 => write!(text, ".{:06}", fraction / 1000),
+        fraction => write!(text, ".{fraction:09}"),
+    };
+}
+
+/// One column of a batch.
+pub(crate) struct Scalars {
+    pub(super) values: Rc<Values>,
+    /// The index in `values` of each row, or [`NULL`]. `None` if there is one value per row.
+    pub(super) indices: Option<Vec<u32>>,
+    /// Whether rows share their values, which later batches may share too.
+    pub(super) is_dictionary: bool,
+}
+
+impl Scalars {
+    /// Decodes `array`. `dictionary` holds the last dictionary of the column, so that it is decoded only once.
+    pub(super) fn decode(
+        array: &dyn Array,
+        dictionary: &mut Option<(ArrayRef, Rc<Values>)>,
+    ) -> Result<Scalars> {
+        let Some(encoded) = array.as_any_dictionary_opt() else {
+            return Ok(Scalars {
+                values: Values::decode(array)?.into(),
+                indices: None,
+                is_dictionary: false,
+            });
+        };
+        let values = match dictionary {
+            Some((known, values)) if known.to_data().ptr_eq(&encoded.values().to_data()) => values.clone(),
+            _ => dictionary
+                .insert((encoded.values().clone(), Values::decode(encoded.values())?.into()))
+                .1
+                .clone(),
+        };
+        let keys = Values::decode(encoded.keys())?;
+        let indices =
+            (0..keys.len).map(|row| keys.get(row).integer().map_or(NULL, |key| key as u32)).collect();
+        Ok(Scalars { values, indices: Some(indices), is_dictionary: true })
+    }
+
+    /// Creates a column whose `rows` all have the first of the `values`.
+    pub(super) fn constant(values: &Rc<Values>, rows: usize) -> Scalars {
+        Scalars { values: values.clone(), indices: Some(vec![0; rows]), is_dictionary: true }
+    }
+
+    #[inline(always)]
+    pub(crate) fn get(&self, row: usize) -> Cell<'_> {
+        self.values.get(self.indices.as_ref().map_or(row, |indices| indices[row] as usize))
+    }
+
+    /// Converts the value of each row to a number. `convert` must return NaN for null.
+    #[inline(always)]
+    pub(crate) fn to_numbers(&self, mut convert: impl FnMut(Cell) -> f64) -> Vec<f64> {
+        let values = &*self.values;
+        let Some(indices) = &self.indices else {
+            return (0..values.len).map(|row| convert(values.get(row))).collect();
+        };
+        if values.len >= indices.len() {
+            return indices.iter().map(|index| convert(values.get(*index as usize))).collect();
+        }
+        let numbers: Vec<f64> = (0..values.len).map(|index| convert(values.get(index))).collect();
+        indices.iter().map(|index| numbers.get(*index as usize).copied().unwrap_or(f64::NAN)).collect()
+    }
+}

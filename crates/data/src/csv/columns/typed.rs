@@ -1,0 +1,120 @@
+//! The rules for columns whose types are declared, as they are in Parquet and Arrow files.
+
+use super::{Columns, Plan, Role};
+use crate::Data;
+use crate::columnar::{Origin, Table, Type};
+use crate::csv::profile::Profile;
+use dunlin_error::{Error, Result};
+
+impl<'a> Columns<'a> {
+    /// Applies the column types of `table`. `text_decimal_comma` is the decimal mark that the user gave.
+    pub(in crate::csv) fn with_types(
+        self,
+        table: &'a Table,
+        text_decimal_comma: Option<bool>,
+    ) -> Columns<'a> {
+        let columns =
+            Columns { location: table.file.clone(), fields: &table.fields, text_decimal_comma, ..self };
+        Columns { sample: columns.empty_profile().with_rows(columns.rows), ..columns }
+    }
+
+    /// Returns a profile without rows, in which the values of text columns never count as numbers, unless the
+    /// options say that they are.
+    pub(in crate::csv) fn empty_profile(&self) -> Profile {
+        let options = self.reader.options;
+        let mut numeric = options.numeric_columns();
+        numeric.extend(options.label.clone().filter(|_| options.targets));
+        let numeric: Vec<usize> = numeric.iter().filter_map(|name| self.find(name)).collect();
+        let uses_types = self.reader.reference.is_none() && !self.reader.legacy_rules;
+        Profile::empty(self.fields.iter().enumerate().map(|(position, field)| {
+            uses_types && field.value_type == Type::Text && !numeric.contains(&position)
+        }))
+    }
+
+    /// Returns the size of the vectors in a column, or `None` if it has none.
+    pub(in crate::csv) fn vector_size(&self, position: usize) -> Option<usize> {
+        match self.fields.get(position)?.value_type {
+            Type::Vector(size) => Some(size),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_pandas_index(&self, position: usize) -> bool {
+        self.fields.get(position).is_some_and(|field| field.origin == Origin::Index)
+    }
+
+    /// Returns whether a column may be taken for the label because of its position or contents.
+    pub(super) fn may_guess_label(&self, position: usize) -> bool {
+        self.fields.get(position).is_none_or(|field| field.origin == Origin::Column && field.is_scalar())
+    }
+
+    /// Assigns the training features `name[0]`, `name[1]` and so on to each vector column, or all features if they
+    /// have no names. Returns whether each feature was assigned.
+    pub(super) fn match_vectors(&self, plan: &mut Plan, reference: &Data) -> Result<Vec<bool>> {
+        let (names, mut is_assigned) = (&reference.names, vec![false; plan.numeric_count]);
+        let features = names.columns.get(..plan.numeric_count).unwrap_or_default();
+        for (position, name) in self.column_names.iter().enumerate() {
+            let Some(size) = self.vector_size(position) else { continue };
+            let range = if features.is_empty() && names.categories.is_empty() {
+                if is_assigned.contains(&true) || !names.far_columns.is_empty() {
+                    return Err(Error::Data(format!(
+                        "{}: column {name:?} cannot be matched with the unnamed features of the training data",
+                        self.location
+                    )));
+                }
+                0..plan.numeric_count
+            } else {
+                let element = |index: usize| format!("{name}[{index}]");
+                let first_name = element(0);
+                let Some(first) = features.iter().position(|feature| *feature == first_name) else {
+                    continue;
+                };
+                first
+                    ..first
+                        + features[first..]
+                            .iter()
+                            .zip(0..)
+                            .take_while(|(feature, index)| **feature == element(*index))
+                            .count()
+            };
+            if range.len() != size {
+                return Err(Error::Data(format!(
+                    "{}: column {name:?} has {size} values per row, but {} in the training data",
+                    self.location,
+                    range.len()
+                )));
+            }
+            plan.roles[position] = Role::Vector(range.start as u32);
+            is_assigned[range].fill(true);
+        }
+        Ok(is_assigned)
+    }
+
+    /// Sets the decimal marks that follow from the types, and checks that each column can have its role.
+    pub(super) fn apply_types(&self, plan: &mut Plan) -> Result<()> {
+        for ((field, role), format) in self.fields.iter().zip(&plan.roles).zip(&mut plan.formats) {
+            let problem = match (&field.value_type, role) {
+                (_, Role::Skip | Role::Empty) | (Type::Vector(_), Role::Vector(_)) => continue,
+                (Type::Number, _) => {
+                    format.decimal_comma = None;
+                    continue;
+                }
+                (Type::Text | Type::Unknown, _) => {
+                    format.decimal_comma = self
+                        .text_decimal_comma
+                        .filter(|_| !self.reader.legacy_rules)
+                        .or(format.decimal_comma);
+                    continue;
+                }
+                (Type::Vector(_), _) => "has vectors, which can only be numeric features".into(),
+                (Type::Unsupported(reason), _) => format!("{reason} and cannot be read"),
+            };
+            let name = &field.name;
+            return Err(Error::Data(format!(
+                "{}: column {name:?} {problem}; --ignore {name:?} skips it",
+                self.location
+            )));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,255 @@
+//! Parsing of batches of typed columns.
+//!
+//! Valid numbers and known categories are converted a column at a time. The rows are then added in order, and
+//! any other value is formatted and parsed as a field of a CSV file, so that the same rules apply.
+
+use super::{Label, ParsedSplit, RowParser};
+use crate::UNKNOWN;
+use crate::columnar::{Batch, Cell, Column, IdCache, RowError, Scalars, Vectors, widen};
+use crate::csv::columns::{Columns, Plan, Role};
+use crate::csv::layout::Layout;
+use crate::messages::excerpt;
+use crate::parse::Parsed;
+use crate::reader::Purpose;
+use dunlin_text::is_missing;
+
+/// A column of a batch, prepared for its role. NaN and [`UNKNOWN`] mark the values that remain to be parsed.
+enum Prepared<'b> {
+    Feature(usize, Vec<f64>),
+    Target(Vec<f64>),
+    Weight(Vec<f64>),
+    Category(Vec<u32>),
+    Class(Vec<u32>),
+    Vector(usize, &'b Vectors),
+}
+
+/// The parser of one split.
+pub(in crate::csv) struct BatchParser<'a> {
+    parser: RowParser<'a>,
+    columns: &'a Columns<'a>,
+    /// The position in the table of each column of a batch.
+    positions: &'a [usize],
+    caches: Vec<IdCache>,
+    /// The features that are set in every row: those of scalar columns, and those with an origin.
+    dense_features: Vec<u32>,
+    /// The features that the vectors of the current row have set.
+    vector_features: Vec<u32>,
+    buffer: String,
+}
+
+impl<'a> BatchParser<'a> {
+    pub(in crate::csv) fn new(
+        plan: &'a Plan,
+        columns: &'a Columns<'a>,
+        layout: &Layout,
+        positions: &'a [usize],
+    ) -> BatchParser<'a> {
+        let (mut parser, mut dense_features) =
+            (RowParser::new(plan, layout, columns.reader, true), Vec::new());
+        if plan.roles.iter().any(|role| matches!(role, Role::Vector(_))) {
+            parser.listed_features = Some(Vec::new());
+            parser.values =
+                (0..plan.numeric_count).map(|feature| parser.subtract_origin(feature, 0.0)).collect();
+            dense_features.extend(
+                (0..).zip(&parser.values).filter(|(_, value)| **value != 0.0).map(|(feature, _)| feature),
+            );
+            dense_features.extend(plan.roles.iter().filter_map(|role| match role {
+                Role::Number(feature) => Some(*feature),
+                _ => None,
+            }));
+        }
+        let caches = positions.iter().map(|_| IdCache::default()).collect();
+        BatchParser {
+            parser,
+            columns,
+            positions,
+            caches,
+            dense_features,
+            vector_features: Vec::new(),
+            buffer: String::new(),
+        }
+    }
+
+    pub(in crate::csv) fn finish(self) -> ParsedSplit {
+        self.parser.finish()
+    }
+
+    pub(in crate::csv) fn add(&mut self, batch: &Batch) -> Result<(), RowError> {
+        let prepared: Vec<Prepared> =
+            (0..batch.columns.len()).map(|index| self.prepare(batch, index)).collect();
+        // Earlier releases skipped rows without values.
+        let skips_empty_rows =
+            self.parser.reader.legacy_rules && self.parser.reader.purpose != Purpose::Prediction;
+        for row in 0..batch.rows {
+            if !(skips_empty_rows && batch.scalars().all(|column| column.get(row) == Cell::Null)) {
+                self.add_row(batch, &prepared, row).map_err(|message| RowError { row, message })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn prepare<'b>(&mut self, batch: &'b Batch, index: usize) -> Prepared<'b> {
+        let (plan, position) = (self.parser.plan, self.positions[index]);
+        let column = match (&batch.columns[index], plan.roles[position]) {
+            (Column::Scalars(column), _) => column,
+            (Column::Vectors(vectors), Role::Vector(first)) => {
+                return Prepared::Vector(first as usize, vectors);
+            }
+            (Column::Vectors(_), role) => {
+                unreachable!("the plan has given a vector column the role {role:?}")
+            }
+        };
+        let mut ids = || {
+            let cache = &mut self.caches[index];
+            cache.start_batch(column);
+            (0..batch.rows).map(|row| cache.get(column, row)).collect()
+        };
+        match plan.roles[position] {
+            Role::Categorical(_) => Prepared::Category(ids()),
+            Role::Label if !self.parser.targets => Prepared::Class(ids()),
+            Role::Label => Prepared::Target(self.numbers(column, position, None)),
+            Role::Number(feature) => {
+                let origin = plan.names.origins.get(feature as usize).copied().unwrap_or(0.0);
+                Prepared::Feature(feature as usize, self.numbers(column, position, Some(origin)))
+            }
+            _ => Prepared::Weight(column.to_numbers(|cell| match cell.number() {
+                weight if weight >= 0.0 && (weight as f32).is_finite() => weight,
+                _ => f64::NAN,
+            })),
+        }
+    }
+
+    /// Returns the valid numbers of a column minus its `origin`, which is `None` if it is chosen later.
+    fn numbers(&mut self, column: &Scalars, position: usize, origin: Option<f64>) -> Vec<f64> {
+        let (plan, rejects_text) = (self.parser.plan, self.rejects_text(position));
+        let (has_unit, is_shifted) = (!plan.formats[position].unit.is_empty(), origin != Some(0.0));
+        let (origin, buffer) = (origin.unwrap_or(0.0), &mut self.buffer);
+        column.to_numbers(|cell| {
+            let value = match cell {
+                Cell::Text(text) if !rejects_text => plan.number(position, text).unwrap_or(f64::NAN),
+                _ if has_unit => f64::NAN,
+                Cell::Single(value) if is_shifted => widen(value, buffer),
+                other => other.number(),
+            };
+            if (value as f32).is_finite() { value - origin } else { f64::NAN }
+        })
+    }
+
+    /// Returns whether a column is a numeric feature although its type is text.
+    fn rejects_text(&self, position: usize) -> bool {
+        self.columns.sample.columns[position].is_declared_text
+            && matches!(self.parser.plan.roles[position], Role::Number(_))
+    }
+
+    #[inline(always)]
+    fn add_row(&mut self, batch: &Batch, prepared: &[Prepared], row: usize) -> Parsed<()> {
+        for (index, column) in prepared.iter().enumerate() {
+            let parser = &mut self.parser;
+            match column {
+                Prepared::Feature(feature, values) if !values[row].is_nan() => {
+                    parser.values[*feature] = values[row]
+                }
+                Prepared::Category(ids) if ids[row] != UNKNOWN => parser.add_category(ids[row]),
+                Prepared::Class(ids) if ids[row] != UNKNOWN => parser.label = Label::Known(ids[row]),
+                Prepared::Target(values) if !values[row].is_nan() => {
+                    parser.label = Label::Target(values[row])
+                }
+                Prepared::Weight(values) if !values[row].is_nan() => parser.weight = Some(values[row] as f32),
+                Prepared::Vector(first, vectors) => {
+                    self.add_vector(self.positions[index], *first, vectors, row)?
+                }
+                _ => {
+                    if let Column::Scalars(column) = &batch.columns[index] {
+                        self.parse_cell(index, column, row)?;
+                    }
+                }
+            }
+        }
+        if let Some(features) = &mut self.parser.listed_features {
+            features.clone_from(&self.dense_features);
+            features.extend_from_slice(&self.vector_features);
+            if !features.is_sorted_by(|a, b| a < b) {
+                features.sort();
+                features.dedup();
+            }
+        }
+        self.parser.end_row(self.parser.plan.roles.len())?;
+        for feature in self.vector_features.drain(..) {
+            self.parser.values[feature as usize] = self.parser.subtract_origin(feature as usize, 0.0);
+        }
+        Ok(())
+    }
+
+    /// Parses a value as text, and caches its ID if it is a category or a class.
+    fn parse_cell(&mut self, index: usize, column: &Scalars, row: usize) -> Parsed<()> {
+        let position = self.positions[index];
+        let rejects_text = self.rejects_text(position);
+        let (parser, cache) = (&mut self.parser, &mut self.caches[index]);
+        match parser.plan.roles[position] {
+            Role::Categorical(category) => {
+                // An earlier row of this batch may have had the same value.
+                let id = cache.get(column, row);
+                if id != UNKNOWN {
+                    parser.add_category(id);
+                    return Ok(());
+                }
+                let count = parser.one_hot.len();
+                parser.parse_category(position, category, column.get(row).text(&mut self.buffer))?;
+                parser.one_hot.get(count).into_iter().for_each(|id| cache.insert(column, row, *id));
+            }
+            role => {
+                let text = column.get(row).text(&mut self.buffer);
+                if rejects_text && !is_missing(text) {
+                    let (shown, name) = (excerpt(text.as_bytes()), &parser.plan.column_names[position]);
+                    let hint = if text.parse::<f64>().is_ok() {
+                        format!("; --numeric {name:?} reads it as one")
+                    } else {
+                        String::new()
+                    };
+                    return Err(format!("value {shown:?} (column {name:?}) is text, not a number{hint}"));
+                }
+                parser.parse_field(position, text.as_bytes())?;
+                if let (Role::Label, Label::Class) = (role, parser.label) {
+                    parser.labels.get(&parser.class).into_iter().for_each(|id| cache.insert(column, row, id));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the features from `first` on to the vector in `row`.
+    fn add_vector(&mut self, position: usize, first: usize, vectors: &Vectors, row: usize) -> Parsed<()> {
+        let BatchParser { parser, vector_features, buffer, .. } = self;
+        let is_present = vectors.for_each(row, |index, value| {
+            let feature = first + index;
+            vector_features.push(feature as u32);
+            if (value as f32).is_finite() {
+                parser.values[feature] = parser.subtract_origin(feature, value);
+                return Ok(());
+            }
+            parser.parse_feature(
+                position,
+                feature,
+                if value.is_nan() { "" } else { Cell::Double(value).text(buffer) },
+            )
+        })?;
+        let missing = if is_present { 0 } else { self.columns.vector_size(position).unwrap_or(0) };
+        for feature in first..first + missing {
+            vector_features.push(feature as u32);
+            parser.parse_feature(position, feature, "")?;
+            if parser.is_dropped {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl RowParser<'_> {
+    /// Adds a categorical value whose ID is known.
+    #[inline(always)]
+    fn add_category(&mut self, id: u32) {
+        self.categories.count(id);
+        self.one_hot.push(id);
+    }
+}

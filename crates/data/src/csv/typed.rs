@@ -1,0 +1,66 @@
+//! Reading of a table of features from Parquet or Arrow files, by the same plan as for text.
+
+use super::columns::{Columns, Plan, Role};
+use super::layout::Layout;
+use super::parser::{BatchParser, ParsedSplit};
+use super::profile::Profile;
+use crate::columnar::Table;
+use crate::distributed::{Attempt, Splits};
+use crate::{Loaded, ReadOptions, Reader};
+use dunlin_error::Result;
+use dunlin_text::Decimals;
+use std::ops::ControlFlow;
+
+/// Reads `table`. All ranks must call this.
+pub(crate) fn read(splits: &mut Splits, table: &Table, reader: Reader) -> Result<Loaded> {
+    // Numbers are formatted with decimal points, so `--decimal` applies only to the text columns.
+    let mut options = ReadOptions { decimal_comma: Some(false), ..reader.options.clone() };
+    if reader.legacy_rules {
+        // These rules have removed the ignored columns from the table.
+        let is_position = |name: &String| name.parse::<usize>().is_ok();
+        let is_present =
+            |name: &String| table.fields.iter().any(|field| field.name.eq_ignore_ascii_case(name));
+        options.ignore.retain(|name| is_position(name) || is_present(name));
+    }
+    let (text_decimal_comma, reader) = (reader.options.decimal_comma, Reader { options: &options, ..reader });
+    let layout = Layout::of_typed_table(table.dialect(Decimals::Point));
+    let sample = table.sample(splits, &table.scalar_positions())?;
+    let columns =
+        Columns::new(&table.file, &layout.dialect, &sample, reader).with_types(table, text_decimal_comma);
+    super::read_by_plan(
+        splits,
+        (columns.plan(&columns.sample)?, &columns, &layout),
+        &|splits, max_rows| scan(splits, table, columns.empty_profile(), max_rows).map(Some),
+        &|splits, plan| parse(splits, table, (plan, &columns, &layout)),
+    )
+}
+
+/// Adds up to `max_rows` rows to `profile`. It stops at invalid input, which the parser reports.
+fn scan(splits: &Splits, table: &Table, profile: Profile, max_rows: u64) -> Result<Profile> {
+    let positions = table.scalar_positions();
+    let (profile, _) = splits.scan_ranges((profile, max_rows), |(profile, remaining), range| {
+        let scanned = table.scan(range, &positions, |batch| {
+            let rows = (batch.rows as u64).min(*remaining);
+            for (position, column) in positions.iter().zip(batch.scalars()) {
+                (0..rows as usize).for_each(|row| profile.columns[*position].add_cell(column.get(row)));
+            }
+            *remaining -= rows;
+            if *remaining == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        Ok(scanned.unwrap_or(ControlFlow::Break(())))
+    })?;
+    Ok(profile)
+}
+
+fn parse(
+    splits: &Splits,
+    table: &Table,
+    (plan, columns, layout): (&Plan, &Columns, &Layout),
+) -> Result<Attempt<Vec<ParsedSplit>>> {
+    let is_used = |position: &usize| !matches!(plan.roles[*position], Role::Skip | Role::Empty);
+    let positions: Vec<usize> = (0..plan.roles.len()).filter(is_used).collect();
+    splits.try_parse_ranges(|ranges| {
+        let mut parser = BatchParser::new(plan, columns, layout, &positions);
+        Ok(table.read(ranges, &positions, |batch| parser.add(batch))?.map(|()| parser.finish()))
+    })
+}

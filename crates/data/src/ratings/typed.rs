@@ -1,0 +1,152 @@
+//! Reading of ratings from Parquet or Arrow files.
+
+use super::columns::ABSENT;
+use super::ids::Ids;
+use super::layout::Layout;
+use super::{RatingsBuilder, Tally, find_named_columns};
+use crate::columnar::{Batch, Cell, IdCache, RowError, Scalars, Table};
+use crate::csv::is_missing_class;
+use crate::distributed::Splits;
+use crate::parse::{Parsed, bad_number};
+use crate::reader::Purpose;
+use crate::{Loaded, Missing, Reader, UNKNOWN};
+use dunlin_error::{Error, Result};
+use dunlin_text::{Decimals, is_missing, parse_number};
+
+/// Reads `table`. All ranks must call this.
+pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<Loaded> {
+    super::check_missing(reader.options)?;
+    let hints = reader.options.hints(true);
+    let dialect = table.dialect(hints.decimals.unwrap_or_default());
+    let named = find_named_columns(&dialect.names, reader.options);
+    let mut sampled = named.map_or_else(|| (0..table.fields.len()).collect(), Vec::from);
+    sampled.retain(|position| table.fields[*position].is_scalar());
+    let layout = Layout::from_sample(&table.file, dialect, &table.sample(splits, &sampled)?, hints, reader)?;
+    let [user, item, rating] = layout.columns.by_role;
+    let mut positions = vec![user, item];
+    positions
+        .extend(Some(rating).filter(|rating| *rating != ABSENT && reader.purpose != Purpose::Prediction));
+    if let Some(field) =
+        positions.iter().map(|position| &table.fields[*position]).find(|field| !field.is_scalar())
+    {
+        return Err(Error::Data(format!(
+            "{}: column {:?} has neither numbers nor text; use --columns user=NAME,item=NAME,rating=NAME",
+            table.file, field.name
+        )));
+    }
+    let parsed = splits.try_parse_ranges(|ranges| {
+        let mut parser = BatchParser {
+            reader,
+            names: positions.iter().map(|position| table.fields[*position].name.as_str()).collect(),
+            decimals: layout.dialect.decimals,
+            builder: RatingsBuilder::new(reader.options),
+            tally: Tally::default(),
+            caches: Default::default(),
+            buffer: String::new(),
+        };
+        Ok(table
+            .read(ranges, &positions, |batch| parser.add(batch))?
+            .map(|()| (parser.builder, parser.tally)))
+    })?;
+    super::finish(parsed.map_err(Error::Data)?, splits, Some(layout), reader)
+}
+
+/// The parser of one split. Its batches have the user, the item and, if it is read, the rating.
+struct BatchParser<'a> {
+    reader: Reader<'a>,
+    names: Vec<&'a str>,
+    /// The decimal mark of ratings that are stored as text.
+    decimals: Decimals,
+    builder: RatingsBuilder,
+    tally: Tally,
+    caches: [IdCache; 2],
+    buffer: String,
+}
+
+impl BatchParser<'_> {
+    fn add(&mut self, batch: &Batch) -> std::result::Result<(), RowError> {
+        let columns: Vec<&Scalars> = batch.scalars().collect();
+        let (users, items) = (columns[0], columns[1]);
+        self.caches[0].start_batch(users);
+        self.caches[1].start_batch(items);
+        let is_unrated =
+            columns.len() == 2 && self.reader.purpose != Purpose::Prediction && !self.reader.options.deeds;
+        let ratings = match columns.get(2) {
+            Some(ratings) => ratings.to_numbers(|cell| match cell {
+                Cell::Text(text) => parse_number(text, self.decimals).unwrap_or(f64::NAN),
+                other => other.number(),
+            }),
+            None => vec![if is_unrated { 0.0 } else { 1.0 }; batch.rows],
+        };
+        for (row, rating) in ratings.into_iter().enumerate() {
+            let added =
+                match (rating as f32).is_finite() && !self.lacks_id(users, row) && !self.lacks_id(items, row)
+                {
+                    true => self.add_rating([users, items], row, rating as f32),
+                    false => self.reject(&columns, row),
+                };
+            added.map_err(|message| RowError { row, message })?;
+        }
+        self.tally.rows = (self.builder.len() + self.tally.dropped_rows.len()) as u64;
+        self.tally.unrated = if is_unrated { self.builder.len() as u64 } else { 0 };
+        Ok(())
+    }
+
+    /// Returns whether an ID is null or, if incomplete rows are dropped, a marker such as `NA`.
+    #[inline(always)]
+    fn lacks_id(&self, column: &Scalars, row: usize) -> bool {
+        match column.get(row) {
+            Cell::Null => true,
+            Cell::Text(id) => self.reader.options.missing == Missing::Drop && is_missing_class(id),
+            _ => false,
+        }
+    }
+
+    #[inline(always)]
+    fn add_rating(&mut self, [users, items]: [&Scalars; 2], row: usize, rating: f32) -> Parsed<()> {
+        let [user_ids, item_ids] = self.builder.ids();
+        let user = index(user_ids, &mut self.caches[0], (users, row), &mut self.buffer)?;
+        let item = index(item_ids, &mut self.caches[1], (items, row), &mut self.buffer)?;
+        self.builder.add_indexed(user, item, rating);
+        Ok(())
+    }
+
+    /// Drops a row that lacks a value or has an invalid rating, or returns the error for it.
+    #[cold]
+    fn reject(&mut self, columns: &[&Scalars], row: usize) -> Parsed<()> {
+        // Earlier releases skipped rows without values.
+        if self.reader.legacy_rules && columns.iter().all(|column| column.get(row) == Cell::Null) {
+            return Ok(());
+        }
+        let lacking = (0..2).find(|role| self.lacks_id(columns[*role], row));
+        let rating = columns.get(2).map_or(Cell::Null, |ratings| ratings.get(row)).text(&mut self.buffer);
+        match lacking.or(is_missing(rating).then_some(2)) {
+            Some(_) if self.reader.options.missing == Missing::Drop => {
+                self.tally.dropped_rows.push((self.builder.len() + self.tally.dropped_rows.len()) as u64);
+                Ok(())
+            }
+            Some(role) => Err(format!("no value in column {:?}; add --missing drop", self.names[role])),
+            None => Err(format!("{} (column {:?})", bad_number(rating.as_bytes(), "rating"), self.names[2])),
+        }
+    }
+}
+
+/// Returns the index in `ids` of the value in a row of a column, adding it if it is new.
+#[inline(always)]
+fn index(
+    ids: &mut Ids,
+    cache: &mut IdCache,
+    (column, row): (&Scalars, usize),
+    buffer: &mut String,
+) -> Parsed<u32> {
+    let cell = column.get(row);
+    if let Some(index) = cell.integer().and_then(|integer| ids.add_integer(integer)) {
+        return index;
+    }
+    let mut index = cache.get(column, row);
+    if index == UNKNOWN {
+        index = ids.add(cell.text(buffer).as_bytes())?;
+        cache.insert(column, row, index);
+    }
+    Ok(index)
+}
