@@ -134,6 +134,7 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
                 "{shown}: broken symbolic link in the dataset {source}; repair or remove it"
             )));
         } else if is_partition(&path)
+            && may_hold_data(&path)?
             && let Some(nested) = partition_files(source, &path)?
         {
             files.extend(nested);
