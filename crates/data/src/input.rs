@@ -11,7 +11,7 @@ use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
-use memory_guard::MemoryGuard;
+pub(crate) use memory_guard::MemoryGuard;
 pub(crate) use piece::Piece;
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read};

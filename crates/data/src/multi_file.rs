@@ -5,7 +5,7 @@
 
 use super::input::{Input, Piece};
 use crate::location::{is_remote, reject_unsupported_url};
-use crate::storage::{self, is_metadata};
+use crate::{columnar, storage};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Dialect, Hints, sniff};
 use std::collections::{HashSet, VecDeque};
@@ -62,6 +62,7 @@ pub(crate) fn find(source: &str) -> Result<Option<Vec<String>>> {
     let path = Path::new(source);
     let mut found = if is_remote(source) {
         let Some(objects) = storage::list_objects(source)? else { return Ok(None) };
+        check_partitioned_objects(source, &objects)?;
         objects
     } else if path.is_dir() {
         regular_files(source, entries(path)?)?
@@ -96,6 +97,38 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths.into_iter().filter(|path| !is_metadata(path)).collect())
 }
 
+/// Returns true for an entry that holds no data; see [`storage::is_metadata`].
+fn is_metadata(path: &Path) -> bool {
+    storage::is_metadata(path) && !is_partition(path)
+}
+
+/// Rejects text files in `key=value` directories below the prefix `source`, because their keys would be lost.
+fn check_partitioned_objects(source: &str, objects: &[String]) -> Result<()> {
+    let is_nested = |name: &&String| {
+        name.strip_prefix(source).is_some_and(|rest| rest.trim_start_matches('/').contains('/'))
+    };
+    match objects.iter().find(is_nested) {
+        Some(name) if !columnar::is_columnar(name)? => Err(Error::Data(format!(
+            "{source}: {name} is in a subdirectory; select such files with a pattern, such as '{}/**/*.csv'. Directory names \
+             such as region=1 become columns only for Parquet and Arrow files",
+            source.trim_end_matches('/')
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns true for a `key=value` directory.
+fn is_partition(path: &Path) -> bool {
+    columnar::is_partition(&path.file_name().unwrap_or_default().to_string_lossy()) && path.is_dir()
+}
+
+/// Returns the files in a `key=value` directory at any depth, or `None` if they are not Parquet or Arrow files.
+fn partition_files(source: &str, directory: &Path) -> Result<Option<Vec<String>>> {
+    let files = regular_files(source, entries(directory)?)?;
+    let first = files.iter().find(|name| std::fs::metadata(name).is_ok_and(|file| file.len() > 0));
+    Ok(first.map_or(Ok(true), |first| columnar::is_columnar(first))?.then_some(files))
+}
+
 /// Returns the regular files among `paths`, the entries of the dataset `source`.
 ///
 /// # Errors
@@ -114,11 +147,16 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
             return Err(Error::Data(format!(
                 "{shown}: broken symbolic link in the dataset {source}; repair or remove it"
             )));
+        } else if is_partition(&path)
+            && may_hold_data(&path)?
+            && let Some(nested) = partition_files(source, &path)?
+        {
+            files.extend(nested);
         } else if path.is_dir() && may_hold_data(&path)? {
             let parent = path.parent().unwrap_or(&path);
             return Err(Error::Data(format!(
                 "{source}: subdirectories such as {shown} are not read; select the files with a pattern, such as '{}' for all \
-                 levels or '{}' for the top level. Directory names such as region=1 do not become columns",
+                 levels or '{}' for the top level. Directory names such as region=1 become columns only for Parquet and Arrow files",
                 parent.join("**/*.csv").display(),
                 parent.join("*.csv").display()
             )));
