@@ -7,11 +7,13 @@
 //! ```
 
 mod kinds;
+mod limits;
 mod remote;
 mod resume;
 mod seen_items;
 mod validation;
 
+pub(crate) use limits::LimitArgs;
 pub(crate) use remote::RemoteArgs;
 pub(crate) use seen_items::SeenItemsArgs;
 
@@ -283,6 +285,10 @@ flags_with_data_options! {
         /// last]
         #[arg(value_name = "best|last")]
         keep: Option<String>, Anywhere, "best or last";
+        /// Text exports of the model, such as weights.tsv and users.tsv. auto writes them, except for a
+        /// partitioned model under --memory; off skips them [default: auto]
+        #[arg(value_name = "auto|off")]
+        exports: Option<String>, Anywhere;
         /// Resume from the latest checkpoint in --out, or start from scratch if none exists. Omitted options
         /// keep their saved values
         resume: bool, Anywhere;

@@ -12,6 +12,7 @@ mod docs;
 mod faults;
 mod format_compat;
 mod hosts;
+mod inference;
 mod layering;
 mod memory;
 mod migration;

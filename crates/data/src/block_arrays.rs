@@ -75,7 +75,7 @@ impl Contents {
     }
 
     /// Appends rows that are given as the [`arrays`](Contents::arrays) of contents with the same layout.
-    fn append(&mut self, [first, second, third, fourth, fifth, sixth]: [&[u32]; 6]) {
+    pub(crate) fn append(&mut self, [first, second, third, fourth, fifth, sixth]: [&[u32]; 6]) {
         match self {
             Contents::Sparse(rows) => {
                 append_offsets(&mut rows.offsets, first);

@@ -144,6 +144,7 @@ fn parse(
     let (separator, mut tick) = (layout.dialect.separator, group.progress_ticker());
     let mut splitter = FieldSplitter::new(separator);
     layout.skip_header(input)?;
+    let mut ids = parser.reader.id_recorder(&layout.dialect)?;
     let parsed = input.for_each_row_line(|line| {
         tick();
         parser.next_line();
@@ -157,6 +158,9 @@ fn parse(
                 parser.add_line(layout, splitter.fields(), |parser| parser.parse_row(splitter.fields()))?
             }
             _ => {}
+        }
+        if let Some(ids) = &mut ids {
+            ids.add_line(line, parser.row_count())?;
         }
         Ok(splitter.is_open())
     });

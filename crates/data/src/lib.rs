@@ -23,10 +23,12 @@
 //! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
 //!   `holdout`.
 //! - Data larger than memory: `spill`, `block_store` and `scratch_file`.
+//! - Input and output of predictions: `batches`, `id_columns` and `float_text`.
 
 use serde::{Deserialize, Serialize};
 
 mod arrays;
+mod batches;
 mod block_arrays;
 mod block_store;
 mod column_partition;
@@ -38,7 +40,9 @@ mod dictionary;
 pub mod distributed;
 mod docword;
 mod feature_remap;
+mod float_text;
 mod holdout;
+mod id_columns;
 mod idx;
 mod input;
 pub mod location;
@@ -76,10 +80,13 @@ mod validate;
 mod writer;
 
 pub use arrays::{Csr, Labels, WeightedLabels};
+pub use batches::Batches;
 pub use block_store::BlockStore;
 pub use column_partition::{ColumnCounts, extract_columns, partition_columns};
 pub use compat::*;
+pub use float_text::push_f32;
 pub use holdout::{HoldOut, hold_out, hold_out_on_disk};
+pub use id_columns::{IdColumns, IdRows};
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
 pub use pairs::{ClassIndex, PairList, Pairing, RowPairs, pair_rows};
 pub use partition::partition_by_weight;

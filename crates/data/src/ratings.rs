@@ -398,10 +398,14 @@ fn parse_split(
         None => RatingsParser::netflix(reader.options.missing, builder),
     };
     input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints)));
+    let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;
     let (mut lines_since_empty_row, mut tick) = (0, group.progress_ticker());
     let parsed = input.for_each_row_line(|line| {
         tick();
         parser.parse_line(line)?;
+        if let Some(ids) = &mut ids {
+            ids.add_line(line, parser.builder.len() + parser.tally.dropped_rows.len())?;
+        }
         lines_since_empty_row += u64::from(parser.tally.trailing_empty_rows > 0);
         Ok(parser.is_open)
     });

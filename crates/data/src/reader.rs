@@ -73,6 +73,9 @@ pub struct Reader<'a> {
     /// Whether the input is a data frame serialized as CSV, whose dialect needs no detection.
     pub(crate) is_frame: bool,
     pub(crate) legacy_rules: bool,
+    /// Whether ratings for a saved model are divided into consecutive blocks.
+    pub(crate) splits_ratings: bool,
+    pub(crate) id_columns: Option<&'a super::IdColumns>,
 }
 
 impl<'a> Reader<'a> {
@@ -91,6 +94,8 @@ impl<'a> Reader<'a> {
             purpose,
             is_frame: false,
             legacy_rules: false,
+            splits_ratings: false,
+            id_columns: None,
         }
     }
 
@@ -114,6 +119,19 @@ impl<'a> Reader<'a> {
     /// be resumed.
     pub fn with_legacy_rules(self) -> Reader<'a> {
         Reader { legacy_rules: true, ..self }
+    }
+
+    /// Records the values of `id_columns` while reading a table.
+    pub fn with_id_columns(self, id_columns: Option<&'a super::IdColumns>) -> Reader<'a> {
+        Reader { id_columns, ..self }
+    }
+
+    /// Returns a recorder for the ID columns of a text table, if any were requested.
+    pub(crate) fn id_recorder(
+        self,
+        dialect: &dunlin_text::Dialect,
+    ) -> Result<Option<super::id_columns::IdRecorder<'a>>> {
+        self.id_columns.filter(|_| !self.is_frame).map(|columns| columns.record(dialect)).transpose()
     }
 
     /// Reads any source that [`read_with_notes`] accepts.

@@ -96,6 +96,23 @@ impl<'a> Unit<'a> {
     }
 }
 
+/// The parts of its tables that a trained model needs at a time. Any value but `Whole` lets the model be
+/// saved and applied without holding it in memory.
+///
+/// For such a model, [`Algorithm::readable`] must describe only the available rows ([`Table::range`](crate::Table::range)),
+/// so that the texts for consecutive rows can be concatenated. [`Algorithm::metrics`] must compute the test
+/// metrics from [`Axis::Whole`](crate::Axis::Whole) tables alone if there are no training sums.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TableAccess {
+    /// All rows of all tables.
+    Whole,
+    /// Blocks of this many classes, in order. [`Algorithm::measure`] treats them as visits.
+    ClassBlocks(usize),
+    /// The rows of the users and items that the ratings refer to. The engine may renumber both.
+    RatedRows,
+}
+
 /// All strategies that work on shared tables.
 pub const ANY_TABLE_STRATEGY: &[StrategyKind] =
     &[StrategyKind::Bsp, StrategyKind::Ssp, StrategyKind::Essp, StrategyKind::Asp, StrategyKind::AllReduce];
@@ -387,6 +404,25 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     fn predict(&self, _block: &Block, _params: &Params, _out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         Err(Error::Usage(format!("{} makes no predictions", Self::ABOUT.name)))
     }
+
+    /// Returns the parts of the saved tables that inference and [`Algorithm::readable`] need at a time.
+    fn table_access(&self) -> TableAccess {
+        TableAccess::Whole
+    }
+
+    /// With [`TableAccess::ClassBlocks`], computes the scores of the available classes for `rows` of `block`.
+    /// `scores` has shape (rows, all classes), and its other columns must not be changed.
+    fn class_scores(
+        &self,
+        _block: &Block,
+        _rows: std::ops::Range<usize>,
+        _params: &Params,
+        _scores: &mut [f32],
+    ) {
+    }
+
+    /// With [`TableAccess::ClassBlocks`], converts the scores of all classes for one row into its prediction.
+    fn finish_scores(&self, _scores: &mut [f32]) {}
 
     /// Calls `out(file name, text)` for each human-readable file to save next to the model. The shape and
     /// names are those of the training data.

@@ -2,11 +2,15 @@
 
 mod defaults;
 mod erased;
+mod exports;
+mod predictor;
 mod saved;
+mod tables;
 mod validate;
 
 pub use defaults::{default_eval_every, lanes_for};
 pub(crate) use erased::{DynAlgorithm, LocalState};
+pub use predictor::{EncodedRows, Limits, Predictor, RowEncoder};
 pub use saved::{Card, CardRun, SavedModel};
 
 use crate::algorithm::metadata::{ModelInfo, migrate_settings};

@@ -1,5 +1,7 @@
 //! Small helpers that are independent of models and training.
 
+pub mod parallel;
+
 pub use dunlin_data::location;
 pub use dunlin_os::temp_dir;
 #[doc(inline)]

@@ -54,13 +54,14 @@ use crate::linear::selection::is_normalized_text;
 use crate::linear::settings::{AddedSolver, BaseConfig, Extended};
 use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, quasi_newton, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
-use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
+use dunlin::algorithm::{Build, Measured, Plan, TableAccess, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
-use evaluate::{finish, initial_statistics, macro_f1};
+use evaluate::{CLASSES_PER_TILE, Scores, finish, initial_statistics, macro_f1};
 use reserve::MultiplierUpdate;
 pub use settings::{Config, Solver};
+use std::ops::Range;
 use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
@@ -88,6 +89,9 @@ pub struct DsSoftmax {
 
 /// Index of the weight table, which has shape (classes, features + bias).
 pub const WEIGHTS: usize = 0;
+
+/// The maximum number of scores that prediction holds in memory at once.
+const MAX_BUFFERED_SCORES: usize = 1 << 24;
 
 /// The error cause reported when the first pass leaves all weights at zero.
 const NO_PROGRESS: &str =
@@ -431,6 +435,7 @@ impl Algorithm for DsSoftmax {
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let (penalty, bound) = match &self.plbfgs {
+            _ if train.is_empty() => (0.0, None), // The tables of a saved model may be on disk.
             Some(solver) => {
                 let (penalty, bound) = solver.penalty_and_bound(params);
                 (penalty, Some(bound))
@@ -469,22 +474,44 @@ impl Algorithm for DsSoftmax {
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
-        let Some((mut rows, labels)) = Rows::new(block) else {
+        let Some((_, labels)) = Rows::new(block) else {
             return Err(Error::Data(format!("ds-softmax: block {} contains no labeled rows", block.id)));
         };
-        let tile = self.tile(params, 0, self.classes);
-        let mut margins = vec![0.0; tile.width];
-        for row in 0..labels.len() {
-            let (columns, values) = rows.row(row);
-            tile.dot(columns, values, self.bias(), &mut margins);
-            let predicted = &mut margins[..self.classes];
-            let max = predicted.iter().fold(f32::NEG_INFINITY, |max, margin| max.max(*margin));
-            predicted.iter_mut().for_each(|margin| *margin = (*margin - max).exp());
-            let inverse = 1.0 / predicted.iter().sum::<f32>();
-            predicted.iter_mut().for_each(|p| *p *= inverse);
-            out(row, predicted);
+        let step = MAX_BUFFERED_SCORES.div_ceil(self.classes);
+        let mut scores = vec![0.0; step.min(labels.len()) * self.classes];
+        for first in (0..labels.len()).step_by(step) {
+            let rows = first..labels.len().min(first + step);
+            self.class_scores(block, rows.clone(), params, &mut scores);
+            for (row, scores) in rows.zip(scores.chunks_exact_mut(self.classes)) {
+                self.finish_scores(scores);
+                out(row, scores);
+            }
         }
         Ok(())
+    }
+
+    fn table_access(&self) -> TableAccess {
+        TableAccess::ClassBlocks(CLASSES_PER_TILE)
+    }
+
+    fn class_scores(&self, block: &Block, range: Range<usize>, params: &Params, scores: &mut [f32]) {
+        let available = params.table::<f32>(WEIGHTS).range();
+        for first in available.clone().step_by(CLASSES_PER_TILE) {
+            let Some((rows, _)) = Rows::new(block) else { return };
+            let classes = first..available.end.min(first + CLASSES_PER_TILE);
+            let (tile, range) = (&self.tile(params, first, classes.len()), range.clone());
+            run_at(
+                self.isa,
+                Scores { rows, range, tile, classes, bias: self.bias(), scores, stride: self.classes },
+            );
+        }
+    }
+
+    fn finish_scores(&self, scores: &mut [f32]) {
+        let max = scores.iter().fold(f32::NEG_INFINITY, |max, margin| max.max(*margin));
+        scores.iter_mut().for_each(|margin| *margin = (*margin - max).exp());
+        let inverse = 1.0 / scores.iter().sum::<f32>();
+        scores.iter_mut().for_each(|p| *p *= inverse);
     }
 
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
@@ -495,8 +522,8 @@ impl Algorithm for DsSoftmax {
             true => "(bias)".to_string(),
             false => names.column(column),
         };
-        let mut text = String::from("class\tfeature\tweight\n");
-        for class in 0..self.classes {
+        let mut text = String::from(if weights.range().start == 0 { "class\tfeature\tweight\n" } else { "" });
+        for class in weights.range() {
             let row = weights.row(class);
             // The intercept is reported for the values in the input file, even if the reader subtracted an
             // origin from the features.

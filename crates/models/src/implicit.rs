@@ -30,10 +30,11 @@ mod solve;
 #[cfg(test)]
 mod tests;
 
+use crate::exports::factors_tsv;
 use crate::mf::ratings;
 use crate::ranking::{self, Factors};
 use dunlin::algorithm::metadata::ModelInfo;
-use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TrainingContext};
+use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TableAccess, TrainingContext};
 use dunlin::data::{Kind, Names, Ratings};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -330,17 +331,19 @@ impl Algorithm for Implicit {
         Ok(())
     }
 
+    fn table_access(&self) -> TableAccess {
+        TableAccess::RatedRows
+    }
+
     /// Writes `users.tsv` and `items.tsv` with the original ID and the factors.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let factors: String = (0..self.config.rank).map(|factor| format!("\tfactor_{factor}")).collect();
-        for (table_index, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
-            let (table, mut text) = (params.table::<f32>(table_index), format!("id{factors}\n"));
-            for row in table.range() {
-                text += &if table_index == USERS { names.row(row) } else { names.column(row) };
-                table.row(row).iter().for_each(|factor| text += &format!("\t{factor}"));
-                text.push('\n');
+        let rank = self.config.rank;
+        for (index, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
+            let (table, name) =
+                (params.table(index), |row| if index == USERS { names.row(row) } else { names.column(row) });
+            if table.rows() > 0 {
+                out(file, factors_tsv(table, ("id", rank), &name, std::slice::from_ref(&(0..rank))));
             }
-            out(file, text);
         }
     }
 }

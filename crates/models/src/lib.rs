@@ -6,6 +6,7 @@ mod details;
 pub mod dml;
 pub mod ds_softmax;
 mod eval_cache;
+mod exports;
 mod factors;
 pub mod implicit;
 mod kernel;

@@ -26,9 +26,10 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+use crate::exports::factors_tsv;
 use als::{Layout, Sides};
 use dunlin::algorithm::metadata::ModelInfo;
-use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
+use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, StrategyKind, TableAccess, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, Ratings};
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, Table, TableSpec, Unit};
 use dunlin_math::isa::Isa;
@@ -444,23 +445,20 @@ impl Algorithm for Mf {
         Ok(())
     }
 
+    fn table_access(&self) -> TableAccess {
+        TableAccess::RatedRows
+    }
+
     /// Writes `users.tsv` and `items.tsv` with the original ID, bias and factors. The global mean is
     /// `mean_target` in the model card.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let model = self.model(params);
-        let name = |table_index: usize, row: usize| {
-            if table_index == USERS { names.row(row) } else { names.column(row) }
-        };
-        for (table_index, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
-            let factors: String = (0..self.config.rank).map(|factor| format!("\tfactor_{factor}")).collect();
-            let mut text = format!("id\tbias{factors}\n");
-            for row in 0..model.rows[table_index] {
-                let (factors, bias) = model.row(table_index, row as u32);
-                text += &format!("{}\t{bias}", name(table_index, row));
-                factors.iter().for_each(|factor| text += &format!("\t{factor}"));
-                text.push('\n');
+        let rank = self.config.rank;
+        for (index, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {
+            let (table, name) =
+                (params.table(index), |row| if index == USERS { names.row(row) } else { names.column(row) });
+            if table.rows() > 0 {
+                out(file, factors_tsv(table, ("id\tbias", rank), &name, &[rank..rank + 1, 0..rank]));
             }
-            out(file, text);
         }
     }
 }

@@ -37,15 +37,23 @@ impl Ord for Scored {
 #[doc(alias = "top_k")]
 pub fn best_of(scores: &[f32], n: usize) -> Vec<Scored> {
     let mut best: BinaryHeap<Reverse<Scored>> = BinaryHeap::new();
-    for (item, score) in (0..).zip(scores).filter(|(_, score)| **score > f32::NEG_INFINITY) {
-        let next = Scored { item, score: *score };
-        if best.len() < n {
-            best.push(Reverse(next));
-        } else if let Some(mut worst) = best.peek_mut()
-            && next > worst.0
-        {
-            *worst = Reverse(next);
+    // The lowest score that can still enter the list. Most chunks have none, which a vectorized test detects.
+    let mut floor = f32::MIN;
+    for (first, chunk) in (0..).step_by(32).zip(scores.chunks(32)) {
+        if !chunk.iter().fold(false, |found, score| found | (*score >= floor)) {
+            continue;
         }
+        for (item, score) in (first..).zip(chunk).filter(|(_, score)| **score >= floor) {
+            let next = Scored { item, score: *score };
+            if best.len() < n {
+                best.push(Reverse(next));
+            } else if let Some(mut worst) = best.peek_mut()
+                && next > worst.0
+            {
+                *worst = Reverse(next);
+            }
+        }
+        floor = best.peek().filter(|_| best.len() == n).map_or(floor, |worst| worst.0.score);
     }
     best.into_sorted_vec().into_iter().map(|Reverse(scored)| scored).collect()
 }

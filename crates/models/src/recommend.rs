@@ -3,14 +3,20 @@
 mod history;
 
 use crate::mf::als::{Layout, solve};
-use crate::ranking::{self, Factors, Scored};
+use crate::ranking::{self, Factors, Scored, items_of};
 use crate::{implicit, mf};
 use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
-use dunlin::model::SavedModel;
+use dunlin::data::Batches;
+use dunlin::model::{Predictor, SavedModel};
+use dunlin::util::parallel::{Emit, map_in_order};
 use dunlin::{Error, Result};
-pub use history::{fitted_ratings, no_ratings, ratings_by_user, training_ratings};
+pub use history::fitted_batches;
+pub use history::{fitted_ratings, no_ratings, ratings_by_user, seen_batches, training_ratings};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
+
+/// The number of users that one task ranks items for.
+const USERS_PER_TASK: usize = 1024;
 
 /// A recommender backed by a trained `mf` or `implicit` model.
 #[derive(Clone, Debug)]
@@ -153,6 +159,33 @@ impl Recommender {
         });
     }
 
+    /// Passes the `n` best items for each of the training `users` to `visit`, in order, excluding those in `seen`
+    /// ([`seen_batches`]). The users' rows come from `predictor`, so they need not be in memory.
+    ///
+    /// # Errors
+    /// Returns the error of `visit`, or an error if the model or `seen` cannot be read.
+    pub fn best_for_users(
+        &self,
+        (predictor, threads): (&Predictor, usize),
+        users: &[u32],
+        n: usize,
+        seen: &Batches,
+        visit: Emit<(usize, Vec<Scored>)>,
+    ) -> Result<()> {
+        let produce = |task: usize, emit: Emit<Vec<(usize, Vec<Scored>)>>| {
+            let first = task * USERS_PER_TASK;
+            let users = &users[first..users.len().min(first + USERS_PER_TASK)];
+            let rows = Factors { width: self.items.width, values: predictor.rows(0, users)? };
+            let (seen, mut lists) = (seen_items(seen, users)?, Vec::new());
+            self.best(&rows, n, |index| &seen[index], |index, best| lists.push((first + index, best)));
+            emit(lists)
+        };
+        let tasks = users.len().div_ceil(USERS_PER_TASK);
+        map_in_order(tasks, (threads, 2), &produce, &mut |lists: Vec<_>| {
+            lists.into_iter().try_for_each(&mut *visit)
+        })
+    }
+
     /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
     pub fn similar(&self, item: u32, n: usize) -> Vec<Scored> {
         let factors = |item: usize| &self.items.row(item)[..self.rank];
@@ -166,6 +199,22 @@ impl Recommender {
         };
         ranking::best_of(&(0..self.items.count()).map(similarity).collect::<Vec<_>>(), n)
     }
+}
+
+/// Returns the items of each of `users`, loading each block of `seen` at most once.
+fn seen_items(seen: &Batches, users: &[u32]) -> Result<Vec<Vec<u32>>> {
+    let mut by_block: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    for (index, user) in users.iter().enumerate() {
+        by_block.entry(seen.block_of_user(*user as usize)).or_default().push(index);
+    }
+    let mut items = vec![Vec::new(); users.len()];
+    for (block, indices) in by_block {
+        let block = seen.load(block)?;
+        let ratings = mf::ratings(&block)
+            .ok_or_else(|| Error::Damaged("the seen items are not a list of ratings".into()))?;
+        indices.into_iter().for_each(|index| items[index] = items_of(ratings, users[index]).to_vec());
+    }
+    Ok(items)
 }
 
 fn settings<C: DeserializeOwned>(saved: &SavedModel) -> Result<C> {

@@ -1,12 +1,16 @@
 //! The output formats of `dunlin predict` and `dunlin recommend`.
 
+mod parquet_file;
+
 use dunlin::algorithm::metadata::Predicted;
-use dunlin::data::{Notes, tsv_cell};
-use dunlin::model::SavedModel;
-use dunlin::{Data, Error, Result};
+use dunlin::data::{Batches, IdRows, Notes, push_f32, tsv_cell};
+use dunlin::model::{EncodedRows, Predictor, SavedModel};
+use dunlin::{Error, Result};
 use dunlin_models::ranking::Scored;
+use dunlin_os::fs::AtomicFile;
 use serde_json::json;
 use std::io::{BufWriter, Stdout, Write};
+use std::path::Path;
 
 /// The contents of each line of predictions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,78 +26,156 @@ pub enum PredictionFormat {
     Json,
 }
 
-/// A formatter that names and prints predicted values.
+/// The rows to predict.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct PredictionInput {
+    data: Batches,
+    /// The ascending indices of the input rows that were dropped.
+    dropped: Vec<u64>,
+    ids: Option<IdRows>,
+}
+
+impl PredictionInput {
+    /// Combines `data` with the `notes` from reading it and the `ids` to copy to the output.
+    pub fn new(data: Batches, notes: Notes, ids: Option<IdRows>) -> PredictionInput {
+        PredictionInput { data, dropped: notes.left_out, ids }
+    }
+}
+
+/// Returns the index in the input file of the row with index `row` among those that were not `dropped`.
+fn input_row(dropped: &[u64], row: usize) -> u64 {
+    // `dropped[k] - k` rows are kept before dropped row k.
+    let (mut low, mut high) = (0, dropped.len());
+    while low < high {
+        let middle = low.midpoint(high);
+        if dropped[middle] as usize - middle <= row { low = middle + 1 } else { high = middle }
+    }
+    (row + low) as u64
+}
+
+/// A formatter that names and writes predicted values.
 pub struct PredictionFormatter<'a> {
-    saved: &'a SavedModel,
+    predictor: &'a Predictor,
     predicted: Predicted,
     /// The labels of all classes, in order.
     labels: Vec<String>,
-    /// Whether the values have more digits than single precision.
-    is_f64: bool,
+    /// The labels as cells of a table.
+    label_cells: Vec<String>,
+    /// The offset to add to the values. Unless it is zero, they have more digits than single precision.
+    origin: f64,
 }
 
 impl<'a> PredictionFormatter<'a> {
-    /// Creates a formatter for the predictions of `saved`.
-    pub fn new(saved: &'a SavedModel) -> PredictionFormatter<'a> {
-        let shape = &saved.card.shape;
-        let labels = (0..shape.classes.len()).map(|class| saved.names.class_name(shape, class)).collect();
+    /// Creates a formatter for the predictions of `predictor`.
+    pub fn new(predictor: &'a Predictor) -> PredictionFormatter<'a> {
+        let (saved, shape) = (predictor.model(), &predictor.model().card.shape);
+        let labels: Vec<String> =
+            (0..shape.classes.len()).map(|class| saved.names.class_name(shape, class)).collect();
+        let label_cells = labels.iter().map(|label| tsv_cell(label).into_owned()).collect();
         PredictionFormatter {
-            saved,
+            predictor,
             predicted: saved.predicted(),
             labels,
-            is_f64: saved.target_origin() != 0.0,
+            label_cells,
+            origin: saved.target_origin(),
         }
     }
 
-    /// Prints one line to standard output for each row of `data`. `notes` come from reading it.
+    /// Writes one row for each row of `input` to the file `output`, or to standard output. The file is Parquet if
+    /// its name ends in `.parquet`. A regular file appears only when it is complete.
     ///
     /// # Errors
     /// Returns the model's error, or [`Error::Io`] if the output cannot be written.
-    pub fn print(&self, data: &Data, notes: &Notes, format: PredictionFormat) -> Result<()> {
-        let mut lines = BufWriter::new(std::io::stdout());
-        let mut needs_header = format == PredictionFormat::Table;
-        // Row numbers refer to the input file, so skip the rows that were dropped.
-        let mut rows = (0..).filter(|row| notes.left_out.binary_search(row).is_err());
-        let mut outcome = Ok(());
-        self.saved.predict_f64(data, &mut |_, values| {
-            if std::mem::take(&mut needs_header) {
-                outcome = writeln!(lines, "{}", self.header(values.len()));
-            }
-            if outcome.is_err() {
-                return;
-            }
-            outcome = match format {
+    pub fn write(
+        &self,
+        input: PredictionInput,
+        format: PredictionFormat,
+        output: Option<&Path>,
+    ) -> Result<()> {
+        let Some(path) = output else {
+            return self.write_text(
+                input,
+                format,
+                &mut std::io::stdout().lock(),
+                "cannot write to standard output",
+            );
+        };
+        let context = format!("cannot write {}", path.display());
+        let write = |file: &mut std::fs::File| match is_parquet(path) {
+            true => parquet_file::write(self, input, format, file, &context),
+            false => self.write_text(input, format, file, &context),
+        };
+        // Renaming would replace a device, a pipe or a link.
+        if std::fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
+            return write(&mut std::fs::File::create(path).map_err(Error::io(&context))?);
+        }
+        let mut file = AtomicFile::create(path).map_err(Error::io(&context))?;
+        write(file.file())?;
+        file.commit().map_err(Error::io(&context))
+    }
+
+    fn write_text(
+        &self,
+        input: PredictionInput,
+        format: PredictionFormat,
+        out: &mut dyn Write,
+        context: &str,
+    ) -> Result<()> {
+        let PredictionInput { data, dropped, mut ids } = input;
+        let encode = |row: usize, values: &[f32], line: &mut Vec<u8>| {
+            match format {
                 PredictionFormat::Labels => {
-                    writeln!(lines, "{}", self.most_likely(values).replace(char::is_control, " "))
+                    line.extend(self.most_likely(values).replace(char::is_control, " ").bytes())
                 }
                 PredictionFormat::Json => {
-                    let object = self.to_json(rows.next().unwrap_or(0), values);
-                    serde_json::to_writer(&mut lines, &object)
-                        .map_err(Into::into)
-                        .and_then(|()| writeln!(lines))
+                    // Writing to a vector cannot fail.
+                    let _ =
+                        serde_json::to_writer(&mut *line, &self.to_json(input_row(&dropped, row), values));
                 }
                 PredictionFormat::Table if self.predicted.is_of_classes() => {
-                    self.write_best_class(values, &mut lines)
+                    let (class, score) = best_class(values);
+                    line.extend_from_slice(self.label_cells.get(class).map_or("", String::as_str).as_bytes());
+                    line.push(b'\t');
+                    self.push_values(&[score], line);
                 }
-                PredictionFormat::Table | PredictionFormat::Values => self.write_values(values, &mut lines),
-            };
+                PredictionFormat::Table | PredictionFormat::Values => self.push_values(values, line),
+            }
+            line.push(b'\n');
+        };
+        let (mut needs_header, mut text) = (format == PredictionFormat::Table, Vec::new());
+        self.predictor.predict(&data, &encode, &mut |rows| {
+            text.clear();
+            if std::mem::take(&mut needs_header) {
+                let names = ids.iter().flat_map(|ids| &ids.names).map(|name| tsv_cell(name).into_owned());
+                text.extend(
+                    (names.chain(self.header(rows.width)).collect::<Vec<_>>().join("\t") + "\n").bytes(),
+                );
+            }
+            match &mut ids {
+                Some(ids) => push_with_ids(&rows, ids, format == PredictionFormat::Json, &mut text)?,
+                None => text.extend_from_slice(&rows.bytes),
+            }
+            out.write_all(&text).map_err(Error::io(context))
         })?;
-        outcome.and_then(|()| lines.flush()).map_err(Error::io("cannot write to standard output"))
+        out.flush().map_err(Error::io(context))
     }
 
-    /// Writes one line of tab-separated values.
-    fn write_values(&self, values: &[f64], out: &mut impl Write) -> std::io::Result<()> {
+    /// Appends tab-separated values.
+    fn push_values(&self, values: &[f32], line: &mut Vec<u8>) {
         for (index, value) in values.iter().enumerate() {
             if index > 0 {
-                out.write_all(b"\t")?;
+                line.push(b'\t');
             }
-            if self.is_f64 { write!(out, "{value}")? } else { write!(out, "{}", *value as f32)? }
+            match self.origin == 0.0 {
+                true => push_f32(line, value + 0.0), // Adding zero removes the sign of −0.
+                false => line.extend((self.origin + f64::from(*value)).to_string().bytes()),
+            }
         }
-        writeln!(out)
     }
 
-    fn json(&self, value: f64) -> serde_json::Value {
-        if self.is_f64 { value.into() } else { f32_to_json(value as f32) }
+    fn json(&self, value: f32) -> serde_json::Value {
+        if self.origin == 0.0 { f32_to_json(value + 0.0) } else { (self.origin + f64::from(value)).into() }
     }
 
     /// Lists the class labels in order, unless there are too many to read.
@@ -106,25 +188,13 @@ impl<'a> PredictionFormatter<'a> {
         }
     }
 
-    /// Returns the header of [`PredictionFormat::Table`].
-    fn header(&self, count: usize) -> String {
+    /// Returns the column names of [`PredictionFormat::Table`].
+    fn header(&self, count: usize) -> Vec<String> {
         match self.predicted {
-            Predicted::Classes => "label\tprobability".into(),
-            Predicted::Margins => "label\tmargin".into(),
-            _ => (0..count).map(|index| self.name(index, count)).collect::<Vec<_>>().join("\t"),
+            Predicted::Classes => vec!["label".into(), "probability".into()],
+            Predicted::Margins => vec!["label".into(), "margin".into()],
+            _ => (0..count).map(|index| self.name(index, count)).collect(),
         }
-    }
-
-    /// Writes one line with the most likely class and its score.
-    fn write_best_class(&self, values: &[f64], out: &mut impl Write) -> std::io::Result<()> {
-        // A binary model returns one margin, whose sign selects the class and whose magnitude is the score.
-        let best = if let [margin] = values {
-            margin.abs()
-        } else {
-            values.iter().copied().fold(f64::MIN, f64::max)
-        };
-        write!(out, "{}\t", tsv_cell(self.most_likely(values)))?;
-        self.write_values(&[best], out)
     }
 
     /// Returns the name of value `index` out of `count`.
@@ -140,15 +210,11 @@ impl<'a> PredictionFormatter<'a> {
         }
     }
 
-    fn most_likely(&self, values: &[f64]) -> &str {
-        let best = match values {
-            [margin] => usize::from(*margin > 0.0),
-            _ => (0..values.len()).rev().max_by(|a, b| values[*a].total_cmp(&values[*b])).unwrap_or(0),
-        };
-        self.labels.get(best).map_or("", String::as_str)
+    fn most_likely(&self, values: &[f32]) -> &str {
+        self.labels.get(best_class(values).0).map_or("", String::as_str)
     }
 
-    fn to_json(&self, row: u64, values: &[f64]) -> serde_json::Value {
+    fn to_json(&self, row: u64, values: &[f32]) -> serde_json::Value {
         let mut values_by_name = serde_json::Map::new();
         for (index, value) in values.iter().enumerate() {
             values_by_name.insert(self.name(index, values.len()), self.json(*value));
@@ -160,6 +226,51 @@ impl<'a> PredictionFormatter<'a> {
         }
         object
     }
+}
+
+/// Returns whether predictions are written to `path` as Parquet.
+pub fn is_parquet(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("parquet"))
+}
+
+/// Returns the first class with the highest score, and that score.
+fn best_class(values: &[f32]) -> (usize, f32) {
+    // A binary model returns one margin, whose sign selects the class and whose magnitude is the score.
+    if let [margin] = values {
+        return (usize::from(*margin > 0.0), margin.abs());
+    }
+    let mut best = (0, values.first().copied().unwrap_or(0.0));
+    for (class, value) in values.iter().enumerate() {
+        if *value > best.1 {
+            best = (class, *value);
+        }
+    }
+    best
+}
+
+/// Appends `rows` with their IDs, which become the first cells of a line or the key `ids` of a JSON object.
+fn push_with_ids(rows: &EncodedRows, ids: &mut IdRows, is_json: bool, text: &mut Vec<u8>) -> Result<()> {
+    let (names, is_integer, mut start) = (ids.names.clone(), ids.is_integer.clone(), 0);
+    for end in &rows.ends {
+        if is_json {
+            let mut object = serde_json::Map::new();
+            ids.next_row(&mut |column, value| {
+                let integer =
+                    value.filter(|_| is_integer[column]).and_then(|value| value.parse::<i64>().ok());
+                object.insert(names[column].clone(), integer.map_or_else(|| value.into(), Into::into));
+            })?;
+            text.extend(format!("{{\"ids\":{},", serde_json::Value::Object(object)).bytes());
+            start += 1; // The opening brace.
+        } else {
+            ids.next_row(&mut |_, value| {
+                text.extend_from_slice(tsv_cell(value.unwrap_or_default()).as_bytes());
+                text.push(b'\t');
+            })?;
+        }
+        text.extend_from_slice(&rows.bytes[start..*end]);
+        start = *end;
+    }
+    Ok(())
 }
 
 /// Converts a value to JSON with the shortest decimal that round-trips in single precision.
@@ -201,8 +312,16 @@ impl<'a> RecommendationPrinter<'a> {
             writeln!(self.out, "{}", json!({kind: name, "items": items.collect::<Vec<_>>()}))
         } else {
             let name = tsv_cell(name);
-            best.iter()
-                .try_for_each(|best| writeln!(self.out, "{name}\t{}\t{}", tsv_cell(&item(best)), best.score))
+            let mut lines = Vec::new();
+            for best in best {
+                for cell in [&name, &tsv_cell(&item(best))] {
+                    lines.extend_from_slice(cell.as_bytes());
+                    lines.push(b'\t');
+                }
+                push_f32(&mut lines, best.score);
+                lines.push(b'\n');
+            }
+            self.out.write_all(&lines)
         };
     }
 }

@@ -122,13 +122,14 @@ impl RunDir {
         write_atomically(&self.path.join("run.json"), &json)
     }
 
-    /// Saves the model.
-    pub(crate) fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
-        dunlin_models::find(&self.run.model)?.save_with_schema(
+    /// Saves the model, and its human-readable files if `exports` is set.
+    pub(crate) fn finished(&mut self, params: Option<&Params>, source: &Source, exports: bool) -> Result<()> {
+        dunlin_models::find(&self.run.model)?.save_with_exports(
             &self.path,
             &self.run,
             (source.shape(), source.names(), source.schema()),
             params,
+            exports && (params.is_some() || !self.run.has_memory_limit()),
         )
     }
 }

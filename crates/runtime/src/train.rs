@@ -45,13 +45,14 @@ use validation::Validation;
 pub struct Output {
     quiet: bool,
     events: bool,
+    exports: bool,
 }
 
 impl Output {
     /// Creates the output options. `quiet` suppresses the progress on standard error, and `events` streams
     /// all events to standard output as JSON lines.
     pub fn new(quiet: bool, events: bool) -> Output {
-        Output { quiet, events }
+        Output { quiet, events, exports: true }
     }
 }
 
@@ -100,6 +101,8 @@ struct TrainJob {
     quiet: bool,
     /// Whether to print all events to standard output.
     events: bool,
+    /// Whether to save human-readable files with the model.
+    exports: bool,
     /// Data loaded before the ranks started. Ranks in other processes load their own.
     #[serde(skip)]
     source: Option<Arc<Source>>,
@@ -131,7 +134,7 @@ impl TrainJob {
         run: &Run,
         cluster: Cluster,
         source: Option<Source>,
-        Output { quiet, events }: Output,
+        Output { quiet, events, exports }: Output,
         is_elastic: bool,
         control: &Arc<RunControl>,
     ) -> Result<Option<Outcome>> {
@@ -156,6 +159,7 @@ impl TrainJob {
             run: to_json(&run)?,
             quiet,
             events,
+            exports,
             loads_together: source.is_none(),
             resumed_fingerprint: resumed_fingerprint(&run),
             can_recover,
@@ -319,6 +323,7 @@ impl TrainJob {
         let mut observer = EventSink {
             console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
             admission: self.admission.clone(),
+            exports: self.exports,
             prints_events: comm.rank() == 0 && self.events,
             run_dir: match &run.out {
                 Some(out) if comm.rank() == 0 => Some(
@@ -359,6 +364,7 @@ struct EventSink {
     console: Option<ProgressPrinter>,
     /// Whether to print events as JSON for a parent process.
     prints_events: bool,
+    exports: bool,
     run_dir: Option<RunDir>,
     admission: Option<Arc<Mutex<AdmissionController>>>,
 }
@@ -387,7 +393,11 @@ impl Observer for EventSink {
         self.run_dir.is_some()
     }
 
+    fn needs_tables(&self) -> bool {
+        false
+    }
+
     fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
-        self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.finished(params, source))
+        self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.finished(params, source, self.exports))
     }
 }

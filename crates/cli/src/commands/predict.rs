@@ -1,17 +1,14 @@
 //! `dunlin predict` and `dunlin eval`: apply a trained model to new data.
 
-use crate::flags::ReadArgs;
-use crate::flags::SeenItemsArgs;
-use dunlin::data::{Loaded, Reader};
-use dunlin::model::SavedModel;
+use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
+use dunlin::data::{IdColumns, Reader};
 use dunlin::{Error, Result};
-use dunlin_models::MODELS;
 use dunlin_report::format::figure;
-use dunlin_report::predictions::{PredictionFormat, PredictionFormatter};
+use dunlin_report::predictions::{PredictionFormat, PredictionFormatter, PredictionInput, is_parquet};
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::train::log_data_warnings;
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Predict {
@@ -30,6 +27,14 @@ pub(crate) struct Predict {
     /// Print one JSON object per row, with named values
     #[arg(long)]
     json: bool,
+    /// Input columns to copy to the output, by name or zero-based position
+    #[arg(long, value_delimiter = ',', value_name = "A,B,...")]
+    id_columns: Vec<String>,
+    /// Write to this file, as Parquet if its name ends in .parquet [default: standard output]
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    #[command(flatten)]
+    limits: LimitArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -42,6 +47,8 @@ pub(crate) struct Eval {
     reading: ReadArgs,
     #[command(flatten)]
     seen: SeenItemsArgs,
+    #[command(flatten)]
+    limits: LimitArgs,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -49,7 +56,9 @@ pub(crate) struct Eval {
 
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
-        let saved = SavedModel::load(&self.run, MODELS)?;
+        self.output.as_deref().map_or(Ok(()), |output| self.check_output(output))?;
+        let predictor = self.limits.open(&self.run)?;
+        let (saved, scratch) = (predictor.model(), predictor.scratch());
         let options = self.reading.apply_to(saved.prediction_options())?;
         let details = &dunlin_models::find(&saved.card.model)?.details;
         let is_regression = details.predicted.is_of_classes() && !saved.predicted().is_of_classes();
@@ -61,39 +70,66 @@ impl Predict {
             );
             return Err(Error::Usage(text));
         }
-        let Loaded { data, notes, .. } =
-            Reader::new(&options).for_prediction(&saved.like(), saved.schema()).read(&self.file)?;
+        let ids = (!self.id_columns.is_empty())
+            .then(|| IdColumns::new(&self.id_columns, scratch.as_ref()))
+            .transpose()?;
+        let (data, notes) = Reader::new(&options)
+            .for_prediction(&saved.like(), saved.schema())
+            .with_id_columns(ids.as_ref())
+            .read_batches(&self.file, scratch.as_ref())?;
         log_data_warnings(&self.file, &notes);
+        let rows = (0..data.len()).map(|block| data.rows(block)).sum();
+        let ids = ids.map(|ids| ids.finish(&self.file, rows, &notes.left_out)).transpose()?;
         let format = match (self.labels, self.json, self.table) {
             (true, ..) => PredictionFormat::Labels,
             (_, true, _) => PredictionFormat::Json,
             (.., true) => PredictionFormat::Table,
             _ => PredictionFormat::Values,
         };
-        let formatter = PredictionFormatter::new(&saved);
+        let formatter = PredictionFormatter::new(&predictor);
         // Explain the columns only on a terminal, so that piped output keeps a fixed format.
-        if format == PredictionFormat::Values && std::io::stdout().is_terminal() {
+        if format == PredictionFormat::Values && self.output.is_none() && std::io::stdout().is_terminal() {
             log_line(&format!("dunlin: {predicts}{}", formatter.label_list()));
         }
-        formatter.print(&data, &notes, format)
+        formatter.write(PredictionInput::new(data, notes, ids), format, self.output.as_deref())
+    }
+
+    fn check_output(&self, output: &Path) -> Result<()> {
+        dunlin::util::location::require_local(output)?;
+        let is_input = output
+            .canonicalize()
+            .is_ok_and(|output| Path::new(&self.file).canonicalize().is_ok_and(|input| input == output));
+        let problem = match output.parent() {
+            _ if is_input => "this is the input file; choose another name",
+            _ if self.json && is_parquet(output) => {
+                "--json cannot be written as Parquet; omit it, or choose another name"
+            }
+            _ if output.is_dir() => "this is a directory; name a file",
+            Some(parent) if parent != Path::new("") && !parent.is_dir() => "its directory does not exist",
+            _ => return Ok(()),
+        };
+        Err(Error::Usage(format!("--output {}: {problem}", output.display())))
     }
 }
 
 impl Eval {
     pub(crate) fn run(self) -> Result<()> {
-        let saved = SavedModel::load(&self.run, MODELS)?;
-        let options = self.reading.apply_to(saved.evaluation_options())?;
-        let Loaded { data, notes, .. } =
-            Reader::new(&options).for_evaluation(&saved.like(), saved.schema()).read(&self.file)?;
+        let mut predictor = self.limits.open(&self.run)?;
+        let saved = predictor.model();
+        let (options, model) = (self.reading.apply_to(saved.evaluation_options())?, saved.card.model.clone());
+        let ranks_items = dunlin_models::find(&model)?.details.measures_beside;
+        let (data, notes) = Reader::new(&options)
+            .for_evaluation(
+                &if ranks_items { predictor.like_by_user() } else { saved.like() },
+                saved.schema(),
+            )
+            .read_batches(&self.file, predictor.scratch().as_ref())?;
         log_data_warnings(&self.file, &notes);
-        let seen_items = match dunlin_models::find(&saved.card.model)?.details.measures_beside {
-            true => Some(self.seen.read(&self.run, &saved)?),
-            false => None,
-        };
-        let metrics = saved.evaluate_beside(&data, seen_items.as_ref())?;
+        let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor)).transpose()?;
+        let metrics = predictor.evaluate(&data, seen_items.as_ref())?;
         if self.json {
             let metrics: std::collections::BTreeMap<_, _> = metrics.into_iter().collect();
-            return print_line(&serde_json::json!({"model": saved.card.model, "metrics": metrics}));
+            return print_line(&serde_json::json!({"model": model, "metrics": metrics}));
         }
         metrics.iter().try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", figure(*value))))
     }

@@ -1,13 +1,11 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
-use crate::flags::ReadArgs;
-use crate::flags::SeenItemsArgs;
-use dunlin::data::{Contents, Loaded, ReadOptions, Reader};
+use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
+use dunlin::data::{Loaded, ReadOptions, Reader};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
-use dunlin_models::MODELS;
-use dunlin_models::ranking::{Factors, items_of};
+use dunlin_models::ranking::Factors;
 use dunlin_models::recommend::{Recommender, ratings_by_user};
 use dunlin_report::format::plural;
 use dunlin_report::predictions::RecommendationPrinter;
@@ -53,20 +51,24 @@ pub(crate) struct Recommend {
     #[command(flatten)]
     seen: SeenItemsArgs,
     #[command(flatten)]
+    limits: LimitArgs,
+    #[command(flatten)]
     reading: ReadArgs,
 }
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
-        let saved = SavedModel::load(&self.run, MODELS)?;
-        let model = Recommender::new(&saved)?;
-        let mut lists = RecommendationPrinter::new(&saved, self.json);
+        let mut predictor = self.limits.open(&self.run)?;
+        predictor.load_items()?;
+        let saved = predictor.model();
+        let model = Recommender::new(saved)?;
+        let mut lists = RecommendationPrinter::new(saved, self.json);
         if let Some(item) = &self.similar {
             let index = saved.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
             lists.write("item", item, &model.similar(index, self.n));
         } else if let Some(file) = &self.new {
-            let new = self.read_new_users(&saved, file)?;
+            let new = self.read_new_users(saved, file)?;
             let rows = new.values().flat_map(|ratings| model.row_of(ratings)).collect();
             let rows = Factors { width: model.rows(&[]).width, values: rows };
             let names: Vec<&String> = new.keys().collect();
@@ -79,15 +81,13 @@ impl Recommend {
                 |index, best| lists.write("user", names[index], &best),
             );
         } else {
-            let (names, users) = self.requested_users(&saved)?;
-            let seen = self.seen.read_all(&self.run, &saved)?;
-            let Some(Contents::Ratings(seen)) = seen.blocks.first().map(|block| &block.contents) else {
-                return Err(Error::Damaged("the seen items are not a list of ratings".into()));
-            };
-            let seen_items = |index: usize| items_of(seen, users[index]);
-            model.best(&model.rows(&users), self.n, seen_items, |index, best| {
-                lists.write("user", &names[index], &best)
-            });
+            let (names, users) = self.requested_users(saved)?;
+            let seen = self.seen.read_all(&self.run, &predictor)?;
+            let threads = predictor.ranking_threads(&seen)?;
+            model.best_for_users((&predictor, threads), &users, self.n, &seen, &mut |(index, best)| {
+                lists.write("user", &names[index], &best);
+                Ok(())
+            })?;
         }
         lists.finish()
     }

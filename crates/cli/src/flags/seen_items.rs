@@ -1,9 +1,9 @@
 //! The items that users have already interacted with, which recommenders exclude.
 
-use dunlin::data::Data;
-use dunlin::model::SavedModel;
+use dunlin::data::Batches;
+use dunlin::model::Predictor;
 use dunlin::{Error, Result};
-use dunlin_models::recommend::{fitted_ratings, no_ratings, training_ratings};
+use dunlin_models::recommend::{fitted_batches, no_ratings, seen_batches};
 use std::path::Path;
 
 /// Options that select the items to exclude.
@@ -21,26 +21,26 @@ pub(crate) struct SeenItemsArgs {
 impl SeenItemsArgs {
     /// Reads the user-item pairs that evaluation excludes. Pairs that were held out for validation are not
     /// among them, because the model was not fitted to those.
-    pub(crate) fn read(&self, run: &Path, saved: &SavedModel) -> Result<Data> {
-        self.read_or(run, saved, || fitted_ratings(run, saved))
+    pub(crate) fn read(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
+        self.read_or(run, predictor, || fitted_batches(run, predictor))
     }
 
     /// Reads the pairs that recommendations exclude, including those held out for validation.
-    pub(crate) fn read_all(&self, run: &Path, saved: &SavedModel) -> Result<Data> {
-        self.read_or(run, saved, || training_ratings(run, saved, None))
+    pub(crate) fn read_all(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
+        self.read_or(run, predictor, || seen_batches(run, predictor, None))
     }
 
     fn read_or(
         &self,
         run: &Path,
-        saved: &SavedModel,
-        default: impl FnOnce() -> Result<Data>,
-    ) -> Result<Data> {
+        predictor: &Predictor,
+        default: impl FnOnce() -> Result<Batches>,
+    ) -> Result<Batches> {
         let fix =
             "use --seen FILE to specify the interactions to exclude, or --include-seen to exclude nothing";
         match &self.seen {
-            Some(source) => training_ratings(run, saved, Some(source)),
-            None if self.include_seen => Ok(no_ratings(saved)),
+            Some(source) => seen_batches(run, predictor, Some(source)),
+            None if self.include_seen => Ok(no_ratings(predictor.model()).blocks.into()),
             None => default().map_err(|error| match error {
                 Error::Usage(text) => Error::Usage(format!("{text}; {fix}")),
                 other => other,

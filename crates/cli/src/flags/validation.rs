@@ -83,9 +83,10 @@ impl TrainFlags {
         };
         run.check_strategy().and_then(|()| model.check_transfer(&run))?;
         run.check_validation()?;
-        let isa = flags.isa.clone();
+        let (isa, exports) = (flags.isa.clone(), parse_auto_or_off("--exports", flags.exports.as_deref())?);
         let mut validated = ValidatedRun::new(run, backend, flags.cluster_options(seed)?);
         validated.isa = isa;
+        validated.exports = exports;
         validated.single_worker = single_worker;
         Ok(validated)
     }

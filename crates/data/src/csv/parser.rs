@@ -60,7 +60,7 @@ pub(super) struct RowParser<'a> {
     is_last_split: bool,
     missing: Missing,
     targets: bool,
-    reader: Reader<'a>,
+    pub(super) reader: Reader<'a>,
     rows: RowBuilder,
     labels: LabelSet,
     /// The numeric features of the current row.
@@ -129,6 +129,11 @@ impl<'a> RowParser<'a> {
             bad_value: None,
             plan,
         }
+    }
+
+    /// Returns the number of rows so far, including those dropped for a missing value.
+    pub(super) fn row_count(&self) -> usize {
+        self.rows.len() + self.tally.dropped_rows.len()
     }
 
     pub(super) fn next_line(&mut self) {

@@ -130,9 +130,37 @@ pub(super) fn finish_splits(
         reference.blocks.iter().map(|block| block.first_row..block.end_row).collect();
     let is_sorted = !ranges.is_empty();
     ranges.extend((!is_sorted).then_some(0..reference.shape.rows));
-    let blocks = build_blocks(local, splits, (ranges, is_sorted), reader.options)?;
+    let blocks = match reader.splits_ratings && !is_sorted {
+        true => blocks_in_file_order(local, reference.shape.rows, reader.options)?,
+        false => build_blocks(local, splits, (ranges, is_sorted), reader.options)?,
+    };
     let data = Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks };
     Ok((data, Notes { unknown_rows, unknown_columns, ..Notes::default() }))
+}
+
+/// Divides the ratings of a single rank into consecutive blocks, each of which may refer to any of the `users`.
+fn blocks_in_file_order(local: Vec<Split>, users: usize, options: &ReadOptions) -> Result<Vec<Block>> {
+    let mut blocks = Vec::new();
+    for mut split in local {
+        while split.records.len() > 0 {
+            let records = split.records.take(crate::batches::MAX_BLOCK_RATINGS.min(split.records.len()))?;
+            let contents =
+                Contents::Ratings(to_ratings(records.into_iter().map(|record| split.resolve(record))));
+            blocks.push(options.store_block(Block {
+                id: blocks.len() as u32,
+                first_row: 0,
+                end_row: users,
+                contents,
+            })?);
+        }
+    }
+    Ok(blocks)
+}
+
+fn to_ratings(records: impl Iterator<Item = Record>) -> Ratings {
+    let (users, items, ratings) =
+        records.map(|[user, item, bits]| (user, item, f32::from_bits(bits))).collect();
+    Ratings { users, items, ratings }
 }
 
 /// Returns the final index of each ID in each local split. IDs are looked up among the `known` ones if those are
@@ -203,11 +231,7 @@ fn build_blocks(
         let records = records.as_chunks().0.iter().copied();
         let ratings = match is_sorted {
             true => sort_by_user(records, users.clone()).0,
-            false => {
-                let (users, items, ratings) =
-                    records.map(|[user, item, bits]| (user, item, f32::from_bits(bits))).collect();
-                Ratings { users, items, ratings }
-            }
+            false => to_ratings(records),
         };
         options.store_block(Block {
             id,

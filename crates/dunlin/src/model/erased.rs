@@ -3,13 +3,14 @@
 
 use super::Model;
 use crate::Sums;
-use crate::algorithm::{Algorithm, LaneBlocks, Measured, Plan, TrainingContext, Unit};
+use crate::algorithm::{Algorithm, LaneBlocks, Measured, Plan, TableAccess, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
 use crate::sharding::{ShardGroup, Sharded};
 use crate::table::Params;
 use crate::{Error, Result};
 use std::any::Any;
+use std::ops::Range;
 
 /// The type-erased local state of a block ([`Algorithm::Local`]).
 pub(crate) struct LocalState(Box<dyn Any + Send>);
@@ -66,6 +67,12 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
     /// Calls [`Algorithm::predict`].
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
+    /// Calls [`Algorithm::table_access`].
+    fn table_access(&self) -> TableAccess;
+    /// Calls [`Algorithm::class_scores`].
+    fn class_scores(&self, block: &Block, rows: Range<usize>, params: &Params, scores: &mut [f32]);
+    /// Calls [`Algorithm::finish_scores`].
+    fn finish_scores(&self, scores: &mut [f32]);
     /// Calls [`Algorithm::readable`].
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String));
     /// Serializes an optional local state for a checkpoint or another worker.
@@ -188,6 +195,18 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         self.algorithm.predict(block, params, out)
+    }
+
+    fn table_access(&self) -> TableAccess {
+        self.algorithm.table_access()
+    }
+
+    fn class_scores(&self, block: &Block, rows: Range<usize>, params: &Params, scores: &mut [f32]) {
+        self.algorithm.class_scores(block, rows, params, scores);
+    }
+
+    fn finish_scores(&self, scores: &mut [f32]) {
+        self.algorithm.finish_scores(scores);
     }
 
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {

@@ -1,16 +1,19 @@
 //! Trained models: their file format, saving, loading and inference.
 
-use super::{DynAlgorithm, Metrics, Model, Predictions};
+use super::exports::{self, Tables};
+use super::{DynAlgorithm, Metrics, Model, Predictions, tables};
 use crate::algorithm::metadata::Predicted;
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::algorithm::{TrainingContext, Unit};
 use crate::data::{Data, Missing, Names, Pairing, ReadOptions, Schema, Shape};
 use crate::run::Run;
-use crate::table::io::{self, write_atomically};
-use crate::table::{Params, Replica};
+use crate::table::io::{self, TablesReader, write_atomically};
+use crate::table::{Params, Replica, Storage, TableSpec};
+use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result, Sums};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::io::ErrorKind;
 use std::path::Path;
 
 /// Name of the file that holds a model's metadata, its [`Card`].
@@ -78,7 +81,7 @@ pub struct SavedModel {
     pub names: Names,
     /// The tables.
     pub params: Params,
-    algorithm: Box<dyn DynAlgorithm>,
+    pub(super) algorithm: Box<dyn DynAlgorithm>,
     pub(crate) schema: Schema,
 }
 
@@ -89,17 +92,59 @@ impl SavedModel {
     /// Returns [`Error::Io`] or [`Error::Damaged`] naming the file, or [`Error::Usage`] if the directory has
     /// no model.
     pub fn load(out: &Path, models: &[Model]) -> Result<SavedModel> {
-        let read = |name: &str| {
-            let path = out.join(name);
-            std::fs::read(&path).map_err(|source| match source.kind() {
-                std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => Error::Usage(format!(
+        let (mut saved, file) = SavedModel::open(out, models)?;
+        saved.load_tables(&file, &|_| true)?;
+        Ok(saved)
+    }
+
+    /// Verifies the files in `out`. Returns the model without the rows of its tables, and the file that has them.
+    pub(super) fn open(out: &Path, models: &[Model]) -> Result<(SavedModel, TablesReader)> {
+        let explain = |name: &str, error: Error| match &error {
+            Error::Io { source, .. }
+                if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                Error::Usage(format!(
                     "{}: {name} not found; a run directory contains it only after training has finished",
                     out.display()
-                )),
-                _ => Error::Io { what: format!("cannot read {}", path.display()), source },
-            })
+                ))
+            }
+            _ => error,
         };
-        SavedModel::from_files(&out.display().to_string(), &read, models)
+        let read = |name: &str| {
+            let path = out.join(name);
+            let bytes = std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())));
+            bytes.map_err(|error| explain(name, error))
+        };
+        let (saved, path) =
+            (SavedModel::without_tables(&out.display().to_string(), &read, models)?, out.join(io::MODEL));
+        let file = TablesReader::open(&path, &|checksum| saved.verify(&path.display().to_string(), checksum));
+        Ok((saved, file.map_err(|error| explain(io::MODEL, error))?))
+    }
+
+    /// Loads the selected tables from `file`. Working tables are zero.
+    pub(super) fn load_tables(
+        &mut self,
+        file: &TablesReader,
+        is_selected: &dyn Fn(&TableSpec) -> bool,
+    ) -> Result<()> {
+        for replica in self.params.replicas.iter_mut().filter(|replica| is_selected(&replica.spec)) {
+            *replica = Replica::new(replica.spec.clone(), false);
+            if replica.spec.saved {
+                replica.values = Storage::zeroed(replica.spec.element, 0); // Never hold two copies.
+                replica.values = file.read_table(&replica.spec)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the checksum of the tables in the file `source` with that in the card.
+    fn verify(&self, source: &str, actual: &str) -> Result<()> {
+        match self.card.xxh3.as_ref().filter(|expected| *expected != actual) {
+            Some(expected) => Err(Error::Damaged(format!(
+                "{source}: damaged: its checksum is {actual}, but model.json lists {expected}"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Writes the model and its human-readable files to the directory `out`, which is created if necessary.
@@ -112,7 +157,8 @@ impl SavedModel {
             out,
             self.card.clone(),
             (&self.names, &self.schema),
-            Some((&*self.algorithm, &self.params)),
+            Some(&self.params),
+            Some(&*self.algorithm),
         )
     }
 
@@ -141,6 +187,24 @@ impl SavedModel {
         read: &dyn Fn(&str) -> Result<Vec<u8>>,
         models: &[Model],
     ) -> Result<SavedModel> {
+        let mut saved = SavedModel::without_tables(source, read, models)?;
+        let (source, tables) = (Path::new(source).join(io::MODEL).display().to_string(), read(io::MODEL)?);
+        saved.verify(&source, &io::checksum(&tables))?;
+        saved
+            .params
+            .replicas
+            .iter_mut()
+            .for_each(|replica| *replica = Replica::new(replica.spec.clone(), false));
+        io::from_bytes(&tables, &source, &mut saved.params, |replica| replica.spec.saved)?;
+        Ok(saved)
+    }
+
+    /// Loads the card and the names. The tables have no rows.
+    fn without_tables(
+        source: &str,
+        read: &dyn Fn(&str) -> Result<Vec<u8>>,
+        models: &[Model],
+    ) -> Result<SavedModel> {
         let damaged = |name: &str, error: serde_json::Error| {
             Error::Damaged(format!("{}: {error}", Path::new(source).join(name).display()))
         };
@@ -164,17 +228,8 @@ impl SavedModel {
             .ok_or_else(|| Error::Damaged(format!("{source}: unknown model {:?}", card.model)))?;
         card.settings = model.migrate_settings(&card.settings, card.format < CARD_FORMAT);
         let algorithm = model.create_for_inference(&card)?;
-        let replicas = algorithm.plan().tables.iter().map(|spec| Replica::new(spec.clone(), false));
-        let mut params = Params { replicas: replicas.collect(), lanes: 1 };
-        let source = Path::new(source).join(io::MODEL).display().to_string();
-        let tables = read(io::MODEL)?;
-        let actual = io::checksum(&tables);
-        if let Some(expected) = card.xxh3.as_ref().filter(|expected| **expected != actual) {
-            return Err(Error::Damaged(format!(
-                "{source}: damaged: its checksum is {actual}, but model.json lists {expected}"
-            )));
-        }
-        io::from_bytes(&tables, &source, &mut params, |replica| replica.spec.saved)?;
+        let params =
+            Params { replicas: algorithm.plan().tables.iter().map(tables::empty).collect(), lanes: 1 };
         Ok(SavedModel { card, names, params, algorithm, schema })
     }
 
@@ -264,8 +319,13 @@ impl SavedModel {
             let beside = trained.and_then(|trained| trained.blocks.get(index));
             self.algorithm.measure(&Unit { beside, ..Unit::alone(block) }, &self.params, None, &mut sums);
         }
-        let metrics = self.algorithm.metrics(&Sums::default(), Some(&sums), &self.params).metrics.into_iter();
-        Ok(metrics.filter(|(name, _)| name.starts_with("test") || name.starts_with("heldout")).collect())
+        Ok(self.test_metrics(&sums))
+    }
+
+    /// Returns the metrics for the `sums` over all test data.
+    pub(super) fn test_metrics(&self, sums: &Sums) -> Metrics {
+        let metrics = self.algorithm.metrics(&Sums::default(), Some(sums), &self.params).metrics.into_iter();
+        metrics.filter(|(name, _)| name.starts_with("test") || name.starts_with("heldout")).collect()
     }
 }
 
@@ -335,12 +395,29 @@ impl Model {
         &self,
         out: &Path,
         run: &Run,
-        (shape, names, schema): (&Shape, &Names, &Schema),
+        data: (&Shape, &Names, &Schema),
         params: Option<&Params>,
     ) -> Result<()> {
+        self.save_with_exports(out, run, data, params, params.is_some())
+    }
+
+    /// Saves a model as [`Model::save_with_schema`] does, but writes the human-readable files only if `exports` is
+    /// set. If `params` is `None`, they are generated from the tables in `out`, provided that the model can read
+    /// those in parts ([`TableAccess`](crate::algorithm::TableAccess)).
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] naming the file.
+    pub fn save_with_exports(
+        &self,
+        out: &Path,
+        run: &Run,
+        (shape, names, schema): (&Shape, &Names, &Schema),
+        params: Option<&Params>,
+        exports: bool,
+    ) -> Result<()> {
         let context = run.training_context(shape, !run.has_memory_limit());
-        let algorithm = params.map(|_| self.create(&run.settings, &context)).transpose()?;
-        write_model(out, Card::new(run, shape), (names, schema), algorithm.as_deref().zip(params))
+        let algorithm = exports.then(|| self.create(&run.settings, &context)).transpose()?;
+        write_model(out, Card::new(run, shape), (names, schema), params, algorithm.as_deref())
     }
 
     /// Constructs the algorithm of a saved model for inference.
@@ -350,31 +427,44 @@ impl Model {
     }
 }
 
-/// Writes the human-readable files, the tables, the names and finally the card. If `trained` is `None`, the
-/// tables must already be there.
+/// Writes the tables, the names, the human-readable files of `exporter` and finally the card. If `params` is
+/// `None`, the tables must already be there.
 fn write_model(
     out: &Path,
     mut card: Card,
     (names, schema): (&Names, &Schema),
-    trained: Option<(&dyn DynAlgorithm, &Params)>,
+    params: Option<&Params>,
+    exporter: Option<&dyn DynAlgorithm>,
 ) -> Result<()> {
     let tables_path = out.join(io::MODEL);
-    card.xxh3 = Some(match trained {
-        Some((algorithm, params)) => {
-            let mut written = Ok(());
-            algorithm.readable(&card.shape, names, params, &mut |name, text| {
-                if written.is_ok() {
-                    written = write_atomically(&out.join(name), text.as_bytes());
-                }
-            });
-            written?;
+    let export = |tables: Tables| {
+        exporter.map_or(Ok(()), |algorithm| exports::write(out, algorithm, (&card.shape, names), tables))
+    };
+    let write_tables = || match params {
+        Some(params) => {
+            export(Tables::Memory(params))?;
             let tensors = io::to_bytes(params, |replica| replica.spec.saved)?;
-            write_atomically(&tables_path, &tensors)?;
-            io::checksum(&tensors)
+            write_atomically(&tables_path, &tensors).map(|()| io::checksum(&tensors))
         }
-        None => io::checksum_of_file(&tables_path)?,
-    });
-    write_atomically(&out.join(NAMES), &json(&NamesFile { names, schema })?)?;
+        None => {
+            let checksum = std::cell::Cell::new(String::new());
+            let file = TablesReader::open(&tables_path, &|actual| {
+                checksum.set(actual.into());
+                Ok(())
+            })?;
+            export(Tables::File(&file)).map(|()| checksum.take())
+        }
+    };
+    let mut checksum = None;
+    let write = |task: usize, emit: Emit<String>| match task {
+        0 => emit(write_tables()?),
+        _ => write_atomically(&out.join(NAMES), &json(&NamesFile { names, schema })?),
+    };
+    map_in_order(2, (available_threads(), 1), &write, &mut |written| {
+        checksum = Some(written);
+        Ok(())
+    })?;
+    card.xxh3 = checksum;
     write_atomically(&out.join(CARD), &pretty_json(&card)?)
 }
 

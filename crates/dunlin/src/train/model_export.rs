@@ -4,8 +4,9 @@ use super::early_stopping::BestModel;
 use super::lane_state::LaneSerializer;
 use super::sharded_epochs::gather_weights;
 use super::state::TrainingState;
+use crate::algorithm::TableAccess;
 use crate::strategy::GatherTarget;
-use crate::table::io::{self, TablesFile};
+use crate::table::io::{self, RowWriter, TablesFile, WrittenRange};
 use crate::table::{Axis, Params, Storage, TableSpec};
 use crate::util::channel::CONTROL;
 use crate::{Error, Result};
@@ -13,7 +14,7 @@ use dunlin_comm::{Buffer, Comm, Message};
 use std::sync::Arc;
 
 /// Passes the model to the observer on rank 0 if it is wanted: the best model if one was retained,
-/// otherwise the current one. Tables that may exceed a worker's memory are streamed to disk.
+/// otherwise the current one. Partitioned tables go directly to disk unless the observer needs them.
 pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>) -> Result<()> {
     if !is_model_wanted(state)? {
         return Ok(());
@@ -21,7 +22,7 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
     match retained {
         Some(_) if state.comm.rank() > 0 => return Ok(()),
         Some(retained) => restore_best_tables(retained.tables, &mut state.params)?,
-        None if state.is_partitioned() && state.run.has_memory_limit() => {
+        None if is_streamed(state)? => {
             return stream_model(state);
         }
         None => {
@@ -100,6 +101,16 @@ fn is_model_wanted(state: &mut TrainingState) -> Result<bool> {
     Ok(state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head()?)
 }
 
+/// Returns, on all ranks, whether the model is written without gathering it.
+fn is_streamed(state: &mut TrainingState) -> Result<bool> {
+    if !state.is_partitioned() || state.run.has_memory_limit() {
+        return Ok(state.is_partitioned());
+    }
+    let can_stream = state.algorithm.table_access() != TableAccess::Whole && state.run.out.is_some();
+    let is_streamed = can_stream && !state.observer.needs_tables();
+    Ok(state.comm.broadcast(0, Message::new(&is_streamed, Buffer::new()))?.head()?)
+}
+
 /// Gathers on rank 0 the tables with one row per training example. During training, those rows stay with
 /// their lanes.
 fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
@@ -120,22 +131,40 @@ fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
     Ok(())
 }
 
-/// Streams the model to its file. Rank 0 requests one row range at a time from each worker in turn, so
-/// that none accumulate in memory.
+/// Writes the model to its file. Workers that see the same file write their own rows, in parallel. Rank 0 verifies
+/// those and requests the rows of the other workers, one range at a time so that none accumulate in memory.
 fn stream_model(state: &mut TrainingState) -> Result<()> {
+    let specs: Vec<TableSpec> = state.params.replicas.iter().map(|replica| replica.spec.clone()).collect();
+    let specs: Vec<&TableSpec> = specs.iter().collect();
+    let path = state.run.out.as_ref().map(|out| out.join(io::MODEL));
     if state.comm.rank() > 0 {
-        let request = "the request for this worker's rows of the model";
-        for_each_row_range(state, |comm, table, first, bytes| {
-            comm.recv(CONTROL, Some(0), request)?;
-            Ok(comm.send(0, CONTROL, Message::new(&Some((table, first)), Buffer::from(bytes)))?)
-        })?;
-        state.comm.recv(CONTROL, Some(0), request)?;
-        let end: Option<(u16, u64)> = None;
-        return Ok(state.comm.send(0, CONTROL, Message::new(&end, Buffer::new()))?);
+        let token: Option<Vec<u8>> = state.comm.broadcast(0, Message::default())?.head()?;
+        let writer = path.zip(token).and_then(|(path, token)| RowWriter::join(&path, &specs, &token));
+        // After an error, rank 0 writes these rows instead, and reports the error if it persists.
+        let written = writer.and_then(|mut writer| {
+            let outcome = for_each_row_range(state, |_, table, first, bytes| {
+                writer.write_rows(usize::from(table), first as usize, bytes)
+            });
+            outcome.and_then(|()| writer.finish()).ok()
+        });
+        state.comm.gather(0, Message::new(&written, Buffer::new()))?;
+        let senders: Vec<usize> = state.comm.broadcast(0, Message::default())?.head()?;
+        return if senders.contains(&state.comm.rank()) { send_rows(state) } else { Ok(()) };
     }
-    let out = state.run.out.as_ref().map(|out| out.join(io::MODEL));
-    let specs: Vec<&TableSpec> = state.params.replicas.iter().map(|replica| &replica.spec).collect();
-    let mut file = out.map(|path| TablesFile::create(&path, &specs)).transpose()?;
+    let mut file = path.map(|path| TablesFile::create(&path, &specs)).transpose()?;
+    let token = file.as_mut().map(TablesFile::share).transpose()?;
+    state.comm.broadcast(0, Message::new(&token, Buffer::new()))?;
+    // Rank 0 writes last, so that no concurrent write can undo its unverified rows.
+    let reports = state.comm.gather(0, Message::default())?;
+    let mut senders = Vec::new();
+    for (worker, report) in reports.iter().enumerate().skip(1) {
+        let written: Option<Vec<WrittenRange>> = report.head()?;
+        state.comm.describe("verifying the saved model");
+        if !file.as_ref().zip(written).is_some_and(|(file, written)| file.contains(&written)) {
+            senders.push(worker);
+        }
+    }
+    state.comm.broadcast(0, Message::new(&senders, Buffer::new()))?;
     let mut write = |table: u16, first: u64, bytes: &[u8]| match &mut file {
         Some(file) => file.write_rows(usize::from(table), first as usize, bytes),
         None => Ok(()),
@@ -146,7 +175,7 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
         }
     }
     for_each_row_range(state, |_, table, first, bytes| write(table, first, bytes))?;
-    for worker in 1..state.run.workers {
+    for worker in senders {
         loop {
             state.comm.send(worker, CONTROL, Message::default())?;
             let message = state.comm.recv(CONTROL, Some(worker), "the next rows of the model")?;
@@ -156,6 +185,18 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
     }
     file.map_or(Ok(()), TablesFile::finish)?;
     state.observer.finished(None, state.source)
+}
+
+/// Sends this worker's rows to rank 0, one range per request.
+fn send_rows(state: &mut TrainingState) -> Result<()> {
+    let request = "the request for this worker's rows of the model";
+    for_each_row_range(state, |comm, table, first, bytes| {
+        comm.recv(CONTROL, Some(0), request)?;
+        Ok(comm.send(0, CONTROL, Message::new(&Some((table, first)), Buffer::from(bytes)))?)
+    })?;
+    state.comm.recv(CONTROL, Some(0), request)?;
+    let end: Option<(u16, u64)> = None;
+    Ok(state.comm.send(0, CONTROL, Message::new(&end, Buffer::new()))?)
 }
 
 /// Calls `visit` with the table index, first row and bytes (including padding) of every row range that

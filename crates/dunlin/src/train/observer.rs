@@ -23,8 +23,15 @@ pub trait Observer {
         true
     }
 
+    /// Returns whether [`Observer::finished`] needs the tables in memory. If not, the workers write partitioned
+    /// tables to the run directory, and rank 0 never holds them.
+    fn needs_tables(&self) -> bool {
+        true
+    }
+
     /// Receives the trained model after a successful run, before [`Event::Ended`]. The tables are complete.
-    /// They are `None` if they were already streamed to the run directory because they may not fit in memory.
+    /// They are `None` if they were already written to the run directory, because they may not fit in memory or
+    /// are not [needed](Observer::needs_tables).
     ///
     /// # Errors
     /// Returns an error if the model cannot be saved.

@@ -11,6 +11,7 @@ use dunlin::{Block, Params, Sums};
 use dunlin_math::isa::{Kernel, run_at};
 use dunlin_math::loops::{exp, greatest, ln, sum};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Number of statistics per row; see [`Visit::statistics`].
 pub(super) const FIELDS: usize = 6;
@@ -130,6 +131,32 @@ impl Kernel for Visit<'_> {
     }
 }
 
+/// A kernel that computes the margins of one tile's `classes` for a `range` of rows.
+pub(super) struct Scores<'a> {
+    pub(super) rows: Rows<'a>,
+    pub(super) range: Range<usize>,
+    pub(super) tile: &'a Tile,
+    pub(super) classes: Range<usize>,
+    pub(super) bias: Option<usize>,
+    /// The output, with `stride` classes for each row in the range.
+    pub(super) scores: &'a mut [f32],
+    pub(super) stride: usize,
+}
+
+impl Kernel for Scores<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(mut self) {
+        let mut margins = vec![0.0f32; self.tile.width];
+        for (row, scores) in self.range.zip(self.scores.chunks_exact_mut(self.stride)) {
+            let (columns, values) = self.rows.row(row);
+            self.tile.dot(columns, values, self.bias, &mut margins);
+            scores[self.classes.clone()].copy_from_slice(&margins[..self.classes.len()]);
+        }
+    }
+}
+
 /// Adds the `margins` of the classes starting at `first` to a row's `statistics`. `max` is the largest of the
 /// margins, and `terms` is scratch space.
 #[inline(always)]
@@ -209,7 +236,7 @@ pub(super) fn macro_f1(sums: &Sums, classes: usize) -> Option<f64> {
 
 /// Number of classes evaluated together. Fewer would read every row more often, and more would overflow the
 /// fast caches.
-const CLASSES_PER_TILE: usize = 128;
+pub(super) const CLASSES_PER_TILE: usize = 128;
 
 impl DsSoftmax {
     /// Adds the resident classes `first..first + classes` to the statistics of the rows of `block`. Returns

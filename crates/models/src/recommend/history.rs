@@ -1,8 +1,8 @@
 //! The items that each user has already interacted with, from a run's training data or from a new file.
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
-use dunlin::data::{Block, Contents, Data, ReadOptions, Reader, hold_out};
-use dunlin::model::SavedModel;
+use dunlin::data::{Batches, Block, Contents, Data, ReadOptions, Reader, hold_out};
+use dunlin::model::{Predictor, SavedModel};
 use dunlin::run::Run;
 use dunlin::{Error, Result};
 use std::collections::BTreeMap;
@@ -23,11 +23,42 @@ pub fn no_ratings(saved: &SavedModel) -> Data {
 /// Returns [`Error::Usage`] if the training data cannot be found or read, or the reader's error if `source`
 /// cannot be read.
 pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) -> Result<Data> {
-    let template = no_ratings(saved);
+    read_history(run, saved, source, &no_ratings(saved), &|reader, source| Ok(reader.read(source)?.data))
+}
+
+/// Reads the ratings of [`training_ratings`] in blocks of users, within the memory budget of `predictor`.
+///
+/// # Errors
+/// Fails like [`training_ratings`].
+pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<Batches> {
+    let read =
+        |reader: Reader, source: &str| Ok(reader.read_batches(source, predictor.scratch().as_ref())?.0);
+    read_history(run, predictor.model(), source, &predictor.like_by_user(), &read)
+}
+
+/// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in memory.
+///
+/// # Errors
+/// Fails like [`fitted_ratings`].
+pub fn fitted_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
+    match stored_run(run)?.held_out() {
+        Some(_) => Ok(fitted_ratings(run, predictor.model())?.blocks.into()),
+        None => seen_batches(run, predictor, None),
+    }
+}
+
+/// Calls `read` with a reader that arranges `source`, or else the training data, like `template`.
+fn read_history<T>(
+    run: &Path,
+    saved: &SavedModel,
+    source: Option<&str>,
+    template: &Data,
+    read: &dyn Fn(Reader, &str) -> Result<T>,
+) -> Result<T> {
     let read = |source: &str, options: ReadOptions| {
         // Only the pairs matter, so the ratings may be absent.
         let options = ReadOptions { any_labels: true, ..options };
-        Reader::new(&options).for_evaluation(&template, saved.schema()).read(source).map(|loaded| loaded.data)
+        read(Reader::new(&options).for_evaluation(template, saved.schema()), source)
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.

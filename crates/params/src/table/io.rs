@@ -1,13 +1,19 @@
 //! Storage of tables in the safetensors format, with checksums and atomic file writes.
 
-use crate::table::{Element, Params, Replica, Storage, TableSpec, Type};
+mod reader;
+
+pub use reader::TablesReader;
+
+use crate::table::{Axis, Element, Params, Replica, Storage, TableSpec, Type};
 use crate::{Error, Result};
 use dunlin_os::fs::AtomicFile;
-use safetensors::tensor::{Dtype, SafeTensors, View};
+use safetensors::tensor::{Dtype, Metadata, SafeTensors, TensorInfo, View};
 use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::hash::Hasher;
-use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use twox_hash::XxHash3_64;
 
@@ -28,7 +34,23 @@ fn serialize(replicas: &[&Replica]) -> Result<Vec<u8>> {
         let table_tensors = tensors_of(&replica.spec).into_iter();
         table_tensors.map(move |(name, shape, first)| (name, Tensor { replica, shape, first }))
     });
-    safetensors::serialize(tensors, None).map_err(|e| damaged("model", e))
+    let metadata = row_axes(replicas.iter().map(|replica| &replica.spec));
+    safetensors::serialize(tensors, metadata).map_err(|e| damaged("model", e))
+}
+
+/// Returns the metadata entry `row_axes`, a JSON object that tells what the rows of each table correspond to.
+/// There is only one entry, because several would be written in random order.
+fn row_axes<'a>(specs: impl Iterator<Item = &'a TableSpec>) -> Option<HashMap<String, String>> {
+    let axis = |spec: &'a TableSpec| match spec.axis {
+        Axis::Example => Some((&spec.name, "example")),
+        Axis::Feature => Some((&spec.name, "feature")),
+        Axis::Output => Some((&spec.name, "class")),
+        Axis::Whole => None,
+    };
+    let axes: BTreeMap<_, _> =
+        specs.filter(|spec| spec.saved && spec.parts.is_empty()).filter_map(axis).collect();
+    let text = serde_json::to_string(&axes).ok().filter(|_| !axes.is_empty())?;
+    Some([("row_axes".into(), text)].into())
 }
 
 /// Returns the name, shape and first element of each tensor that a table is saved as.
@@ -93,12 +115,7 @@ pub fn from_bytes(
         let spec = replica.spec.clone();
         for (name, expected, first) in tensors_of(&spec) {
             let tensor = tensors.tensor(name).map_err(|e| damaged(&format!("{source}: table {name}"), e))?;
-            if tensor.shape() != expected || tensor.dtype() != dtype(spec.element) {
-                let found = (tensor.dtype(), tensor.shape());
-                return Err(Error::Damaged(format!(
-                    "{source}: table {name} is {found:?}, but this run expects {expected:?}"
-                )));
-            }
+            check_tensor(source, name, (tensor.dtype(), tensor.shape()), (spec.element, &expected))?;
             if !spec.parts.is_empty() {
                 let start = first * spec.element.bytes();
                 replica.values.bytes_mut()[start..][..tensor.data().len()].copy_from_slice(tensor.data());
@@ -118,6 +135,20 @@ pub fn from_bytes(
         }
     }
     Ok(())
+}
+
+fn check_tensor(
+    source: &str,
+    name: &str,
+    found: (Dtype, &[usize]),
+    (element, expected): (Type, &[usize]),
+) -> Result<()> {
+    match found == (dtype(element), expected) {
+        true => Ok(()),
+        false => Err(Error::Damaged(format!(
+            "{source}: table {name} is {found:?}, but this run expects {expected:?}"
+        ))),
+    }
 }
 
 fn damaged(what: &str, error: safetensors::SafeTensorError) -> Error {
@@ -163,10 +194,23 @@ fn read_padded<T: Element>(replica: &mut Replica, bytes: &[u8], read: impl Fn(&[
 #[derive(Debug)]
 pub struct TablesFile {
     output: AtomicFile,
+    writer: RowWriter,
+}
+
+/// A handle for writing rows into a [`TablesFile`]. Each process that shares the file has its own.
+#[derive(Debug)]
+pub struct RowWriter {
+    file: File,
     path: PathBuf,
     /// The location of each table in the file; `None` if it is not saved.
     layouts: Vec<Option<TableLayout>>,
+    /// The length of the finished file.
+    length: u64,
+    written: Vec<WrittenRange>,
 }
+
+/// The offset, length and checksum of bytes that a [`RowWriter`] has written.
+pub type WrittenRange = (u64, usize, u64);
 
 /// The file offset and row layout of a table.
 #[derive(Clone, Debug)]
@@ -177,50 +221,122 @@ struct TableLayout {
     padded_bytes: usize,
 }
 
+/// The maximum size of one read or write, unless a single row is larger.
+const MAX_IO_BYTES: usize = 1 << 20;
+
+/// Returns the header of a file with the saved tables among `specs`, their locations and the file's length.
+fn file_layout(specs: &[&TableSpec]) -> Result<(Vec<u8>, Vec<Option<TableLayout>>, u64)> {
+    let mut order: Vec<usize> = (0..specs.len()).filter(|table| specs[*table].saved).collect();
+    // Use the order of `to_bytes`, which keeps elements aligned: widest type first, then by name.
+    order.sort_by_key(|table| {
+        let spec = specs[*table];
+        (std::cmp::Reverse(dtype(spec.element)), spec.name.as_str())
+    });
+    let (mut tensors, mut layouts, mut end) = (Vec::new(), vec![None; specs.len()], 0);
+    for table in order {
+        let (spec, start) = (specs[table], end);
+        let (rows, bytes) = (spec.rows, spec.width * spec.element.bytes());
+        end += rows * bytes;
+        let info = TensorInfo {
+            dtype: dtype(spec.element),
+            shape: vec![rows, spec.width],
+            data_offsets: (start, end),
+        };
+        tensors.push((spec.name.clone(), info));
+        let padded_bytes = spec.bytes_per_row();
+        layouts[table] = Some(TableLayout { offset: start as u64, rows, bytes, padded_bytes });
+    }
+    let metadata =
+        Metadata::new(row_axes(specs.iter().copied()), tensors).map_err(|e| damaged("model", e))?;
+    let mut text = serde_json::to_vec(&metadata).map_err(|e| Error::Damaged(e.to_string()))?;
+    text.resize(text.len().next_multiple_of(8), b' ');
+    let header = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
+    let body = header.len() as u64;
+    layouts.iter_mut().flatten().for_each(|layout| layout.offset += body);
+    Ok((header, layouts, body + end as u64))
+}
+
+/// Returns the name under which [`AtomicFile`] writes `path`.
+fn unfinished_path(path: &Path) -> PathBuf {
+    path.with_file_name(format!(".{}.tmp", path.file_name().unwrap_or_default().to_string_lossy()))
+}
+
 impl TablesFile {
     /// Creates a file for the saved tables among `specs`. Rows that are never written are zero.
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path.
     pub fn create(path: &Path, specs: &[&TableSpec]) -> Result<TablesFile> {
-        let mut order: Vec<usize> = (0..specs.len()).filter(|table| specs[*table].saved).collect();
-        // Use the order of `to_bytes`, which keeps elements aligned: widest type first, then by name.
-        order.sort_by_key(|table| {
-            let spec = specs[*table];
-            (std::cmp::Reverse(dtype(spec.element)), spec.name.as_str())
-        });
-        let (mut header, mut layouts, mut end) = (serde_json::Map::new(), vec![None; specs.len()], 0);
-        for table in order {
-            let (spec, start) = (specs[table], end);
-            let (rows, bytes) = (spec.rows, spec.width * spec.element.bytes());
-            end += rows * bytes;
-            let entry = serde_json::json!({
-                "dtype": dtype(spec.element), "shape": [rows, spec.width], "data_offsets": [start, end]
-            });
-            header.insert(spec.name.clone(), entry);
-            let padded_bytes = spec.bytes_per_row();
-            layouts[table] = Some(TableLayout { offset: start as u64, rows, bytes, padded_bytes });
-        }
-        let mut text = serde_json::to_vec(&header).map_err(|e| Error::Damaged(e.to_string()))?;
-        text.resize(text.len().next_multiple_of(8), b' ');
-        let body = 8 + text.len() as u64;
-        layouts.iter_mut().flatten().for_each(|layout| layout.offset += body);
+        let (header, layouts, length) = file_layout(specs)?;
         let start = || {
             let mut output = AtomicFile::create(path)?;
-            let file = output.file();
-            file.write_all(&(text.len() as u64).to_le_bytes())?;
-            file.write_all(&text)?;
-            file.set_len(body + end as u64)?;
-            Ok(output)
+            output.file().write_all(&header)?;
+            output.file().set_len(length)?;
+            Ok((output.file().try_clone()?, output))
         };
-        let output = start().map_err(cannot_write(path))?;
-        Ok(TablesFile { output, path: path.into(), layouts })
+        let (file, output) = start().map_err(cannot_write(path))?;
+        Ok(TablesFile {
+            output,
+            writer: RowWriter { file, path: path.into(), layouts, length, written: Vec::new() },
+        })
     }
 
     /// Writes `padded_rows` to `table`, starting at row `first`.
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Damaged`] if the rows are out of range.
+    pub fn write_rows(&mut self, table: usize, first: usize, padded_rows: &[u8]) -> Result<()> {
+        self.writer.write_rows(table, first, padded_rows)
+    }
+
+    /// Appends a unique token to the unfinished file and returns it, for [`RowWriter::join`].
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] naming the path.
+    pub fn share(&mut self) -> Result<Vec<u8>> {
+        let token = format!("{} {}", std::process::id(), dunlin_os::time::unix_time()).into_bytes();
+        let RowWriter { file, path, length, .. } = &self.writer;
+        file.write_all_at(&token, *length).and_then(|()| file.sync_data()).map_err(cannot_write(path))?;
+        Ok(token)
+    }
+
+    /// Returns whether the file contains what another process has written. Network file systems can lose
+    /// concurrent writes to the same page. Call this only after all processes have stopped writing.
+    pub fn contains(&self, ranges: &[WrittenRange]) -> bool {
+        // Opening the file again makes a network file system revalidate its cache.
+        let Ok(file) = File::open(unfinished_path(&self.writer.path)) else { return false };
+        let mut bytes = Vec::new();
+        ranges.iter().all(|(offset, length, checksum)| {
+            bytes.resize((*length).min(self.writer.length as usize), 0);
+            file.read_exact_at(&mut bytes, *offset).is_ok() && XxHash3_64::oneshot(&bytes) == *checksum
+        })
+    }
+
+    /// Syncs the file and atomically moves it into place.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] naming the path.
+    pub fn finish(self) -> Result<()> {
+        let RowWriter { file, path, length, .. } = self.writer;
+        file.set_len(length).and_then(|()| self.output.commit()).map_err(cannot_write(&path))
+    }
+}
+
+impl RowWriter {
+    /// Opens the unfinished [`TablesFile`] for `path` that returned `token`. Returns `None` if this process sees
+    /// another file or none, or cannot write to it.
+    pub fn join(path: &Path, specs: &[&TableSpec], token: &[u8]) -> Option<RowWriter> {
+        let (_, layouts, length) = file_layout(specs).ok()?;
+        let file = File::options().read(true).write(true).open(unfinished_path(path)).ok()?;
+        let mut found = vec![0; token.len()];
+        file.read_exact_at(&mut found, length).ok()?;
+        (found == token).then(|| RowWriter { file, path: path.into(), layouts, length, written: Vec::new() })
+    }
+
+    /// Writes `padded_rows` to `table`, starting at row `first`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`TablesFile::write_rows`].
     pub fn write_rows(&mut self, table: usize, first: usize, padded_rows: &[u8]) -> Result<()> {
         let out_of_range = || Error::Damaged(format!("rows starting at {first} do not fit table {table}"));
         let Some(layout) = self.layouts.get(table).ok_or_else(out_of_range)? else { return Ok(()) };
@@ -230,19 +346,24 @@ impl TablesFile {
         {
             return Err(out_of_range());
         }
-        let mut bytes = Vec::with_capacity(rows * layout.bytes);
-        padded_rows.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
-        let (file, offset) = (self.output.file(), layout.offset + (first * layout.bytes) as u64);
-        let write = file.seek(SeekFrom::Start(offset)).and_then(|_| file.write_all(&bytes));
-        write.map_err(cannot_write(&self.path))
+        let (mut bytes, mut offset) = (Vec::new(), layout.offset + (first * layout.bytes) as u64);
+        for rows in padded_rows.chunks(MAX_IO_BYTES.next_multiple_of(layout.padded_bytes)) {
+            bytes.clear();
+            rows.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
+            self.file.write_all_at(&bytes, offset).map_err(cannot_write(&self.path))?;
+            self.written.push((offset, bytes.len(), XxHash3_64::oneshot(&bytes)));
+            offset += bytes.len() as u64;
+        }
+        Ok(())
     }
 
-    /// Syncs the file and atomically moves it into place.
+    /// Syncs the file and returns the ranges that this handle has written, for [`TablesFile::contains`].
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path.
-    pub fn finish(self) -> Result<()> {
-        self.output.commit().map_err(cannot_write(&self.path))
+    pub fn finish(self) -> Result<Vec<WrittenRange>> {
+        self.file.sync_data().map_err(cannot_write(&self.path))?;
+        Ok(self.written)
     }
 }
 
@@ -256,17 +377,23 @@ pub fn checksum(bytes: &[u8]) -> String {
 /// # Errors
 /// Returns [`Error::Io`] naming the path.
 pub fn checksum_of_file(path: &Path) -> Result<String> {
-    let io_error = || Error::io(format!("cannot read {}", path.display()));
-    let mut file = File::open(path).map_err(io_error())?;
+    checksum_of_open_file(&File::open(path).map_err(cannot_read(path))?, path)
+}
+
+fn checksum_of_open_file(mut file: &File, path: &Path) -> Result<String> {
     let (mut hasher, mut buffer) = (XxHash3_64::new(), vec![0; 1 << 20]);
     loop {
         match file.read(&mut buffer) {
             Ok(0) => return Ok(format!("{:016x}", hasher.finish())),
             Ok(bytes) => hasher.write(&buffer[..bytes]),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(io_error()(error)),
+            Err(error) => return Err(cannot_read(path)(error)),
         }
     }
+}
+
+fn cannot_read(path: &Path) -> impl Fn(std::io::Error) -> Error {
+    move |source| Error::Io { what: format!("cannot read {}", path.display()), source }
 }
 
 fn cannot_write(path: &Path) -> impl Fn(std::io::Error) -> Error + use<> {
@@ -285,7 +412,6 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::Axis;
 
     #[test]
     fn streamed_rows_load_like_a_serialized_file() {
@@ -310,15 +436,28 @@ mod tests {
         let path = dir.path().join("model.safetensors");
         let specs: Vec<&TableSpec> = params.replicas.iter().map(|replica| &replica.spec).collect();
         let mut file = TablesFile::create(&path, &specs).unwrap();
+        let token = file.share().unwrap();
+        assert!(RowWriter::join(&path, &specs, b"another run").is_none());
+        let mut other = RowWriter::join(&path, &specs, &token).unwrap();
         for (table, replica) in params.replicas.iter().enumerate() {
             for row in (0..replica.spec.rows).rev() {
-                file.write_rows(table, row, replica.row_bytes(row..row + 1)).unwrap();
+                let writer = if row % 2 == 0 { &mut file.writer } else { &mut other };
+                writer.write_rows(table, row, replica.row_bytes(row..row + 1)).unwrap();
             }
         }
+        let written = other.finish().unwrap();
+        assert!(file.contains(&written));
+        file.write_rows(0, 1, params.replicas[0].row_bytes(0..1)).unwrap();
+        assert!(!file.contains(&written), "a lost write must be detected");
+        file.write_rows(0, 1, params.replicas[0].row_bytes(1..2)).unwrap();
         assert!(file.write_rows(0, 7, params.replicas[0].row_bytes(0..1)).is_err());
         assert!(!path.exists(), "the file must not exist before it is complete");
         file.finish().unwrap();
         assert_eq!(checksum_of_file(&path).unwrap(), checksum(&std::fs::read(&path).unwrap()));
+        assert_eq!(std::fs::read(&path).unwrap(), to_bytes(&params, |replica| replica.spec.saved).unwrap());
+        let (reader, wide) = (TablesReader::open(&path, &|_| Ok(())).unwrap(), &params.replicas[2]);
+        let expected = [wide.row_bytes(0..1), wide.row_bytes(3..5)].concat();
+        assert_eq!(reader.read_rows(&wide.spec, &mut [0, 3, 4].into_iter()).unwrap().bytes(), expected);
         let mut read = Params {
             replicas: params
                 .replicas

@@ -27,6 +27,8 @@ pub struct ValidatedRun {
     cluster_options: ClusterOptions,
     /// The name of the highest SIMD instruction set to use.
     pub isa: Option<String>,
+    /// Whether to save human-readable files with the model.
+    pub exports: bool,
     /// The same run with one worker, if the worker count is only a hint for speed. An error in it is returned
     /// only if the fallback is needed.
     pub single_worker: Option<Box<Result<ValidatedRun>>>,
@@ -57,7 +59,7 @@ impl Completion {
 impl ValidatedRun {
     /// Combines a `run` that the caller has validated with its cluster.
     pub fn new(run: Run, backend: ClusterSpec, cluster_options: ClusterOptions) -> ValidatedRun {
-        ValidatedRun { run, backend, cluster_options, isa: None, single_worker: None }
+        ValidatedRun { run, backend, cluster_options, isa: None, exports: true, single_worker: None }
     }
 
     /// Returns whether each rank is started separately and loads its own data.
@@ -85,7 +87,7 @@ impl ValidatedRun {
     /// Returns [`Error::Usage`] if the data does not match the options, [`Error::Interrupted`] if the run was
     /// interrupted and another host has the result, and otherwise the first error of any rank.
     pub fn train(&mut self, output: Output) -> Result<Completion> {
-        let control = RunControl::start()?;
+        let (control, output) = (RunControl::start()?, Output { exports: self.exports, ..output });
         match self.load_and_train(output, !output.quiet, &control)? {
             Some(outcome) if !outcome.reason.is_empty() => Ok(Completion::Leader(Box::new(outcome))),
             _ if control.was_interrupted() => {

@@ -130,8 +130,9 @@ impl Columns<'_> {
         for position in options.numeric_columns().iter().filter_map(|name| self.find_as_in_training(name)) {
             plan.formats[position].is_declared = true;
         }
+        let ids = self.reader.id_columns.iter().flat_map(|columns| &columns.names);
         let expected: HashSet<String> =
-            training.iter().chain(&options.ignore).map(|name| name.to_lowercase()).collect();
+            training.iter().chain(&options.ignore).chain(ids).map(|name| name.to_lowercase()).collect();
         let skipped = || {
             (0..self.column_names.len())
                 .filter(|position| plan.roles[*position] == Role::Skip && !self.is_unnamed(*position))

@@ -1,0 +1,84 @@
+//! `predict`, `eval` and `recommend` on several threads and within a memory budget, and the files they write.
+
+use crate::common::TestDir;
+
+fn stdout(dir: &TestDir, line: &str) -> String {
+    dir.run_line(line).assert_exit(0).out
+}
+
+/// Each budget is less than three times the model, so the model is streamed.
+#[test]
+fn results_do_not_depend_on_memory_or_threads() {
+    let dir = TestDir::new();
+    let classes = "synth:softmax?n=900&columns=1000&nonzeros=5&classes=300";
+    let ratings = "synth:mf?users=9000&items=40&n=40000";
+    stdout(&dir, &format!("data {ratings} --write ratings.tsv"));
+    stdout(&dir, &format!("train ds-softmax --train {classes} --set solver=dual --epochs 1 --out classes"));
+    for model in ["mf", "implicit"] {
+        stdout(&dir, &format!("train {model} --train ratings.tsv --set rank=64 --epochs 1 --out {model}"));
+    }
+    dir.write(
+        "test.tsv",
+        dir.text("ratings.tsv").lines().step_by(9).map(|line| format!("{line}\n")).collect::<String>()
+            + "x\t1\t3\n1\ty\t3\n",
+    );
+    for (command, memory) in [
+        (format!("predict classes {classes}"), "2MB"),
+        (format!("eval classes {classes} --json"), "2MB"),
+        ("predict mf test.tsv".into(), "5MB"),
+        ("eval mf test.tsv --json".into(), "5MB"),
+        ("predict implicit test.tsv".into(), "5MB"),
+        ("eval implicit test.tsv --json --include-seen".into(), "5MB"),
+        ("recommend mf --all --n 2".into(), "5MB"),
+    ] {
+        let expected = stdout(&dir, &command);
+        assert!(expected.contains("0."), "{command}: {expected}");
+        assert!(stdout(&dir, &format!("{command} --memory {memory} --workers 3")) == expected, "{command}");
+        dir.run_line(&format!("{command} --memory 10kB"))
+            .assert_exit(2)
+            .assert_error(&["too small", "at least"]);
+    }
+    // Ratings span several blocks, and must come back in file order.
+    let lines = stdout(&dir, "predict mf ratings.tsv --id-columns 0,1 --memory 1GB --workers 2");
+    let keys = |text: &str| {
+        text.lines().map(|line| line.rsplit_once('\t').unwrap().0.to_string()).collect::<Vec<_>>()
+    };
+    assert!(keys(&lines) == keys(&dir.text("ratings.tsv")));
+}
+
+#[test]
+fn id_columns_stay_aligned_when_rows_are_dropped() {
+    let dir = TestDir::new();
+    dir.write("train.csv", "x,kind\n1,low\n2,low\n3,low\n7,high\n8,high\n9,high\n");
+    dir.write("new.csv", "key,x\n007,1\nlost,\n,\n\"a,\nb\",9\n\n1e3,2\n");
+    stdout(&dir, "train logistic --train train.csv --label kind --out run");
+    let predict = "predict run new.csv --missing drop --id-columns key";
+    assert_eq!(stdout(&dir, &format!("{predict} --labels")), "007\tlow\n\"a,\nb\"\thigh\n1e3\tlow\n");
+    let json = stdout(&dir, &format!("{predict} --json --memory 10MB"));
+    let last: serde_json::Value = serde_json::from_str(json.lines().last().unwrap()).unwrap();
+    assert_eq!((&last["ids"]["key"], &last["row"]), (&"1e3".into(), &4.into()));
+    // Read the Parquet output back through its ID columns.
+    stdout(&dir, &format!("{predict},x --table --output out.parquet"));
+    assert_eq!(
+        stdout(&dir, "predict run out.parquet --labels --id-columns label,x"),
+        "low\t1\tlow\nhigh\t9\thigh\nlow\t2\tlow\n"
+    );
+    dir.run_line("predict run new.csv --id-columns kye").assert_exit(2).assert_error(&["ID column", "key"]);
+    dir.run_line("predict run new.csv --output new.csv").assert_exit(2).assert_error(&["input file"]);
+}
+
+#[test]
+fn workers_save_their_shards_and_exports_are_optional() {
+    let dir = TestDir::new();
+    let train =
+        "train mf --train synth:mf?users=5000&items=40&n=20000 --lanes 2 --strategy rotation --epochs 1";
+    // The best model is gathered on rank 0.
+    stdout(&dir, &format!("{train} --test synth:mf?users=5000&items=40&n=100 --keep best --out gathered"));
+    stdout(&dir, &format!("{train} --workers 2 --cluster processes --out sharded"));
+    stdout(&dir, &format!("{train} --workers 2 --cluster processes --exports off --out bare"));
+    assert!(dir.model("sharded") == dir.model("gathered") && dir.model("bare") == dir.model("gathered"));
+    let users = dir.text("sharded/users.tsv");
+    assert!(users == dir.text("gathered/users.tsv"));
+    assert_eq!(users.lines().filter(|line| line.starts_with("id\t")).count(), 1);
+    assert!(!dir.path("bare/users.tsv").exists() && dir.path("bare/names.json").exists());
+}

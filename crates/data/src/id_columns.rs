@@ -1,0 +1,270 @@
+//! Input columns that are copied to the predictions, such as keys.
+//!
+//! Text tables are recorded while they are parsed, so standard input works too. Parquet and Arrow files are read a
+//! second time, which preserves the difference between integers and text.
+
+use crate::messages::unknown_name_error;
+use crate::parse::Parsed;
+use crate::{ChunkLocation, Scratch, ScratchFile, columnar, multi_file};
+use arrow_array::cast::AsArray;
+use arrow_array::{Array, RecordBatchReader, downcast_integer_array};
+use arrow_schema::DataType;
+use dunlin_error::{Error, Result};
+use dunlin_text::{Dialect, FieldSplitter};
+use parquet::arrow::ProjectionMask;
+use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The size from which recorded rows are moved to the scratch file.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The length that marks a null value.
+const NULL: u32 = u32::MAX;
+
+/// The columns to record while a table is read ([`Reader::with_id_columns`](crate::Reader::with_id_columns)).
+#[derive(Debug)]
+pub struct IdColumns {
+    pub(crate) names: Vec<String>,
+    /// The values, once a text table has been parsed.
+    spool: Mutex<Option<Spool>>,
+    file: Option<Arc<ScratchFile>>,
+}
+
+/// A queue of rows. Each value is stored as its length and its bytes.
+#[derive(Debug, Default)]
+struct Spool {
+    file: Option<Arc<ScratchFile>>,
+    /// The location and length of the earlier rows, if there is a file.
+    chunks: VecDeque<(ChunkLocation, usize)>,
+    tail: Vec<u8>,
+    rows: usize,
+}
+
+impl Spool {
+    fn push(&mut self, value: Option<&[u8]>) {
+        self.tail.extend(value.map_or(NULL, |value| value.len() as u32).to_le_bytes());
+        self.tail.extend_from_slice(value.unwrap_or_default());
+    }
+
+    fn end_row(&mut self) -> Result<()> {
+        self.rows += 1;
+        if let Some(file) = self.file.as_ref().filter(|_| self.tail.len() >= CHUNK_BYTES) {
+            self.chunks.push_back((file.append(&[&self.tail])?, self.tail.len()));
+            self.tail.clear();
+        }
+        Ok(())
+    }
+
+    fn next_chunk(&mut self) -> Result<Vec<u8>> {
+        let (Some(file), Some((location, length))) = (&self.file, self.chunks.pop_front()) else {
+            return Ok(std::mem::take(&mut self.tail));
+        };
+        let mut chunk = vec![0; length];
+        file.read(location, &mut [&mut chunk])?;
+        Ok(chunk)
+    }
+}
+
+impl IdColumns {
+    /// Selects columns by name or zero-based position. Their values are kept in `scratch` if it is given.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if a name is empty or repeated, and [`Error::Io`] if no scratch file can be created.
+    pub fn new(names: &[String], scratch: Option<&Scratch>) -> Result<IdColumns> {
+        if names.iter().enumerate().any(|(at, name)| name.is_empty() || names[..at].contains(name)) {
+            return Err(Error::Usage(format!(
+                "--id-columns {}: expected distinct column names",
+                names.join(",")
+            )));
+        }
+        let file = scratch.map(|scratch| scratch.file("ids")).transpose()?;
+        Ok(IdColumns { names: names.to_vec(), spool: Mutex::default(), file })
+    }
+
+    fn positions(&self, header: &[&str], width: usize) -> Result<Vec<usize>> {
+        let position = |name: &String| {
+            let found = header.iter().position(|known| known == name);
+            found.or_else(|| name.parse().ok().filter(|position| *position < width)).ok_or_else(|| match header {
+                [] => Error::Usage(format!(
+                    "--id-columns {name}: the table has no header; use a zero-based position below {width}"
+                )),
+                _ => unknown_name_error("ID column", name, header),
+            })
+        };
+        self.names.iter().map(position).collect()
+    }
+
+    /// Starts to record a text table, discarding any earlier attempt to parse it.
+    pub(crate) fn record(&self, dialect: &Dialect) -> Result<IdRecorder<'_>> {
+        let header: Vec<&str> = dialect.names.iter().map(String::as_str).collect();
+        let positions = self.positions(&header, dialect.width.max(header.len()))?;
+        let mut spool = self.spool.lock().unwrap_or_else(PoisonError::into_inner);
+        *spool = Some(Spool { file: self.file.clone(), ..Spool::default() });
+        Ok(IdRecorder { spool, positions, splitter: FieldSplitter::new(dialect.separator) })
+    }
+
+    /// Returns the IDs of the `rows` rows that were read from `source`. `dropped` is [`Notes::left_out`](crate::Notes::left_out).
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if `source` is not a table or lacks a column.
+    pub fn finish(self, source: &str, rows: usize, dropped: &[u64]) -> Result<IdRows> {
+        let recorded = self.spool.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let (spool, is_integer) = match recorded {
+            Some(spool) => (spool, vec![false; self.names.len()]),
+            None => self.read_columnar(source)?,
+        };
+        if spool.rows != rows + dropped.len() {
+            let (ids, rows) = (spool.rows, rows + dropped.len());
+            return Err(Error::Data(format!("{source}: --id-columns found {ids} IDs for {rows} rows")));
+        }
+        let dropped = dropped.iter().copied().collect();
+        Ok(IdRows { names: self.names, is_integer, spool, chunk: Vec::new(), at: 0, row: 0, dropped })
+    }
+
+    fn read_columnar(&self, source: &str) -> Result<(Spool, Vec<bool>)> {
+        let mut spool = Spool { file: self.file.clone(), ..Spool::default() };
+        let mut is_integer = vec![true; self.names.len()];
+        for file in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
+            if !columnar::is_columnar(&file)? {
+                return Err(Error::Usage(format!(
+                    "--id-columns applies to delimited tables, Parquet and Arrow; {file} has no columns to copy"
+                )));
+            }
+            let (batches, names) = self.open_columnar(&file)?;
+            for batch in batches {
+                let batch = batch.map_err(decode_error(&file))?;
+                let mut columns = Vec::new();
+                for (name, is_integer) in names.iter().zip(&mut is_integer) {
+                    let column = batch.column_by_name(name);
+                    let (values, has_integers) =
+                        column.and_then(|column| to_text(column)).ok_or_else(|| {
+                            Error::Usage(format!("{file}: ID column {name:?} must contain integers or text"))
+                        })?;
+                    *is_integer &= has_integers;
+                    columns.push(values);
+                }
+                for row in 0..batch.num_rows() {
+                    columns.iter().for_each(|values| spool.push(values[row].as_deref().map(str::as_bytes)));
+                    spool.end_row()?;
+                }
+            }
+        }
+        Ok((spool, is_integer))
+    }
+
+    /// Returns the batches of a Parquet or Arrow file, and the names of the ID columns in it.
+    fn open_columnar(&self, file: &str) -> Result<(Box<dyn RecordBatchReader>, Vec<String>)> {
+        let open = || File::open(file).map_err(Error::io(format!("cannot read the ID columns of {file}")));
+        let select = |schema: &arrow_schema::Schema| {
+            let header: Vec<&str> = schema.fields().iter().map(|field| field.name().as_str()).collect();
+            let positions = self.positions(&header, header.len())?;
+            let names: Vec<String> = positions.iter().map(|position| header[*position].into()).collect();
+            Ok::<_, Error>((positions, names))
+        };
+        if let Ok(builder) = ParquetRecordBatchReaderBuilder::try_new(open()?) {
+            let (positions, names) = select(builder.schema())?;
+            let mask = ProjectionMask::roots(builder.parquet_schema(), positions);
+            return Ok((Box::new(builder.with_projection(mask).build().map_err(decode_error(file))?), names));
+        }
+        let reader = arrow_ipc::reader::FileReader::try_new(open()?, None).map_err(decode_error(file))?;
+        let (_, names) = select(&reader.schema())?;
+        Ok((Box::new(reader), names))
+    }
+}
+
+fn decode_error<E: std::fmt::Display>(file: &str) -> impl Fn(E) -> Error {
+    move |error| Error::Data(format!("{file}: {error}"))
+}
+
+/// Returns the values of an integer or text column, and whether its type fits in `i64`.
+fn to_text(column: &dyn Array) -> Option<(Vec<Option<String>>, bool)> {
+    let own = |value: Option<&str>| value.map(String::from);
+    if let Some(dictionary) = column.as_any_dictionary_opt() {
+        let (values, is_integer) = to_text(dictionary.values())?;
+        let keys = if values.is_empty() { vec![0; column.len()] } else { dictionary.normalized_keys() };
+        let value = |(row, key): (usize, usize)| values.get(key).filter(|_| column.is_valid(row))?.clone();
+        return Some((keys.into_iter().enumerate().map(value).collect(), is_integer));
+    }
+    let values = downcast_integer_array! {
+        column => column.iter().map(|value| value.map(|value| value.to_string())).collect(),
+        DataType::Utf8 => column.as_string::<i32>().iter().map(own).collect(),
+        DataType::LargeUtf8 => column.as_string::<i64>().iter().map(own).collect(),
+        DataType::Utf8View => column.as_string_view().iter().map(own).collect(),
+        _ => return None,
+    };
+    Some((values, column.data_type().is_integer() && *column.data_type() != DataType::UInt64))
+}
+
+/// A recorder that follows the parser of a text table line by line.
+pub(crate) struct IdRecorder<'a> {
+    spool: MutexGuard<'a, Option<Spool>>,
+    positions: Vec<usize>,
+    splitter: FieldSplitter,
+}
+
+impl IdRecorder<'_> {
+    /// Handles a line after which the parser has `rows` rows, including dropped ones. The parser adds rows
+    /// without values only once another row follows; they get empty IDs.
+    pub(crate) fn add_line(&mut self, line: &[u8], rows: usize) -> Parsed<()> {
+        let (true, Some(spool)) = (self.splitter.add(line)?, &mut *self.spool) else { return Ok(()) };
+        while spool.rows < rows {
+            let is_current = spool.rows + 1 == rows;
+            for position in &self.positions {
+                spool.push(Some(
+                    self.splitter.fields().nth(*position).filter(|_| is_current).unwrap_or_default(),
+                ));
+            }
+            spool.end_row().map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+/// The values of the ID columns for each row that was kept, in order.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct IdRows {
+    /// The names of the columns.
+    pub names: Vec<String>,
+    /// Whether each column holds 64-bit integers. Columns of text tables never do, so `007` stays `007`.
+    pub is_integer: Vec<bool>,
+    spool: Spool,
+    chunk: Vec<u8>,
+    /// The offset of the next value in `chunk`.
+    at: usize,
+    /// The index of the next input row.
+    row: u64,
+    dropped: VecDeque<u64>,
+}
+
+impl IdRows {
+    /// Calls `visit` with the index and value of each column of the next row. A null value is `None`.
+    ///
+    /// # Errors
+    /// Returns an error if the scratch file cannot be read or no row is left.
+    pub fn next_row(&mut self, visit: &mut dyn FnMut(usize, Option<&str>)) -> Result<()> {
+        loop {
+            if self.at == self.chunk.len() {
+                (self.chunk, self.at) = (self.spool.next_chunk()?, 0);
+            }
+            let is_dropped = self.dropped.pop_front_if(|row| *row == self.row).is_some();
+            self.row += 1;
+            for column in 0..self.names.len() {
+                let Some((length, rest)) = self.chunk[self.at..].split_first_chunk() else {
+                    return Err(Error::Data("--id-columns: there are more predictions than IDs".into()));
+                };
+                let length = u32::from_le_bytes(*length);
+                let value = (length != NULL).then(|| &rest[..length as usize]);
+                self.at += size_of::<u32>() + value.map_or(0, <[u8]>::len);
+                if !is_dropped {
+                    visit(column, value.map(String::from_utf8_lossy).as_deref());
+                }
+            }
+            if !is_dropped {
+                return Ok(());
+            }
+        }
+    }
+}

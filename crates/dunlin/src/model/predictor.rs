@@ -1,0 +1,395 @@
+//! Prediction and evaluation on several threads and within a memory budget.
+//!
+//! The data is processed in tasks whose results are combined in input order. If the tables do not fit, each task
+//! reads the rows that it needs ([`TableAccess`]). Results depend on neither the budget nor the number of threads.
+
+use super::{Metrics, Model, SavedModel, tables};
+use crate::algorithm::{TableAccess, Unit};
+use crate::data::{Batches, Block, Contents, Kind, Ratings, Scratch, UNKNOWN};
+use crate::run::memory::scratch_folder;
+use crate::table::io::TablesReader;
+use crate::table::{Axis, Params, Storage, TableSpec};
+use crate::util::humanize::format_bytes;
+use crate::util::parallel::{Emit, map_in_order};
+use crate::{Data, Error, Result, Sums};
+use std::ops::Range;
+use std::path::Path;
+
+/// The maximum size of the data for one pass over the class blocks. Evaluation sums depend on it.
+const MAX_BATCH_BYTES: usize = 16 << 20;
+/// The memory for the class scores of one task, and that for its unwritten output, if the budget allows it.
+const MAX_BUFFER_BYTES: usize = 64 << 20;
+/// The size from which encoded rows are passed on.
+const CHUNK_BYTES: usize = 64 << 10;
+/// The number of users in a block of ratings that is grouped by user.
+const USERS_PER_BLOCK: usize = 1024;
+/// The memory for the scores of a batch of users against all items.
+const MAX_RANKING_BYTES: usize = 16 << 20;
+
+/// The resources that inference may use.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Limits {
+    /// The memory budget in bytes for tables, data and output. The names of users, items and categories are not
+    /// counted.
+    pub memory: Option<u64>,
+    /// The maximum number of threads.
+    pub threads: usize,
+}
+
+impl Limits {
+    /// Creates limits with at least one thread.
+    pub fn new(memory: Option<u64>, threads: usize) -> Limits {
+        Limits { memory, threads: threads.max(1) }
+    }
+}
+
+/// A function that appends the encoding of a row's predicted values to a buffer, given the index of the row.
+pub type RowEncoder<'a> = &'a (dyn Fn(usize, &[f32], &mut Vec<u8>) + Sync);
+
+/// The encoded predictions for consecutive rows.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct EncodedRows {
+    /// The output of the [`RowEncoder`].
+    pub bytes: Vec<u8>,
+    /// The end of each row in `bytes`.
+    pub ends: Vec<usize>,
+    /// The number of predicted values per row.
+    pub width: usize,
+}
+
+/// Consecutive blocks, and the rows among them that one thread processes.
+struct Task {
+    blocks: Range<usize>,
+    rows: Range<usize>,
+    /// The number of rows in all earlier blocks.
+    offset: usize,
+}
+
+/// A saved model whose large tables stay on disk if they do not fit in the budget.
+#[derive(Debug)]
+pub struct Predictor {
+    saved: SavedModel,
+    file: TablesReader,
+    limits: Limits,
+    is_streamed: bool,
+}
+
+fn table_bytes(spec: &TableSpec) -> usize {
+    spec.rows * spec.bytes_per_row()
+}
+
+impl Predictor {
+    /// Opens the model in the run directory `out`. Tables that exceed a third of the budget are streamed if the
+    /// model allows it.
+    ///
+    /// # Errors
+    /// Returns the errors of [`SavedModel::load`], or [`Error::Usage`] if the model needs more memory.
+    pub fn open(out: &Path, models: &[Model], limits: Limits) -> Result<Predictor> {
+        let (saved, file) = SavedModel::open(out, models)?;
+        let bytes: usize =
+            saved.algorithm.plan().tables.iter().filter(|spec| spec.saved).map(table_bytes).sum();
+        let is_divisible = saved.algorithm.table_access() != TableAccess::Whole;
+        let is_streamed = is_divisible && limits.memory.is_some_and(|memory| bytes as u64 > memory / 3);
+        let mut predictor = Predictor { saved, file, limits, is_streamed };
+        if !is_streamed {
+            predictor.schedule(bytes)?;
+        }
+        let is_needed =
+            |spec: &TableSpec| !is_divisible || spec.saved && !(is_streamed && tables::is_divisible(spec));
+        predictor.saved.load_tables(&predictor.file, &is_needed)?;
+        Ok(predictor)
+    }
+
+    /// Returns the model, for its card, names and options. Its tables may have no rows, so use the methods of
+    /// this type for inference.
+    pub fn model(&self) -> &SavedModel {
+        &self.saved
+    }
+
+    /// Returns the directory for data that stays on disk, if there is a budget.
+    pub fn scratch(&self) -> Option<Scratch> {
+        self.limits.memory.map(|_| Scratch::new(&scratch_folder()))
+    }
+
+    /// Returns a reference for the reader with which ratings are grouped into blocks of users.
+    pub fn like_by_user(&self) -> Data {
+        let users = self.saved.card.shape.rows;
+        let block = |(first_row, id): (usize, u32)| Block {
+            id,
+            first_row,
+            end_row: users.min(first_row + USERS_PER_BLOCK),
+            contents: Contents::Ratings(Ratings::default()),
+        };
+        Data {
+            blocks: (0..users).step_by(USERS_PER_BLOCK).zip(0..).map(block).collect(),
+            ..self.saved.like()
+        }
+    }
+
+    /// Returns the number of threads that fit in the budget if each needs `task_bytes`, and the size of each of
+    /// the two buffers that a thread may use in addition.
+    fn schedule(&self, task_bytes: usize) -> Result<(usize, usize)> {
+        let Some(memory) = self.limits.memory else { return Ok((self.limits.threads, MAX_BUFFER_BYTES)) };
+        let saved = self.saved.params.replicas.iter().filter(|replica| replica.spec.saved);
+        let resident: usize = saved.map(|replica| replica.values.bytes().len()).sum();
+        let available = (memory as usize).saturating_sub(resident);
+        if available < task_bytes {
+            return Err(Error::Usage(format!(
+                "--memory {} is too small: this {} model and its input need at least {}",
+                format_bytes(memory as f64),
+                self.saved.card.model,
+                format_bytes((resident + task_bytes) as f64)
+            )));
+        }
+        let threads = (available / (task_bytes + task_bytes / 2).max(1)).clamp(1, self.limits.threads);
+        Ok((threads, ((available / threads - task_bytes) / 4).min(MAX_BUFFER_BYTES)))
+    }
+
+    /// Returns the tables that [`TableAccess`] divides, with their indices.
+    fn divisible_tables(&self) -> impl Iterator<Item = (usize, &TableSpec)> {
+        self.saved.algorithm.plan().tables.iter().enumerate().filter(|(_, spec)| tables::is_divisible(spec))
+    }
+
+    /// Divides `data` into tasks. Returns them and the memory that the largest needs.
+    fn plan(&self, data: &Batches) -> (Vec<Task>, usize) {
+        let access = self.saved.algorithm.table_access();
+        let max_bytes = if matches!(access, TableAccess::ClassBlocks(_)) { MAX_BATCH_BYTES } else { 0 };
+        let (mut tasks, mut offset, mut bytes, mut largest) = (Vec::<Task>::new(), 0, 0, 0);
+        for block in 0..data.len() {
+            let rows = data.rows(block);
+            bytes += data.bytes(block);
+            match tasks.last_mut().filter(|_| bytes < max_bytes) {
+                Some(task) => (task.blocks.end, task.rows.end) = (block + 1, task.rows.end + rows),
+                None => {
+                    tasks.push(Task { blocks: block..block + 1, rows: 0..rows, offset });
+                    bytes = data.bytes(block);
+                }
+            }
+            (offset, largest) = (offset + rows, largest.max(bytes));
+        }
+        let most_rows = tasks.iter().map(|task| task.rows.len()).max().unwrap_or(0);
+        let rows = match access {
+            // The model transposes each block.
+            TableAccess::ClassBlocks(classes) => classes * (1 + usize::from(self.is_streamed)),
+            TableAccess::RatedRows if self.is_streamed => most_rows,
+            _ => 0,
+        };
+        let model = self.divisible_tables().map(|(_, spec)| rows.min(2 * spec.rows) * spec.bytes_per_row());
+        (tasks, 2 * largest + model.sum::<usize>())
+    }
+
+    /// Calls `visit` with tables that together have all classes, their index and their number.
+    fn for_each_class_block(&self, size: usize, visit: &mut dyn FnMut(&Params, usize, usize)) -> Result<()> {
+        if !self.is_streamed {
+            visit(&self.saved.params, 0, 1);
+            return Ok(());
+        }
+        let classes = self.saved.card.shape.classes.len();
+        for (index, first) in (0..classes).step_by(size).enumerate() {
+            let mut params = tables::without_divisible(&self.saved.params);
+            for (table, spec) in self.divisible_tables() {
+                let values = self.file.read_rows(spec, &mut (first..classes.min(first + size)))?;
+                params.replicas[table] = tables::partial(spec, first, values);
+            }
+            visit(&params, index, classes.div_ceil(size));
+        }
+        Ok(())
+    }
+
+    /// Calls `work` with `block` and the tables that it needs. If those are streamed, they have only the rows of
+    /// the block's users and items, which are renumbered to match.
+    fn with_rated_rows(
+        &self,
+        block: &Block,
+        work: &mut dyn FnMut(&Block, &Params) -> Result<()>,
+    ) -> Result<()> {
+        let (true, Contents::Ratings(ratings)) = (self.is_streamed, &block.contents) else {
+            return work(block, &self.saved.params);
+        };
+        let [(users, user_rows), (items, item_rows)] =
+            [&ratings.users, &ratings.items].map(|ids| renumber(ids));
+        let mut params = tables::without_divisible(&self.saved.params);
+        for (table, spec) in self.divisible_tables() {
+            let rows = if spec.axis == Axis::Example { &user_rows } else { &item_rows };
+            params.replicas[table] =
+                tables::partial(spec, 0, self.file.read_rows(spec, &mut rows.iter().copied())?);
+        }
+        let contents = Contents::Ratings(Ratings { users, items, ratings: ratings.ratings.clone() });
+        work(&Block { contents, ..*block }, &params)
+    }
+
+    /// Predicts all rows of `data`, encodes them on the worker threads and passes them to `write` in order. The
+    /// values exclude [`SavedModel::target_origin`].
+    ///
+    /// # Errors
+    /// Returns the errors of `write` and of the model, or [`Error::Usage`] if the budget is too small.
+    pub fn predict(&self, data: &Batches, encode: RowEncoder, write: Emit<EncodedRows>) -> Result<()> {
+        let (algorithm, classes) = (&*self.saved.algorithm, self.saved.card.shape.classes.len().max(1));
+        let (mut tasks, task_bytes) = self.plan(data);
+        let (threads, buffer_bytes) = self.schedule(task_bytes)?;
+        if let TableAccess::ClassBlocks(_) = algorithm.table_access() {
+            let max_rows = (buffer_bytes / (classes * size_of::<f32>())).max(1);
+            let divide = |task: Task| {
+                let rows = task.rows.len();
+                let step = rows.div_ceil(rows.div_ceil(max_rows).next_multiple_of(threads).max(1)).max(1);
+                (0..rows).step_by(step).map(move |first| Task {
+                    blocks: task.blocks.clone(),
+                    rows: first..rows.min(first + step),
+                    offset: task.offset,
+                })
+            };
+            tasks = tasks.into_iter().flat_map(divide).collect();
+        }
+        let produce = |task: usize, emit: Emit<EncodedRows>| {
+            let Task { blocks, rows, offset } = &tasks[task];
+            let block = data.concat(blocks.clone())?;
+            let (mut chunk, mut row, mut outcome) = (EncodedRows::default(), offset + rows.start, Ok(()));
+            let mut out = |_: usize, values: &[f32]| {
+                if outcome.is_err() {
+                    return;
+                }
+                encode(row, values, &mut chunk.bytes);
+                chunk.ends.push(chunk.bytes.len());
+                (chunk.width, row) = (values.len(), row + 1);
+                if chunk.bytes.len() >= CHUNK_BYTES {
+                    outcome = emit(std::mem::take(&mut chunk));
+                }
+            };
+            if let TableAccess::ClassBlocks(size) = algorithm.table_access() {
+                let mut scores = vec![0.0; rows.len() * classes];
+                self.for_each_class_block(size, &mut |params, _, _| {
+                    algorithm.class_scores(&block, rows.clone(), params, &mut scores);
+                })?;
+                for (row, scores) in scores.chunks_exact_mut(classes).enumerate() {
+                    algorithm.finish_scores(scores);
+                    out(row, scores);
+                }
+            } else {
+                self.with_rated_rows(&block, &mut |block, params| {
+                    algorithm.predict(block, params, &mut out)
+                })?;
+            }
+            outcome?;
+            if chunk.ends.is_empty() { Ok(()) } else { emit(chunk) }
+        };
+        // A vector's capacity can be twice its length.
+        map_in_order(tasks.len(), (threads, 1 + buffer_bytes / (4 * CHUNK_BYTES)), &produce, write)
+    }
+
+    /// Returns the test metrics on `data`. A model that ranks items needs the `seen` ratings to exclude, and both
+    /// must have been read with [`Predictor::like_by_user`], unless `seen` is a single block.
+    ///
+    /// # Errors
+    /// Returns an error if a file cannot be read, or [`Error::Usage`] if the budget is too small.
+    pub fn evaluate(&mut self, data: &Batches, seen: Option<&Batches>) -> Result<Metrics> {
+        let (tasks, task_bytes) = self.plan(data);
+        let threads = match seen {
+            Some(seen) => self.load_items().and_then(|()| self.ranking_threads(seen))?,
+            None => self.schedule(task_bytes)?.0,
+        };
+        let (this, algorithm) = (&*self, &*self.saved.algorithm);
+        let produce = |task: usize, emit: Emit<Sums>| {
+            let (block, mut sums) = (data.concat(tasks[task].blocks.clone())?, Sums::default());
+            match (algorithm.table_access(), seen) {
+                (_, Some(seen)) => this.measure_ranking(&block, seen, &mut sums)?,
+                (TableAccess::ClassBlocks(size), None) => {
+                    this.for_each_class_block(size, &mut |params, visit, visits| {
+                        let unit = Unit { row_block: visit, visit, visits, ..Unit::alone(&block) };
+                        algorithm.measure(&unit, params, None, &mut sums);
+                    })?
+                }
+                _ => this.with_rated_rows(&block, &mut |block, params| {
+                    algorithm.measure(&Unit::alone(block), params, None, &mut sums);
+                    Ok(())
+                })?,
+            }
+            emit(sums)
+        };
+        let mut total = Sums::default();
+        map_in_order(tasks.len(), (threads, 16), &produce, &mut |sums| {
+            total.merge(&sums);
+            Ok(())
+        })?;
+        Ok(self.saved.test_metrics(&total))
+    }
+
+    /// Evaluates a block of users against all items.
+    fn measure_ranking(&self, block: &Block, seen: &Batches, sums: &mut Sums) -> Result<()> {
+        let (seen, mut partial) = (seen.load(seen.block_of_user(block.first_row))?, None);
+        if self.is_streamed {
+            let params = partial.insert(Params { replicas: self.saved.params.replicas.clone(), lanes: 1 });
+            for (table, spec) in self.divisible_tables().filter(|(_, spec)| spec.axis == Axis::Example) {
+                let values = self.file.read_rows(spec, &mut (block.first_row..block.end_row))?;
+                params.replicas[table] = tables::partial(spec, block.first_row, values);
+            }
+        }
+        let unit = Unit { beside: Some(&seen), ..Unit::alone(block) };
+        self.saved.algorithm.measure(&unit, partial.as_ref().unwrap_or(&self.saved.params), None, sums);
+        Ok(())
+    }
+
+    fn item_bytes(&self) -> usize {
+        self.divisible_tables()
+            .filter(|(_, spec)| spec.axis == Axis::Feature)
+            .map(|(_, spec)| table_bytes(spec))
+            .sum()
+    }
+
+    /// Loads the item tables of a recommender if they are on disk, since ranking needs all items.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be read, or [`Error::Usage`] if the items do not fit in the budget.
+    pub fn load_items(&mut self) -> Result<()> {
+        if self.is_streamed && self.saved.card.shape.kind == Kind::Ratings {
+            self.schedule(self.item_bytes() + self.ranking_bytes())?;
+            self.saved.load_tables(&self.file, &|spec| spec.saved && spec.axis == Axis::Feature)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the memory for ranking items on one thread, which copies and packs them.
+    fn ranking_bytes(&self) -> usize {
+        let shape = &self.saved.card.shape;
+        let scores = shape.rows.min(USERS_PER_BLOCK) * shape.columns * size_of::<f32>();
+        3 * self.item_bytes() + scores.min(MAX_RANKING_BYTES)
+    }
+
+    /// Returns the number of threads that can rank items within the budget while each holds a block of `seen`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the budget is too small for one.
+    pub fn ranking_threads(&self, seen: &Batches) -> Result<usize> {
+        let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
+        Ok(self.schedule(self.ranking_bytes() + 2 * largest)?.0)
+    }
+
+    /// Returns the values of `rows` of an `f32` table in row-major order, wherever the table is.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be read.
+    pub fn rows(&self, table: usize, rows: &[u32]) -> Result<Vec<f32>> {
+        let spec = &self.saved.params.replicas[table].spec;
+        let values: Storage = self.file.read_rows(spec, &mut rows.iter().map(|row| *row as usize))?;
+        let params = Params { replicas: vec![tables::partial(spec, 0, values)], lanes: 1 };
+        let (table, mut values) = (params.table::<f32>(0), Vec::with_capacity(rows.len() * spec.width));
+        table.range().for_each(|row| values.extend_from_slice(table.row(row)));
+        Ok(values)
+    }
+}
+
+/// Returns the rank of each ID among the distinct known IDs, and those IDs in ascending order.
+fn renumber(ids: &[u32]) -> (Vec<u32>, Vec<usize>) {
+    let mut keys: Vec<u64> =
+        ids.iter().zip(0..).map(|(id, at): (&u32, u64)| u64::from(*id) << 32 | at).collect();
+    keys.sort_unstable();
+    let (mut ranks, mut distinct) = (vec![UNKNOWN; ids.len()], Vec::new());
+    for key in keys.into_iter().take_while(|key| (key >> 32) as u32 != UNKNOWN) {
+        if distinct.last() != Some(&((key >> 32) as usize)) {
+            distinct.push((key >> 32) as usize);
+        }
+        ranks[key as u32 as usize] = distinct.len() as u32 - 1;
+    }
+    (ranks, distinct)
+}

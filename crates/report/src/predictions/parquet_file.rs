@@ -1,0 +1,169 @@
+//! Predictions as a Parquet file with typed columns.
+
+use super::{PredictionFormat, PredictionFormatter, PredictionInput, best_class};
+use arrow_array::builder::StringBuilder;
+use arrow_array::{ArrayRef, Float32Array, Float64Array, Int64Array, RecordBatch, StringArray};
+use dunlin::algorithm::metadata::Predicted;
+use dunlin::data::IdRows;
+use dunlin::{Error, Result};
+use parquet::arrow::ArrowWriter;
+use parquet::basic::Compression;
+use parquet::file::properties::WriterProperties;
+use std::fs::File;
+use std::sync::Arc;
+
+/// The size of the encoded rows that are converted to columns together.
+const BATCH_BYTES: usize = 1 << 20;
+/// The memory that the writer may hold before it ends a row group.
+const ROW_GROUP_BYTES: usize = 16 << 20;
+
+/// Writes the ID columns, `label` for a classifier, and the values that `format` selects. `context` starts error
+/// messages.
+pub(super) fn write(
+    formatter: &PredictionFormatter,
+    input: PredictionInput,
+    format: PredictionFormat,
+    file: &mut File,
+    context: &str,
+) -> Result<()> {
+    let PredictionInput { data, ids, .. } = input;
+    let has_label = formatter.predicted.is_of_classes();
+    // A row is a sequence of 4-byte words: the class, if there is one, and then the values.
+    let encode = |_: usize, values: &[f32], row: &mut Vec<u8>| {
+        let (class, score) = best_class(values);
+        if has_label {
+            row.extend_from_slice(&(class as u32).to_le_bytes());
+        }
+        match format {
+            PredictionFormat::Labels => {}
+            PredictionFormat::Table if has_label => row.extend_from_slice(&score.to_le_bytes()),
+            _ => values.iter().for_each(|value| row.extend_from_slice(&value.to_le_bytes())),
+        }
+    };
+    let mut output = Output {
+        formatter,
+        format,
+        ids,
+        file: Some(file),
+        writer: None,
+        context,
+        pending: Vec::new(),
+        width: 0,
+    };
+    formatter.predictor.predict(&data, &encode, &mut |rows| {
+        output.pending.extend_from_slice(&rows.bytes);
+        output.width = rows.width;
+        if output.pending.len() >= BATCH_BYTES { output.write_batch() } else { Ok(()) }
+    })?;
+    output.write_batch()?;
+    output.writer.map_or(Ok(()), |writer| writer.close().map(drop).map_err(failed(context)))
+}
+
+fn failed<E: std::error::Error + Send + Sync + 'static>(context: &str) -> impl Fn(E) -> Error {
+    move |error| Error::Io { what: context.into(), source: std::io::Error::other(error) }
+}
+
+struct Output<'a> {
+    formatter: &'a PredictionFormatter<'a>,
+    format: PredictionFormat,
+    ids: Option<IdRows>,
+    /// The file, until the first batch determines the schema of `writer`.
+    file: Option<&'a mut File>,
+    writer: Option<ArrowWriter<&'a mut File>>,
+    context: &'a str,
+    /// The encoded rows that have not been written.
+    pending: Vec<u8>,
+    /// The number of predicted values per row.
+    width: usize,
+}
+
+impl Output<'_> {
+    /// Returns the names of the columns that follow the IDs.
+    fn names(&self) -> Vec<String> {
+        let (formatter, width) = (self.formatter, self.width);
+        let kind = match formatter.predicted {
+            Predicted::Classes => "probability",
+            Predicted::Margins => "margin",
+            _ => return formatter.header(width),
+        };
+        let name = |index: usize| match width == formatter.labels.len() {
+            true => format!("{kind}_{}", formatter.labels[index]),
+            false => formatter.name(index, width),
+        };
+        match self.format {
+            PredictionFormat::Labels => vec!["label".into()],
+            PredictionFormat::Table => formatter.header(width),
+            _ => std::iter::once("label".into()).chain((0..width).map(name)).collect(),
+        }
+    }
+
+    /// Returns the name, the values and the nullability of each ID column for the next `rows` rows.
+    fn id_columns(&mut self, rows: usize) -> Result<Vec<(String, ArrayRef, bool)>> {
+        let Some(ids) = &mut self.ids else { return Ok(Vec::new()) };
+        let mut builders: Vec<StringBuilder> = ids.names.iter().map(|_| StringBuilder::new()).collect();
+        for _ in 0..rows {
+            ids.next_row(&mut |column, value| builders[column].append_option(value))?;
+        }
+        let column = |(index, mut builder): (usize, StringBuilder)| {
+            let text = builder.finish();
+            let values: ArrayRef = match ids.is_integer[index] {
+                true => Arc::new(text.iter().map(|value| value?.parse::<i64>().ok()).collect::<Int64Array>()),
+                false => Arc::new(text),
+            };
+            (ids.names[index].clone(), values, true)
+        };
+        Ok(builders.into_iter().enumerate().map(column).collect())
+    }
+
+    fn write_batch(&mut self) -> Result<()> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let (names, formatter, saved) = (self.names(), self.formatter, self.formatter.predictor.model());
+        let stride = names.len();
+        let mut columns = self.id_columns(self.pending.len() / (4 * stride))?;
+        if let Some((name, ..)) = columns.iter().find(|(name, ..)| names.contains(name)) {
+            return Err(Error::Usage(format!(
+                "--id-columns {name}: the predictions have a column of that name; omit it, or write text instead of Parquet"
+            )));
+        }
+        for (index, name) in names.into_iter().enumerate() {
+            let words = self.pending.as_chunks::<4>().0[index..].iter().step_by(stride);
+            let classes = words.clone().map(|word| u32::from_le_bytes(*word) as usize);
+            let values = words.map(|word| f32::from_le_bytes(*word));
+            let is_label = index == 0 && formatter.predicted.is_of_classes();
+            let array: ArrayRef = if is_label && saved.names.classes.is_empty() {
+                Arc::new(Int64Array::from_iter_values(classes.map(|class| saved.card.shape.classes[class])))
+            } else if is_label {
+                Arc::new(StringArray::from_iter_values(classes.map(|class| &formatter.labels[class])))
+            } else if name == "cluster" {
+                Arc::new(Int64Array::from_iter_values(values.map(|value| value as i64)))
+            } else if formatter.origin != 0.0 {
+                Arc::new(Float64Array::from_iter_values(
+                    values.map(|value| formatter.origin + f64::from(value)),
+                ))
+            } else {
+                Arc::new(Float32Array::from_iter_values(values))
+            };
+            columns.push((name, array, false));
+        }
+        self.pending.clear();
+        let batch = RecordBatch::try_from_iter_with_nullable(columns).map_err(failed(self.context))?;
+        if let Some(file) = self.file.take() {
+            // Dictionaries would cost memory for every column, and predicted values rarely repeat.
+            let properties = WriterProperties::builder()
+                .set_compression(Compression::SNAPPY)
+                .set_dictionary_enabled(false);
+            self.writer = Some(
+                ArrowWriter::try_new(file, batch.schema(), Some(properties.build()))
+                    .map_err(failed(self.context))?,
+            );
+        }
+        let Some(writer) = &mut self.writer else { return Ok(()) };
+        writer.write(&batch).map_err(failed(self.context))?;
+        if writer.in_progress_size() >= ROW_GROUP_BYTES {
+            writer.flush().map_err(failed(self.context))?;
+        }
+        Ok(())
+    }
+}
