@@ -1,1 +1,262 @@
-//! Tests of Parquet and Arrow input.
+//! Tests of Parquet and Arrow input. `distributed::tests` compares it with CSV, and the Python tests read the files
+//! of other writers.
+
+use crate::testing::{TestDir, assert_rejected, one_block};
+use crate::{Contents, Data, Kind, Layout, Missing, Notes, ReadOptions, Reader, read_with_notes};
+use arrow_array::types::{Float64Type, Int32Type};
+use arrow_array::*;
+use arrow_schema::Field;
+use dunlin_error::{Error, Result};
+use parquet::arrow::ArrowWriter;
+use parquet::basic::Compression;
+use parquet::file::properties::WriterProperties;
+use std::sync::Arc;
+
+/// The number of file formats and codecs that [`encode`] supports.
+pub(crate) const ENCODINGS: usize = 8;
+
+/// Returns the bytes of a file whose row groups or batches have `group_rows` rows.
+pub(crate) fn encode(columns: Vec<(&str, ArrayRef)>, encoding: usize, group_rows: usize) -> Vec<u8> {
+    let nullable = columns.into_iter().map(|(name, array)| (name, array, true));
+    let batch = RecordBatch::try_from_iter_with_nullable(nullable).unwrap();
+    let (rows, schema) = (batch.num_rows(), batch.schema());
+    let groups = (0..rows).step_by(group_rows).map(|start| batch.slice(start, group_rows.min(rows - start)));
+    let compression = match encoding {
+        0 => {
+            let mut writer = arrow_ipc::writer::FileWriter::try_new(Vec::new(), &schema).unwrap();
+            groups.for_each(|group| writer.write(&group).unwrap());
+            return writer.into_inner().unwrap();
+        }
+        1 => {
+            let mut writer = arrow_ipc::writer::StreamWriter::try_new(Vec::new(), &schema).unwrap();
+            groups.for_each(|group| writer.write(&group).unwrap());
+            return writer.into_inner().unwrap();
+        }
+        2 => Compression::UNCOMPRESSED,
+        3 => Compression::SNAPPY,
+        4 => Compression::ZSTD(Default::default()),
+        5 => Compression::GZIP(Default::default()),
+        6 => Compression::LZ4_RAW,
+        _ => Compression::BROTLI(Default::default()),
+    };
+    // Columns with many values overflow their dictionaries.
+    let properties =
+        WriterProperties::builder().set_compression(compression).set_dictionary_page_size_limit(2000);
+    let mut writer = ArrowWriter::try_new(Vec::new(), schema, Some(properties.build())).unwrap();
+    groups.for_each(|group| writer.write(&group).and_then(|()| writer.flush()).unwrap());
+    writer.into_inner().unwrap()
+}
+
+fn integers(values: &[i64]) -> ArrayRef {
+    Arc::new(Int64Array::from(values.to_vec()))
+}
+
+fn texts(values: &[&str]) -> ArrayRef {
+    Arc::new(StringArray::from(values.to_vec()))
+}
+
+fn lists(rows: &[&[f64]]) -> ArrayRef {
+    let rows = rows.iter().map(|row| Some(row.iter().copied().map(Some)));
+    Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(rows))
+}
+
+/// Returns Spark vectors. A row without indices is dense.
+pub(crate) fn vectors(size: i32, rows: &[(Option<Vec<i32>>, Vec<f64>)]) -> ArrayRef {
+    let indices =
+        rows.iter().map(|(indices, _)| indices.clone().map(|indices| indices.into_iter().map(Some)));
+    let fields: [(&str, ArrayRef); 4] = [
+        ("type", Arc::new(Int8Array::from_iter_values(rows.iter().map(|row| i8::from(row.0.is_none()))))),
+        ("size", Arc::new(Int32Array::from_iter(rows.iter().map(|row| row.0.as_ref().map(|_| size))))),
+        ("indices", Arc::new(ListArray::from_iter_primitive::<Int32Type, _, _>(indices))),
+        ("values", lists(&rows.iter().map(|row| &row.1[..]).collect::<Vec<_>>())),
+    ];
+    let fields =
+        fields.map(|(name, array)| (Arc::new(Field::new(name, array.data_type().clone(), true)), array));
+    Arc::new(StructArray::from(fields.to_vec()))
+}
+
+fn dense() -> ReadOptions {
+    ReadOptions { layout: Layout::Dense, ..one_block() }
+}
+
+fn values(data: &Data) -> &[f32] {
+    let Contents::Dense(rows) = &data.blocks[0].contents else { panic!("the rows are not dense") };
+    &rows.values
+}
+
+fn read(columns: Vec<(&str, ArrayRef)>, options: &ReadOptions) -> Result<(Data, Notes)> {
+    let directory = TestDir::new();
+    directory.write("part", &encode(columns, 3, 2));
+    read_with_notes(&directory.path("part"), options, None)
+}
+
+#[test]
+fn numbers_of_all_types_are_features() {
+    let decimals = Decimal64Array::from(vec![-5, 1250]).with_precision_and_scale(9, 2).unwrap();
+    let columns: Vec<(&str, ArrayRef)> = vec![
+        ("a", Arc::new(UInt64Array::from(vec![1, 1 << 63]))),
+        ("b", Arc::new(BooleanArray::from(vec![true, false]))),
+        ("c", Arc::new(decimals)),
+        ("d", Arc::new(DurationMillisecondArray::from(vec![1500, 0]))),
+        ("e", Arc::new(Float32Array::from(vec![f32::NAN, 7.0]))),
+        ("y", texts(&["p", "q"])),
+        ("f", lists(&[&[1.0, 2.0], &[3.0, 4.0]])),
+    ];
+    let (data, _) = read(columns, &ReadOptions { missing: Missing::Mean, ..dense() }).unwrap();
+    assert_eq!(data.names.columns, ["a", "b", "c", "d", "e", "f[0]", "f[1]"]);
+    assert_eq!(
+        values(&data),
+        [1.0, 1.0, -0.05, 1.5, 7.0, 1.0, 2.0, 9.223372e18, 0.0, 12.5, 0.0, 7.0, 3.0, 4.0]
+    );
+}
+
+#[test]
+fn text_is_a_number_only_on_request() {
+    let columns = || vec![("zip", texts(&["007", "7", "NA"])), ("label", integers(&[0, 1, 0]))];
+    assert_rejected(read(columns(), &dense()), &["part: row 1: value \"007\"", "--categorical zip"]);
+    let mut options = ReadOptions { categorical: vec!["auto".into()], missing: Missing::Mean, ..dense() };
+    assert_eq!(read(columns(), &options).unwrap().0.names.columns, ["zip=007", "zip=7"]);
+    options.set("numeric", &["zip".into()]).unwrap();
+    assert_eq!(values(&read(columns(), &options).unwrap().0), [7.0; 3]);
+}
+
+#[test]
+fn dates_are_treated_as_in_csv() {
+    let times: ArrayRef = Arc::new(TimestampMillisecondArray::from(vec![86_400_000, -500]));
+    let columns = || vec![("x", integers(&[1, 2])), ("day", times.clone()), ("label", integers(&[0, 1]))];
+    assert_rejected(read(columns(), &dense()), &["--ignore day"]);
+    let names = |categorical: &str| {
+        read(columns(), &ReadOptions { categorical: vec![categorical.into()], ..dense() })
+            .unwrap()
+            .0
+            .names
+            .columns
+    };
+    assert_eq!(names("auto"), ["x"]);
+    assert_eq!(names("day"), ["x", "day=1970-01-02", "day=1969-12-31 23:59:59.500000"]);
+}
+
+#[test]
+fn vectors_are_features_or_word_counts() {
+    let rows = [(Some(vec![2]), vec![5.0]), (None, vec![1.0, 0.0, 2.0]), (Some(vec![]), vec![])];
+    let columns =
+        || vec![("label", integers(&[0, 1, 0])), ("v", vectors(3, &rows)), ("x", integers(&[7, 8, 9]))];
+    let directory =
+        TestDir::with_files(&[("new.csv", "x,v[0],v[1],v[2],label\n7,0,0,5,0\n8,1,0,2,1\n9,0,0,0,0\n")]);
+    directory.write("part", &encode(columns(), 3, 2));
+    let options = dense();
+    for names in [["part", "new.csv"], ["new.csv", "part"]] {
+        let [first, second] = names.map(|name| directory.path(name));
+        let train = Reader::new(&options).read(&first).unwrap();
+        let test = Reader::new(&options).for_evaluation(&train.data, &train.schema).read(&second);
+        match names[0] {
+            "part" => {
+                assert_eq!(values(&train.data), [0.0, 0.0, 5.0, 7.0, 1.0, 0.0, 2.0, 8.0, 0.0, 0.0, 0.0, 9.0])
+            }
+            _ => {
+                assert_eq!(values(&train.data), [7.0, 0.0, 0.0, 5.0, 8.0, 1.0, 0.0, 2.0, 9.0, 0.0, 0.0, 0.0])
+            }
+        }
+        assert_eq!(test.unwrap().data.blocks, train.data.blocks);
+    }
+    let (data, _) = read(columns(), &ReadOptions { kind: Some(Kind::Documents), ..one_block() }).unwrap();
+    let Contents::Documents(documents) = &data.blocks[0].contents else { panic!("not documents") };
+    assert_eq!(
+        [&documents.offsets, &documents.words, &documents.counts],
+        [&vec![0, 1, 3, 3], &vec![2, 0, 2], &vec![5, 1, 2]]
+    );
+}
+
+#[test]
+fn invalid_lists_and_vectors_are_rejected_with_their_row() {
+    let sparse =
+        |last: Vec<i32>| vectors(3, &[vec![0, 1], vec![1, 2], last].map(|row| (Some(row), vec![1.0, 1.0])));
+    for (column, problem) in [
+        (lists(&[&[1.0], &[2.0], &[3.0, 4.0]]), "column \"v\" has 2 values, but 1"),
+        (lists(&[&[1.0], &[2.0], &[f64::INFINITY]]), "value inf"),
+        (sparse(vec![1, 3]), "the indices of a sparse vector"),
+        (sparse(vec![1, 1]), "the indices of a sparse vector"),
+        (sparse(vec![1]), "a sparse vector has 1 indices but 2 values"),
+    ] {
+        let columns = vec![("v", column), ("label", integers(&[0, 1, 0]))];
+        assert_rejected(read(columns, &dense()), &[&format!("part: row 3: {problem}")]);
+    }
+}
+
+#[test]
+fn parts_are_matched_by_name_and_directories_become_columns() {
+    let directory = TestDir::new();
+    let write = |folder: &str, columns| {
+        std::fs::create_dir_all(directory.path(folder)).unwrap();
+        directory.write(&format!("{folder}/part"), &encode(columns, 3, 9));
+    };
+    write("n=1/city=0", vec![("other", texts(&[]))]);
+    write("n=1/city=a%2Fb", vec![("x", integers(&[5])), ("y", integers(&[0]))]);
+    let half: ArrayRef = Arc::new(Float32Array::from(vec![0.5]));
+    write("n=2/city=__HIVE_DEFAULT_PARTITION__", vec![("y", integers(&[1])), ("x", half)]);
+    let options = ReadOptions { categorical: vec!["city".into()], missing: Missing::Mean, ..dense() };
+    let read = |pattern: &str| read_with_notes(&directory.path(pattern), &options, None);
+    for pattern in ["", "*", "*/*/part"] {
+        let (data, _) = read(pattern).unwrap();
+        assert_eq!(data.names.columns, ["x", "n", "city=a/b"]);
+        assert_eq!(values(&data), [5.0, 1.0, 1.0, 0.5, 2.0, 0.0]);
+    }
+    let (one, word) = (|| integers(&[1]), texts(&["1"]));
+    for (columns, problem) in [
+        (vec![("y", one())], "no column \"x\""),
+        (vec![("x", word), ("y", one())], "column \"x\" has type"),
+        (vec![("x", one()), ("y", one()), ("z", one())], "it has a column \"z\""),
+    ] {
+        write("n=3/city=c", columns);
+        assert_rejected(read(""), &[&format!("n=3/city=c/part: {problem}")]);
+    }
+}
+
+#[test]
+fn ignored_columns_are_not_decoded() {
+    let columns =
+        vec![("note", texts(&["marker"; 2])), ("x", integers(&[1, 2])), ("label", integers(&[0, 1]))];
+    let (mut bytes, directory) = (encode(columns, 2, 2), TestDir::new());
+    bytes[4..24].fill(0xff);
+    directory.write("part", &[&b"PAR1\x15"[..], &bytes[5..]].concat());
+    assert_rejected(
+        read_with_notes(&directory.path("part"), &dense(), None),
+        &["part: row 1: the file is damaged"],
+    );
+    let options = ReadOptions { ignore: vec!["note".into()], ..dense() };
+    assert_eq!(values(&read_with_notes(&directory.path("part"), &options, None).unwrap().0), [1.0, 2.0]);
+}
+
+#[test]
+fn damaged_files_are_read_or_rejected_by_name() {
+    let (directory, mut rng) = (TestDir::new(), dunlin_rng::stream(1, "damage", &[]));
+    let options = ReadOptions { categorical: vec!["c".into()], ..dense() };
+    for encoding in 0..4 {
+        let columns = vec![
+            ("c", texts(&["a", "b", "a"])),
+            ("v", lists(&[&[1.0], &[2.0], &[3.0]])),
+            ("label", integers(&[0, 1, 0])),
+        ];
+        let intact = encode(columns, encoding, 2);
+        for round in 0..150 {
+            let (mut bytes, position) = (intact.clone(), 16 + rng.below(intact.len() - 16));
+            match round % 10 {
+                0 => bytes.truncate(position),
+                _ => bytes[position] = [0, 0x7f, 0xff, rng.next() as u8][rng.below(4)],
+            }
+            directory.write("part", &bytes);
+            if let Err(error) = read_with_notes(&directory.path("part"), &options, None) {
+                assert!(
+                    matches!(error, Error::Data(_) | Error::Usage(_)) && error.to_string().contains("part"),
+                    "{error}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn csv_may_start_with_the_parquet_signature() {
+    let directory = TestDir::with_files(&[("a.csv", "PAR1,label\n3,0\n4,1\n")]);
+    assert_eq!(values(&read_with_notes(&directory.path("a.csv"), &dense(), None).unwrap().0), [3.0, 4.0]);
+}

@@ -1,14 +1,20 @@
 //! Property tests: any number of ranks loads exactly what the serial reader does.
 
 use super::*;
+use crate::columnar::tests::{ENCODINGS, encode, vectors};
 use crate::testing::TestDir;
 use crate::{
     Block, ClassWeights, Data, HoldOut, Kind, Missing, ReadOptions, Reader, Scratch, hold_out, shuffle_rows,
 };
+use arrow_array::{
+    ArrayRef, DictionaryArray, Float32Array, Float64Array, Int64Array, StringArray, StringViewArray, types,
+};
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
+use dunlin_text::{Decimals, Dialect, Separator};
 use std::fmt::Write;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
@@ -275,6 +281,100 @@ fn ratings_match_the_serial_reader() {
         let case = ratings(seed);
         case.serial().unwrap();
         case.assert_matches_serial(seed);
+    }
+}
+
+/// Returns a copy of a case whose CSV files are converted to Parquet or Arrow.
+fn to_columnar(case: &Case, seed: u64) -> Case {
+    let mut rng = stream(seed, "columnar", &[]);
+    let mut tables = Vec::new();
+    for path in crate::multi_file::find(&case.directory.path("")).unwrap().unwrap() {
+        let separator = Separator::Byte(b',');
+        let dialect =
+            Dialect { separator, decimals: Decimals::Plain, width: 0, names: Vec::new(), first_line: 1 };
+        let text = std::fs::read_to_string(&path).unwrap();
+        let rows: Vec<Vec<String>> =
+            dunlin_text::rows(&text, &dialect).map(|row| row.unwrap().fields).collect();
+        tables.push((path.rsplit('/').next().unwrap().replace(".csv", ".data"), rows));
+    }
+    let directory = TestDir::new();
+    let fields = |column: usize| tables.iter().flat_map(|(_, rows)| &rows[1..]).map(move |row| &row[column]);
+    let is_text: Vec<bool> = (0..tables[0].1[0].len())
+        .map(|column| fields(column).any(|field| !field.is_empty() && field.parse::<f64>().is_err()))
+        .collect();
+    for (part, (name, rows)) in tables.iter().enumerate() {
+        let mut array = |column: usize| -> ArrayRef {
+            let values =
+                || rows[1..].iter().map(|row| Some(row[column].as_str()).filter(|field| !field.is_empty()));
+            let is_integer = values().flatten().all(|field| field.parse::<i64>().is_ok());
+            match (is_text[column], rng.below(3)) {
+                (true, 0) => Arc::new(values().collect::<StringArray>()),
+                (true, 1) => Arc::new(values().collect::<StringViewArray>()),
+                (true, _) => Arc::new(values().collect::<DictionaryArray<types::Int16Type>>()),
+                (false, 0 | 1) if is_integer => {
+                    Arc::new(values().map(|field| field?.parse::<i64>().ok()).collect::<Int64Array>())
+                }
+                (false, 0) => {
+                    Arc::new(values().map(|field| field?.parse::<f32>().ok()).collect::<Float32Array>())
+                }
+                (false, _) => {
+                    Arc::new(values().map(|field| field?.parse::<f64>().ok()).collect::<Float64Array>())
+                }
+            }
+        };
+        let mut columns: Vec<_> =
+            rows[0].iter().enumerate().map(|(column, name)| (name.as_str(), array(column))).collect();
+        // The test file and the first training file precede the others.
+        if part > 1 {
+            columns.reverse();
+        }
+        directory.write(name, &encode(columns, rng.below(ENCODINGS), 300 + rng.below(3000)));
+    }
+    Case { directory, options: case.options.clone(), validation: case.validation }
+}
+
+#[test]
+fn columnar_files_match_csv_and_the_serial_reader() {
+    for seed in 0..12 {
+        let text = if seed < 8 { table(seed) } else { ratings(seed) };
+        let case = to_columnar(&text, seed);
+        let ((expected, expected_held_out, _), (found, held_out, _)) =
+            (text.serial().unwrap(), case.serial().unwrap());
+        assert!(found == expected && held_out == expected_held_out, "seed {seed}");
+        case.assert_matches_serial(seed);
+    }
+}
+
+#[test]
+fn vectors_match_the_serial_reader() {
+    for (seed, kind, has_error) in
+        [(0, Kind::Labelled, false), (1, Kind::Documents, false), (2, Kind::Labelled, true)]
+    {
+        let mut rng = stream(seed, "vectors", &[]);
+        let case = Case::new(&[], options(&mut rng, kind));
+        for (name, encoding) in [("train-0", 2), ("train-1", 0), ("test", 3)] {
+            let mut rows: Vec<_> = (0..2000)
+                .map(|_| {
+                    (
+                        Some((0..8).map(|index| (index * 100 + rng.below(100)) as i32).collect()),
+                        vec![1.0 + rng.below(5) as f64; 8],
+                    )
+                })
+                .collect();
+            if has_error && name == "train-1" {
+                rows[1700].1[3] = f64::INFINITY;
+            }
+            let labels: ArrayRef = Arc::new(Int64Array::from_iter_values((0..2000).map(|row| row % 3)));
+            case.directory
+                .write(name, &encode(vec![("v", vectors(800, &rows)), ("label", labels)], encoding, 150));
+        }
+        match case.serial() {
+            Ok((data, ..)) => {
+                assert_eq!((has_error, data.shape.rows, data.shape.entries), (false, 4000, 32_000))
+            }
+            Err(error) => assert!(error.to_string().contains("train-1: row 1701: "), "{error}"),
+        }
+        (0..3).for_each(|cluster| case.assert_matches_serial(cluster));
     }
 }
 
