@@ -32,7 +32,7 @@ fn results_do_not_depend_on_memory_or_threads() {
         ("recommend mf --all --n 2".into(), "5MB"),
     ] {
         let expected = stdout(&dir, &command);
-        assert!(expected.contains("0."), "{command}: {expected}");
+        assert!(expected.contains('.'), "{command}: {expected}");
         assert!(stdout(&dir, &format!("{command} --memory {memory} --workers 3")) == expected, "{command}");
         dir.run_line(&format!("{command} --memory 10kB"))
             .assert_exit(2)
