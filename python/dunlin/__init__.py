@@ -1,8 +1,8 @@
 """Dunlin trains machine learning models on one machine or on a cluster.
 
 `train` trains any built-in model, `Recommender` learns from ratings or implicit feedback, `dunlin.sklearn` provides
-scikit-learn estimators, and `join` trains a PyTorch model across several processes. Only warnings are printed unless
-`verbose` is set.
+scikit-learn estimators, `dunlin.spark` provides Spark ML estimators, and `join` trains a PyTorch model across several
+processes. Only warnings are printed unless `verbose` is set.
 """
 
 from ._callbacks import EarlyStopping, TensorBoard
@@ -11,6 +11,7 @@ from ._core import VERSION as __version__
 from ._flock import Flock, join
 from ._messages import ConvergenceWarning as ConvergenceWarning
 from ._messages import DataWarning as DataWarning
+from ._partitions import Partitions
 from ._recommender import Recommender
 from ._train import Model, load, models, train
 
@@ -20,6 +21,7 @@ __all__ = [
     "EarlyStopping",
     "Flock",
     "Model",
+    "Partitions",
     "Recommender",
     "TensorBoard",
     "__version__",

@@ -6,9 +6,10 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from os import PathLike
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from . import _core
+from ._partitions import Partitions, Result, Spool, free_port, is_ray_dataset
 from ._paths import local_path
 
 if TYPE_CHECKING:
@@ -67,9 +68,19 @@ class Cluster:
         """Trains on this cluster, like `_core.train`."""
         from . import _subprocess  # Imported lazily, because it is slow to import and rarely needed.
 
+        self._check_workers(options)
+        return _subprocess.fit(self, {**options, "workers": self.workers}, train, test, watch, verbose)
+
+    def _check_workers(self, options: _core.Options) -> None:
         if options["workers"] not in (1, self.workers):
             raise ValueError(f"workers={options['workers']}, but the cluster has {self.workers}")
-        return _subprocess.fit(self, {**options, "workers": self.workers}, train, test, watch, verbose)
+
+    def _fit_distributed(self, options: _core.Options, datasets: dict[str, Any], verbose: bool) -> Result:
+        """Trains on the training and test `datasets`, which are spread over the ranks."""
+        raise ValueError(
+            "a Ray dataset needs cluster=dunlin.ray(workers), and dunlin.Partitions needs cluster=dunlin.from_env(); "
+            "the training and test data must be of the same type"
+        )
 
 
 def _find_cli() -> str:
@@ -151,7 +162,7 @@ def ssh(
     return _Ssh(names, ssh, out, resume)
 
 
-def _token() -> dict[str, str]:
+def new_token() -> dict[str, str]:
     """Returns the environment variable with the authentication token that the ranks of a run share."""
     import secrets
 
@@ -165,7 +176,7 @@ class _Slurm(Cluster):
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
         # The surviving workers continue after a failure, so srun must not kill them.
         srun = ["srun", "--overlap", f"--ntasks={self.workers}", "--kill-on-bad-exit=0", "--wait=0"]
-        yield [*srun, _find_cli(), *words, "--cluster=env"], _token()
+        yield [*srun, _find_cli(), *words, "--cluster=env"], new_token()
 
 
 def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
@@ -209,12 +220,8 @@ class _Env(Cluster):
         verbose: bool,
     ) -> _core.Trained:
         if self._rank == 0:
-            try:
+            with self._reporting_failure():
                 trained = super().fit(options, train, test, watch, verbose)
-            except BaseException:
-                with suppress(Exception):  # The other ranks may already have exited.
-                    _core.broadcast_model(None, 1.0)
-                raise
             _core.broadcast_model(trained, _SEND_TIMEOUT)
             return trained
         # The other ranks use the options and the data of rank 0.
@@ -229,6 +236,35 @@ class _Env(Cluster):
         run.wait(None)
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
+        return self._receive_model()
+
+    def _fit_distributed(self, options: _core.Options, datasets: dict[str, Any], verbose: bool) -> Result:
+        from ._subprocess import cli_arguments
+
+        if not all(isinstance(dataset, Partitions) for dataset in datasets.values()):
+            return super()._fit_distributed(options, datasets, verbose)
+        self._check_workers(options)
+        with self._reporting_failure(), Spool(self._rank) as spool:
+            for name, dataset in datasets.items():
+                spool.write(name, dataset._by_index(self._rank).items())
+            result = spool.train(cli_arguments(options), {}, self.out, self.resume, verbose)
+        if result is None:
+            return Result(self._receive_model(), [])
+        _core.broadcast_model(result.trained, _SEND_TIMEOUT)
+        return result
+
+    @contextmanager
+    def _reporting_failure(self) -> Iterator[None]:
+        """Notifies the other ranks that there will be no model if the body fails on rank 0."""
+        try:
+            yield
+        except BaseException:
+            if self._rank == 0:
+                with suppress(Exception):  # The other ranks may already have exited.
+                    _core.broadcast_model(None, 1.0)
+            raise
+
+    def _receive_model(self) -> _core.Trained:
         received = _core.broadcast_model(None, _RECEIVE_TIMEOUT)
         if received is None:
             raise KeyboardInterrupt("the run was interrupted; see the output of rank 0 for the reason")
@@ -239,7 +275,8 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
     """Returns the cluster of processes started by torchrun, Kubernetes, MPI, ``srun`` or ``dunlin run -n``.
 
     Every process calls `train` and receives the model. The arguments and data of rank 0 are used, and callbacks run
-    only there. On several machines, set ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters.
+    only there. With `Partitions`, every process supplies its own share of the data instead. On several machines, set
+    ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters.
 
     Parameters
     ----------
@@ -256,16 +293,13 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
 class _Ray(Cluster):
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        import socket
-
         import ray
 
         if not ray.is_initialized():
             ray.init()
         address = ray.util.get_node_ip_address()
-        with socket.create_server((address, 0)) as server:
-            port = server.getsockname()[1]
-        variables = {"WORLD_SIZE": str(self.workers), "MASTER_ADDR": address, "MASTER_PORT": str(port), **_token()}
+        port = free_port(address)
+        variables = {"WORLD_SIZE": str(self.workers), "MASTER_ADDR": address, "MASTER_PORT": str(port), **new_token()}
         as_task = ray.remote(num_cpus=1, max_retries=3, scheduling_strategy="SPREAD")
         ray.get(as_task(_find_cli).remote())  # Fails early if the package is not installed there.
         remote_arguments = ["train", words[1], _USE_RANK_0_DATA, "--cluster=env", "--quiet"]
@@ -279,11 +313,22 @@ class _Ray(Cluster):
             for rank in ranks:
                 ray.cancel(rank)  # The task may not have started yet.
 
+    def _fit_distributed(self, options: _core.Options, datasets: dict[str, Any], verbose: bool) -> Result:
+        if not all(map(is_ray_dataset, datasets.values())):
+            return super()._fit_distributed(options, datasets, verbose)
+        from . import _ray_data
+        from ._subprocess import cli_arguments
+
+        self._check_workers(options)
+        out = self.out and os.path.abspath(self.out)
+        return _ray_data.fit(datasets, cli_arguments(options), self.workers, new_token(), out, self.resume, verbose)
+
 
 def ray(workers: int, *, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
-    """Returns a cluster on the Ray cluster that this process belongs to. Rank 0 runs on this machine.
+    """Returns a cluster on the Ray cluster that this process belongs to.
 
-    The package must be installed on all nodes. The other ranks run as Ray tasks with one CPU each.
+    The package must be installed on all nodes. Rank 0 runs on this machine, and the other ranks run as Ray tasks with
+    one CPU each. If the data is a Ray dataset, all ranks run on the cluster, and `out` must be on shared storage.
 
     Parameters
     ----------

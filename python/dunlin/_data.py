@@ -12,6 +12,7 @@ import numpy as np
 from . import _core, _tables
 from ._ids import UNKNOWN, Ids, as_ids  # Pickles of earlier releases refer to `dunlin._data.Ids`.
 from ._messages import Code, literal, warn
+from ._partitions import is_distributed
 from ._tables import Column, column_names, to_text
 
 #: Options that make the table reader necessary even for a numeric array.
@@ -31,6 +32,8 @@ def describe(data: Any, prefix: str = "") -> Any:
     """Returns how to write `data` in the call that an error message suggests: its paths, or a name such as `df`."""
     if file_list(data) is not None:
         return data
+    if is_distributed(data):
+        return Code(prefix + "dataset")
     if isinstance(data, tuple):
         names = ["None" if part is None else prefix + name for part, name in zip(data, "Xyw", strict=False)]
         return Code(f"({', '.join(names)})")

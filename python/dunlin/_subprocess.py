@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 #: The exit code of an interrupted run.
 INTERRUPTED = 3
 
-#: The command that the CLI suggests. The options of the fix come last and, unlike those from `_flags`, have no `=`.
+#: The command that the CLI suggests. The options of the fix come last and, unlike the others, have no `=`.
 _CORRECTED_COMMAND = re.compile(r"; run: .*?((?: --\w+ (?:'[^']*'|[^\s'-]\S*))+)$")
 
 
@@ -39,7 +39,7 @@ def fit(
 ) -> _core.Trained:
     """Trains on `cluster`, like `_core.train`."""
     with tempfile.TemporaryDirectory(prefix="dunlin-", dir=cluster.scratch) as directory:
-        arguments = _flags(options)
+        arguments = cli_arguments(options)
         test_files = test[0] if isinstance(test, tuple) and isinstance(test[0], str) else None
         # The CLI splits lists at commas, so a column name with a comma cannot be passed to it.
         has_commas = any("," in value for values in options["flags"].values() for value in values)
@@ -84,7 +84,7 @@ def _checkpoint_epochs(out: Path) -> int:
     return max(1, int(epochs) + bool(clocks))
 
 
-def _flags(options: _core.Options) -> list[str]:
+def cli_arguments(options: _core.Options) -> list[str]:
     """Returns the CLI arguments that are equivalent to `options`."""
     arguments = ["train", options["model"], *(f"--set={key}={value}" for key, value in options["settings"])]
     values_by_flag = {
@@ -120,7 +120,12 @@ class CliProcess:
     """A running CLI process. It has its own process group, so that Python receives Ctrl-C and forwards it."""
 
     def __init__(
-        self, command: list[str], variables: dict[str, str], history: list[dict[str, Any]], verbose: bool
+        self,
+        command: list[str],
+        variables: dict[str, str],
+        history: list[dict[str, Any]],
+        verbose: bool,
+        directory: Path | None = None,
     ) -> None:
         self._process = subprocess.Popen(
             command,
@@ -128,8 +133,10 @@ class CliProcess:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env={**os.environ, **variables},
+            cwd=directory,
             start_new_session=True,
         )
+        self.pid = self._process.pid
         self._stderr_lines: deque[str] = deque(maxlen=200)
         self._exception: BaseException | None = None
         #: Whether a callback asked to stop training.

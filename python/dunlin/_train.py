@@ -16,6 +16,7 @@ from ._callbacks import resolve_patience
 from ._cluster import Cluster
 from ._messages import Code, ConvergenceWarning, python_errors, warn
 from ._options import ReadOptions, to_flags
+from ._partitions import TEST, TRAIN, is_distributed
 from ._paths import local_path
 
 if TYPE_CHECKING:
@@ -117,7 +118,11 @@ class Model:
 
 def load(path: str | PathLike[str]) -> Model:
     """Loads the model in a directory written by `Model.save` or `dunlin train --out`."""
-    core = _core.Trained.load(path if os.path.isdir(path) else local_path(path, "path"))
+    return from_core(_core.Trained.load(path if os.path.isdir(path) else local_path(path, "path")))
+
+
+def from_core(core: _core.Trained) -> Model:
+    """Wraps a model whose training data was read from files."""
     reader = _data.Reader(_kind(core.model))
     reader.use_names(core.row_names(), core.column_names(), core.class_names())
     return Model(core, reader)
@@ -153,7 +158,9 @@ def train(
     - features and labels, `(X, y)`, or `X` alone for unsupervised models; with sample weights, `(X, y, weights)` or
       `(X, None, weights)`;
     - ratings, `(users, items, ratings)`, with IDs of any type;
-    - a matrix of word counts with one row per document.
+    - a matrix of word counts with one row per document;
+    - a Ray dataset with `cluster=dunlin.ray(n)`, or `Partitions` with `cluster=dunlin.from_env()`. These are read like
+      Arrow files, and do not support `callbacks`.
 
     `options` are the CLI's reading options: `label`, `weight`, `ignore`, `categorical`, `numeric`, `missing`,
     `columns`, `header`, `decimal`, `encoding`, `format`, `zero_based`, `vocabulary` and `blocks`. In a table in memory,
@@ -175,8 +182,10 @@ def train(
     >>> run.reason, run.metrics["test_accuracy"] > 0.9
     ('converged', True)
     """
-    train, test, callbacks = _tables.materialize(train), _tables.materialize(test), list(callbacks)
-    flags = to_flags(options, _tables.column_names(train))
+    callbacks, is_local = list(callbacks), not (is_distributed(train) or is_distributed(test))
+    if is_local:
+        train, test = _tables.materialize(train), _tables.materialize(test)
+    flags = to_flags(options, _tables.column_names(train) if is_local else [])
     arguments: dict[str, Any] = {
         "validation": validation,
         "strategy": strategy,
@@ -201,7 +210,8 @@ def train(
         **options,
     }
     with python_errors("dunlin.train", [model, _data.describe(train)], call):
-        trained = fit(model, train, test, flags, set or {}, callbacks, verbose, cluster, **arguments)
+        fit_model = fit if is_local else _fit_distributed
+        trained = fit_model(model, train, test, flags, set or {}, callbacks, verbose, cluster, **arguments)
     _warn_about_result(trained)
     return trained
 
@@ -280,10 +290,43 @@ def fit(
         core = cluster.fit(options, rows, test_data, combined_callback, verbose)
     if is_parsed or (cluster is not None and not _matches_reader(reader, core)):
         reader.use_names(core.row_names(), core.column_names(), core.class_names())
+    _forward_engine_warnings(core)
+    return Model(core, reader)
+
+
+def _fit_distributed(
+    model: str,
+    train: Any,
+    test: Any,
+    flags: _core.Flags,
+    settings: Mapping[str, Any],
+    callbacks: list[Callback],
+    verbose: bool,
+    cluster: Cluster | None = None,
+    **arguments: Any,
+) -> Model:
+    """Trains like `fit`, on data that is spread over the ranks."""
+    if callbacks:
+        raise ValueError(
+            "callbacks are not supported with distributed data; stop with `patience`, `until` or `seconds`"
+        )
+    if "class_weight" in settings:
+        settings = {**settings, "class_weight": _data.Reader(_kind(model)).class_weight(settings["class_weight"])}
+    arguments["patience"] = resolve_patience(arguments.get("patience"), [])
+    options = _options(model, settings=_data.settings(settings), flags=flags, **arguments)
+    datasets = {TRAIN: train} if test is None else {TRAIN: train, TEST: test}
+    # The base class rejects all distributed data, with advice on which cluster to use.
+    result = (cluster or Cluster(1, None, False))._fit_distributed(options, datasets, verbose)
+    for message in result.data_warnings:
+        warn(message)
+    _forward_engine_warnings(result.trained)
+    return from_core(result.trained)
+
+
+def _forward_engine_warnings(core: _core.Trained) -> None:
     for message in _engine_warnings(core):
         if not message.startswith(_NOT_CONVERGED):
             warn(message, RuntimeWarning)
-    return Model(core, reader)
 
 
 def _matches_reader(reader: _data.Reader, core: _core.Trained) -> bool:

@@ -190,25 +190,3 @@ def test_every_launched_rank_receives_the_model(tmp_path: Path) -> None:
     for rank in range(2):
         run = dunlin.load(tmp_path / str(rank))
         np.testing.assert_array_equal(run.table(run.tables[0]), expected.table(run.tables[0]))
-
-
-#: A script that runs Ray on loopback only, in a separate process.
-RAY_SCRIPT = """
-import dunlin, ray
-from test_cluster import assert_same_run, make_case
-
-ray.init(num_cpus=2, include_dashboard=False, _node_ip_address="127.0.0.1")
-model, data, settings = make_case("ratings")
-run = dunlin.train(model, data, epochs=3, set=settings, cluster=dunlin.ray(3))
-assert_same_run(run, dunlin.train(model, data, workers=3, lanes=3, epochs=3, set=settings))
-ray.shutdown()
-"""
-
-
-def test_ray_matches_threads(tmp_path: Path) -> None:
-    pytest.importorskip("ray")
-    # Without this configuration, Ray queries cloud metadata servers and reports usage statistics.
-    (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
-    path = os.pathsep.join([str(Path(dunlin.__file__).parents[1]), str(Path(__file__).parent)])
-    quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "HOME": str(tmp_path)}
-    subprocess.run([sys.executable, "-c", RAY_SCRIPT], env={**os.environ, **quiet, "PYTHONPATH": path}, check=True)

@@ -1,0 +1,180 @@
+"""Training on Arrow data that is already spread over the ranks.
+
+Each rank writes its partitions as Arrow IPC files to a private directory, and runs the CLI there. All ranks pass the
+same relative path, and the CLI reads the union of their files in name order. `Spool` is the per-rank entry point on
+which `from_env`, Ray and Spark build.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import operator
+import os
+import socket
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from . import _core
+
+#: The directories of the training and the test data in a spool.
+TRAIN, TEST = "train", "test"
+
+#: A script that waits for the end of its input, which also comes when this process is killed. It then kills the
+#: process whose ID was the last line, if any, and removes the directory `$1`.
+_CLEANUP_SCRIPT = 'while read -r line; do pid=$line; done; [ -z "$pid" ] || kill -KILL "$pid"; rm -rf -- "$1"'
+
+
+class Partitions:
+    """This process's share of a dataset, for `train` with `cluster=dunlin.from_env()`.
+
+    Parameters
+    ----------
+    batches
+        An Arrow table, or an iterable of record batches or tables, which is consumed once and may be empty. It is
+        the partition whose index is the rank. Alternatively, a dict from partition indices to such values. The dataset
+        consists of the partitions of all ranks, ordered by index.
+    """
+
+    def __init__(self, batches: Iterable[Any] | Mapping[int, Iterable[Any]]) -> None:
+        self._batches = batches
+
+    def _by_index(self, rank: int) -> Mapping[int, Iterable[Any]]:
+        return self._batches if isinstance(self._batches, Mapping) else {rank: self._batches}
+
+
+def is_ray_dataset(data: object) -> bool:
+    """Returns whether `data` is a Ray dataset, without importing Ray."""
+    return isinstance(data, getattr(sys.modules.get("ray.data"), "Dataset", ()))
+
+
+def is_distributed(data: object) -> bool:
+    """Returns whether `data` is spread over the ranks, rather than held by the calling process."""
+    return isinstance(data, Partitions) or is_ray_dataset(data)
+
+
+def free_port(host: str) -> int:
+    """Returns a port on which rank 0 can listen at `host`, which is an address of this machine."""
+    with socket.create_server((host, 0)) as server:
+        return int(server.getsockname()[1])
+
+
+@dataclass(frozen=True)
+class Result:
+    """The result of a run, which only rank 0 has."""
+
+    trained: _core.Trained
+    #: The warnings of the reader.
+    data_warnings: list[str]
+
+
+class Spool:
+    """A temporary directory with the partitions of one rank. Use it as a context manager.
+
+    Schedulers cancel a task by killing it, so a separate process removes the directory and ends the CLI in that case.
+    """
+
+    def __init__(self, rank: int, parent: str | None = None) -> None:
+        import subprocess
+        import tempfile
+
+        from ._subprocess import find_cli
+
+        self._rank = rank
+        self._cli = os.path.abspath(find_cli())
+        self._directory = Path(tempfile.mkdtemp(prefix="dunlin-", dir=parent)).absolute()
+        self._cleaner = subprocess.Popen(
+            ["/bin/sh", "-c", _CLEANUP_SCRIPT, "dunlin-cleanup", self._directory],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            bufsize=0,
+            start_new_session=True,
+        )
+
+    def __enter__(self) -> Spool:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Removes the directory."""
+        import shutil
+
+        shutil.rmtree(self._directory, ignore_errors=True)
+        # A forked child may hold a copy of the pipe, so closing it would not reliably end the cleaner.
+        self._cleaner.kill()
+        self._cleaner.communicate()
+
+    def write(self, name: str, partitions: Iterable[tuple[int, Any]]) -> None:
+        """Stores `partitions`, which are indices with their batches, as this rank's share of `TRAIN` or `TEST`."""
+        import pyarrow
+
+        directory = self._directory / name
+        directory.mkdir()
+        for index, data in partitions:
+            if not hasattr(index, "__index__") or index < 0:
+                raise ValueError(f"invalid partition index {index!r}: expected a non-negative integer")
+            batches = (batch for batch in _record_batches(data) if batch.num_rows)
+            # The rank is part of the name, because the CLI treats files with the same name as copies.
+            prefix = f"part-{operator.index(index)}-{self._rank}"
+            # A file has one schema and one dictionary per column. The reader reconciles the files.
+            for number, (_, group) in enumerate(itertools.groupby(batches, _layout)):
+                first = next(group)
+                with pyarrow.ipc.new_file(str(directory / f"{prefix}-{number}.arrow"), first.schema) as writer:
+                    for batch in itertools.chain([first], group):
+                        writer.write_batch(batch)
+
+    def train(
+        self, arguments: list[str], variables: dict[str, str], out: str | None, resume: bool, verbose: bool
+    ) -> Result | None:
+        """Runs this rank of the CLI with `arguments`, and returns the result on rank 0.
+
+        `variables` holds the world size, the address of rank 0 and the token, unless the environment has them.
+        """
+        from ._subprocess import CliProcess
+
+        sources = [name for name in (TRAIN, TEST) if (self._directory / name).exists()]
+        command = [self._cli, *arguments, *(f"--{name}={name}" for name in sources), "--cluster=env", "--quiet"]
+        run_directory = os.path.abspath(out or self._directory / "run")
+        if self._rank == 0:
+            command += [f"--out={run_directory}", "--events", *(["--resume"] if resume else [])]
+        process = CliProcess(command, variables, [], verbose, self._directory)
+        self._kill_on_exit(process.pid)
+        try:
+            process.wait(None)
+        finally:
+            self._kill_on_exit(None)
+        if process.exit_code != 0:
+            raise process.error()
+        if self._rank != 0:
+            return None
+        trained = _core.Trained.load(run_directory, json.dumps(process.record))
+        return Result(trained, process.data_warnings(TRAIN, TEST))
+
+    def _kill_on_exit(self, pid: int | None) -> None:
+        assert self._cleaner.stdin is not None
+        self._cleaner.stdin.write(f"{pid or ''}\n".encode())
+
+
+def _record_batches(data: Any) -> Iterator[Any]:
+    import pyarrow
+
+    for item in [data] if isinstance(data, pyarrow.Table | pyarrow.RecordBatch) else data:
+        if isinstance(item, pyarrow.Table):
+            yield from item.to_batches()
+        elif isinstance(item, pyarrow.RecordBatch):
+            yield item
+        else:
+            raise TypeError(
+                f"expected Arrow record batches or tables, got {type(item).__name__}; convert with pyarrow.table()"
+            )
+
+
+def _layout(batch: Any) -> tuple[Any, list[Any]]:
+    return batch.schema, [column.dictionary for column in batch.columns if hasattr(column, "dictionary")]

@@ -1,0 +1,176 @@
+"""The barrier stage that trains a model, with one rank per task."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import shutil
+import time
+import uuid
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+from pyspark import BarrierTaskContext
+from pyspark.sql import DataFrame, functions
+
+from .._cluster import new_token
+from .._partitions import TRAIN, Spool, free_port
+from .._subprocess import cli_arguments
+from . import _columns, _storage
+
+if TYPE_CHECKING:
+    from ._base import Estimator
+
+
+@dataclass
+class Statistics:
+    """A summary of the training rows, from which estimators derive their settings."""
+
+    rows: int = 0
+    #: The sums of the weights and of their squares.
+    weight: float = 0.0
+    squared_weight: float = 0.0
+    #: The weighted mean of the labels, and the weighted sum of their squared deviations from it.
+    label_mean: float = 0.0
+    label_scatter: float = 0.0
+    max_label: float = 0.0
+    #: The distinct sizes of the feature vectors, of which there must be only one.
+    sizes: list[int] = field(default_factory=list)
+
+    def add_batch(self, batch: Any) -> None:
+        """Validates and adds a batch, which may have the columns `features`, `label` and `weight`."""
+        names = batch.schema.names
+        weights = _columns.to_numpy(batch["weight"], "weight") if "weight" in names else np.ones(batch.num_rows)
+        if (weights < 0).any():
+            raise ValueError(f"the weight {weights.min()} is negative")
+        other = Statistics(batch.num_rows, float(weights.sum()), float(np.square(weights).sum()))
+        if "label" in names:
+            labels = _columns.to_numpy(batch["label"], "label")
+            other.max_label = float(labels.max(initial=0))
+            other.label_mean = float((weights * labels).sum() / (other.weight or 1))
+            other.label_scatter = float((weights * np.square(labels - other.label_mean)).sum())
+        if "features" in names:
+            other.sizes = np.unique(_columns.vector_sizes(batch["features"])).tolist()
+        self.add(other)
+
+    def add(self, other: Statistics) -> None:
+        """Adds the summary of other rows."""
+        share, difference = other.weight / (self.weight + other.weight or 1), other.label_mean - self.label_mean
+        self.label_scatter += other.label_scatter + difference**2 * self.weight * share
+        self.label_mean += difference * share
+        self.rows += other.rows
+        self.weight += other.weight
+        self.squared_weight += other.squared_weight
+        self.max_label = max(self.max_label, other.max_label)
+        self.sizes = sorted({*self.sizes, *other.sizes})
+        if len(self.sizes) > 1:
+            raise ValueError(f"the feature vectors differ in size: found {self.sizes[0]} and {self.sizes[1]}")
+
+
+def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
+    """Trains on `dataset`, and returns the arrays of the model."""
+    rows = dataset.select(*(value.alias(name) for name, value in estimator._select(dataset).items()))
+    workers = _count_workers(estimator, dataset)
+    directory = estimator._get("checkpointDir")
+    # The attempts of one stage share a run directory, and no other call of `fit` uses it.
+    out = directory and os.path.join(os.path.abspath(directory), f"{estimator.uid}-{uuid.uuid4().hex}")
+    task = functools.partial(_run_task, estimator, new_token(), out)
+    # Inspecting a DataFrame that is not cached would compute its shuffles a second time.
+    is_cached = dataset.storageLevel.useMemory or dataset.storageLevel.useDisk
+    if out is not None or not is_cached or not _fits_barrier_stage(rows, workers):
+        # A shuffle delivers rows in any order. Ordering them by content gives every attempt the same data.
+        key = functions.xxhash64(*rows.columns)
+        rows = rows.repartition(workers, key).sortWithinPartitions(key)
+    # Spark retries a barrier stage only if it is not the last stage of its job, so a shuffle follows it.
+    arrays = _storage.from_rows(rows.mapInArrow(task, _storage.SCHEMA, barrier=True).repartition(1).collect())
+    if not arrays or "error" in arrays:
+        raise ValueError(arrays["error"].item() if arrays else "the training data has no rows")
+    return arrays
+
+
+def _fits_barrier_stage(rows: DataFrame, workers: int) -> bool:
+    """Returns whether every step since the last shuffle has one partition per worker, unlike `union` or `coalesce`.
+
+    This must be checked in advance, because the rejection of a barrier stage can shut down the Spark context.
+    """
+    rdd = rows.rdd._jrdd.rdd()
+    ancestors = rdd.getNarrowAncestors()
+    steps = [rdd, *(ancestors.apply(index) for index in range(ancestors.size()))]
+    return all(step.getNumPartitions() == workers and not step.isBarrier() for step in steps)
+
+
+def _count_workers(estimator: Estimator, dataset: DataFrame) -> int:
+    """Returns the number of workers, once there is a task slot for each."""
+    context = dataset.sparkSession.sparkContext._jsc.sc()
+    if context.getConf().getBoolean("spark.dynamicAllocation.enabled", False) and not context.isLocal():
+        raise ValueError("barrier stages do not support dynamic allocation; set spark.dynamicAllocation.enabled=false")
+    profile = context.resourceProfileManager().resourceProfileFromId(0)
+    requested, timeout = estimator._get("numWorkers"), estimator._get("slotTimeout")
+    deadline = time.monotonic() + timeout
+    while (slots := int(context.maxNumConcurrentTasks(profile))) < (requested or 1):
+        if time.monotonic() >= deadline:
+            raise ValueError(
+                f"numWorkers={requested or 1} needs as many task slots at the same time, but the executors have "
+                f"{slots} after slotTimeout={timeout:g} seconds; lower numWorkers or spark.task.cpus, or add executors"
+            )
+        time.sleep(0.2)
+    return requested or slots
+
+
+def _run_task(estimator: Estimator, token: dict[str, str], out: str | None, batches: Iterator[Any]) -> Iterator[Any]:
+    """Runs one rank. Invalid input is returned as a result, because Spark would retry the stage after an exception."""
+    context = BarrierTaskContext.get()
+    try:
+        arrays = _train(context, estimator, token, out, batches)
+    except ValueError as error:
+        arrays = {"error": np.array(str(error))} if context.partitionId() == 0 else None
+    except KeyboardInterrupt as error:
+        raise RuntimeError(f"training was interrupted: {error}") from None
+    if arrays is not None:
+        for index, chunk in _storage.to_rows(arrays):
+            yield pa.record_batch({"index": pa.array([index], pa.int32()), "chunk": [chunk]})
+
+
+def _train(
+    context: Any, estimator: Estimator, token: dict[str, str], out: str | None, batches: Iterator[Any]
+) -> _storage.Arrays | None:
+    rank, tasks = context.partitionId(), context.getTaskInfos()
+    local, message = Statistics(), {}
+
+    def prepared() -> Iterator[Any]:
+        for batch in batches:
+            local.add_batch(batch)
+            yield estimator._prepare(batch)
+
+    with Spool(rank, os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or None) as spool:
+        try:
+            spool.write(TRAIN, [(rank, prepared())])
+        except ValueError as error:
+            message["error"] = str(error)
+        if rank == 0:
+            host = tasks[0].address.rsplit(":", 1)[0]
+            message.update(MASTER_ADDR=host, MASTER_PORT=str(free_port(host)))
+        gathered = [json.loads(text) for text in context.allGather(json.dumps([message, asdict(local)]))]
+        statistics = Statistics()
+        for other_message, other in gathered:
+            if "error" in other_message:
+                raise ValueError(other_message["error"])
+            statistics.add(Statistics(**other))
+        if not statistics.weight:
+            raise ValueError("all weights are zero" if statistics.rows else "the training data has no rows")
+        # Spark restarts all tasks when one fails, so the ranks need no recovery of their own.
+        arguments = [*cli_arguments(estimator._run_options(statistics)), "--elastic=off"]
+        if out is not None:
+            arguments.append(f"--checkpoint-epochs={estimator._get('checkpointInterval')}")
+        variables = {"RANK": str(rank), "WORLD_SIZE": str(len(tasks)), **gathered[0][0], **token}
+        result = spool.train(arguments, variables, out, out is not None, False)
+    if result is None:
+        return None
+    if out is not None:
+        shutil.rmtree(out, ignore_errors=True)
+    record = {**json.loads(result.trained.record), "data_warnings": result.data_warnings}
+    return {**estimator._extract(result.trained, statistics), "record": np.array(json.dumps(record))}

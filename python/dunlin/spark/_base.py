@@ -1,0 +1,164 @@
+"""The base classes of the estimators and models."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, ClassVar
+
+import numpy as np
+import pyarrow as pa
+from pyspark import ml
+from pyspark.ml import util
+from pyspark.sql import Column, DataFrame, functions, types
+
+from .. import _core, _data
+from .._messages import ConvergenceWarning, warn
+from .._train import _NOT_CONVERGED, _options
+from . import _barrier, _columns, _storage
+from ._params import CommonParams
+
+#: The version of the saved arrays.
+_FORMAT = 1
+
+
+class Estimator(ml.Estimator, CommonParams, util.DefaultParamsReadable, util.DefaultParamsWritable):
+    """An estimator that trains in a barrier stage. `_prepare`, `_run_options` and `_extract` run on the executors."""
+
+    _model_class: ClassVar[type[Model]]
+
+    def __init__(self, **params: Any) -> None:
+        CommonParams.__init__(self, **params)
+
+    def _select(self, dataset: DataFrame) -> dict[str, Column]:
+        """Returns the columns to train on, by the names under which the CLI reads them."""
+        columns = {"features": _columns.vectors(dataset, self._get("featuresCol"))}
+        for role in ("label", "weight"):
+            if self.hasParam(f"{role}Col") and (name := self._get(f"{role}Col")):
+                columns[role] = _columns.numbers(dataset, name)
+        return columns
+
+    def _prepare(self, batch: Any) -> Any:
+        """Validates and converts a batch of the selected columns."""
+        return batch
+
+    def _run_options(self, statistics: _barrier.Statistics) -> _core.Options:
+        """Translates the parameters into the options of a run."""
+        raise NotImplementedError
+
+    def _extract(self, trained: _core.Trained, statistics: _barrier.Statistics) -> _storage.Arrays:
+        """Returns the arrays that the model needs."""
+        raise NotImplementedError
+
+    def _make_options(self, model: str, settings: Mapping[str, Any], **overrides: Any) -> _core.Options:
+        flags = {"label": ["label" if self.hasParam("labelCol") else "none"]}
+        if self.hasParam("weightCol") and self._get("weightCol"):
+            flags["weight"] = ["weight"]
+        options = {"flags": flags, "epochs": self._get("maxIter"), "seed": self._get("seed"), **overrides}
+        return _options(model, settings=_data.settings(settings), **options)
+
+    def _fit(self, dataset: DataFrame) -> Any:
+        model = self._model_class(_barrier.fit(self, dataset))
+        record = model._record
+        for message in record["data_warnings"]:
+            warn(message)
+        for message in record["warnings"]:
+            if not message.startswith(_NOT_CONVERGED):
+                warn(message, RuntimeWarning)
+        if record["outcome"]["reason"] == "epochs_used_up":
+            message = f"{type(self).__name__} did not converge with maxIter={self._get('maxIter')}; increase it"
+            warn(message, ConvergenceWarning)
+        return self._copyValues(model._resetUid(self.uid))
+
+
+class Model(ml.Model, CommonParams, util.MLReadable, util.MLWritable):
+    """A fitted model, which consists of NumPy arrays."""
+
+    def __init__(self, arrays: _storage.Arrays) -> None:
+        CommonParams.__init__(self)
+        self._arrays = arrays
+
+    @property
+    def _record(self) -> dict[str, Any]:
+        return dict(json.loads(self._arrays["record"].item()))
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The final training metrics, as in `dunlin.Model`."""
+        return dict(self._record["outcome"]["metrics"])
+
+    @property
+    def history(self) -> list[dict[str, Any]]:
+        """The evaluations, as in `dunlin.Model`. If the stage was retried, they are those of the last attempt."""
+        return list(self._record["history"])
+
+    def _map(
+        self,
+        dataset: DataFrame,
+        inputs: list[Column],
+        predict: Callable[..., Any],
+        outputs: Callable[[Column], dict[str, Column]],
+    ) -> DataFrame:
+        """Adds columns to `dataset`.
+
+        On the executors, `predict` receives the model's arrays and one Arrow array per input, and returns a matrix.
+        `outputs` derives the new columns from a column with the rows of that matrix. Empty names are skipped.
+        """
+        temporary = f"{self.uid}_values"
+        columns = {name: value for name, value in outputs(functions.col(temporary)).items() if name}
+        if existing := [name for name in columns if name in dataset.columns]:
+            raise ValueError(f"the output column {existing[0]!r} already exists; rename it or set another name")
+        arrays, kept = dataset.sparkSession.sparkContext.broadcast(self._arrays), len(dataset.columns)
+
+        def add_values(batches: Iterator[Any]) -> Iterator[Any]:
+            for batch in batches:
+                values = np.asarray(predict(arrays.value, *batch.columns[kept:]), np.float64)
+                names = [*batch.schema.names[:kept], temporary]
+                yield pa.record_batch([*batch.columns[:kept], _columns.to_lists(values)], names=names)
+
+        schema = types.StructType([*dataset.schema, types.StructField(temporary, types.ArrayType(types.DoubleType()))])
+        extended = dataset.select("*", *(value.alias(f"{temporary}{index}") for index, value in enumerate(inputs)))
+        return extended.mapInArrow(add_values, schema).withColumns(columns).drop(temporary)
+
+    def _features(self, dataset: DataFrame) -> list[Column]:
+        return [_columns.vectors(dataset, self._get("featuresCol"))]
+
+    def write(self) -> util.MLWriter:
+        """Returns a writer, which supports every file system that Spark does."""
+        return _Writer(self)
+
+    @classmethod
+    def read(cls) -> util.MLReader:
+        """Returns a reader for a saved model of this class."""
+        return _Reader(cls)
+
+
+class _Writer(util.MLWriter):
+    def __init__(self, model: Model) -> None:
+        super().__init__()
+        self._model = model
+
+    def saveImpl(self, path: str) -> None:
+        util.DefaultParamsWriter.saveMetadata(self._model, path, self.sparkSession, {"dunlinFormat": _FORMAT})
+        indices, chunks = zip(*_storage.to_rows(self._model._arrays), strict=True)
+        table = pa.table({"index": pa.array(indices, pa.int32()), "chunk": pa.chunked_array([[c] for c in chunks])})
+        self.sparkSession.createDataFrame(table).write.parquet(os.path.join(path, "data"))
+
+
+class _Reader(util.MLReader):
+    def __init__(self, model_class: type[Model]) -> None:
+        super().__init__()
+        self._class = model_class
+
+    def load(self, path: str) -> Model:
+        metadata = util.DefaultParamsReader.loadMetadata(path, self.sparkSession)
+        if metadata["class"] != (expected := f"{self._class.__module__}.{self._class.__name__}"):
+            raise ValueError(f"{path} contains a {metadata['class']}, not a {expected}")
+        if metadata["dunlinFormat"] > _FORMAT:
+            raise ValueError(f"{path} was saved by a newer version of Dunlin; upgrade dunlin-ml")
+        rows = self.sparkSession.read.schema(_storage.SCHEMA).parquet(os.path.join(path, "data")).collect()
+        model = self._class(_storage.from_rows(rows))
+        model._resetUid(metadata["uid"])
+        util.DefaultParamsReader.getAndSetParams(model, metadata)
+        return model

@@ -1,0 +1,109 @@
+"""Validation of DataFrame columns, and conversions of their Arrow form."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import scipy.sparse
+from pyspark.ml.functions import array_to_vector
+from pyspark.ml.linalg import VectorUDT
+from pyspark.sql import Column, DataFrame, functions, types
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+#: The value of the field `type` of a dense Spark vector.
+_DENSE = 1
+
+
+def column(name: str) -> Column:
+    """Returns the top-level column `name`, which may contain dots."""
+    return functions.col("`" + name.replace("`", "``") + "`")
+
+
+def _type_of(dataset: DataFrame, name: str) -> Any:
+    if name not in dataset.columns:
+        raise ValueError(f"column {name!r} does not exist (available: {', '.join(dataset.columns)})")
+    return dataset.schema[name].dataType
+
+
+def _wrong_type(name: str, found: Any, expected: str) -> ValueError:
+    return ValueError(f"column {name!r} has the type {found.simpleString()}; expected {expected}")
+
+
+def numbers(dataset: DataFrame, name: str) -> Column:
+    """Returns a numeric column as doubles."""
+    if not isinstance(found := _type_of(dataset, name), types.NumericType):
+        raise _wrong_type(name, found, "numbers")
+    return column(name).cast("double")
+
+
+def ids(dataset: DataFrame, name: str) -> Column:
+    """Returns a column of IDs as 64-bit integers."""
+    if not isinstance(found := _type_of(dataset, name), types.NumericType):
+        raise _wrong_type(name, found, "integer IDs; convert other IDs with StringIndexer")
+    value = column(name)
+    if isinstance(found, types.IntegralType):
+        return value.cast("long")
+    # A fractional ID becomes null, which is rejected on the executors.
+    return functions.when(value == functions.floor(value), value.try_cast("long"))
+
+
+def vectors(dataset: DataFrame, name: str) -> Column:
+    """Returns a column of vectors or numeric arrays as the struct in which Spark stores a vector."""
+    found = _type_of(dataset, name)
+    if isinstance(found, types.ArrayType) and isinstance(found.elementType, types.NumericType):
+        return functions.unwrap_udt(array_to_vector(column(name)))
+    if not isinstance(found, VectorUDT):
+        raise _wrong_type(name, found, "pyspark.ml vectors, as from VectorAssembler")
+    return functions.unwrap_udt(column(name))
+
+
+def to_numpy(array: Any, role: str) -> NDArray[Any]:
+    """Converts an Arrow array of numbers, all of which must be finite. `role` names one value in the error."""
+    values: NDArray[Any] = array.to_numpy(zero_copy_only=False)
+    if array.null_count or not np.isfinite(values).all():
+        raise ValueError(f"a {role} is null, NaN or otherwise invalid; remove or correct such rows")
+    return values
+
+
+def vector_sizes(array: Any) -> Any:
+    """Returns the size of each vector."""
+    if array.null_count:
+        raise ValueError("a feature vector is null; remove such rows")
+    is_dense = array.field("type").to_numpy() == _DENSE
+    return np.where(is_dense, array.field("values").value_lengths(), array.field("size").fill_null(0))
+
+
+def scale_vectors(array: Any, factor: float) -> Any:
+    """Returns the vectors multiplied by `factor`."""
+    fields = {field.name: array.field(field.name) for field in array.type}
+    values = fields["values"]
+    scaled = pa.array(values.values.to_numpy(zero_copy_only=False) * factor)
+    fields["values"] = pa.ListArray.from_arrays(values.offsets, scaled, type=values.type)
+    return pa.StructArray.from_arrays(list(fields.values()), fields=list(array.type))
+
+
+def to_matrix(array: Any, size: int) -> Any:
+    """Converts vectors that must have this `size` to a NumPy matrix if all are dense, and otherwise to CSR format."""
+    if len(others := np.setdiff1d(vector_sizes(array), [size])):
+        raise ValueError(f"a feature vector has the size {others[0]}, but the model was trained on the size {size}")
+    values = to_numpy(array.field("values").flatten(), "feature")
+    is_dense = array.field("type").to_numpy() == _DENSE
+    if is_dense.all():
+        return values.reshape(-1, size)
+    lengths = array.field("values").value_lengths().to_numpy()
+    indices, in_dense_row = np.empty(len(values), np.int32), np.repeat(is_dense, lengths)
+    indices[in_dense_row] = np.arange(in_dense_row.sum()) % size
+    indices[~in_dense_row] = array.field("indices").flatten().to_numpy()
+    if len(indices) and not 0 <= indices.min() <= indices.max() < size:
+        raise ValueError(f"a sparse feature vector has an index outside its size {size}")
+    return scipy.sparse.csr_matrix((values, indices, np.append(0, lengths.cumsum())), shape=(len(array), size))
+
+
+def to_lists(matrix: NDArray[Any]) -> Any:
+    """Converts a matrix to an Arrow array with one list per row."""
+    offsets = np.arange(len(matrix) + 1) * matrix.shape[1]
+    return pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), matrix.ravel())

@@ -1,0 +1,141 @@
+"""Matrix factorization by alternating least squares."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame, SparkSession, functions, types
+
+from .. import _core
+from . import _columns
+from ._barrier import Statistics
+from ._base import Estimator, Model
+from ._params import BOOLEAN, TEXT, Declared, HasPrediction, choice, integer, number
+from ._storage import Arrays
+
+#: The maximum number of scores that a task holds while it ranks items.
+_MAX_SCORES = 1 << 22
+
+
+class _ALSParams(HasPrediction):
+    userCol = Declared("the column of integer user IDs", TEXT, "user")
+    itemCol = Declared("the column of integer item IDs", TEXT, "item")
+    ratingCol = Declared("the column of ratings", TEXT, "rating")
+    rank = Declared("the number of factors", integer(1), 10)
+    maxIter = Declared("the number of iterations, each of which updates the users and the items", integer(1), 10)
+    regParam = Declared("the strength of the L2 penalty", number(0), 0.1)
+    implicitPrefs = Declared("whether the ratings are counts of implicit feedback", BOOLEAN, False)
+    alpha = Declared("the confidence per count, for implicit feedback", number(0), 1.0)
+    coldStartStrategy = Declared("nan or drop, for unknown users and items", choice("nan", "drop"), "nan")
+
+
+def _find(arrays: Arrays, side: str, ids: Any) -> tuple[Any, Any]:
+    """Returns the factors of users or items, and whether the model knows each of them."""
+    known, values = arrays[f"{side}_ids"], _columns.to_numpy(ids, f"{side} ID")
+    positions = np.searchsorted(known, values).clip(max=len(known) - 1)
+    return arrays[f"{side}_factors"][positions], known[positions] == values
+
+
+def _predict(arrays: Arrays, user_ids: Any, item_ids: Any) -> Any:
+    (users, has_user), (items, has_item) = _find(arrays, "user", user_ids), _find(arrays, "item", item_ids)
+    return np.where(has_user & has_item, (users * items).sum(axis=1) + arrays["mean"], np.nan)[:, None]
+
+
+class ALSModel(Model, _ALSParams):
+    """A model fitted by `ALS`. It predicts `globalMean` plus the dot product of the user's and the item's factors."""
+
+    @property
+    def globalMean(self) -> float:
+        """The mean of the training ratings, or 0 for implicit feedback."""
+        return float(self._arrays["mean"])
+
+    @property
+    def userFactors(self) -> DataFrame:
+        """The factors of the users, in the columns `id` and `features`."""
+        return self._factors("user")
+
+    @property
+    def itemFactors(self) -> DataFrame:
+        """The factors of the items, in the columns `id` and `features`."""
+        return self._factors("item")
+
+    def _factors(self, side: str) -> DataFrame:
+        factors = _columns.to_lists(self._arrays[f"{side}_factors"])
+        return SparkSession.active().createDataFrame(pa.table({"id": self._arrays[f"{side}_ids"], "features": factors}))
+
+    def _ids(self, dataset: DataFrame, side: str) -> Column:
+        return _columns.ids(dataset, self._get(f"{side}Col"))
+
+    def _transform(self, dataset: DataFrame) -> DataFrame:
+        name, inputs = self._get("predictionCol"), [self._ids(dataset, "user"), self._ids(dataset, "item")]
+        result = self._map(dataset, inputs, _predict, lambda values: {name: values[0].cast("float")})
+        drops = self._get("coldStartStrategy") == "drop"
+        return result.where(~functions.isnan(_columns.column(name))) if drops else result
+
+    def recommendForAllUsers(self, numItems: int) -> DataFrame:
+        """Returns the `numItems` best items for each user. As in MLlib, they may include items that the user rated."""
+        users = SparkSession.active().createDataFrame(pa.table({self._get("userCol"): self._arrays["user_ids"]}))
+        return self.recommendForUserSubset(users, numItems)
+
+    def recommendForUserSubset(self, dataset: DataFrame, numItems: int) -> DataFrame:
+        """Returns the `numItems` best items for each distinct user in `dataset` that the model knows."""
+        if numItems < 1:
+            raise ValueError(f"numItems={numItems}: expected at least 1")
+        user, item, context = self._get("userCol"), self._get("itemCol"), dataset.sparkSession.sparkContext
+        shared, count = context.broadcast(self._arrays), min(numItems, len(self._arrays["item_ids"]))
+
+        def recommend(batches: Iterator[Any]) -> Iterator[Any]:
+            arrays = shared.value
+            step = max(1, _MAX_SCORES // len(arrays["item_ids"]))
+            for ids in (batch[0].slice(start, step) for batch in batches for start in range(0, len(batch), step)):
+                factors, is_known = _find(arrays, "user", ids)
+                scores = factors[is_known] @ arrays["item_factors"].T + np.float32(arrays["mean"])
+                best = np.argpartition(-scores, count - 1, axis=1)[:, :count]
+                best = np.take_along_axis(best, np.argsort(-np.take_along_axis(scores, best, 1), axis=1), 1)
+                fields = [arrays["item_ids"][best].ravel(), np.take_along_axis(scores, best, 1).ravel()]
+                pairs = pa.StructArray.from_arrays(fields, [item, "rating"])
+                lists = pa.ListArray.from_arrays(pa.array(np.arange(len(best) + 1) * count, pa.int32()), pairs)
+                yield pa.record_batch({user: ids.filter(is_known), "recommendations": lists})
+
+        pair = types.StructType().add(item, "long").add("rating", "float")
+        schema = types.StructType().add(user, "long").add("recommendations", types.ArrayType(pair))
+        users = dataset.select(self._ids(dataset, "user").alias("user")).repartition(context.defaultParallelism, "user")
+        return users.distinct().mapInArrow(recommend, schema)
+
+
+class ALS(Estimator, _ALSParams):
+    """A recommender that learns from ratings or implicit feedback."""
+
+    _model_class = ALSModel
+
+    def _select(self, dataset: DataFrame) -> dict[str, Column]:
+        if self._get("implicitPrefs") and not self._get("regParam"):
+            raise ValueError("implicitPrefs=True needs a regParam above 0")
+        columns = {side: _columns.ids(dataset, self._get(f"{side}Col")) for side in ("user", "item")}
+        rating = self._get("ratingCol")
+        return {**columns, "label": _columns.numbers(dataset, rating) if rating else functions.lit(1.0)}
+
+    def _prepare(self, batch: Any) -> Any:
+        for side in ("user", "item"):
+            _columns.to_numpy(batch[side], f"{side} ID")
+        return batch
+
+    def _run_options(self, statistics: Statistics) -> _core.Options:
+        settings = {"rank": self._get("rank"), "regularisation": self._get("regParam")}
+        flags = {"columns": ["user=user", "item=item", "rating=label"]}
+        if self._get("implicitPrefs"):
+            return self._make_options("implicit", {**settings, "alpha": self._get("alpha")}, flags=flags)
+        settings.update(solver="als", bias=False, unit=1)
+        # An epoch of `mf` updates either the users or the items.
+        return self._make_options("mf", settings, flags=flags, epochs=2 * self._get("maxIter"), eval_every=2)
+
+    def _extract(self, trained: _core.Trained, statistics: Statistics) -> Arrays:
+        arrays = {"mean": np.array(statistics.label_mean if trained.model == "mf" else 0.0)}
+        for side, names in (("user", trained.row_names()), ("item", trained.column_names())):
+            ids = np.array(list(map(int, names)), np.int64)
+            order = np.argsort(ids)
+            arrays[f"{side}_ids"], arrays[f"{side}_factors"] = ids[order], trained.table(f"{side}s")[order]
+        return arrays

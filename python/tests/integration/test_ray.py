@@ -1,0 +1,18 @@
+"""Training on a Ray cluster, which runs on loopback in a separate process."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import dunlin
+
+
+def test_ray_matches_threads(tmp_path):
+    # Without this configuration, Ray queries cloud metadata servers and reports usage statistics.
+    (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+    quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "HOME": str(tmp_path)}
+    path = os.pathsep.join([str(Path(dunlin.__file__).parents[1]), str(Path(__file__).parents[1])])
+    variables = {**os.environ, **quiet, "AWS_EC2_METADATA_DISABLED": "true", "PYTHONPATH": path}
+    script = Path(__file__).with_name("ray_script.py")
+    subprocess.run([sys.executable, script], env=variables, cwd=tmp_path, check=True, timeout=600)

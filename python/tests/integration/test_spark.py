@@ -1,0 +1,225 @@
+"""`dunlin.spark` on two executor processes, checked against MLlib and NumPy."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import dunlin
+import numpy as np
+import pyarrow as pa
+import pytest
+from dunlin.spark import ALS, LDA, KMeans, KMeansModel, LinearRegression, LogisticRegression
+from pyspark.ml import Pipeline, PipelineModel, classification, regression
+from pyspark.ml.feature import VectorAssembler
+from pyspark.ml.linalg import Vectors
+from pyspark.sql import SparkSession, functions
+
+pytestmark = pytest.mark.filterwarnings("error::dunlin.ConvergenceWarning", "error::dunlin.DataWarning")
+
+FEATURES = ["a", "b", "flag", "rare", "zero", "other"]
+
+
+@pytest.fixture(scope="module")
+def spark(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("spark")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
+        patch.setenv("SPARK_LOCAL_HOSTNAME", "127.0.0.1")
+        patch.setenv("SPARK_LOCAL_DIRS", str(directory))
+        patch.setenv("PYSPARK_PYTHON", sys.executable)
+        patch.setenv("PYTHONPATH", str(Path(dunlin.__file__).parents[1]))
+        # The optimizing compiler and parallel garbage collection cost more than they gain in short tests.
+        patch.setenv("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
+        options = {
+            "spark.master": "local-cluster[2,1,1024]",
+            "spark.driver.host": "127.0.0.1",
+            "spark.driver.bindAddress": "127.0.0.1",
+            "spark.ui.enabled": "false",
+            "spark.ui.showConsoleProgress": "false",
+            "spark.sql.shuffle.partitions": "2",
+            "spark.sql.warehouse.dir": str(directory / "warehouse"),
+            "spark.sql.execution.arrow.maxRecordsPerBatch": "64",
+        }
+        session = SparkSession.builder.config(map=options).getOrCreate()
+        yield session
+        session.stop()
+
+
+@pytest.fixture(scope="module")
+def table(spark):
+    """Returns rows that `VectorAssembler` turns into a mix of dense and sparse vectors."""
+    random = np.random.default_rng(1)
+    X = random.normal(size=(300, 6)) * [1, 30, 1, 1, 0, 1] * (random.random((300, 6)) < 0.6)
+    X[:, 2] = random.random(300) < 0.3
+    score = X @ [1, 0.03, 2, -1, 0, 0] + random.normal(size=300)
+    columns = dict(zip(FEATURES, X.T, strict=True))
+    columns |= {"label": (score > 0.5) * 1.0, "class": np.digitize(score, [0, 1.5]), "target": 5 * score + 100}
+    return spark.createDataFrame(pa.table({"id": np.arange(300), "weight": random.uniform(0.5, 2, 300), **columns}))
+
+
+@pytest.fixture(scope="module")
+def rows(table):
+    return VectorAssembler(inputCols=FEATURES, outputCol="features").transform(table).repartition(2).cache()
+
+
+def collect(frame, *names):
+    found = frame.select("id", *names).collect()
+    return [np.array([row[name] for row in sorted(found)]) for name in names]
+
+
+def test_saved_pipeline_matches_mllib(table, rows, tmp_path):
+    options = {"regParam": 0.05, "weightCol": "weight", "threshold": 0.4, "tol": 1e-8}
+    stages = [VectorAssembler(inputCols=FEATURES, outputCol="features"), LogisticRegression(numWorkers=2, **options)]
+    Pipeline(stages=stages).fit(table).save(str(tmp_path / "model"))
+    model = PipelineModel.load(str(tmp_path / "model"))
+    expected = classification.LogisticRegression(**options).fit(rows)
+    np.testing.assert_allclose(model.stages[1].coefficients, expected.coefficients, rtol=1e-3, atol=1e-4)
+    names = ["features", "rawPrediction", "probability", "prediction"]
+    found, reference = model.transform(table), expected.transform(rows)
+    assert found.dtypes == reference.dtypes
+    for values, expected_values in zip(collect(found, *names), collect(reference, *names), strict=True):
+        np.testing.assert_allclose(values, expected_values, atol=2e-3)
+
+
+def test_estimator_is_saved_with_its_parameters(spark, tmp_path):
+    KMeans(k=7).setFeaturesCol("x").save(str(tmp_path / "estimator"))
+    loaded = KMeans.load(str(tmp_path / "estimator"))
+    assert (loaded.getK(), loaded.getFeaturesCol(), loaded.copy({loaded.k: 3}).getK()) == (7, "x", 3)
+    with pytest.raises(ValueError, match=r"contains a dunlin\.spark\.KMeans,"):
+        KMeansModel.load(str(tmp_path / "estimator"))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"labelCol": "class", "regParam": 0.02}, {"regParam": 0.03, "elasticNetParam": 1.0, "fitIntercept": False}],
+)
+def test_logistic_regression_matches_mllib(rows, options):
+    model = LogisticRegression(numWorkers=2, **options, **({"tol": 1e-7} if options else {})).fit(rows)
+    expected = classification.LogisticRegression(**options).fit(rows)
+    np.testing.assert_allclose(model.coefficientMatrix.toArray(), expected.coefficientMatrix.toArray(), atol=5e-3)
+    np.testing.assert_allclose(model.interceptVector, expected.interceptVector, atol=5e-3)
+
+
+@pytest.mark.parametrize("options", [{}, {"regParam": 0.8, "elasticNetParam": 0.3, "weightCol": "weight"}])
+def test_linear_regression_matches_mllib(rows, options):
+    model = LinearRegression(labelCol="target", numWorkers=2, **options).fit(rows)
+    expected = regression.LinearRegression(labelCol="target", **options).fit(rows)
+    found, reference = (collect(fitted.transform(rows), "prediction") for fitted in (model, expected))
+    np.testing.assert_allclose(found, reference, atol=0.02)
+
+
+def test_kmeans_finds_the_means_even_if_a_worker_has_no_rows(spark):
+    labels = np.arange(90) % 3
+    points = np.random.default_rng(2).normal(size=(90, 2)) + 20 * labels[:, None] + 1e6
+    frame = spark.createDataFrame(pa.table({"id": np.arange(90), "features": points.tolist()}))
+    # One of the two partitions is empty.
+    model = KMeans(k=3, numWorkers=2).fit(frame.repartition(2, functions.lit(0)).cache())
+    (clusters,) = collect(model.transform(frame), "prediction")
+    means = np.array([points[labels == label].mean(axis=0) for label in labels])
+    np.testing.assert_allclose(np.array(model.clusterCenters())[clusters], means, rtol=0, atol=0.07)
+
+
+@pytest.mark.parametrize("is_implicit", [False, True])
+def test_als_learns_two_groups_of_users(spark, is_implicit):
+    users, items = np.divmod(np.random.default_rng(3).permutation(40 * 20), 20)
+    likes = users % 2 == items % 2
+    ratings = likes * 3.0 + (not is_implicit)
+    columns = {"id": np.arange(800), "user": users * 1000 - 5000, "item": items, "rating": ratings}
+    frame = spark.createDataFrame(pa.table(columns))
+    model = ALS(rank=2, regParam=0.01, implicitPrefs=is_implicit, numWorkers=2).fit(frame.where("id < 600"))
+    unknown = spark.createDataFrame(pa.table({"id": [800], "user": [7], "item": [1], "rating": [1.0]}))
+    (predictions,) = collect(model.transform(frame.union(unknown)), "prediction")
+    assert np.isnan(predictions[800])
+    if is_implicit:
+        assert predictions[600:800][likes[600:]].min() > predictions[600:800][~likes[600:]].max()
+        return
+    np.testing.assert_allclose(predictions[600:800], ratings[600:], atol=0.1)
+    assert model.setColdStartStrategy("drop").transform(unknown).count() == 0
+    recommendations = model.recommendForAllUsers(3).collect()
+    assert len(recommendations) == 40
+    for user, best in recommendations:
+        expected = np.sort(predictions[:800][columns["user"] == user])[::-1][:3]
+        np.testing.assert_allclose([pair.rating for pair in best], expected, atol=1e-5)
+        assert {pair.item % 2 for pair in best} == {(user + 5000) // 1000 % 2}
+
+
+@pytest.fixture(scope="module")
+def documents(spark):
+    """Returns documents that use either the words 0 to 9 or 10 to 19. Word 20 never occurs."""
+    counts = np.random.default_rng(4).integers(1, 9, size=(200, 10)).astype(float)
+    vectors = [Vectors.sparse(21, np.arange(10) + 10 * (index % 2), row) for index, row in enumerate(counts)]
+    return spark.createDataFrame(list(enumerate(vectors)), ["id", "features"]).cache()
+
+
+@pytest.mark.parametrize("optimizer", ["gibbs", "online"])
+def test_lda_separates_two_topics(spark, documents, optimizer):
+    model = LDA(k=2, maxIter=30, optimizer=optimizer, numWorkers=2).fit(documents)
+    first = int(model.topicsMatrix().toArray()[:10].sum(axis=0).argmax())
+    assert model.vocabSize() == 21
+    assert sorted(model.describeTopics(10).collect()[first].termIndices) == list(range(10))
+    empty = spark.createDataFrame([(200, Vectors.sparse(21, {}))], documents.schema)
+    (proportions,) = collect(model.transform(empty.union(documents)), "topicDistribution")
+    np.testing.assert_allclose(proportions[:, first], [1, 0] * 100 + [0.5], atol=0.05)
+
+
+def descendants():
+    """Returns the ID, the parent's ID and the command of every process that this one started, directly or not."""
+    listing = subprocess.run(["ps", "-Aww", "-o", "pid=,ppid=,args="], capture_output=True, text=True, check=True)
+    processes = [line.split(None, 2) for line in listing.stdout.splitlines()]
+    found, parents = [], {str(os.getpid())}
+    while children := [process for process in processes if process[1] in parents]:
+        found, parents = found + children, {process[0] for process in children}
+    return found
+
+
+def test_retried_stage_resumes_from_the_checkpoint(documents, tmp_path):
+    estimator = LDA(k=20, maxIter=1500, numWorkers=2, checkpointDir=str(tmp_path), checkpointInterval=100)
+    expected = estimator.fit(documents)
+    with ThreadPoolExecutor() as pool:
+        fitting = pool.submit(estimator.fit, documents)
+        deadline = time.monotonic() + 120
+        while not list(tmp_path.glob("*/checkpoints/epochs-*/manifest.json")):
+            assert time.monotonic() < deadline
+            assert not fitting.done()
+            time.sleep(0.01)
+        # Kill the Python worker of the task that runs rank 0.
+        (task,) = [parent for _, parent, command in descendants() if f"--out={tmp_path}" in command]
+        os.kill(int(task), signal.SIGKILL)
+        model = fitting.result(timeout=300)
+    assert expected.history[0]["epochs"] <= 1 < 100 <= model.history[0]["epochs"] < 1500
+    np.testing.assert_array_equal(model.topicsMatrix().toArray(), expected.topicsMatrix().toArray())
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.filterwarnings("ignore:.*dominate the distances")
+def test_cached_frame_that_a_barrier_stage_cannot_read_is_shuffled(rows):
+    model = KMeans(k=1, numWorkers=2).fit(rows.union(rows).coalesce(2).cache())
+    np.testing.assert_allclose(model.clusterCenters()[0], collect(rows, "features")[0].mean(axis=0), atol=1e-4)
+
+
+def test_unsupported_parameters_are_rejected():
+    with pytest.raises(TypeError, match="does not support 'nonnegative'"):
+        ALS(nonnegative=True)
+    with pytest.raises(ValueError, match=r"elasticNetParam=0\.5: expected 0\.0 or 1\.0"):
+        LogisticRegression().setElasticNetParam(0.5)
+    with pytest.raises(ValueError, match="is a URL"):
+        KMeans(checkpointDir="hdfs://host/directory")
+
+
+@pytest.mark.parametrize(
+    ("estimator", "condition", "message"),
+    [
+        (KMeans(numWorkers=3, slotTimeout=0), "true", "numWorkers=3 needs as many task slots"),
+        (KMeans(featuresCol="a"), "true", "column 'a' has the type double"),
+        (KMeans(), "id < 0", "no rows"),
+        (KMeans(k=50), "id < 9", "clusters"),
+        (LogisticRegression(labelCol="target"), "id = 0", "invalid label"),
+    ],
+)
+def test_invalid_input_is_reported_on_the_driver(rows, estimator, condition, message):
+    with pytest.raises(ValueError, match=message):
+        estimator.fit(rows.where(condition))

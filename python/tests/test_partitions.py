@@ -1,0 +1,122 @@
+"""Training in which every rank supplies its own Arrow batches."""
+
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import dunlin
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from dunlin._partitions import free_port
+
+OPTIONS = {"label": "y", "categorical": ["city"], "lanes": 3}
+
+#: Rank 0 has no data, and the partitions of the other ranks interleave. Every batch has a dictionary of its own.
+SCRIPT = f"""
+import os, sys, dunlin, pyarrow.parquet
+rank, table = int(os.environ["RANK"]), pyarrow.parquet.read_table("all.parquet")
+def batches(start):
+    for part in (table.slice(start, 60), table.slice(start + 60, 40)):
+        yield part.set_column(1, "city", part["city"].dictionary_encode())
+share = [[], {{0: batches(0), 10: batches(200)}}, {{9: batches(100)}}][rank]
+cluster = dunlin.from_env(out="run", resume=True)
+dunlin.train("logistic", dunlin.Partitions(share), **{OPTIONS}, cluster=cluster).save(f"{{sys.argv[1]}}{{rank}}")
+"""
+
+
+def write_table(seed):
+    random = np.random.default_rng(seed)
+    x, city = random.normal(size=300), random.choice(["Oslo", "Lima", "Pune"], 300)
+    labels = (x + (city == "Lima") + random.normal(size=300) > 0).astype(int)
+    pyarrow.parquet.write_table(pa.table({"x": x, "city": city, "y": labels}), "all.parquet")
+
+
+@pytest.fixture(autouse=True)
+def scratch(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "scratch").mkdir()
+    variables = {"TMPDIR": tmp_path / "scratch", "PYTHONPATH": Path(dunlin.__file__).parents[1]}
+    variables |= {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port("127.0.0.1")}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, str(value))
+    return tmp_path / "scratch"
+
+
+def run_ranks(name):
+    environments = [{**os.environ, "RANK": str(rank), "WORLD_SIZE": "3"} for rank in range(3)]
+    command = [sys.executable, "-c", SCRIPT, name]
+    ranks = [subprocess.Popen(command, env=variables, stderr=subprocess.PIPE, text=True) for variables in environments]
+    try:
+        return [(rank.communicate(timeout=120)[1], rank.returncode) for rank in ranks]
+    finally:
+        for rank in ranks:
+            rank.kill()
+
+
+def test_partitions_train_the_model_of_their_concatenation_and_resume_only_on_the_same_data(scratch):
+    write_table(1)
+    expected = dunlin.train("logistic", "all.parquet", **OPTIONS, cluster=dunlin.processes(1))
+    for rank, (errors, code) in enumerate(run_ranks("model")):
+        assert code == 0, errors
+        np.testing.assert_array_equal(dunlin.load(f"model{rank}").table("weights"), expected.table("weights"))
+    assert not list(scratch.iterdir())
+    write_table(2)
+    results = run_ranks("other")
+    assert all(code != 0 for _, code in results)
+    assert "ValueError" in results[0][0]
+    assert "data" in results[0][0].splitlines()[-1]
+
+
+def test_killing_a_rank_ends_its_cli_and_removes_its_files(scratch):
+    write_table(1)
+    script = """
+import dunlin, pyarrow.parquet
+data = dunlin.Partitions(pyarrow.parquet.read_table("all.parquet", columns=["x"]))
+dunlin.train("kmeans", data, label="none", epochs=10**8, set={"batch": 50}, cluster=dunlin.from_env(out="run"))
+"""
+
+    def wait_until(condition):
+        deadline = time.monotonic() + 60
+        while not condition():
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+
+    with subprocess.Popen([sys.executable, "-c", script]) as rank:
+        try:
+            wait_until(Path("run/run.json").exists)
+            assert list(scratch.glob("*/train/*.arrow"))
+        finally:
+            rank.send_signal(signal.SIGKILL)
+    wait_until(lambda: not list(scratch.glob("*/train")))
+    with open("run/events.jsonl") as events:
+
+        def is_unlocked():
+            try:
+                fcntl.flock(events, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return False
+            return True
+
+        wait_until(is_unlocked)
+
+
+@pytest.mark.parametrize(
+    ("batches", "options", "error", "message"),
+    [
+        ([[1, 2]], {}, TypeError, "expected Arrow record batches or tables, got list"),
+        ({-1: []}, {}, ValueError, "invalid partition index -1"),
+        ([], {}, ValueError, "train"),
+        ([], {"callbacks": [print]}, ValueError, "callbacks are not supported"),
+        ([], {"test": "test.csv"}, ValueError, "must be of the same type"),
+        ([], {"cluster": None}, ValueError, r"needs cluster=dunlin\.from_env"),
+    ],
+)
+def test_invalid_arguments_are_rejected(batches, options, error, message):
+    with pytest.raises(error, match=message):
+        dunlin.train("kmeans", dunlin.Partitions(batches), **{"cluster": dunlin.from_env(), **options})
