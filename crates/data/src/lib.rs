@@ -396,20 +396,16 @@ pub struct Category {
 }
 
 impl Names {
-    /// Returns a copy without the names whose number grows with the data: categories, users and items.
+    /// Returns a copy without the categorical values, of which there may be millions.
     pub(crate) fn without_vocabulary(&self, shape: &Shape) -> Names {
-        let columns = match shape.kind {
-            Kind::Ratings => 0,
-            Kind::Labelled if !self.categories.is_empty() => self.numeric_features(shape),
-            Kind::Labelled | Kind::Documents => self.columns.len(),
-        };
+        let columns = if self.categories.is_empty() { self.columns.len() } else { self.numeric_features(shape) };
         // Older releases made categories of some values that now count as missing. The parser needs those.
         let category = |Category { column, words }: &Category| Category {
             column: column.clone(),
             words: words.iter().filter(|(value, _)| dunlin_text::is_missing(value)).cloned().collect(),
         };
         Names {
-            rows: Vec::new(),
+            rows: self.rows.clone(),
             columns: self.columns[..columns].to_vec(),
             classes: self.classes.clone(),
             first_column: self.first_column,

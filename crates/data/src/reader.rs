@@ -66,7 +66,7 @@ pub struct Reader<'a> {
     pub(crate) options: &'a ReadOptions,
     /// The training data that new rows are mapped to; `None` while the training data are being read.
     pub(crate) reference: Option<&'a Data>,
-    /// The complete names of the training data, if those in `reference` lack the vocabulary.
+    /// The complete names of the training data, if those in `reference` lack the categorical values.
     pub(crate) vocabulary: Option<&'a Names>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,

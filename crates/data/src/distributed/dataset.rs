@@ -141,7 +141,7 @@ impl Dataset {
         };
         let test = test.map(|test| {
             let Data { shape, names, .. } = &train.data;
-            // The readers copy the names of their reference, so it gets only the few that they need.
+            // The readers copy the names of their reference, so the categorical values are passed separately.
             let reference =
                 Data { shape: shape.clone(), names: names.without_vocabulary(shape), blocks: train.stubs() };
             let reader = Reader { vocabulary: Some(names), ..reader.for_evaluation(&reference, &schema) };

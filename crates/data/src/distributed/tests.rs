@@ -69,6 +69,9 @@ fn on_ranks<T: Send>(count: usize, body: impl Fn(Group) -> T + Sync) -> Vec<T> {
     })
 }
 
+/// The test blocks and the validation blocks.
+type HeldOutBlocks = [Option<Vec<Block>>; 2];
+
 /// The inputs and options of a run.
 struct Case {
     directory: TestDir,
@@ -88,7 +91,7 @@ impl Case {
     }
 
     /// Returns the training, test and validation data and the warnings, as the serial functions produce them.
-    fn serial(&self) -> Result<(Data, [Option<Vec<Block>>; 2], Vec<String>)> {
+    fn serial(&self) -> Result<(Data, HeldOutBlocks, Vec<String>)> {
         let ([train, test], reader) = (self.sources(), Reader::new(&self.options));
         let loaded = reader.read(&train)?;
         let description = crate::describe_data(&loaded.data, &loaded.notes);
@@ -480,5 +483,17 @@ fn backups_restore_all_blocks_unless_both_copies_are_lost() {
             assert!(all_blocks(restore(ranks).unwrap()) == expected, "{ranks:?}");
         }
         assert!(restore(&[Some(0), Some(2)]).is_none());
+    }
+}
+
+#[test]
+fn test_ratings_of_every_format_match_the_training_ids() {
+    let matrix = "%%MatrixMarket matrix coordinate real general\n2 2 3\n1 1 5\n1 2 3\n2 2 1\n";
+    let directory = TestDir::with_files(&[("ratings.mtx", matrix)]);
+    let options = ReadOptions { kind: Some(Kind::Ratings), ..ReadOptions::default() };
+    for source in ["sample:ratings", "synth:mf?n=900&users=9&items=9", &directory.path("ratings.mtx")] {
+        let inputs = (Inputs::Source(source), Some(Inputs::Source(source)));
+        let (_, report) = Dataset::load(Reader::new(&options), inputs, None, None, Group::single()).unwrap();
+        assert_eq!((report.test_notes.unknown_rows, report.test_notes.unknown_columns), (0, 0), "{source}");
     }
 }

@@ -98,8 +98,9 @@ fn prefixes_and_patterns_select_data_files() {
     let others =
         ["d/.p.crc", "d/README.md", "d/_temporary/0/p", "d/day=1/_SUCCESS", "d2/p.csv", "d2/old/p.csv"];
     for key in data.iter().chain(&others) {
-        store.put(key, "1\n");
+        store.put(key, "PAR1");
     }
+    store.put("text/day=1/p.csv", "1\n");
     store.put("d", ""); // A directory marker.
     let expand = |key: &str| multi_file::expand(&store.url(key));
     let urls = |keys: &[&str]| Some(keys.iter().map(|key| store.url(key)).collect::<Vec<_>>());
@@ -111,6 +112,7 @@ fn prefixes_and_patterns_select_data_files() {
     assert_eq!(expand("d2/*.csv").unwrap(), urls(&["d2/p.csv"]));
     assert_eq!(expand("d/p-2.csv").unwrap(), None);
     assert_error(expand("d2"), &["subdirectories such as old", &store.url("d2/**/*.csv")]);
+    assert_error(expand("text"), &["only for Parquet and Arrow files"]);
     assert_error(expand("d2/*"), &["subdirectories such as old"]);
     assert_error(expand("d/*.tsv"), &["no objects match"]);
     assert_error(expand("d/p-"), &[&store.url("d/p-"), "no such object"]);
