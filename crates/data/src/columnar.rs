@@ -18,13 +18,12 @@ pub(crate) mod tests;
 mod values;
 mod vectors;
 
-use crate::distributed::Splits;
 use crate::reader::{check_kind, check_options_apply};
+use crate::splits::Splits;
 use crate::{Format, Loaded, ReadOptions, Reader, csv, docword, ratings};
 use dunlin_error::Result;
-pub(crate) use file::{is_columnar, nearest_batch_start};
+pub(crate) use file::nearest_batch_start;
 pub(crate) use id_cache::IdCache;
-pub(crate) use partitions::is_partition;
 pub(crate) use schema::{Field, Origin, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};
 pub(crate) use values::{Cell, Scalars, widen};

@@ -24,10 +24,11 @@ mod tests;
 pub(crate) mod typed;
 mod vocabulary;
 
-use super::distributed::{Attempt, Boundary, Group, Splits};
+use super::collective::Group;
 use super::input::Input;
 use super::precision::PrecisionCheck;
 use super::reader::{Loaded, Reader};
+use super::splits::{Attempt, Boundary, Splits};
 use super::{Fix, ReadOptions};
 pub(crate) use columns::feature_columns;
 use columns::{Columns, Plan};

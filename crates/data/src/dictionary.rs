@@ -1,6 +1,6 @@
 //! Dictionary encoding of text values, such as categories and IDs.
 
-use crate::distributed::{Indexer, malformed_message};
+use crate::collective::{Indexer, malformed_message};
 use dunlin_error::Result;
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;

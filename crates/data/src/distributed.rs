@@ -3,9 +3,9 @@
 //! 1. The ranks agree on the input files and on which ranks have each of them ([`FileSet`]).
 //! 2. The concatenated files are divided into *splits*: byte ranges that start at a row. Each split is parsed
 //!    by one rank, with dictionaries of its own (`splits`).
-//! 3. Dictionaries and statistics are merged in split order (`assignment`), which gives the same indices as
+//! 3. Dictionaries and statistics are merged in split order (`collective`), which gives the same indices as
 //!    parsing all files in sequence.
-//! 4. Rows are sent to the ranks that host their blocks (`assembler`, `exchange`).
+//! 4. Rows are sent to the ranks that host their blocks.
 //!
 //! The blocks are bitwise identical for any number of ranks and any placement of the files. Reading on one
 //! rank is the same code with a [`Group`] of one, in which nothing is serialized.
@@ -17,23 +17,13 @@
 //! they are rounded identically, and every rank computes the whole shuffle permutation. They take a few
 //! nanoseconds per row or numeric value, whereas parsing takes tens of nanoseconds per value.
 
-mod assembler;
-mod assignment;
 mod backup;
 mod dataset;
-mod exchange;
-mod file_set;
-mod group;
-mod splits;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use assembler::Assembler;
-pub(crate) use assignment::{Assignment, Indexer};
+pub use crate::collective::{Group, Transport};
+pub use crate::part::Part;
+pub use crate::splits::{FileSet, Inputs, Manifest};
 pub use backup::Backup;
-pub use dataset::{Dataset, Inputs, Part, Report};
-pub(crate) use exchange::Exchange;
-pub use file_set::{FileSet, Manifest};
-pub(crate) use group::malformed_message;
-pub use group::{Group, Transport};
-pub(crate) use splits::{Attempt, Boundary, FileRange, Splits};
+pub use dataset::{Dataset, Report};

@@ -6,12 +6,13 @@
 
 pub(crate) mod typed;
 
-use super::distributed::{Assembler, Assignment, Boundary, Group, Splits};
+use super::collective::{Assembler, Assignment, Group};
 use super::input::{Input, base_name, find_maybe_compressed};
 use super::messages::{excerpt, with_separators};
 use super::parse::{Parsed, is_blank, parse_digits, parse_integer, skip_blanks, tokens};
 use super::partition::{ChunkQueue, partition_by_weight};
 use super::row_builder::offsets;
+use super::splits::{Boundary, Splits};
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
 use dunlin_error::{Error, Result};
 use std::collections::HashMap;

@@ -6,7 +6,8 @@
 //! volume 2, 3.4.2). The split is stratified by class. Every class, user and item keeps at least one sample
 //! in the training data.
 
-use super::distributed::{Assembler, Assignment, Group, Part};
+use super::collective::{Assembler, Assignment, Group};
+use super::part::Part;
 use super::row_builder::sum_of_squares;
 use super::shuffle::gather;
 use super::stats::ValueStats;

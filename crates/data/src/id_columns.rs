@@ -3,9 +3,10 @@
 //! Text tables are recorded while they are parsed, so standard input works too. Parquet and Arrow files are read a
 //! second time, which preserves the difference between integers and text.
 
+use crate::container::is_columnar;
 use crate::messages::unknown_name_error;
 use crate::parse::Parsed;
-use crate::{ChunkLocation, Scratch, ScratchFile, columnar, multi_file};
+use crate::{ChunkLocation, Scratch, ScratchFile, multi_file};
 use arrow_array::cast::AsArray;
 use arrow_array::{Array, RecordBatchReader, downcast_integer_array};
 use arrow_schema::DataType;
@@ -127,7 +128,7 @@ impl IdColumns {
         let mut spool = Spool { file: self.file.clone(), ..Spool::default() };
         let mut is_integer = vec![true; self.names.len()];
         for file in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
-            if !columnar::is_columnar(&file)? {
+            if !is_columnar(&file)? {
                 return Err(Error::Usage(format!(
                     "--id-columns applies to delimited tables, Parquet and Arrow; {file} has no columns to copy"
                 )));

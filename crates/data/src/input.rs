@@ -3,6 +3,7 @@
 
 mod memory_guard;
 mod piece;
+mod replay;
 
 use super::messages::similar_names;
 use super::multi_file::{RemainingFiles, skip_header};
@@ -13,6 +14,7 @@ use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 pub(crate) use memory_guard::MemoryGuard;
 pub(crate) use piece::Piece;
+pub(crate) use replay::{Replay, decodes};
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read};
 use std::path::Path;

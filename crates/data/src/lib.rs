@@ -19,7 +19,7 @@
 //!   `synth`.
 //! - Input: `storage` (files), `input` (decompression and lines), `multi_file`, `detect` (format detection),
 //!   `parse` (numbers and tokens) and `dictionary` (categories and IDs).
-//! - Loading on several ranks: [`distributed`].
+//! - Loading on several ranks: [`distributed`], which builds on `splits`, `collective` and `part`.
 //! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
 //!   `holdout`.
 //! - Data larger than memory: `spill`, `block_store` and `scratch_file`.
@@ -31,9 +31,11 @@ mod arrays;
 mod batches;
 mod block_arrays;
 mod block_store;
+mod collective;
 mod column_partition;
 mod columnar;
 mod compat;
+mod container;
 mod csv;
 mod detect;
 mod dictionary;
@@ -53,6 +55,7 @@ mod options;
 mod pair_file;
 mod pairs;
 mod parse;
+mod part;
 mod partition;
 mod precision;
 mod ratings;
@@ -65,6 +68,7 @@ mod scratch_file;
 mod shuffle;
 mod source_files;
 mod spill;
+mod splits;
 mod stats;
 mod storage;
 mod suggested_fix;
@@ -398,7 +402,8 @@ pub struct Category {
 impl Names {
     /// Returns a copy without the categorical values, of which there may be millions.
     pub(crate) fn without_vocabulary(&self, shape: &Shape) -> Names {
-        let columns = if self.categories.is_empty() { self.columns.len() } else { self.numeric_features(shape) };
+        let columns =
+            if self.categories.is_empty() { self.columns.len() } else { self.numeric_features(shape) };
         // Older releases made categories of some values that now count as missing. The parser needs those.
         let category = |Category { column, words }: &Category| Category {
             column: column.clone(),

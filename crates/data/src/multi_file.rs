@@ -4,8 +4,9 @@
 //! so `day-2` precedes `day-10`. Each file may have a header, which must match that of the first file.
 
 use super::input::{Input, Piece};
+use crate::container::is_columnar;
 use crate::location::{is_remote, reject_unsupported_url};
-use crate::{columnar, storage};
+use crate::storage;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Dialect, Hints, sniff};
 use std::collections::{HashSet, VecDeque};
@@ -108,7 +109,7 @@ fn check_partitioned_objects(source: &str, objects: &[String]) -> Result<()> {
         name.strip_prefix(source).is_some_and(|rest| rest.trim_start_matches('/').contains('/'))
     };
     match objects.iter().find(is_nested) {
-        Some(name) if !columnar::is_columnar(name)? => Err(Error::Data(format!(
+        Some(name) if !is_columnar(name)? => Err(Error::Data(format!(
             "{source}: {name} is in a subdirectory; select such files with a pattern, such as '{}/**/*.csv'. Directory names \
              such as region=1 become columns only for Parquet and Arrow files",
             source.trim_end_matches('/')
@@ -119,14 +120,14 @@ fn check_partitioned_objects(source: &str, objects: &[String]) -> Result<()> {
 
 /// Returns true for a `key=value` directory.
 fn is_partition(path: &Path) -> bool {
-    columnar::is_partition(&path.file_name().unwrap_or_default().to_string_lossy()) && path.is_dir()
+    storage::is_partition(&path.file_name().unwrap_or_default().to_string_lossy()) && path.is_dir()
 }
 
 /// Returns the files in a `key=value` directory at any depth, or `None` if they are not Parquet or Arrow files.
 fn partition_files(source: &str, directory: &Path) -> Result<Option<Vec<String>>> {
     let files = regular_files(source, entries(directory)?)?;
     let first = files.iter().find(|name| std::fs::metadata(name).is_ok_and(|file| file.len() > 0));
-    Ok(first.map_or(Ok(true), |first| columnar::is_columnar(first))?.then_some(files))
+    Ok(first.map_or(Ok(true), |first| is_columnar(first))?.then_some(files))
 }
 
 /// Returns the regular files among `paths`, the entries of the dataset `source`.

@@ -21,12 +21,13 @@ mod lookup;
 mod tests;
 pub(crate) mod typed;
 
+use super::collective::Group;
 use super::csv::is_missing_class;
-use super::distributed::{Boundary, Group, Splits};
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use super::parse::{Parsed, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{Loaded, Purpose, Reader};
+use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, assign_to_training_blocks, into_blocks};
 pub(crate) use columns::RatingsEvidence;

@@ -1,10 +1,13 @@
 //! The entry points for reading training, evaluation and prediction data: [`Reader`], and functions for
 //! reading without a schema.
 
+use super::Pairing;
+use super::collective::Group;
+use super::container::is_columnar;
 use super::detect::detect;
-use super::distributed::{FileSet, Group, Inputs, Splits};
-use super::input::Input;
+use super::input::{Input, Replay};
 use super::messages::count_with_noun;
+use super::splits::{Boundary, FileSet, Inputs, Splits};
 use super::{
     Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, columnar, csv, docword, idx,
     matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
@@ -12,9 +15,6 @@ use super::{
 use dunlin_error::{Error, Result};
 use std::io::Read;
 use std::path::Path;
-
-mod replay;
-pub(crate) use replay::{Replay, decodes};
 
 /// The number of bytes of a stream that are kept for a second pass.
 const MAX_REPLAY_BYTES: usize = 16 << 20;
@@ -191,6 +191,7 @@ impl<'a> Reader<'a> {
 
     fn read_columnar(self, files: &FileSet, group: Group) -> Result<Loaded> {
         let splits = &mut Splits::open_columnar(files, group)?;
+        splits.divide(Boundary::Batch(columnar::nearest_batch_start))?;
         let loaded = columnar::read(splits, self)?;
         self.check_has_labels(&loaded, splits).map(|()| loaded)
     }
@@ -234,7 +235,7 @@ impl<'a> Reader<'a> {
         let files = multi_file::expand(source)?;
         let all = files.clone().unwrap_or_else(|| vec![source.to_string()]);
         let is_empty = |name: &&String| matches!(storage::metadata(name), Ok(Some(file)) if file.bytes == 0);
-        if all.iter().find(|name| !is_empty(name)).map_or(Ok(false), |first| columnar::is_columnar(first))? {
+        if all.iter().find(|name| !is_empty(name)).map_or(Ok(false), |first| is_columnar(first))? {
             if let Some(files) = FileSet::list(source, None, Group::single())? {
                 return self.read_columnar(&files, Group::single());
             }
@@ -316,6 +317,31 @@ impl<'a> Reader<'a> {
             )));
         }
         Ok(())
+    }
+}
+
+impl FileSet {
+    /// Returns whether ranks can parse different parts of these files. All ranks must call this.
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails, or if the first file is invalid and rank 0 does not have all files.
+    pub fn is_splittable(&self, options: &ReadOptions, group: Group) -> Result<bool> {
+        let detect_format = |first: &str| match options.format {
+            // These can be divided like CSV files, whatever they hold.
+            _ if is_columnar(first)? => Ok(Some(Format::Csv)),
+            Some(format) => Ok(Some(format)),
+            None => detect(&mut Input::open_as(first, options.encoding.as_deref())?, options).map(Some),
+        };
+        let format = self.inspect_first(group, |first| match detect_format(first) {
+            Err(_) if !self.is_spread() => Ok(None),
+            result => result,
+        })?;
+        Ok(options.pairing == Pairing::None
+            && match format {
+                Some(Format::Csv | Format::Ratings | Format::Svmlight) => true,
+                Some(Format::Docword) => self.file_count() == 1,
+                Some(Format::Idx | Format::MatrixMarket) | None => false,
+            })
     }
 }
 

@@ -7,7 +7,7 @@ mod labels;
 mod one_hot;
 mod target_origin;
 
-use super::distributed::Assignment;
+use super::collective::Assignment;
 use super::feature_remap;
 use super::partition::ChunkQueue;
 use super::{Data, Names, Notes, ReadOptions, SparseRows, UNKNOWN};

@@ -1,7 +1,8 @@
 //! Deterministic shuffling of labeled training rows.
 
 use super::block_store::BlockStore;
-use super::distributed::{Exchange, Group, Part, malformed_message};
+use super::collective::{Exchange, Group, malformed_message};
+use super::part::Part;
 use super::scratch_file::Scratch;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
 use bytemuck::cast_slice;

@@ -5,8 +5,9 @@
 //! two blocks.
 
 use super::block_store::BlockStore;
-use super::distributed::{Group, Inputs};
+use super::collective::Group;
 use super::scratch_file::Scratch;
+use super::splits::Inputs;
 use super::{Block, Data, Loaded, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -54,6 +54,11 @@ pub(crate) fn is_metadata(path: &Path) -> bool {
         || name.ends_with(".md")
 }
 
+/// Returns whether a directory with this name is a partition.
+pub(crate) fn is_partition(name: &str) -> bool {
+    !name.starts_with(['.', '=']) && name.contains('=')
+}
+
 /// Returns the metadata of `name`, or `None` if it is not a regular file.
 pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
     if is_remote(name) {

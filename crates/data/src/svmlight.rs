@@ -4,7 +4,7 @@
 //! notation, or any number if targets are requested. A `qid:` token after the label is skipped, because it
 //! groups rows for ranking, which no model supports. Zero values are not stored.
 
-use super::distributed::{Boundary, Group, Splits};
+use super::collective::Group;
 use super::feature_remap;
 use super::input::Input;
 use super::messages::excerpt;
@@ -15,6 +15,7 @@ use super::parse::{
 use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::Reader;
 use super::row_builder::{LAST_COLUMN, LabelIndex, RowBuilder, finish_splits};
+use super::splits::{Boundary, Splits};
 use super::{Contents, Data, Names, Notes};
 use dunlin_error::{Error, Result};
 use std::io::Write;

@@ -2,6 +2,7 @@
 
 use super::ipc::{self, IpcFile};
 use super::parquet::ParquetFile;
+use crate::container::{Container, detect};
 use crate::storage;
 use arrow_array::RecordBatch;
 use arrow_schema::SchemaRef;
@@ -23,31 +24,6 @@ pub(super) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>
 pub(super) enum Extent {
     FirstRows,
     AllRows,
-}
-
-#[derive(Clone, Copy)]
-enum Container {
-    Parquet,
-    IpcFile,
-    IpcStream,
-}
-
-fn detect(name: &str, size: u64) -> Result<Option<Container>> {
-    let start = read_range(name, 0..size.min(16))?;
-    // The header of a CSV file may start with the same letters.
-    let is_binary = start.iter().any(|byte| *byte < b' ' && !b"\t\n\r".contains(byte));
-    Ok(match &start[..] {
-        [b'P', b'A', b'R', b'1', ..] if is_binary => Some(Container::Parquet),
-        [b'A', b'R', b'R', b'O', b'W', b'1', ..] if is_binary => Some(Container::IpcFile),
-        [0xff, 0xff, 0xff, 0xff, ..] if is_binary => Some(Container::IpcStream),
-        _ => None,
-    })
-}
-
-/// Returns whether `name` is a Parquet or Arrow file.
-pub(crate) fn is_columnar(name: &str) -> Result<bool> {
-    let Some(file) = storage::metadata(name).ok().flatten() else { return Ok(false) };
-    Ok(file.bytes > 0 && detect(name, file.bytes)?.is_some())
 }
 
 /// Returns the position nearest to `offset` at which a file of this `size` can be divided.

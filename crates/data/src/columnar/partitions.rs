@@ -1,12 +1,9 @@
 //! Columns that are stored in the names of `key=value` directories, as Hive, Spark and Arrow write them.
 
+use crate::storage::is_partition;
+
 /// The value that stands for null.
 const NULL_VALUE: &str = "__HIVE_DEFAULT_PARTITION__";
-
-/// Returns whether a directory with this name is a partition.
-pub(crate) fn is_partition(name: &str) -> bool {
-    !name.starts_with(['.', '=']) && name.contains('=')
-}
 
 /// Returns the key and the value of each partition in the path of a file. A null value is empty.
 pub(super) fn parse(path: &str) -> Vec<(String, String)> {

@@ -3,7 +3,7 @@
 use super::file::{BatchFile, Extent, guard, locate};
 use super::partitions;
 use super::vectors::{SPARK_FIELDS, Vectors};
-use crate::distributed::FileRange;
+use crate::splits::FileRange;
 use crate::{Format, Kind, Reader, csv, ratings};
 use arrow_schema::{DataType, Schema};
 use dunlin_error::{Error, Result};

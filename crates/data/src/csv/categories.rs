@@ -7,8 +7,8 @@
 use super::columns::{Plan, Role};
 use super::tally::SkippedValues;
 use super::vocabulary::{Vocabulary, has_variants, without_zero_fraction};
+use crate::collective::Assignment;
 use crate::dictionary::Dictionary;
-use crate::distributed::Assignment;
 use crate::{Names, Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
 use std::collections::BTreeMap;

@@ -7,10 +7,11 @@ use super::layout::Layout;
 use super::parser::ParsedSplit;
 use super::scale_check;
 use super::tally::Tally;
-use crate::distributed::{Assignment, Splits};
+use crate::collective::Assignment;
 use crate::precision::PrecisionCheck;
 use crate::reader::{Loaded, Reader};
 use crate::row_builder::{LabelIndex, RowBuilder, finish_splits};
+use crate::splits::Splits;
 use crate::{Category, DetectedFormat, Missing, Names, Notes, Schema};
 use dunlin_error::{Error, Result};
 

@@ -5,7 +5,7 @@ use super::layout::Layout;
 use super::parser::{BatchParser, ParsedSplit};
 use super::profile::Profile;
 use crate::columnar::Table;
-use crate::distributed::{Attempt, Splits};
+use crate::splits::{Attempt, Splits};
 use crate::{Loaded, ReadOptions, Reader};
 use dunlin_error::Result;
 use dunlin_text::Decimals;

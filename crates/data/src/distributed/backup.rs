@@ -4,9 +4,8 @@
 //! neighboring ranks often share a host. After a membership change, the ranks that have a block send it to its
 //! new host.
 
-use super::assembler::Assembler;
-use super::dataset::{Dataset, Part};
-use super::group::{Group, malformed_message};
+use super::{Dataset, Part};
+use crate::collective::{Assembler, Group, malformed_message};
 use crate::{Block, BlockStore, DetectedFormat, Names, Schema, Scratch, Shape};
 use bytemuck::{cast_slice, try_cast_slice};
 use dunlin_error::Result;

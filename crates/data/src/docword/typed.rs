@@ -2,9 +2,9 @@
 
 use super::{DocumentsBuilder, MAX_WORD_COUNT, WordMap, check_tokens, read_vocabulary, word_map};
 use crate::columnar::{Column, RowError, Table, Type, Vectors};
-use crate::distributed::Splits;
 use crate::messages::join_truncated;
 use crate::parse::Parsed;
+use crate::splits::Splits;
 use crate::{Data, Notes, Reader};
 use dunlin_error::{Error, Result};
 

@@ -2,7 +2,7 @@
 
 use super::ids::Ids;
 use super::lookup::KnownIds;
-use crate::distributed::{Assignment, Exchange, malformed_message};
+use crate::collective::{Assignment, Exchange, malformed_message};
 use crate::parse::Parsed;
 use crate::partition::{CHUNK_LEN, ChunkQueue, partition_by_weight};
 use crate::stats::ValueStats;

@@ -1,8 +1,8 @@
 //! Indexing of user and item IDs.
 
 use crate::UNKNOWN;
+use crate::collective::Indexer;
 use crate::dictionary::{Dictionary, Entries};
-use crate::distributed::Indexer;
 use crate::messages::excerpt;
 use crate::parse::{Parsed, parse_integer};
 use dunlin_error::{Error, Result};

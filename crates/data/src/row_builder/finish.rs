@@ -4,7 +4,7 @@
 use super::labels::target_precision_warning;
 use super::target_origin::{self, TargetRange};
 use super::{ClassWeights, LabelIndex, RowBuilder, index_classes, sum_of_squares};
-use crate::distributed::{Assembler, Assignment, Group, malformed_message};
+use crate::collective::{Assembler, Assignment, Group, malformed_message};
 use crate::feature_remap::{self, UsedIds};
 use crate::messages::with_separators;
 use crate::partition::partition_rows;

@@ -1,7 +1,7 @@
 //! The objects that a prefix or a glob pattern selects.
 
 use super::bucket::Bucket;
-use super::{Metadata, is_metadata};
+use super::{Metadata, is_metadata, is_partition};
 use dunlin_error::{Error, Result};
 use glob::{MatchOptions, Pattern};
 
@@ -85,7 +85,6 @@ fn match_pattern(source: &str, bucket: &Bucket, pattern: &str) -> Result<Objects
 /// # Errors
 /// Returns [`Error::Data`] if it is a data file in a subdirectory whose name is not of the form `key=value`.
 fn is_data(source: &str, bucket: &Bucket, key: &str, start: usize) -> Result<bool> {
-    let is_partition = |name: &str| !name.starts_with(['.', '=']) && name.contains('=');
     let mut names = key[start..].split('/');
     let file = names.next_back().unwrap_or_default();
     let mut others = names.filter(|name| !is_partition(name));

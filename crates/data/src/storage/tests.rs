@@ -2,8 +2,9 @@
 
 use super::mock::{Fault, MockStore, SECRET};
 use super::*;
-use crate::distributed::{FileSet, Group};
+use crate::collective::Group;
 use crate::input::Input;
+use crate::splits::FileSet;
 use crate::{ReadOptions, multi_file, object_versions, read, source_files};
 
 /// Returns bytes in which a misplaced range is noticed.

@@ -127,7 +127,7 @@ impl<'a> Group<'a> {
         self.0.size()
     }
 
-    pub(super) fn transport(self) -> &'a dyn Transport {
+    pub(crate) fn transport(self) -> &'a dyn Transport {
         self.0
     }
 

@@ -1,9 +1,9 @@
 //! The search for a position in a file at which a split can start.
 
-use crate::distributed::file_set::File;
+use super::file_set::File;
 use crate::input::Input;
 use crate::parse::{parse_integer, tokens};
-use crate::{columnar, storage};
+use crate::storage;
 use dunlin_error::{Error, Result};
 use dunlin_text::{FieldSplitter, Separator};
 use std::io::{BufRead, BufReader, Read};
@@ -26,7 +26,8 @@ pub(crate) enum Boundary {
     /// Before any line that starts with another integer than the previous line.
     Key,
     /// Before any row group or record batch of a Parquet or Arrow file.
-    Batch,
+    /// The function finds the batch nearest to an offset, given the name and size of a file and that offset.
+    Batch(fn(&str, u64, u64) -> u64),
 }
 
 impl Boundary {
@@ -37,8 +38,8 @@ impl Boundary {
         if offset == 0 || matches!(self, Boundary::File) {
             return Ok(nearest_end);
         }
-        if matches!(self, Boundary::Batch) {
-            return Ok(columnar::nearest_batch_start(&file.name, file.bytes, offset));
+        if let Boundary::Batch(nearest_start) = self {
+            return Ok(nearest_start(&file.name, file.bytes, offset));
         }
         let mut input = Input::open_as(&file.name, encoding)?;
         // The header and the lines from which the format is detected stay in one split.

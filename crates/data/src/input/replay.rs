@@ -1,6 +1,6 @@
 //! Input that can be read more than once, for inference that needs a second pass.
 
-use crate::input::Input;
+use super::Input;
 use dunlin_error::{Error, Result};
 use dunlin_text::EncodingSource;
 use std::io::{Cursor, Read};
@@ -20,16 +20,16 @@ pub(crate) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    pub(super) fn new(open: impl Fn(Option<&str>) -> Result<Input> + 'a) -> Replay<'a> {
+    pub(crate) fn new(open: impl Fn(Option<&str>) -> Result<Input> + 'a) -> Replay<'a> {
         Replay { open: Box::new(open), once: None, is_complete: true, encoding: None }
     }
 
-    pub(super) fn from_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {
+    pub(crate) fn from_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {
         Replay::new(move |encoding| Input::new_as(name, Box::new(Cursor::new(bytes.clone())), encoding))
     }
 
     /// Buffers up to `max_bytes` of a stream.
-    pub(super) fn from_stream(
+    pub(crate) fn from_stream(
         name: &'a str,
         mut stream: Box<dyn Read>,
         max_bytes: usize,
@@ -47,14 +47,14 @@ impl<'a> Replay<'a> {
     }
 
     /// Prevents a second pass, for a list of files that includes a pipe.
-    pub(super) fn only_once(self) -> Replay<'a> {
+    pub(crate) fn only_once(self) -> Replay<'a> {
         let closed = Replay::new(|_| Err(Error::Data("a pipe cannot be read twice".into())));
         Replay { once: Some(Box::new(self.open)), is_complete: false, ..closed }
     }
 
     /// Opens the input for the first pass. An `explicit` encoding always applies. The encoding of the
     /// `training` data applies if it can decode the input and the input is not valid Unicode.
-    pub(super) fn open(&mut self, explicit: Option<&str>, training: Option<&str>) -> Result<Input> {
+    pub(crate) fn open(&mut self, explicit: Option<&str>, training: Option<&str>) -> Result<Input> {
         let applies =
             |name: &&str| !is_utf16(name) && !decodes((self.open)(None)) && decodes((self.open)(Some(name)));
         self.encoding = explicit.or_else(|| training.filter(applies)).map(String::from);

@@ -4,14 +4,14 @@
 //! same name must be identical copies. Objects in a store are listed in the same way, and all ranks must see the same
 //! version of them.
 
-use super::group::Group;
-use crate::detect::detect;
-use crate::input::Input;
+use crate::collective::Group;
+use crate::container::is_columnar;
 use crate::location::is_remote;
 use crate::messages::join_truncated;
+use crate::multi_file;
 use crate::storage::{self, Metadata};
-use crate::{Format, Pairing, ReadOptions, columnar, multi_file};
 use dunlin_error::{Error, Result};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::hash::Hasher;
@@ -134,7 +134,7 @@ impl FileSet {
 
     /// Lists `source` as if this host had only the files whose positions satisfy `has_file`.
     #[cfg(test)]
-    pub(super) fn list_where(
+    pub(crate) fn list_where(
         source: &str,
         group: Group,
         has_file: impl Fn(usize) -> bool,
@@ -258,31 +258,20 @@ impl FileSet {
 
     /// Returns whether the first file is a Parquet or Arrow file. All ranks must call this.
     pub(crate) fn is_columnar(&self, group: Group) -> Result<bool> {
-        group.compute_on(self.first_rank_with(&self.files[0]), || columnar::is_columnar(&self.files[0].name))
+        self.inspect_first(group, is_columnar)
     }
 
-    /// Returns whether ranks can parse different parts of these files. All ranks must call this.
-    ///
-    /// # Errors
-    /// Returns an error if a rank fails, or if the first file is invalid and rank 0 does not have all files.
-    pub fn is_splittable(&self, options: &ReadOptions, group: Group) -> Result<bool> {
-        let first = &self.files[0];
-        let detect_format = || match options.format {
-            // These can be divided like CSV files, whatever they hold.
-            _ if columnar::is_columnar(&first.name)? => Ok(Some(Format::Csv)),
-            Some(format) => Ok(Some(format)),
-            None => detect(&mut Input::open_as(&first.name, options.encoding.as_deref())?, options).map(Some),
-        };
-        let format = group.compute_on(self.first_rank_with(first), || match detect_format() {
-            Err(_) if !self.is_spread() => Ok(None),
-            result => result,
-        })?;
-        Ok(options.pairing == Pairing::None
-            && match format {
-                Some(Format::Csv | Format::Ratings | Format::Svmlight) => true,
-                Some(Format::Docword) => self.files.len() == 1,
-                Some(Format::Idx | Format::MatrixMarket) | None => false,
-            })
+    /// Runs `inspect` on the name of the first file, on a rank that has it, and returns the result on all ranks.
+    pub(crate) fn inspect_first<T: Serialize + DeserializeOwned>(
+        &self,
+        group: Group,
+        inspect: impl FnOnce(&str) -> Result<T>,
+    ) -> Result<T> {
+        group.compute_on(self.first_rank_with(&self.files[0]), || inspect(&self.files[0].name))
+    }
+
+    pub(crate) fn file_count(&self) -> usize {
+        self.files.len()
     }
 
     /// Compares the copies of each file, unless they have the same size and modification time. Returns the name

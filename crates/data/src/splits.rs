@@ -5,21 +5,30 @@
 //! the preceding split, which must not end inside a quote. If it does, the file is parsed again as a whole.
 
 mod boundary;
+mod file_set;
 
-use super::assignment::Assignment;
-use super::file_set::FileSet;
-use super::group::{Group, SharedError};
 use crate::DetectedFormat;
-use crate::input::{Input, Piece};
-use crate::reader::{Replay, decodes};
+use crate::collective::{Assignment, Group, SharedError, malformed_message};
+use crate::input::{Input, Piece, Replay, decodes};
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
+pub use file_set::{FileSet, Manifest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range};
 
 /// The size in bytes below which a range of files is not divided further.
 const MIN_SPLIT_BYTES: u64 = 64 << 10;
+
+/// A source of data, as a group of ranks reads it.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Inputs<'a> {
+    /// Any source that [`Reader::read`](crate::Reader::read) accepts. It can be read only by a group of one rank.
+    Source(&'a str),
+    /// Files that are [splittable](FileSet::is_splittable).
+    Files(&'a FileSet),
+}
 
 /// The input of a format reader.
 pub(crate) struct Splits<'a> {
@@ -109,10 +118,9 @@ impl<'a> Splits<'a> {
         Splits::with_head(set, group, head, encoding)
     }
 
-    /// Opens and divides a set of Parquet or Arrow files. Their splits are read as [`FileRange`]s.
+    /// Opens a set of Parquet or Arrow files, which must be [divided](Splits::divide). Their splits are read as [`FileRange`]s.
     pub(crate) fn open_columnar(set: &'a FileSet, group: Group<'a>) -> Result<Splits<'a>> {
-        let mut splits = Splits::with_head(set, group, Vec::new(), None)?;
-        splits.divide(Boundary::Batch).map(|()| splits)
+        Splits::with_head(set, group, Vec::new(), None)
     }
 
     fn with_head(
@@ -281,7 +289,7 @@ impl<'a> Splits<'a> {
             None => Ok(Ok(values)),
             Some(Some(Outcome::Problem(problem))) => Ok(Err(problem)),
             Some(Some(Outcome::Failed(error))) => Err(error.into()),
-            Some(_) => Err(super::malformed_message()),
+            Some(_) => Err(malformed_message()),
         }
     }
 
@@ -349,7 +357,7 @@ impl<'a> Splits<'a> {
         for (split, outcome) in outcomes.into_iter().enumerate() {
             match outcome {
                 Some(Outcome::Parsed(encoding)) => self.encoding = encoding,
-                failure => return Ok(Some((split, failure.ok_or_else(super::malformed_message)?))),
+                failure => return Ok(Some((split, failure.ok_or_else(malformed_message)?))),
             }
         }
         Ok(None)

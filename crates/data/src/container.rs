@@ -1,0 +1,32 @@
+//! Recognition of Parquet and Arrow files by their first bytes.
+
+use crate::storage;
+use dunlin_error::{Error, Result};
+use std::io::Read;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Container {
+    Parquet,
+    IpcFile,
+    IpcStream,
+}
+
+/// Returns the container format of a file of this `size`, or `None` if it has another format.
+pub(crate) fn detect(name: &str, size: u64) -> Result<Option<Container>> {
+    let mut start = Vec::new();
+    storage::open_range(name, 0..size.min(16))?.read_to_end(&mut start).map_err(Error::io(name))?;
+    // The header of a CSV file may start with the same letters.
+    let is_binary = start.iter().any(|byte| *byte < b' ' && !b"\t\n\r".contains(byte));
+    Ok(match &start[..] {
+        [b'P', b'A', b'R', b'1', ..] if is_binary => Some(Container::Parquet),
+        [b'A', b'R', b'R', b'O', b'W', b'1', ..] if is_binary => Some(Container::IpcFile),
+        [0xff, 0xff, 0xff, 0xff, ..] if is_binary => Some(Container::IpcStream),
+        _ => None,
+    })
+}
+
+/// Returns whether `name` is a Parquet or Arrow file.
+pub(crate) fn is_columnar(name: &str) -> Result<bool> {
+    let Some(file) = storage::metadata(name).ok().flatten() else { return Ok(false) };
+    Ok(file.bytes > 0 && detect(name, file.bytes)?.is_some())
+}
