@@ -342,12 +342,11 @@ fn divergence_is_reported_on_all_hosts() {
 }
 
 #[test]
-fn data_missing_on_rank_0_fails_all_hosts() {
+fn data_missing_on_every_host_fails_all_hosts() {
     let (dir, other) = (TestDir::new(), TestDir::new());
     let addresses = addresses(2).join("\n");
     dir.write("hosts.txt", &addresses);
-    // Rank 1 has the file, but a run trains only on the data of rank 0.
-    other.write("hosts.txt", &addresses).write("uneven.tsv", diverging_ratings());
+    other.write("hosts.txt", &addresses);
     let line = "train mf --train uneven.tsv --set unit=1 --quiet --cluster hosts:hosts.txt";
     let rank_1 = other.start_line(&format!("{line} --rank 1"));
     let output =

@@ -30,7 +30,6 @@ use super::precision::PrecisionCheck;
 use super::reader::{Loaded, Reader};
 use super::splits::{Attempt, Boundary, Splits};
 use super::{Fix, ReadOptions};
-pub(crate) use columns::feature_columns;
 use columns::{Columns, Plan};
 use dunlin_error::{Error, Result};
 use dunlin_text::{AmbiguousDialect, FieldSplitter, Hints, Separator, parse_number, rows, sniff};

@@ -3,7 +3,7 @@
 use super::input::{Input, base_name};
 use super::messages::excerpt;
 use super::parse::tokens;
-use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
+use super::{Format, Kind, ReadOptions, Reader, csv, idx, matrix_market, ratings};
 use dunlin_error::Result;
 use dunlin_text::{Hints, Separator, rows, sniff};
 
@@ -53,6 +53,21 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
             "cannot detect the format from the first line {shown:?}; specify one of {names}"
         ))
     })
+}
+
+/// Returns the text format whose rules apply to a table with these column `names`.
+pub(crate) fn detect_from_columns(names: &[String], reader: Reader) -> Format {
+    let options = reader.options;
+    let has_table_options = options.label.is_some() || !options.categorical.is_empty();
+    match (options.format, options.kind.or(reader.reference.map(|reference| reference.shape.kind))) {
+        (Some(format @ (Format::Ratings | Format::Docword)), _) => format,
+        (None, Some(Kind::Ratings)) => Format::Ratings,
+        (None, Some(Kind::Documents)) => Format::Docword,
+        (None, None) if !has_table_options && ratings::find_named_columns(names, options).is_some() => {
+            Format::Ratings
+        }
+        _ => Format::Csv,
+    }
 }
 
 /// Returns the first complete lines, without blank lines and comments.

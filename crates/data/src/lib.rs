@@ -487,3 +487,11 @@ pub struct Data {
     /// The blocks, ordered by ID.
     pub blocks: Vec<Block>,
 }
+
+impl Data {
+    /// Returns the names of the table columns that the features come from.
+    pub(crate) fn feature_columns(&self) -> impl Iterator<Item = &String> {
+        let numeric = self.names.columns.iter().take(self.names.numeric_features(&self.shape));
+        numeric.chain(self.names.categories.iter().map(|category| &category.column))
+    }
+}

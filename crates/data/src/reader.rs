@@ -4,7 +4,7 @@
 use super::Pairing;
 use super::collective::Group;
 use super::container::is_columnar;
-use super::detect::detect;
+use super::detect::{detect, detect_from_columns};
 use super::input::{Input, Replay};
 use super::messages::count_with_noun;
 use super::splits::{Boundary, FileSet, Inputs, Splits};
@@ -192,7 +192,7 @@ impl<'a> Reader<'a> {
     fn read_columnar(self, files: &FileSet, group: Group) -> Result<Loaded> {
         let splits = &mut Splits::open_columnar(files, group)?;
         splits.divide(Boundary::Batch(columnar::nearest_batch_start))?;
-        let loaded = columnar::read(splits, self)?;
+        let loaded = read_table(splits, self)?;
         self.check_has_labels(&loaded, splits).map(|()| loaded)
     }
 
@@ -317,6 +317,31 @@ impl<'a> Reader<'a> {
             )));
         }
         Ok(())
+    }
+}
+
+/// Reads Parquet or Arrow files as features, ratings or documents. All ranks must call this.
+///
+/// # Errors
+/// Returns [`Error::Data`] with the file and row if a file is damaged, has other columns than
+/// the first or has an invalid value.
+fn read_table(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
+    let table = columnar::Table::open(splits, reader, detect_from_columns)?;
+    let mut options = ReadOptions { encoding: None, header: None, ..reader.options.clone() };
+    if table.format != Format::Csv {
+        options.ignore.retain(|name| !table.fields.iter().any(|field| field.name == *name));
+    }
+    if let Some(kind) = table.format.kind() {
+        check_kind(&table.file, table.format.name(), kind, &options, reader.reference)?;
+    }
+    if reader.reference.is_none() {
+        check_options_apply(&table.file, table.format.name(), &options)?;
+    }
+    let reader = Reader { options: &options, is_frame: true, ..reader };
+    match table.format {
+        Format::Ratings => ratings::typed::read(splits, &table, reader),
+        Format::Docword => docword::typed::read(splits, &table, reader).map(Loaded::from),
+        _ => csv::typed::read(splits, &table, reader),
     }
 }
 

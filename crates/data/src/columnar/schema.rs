@@ -4,7 +4,7 @@ use super::file::{BatchFile, Extent, guard, locate};
 use super::partitions;
 use super::vectors::{SPARK_FIELDS, Vectors};
 use crate::splits::FileRange;
-use crate::{Format, Kind, Reader, csv, ratings};
+use crate::{Format, Reader};
 use arrow_schema::{DataType, Schema};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -124,29 +124,15 @@ fn pandas_index(schema: &Schema) -> Vec<String> {
     columns.filter_map(|column| column.as_str().map(String::from)).collect()
 }
 
-/// Returns the text format whose rules apply to a table with these column `names`.
-fn choose_format(names: &[String], reader: Reader) -> Format {
-    let options = reader.options;
-    let has_table_options = options.label.is_some() || !options.categorical.is_empty();
-    match (options.format, options.kind.or(reader.reference.map(|reference| reference.shape.kind))) {
-        (Some(format @ (Format::Ratings | Format::Docword)), _) => format,
-        (None, Some(Kind::Ratings)) => Format::Ratings,
-        (None, Some(Kind::Documents)) => Format::Docword,
-        (None, None) if !has_table_options && ratings::find_named_columns(names, options).is_some() => {
-            Format::Ratings
-        }
-        _ => Format::Csv,
-    }
-}
+/// A function that returns the text format whose rules apply to a table with the given column names.
+pub(crate) type ChooseFormat = fn(&[String], Reader) -> Format;
 
 /// Returns the keys of the directories that are columns: those below the `source`, and any that a model needs.
 fn directory_keys(path: &str, source: &str, reader: Reader) -> Vec<String> {
     let below = partitions::parse(partitions::relative_path(path, source));
     let is_needed = |key: &String| {
         reader.schema.is_some_and(|schema| schema.columns.contains(key))
-            || reader
-                .reference
-                .is_some_and(|reference| csv::feature_columns(reference).any(|name| name == key))
+            || reader.reference.is_some_and(|reference| reference.feature_columns().any(|name| name == key))
     };
     let mut keys = Vec::new();
     for (key, _) in partitions::parse(path) {
@@ -178,6 +164,7 @@ pub(super) fn describe(
     range: &FileRange,
     source: &str,
     reader: Reader,
+    choose_format: ChooseFormat,
 ) -> Result<(Format, Vec<Field>)> {
     let (schema, is_legacy) = (file.schema(), reader.legacy_rules);
     let (keys, index) = (keys(schema), pandas_index(schema));

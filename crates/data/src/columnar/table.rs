@@ -89,14 +89,21 @@ struct Decoder<'a> {
 
 impl<'a> Table<'a> {
     /// Determines the columns. All ranks must call this.
-    pub(crate) fn open(splits: &Splits<'a>, reader: Reader) -> Result<Table<'a>> {
+    pub(crate) fn open(
+        splits: &Splits<'a>,
+        reader: Reader,
+        choose_format: schema::ChooseFormat,
+    ) -> Result<Table<'a>> {
         let source = splits.source().to_string();
         let found = splits.scan_ranges(None, |found, range| {
             let file = BatchFile::open(range.name, range.size)?;
             if !has_rows(&file, range)? {
                 return Ok(ControlFlow::Continue(()));
             }
-            *found = Some((range.name.to_string(), schema::describe(&file, range, &source, reader)?));
+            *found = Some((
+                range.name.to_string(),
+                schema::describe(&file, range, &source, reader, choose_format)?,
+            ));
             Ok(ControlFlow::Break(()))
         })?;
         let (file, (format, fields)) =

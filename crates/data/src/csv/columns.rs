@@ -13,7 +13,6 @@ use crate::messages::{join_truncated, unknown_name_error};
 use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, parse_number};
-pub(crate) use matching::feature_columns;
 use std::collections::{HashMap, HashSet};
 
 /// The role of a column.

@@ -107,9 +107,9 @@ fn expects_header(reader: Reader) -> bool {
 fn names_all_features(dialect: &Dialect, reader: Reader) -> bool {
     let names: HashSet<String> =
         unique_names(&dialect.names).iter().map(|name| name.to_lowercase()).collect();
-    reader.reference.is_some_and(|reference| {
-        super::columns::feature_columns(reference).all(|name| names.contains(&name.to_lowercase()))
-    })
+    reader
+        .reference
+        .is_some_and(|reference| reference.feature_columns().all(|name| names.contains(&name.to_lowercase())))
 }
 
 fn with_training_header(head: &str, reader: Reader) -> Option<Dialect> {

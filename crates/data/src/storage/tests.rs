@@ -99,7 +99,7 @@ fn prefixes_and_patterns_select_data_files() {
     let others =
         ["d/.p.crc", "d/README.md", "d/_temporary/0/p", "d/day=1/_SUCCESS", "d2/p.csv", "d2/old/p.csv"];
     for key in data.iter().chain(&others) {
-        store.put(key, "PAR1");
+        store.put(key, "PAR1\0");
     }
     store.put("text/day=1/p.csv", "1\n");
     store.put("d", ""); // A directory marker.

@@ -4,12 +4,11 @@ mod reader;
 
 pub use reader::TablesReader;
 
-use crate::table::{Axis, Element, Params, Replica, Storage, TableSpec, Type};
+use crate::table::{Element, Params, Replica, Storage, TableSpec, Type};
 use crate::{Error, Result};
 use dunlin_os::fs::AtomicFile;
 use safetensors::tensor::{Dtype, Metadata, SafeTensors, TensorInfo, View};
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::hash::Hasher;
 use std::io::{ErrorKind, Read, Write};
@@ -34,23 +33,7 @@ fn serialize(replicas: &[&Replica]) -> Result<Vec<u8>> {
         let table_tensors = tensors_of(&replica.spec).into_iter();
         table_tensors.map(move |(name, shape, first)| (name, Tensor { replica, shape, first }))
     });
-    let metadata = row_axes(replicas.iter().map(|replica| &replica.spec));
-    safetensors::serialize(tensors, metadata).map_err(|e| damaged("model", e))
-}
-
-/// Returns the metadata entry `row_axes`, a JSON object that tells what the rows of each table correspond to.
-/// There is only one entry, because several would be written in random order.
-fn row_axes<'a>(specs: impl Iterator<Item = &'a TableSpec>) -> Option<HashMap<String, String>> {
-    let axis = |spec: &'a TableSpec| match spec.axis {
-        Axis::Example => Some((&spec.name, "example")),
-        Axis::Feature => Some((&spec.name, "feature")),
-        Axis::Output => Some((&spec.name, "class")),
-        Axis::Whole => None,
-    };
-    let axes: BTreeMap<_, _> =
-        specs.filter(|spec| spec.saved && spec.parts.is_empty()).filter_map(axis).collect();
-    let text = serde_json::to_string(&axes).ok().filter(|_| !axes.is_empty())?;
-    Some([("row_axes".into(), text)].into())
+    safetensors::serialize(tensors, None).map_err(|e| damaged("model", e))
 }
 
 /// Returns the name, shape and first element of each tensor that a table is saved as.
@@ -246,8 +229,7 @@ fn file_layout(specs: &[&TableSpec]) -> Result<(Vec<u8>, Vec<Option<TableLayout>
         let padded_bytes = spec.bytes_per_row();
         layouts[table] = Some(TableLayout { offset: start as u64, rows, bytes, padded_bytes });
     }
-    let metadata =
-        Metadata::new(row_axes(specs.iter().copied()), tensors).map_err(|e| damaged("model", e))?;
+    let metadata = Metadata::new(None, tensors).map_err(|e| damaged("model", e))?;
     let mut text = serde_json::to_vec(&metadata).map_err(|e| Error::Damaged(e.to_string()))?;
     text.resize(text.len().next_multiple_of(8), b' ');
     let header = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
@@ -412,6 +394,7 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::table::Axis;
 
     #[test]
     fn streamed_rows_load_like_a_serialized_file() {

@@ -8,17 +8,11 @@ use crate::{Data, ReadOptions};
 use dunlin_error::{Error, Result};
 use std::collections::{HashMap, HashSet};
 
-/// Returns the names of the columns that the features of `training` come from.
-pub(crate) fn feature_columns(training: &Data) -> impl Iterator<Item = &String> {
-    let numeric = training.names.columns.iter().take(training.names.numeric_features(&training.shape));
-    numeric.chain(training.names.categories.iter().map(|category| &category.column))
-}
-
 /// Returns the column names of a table without a header: all training columns, all but the label, or only the
 /// features, whichever has this `width`.
 pub(super) fn training_column_names(reader: Reader, width: usize) -> Option<Vec<String>> {
     let (reference, schema) = (reader.reference?, reader.schema?);
-    let features: HashSet<&String> = feature_columns(reference).collect();
+    let features: HashSet<&String> = reference.feature_columns().collect();
     let select = |keep: &dyn Fn(&String) -> bool| {
         Some(schema.columns.iter().filter(|name| keep(name)).cloned().collect::<Vec<_>>())
             .filter(|column_names| column_names.len() == width)
@@ -46,7 +40,7 @@ impl Columns<'_> {
         let is_other_column = |position: &usize| {
             let stored = self.reader.schema.iter().flat_map(|schema| &schema.columns);
             stored
-                .chain(feature_columns(reference))
+                .chain(reference.feature_columns())
                 .chain(&names.label)
                 .any(|name| *name == self.column_names[*position])
         };
