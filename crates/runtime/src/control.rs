@@ -7,9 +7,9 @@
 //! The engine reads stop and restart requests from its public statics [`INTERRUPTED`] and [`JOINING`], so
 //! those two flags are process-wide.
 
+use crate::loading::Loading;
 use crate::rendezvous_log::RendezvousLog;
 use crate::timeouts::Timeouts;
-use crate::train::Loading;
 use dunlin::comm::RendezvousStatus;
 use dunlin::run::Run;
 use dunlin::train::{INTERRUPTED, JOINING, Source};

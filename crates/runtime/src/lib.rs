@@ -18,6 +18,7 @@ pub mod cost_analysis;
 mod election;
 mod hooks;
 pub mod launcher;
+mod loading;
 pub mod output_paths;
 pub mod preemption;
 mod rendezvous_log;

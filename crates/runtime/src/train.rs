@@ -11,7 +11,6 @@ mod validated_run;
 mod validation;
 
 pub use input::{load_source, log_data_warnings};
-pub(crate) use partitioned::Loading;
 pub use validated_run::{Completion, ValidatedRun, select_strategy};
 
 use crate::admission::AdmissionController;

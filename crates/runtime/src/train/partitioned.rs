@@ -9,40 +9,16 @@ use super::input_files::mismatch;
 use super::validation::Validation;
 use crate::console::log_line;
 use crate::control::RunControl;
+use crate::loading::{Loading, Manifests};
 use dunlin::comm::Comm;
-use dunlin::data::distributed::{FileSet, Group, Inputs, Manifest};
+use dunlin::data::distributed::{FileSet, Group, Inputs};
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::train::loading::with_group;
 use dunlin::{Error, Result};
-use serde::{Deserialize, Serialize};
 
 /// The total size of the input files above which loading is partitioned.
 const MAX_REPLICATED_BYTES: u64 = 2 << 20;
-
-/// The way in which a run loads its data. It stays fixed when workers fail or join, so the dataset cannot change.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) enum Loading {
-    Replicated,
-    Partitioned(Manifests),
-}
-
-/// The files of a run that loads its data in parts.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Manifests {
-    train: Manifest,
-    test: Option<Manifest>,
-}
-
-impl Manifests {
-    /// Checks that the sources of `run` select no other files on this host.
-    pub(super) fn check_complete(&self, run: &Run) -> Result<()> {
-        let manifests: Vec<&Manifest> = std::iter::once(&self.train).chain(&self.test).collect();
-        std::iter::once(&run.train)
-            .chain(&run.test)
-            .try_for_each(|source| Manifest::check_complete(&manifests, source))
-    }
-}
 
 /// The training and test files of all hosts.
 pub(super) struct InputFiles {

@@ -6,9 +6,9 @@
 
 use super::Signature;
 use super::input_files::{Inputs, mismatch};
-use super::partitioned::Manifests;
 use crate::console::log_line;
 use crate::control::RunControl;
+use crate::loading::Manifests;
 use dunlin::comm::rendezvous::environment::host_name;
 use dunlin::comm::{self, Buffer, Cluster, Comm, Message, RankFailure, failure_detector};
 use dunlin::run::Run;
