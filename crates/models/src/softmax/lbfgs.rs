@@ -317,6 +317,9 @@ impl Search<'_> {
             state.rhos[slot] = 1.0 / product;
             state.pairs += 1.0;
             state.pairs_in_use = (state.pairs_in_use + 1.0).min(state.rhos.len() as f64);
+        } else {
+            // The rejected pair has overwritten the oldest one if the history was full.
+            state.pairs_in_use = state.pairs_in_use.min(state.rhos.len() as f64 - 1.0);
         }
     }
 
