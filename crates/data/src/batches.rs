@@ -1,6 +1,10 @@
 //! Data for a saved model, in blocks that are small enough to be processed one at a time.
 
-use crate::{Block, BlockStore, Contents, Notes, Pairing, ReadOptions, Reader, Scratch, multi_file, storage};
+use crate::block_arrays::End;
+use crate::distributed::{Group, Inputs, Part};
+use crate::{
+    Block, Contents, Data, Names, Notes, Pairing, ReadOptions, Reader, Scratch, multi_file, storage,
+};
 use dunlin_error::Result;
 use std::borrow::Cow;
 use std::ops::Range;
@@ -13,15 +17,11 @@ pub(crate) const MAX_BLOCK_RATINGS: usize = 1 << 15;
 
 /// A list of blocks in memory or on disk. The blocks are the same in both cases.
 #[derive(Debug)]
-pub struct Batches {
-    /// The blocks, which are empty if there is a store.
-    blocks: Vec<Block>,
-    store: Option<BlockStore>,
-}
+pub struct Batches(Part);
 
-impl From<Vec<Block>> for Batches {
-    fn from(blocks: Vec<Block>) -> Batches {
-        Batches { blocks, store: None }
+impl From<Data> for Batches {
+    fn from(data: Data) -> Batches {
+        Batches(Part { data: Data { names: Names::default(), ..data }, store: None })
     }
 }
 
@@ -36,15 +36,10 @@ impl Reader<'_> {
         let blocks = self.options.blocks.max((bytes / INPUT_BYTES_PER_BLOCK) as usize);
         let options = &ReadOptions { blocks, ..self.options.clone() };
         let reader = Reader { options, splits_ratings: true, ..self };
-        let (loaded, store) = match scratch {
-            Some(scratch) => {
-                reader.read_to_disk(source, scratch).map(|(loaded, store)| (loaded, Some(store)))?
-            }
-            None => (reader.read(source)?, None),
-        };
+        let (loaded, store) = reader.read_part(Inputs::Source(source), scratch, Group::single())?;
         // Some generators keep their blocks in memory.
         let store = store.filter(|store| !store.is_empty());
-        Ok((Batches { blocks: loaded.data.blocks, store }, loaded.notes))
+        Ok((Batches(Part { store, ..Batches::from(loaded.data).0 }), loaded.notes))
     }
 }
 
@@ -57,52 +52,52 @@ fn input_bytes(source: &str) -> u64 {
 impl Batches {
     /// Returns the number of blocks.
     pub fn len(&self) -> usize {
-        self.blocks.len()
+        self.0.data.blocks.len()
     }
 
     /// Returns whether there are no blocks.
     pub fn is_empty(&self) -> bool {
-        self.blocks.is_empty()
+        self.0.data.blocks.is_empty()
     }
 
     /// Returns the size of a block in memory.
     pub fn bytes(&self, index: usize) -> usize {
-        self.store.as_ref().map_or_else(|| self.blocks[index].bytes(), |store| store.block_bytes(index))
+        self.0
+            .store
+            .as_ref()
+            .map_or_else(|| self.0.data.blocks[index].bytes(), |store| store.block_bytes(index))
     }
 
     /// Returns the number of feature rows, documents or ratings in a block.
     pub fn rows(&self, index: usize) -> usize {
-        match self.blocks[index].contents {
+        match self.0.data.blocks[index].contents {
             Contents::Ratings(_) => self.bytes(index) / (3 * size_of::<u32>()),
-            _ => self.blocks[index].rows(),
+            _ => self.0.data.blocks[index].rows(),
         }
     }
 
     /// Returns the index of the block that holds the ratings of `user`. The blocks must be sorted by user.
     pub fn block_of_user(&self, user: usize) -> usize {
-        self.blocks.partition_point(|block| block.end_row <= user).min(self.len().saturating_sub(1))
+        self.0.data.blocks.partition_point(|block| block.end_row <= user).min(self.len().saturating_sub(1))
     }
 
     /// Returns a block with its contents.
     ///
     /// # Errors
-    /// Returns the errors of [`BlockStore::load`].
+    /// Returns the errors of [`BlockStore::load`](crate::BlockStore::load).
     pub fn load(&self, index: usize) -> Result<Cow<'_, Block>> {
-        match &self.store {
-            Some(store) => store.load(index, None).map(Cow::Owned),
-            None => Ok(Cow::Borrowed(&self.blocks[index])),
-        }
+        self.0.block(index)
     }
 
     /// Returns a non-empty range of blocks as one block.
     ///
     /// # Errors
-    /// Returns the errors of [`BlockStore::load`], or a usage error for several blocks of pairs.
+    /// Returns the errors of [`BlockStore::load`](crate::BlockStore::load), or a usage error for several blocks of pairs.
     pub fn concat(&self, blocks: Range<usize>) -> Result<Cow<'_, Block>> {
         let mut joined = self.load(blocks.start)?;
         for index in blocks.skip(1) {
             let (next, joined) = (self.load(index)?, joined.to_mut());
-            joined.contents.append(next.contents.arrays()?);
+            joined.contents.insert(End::Back, next.contents.arrays()?);
             joined.end_row = next.end_row;
         }
         Ok(joined)

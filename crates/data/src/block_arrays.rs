@@ -5,6 +5,9 @@ use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};
 use twox_hash::XxHash3_64;
 
+/// The maximum number of values in a record of an array other than the offsets (64 kB).
+const RECORD_LEN: usize = (16 << 10) - 6;
+
 #[cold]
 pub(crate) fn pairs_unsupported() -> Error {
     Error::Usage(
@@ -50,71 +53,109 @@ impl Contents {
         })
     }
 
-    /// Returns the lengths of the [`arrays`](Contents::arrays).
-    pub(crate) fn array_lengths(&self) -> Result<[u32; 6]> {
-        let arrays = self.arrays()?;
-        match arrays.iter().all(|array| u32::try_from(array.len()).is_ok()) {
-            true => Ok(arrays.map(|array| array.len() as u32)),
-            false => Err(Error::Data("a block has more than 2^32 values; increase --blocks".into())),
-        }
+    /// Divides the contents into records for [`Contents::with_records`], most of them small. A record consists of the
+    /// lengths of six [`arrays`](Contents::arrays), followed by their values.
+    pub(crate) fn records(&self) -> Result<impl Iterator<Item = ([u32; 6], &[u32])>> {
+        let has_offsets = matches!(self, Contents::Sparse(_) | Contents::Documents(_));
+        Ok(self.arrays()?.into_iter().enumerate().flat_map(move |(index, array)| {
+            // Offsets are relative to the start of their record, so they stay together.
+            let max_len = if has_offsets && index == 0 { u32::MAX as usize } else { RECORD_LEN };
+            array.chunks(max_len).map(move |values| {
+                let mut lengths = [0; 6];
+                lengths[index] = values.len() as u32;
+                (lengths, values)
+            })
+        }))
     }
 
-    /// Returns the contents as one record; see [`Contents::with_records`].
-    pub(crate) fn to_record(&self) -> Result<Vec<u32>> {
-        let lengths = self.array_lengths()?;
-        Ok([&[&lengths[..]], &self.arrays()?[..]].concat().concat())
-    }
-
-    /// Returns contents with this layout and the rows in `records`. Each record holds the
-    /// [`array_lengths`](Contents::array_lengths) of consecutive rows, followed by their arrays. Returns `None` if a
-    /// record is truncated.
-    pub(crate) fn with_records(&self, mut records: &[u32]) -> Option<Contents> {
+    /// Returns contents with this layout and the rows in `chunks` of [`records`](Contents::records). Returns `None` if
+    /// a record is truncated.
+    pub(crate) fn with_records(
+        &self,
+        chunks: impl IntoIterator<Item = impl AsRef<[u32]>>,
+    ) -> Option<Contents> {
         let mut contents = self.to_empty();
-        while let Some(lengths) = records.split_off(..6) {
-            let mut arrays = [&[][..]; 6];
-            for (array, length) in arrays.iter_mut().zip(lengths) {
-                *array = records.split_off(..*length as usize)?;
-            }
-            contents.append(arrays);
-        }
-        records.is_empty().then_some(contents)
+        contents.append_records(chunks).map(|()| contents)
     }
 
-    /// Appends rows that are given as the [`arrays`](Contents::arrays) of contents with the same layout.
-    pub(crate) fn append(&mut self, [first, second, third, fourth, fifth, sixth]: [&[u32]; 6]) {
+    /// Appends the rows in `chunks` of [`records`](Contents::records). Returns `None` if a record is truncated.
+    pub(crate) fn append_records(
+        &mut self,
+        chunks: impl IntoIterator<Item = impl AsRef<[u32]>>,
+    ) -> Option<()> {
+        for chunk in chunks {
+            let mut records = chunk.as_ref();
+            while !records.is_empty() {
+                let mut arrays = [&[][..]; 6];
+                for (array, length) in arrays.iter_mut().zip(records.split_off(..6)?) {
+                    *array = records.split_off(..*length as usize)?;
+                }
+                self.insert(End::Back, arrays);
+            }
+        }
+        Some(())
+    }
+
+    /// Adds rows that are given as the [`arrays`](Contents::arrays) of contents with the same layout.
+    pub(crate) fn insert(&mut self, end: End, [first, second, third, fourth, fifth, sixth]: [&[u32]; 6]) {
         match self {
             Contents::Sparse(rows) => {
-                append_offsets(&mut rows.offsets, first);
-                rows.columns.extend_from_slice(second);
-                rows.values.extend_from_slice(cast_slice(third));
-                rows.classes.extend_from_slice(fourth);
-                rows.targets.extend_from_slice(cast_slice(fifth));
-                rows.weights.extend_from_slice(cast_slice(sixth));
+                end.insert_offsets(&mut rows.offsets, first);
+                end.insert(&mut rows.columns, second);
+                end.insert(&mut rows.values, third);
+                end.insert(&mut rows.classes, fourth);
+                end.insert(&mut rows.targets, fifth);
+                end.insert(&mut rows.weights, sixth);
             }
             Contents::Dense(rows) => {
-                rows.values.extend_from_slice(cast_slice(first));
-                rows.classes.extend_from_slice(second);
-                rows.targets.extend_from_slice(cast_slice(third));
-                rows.weights.extend_from_slice(cast_slice(fourth));
+                end.insert(&mut rows.values, first);
+                end.insert(&mut rows.classes, second);
+                end.insert(&mut rows.targets, third);
+                end.insert(&mut rows.weights, fourth);
             }
             Contents::Ratings(ratings) => {
-                ratings.users.extend_from_slice(first);
-                ratings.items.extend_from_slice(second);
-                ratings.ratings.extend_from_slice(cast_slice(third));
+                end.insert(&mut ratings.users, first);
+                end.insert(&mut ratings.items, second);
+                end.insert(&mut ratings.ratings, third);
             }
             Contents::Documents(documents) => {
-                append_offsets(&mut documents.offsets, first);
-                documents.words.extend_from_slice(second);
-                documents.counts.extend_from_slice(third);
+                end.insert_offsets(&mut documents.offsets, first);
+                end.insert(&mut documents.words, second);
+                end.insert(&mut documents.counts, third);
             }
             Contents::Pairs(_) => unreachable!("pairs have no arrays"),
         }
     }
 }
 
-fn append_offsets(offsets: &mut Vec<u32>, more: &[u32]) {
-    let base = offsets.pop().unwrap_or(0);
-    offsets.extend(more.iter().map(|offset| base.wrapping_add(*offset)));
+/// The end of a block at which rows are added.
+#[derive(Clone, Copy)]
+pub(crate) enum End {
+    Front,
+    Back,
+}
+
+impl End {
+    fn insert<T: bytemuck::Pod>(self, array: &mut Vec<T>, more: &[u32]) {
+        let (length, more) = (array.len(), cast_slice(more));
+        array.extend_from_slice(more);
+        if let End::Front = self {
+            array.copy_within(..length, more.len());
+            array[..more.len()].copy_from_slice(more);
+        }
+    }
+
+    fn insert_offsets(self, offsets: &mut Vec<u32>, more: &[u32]) {
+        if more.is_empty() {
+            return;
+        }
+        let own = std::mem::take(offsets);
+        let (front, back) = if let End::Front = self { (more, &own[..]) } else { (&own[..], more) };
+        let base = front.last().copied().unwrap_or(0);
+        let shifted =
+            back.iter().skip(usize::from(!front.is_empty())).map(|offset| base.wrapping_add(*offset));
+        *offsets = front.iter().copied().chain(shifted).collect();
+    }
 }
 
 impl Block {

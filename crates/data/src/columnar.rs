@@ -18,7 +18,7 @@ pub(crate) mod tests;
 mod values;
 mod vectors;
 
-pub(crate) use file::nearest_batch_start;
+pub(crate) use file::{BatchFile, Extent, locate, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
 pub(crate) use schema::{Field, Origin, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};

@@ -1,11 +1,12 @@
 //! Dictionary encoding of text values, such as categories and IDs.
 
-use crate::collective::{Indexer, malformed_message};
+use crate::collective::{Indexer, Keys, malformed_message};
 use dunlin_error::Result;
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 use std::hash::BuildHasher;
+use twox_hash::XxHash3_64;
 
 /// The number of bytes of a value that are stored in the hash table. Looking up a value of at most this
 /// length touches no other memory.
@@ -21,7 +22,7 @@ pub(crate) struct Dictionary {
 }
 
 /// The entries of a [`Dictionary`] in index order.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entries {
     /// All values, concatenated.
     text: String,
@@ -38,7 +39,8 @@ struct Slot {
 }
 
 impl Entries {
-    fn value(&self, index: usize) -> &str {
+    #[inline]
+    pub(crate) fn value(&self, index: usize) -> &str {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         self.text.get(start..self.ends[index]).unwrap_or_default()
     }
@@ -49,6 +51,63 @@ impl Entries {
             .iter()
             .zip(0..self.ends.len())
             .map(|(column, index)| (*column as usize, self.value(index)))
+    }
+
+    /// Returns the column of each entry.
+    pub(crate) fn columns(&self) -> &[u32] {
+        &self.columns
+    }
+
+    /// Returns all values, concatenated.
+    pub(crate) fn text(&self) -> &str {
+        &self.text
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, column: usize, value: &str) {
+        self.text.push_str(value);
+        self.ends.push(self.text.len());
+        self.columns.push(column as u32);
+    }
+
+    /// Concatenates `lists` of entries from other ranks, whose columns must be less than `columns`.
+    pub(crate) fn concat(lists: Vec<Entries>, columns: usize) -> Result<Entries> {
+        lists.iter().try_for_each(|list| list.check(columns))?;
+        let mut lists = lists.into_iter();
+        let mut all = lists.next().unwrap_or_default();
+        for list in lists {
+            let start = all.text.len();
+            all.text.push_str(&list.text);
+            all.ends.extend(list.ends.iter().map(|end| start + end));
+            all.columns.extend_from_slice(&list.columns);
+        }
+        Ok(all)
+    }
+
+    /// Validates entries from another rank.
+    fn check(&self, columns: usize) -> Result<()> {
+        let is_valid = self.ends.len() == self.columns.len()
+            && self.ends.iter().all(|end| *end <= self.text.len())
+            && self.columns.iter().all(|column| (*column as usize) < columns);
+        if is_valid { Ok(()) } else { Err(malformed_message()) }
+    }
+}
+
+impl Keys for Entries {
+    fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    fn hashes(&self) -> Vec<u64> {
+        self.iter()
+            .map(|(column, value)| XxHash3_64::oneshot_with_seed(column as u64, value.as_bytes()))
+            .collect()
+    }
+
+    fn partition(&self, lists: &[u32], count: usize) -> Vec<Entries> {
+        let mut parts = vec![Entries::default(); count];
+        self.iter().zip(lists).for_each(|((column, value), list)| parts[*list as usize].push(column, value));
+        parts
     }
 }
 
@@ -103,9 +162,7 @@ impl Dictionary {
         }
         let (index, prefix) = (self.len() as u32, prefix(value.as_bytes()));
         let Dictionary { entries, tables, hasher } = self;
-        entries.text.push_str(value);
-        entries.ends.push(entries.text.len());
-        entries.columns.push(column as u32);
+        entries.push(column, value);
         let rehash = |slot: &Slot| match slot.length as usize <= INLINE_BYTES {
             true => hasher.hash_one(slot.prefix),
             false => hash(hasher, slot.prefix, entries.value(slot.index as usize).as_bytes()),
@@ -119,14 +176,8 @@ impl Dictionary {
 impl Indexer for Dictionary {
     type Keys = Entries;
 
-    fn into_keys(self) -> Entries {
-        self.into_entries()
-    }
-
     fn absorb(&mut self, keys: Entries) -> Result<Vec<u32>> {
-        if keys.columns.iter().any(|column| *column as usize >= self.tables.len()) {
-            return Err(malformed_message());
-        }
+        keys.check(self.tables.len())?;
         Ok(keys.iter().map(|(column, value)| self.get_or_insert(column, value)).collect())
     }
 }

@@ -13,7 +13,7 @@ use super::parse::{Parsed, is_blank, parse_digits, parse_integer, skip_blanks, t
 use super::partition::{ChunkQueue, partition_by_weight};
 use super::row_builder::offsets;
 use super::splits::{Boundary, Splits};
-use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
+use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape, storage};
 use dunlin_error::{Error, Result};
 use std::collections::HashMap;
 use std::io::Write;
@@ -187,11 +187,16 @@ pub(crate) fn read(
     let vocabulary =
         group.compute_on(owner, || read_vocabulary(splits.first_file(), options, header.words))?;
     splits.divide(Boundary::Key)?;
+    // The size of a stream is unknown.
+    let size_on_disk = || Some(storage::metadata(splits.first_file()).ok()??.bytes);
     let file = FirstFile {
         name: splits.first_file().into(),
         columns: word_map(header.words, &vocabulary, reference),
         // The shortest entry has six bytes.
-        min_entries: splits.divided_bytes().map_or(0, |bytes| header.entries.min(bytes / 6)),
+        min_entries: splits
+            .divided_bytes()
+            .or_else(size_on_disk)
+            .map_or(0, |bytes| header.entries.min(bytes / 6)),
         is_divided: splits.divided_bytes().is_some(),
         header,
         vocabulary,
@@ -227,7 +232,8 @@ struct FirstFile {
     columns: WordMap,
     /// Whether the file is the only one and may have several splits.
     is_divided: bool,
-    /// The number of entries that the size limits assume, because a split does not know how many precede it.
+    /// The number of entries that the running size limits assume, because a split does not know how many precede it. An
+    /// undivided file gets the same allowance, so that any number of ranks accepts the same files.
     min_entries: u64,
 }
 

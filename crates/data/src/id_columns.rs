@@ -3,19 +3,17 @@
 //! Text tables are recorded while they are parsed, so standard input works too. Parquet and Arrow files are read a
 //! second time, which preserves the difference between integers and text.
 
+use crate::columnar::{BatchFile, Extent, locate};
 use crate::container::is_columnar;
 use crate::messages::unknown_name_error;
 use crate::parse::Parsed;
-use crate::{ChunkLocation, Scratch, ScratchFile, multi_file};
+use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage};
 use arrow_array::cast::AsArray;
-use arrow_array::{Array, RecordBatchReader, downcast_integer_array};
+use arrow_array::{Array, downcast_integer_array};
 use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Dialect, FieldSplitter};
-use parquet::arrow::ProjectionMask;
-use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use std::collections::VecDeque;
-use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The size from which recorded rows are moved to the scratch file.
@@ -128,14 +126,24 @@ impl IdColumns {
         let mut spool = Spool { file: self.file.clone(), ..Spool::default() };
         let mut is_integer = vec![true; self.names.len()];
         for file in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
-            if !is_columnar(&file)? {
+            let size = storage::metadata(&file)?.map(|found| found.bytes);
+            if size == Some(0) {
+                continue;
+            }
+            let (Some(size), true) = (size, is_columnar(&file)?) else {
                 return Err(Error::Usage(format!(
                     "--id-columns applies to delimited tables, Parquet and Arrow; {file} has no columns to copy"
                 )));
-            }
-            let (batches, names) = self.open_columnar(&file)?;
-            for batch in batches {
-                let batch = batch.map_err(decode_error(&file))?;
+            };
+            let batches = BatchFile::open(&file, size)?;
+            let header: Vec<&str> =
+                batches.schema().fields().iter().map(|field| field.name().as_str()).collect();
+            let mut positions = self.positions(&header, header.len())?;
+            let names: Vec<&str> = positions.iter().map(|position| header[*position]).collect();
+            positions.sort_unstable();
+            positions.dedup();
+            for batch in batches.batches(&(0..size), &positions, Extent::AllRows) {
+                let batch = batch.map_err(|error| locate(&file, error))?;
                 let mut columns = Vec::new();
                 for (name, is_integer) in names.iter().zip(&mut is_integer) {
                     let column = batch.column_by_name(name);
@@ -154,29 +162,6 @@ impl IdColumns {
         }
         Ok((spool, is_integer))
     }
-
-    /// Returns the batches of a Parquet or Arrow file, and the names of the ID columns in it.
-    fn open_columnar(&self, file: &str) -> Result<(Box<dyn RecordBatchReader>, Vec<String>)> {
-        let open = || File::open(file).map_err(Error::io(format!("cannot read the ID columns of {file}")));
-        let select = |schema: &arrow_schema::Schema| {
-            let header: Vec<&str> = schema.fields().iter().map(|field| field.name().as_str()).collect();
-            let positions = self.positions(&header, header.len())?;
-            let names: Vec<String> = positions.iter().map(|position| header[*position].into()).collect();
-            Ok::<_, Error>((positions, names))
-        };
-        if let Ok(builder) = ParquetRecordBatchReaderBuilder::try_new(open()?) {
-            let (positions, names) = select(builder.schema())?;
-            let mask = ProjectionMask::roots(builder.parquet_schema(), positions);
-            return Ok((Box::new(builder.with_projection(mask).build().map_err(decode_error(file))?), names));
-        }
-        let reader = arrow_ipc::reader::FileReader::try_new(open()?, None).map_err(decode_error(file))?;
-        let (_, names) = select(&reader.schema())?;
-        Ok((Box::new(reader), names))
-    }
-}
-
-fn decode_error<E: std::fmt::Display>(file: &str) -> impl Fn(E) -> Error {
-    move |error| Error::Data(format!("{file}: {error}"))
 }
 
 /// Returns the values of an integer or text column, and whether its type fits in `i64`.

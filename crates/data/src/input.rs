@@ -14,7 +14,7 @@ use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 pub(crate) use memory_guard::MemoryGuard;
 pub(crate) use piece::Piece;
-pub(crate) use replay::{Replay, decodes};
+pub(crate) use replay::{Replay, choose_encoding, decodes};
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read};
 use std::path::Path;

@@ -18,7 +18,7 @@
 //! - Formats: `csv`, `columnar`, `svmlight`, `ratings`, `docword`, `idx`, `matrix_market`, `pair_file` and
 //!   `synth`.
 //! - Input: `storage` (files), `input` (decompression and lines), `multi_file`, `detect` (format detection),
-//!   `parse` (numbers and tokens) and `dictionary` (categories and IDs).
+//!   `parse` (numbers and tokens), `dictionary` (categories and IDs) and `one_hot_names`.
 //! - Loading on several ranks: [`distributed`], which builds on `splits`, `collective` and `part`.
 //! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
 //!   `holdout`.
@@ -51,6 +51,7 @@ pub mod location;
 mod matrix_market;
 mod messages;
 mod multi_file;
+mod one_hot_names;
 mod options;
 mod pair_file;
 mod pairs;
@@ -91,6 +92,7 @@ pub use compat::*;
 pub use float_text::push_f32;
 pub use holdout::{HoldOut, hold_out, hold_out_on_disk};
 pub use id_columns::{IdColumns, IdRows};
+pub use one_hot_names::OneHotNames;
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
 pub use pairs::{ClassIndex, PairList, Pairing, RowPairs, pair_rows};
 pub use partition::partition_by_weight;

@@ -29,7 +29,7 @@ use super::parse::{Parsed, bad_number, is_blank, parse_float_until, skip_blanks,
 use super::reader::{Loaded, Purpose, Reader};
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
-pub(crate) use builder::{RatingsBuilder, assign_to_training_blocks, into_blocks};
+pub(crate) use builder::{RatingsBuilder, from_indexed};
 pub(crate) use columns::RatingsEvidence;
 pub(crate) use columns::find_named_columns;
 use columns::{ABSENT, ColumnPositions};
@@ -343,7 +343,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
     check_missing(reader.options)?;
     let (head, group) = (splits.head.first_lines()?, splits.group());
     let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
-    let layout = (!is_netflix).then(|| Layout::detect(&splits.head, &head, reader)).transpose()?;
+    let layout = (!is_netflix).then(|| Layout::detect(&splits.head, &head, reader, group)).transpose()?;
     splits.divide(
         layout
             .as_ref()

@@ -66,7 +66,7 @@ pub struct Reader<'a> {
     pub(crate) options: &'a ReadOptions,
     /// The training data that new rows are mapped to; `None` while the training data are being read.
     pub(crate) reference: Option<&'a Data>,
-    /// The complete names of the training data, if those in `reference` lack the categorical values.
+    /// The names of the training data while it is being loaded, in which case `reference` has only some of them.
     pub(crate) vocabulary: Option<&'a Names>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
@@ -75,6 +75,8 @@ pub struct Reader<'a> {
     pub(crate) legacy_rules: bool,
     /// Whether ratings for a saved model are divided into consecutive blocks.
     pub(crate) splits_ratings: bool,
+    /// Whether the values of one-hot features stay in the schema; see [`OneHotNames`](super::OneHotNames).
+    pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
 }
 
@@ -95,6 +97,7 @@ impl<'a> Reader<'a> {
             is_frame: false,
             legacy_rules: false,
             splits_ratings: false,
+            keeps_names_compact: false,
             id_columns: None,
         }
     }

@@ -23,6 +23,9 @@ pub(crate) use target_origin::shift_targets;
 /// The largest supported zero-based feature index. Other libraries use signed 32-bit indices.
 pub(crate) const LAST_COLUMN: u64 = i32::MAX as u64 - 1;
 
+/// The number of rows whose numeric and one-hot features are joined at a time, so that the buffers stay in the cache.
+const ROWS_PER_BATCH: usize = 512;
+
 /// A builder for blocks of feature rows. Call [`RowBuilder::entry`] for each entry, then
 /// [`RowBuilder::end_row`].
 #[derive(Debug, Default)]
@@ -200,7 +203,29 @@ impl RowBuilder {
     /// Removes the entries of `rows`, which must be the next ones, and returns these rows. `used_ids` is
     /// [`Names::far_columns`].
     fn take_rows(&mut self, rows: Range<usize>, targets: &[f32], used_ids: &[u32]) -> Result<SparseRows> {
-        let offsets = offsets(self.lengths[rows.clone()].iter().map(|length| u64::from(*length)));
+        let entries = match self.one_hot.count(rows.clone()) {
+            0 => self.take_numeric(rows.clone(), used_ids)?,
+            ids => {
+                let capacity =
+                    ids + self.lengths[rows.clone()].iter().map(|length| *length as usize).sum::<usize>();
+                let (columns, values) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+                let mut entries = SparseRows { offsets: vec![0], columns, values, ..SparseRows::default() };
+                for start in rows.clone().step_by(ROWS_PER_BATCH) {
+                    let batch = start..rows.end.min(start + ROWS_PER_BATCH);
+                    let numeric = self.take_numeric(batch.clone(), used_ids)?;
+                    self.one_hot.append_rows(batch, &numeric, &mut entries)?;
+                }
+                entries
+            }
+        };
+        let [targets, weights] = [targets, &self.weights[..]]
+            .map(|per_row| per_row.get(rows.clone()).unwrap_or_default().to_vec());
+        Ok(SparseRows { classes: self.labels[rows].to_vec(), targets, weights, ..entries })
+    }
+
+    /// Removes the entries of `rows` other than the one-hot features, and returns them without labels.
+    fn take_numeric(&mut self, rows: Range<usize>, used_ids: &[u32]) -> Result<SparseRows> {
+        let offsets = offsets(self.lengths[rows].iter().map(|length| u64::from(*length)));
         let count = offsets.last().copied().unwrap_or(0) as usize;
         let (mut columns, mut values) = (self.columns.take(count)?, self.values.take(count)?);
         if self.training_ids.is_empty() && !used_ids.is_empty() {
@@ -213,10 +238,7 @@ impl RowBuilder {
                 *value = self.means[*column as usize];
             }
         }
-        let [targets, weights] = [targets, &self.weights[..]]
-            .map(|per_row| per_row.get(rows.clone()).unwrap_or_default().to_vec());
-        let classes = self.labels[rows.clone()].to_vec();
-        self.one_hot.append_to(SparseRows { offsets, columns, values, classes, targets, weights }, rows)
+        Ok(SparseRows { offsets, columns, values, ..SparseRows::default() })
     }
 }
 

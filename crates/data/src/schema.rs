@@ -1,8 +1,10 @@
 //! The properties of a training file that are stored with the model.
 
 use super::ReadOptions;
+use super::dictionary::Entries;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The layout, encoding and number format of a training file.
 ///
@@ -29,6 +31,9 @@ pub struct Schema {
     pub(crate) units: BTreeMap<String, String>,
     /// The positions of the user, item and rating columns of a ratings file.
     pub(crate) roles: Vec<(String, usize)>,
+    /// The values of the one-hot features, if [`Names`](super::Names) lacks them; see [`OneHotNames`](super::OneHotNames).
+    #[serde(skip)]
+    pub(crate) one_hot_values: Arc<Entries>,
 }
 
 impl Schema {

@@ -143,25 +143,28 @@ pub(crate) fn shuffle(mut part: Part, scratch: Option<&Scratch>, group: Group) -
     let mut destinations = destinations(shape.rows, local_rows)?.into_iter();
     let ends: Vec<u32> = stubs.iter().map(|block| block.end_row as u32).collect();
     let mut exchange = Exchange::new(group, group.block_owners(stubs.len()), scratch)?;
-    let values_per_entry = if stubs[0].contents.is_dense() { 1 } else { 2 };
-    exchange.expect((HEADER_LEN * shape.rows + values_per_entry * shape.entries) / stubs.len());
-    let mut fields = OptionalFields::default();
+    let (mut fields, mut spare) = (OptionalFields::default(), None);
     for index in local {
         let block = part.take_block(index)?;
         fields = fields.or((!block.targets().is_empty(), !block.weights().is_empty()));
         for (row, position) in (0..block.rows()).zip(&mut destinations) {
             let bucket = ends.partition_point(|end| *end <= position);
             let (columns, values) = row_entries(&block.contents, row);
+            // One-hot features end a sparse row, so its trailing ones are not sent.
+            let ones = values.iter().rev().take(columns.len()).take_while(|value| **value == 1.0).count();
+            let values = &values[..values.len() - ones];
             let bits = |per_row: &[f32]| per_row.get(row).map_or(0, |value| value.to_bits());
             let header = [
                 position,
                 block.classes()[row],
                 bits(block.targets()),
                 bits(block.weights()),
+                columns.len() as u32,
                 values.len() as u32,
             ];
             exchange.push(bucket, [&header, columns, cast_slice(values)])?;
         }
+        spare = Some(block.contents);
     }
     let names = part.data.names;
     drop((part.store, destinations));
@@ -170,16 +173,19 @@ pub(crate) fn shuffle(mut part: Part, scratch: Option<&Scratch>, group: Group) -
     let local = group.local_blocks(stubs.len());
     Part::build((shape, names), scratch, |store| {
         let build = |(index, stub): (usize, Block)| match local.contains(&index) {
-            true => store(from_records(stub, &buckets.take(index)?, fields).ok_or_else(malformed_message)?),
+            true => {
+                let block = from_records(stub, &buckets.take(index)?, fields, spare.take());
+                store(block.ok_or_else(malformed_message)?)
+            }
             false => store(stub),
         };
         stubs.into_iter().enumerate().map(build).collect()
     })
 }
 
-/// The length of the header of a row's record: its new position, class, target, weight and number of values. The
-/// columns, if the row is sparse, and the values follow.
-const HEADER_LEN: usize = 5;
+/// The length of the header of a row's record: its new position, class, target, weight, and numbers of columns and of
+/// values. The columns and the values follow.
+const HEADER_LEN: usize = 6;
 
 /// The per-row fields that a dataset may lack.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -224,32 +230,44 @@ fn destinations(rows: usize, local: Range<usize>) -> Result<Vec<u32>> {
     Ok(destinations)
 }
 
-/// Fills `stub` with the rows in `records`. Returns `None` unless there is exactly one record for each row.
-fn from_records(stub: Block, mut records: &[u32], fields: OptionalFields) -> Option<Block> {
-    let (is_dense, count) = (stub.contents.is_dense(), stub.rows());
-    let (mut ordered, mut entries) = (vec![None; count], 0);
-    while let Some(header @ [position, _, _, _, length]) = records.first_chunk::<HEADER_LEN>() {
-        let (length, slot) =
-            (*length as usize, ordered.get_mut((*position as usize).checked_sub(stub.first_row)?)?);
-        let record = records.split_off(..HEADER_LEN + if is_dense { length } else { 2 * length })?;
-        if slot.replace((header, record[HEADER_LEN..].split_at(if is_dense { 0 } else { length }))).is_some()
-        {
-            return None;
+/// Fills `stub` with the rows in `chunks` of records, reusing the memory of `spare`. Returns `None` unless there is
+/// exactly one record for each row.
+fn from_records(
+    stub: Block,
+    chunks: &[Vec<u32>],
+    fields: OptionalFields,
+    spare: Option<Contents>,
+) -> Option<Block> {
+    let (mut ordered, mut column_count, mut value_count) = (vec![None; stub.rows()], 0, 0);
+    for mut records in chunks.iter().map(Vec::as_slice) {
+        while let Some([position, .., columns, values]) = records.first_chunk::<HEADER_LEN>() {
+            let (columns, values) = (*columns as usize, *values as usize);
+            let slot = ordered.get_mut((*position as usize).checked_sub(stub.first_row)?)?;
+            if slot.replace(records.split_off(..HEADER_LEN + columns + values)?).is_some() {
+                return None;
+            }
+            (column_count, value_count) = (column_count + columns, value_count + values.max(columns));
         }
-        entries += length;
     }
+    let (columns, values) = match spare {
+        Some(Contents::Sparse(rows)) => (rows.columns, rows.values),
+        Some(Contents::Dense(rows)) => (Vec::new(), rows.values),
+        _ => Default::default(),
+    };
     let mut rows = SparseRows {
-        offsets: Vec::with_capacity(count + 1),
-        columns: Vec::with_capacity(if is_dense { 0 } else { entries }),
-        values: Vec::with_capacity(entries),
-        classes: Vec::with_capacity(count),
+        offsets: Vec::with_capacity(ordered.len() + 1),
+        columns: recycle(columns, column_count),
+        values: recycle(values, value_count),
+        classes: Vec::with_capacity(ordered.len()),
         ..SparseRows::default()
     };
     rows.offsets.push(0);
-    for row in ordered {
-        let ([_, class, target, weight, _], (columns, values)) = row?;
+    for record in ordered {
+        let ([_, class, target, weight, columns, _], entries) = record?.split_first_chunk::<HEADER_LEN>()?;
+        let (columns, values) = entries.split_at(*columns as usize);
         rows.columns.extend_from_slice(columns);
         rows.values.extend_from_slice(cast_slice(values));
+        rows.values.resize(rows.values.len().max(rows.columns.len()), 1.0);
         rows.offsets.push(rows.columns.len() as u32);
         rows.classes.push(*class);
         rows.targets.extend(fields.has_targets.then(|| f32::from_bits(*target)));
@@ -263,6 +281,14 @@ fn from_records(stub: Block, mut records: &[u32], fields: OptionalFields) -> Opt
         _ => Contents::Sparse(rows),
     };
     Some(Block { contents, ..stub })
+}
+
+/// Returns an empty vector with exactly this `capacity`, in the memory of `used` if possible.
+fn recycle<T>(mut used: Vec<T>, capacity: usize) -> Vec<T> {
+    used.clear();
+    used.shrink_to(capacity);
+    used.reserve_exact(capacity);
+    used
 }
 
 #[cfg(test)]

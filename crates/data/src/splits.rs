@@ -2,14 +2,15 @@
 //!
 //! A split is a byte range of the concatenated files. Its bounds are first spaced evenly and then moved to the
 //! start of a row. Where a quoted field contains line breaks, that can only be a guess. The guess is verified by
-//! the preceding split, which must not end inside a quote. If it does, the file is parsed again as a whole.
+//! the preceding split, which must not end inside a quote. If it does, that split is extended to the end of the
+//! file and parsed again.
 
 mod boundary;
 mod file_set;
 
 use crate::DetectedFormat;
 use crate::collective::{Assignment, Group, SharedError, malformed_message};
-use crate::input::{Input, Piece, Replay, decodes};
+use crate::input::{Input, Piece, Replay, choose_encoding, decodes};
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
 pub use file_set::{FileSet, Manifest};
@@ -81,6 +82,15 @@ enum Outcome {
     Problem(String),
 }
 
+/// The result of parsing all splits, unless one of them has failed.
+enum Verdict {
+    /// All splits were parsed, and this is the encoding of the last one.
+    Parsed(DetectedFormat),
+    /// The split with this index ended inside a row.
+    Misaligned(usize),
+    Problem(String),
+}
+
 /// A value, or a problem with the data that other parsing rules may resolve.
 pub(crate) type Attempt<T> = std::result::Result<T, String>;
 
@@ -97,21 +107,18 @@ impl<'a> Splits<'a> {
     }
 
     /// Opens a set of files, which must be [divided](Splits::divide) before they are parsed. The encodings have
-    /// the same meaning as in [`Replay::open`].
+    /// the same meaning as in [`choose_encoding`].
     pub(crate) fn open(
         set: &'a FileSet,
         group: Group<'a>,
-        (explicit, training): (Option<&str>, Option<&str>),
+        encodings: (Option<&str>, Option<&str>),
     ) -> Result<Splits<'a>> {
         let all_decode = |encoding: Option<&str>| {
             let mut local = set.files.iter().filter(|file| set.first_rank_with(file) == group.rank());
             let decodes = local.all(|file| decodes(Input::open_as(&file.name, encoding)));
             group.all_reduce(decodes, |all, more| *all &= more)
         };
-        let encoding = match training.filter(|name| explicit.is_none() && !name.starts_with("utf-16")) {
-            Some(name) if !all_decode(None)? && all_decode(Some(name))? => training,
-            _ => explicit,
-        };
+        let encoding = choose_encoding(encodings, all_decode)?;
         let first = &set.files[0];
         let owner = set.first_rank_with(first);
         let head = group.compute_on(owner, || Input::open_as(&first.name, encoding)?.into_head())?;
@@ -260,14 +267,16 @@ impl<'a> Splits<'a> {
         }
         loop {
             let (mut values, last) = (Vec::new(), self.assignment.owners.len() - 1);
-            let first_failure = self.parse_files(&mut |split, input| {
+            let verdict = self.parse_text(&mut |split, input| {
                 Ok(parse(split, split == last, input)?.map(|value| values.push(value)))
             })?;
-            match first_failure {
-                None | Some((_, Outcome::Parsed(_))) => return Ok(Ok(values)),
-                Some((split, Outcome::Misaligned)) => self.extend_to_end_of_file(split),
-                Some((_, Outcome::Failed(error))) => return Err(error.into()),
-                Some((_, Outcome::Problem(problem))) => return Ok(Err(problem)),
+            match verdict {
+                Verdict::Parsed(encoding) => {
+                    self.encoding = encoding;
+                    return Ok(Ok(values));
+                }
+                Verdict::Misaligned(split) => self.extend_to_end_of_file(split),
+                Verdict::Problem(problem) => return Ok(Err(problem)),
             }
         }
     }
@@ -278,18 +287,17 @@ impl<'a> Splits<'a> {
         mut parse: impl FnMut(&[FileRange]) -> Result<Attempt<T>>,
     ) -> Result<Attempt<Vec<T>>> {
         let (files, mut values) = (self.files()?, Vec::new());
-        let outcomes = self.gather_outcomes(&mut |split| {
+        let verdict = self.parse_local(&mut |split| {
             let parsed = parse(&files.ranges(split).collect::<Vec<_>>());
             files.check_unchanged(split)?;
             Ok(parsed?
                 .map(|value| values.push(value))
                 .map_or_else(Outcome::Problem, |()| Outcome::Parsed(DetectedFormat::default())))
         })?;
-        match outcomes.into_iter().find(|outcome| !matches!(outcome, Some(Outcome::Parsed(_)))) {
-            None => Ok(Ok(values)),
-            Some(Some(Outcome::Problem(problem))) => Ok(Err(problem)),
-            Some(Some(Outcome::Failed(error))) => Err(error.into()),
-            Some(_) => Err(malformed_message()),
+        match verdict {
+            Verdict::Parsed(_) => Ok(Ok(values)),
+            Verdict::Problem(problem) => Ok(Err(problem)),
+            Verdict::Misaligned(_) => Err(malformed_message()),
         }
     }
 
@@ -322,11 +330,8 @@ impl<'a> Splits<'a> {
         }
     }
 
-    /// Parses the local splits until one fails, and returns the outcomes of all splits.
-    fn gather_outcomes(
-        &self,
-        parse_split: &mut dyn FnMut(usize) -> Result<Outcome>,
-    ) -> Result<Vec<Option<Outcome>>> {
+    /// Parses the local splits until one fails. The first split of any rank that fails decides the result on all ranks.
+    fn parse_local(&self, parse_split: &mut dyn FnMut(usize) -> Result<Outcome>) -> Result<Verdict> {
         let (mut outcomes, mut has_failed) = (Vec::new(), false);
         for split in self.assignment.local() {
             let outcome = (!has_failed)
@@ -334,16 +339,22 @@ impl<'a> Splits<'a> {
             has_failed = !matches!(outcome, Some(Outcome::Parsed(_)));
             outcomes.push(outcome);
         }
-        self.assignment.all_gather(outcomes)
+        let mut encoding = DetectedFormat::default();
+        for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
+            match outcome.ok_or_else(malformed_message)? {
+                Outcome::Parsed(detected) => encoding = detected,
+                Outcome::Misaligned => return Ok(Verdict::Misaligned(split)),
+                Outcome::Problem(problem) => return Ok(Verdict::Problem(problem)),
+                Outcome::Failed(error) => return Err(error.into()),
+            }
+        }
+        Ok(Verdict::Parsed(encoding))
     }
 
-    /// Parses the local splits, and returns the first split of any rank that failed.
-    fn parse_files(
-        &mut self,
-        parse: &mut dyn FnMut(usize, &mut Input) -> Result<Attempt<()>>,
-    ) -> Result<Option<(usize, Outcome)>> {
+    /// Runs [`Splits::parse_local`] for text files.
+    fn parse_text(&self, parse: &mut dyn FnMut(usize, &mut Input) -> Result<Attempt<()>>) -> Result<Verdict> {
         let files = self.files()?;
-        let outcomes = self.gather_outcomes(&mut |split| {
+        self.parse_local(&mut |split| {
             let mut input = self.reopen(split)?;
             let parsed = parse(split, &mut input);
             files.check_unchanged(split)?;
@@ -353,14 +364,7 @@ impl<'a> Splits<'a> {
                 Ok(Err(problem)) => Outcome::Problem(problem),
                 Err(error) => return Err(error),
             })
-        })?;
-        for (split, outcome) in outcomes.into_iter().enumerate() {
-            match outcome {
-                Some(Outcome::Parsed(encoding)) => self.encoding = encoding,
-                failure => return Ok(Some((split, failure.ok_or_else(malformed_message)?))),
-            }
-        }
-        Ok(None)
+        })
     }
 }
 

@@ -412,6 +412,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// With [`TableAccess::ClassBlocks`], converts the scores of all classes for one row into its prediction.
     fn finish_scores(&self, _scores: &mut [f32]) {}
 
+    /// Returns the columns whose names [`Algorithm::readable`] uses, if those are only a few. This saves creating the
+    /// names of all others.
+    fn named_columns(&self, _params: &Params) -> Option<Vec<usize>> {
+        None
+    }
+
     /// Calls `out(file name, text)` for each human-readable file to save next to the model. The shape and
     /// names are those of the training data.
     fn readable(&self, _shape: &Shape, _names: &Names, _params: &Params, _out: &mut dyn FnMut(&str, String)) {

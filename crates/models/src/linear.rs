@@ -237,8 +237,18 @@ pub(crate) fn is_within_tolerance(metrics: &[(&'static str, f64)], tolerance: f6
     metrics.iter().find(|(name, _)| *name == "relative_gap").map(|(_, gap)| *gap <= tolerance)
 }
 
-/// Returns the contents of `weights.tsv`: for each (class, table column) pair, the features with the 20
-/// largest and the 20 smallest weights. Row `bias` of the table, if any, is the intercept. It is reported for
+/// The number of largest weights, and of smallest weights, that `weights.tsv` lists for each class.
+const LISTED_WEIGHTS: usize = 20;
+
+/// Returns the features that [`weights_text`] may list.
+pub(crate) fn listed_features(weights: Table<f32>) -> Vec<usize> {
+    let column =
+        |column: usize| (0..weights.rows()).map(|row| weights.row(row)[column]).collect::<Vec<f32>>();
+    (0..weights.row(0).len()).flat_map(|index| extreme_indices(&column(index), LISTED_WEIGHTS)).collect()
+}
+
+/// Returns the contents of `weights.tsv`: for each (class, table column) pair, the features with the
+/// largest and the smallest weights. Row `bias` of the table, if any, is the intercept. It is reported for
 /// the values in the input file, even if the reader subtracted an origin from the features.
 pub(crate) fn weights_text(
     shape: &Shape,
@@ -254,7 +264,7 @@ pub(crate) fn weights_text(
         let class = names.class(shape, *class);
         let offset: f64 =
             names.origins.iter().zip(&values).map(|(origin, value)| origin * f64::from(*value)).sum();
-        for row in extreme_indices(&values, 20) {
+        for row in extreme_indices(&values, LISTED_WEIGHTS) {
             let value = match Some(row) == bias && offset != 0.0 {
                 true => (f64::from(values[row]) - offset).to_string(),
                 false => values[row].to_string(),

@@ -496,6 +496,10 @@ impl Algorithm for Logistic {
 
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for the
     /// positive class.
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
+        Some(crate::linear::listed_features(params.table(WEIGHTS)))
+    }
+
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &[(1, 0)]));
     }

@@ -379,6 +379,10 @@ impl Algorithm for Softmax {
 
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
     /// each class.
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
+        Some(crate::linear::listed_features(params.table(WEIGHTS)))
+    }
+
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let columns: Vec<(usize, usize)> = (0..self.classes).map(|class| (class, class)).collect();
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &columns));

@@ -363,6 +363,10 @@ impl Algorithm for Svm {
 
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
     /// each class. With two classes, it lists only the positive class.
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
+        Some(crate::linear::listed_features(params.table(WEIGHTS)))
+    }
+
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let is_binary = self.columns() == 1;
         let columns: Vec<(usize, usize)> =

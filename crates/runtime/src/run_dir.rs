@@ -127,7 +127,7 @@ impl RunDir {
         dunlin_models::find(&self.run.model)?.save_with_exports(
             &self.path,
             &self.run,
-            (source.shape(), source.names(), source.schema()),
+            (source.shape(), source.compact_names(), source.schema()),
             params,
             exports && (params.is_some() || !self.run.has_memory_limit()),
         )

@@ -304,7 +304,7 @@ impl TrainJob {
         comm.waits.warn = Some(Box::new(|text| log_line(&format!("dunlin: warning: {text}"))));
         let shared = self.source(&run, comm)?;
         let source = &*shared;
-        let memory_check = model.check_copies(&run, source.shape(), source.names());
+        let memory_check = model.check_copies(&run, source.shape(), source.compact_names());
         match &self.validation {
             Some(validation) => validation.finish(comm, memory_check)?,
             None => memory_check?,
@@ -312,7 +312,7 @@ impl TrainJob {
         if run.memory.is_some() {
             let estimate = model.check_budget(
                 &run,
-                (source.shape(), source.names()),
+                (source.shape(), source.compact_names()),
                 source.largest_block().unwrap_or(0),
             )?;
             if comm.rank() == 0 && !self.quiet {

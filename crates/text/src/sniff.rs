@@ -382,7 +382,8 @@ pub fn is_missing(field: &str) -> bool {
     let error = || {
         field.len() > 3 && field.starts_with('#') && (field.ends_with(['!', '?']) || field.ends_with("N/A"))
     };
-    field.is_empty() || field.len() <= 7 && MARKERS.contains(&field.to_ascii_lowercase().as_str()) || error()
+    let is_marker = || field.len() <= 7 && MARKERS.iter().any(|marker| field.eq_ignore_ascii_case(marker));
+    field.bytes().next().is_none_or(|first| !first.is_ascii_digit() && (is_marker() || error()))
 }
 
 /// Parses a field as a finite number in the format `decimals`.

@@ -40,7 +40,7 @@ impl SeenItemsArgs {
             "use --seen FILE to specify the interactions to exclude, or --include-seen to exclude nothing";
         match &self.seen {
             Some(source) => seen_batches(run, predictor, Some(source)),
-            None if self.include_seen => Ok(no_ratings(predictor.model()).blocks.into()),
+            None if self.include_seen => Ok(no_ratings(predictor.model()).into()),
             None => default().map_err(|error| match error {
                 Error::Usage(text) => Error::Usage(format!("{text}; {fix}")),
                 other => other,

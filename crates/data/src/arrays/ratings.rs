@@ -1,7 +1,7 @@
 //! Datasets built from arrays of users, items and ratings.
 
-use crate::ratings::{assign_to_training_blocks, into_blocks};
-use crate::{Data, Names, Ratings, ReadOptions, UNKNOWN};
+use crate::ratings::from_indexed;
+use crate::{Data, Names, Ratings, ReadOptions, Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
 
 impl Data {
@@ -55,12 +55,6 @@ impl Data {
                 return Err(Error::Data(format!("rating {index}: {value}; expected a finite number")));
             }
         }
-        Ok(match reference {
-            Some(reference) => assign_to_training_blocks(ratings, reference).0,
-            None => {
-                let (shape, blocks) = into_blocks(ratings, (rows, columns), options.blocks);
-                Data { shape, names, blocks }
-            }
-        })
+        from_indexed(ratings, names, Reader::with_reference(options, reference))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::exchange::Exchange;
 use super::group::{Group, malformed_message};
+use crate::block_arrays::End;
 use crate::{Block, Contents, Scratch};
 use dunlin_error::Result;
 use std::ops::Range;
@@ -15,10 +16,13 @@ pub(crate) struct Assembler<'a> {
     /// A stub for each block that is not finished yet.
     blocks: Vec<Block>,
     is_finished: Vec<bool>,
+    /// For each local block, the first run of its rows that this rank had, with the index of its split. It stays in
+    /// place while the other runs go through the exchange.
+    kept: Vec<Option<(usize, Contents)>>,
     owners: Vec<usize>,
     rank: usize,
-    /// Whether a whole local block can be finished as soon as it is added.
-    finishes_early: bool,
+    /// Whether local rows may bypass the exchange.
+    keeps_local_rows: bool,
     exchange: Exchange<'a>,
     complete: Complete<'a>,
 }
@@ -35,11 +39,12 @@ impl<'a> Assembler<'a> {
         let scratch = scratch.filter(|_| group.size() > 1);
         Ok(Assembler {
             is_finished: vec![false; stubs.len()],
+            kept: vec![None; stubs.len()],
             blocks: stubs,
             exchange: Exchange::new(group, owners.clone(), scratch)?,
             owners,
             rank: group.rank(),
-            finishes_early: scratch.is_none(),
+            keeps_local_rows: scratch.is_none(),
             complete,
         })
     }
@@ -64,7 +69,7 @@ impl<'a> Assembler<'a> {
 
     /// Adds the whole contents of the block at `index`.
     pub(crate) fn add_block(&mut self, index: usize, contents: Contents) -> Result<()> {
-        if self.finishes_early && self.owners[index] == self.rank {
+        if self.keeps_local_rows && self.owners[index] == self.rank {
             return self.finish_block(index, contents);
         }
         self.send(index, &contents)
@@ -86,16 +91,20 @@ impl<'a> Assembler<'a> {
             let end = block.end_row.min(rows.end);
             let (is_whole, contents) =
                 (end - start == block.rows(), take(start - rows.start..end - rows.start)?);
-            if is_whole { self.add_block(index, contents) } else { self.send(index, &contents) }?;
+            if is_whole {
+                self.add_block(index, contents)?;
+            } else if self.keeps_local_rows && self.owners[index] == self.rank && self.kept[index].is_none() {
+                self.kept[index] = Some((split, contents));
+            } else {
+                self.send(index, &contents)?;
+            }
             (index, start) = (index + 1, end);
         }
         Ok(())
     }
 
     fn send(&mut self, index: usize, contents: &Contents) -> Result<()> {
-        let (lengths, [first, second, third, fourth, fifth, sixth]) =
-            (contents.array_lengths()?, contents.arrays()?);
-        self.exchange.push(index, [&lengths, first, second, third, fourth, fifth, sixth])
+        contents.records()?.try_for_each(|(lengths, values)| self.exchange.push(index, [&lengths, values]))
     }
 
     fn finish_block(&mut self, index: usize, contents: Contents) -> Result<()> {
@@ -106,11 +115,14 @@ impl<'a> Assembler<'a> {
 
     /// Waits for the rows of all ranks and returns the blocks.
     pub(crate) fn finish(self) -> Result<Vec<Block>> {
-        let Assembler { mut blocks, is_finished, exchange, complete, .. } = self;
+        let Assembler { mut blocks, is_finished, mut kept, exchange, complete, .. } = self;
         let mut buckets = exchange.finish()?;
         for (index, block) in blocks.iter_mut().enumerate().filter(|(index, _)| !is_finished[*index]) {
-            let contents =
-                block.contents.with_records(&buckets.take(index)?).ok_or_else(malformed_message)?;
+            let (split, mut contents) = kept[index].take().unwrap_or_else(|| (0, block.contents.to_empty()));
+            let earlier =
+                contents.with_records(buckets.take_before(index, split)?).ok_or_else(malformed_message)?;
+            contents.insert(End::Front, earlier.arrays()?);
+            contents.append_records(buckets.take(index)?).ok_or_else(malformed_message)?;
             *block = complete(Block { contents, ..*block })?;
         }
         Ok(blocks)

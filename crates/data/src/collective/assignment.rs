@@ -2,22 +2,11 @@
 //!
 //! Results depend only on the order of the items, never on which rank has which.
 
-use super::group::{Group, doubling, malformed_message};
+use super::group::{Group, malformed_message};
 use dunlin_error::Result;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
-
-/// A set of keys that are indexed in order of first appearance.
-pub(crate) trait Indexer {
-    /// The keys in index order.
-    type Keys: Serialize + DeserializeOwned;
-
-    fn into_keys(self) -> Self::Keys;
-
-    /// Adds `keys` and returns the index of each. Existing keys keep their indices.
-    fn absorb(&mut self, keys: Self::Keys) -> Result<Vec<u32>>;
-}
 
 /// The rank that owns each item of a non-empty sequence. Methods take and return this rank's items as lists in
 /// sequence order.
@@ -59,14 +48,18 @@ impl<'a> Assignment<'a> {
 
     /// Returns the values of all items on rank 0.
     pub(crate) fn gather<T: Serialize + DeserializeOwned>(&self, local: Vec<T>) -> Result<Option<Vec<T>>> {
-        self.group
-            .reduce(local, |all, more| all.extend(more))?
-            .map(|values| self.in_order(values))
-            .transpose()
+        if self.group.rank() > 0 {
+            return self.group.send(0, &local).map(|()| None);
+        }
+        let mut by_rank = local;
+        for rank in 1..self.group.size() {
+            by_rank.extend(self.group.receive::<Vec<T>>(rank)?);
+        }
+        self.in_order(by_rank).map(Some)
     }
 
     /// Sorts values that are grouped by rank into sequence order.
-    fn in_order<T>(&self, by_rank: Vec<T>) -> Result<Vec<T>> {
+    pub(super) fn in_order<T>(&self, by_rank: Vec<T>) -> Result<Vec<T>> {
         let mut items: Vec<usize> = (0..self.owners.len()).collect();
         items.sort_by_key(|item| self.owners[*item]);
         let mut values: Vec<Option<T>> = items.iter().map(|_| None).collect();
@@ -111,58 +104,19 @@ impl<'a> Assignment<'a> {
         self.group.broadcast(self.group.broadcast(self.owners[last], holder)?, result)
     }
 
-    /// Merges the dictionaries of all items in order, and returns for each `local` one a map from its indices
-    /// to the final ones.
-    ///
-    /// Dictionaries are merged pairwise along a binary tree whose root is rank 0. There, `resolve` maps the
-    /// indices of the merged dictionary to the final ones. These flow back down the tree as integers, so no
-    /// other rank holds all keys. `empty` creates an empty dictionary.
-    pub(crate) fn unify<I: Indexer>(
-        &self,
-        local: Vec<I>,
-        empty: impl FnOnce() -> I,
-        resolve: impl FnOnce(I) -> Result<Vec<u32>>,
-    ) -> Result<Vec<Vec<u32>>> {
-        let (group, rank) = (self.group, self.group.rank());
-        let mut owners = self.owners.clone();
-        let mut nodes: Vec<Option<I>> = owners.iter().map(|_| None).collect();
-        self.local().zip(local).for_each(|(item, dictionary)| nodes[item] = Some(dictionary));
-        let padding = usize::from(owners[0] != 0);
-        if padding > 0 {
-            owners.insert(0, 0);
-            nodes.insert(0, (rank == 0).then(empty));
-        }
-        let count = owners.len();
-        let edges = |distance: usize| {
-            (distance..count).step_by(2 * distance).map(move |child| (child - distance, child))
-        };
-        // For each child whose parent is local: the indices of its keys in the parent.
-        let mut in_parent = vec![Vec::new(); count];
-        for distance in doubling(count) {
-            for (parent, child) in edges(distance) {
-                if let Some(dictionary) = nodes[child].take() {
-                    group.send(owners[parent], &dictionary.into_keys())?;
-                }
-            }
-            for (parent, child) in edges(distance) {
-                if let Some(dictionary) = &mut nodes[parent] {
-                    in_parent[child] = dictionary.absorb(group.receive(owners[child])?)?;
-                }
-            }
-        }
-        let mut maps = vec![Vec::new(); count];
-        maps[0] = group.agree(nodes[0].take().map_or(Ok(Vec::new()), resolve))?;
-        for distance in doubling(count).rev() {
-            for (parent, child) in edges(distance).filter(|(parent, _)| owners[*parent] == rank) {
-                let map = std::mem::take(&mut in_parent[child]).into_iter();
-                let map: Option<Vec<u32>> =
-                    map.map(|index| maps[parent].get(index as usize).copied()).collect();
-                group.send(owners[child], &map.ok_or_else(malformed_message)?)?;
-            }
-            for (parent, child) in edges(distance).filter(|(_, child)| owners[*child] == rank) {
-                maps[child] = group.receive(owners[parent])?;
-            }
-        }
-        Ok(self.local().map(|item| std::mem::take(&mut maps[item + padding])).collect())
+    /// Returns the values of this rank's items, given those of `all` items on rank 0.
+    pub(super) fn scatter<T: Serialize + DeserializeOwned>(&self, all: Option<Vec<T>>) -> Result<Vec<T>> {
+        let Some(all) = all else { return self.group.receive(0) };
+        let mut by_rank = self.by_rank(all).into_iter();
+        let own = by_rank.next().unwrap_or_default();
+        by_rank.zip(1..).try_for_each(|(values, rank)| self.group.send(rank, &values))?;
+        Ok(own)
+    }
+
+    /// Groups the values of all items by rank.
+    pub(super) fn by_rank<T>(&self, in_order: Vec<T>) -> Vec<Vec<T>> {
+        let mut by_rank: Vec<Vec<T>> = (0..self.group.size()).map(|_| Vec::new()).collect();
+        in_order.into_iter().zip(&self.owners).for_each(|(value, owner)| by_rank[*owner].push(value));
+        by_rank
     }
 }

@@ -6,7 +6,7 @@
 use super::group::{Group, malformed_message};
 use crate::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut, try_cast_slice};
-use dunlin_error::Result;
+use dunlin_error::{Error, Result};
 use std::sync::Arc;
 
 /// The total length of the buffers of all buckets, in values (4 MB).
@@ -36,8 +36,6 @@ pub(crate) struct Buckets {
     file: Option<Arc<ScratchFile>>,
     /// The chunks of each bucket, with their sort keys.
     chunks: Vec<Vec<(u32, Chunk)>>,
-    /// The capacity with which a chunk in memory starts.
-    expected_len: usize,
 }
 
 enum Chunk {
@@ -60,14 +58,9 @@ impl<'a> Exchange<'a> {
             order: 0,
             messages: vec![vec![0]; group.size()],
             pending: 0,
-            buckets: Buckets { file, chunks: owners.iter().map(|_| Vec::new()).collect(), expected_len: 0 },
+            buckets: Buckets { file, chunks: owners.iter().map(|_| Vec::new()).collect() },
             owners,
         })
-    }
-
-    /// Announces the typical number of values per bucket, if all records have the same sort key.
-    pub(crate) fn expect(&mut self, values: usize) {
-        self.buckets.expected_len = values + values / 8;
     }
 
     /// Sets the sort key of the following records. A bucket returns its records in ascending order of their
@@ -105,10 +98,10 @@ impl<'a> Exchange<'a> {
         if owner == self.group.rank() {
             self.buckets.append(bucket, self.order, buffer)?;
         } else {
-            for chunk in buffer.chunks(u32::MAX as usize) {
-                self.messages[owner].extend([bucket as u32, self.order, chunk.len() as u32]);
-                self.messages[owner].extend_from_slice(chunk);
-            }
+            let length =
+                u32::try_from(buffer.len()).map_err(|_| Error::Data("a row is larger than 16 GiB".into()))?;
+            self.messages[owner].extend([bucket as u32, self.order, length]);
+            self.messages[owner].extend_from_slice(buffer);
         }
         self.pending += buffer.len();
         buffer.clear();
@@ -128,7 +121,7 @@ impl<'a> Exchange<'a> {
         for to in (1..size).map(|distance| (rank + distance) % size) {
             self.messages[to][0] = u32::from(is_done);
             transport.send(to, cast_slice(&self.messages[to]))?;
-            self.messages[to] = vec![0];
+            self.messages[to].truncate(1);
         }
         self.pending = 0;
         let mut are_all_done = is_done;
@@ -160,44 +153,33 @@ impl<'a> Exchange<'a> {
 
 impl Buckets {
     fn append(&mut self, bucket: usize, order: u32, values: &[u32]) -> Result<()> {
-        let chunks = &mut self.chunks[bucket];
-        match (&self.file, chunks.iter_mut().rfind(|(known, _)| *known == order)) {
-            (Some(file), _) => {
-                chunks.push((order, Chunk::Disk(file.append(&[cast_slice(values)])?, values.len())))
-            }
-            (None, Some((_, Chunk::Memory(chunk)))) => chunk.extend_from_slice(values),
-            (None, _) => {
-                let mut chunk = Vec::with_capacity(self.expected_len.max(values.len()));
-                chunk.extend_from_slice(values);
-                chunks.push((order, Chunk::Memory(chunk)));
-            }
-        }
+        // Small allocations reuse the memory that the sender has freed, whereas a large one needs new pages.
+        let chunk = match &self.file {
+            Some(file) => Chunk::Disk(file.append(&[cast_slice(values)])?, values.len()),
+            None => Chunk::Memory(values.to_vec()),
+        };
+        self.chunks[bucket].push((order, chunk));
         Ok(())
     }
 
-    /// Removes the records of `bucket` and returns them concatenated.
-    pub(crate) fn take(&mut self, bucket: usize) -> Result<Vec<u32>> {
-        let mut chunks = std::mem::take(&mut self.chunks[bucket]);
-        if let [(_, Chunk::Memory(only))] = &mut chunks[..] {
-            return Ok(std::mem::take(only));
-        }
+    /// Removes the records of `bucket` and returns them in order, in chunks of whole records.
+    pub(crate) fn take(&mut self, bucket: usize) -> Result<Vec<Vec<u32>>> {
+        self.take_before(bucket, usize::MAX)
+    }
+
+    /// Works like [`Buckets::take`] for the records whose sort keys are less than `order`.
+    pub(crate) fn take_before(&mut self, bucket: usize, order: usize) -> Result<Vec<Vec<u32>>> {
+        let chunks = &mut self.chunks[bucket];
         chunks.sort_by_key(|(order, _)| *order);
-        let length = |(_, chunk): &(u32, Chunk)| match chunk {
-            Chunk::Memory(values) => values.len(),
-            Chunk::Disk(_, length) => *length,
-        };
-        let mut records = Vec::with_capacity(chunks.iter().map(length).sum());
-        for (_, chunk) in chunks {
-            match (chunk, &self.file) {
-                (Chunk::Memory(values), _) => records.extend(values),
-                (Chunk::Disk(location, length), Some(file)) => {
-                    let start = records.len();
-                    records.resize(start + length, 0);
-                    file.read(location, &mut [cast_slice_mut(&mut records[start..])])?;
-                }
-                (Chunk::Disk(..), None) => unreachable!("chunks are spilled only to the scratch file"),
+        let count = chunks.partition_point(|(key, _)| (*key as usize) < order);
+        let load = |(_, chunk): (u32, Chunk)| match (chunk, &self.file) {
+            (Chunk::Memory(values), _) => Ok(values),
+            (Chunk::Disk(location, length), Some(file)) => {
+                let mut values = vec![0; length];
+                file.read(location, &mut [cast_slice_mut(&mut values)]).map(|()| values)
             }
-        }
-        Ok(records)
+            (Chunk::Disk(..), None) => unreachable!("chunks are spilled only to the scratch file"),
+        };
+        chunks.drain(..count).map(load).collect()
     }
 }

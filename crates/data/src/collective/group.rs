@@ -190,10 +190,13 @@ impl<'a> Group<'a> {
     /// # Errors
     /// Returns an error if a rank fails.
     pub fn broadcast_block(self, root: usize, block: &Block) -> Result<Block> {
-        let record = if self.rank() == root { block.contents.to_record()? } else { Vec::new() };
-        let bytes = self.broadcast_bytes(root, cast_slice(&record).to_vec())?;
-        let contents =
-            block.contents.with_records(&pod_collect_to_vec(&bytes)).ok_or_else(malformed_message)?;
+        let mut bytes = Vec::new();
+        for (lengths, values) in block.contents.records()?.filter(|_| self.rank() == root) {
+            bytes.extend_from_slice(cast_slice(&lengths));
+            bytes.extend_from_slice(cast_slice(values));
+        }
+        let records = pod_collect_to_vec(&self.broadcast_bytes(root, bytes)?);
+        let contents = block.contents.with_records([records]).ok_or_else(malformed_message)?;
         Ok(Block { contents, ..*block })
     }
 
@@ -268,6 +271,16 @@ impl<'a> Group<'a> {
         self.all_reduce(items, |all, more| all.extend(more))
     }
 
+    /// Sends `messages[rank]` to each rank, and returns the message from each rank.
+    pub(super) fn all_to_all<T: Serialize + DeserializeOwned>(self, messages: Vec<T>) -> Result<Vec<T>> {
+        let mut own = None;
+        for (to, message) in messages.into_iter().enumerate() {
+            if to == self.rank() { own = Some(message) } else { self.send(to, &message)? }
+        }
+        let receive = |from| own.take_if(|_| from == self.rank()).map_or_else(|| self.receive(from), Ok);
+        (0..self.size()).map(receive).collect()
+    }
+
     /// Returns the local `result`, unless any rank has an error. All ranks then return that of the lowest rank.
     pub(crate) fn agree<T>(self, result: Result<T>) -> Result<T> {
         if self.size() == 1 {
@@ -279,6 +292,6 @@ impl<'a> Group<'a> {
 }
 
 /// Returns the powers of two below `limit`.
-pub(super) fn doubling(limit: usize) -> impl DoubleEndedIterator<Item = usize> {
+fn doubling(limit: usize) -> impl Iterator<Item = usize> {
     (0..limit.next_power_of_two().ilog2()).map(|level| 1 << level)
 }

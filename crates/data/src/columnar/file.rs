@@ -17,11 +17,11 @@ use std::sync::Once;
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// Record batches. A decoding error is an [`Error::Damaged`] that does not name the file.
-pub(super) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>;
+pub(crate) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>;
 
 /// How many of the selected rows the caller expects to use.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Extent {
+pub(crate) enum Extent {
     FirstRows,
     AllRows,
 }
@@ -35,7 +35,7 @@ pub(crate) fn nearest_batch_start(name: &str, size: u64, offset: u64) -> u64 {
 }
 
 /// An open file whose schema has been read.
-pub(super) struct BatchFile<'a> {
+pub(crate) struct BatchFile<'a> {
     name: &'a str,
     size: u64,
     contents: Contents,
@@ -48,7 +48,7 @@ enum Contents {
 }
 
 impl<'a> BatchFile<'a> {
-    pub(super) fn open(name: &'a str, size: u64) -> Result<BatchFile<'a>> {
+    pub(crate) fn open(name: &'a str, size: u64) -> Result<BatchFile<'a>> {
         let contents = guard(|| match detect(name, size)? {
             Some(Container::Parquet) => ParquetFile::open(name, size).map(Contents::Parquet),
             Some(Container::IpcFile) => IpcFile::open(name, size).map(Contents::IpcFile),
@@ -61,7 +61,7 @@ impl<'a> BatchFile<'a> {
         Ok(BatchFile { name, size, contents: contents.map_err(|error| locate(name, error))? })
     }
 
-    pub(super) fn schema(&self) -> &SchemaRef {
+    pub(crate) fn schema(&self) -> &SchemaRef {
         match &self.contents {
             Contents::Parquet(file) => file.schema(),
             Contents::IpcFile(file) => &file.schema,
@@ -84,7 +84,7 @@ impl<'a> BatchFile<'a> {
     }
 
     /// Returns the non-empty batches that start in `bytes`, with the `columns` at these ascending positions.
-    pub(super) fn batches<'b>(
+    pub(crate) fn batches<'b>(
         &'b self,
         bytes: &Range<u64>,
         columns: &'b [usize],
@@ -121,7 +121,7 @@ pub(super) fn damaged(cause: impl std::fmt::Display) -> Error {
 }
 
 /// Turns a decoding error into a message for the user, and returns any other error unchanged.
-pub(super) fn locate(location: &str, error: Error) -> Error {
+pub(crate) fn locate(location: &str, error: Error) -> Error {
     match error {
         Error::Damaged(cause) => {
             let cause: String = cause.lines().next().unwrap_or_default().chars().take(200).collect();

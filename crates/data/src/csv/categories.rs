@@ -6,10 +6,11 @@
 
 use super::columns::{Plan, Role};
 use super::tally::SkippedValues;
-use super::vocabulary::{Vocabulary, has_variants, without_zero_fraction};
-use crate::collective::Assignment;
-use crate::dictionary::Dictionary;
-use crate::{Names, Reader, UNKNOWN};
+use super::vocabulary::{Vocabulary, canonical, has_variants};
+use crate::collective::{Assignment, Indexer, Keys};
+use crate::dictionary::{Dictionary, Entries};
+use crate::one_hot_names::OneHotNames;
+use crate::{Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
 use std::collections::BTreeMap;
 use twox_hash::XxHash3_64;
@@ -32,6 +33,21 @@ pub(super) struct Encoder {
 struct Hashing {
     seeds: Vec<u64>,
     mask: u64,
+    first_feature: u32,
+}
+
+impl Hashing {
+    #[inline(always)]
+    fn feature(&self, column: usize, value: &[u8]) -> u32 {
+        self.first_feature + (XxHash3_64::oneshot_with_seed(self.seeds[column], value) & self.mask) as u32
+    }
+}
+
+/// Returns whether `value` is certainly in its [`canonical`] spelling and not a marker for a missing value.
+#[inline(always)]
+fn is_plain(value: &[u8]) -> bool {
+    let is_alphanumeric = value.iter().fold(true, |all, byte| all & byte.is_ascii_alphanumeric());
+    is_alphanumeric && (value.len() > "missing".len() || value.iter().any(u8::is_ascii_digit))
 }
 
 /// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
@@ -65,16 +81,22 @@ impl Encoder {
         Encoder {
             occurrences: reader.reference.map(|_| vec![0; dictionary.len()]),
             dictionary,
-            hashing: hashed_features(plan, reader)
-                .map(|count| Hashing { seeds: seeds(), mask: count as u64 - 1 }),
+            hashing: hashed_features(plan, reader).map(|count| Hashing {
+                seeds: seeds(),
+                mask: count as u64 - 1,
+                first_feature: plan.numeric_count as u32,
+            }),
             numeric_count: plan.numeric_count,
             keeps_spelling: reader.reference.is_some() || reader.legacy_rules,
         }
     }
 
-    /// Returns the ID of a value that has occurred before.
+    /// Returns the ID of a value that has occurred before, or that can be hashed without further checks.
     #[inline(always)]
     pub(super) fn get(&mut self, column: usize, value: &[u8]) -> Option<u32> {
+        if let Some(hashing) = &self.hashing {
+            return is_plain(value).then(|| hashing.feature(column, value));
+        }
         let id = self.dictionary.get(column, value)?;
         self.occurrences.iter_mut().for_each(|counts| counts[id as usize] += 1);
         Some(id)
@@ -90,13 +112,13 @@ impl Encoder {
 
     /// Returns the ID of a value that is not missing. With hashing, the ID is the feature.
     pub(super) fn add(&mut self, column: usize, value: &str) -> std::result::Result<u32, String> {
-        if let Some(Hashing { seeds, mask }) = &self.hashing {
-            let hash = XxHash3_64::oneshot_with_seed(seeds[column], without_zero_fraction(value).as_bytes());
-            return Ok(self.numeric_count as u32 + (hash & mask) as u32);
+        if let Some(hashing) = &self.hashing {
+            return Ok(hashing.feature(column, canonical(value).as_bytes()));
         }
-        let id = self
-            .dictionary
-            .get_or_insert(column, if self.keeps_spelling { value } else { without_zero_fraction(value) });
+        let id = match self.keeps_spelling {
+            true => self.dictionary.get_or_insert(column, value),
+            false => self.dictionary.get_or_insert(column, &canonical(value)),
+        };
         match &mut self.occurrences {
             Some(counts) => counts.push(1),
             None if self.numeric_count + self.dictionary.len() > MAX_FEATURES => {
@@ -116,17 +138,18 @@ pub(super) struct Resolved {
     pub(super) features: Vec<Vec<u32>>,
     /// For each local split, the values that were not seen in training, by column position.
     pub(super) unseen: Vec<BTreeMap<usize, SkippedValues>>,
+    /// The value of each one-hot feature. Only rank 0 has them, and only for training data.
+    pub(super) values: Entries,
 }
 
-/// Assigns features to the IDs of all splits. For training data, rank 0 adds their names to `plan`. All ranks must
-/// call this.
+/// Assigns features to the IDs of all splits. All ranks must call this.
 ///
 /// # Errors
 /// Returns [`Error::Data`] if there are too many distinct values.
 pub(super) fn resolve(
     encoders: Vec<Encoder>,
     splits: &Assignment,
-    plan: &mut Plan,
+    plan: &Plan,
     reader: Reader,
     source: &str,
 ) -> Result<Resolved> {
@@ -136,28 +159,27 @@ pub(super) fn resolve(
             width: plan.numeric_count + hashed.unwrap_or(0),
             features: Vec::new(),
             unseen: Vec::new(),
+            values: Entries::default(),
         });
     }
-    let (mut dictionaries, mut counted) = (Vec::new(), Vec::new());
+    let (mut local, mut counted) = (Vec::new(), Vec::new());
     for Encoder { dictionary, occurrences, .. } in encoders {
         counted.extend(occurrences.map(|counts| (dictionary.entries().clone(), counts)));
-        dictionaries.push(dictionary);
+        local.push(dictionary.into_entries());
     }
-    let mut width = plan.numeric_count;
-    let features = splits.unify(
-        dictionaries,
-        || Dictionary::new(columns),
-        |all| match reader.training_names() {
-            Some(training) => Ok(look_up(&all, training)),
-            None if width + all.len() > MAX_FEATURES => {
-                Err(Error::Data(format!("{source}: {}", too_many_values())))
-            }
-            None => {
-                width += all.len();
-                Ok(add_names(all, &mut plan.names))
-            }
-        },
-    )?;
+    let mut values = Entries::default();
+    let features = splits.unify(local, Dictionary::new(columns), |lists| {
+        let all = Entries::concat(lists, columns)?;
+        if reader.reference.is_some() {
+            return look_up(all, plan, reader);
+        }
+        let features = plan.numeric_count..plan.numeric_count + all.len();
+        if features.end > MAX_FEATURES {
+            return Err(Error::Data(format!("{source}: {}", too_many_values())));
+        }
+        values = all;
+        Ok(features.map(|feature| feature as u32).collect())
+    })?;
     let position =
         |column| plan.roles.iter().position(|role| *role == Role::Categorical(column)).unwrap_or(0);
     let positions: Vec<usize> = (0..columns).map(position).collect();
@@ -171,36 +193,43 @@ pub(super) fn resolve(
         unseen
     });
     let unseen = unseen.collect();
-    Ok(Resolved { width: splits.group.broadcast(0, Some(width))?, features, unseen })
+    let width = splits.group.broadcast(0, Some(plan.numeric_count + values.len()))?;
+    Ok(Resolved { width, features, unseen, values })
 }
 
-/// Makes each value a new feature of `names`, and returns these features.
-fn add_names(values: Dictionary, names: &mut Names) -> Vec<u32> {
-    let (first, count) = (names.columns.len() as u32, values.len());
-    names.columns.reserve_exact(count);
-    for ((column, value), feature) in values.into_entries().iter().zip(first..) {
-        let category = &mut names.categories[column];
-        names.columns.push([&category.column, "=", value].concat());
-        category.words.push((value.into(), feature));
-    }
-    (first..first + count as u32).collect()
-}
-
-/// Returns the feature of each value in the `training` data, or [`UNKNOWN`].
-fn look_up(values: &Dictionary, training: &Names) -> Vec<u32> {
-    let mut features = vec![UNKNOWN; values.len()];
-    for (column, category) in training.categories.iter().enumerate() {
-        for (value, feature) in &category.words {
-            values.get(column, value.as_bytes()).into_iter().for_each(|id| features[id as usize] = *feature);
+/// Returns the feature of each of the distinct `values` in the training data, or [`UNKNOWN`].
+fn look_up(values: Entries, plan: &Plan, reader: Reader) -> Result<Vec<u32>> {
+    let (columns, mut features) = (plan.names.categories.len(), vec![UNKNOWN; values.len()]);
+    let mut dictionary = Dictionary::new(columns);
+    dictionary.absorb(values)?;
+    let Some(training) = reader.training_names().map(|names| OneHotNames::new(names, reader.schema)) else {
+        return Ok(features);
+    };
+    training.for_each(|column, value, feature| {
+        dictionary.get(column, value.as_bytes()).into_iter().for_each(|id| features[id as usize] = feature);
+    });
+    // Normalizing is slow, so it is limited to the columns in which it may find a match.
+    let is_unseen_variant = |value: &str, feature: u32| feature == UNKNOWN && has_variants(value);
+    let mut known: Vec<Option<Vec<(&str, u32)>>> = vec![None; columns];
+    for ((column, value), feature) in dictionary.entries().iter().zip(&features) {
+        if is_unseen_variant(value, *feature) {
+            known[column] = Some(Vec::new());
         }
     }
-    let mut variants: Vec<Option<Vocabulary>> = training.categories.iter().map(|_| None).collect();
-    for ((column, value), feature) in values.entries().iter().zip(&mut features) {
-        if *feature == UNKNOWN && has_variants(value) {
-            let known = training.categories[column].words.iter().filter(|(known, _)| has_variants(known));
-            let known = || Vocabulary::from_entries(known.map(|(known, feature)| (known.as_str(), *feature)));
-            *feature = variants[column].get_or_insert_with(known).find(value).unwrap_or(UNKNOWN);
+    if known.iter().any(Option::is_some) {
+        training.for_each(|column, value, feature| {
+            known[column]
+                .iter_mut()
+                .filter(|_| has_variants(value))
+                .for_each(|known| known.push((value, feature)));
+        });
+    }
+    let variants: Vec<Vocabulary> =
+        known.into_iter().map(|known| Vocabulary::from_entries(known.into_iter().flatten())).collect();
+    for ((column, value), feature) in dictionary.entries().iter().zip(&mut features) {
+        if is_unseen_variant(value, *feature) {
+            *feature = variants[column].find(value).unwrap_or(UNKNOWN);
         }
     }
-    features
+    Ok(features)
 }

@@ -2,7 +2,7 @@
 
 use super::columns::Plan;
 use super::numbers::parse_unitless;
-use super::vocabulary::Vocabulary;
+use super::vocabulary::{Vocabulary, composed};
 use crate::Reader;
 use crate::messages::excerpt;
 use crate::parse::{self, Parsed};
@@ -34,13 +34,19 @@ impl LabelSet {
 }
 
 /// Finds two names that differ only in case, full-width characters or trailing periods.
-pub(super) fn find_similar<'a>(mut classes: impl Iterator<Item = &'a String>) -> Option<[&'a String; 2]> {
+pub(super) fn find_similar<'a>(mut classes: impl Iterator<Item = &'a str>) -> Option<[&'a str; 2]> {
     let to_half_width = |character: char| match character as u32 {
         wide @ 0xff01..=0xff5e => char::from_u32(wide - 0xfee0).unwrap_or(character),
         _ => character,
     };
-    let normalize = |name: &String| {
-        name.chars().map(to_half_width).collect::<String>().to_lowercase().trim_end_matches('.').to_string()
+    let normalize = |name: &str| {
+        composed(name)
+            .chars()
+            .map(to_half_width)
+            .collect::<String>()
+            .to_lowercase()
+            .trim_end_matches('.')
+            .to_string()
     };
     let mut seen = HashMap::new();
     classes.find_map(|name| seen.insert(normalize(name), name).map(|other| [other, name]))

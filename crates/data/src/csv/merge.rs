@@ -8,12 +8,15 @@ use super::parser::ParsedSplit;
 use super::scale_check;
 use super::tally::Tally;
 use crate::collective::Assignment;
+use crate::dictionary::Entries;
+use crate::one_hot_names::OneHotNames;
 use crate::precision::PrecisionCheck;
 use crate::reader::{Loaded, Reader};
 use crate::row_builder::{LabelIndex, RowBuilder, finish_splits};
 use crate::splits::Splits;
 use crate::{Category, DetectedFormat, Missing, Names, Notes, Schema};
 use dunlin_error::{Error, Result};
+use std::sync::Arc;
 
 /// The number of categories per column that are checked for variant spellings.
 const MAX_COMPARED_CATEGORIES: usize = 1000;
@@ -28,9 +31,9 @@ pub(super) fn finish(
 ) -> Result<Loaded> {
     let (Reader { options, reference, .. }, source) = (reader, splits.name());
     let data_error = |message: String| Error::Data(format!("{source}: {message}"));
-    let (schema, has_header) = (schema(&plan, layout, reader), !layout.dialect.names.is_empty());
-    let (mut builders, tally, label_set) =
-        merge_splits(parsed, &splits.assignment, &mut plan, reader, &source)?;
+    let (mut schema, has_header) = (schema(&plan, layout, reader), !layout.dialect.names.is_empty());
+    let (mut builders, tally, label_set, values) =
+        merge_splits(parsed, &splits.assignment, &plan, reader, &source)?;
     if tally.rows == 0 && has_header {
         return Err(data_error(format!("no rows; {}", tally.reason_for_no_rows(options.missing))));
     }
@@ -65,12 +68,17 @@ pub(super) fn finish(
     if reference.is_none() && is_unlabeled {
         labels = LabelIndex::from_values(vec![0]);
     }
-    let mut remarks = remarks(&mut plan, &tally, reader);
+    let mut remarks = remarks(&mut plan, &tally, &values, reader);
     remarks.extend(precision.finish(&source, options, |column| plan.names.column_name(column))?);
-    if let (Some([one, other]), None) = (find_similar(classes.iter()), reference) {
+    if let (Some([one, other]), None) = (find_similar(classes.iter().map(String::as_str)), reference) {
         remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
     }
-    let names = Names { classes, ..plan.names };
+    let mut names = Names { classes, ..plan.names };
+    schema.one_hot_values = Arc::new(values);
+    if !reader.keeps_names_compact {
+        names = OneHotNames::new(&names, Some(&schema)).expand(None).into_owned();
+        schema.one_hot_values = Arc::default();
+    }
     let label = names.label.clone().filter(|_| reference.is_none() || !is_unlabeled);
     let (data, notes) =
         finish_splits((builders, &splits.assignment), &source, &labels, names, options, reference)?;
@@ -87,15 +95,15 @@ pub(super) fn finish(
     Ok(Loaded { data, notes, schema })
 }
 
-/// Maps the categories and labels of the local splits to those of the whole table. Returns the local rows, and the
-/// counts and labels of the whole table.
+/// Maps the categories and labels of the local splits to those of the whole table. Returns the local rows, the counts
+/// and labels of the whole table, and on rank 0 the values of its one-hot features.
 fn merge_splits(
     parsed: Vec<ParsedSplit>,
     splits: &Assignment,
-    plan: &mut Plan,
+    plan: &Plan,
     reader: Reader,
     source: &str,
-) -> Result<(Vec<RowBuilder>, Tally, LabelSet)> {
+) -> Result<(Vec<RowBuilder>, Tally, LabelSet, Entries)> {
     let (mut builders, encoders, mut tallies): (Vec<_>, Vec<_>, Vec<_>) =
         parsed.into_iter().map(|split| (split.rows, split.categories, split.tally)).collect();
     let resolved = categories::resolve(encoders, splits, plan, reader, source)?;
@@ -106,7 +114,7 @@ fn merge_splits(
     let positions = |tally: &Tally| tally.labels.iter().map(|label| labels.position(label)).collect();
     let positions: Vec<Vec<u32>> = tallies.iter().map(positions).collect();
     builders.iter_mut().zip(splits.local()).for_each(|(rows, split)| rows.map_labels(&positions[split]));
-    Ok((builders, tallies.into_iter().fold(Tally::default(), Tally::append), labels))
+    Ok((builders, tallies.into_iter().fold(Tally::default(), Tally::append), labels, resolved.values))
 }
 
 /// Returns the mean of each of the numeric `columns` over the `rows` of all splits, ignoring missing values.
@@ -119,13 +127,17 @@ fn means(builders: &[RowBuilder], splits: &Assignment, columns: usize, rows: u64
 }
 
 /// Returns the warnings and notes about the parsed rows.
-fn remarks(plan: &mut Plan, tally: &Tally, reader: Reader) -> Vec<String> {
+fn remarks(plan: &mut Plan, tally: &Tally, values: &Entries, reader: Reader) -> Vec<String> {
     let mut remarks = std::mem::take(&mut plan.remarks);
     remarks.extend(tally.row_warnings(plan, reader.options.missing));
-    for Category { column, words } in plan.names.categories.iter().filter(|_| reader.reference.is_none()) {
-        if let Some([one, other]) =
-            find_similar(words.iter().map(|(value, _)| value).take(MAX_COMPARED_CATEGORIES))
-        {
+    let mut compared = vec![Vec::new(); plan.names.categories.len()];
+    for (index, column) in values.columns().iter().enumerate() {
+        if compared[*column as usize].len() < MAX_COMPARED_CATEGORIES {
+            compared[*column as usize].push(values.value(index));
+        }
+    }
+    for (Category { column, .. }, values) in plan.names.categories.iter().zip(compared) {
+        if let Some([one, other]) = find_similar(values.into_iter()) {
             remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
         }
     }

@@ -1,6 +1,8 @@
 //! Lookup of categories and classes that tolerates the ways in which programs rewrite values.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
+use unicode_normalization::{UnicodeNormalization, is_nfc};
 
 /// A map from the values of a column to their indices.
 #[derive(Default)]
@@ -29,7 +31,7 @@ impl Vocabulary {
         self.exact.get(value).copied()
     }
 
-    /// Returns the index of `value`, or of the only entry that is the same number or boolean.
+    /// Returns the index of `value`, or of the only entry that is the same number, boolean or Unicode text.
     pub(super) fn find(&self, value: &str) -> Option<u32> {
         self.get(value)
             .or_else(|| self.get(without_zero_fraction(value)))
@@ -40,6 +42,7 @@ impl Vocabulary {
 /// Returns whether `value` may match a differently spelled one in [`Vocabulary::find`].
 pub(super) fn has_variants(value: &str) -> bool {
     value.bytes().all(|byte| byte.is_ascii_digit() || b".,-".contains(&byte))
+        || !value.is_ascii()
         || value.eq_ignore_ascii_case("true")
         || value.eq_ignore_ascii_case("false")
 }
@@ -55,13 +58,28 @@ fn split_number(value: &str) -> Option<(&str, &str)> {
 }
 
 /// Turns `1.0` into `1`. pandas writes integers that way when their column has a missing value.
-pub(super) fn without_zero_fraction(value: &str) -> &str {
+fn without_zero_fraction(value: &str) -> &str {
+    if value.bytes().rfind(|byte| *byte != b'0') != Some(b'.') {
+        return value;
+    }
     match split_number(value) {
         Some((integer, fraction)) if !value.contains(',') && fraction.bytes().all(|byte| byte == b'0') => {
             integer
         }
         _ => value,
     }
+}
+
+/// Returns `text` in Unicode normalization form C. macOS writes `é` as `e` and a combining accent, and most other
+/// systems as one character.
+pub(super) fn composed(text: &str) -> Cow<'_, str> {
+    if text.is_ascii() || is_nfc(text) { text.into() } else { Cow::Owned(text.nfc().collect()) }
+}
+
+/// Returns the spelling under which a categorical value of the training data is stored.
+#[inline]
+pub(super) fn canonical(value: &str) -> Cow<'_, str> {
+    composed(without_zero_fraction(value))
 }
 
 /// Removes leading and trailing zeros from a number. It works on text, so that long IDs stay distinct.
@@ -72,6 +90,6 @@ fn normalize(value: &str) -> String {
         }
         None if value.eq_ignore_ascii_case("true") => normalize("1"),
         None if value.eq_ignore_ascii_case("false") => normalize("0"),
-        None => value.into(),
+        None => composed(value).into(),
     }
 }

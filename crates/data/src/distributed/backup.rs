@@ -5,10 +5,19 @@
 //! new host.
 
 use super::{Dataset, Part};
+use crate::block_arrays::End;
 use crate::collective::{Assembler, Group, malformed_message};
-use crate::{Block, BlockStore, DetectedFormat, Names, Schema, Scratch, Shape};
+use crate::{Block, BlockStore, Contents, DetectedFormat, Names, Schema, Scratch, Shape};
 use bytemuck::{cast_slice, try_cast_slice};
 use dunlin_error::Result;
+use std::ops::Range;
+
+/// The indices of the two [stores](Copies::stores).
+const OWN: usize = 0;
+const PARTNER: usize = 1;
+
+/// The number of records that are sent in one message, which then has up to 512 kB.
+const RECORDS_PER_PIECE: usize = 8;
 
 /// The blocks that one rank keeps for recovery. The files are deleted when it is dropped.
 #[derive(Debug)]
@@ -28,8 +37,8 @@ struct Copies {
     stubs: Vec<Block>,
     /// This rank's own blocks and those of its partner; `None` if they could not be written.
     stores: [Option<BlockStore>; 2],
-    /// For each block, the store that it was written to and its index there.
-    locations: Vec<Option<(usize, usize)>>,
+    /// For each block, the store that it was written to and the indices of its pieces there.
+    locations: Vec<Option<(usize, Range<usize>)>>,
 }
 
 impl Copies {
@@ -41,39 +50,68 @@ impl Copies {
         let mut copies = Copies { locations: vec![None; stubs.len()], stubs, stores };
         let (to, from, transport) =
             ((rank + size / 2) % size, (rank + size - size / 2) % size, group.transport());
-        let [mut own, mut partner] = [rank, from].map(|rank| transport.blocks_of(rank, copies.stubs.len()));
-        // Alternating between sending and receiving bounds the number of blocks in flight.
-        while !own.is_empty() || !partner.is_empty() {
-            if let Some(index) = own.next() {
-                let block = part.block(index)?;
-                transport.send(to, cast_slice(&block.contents.to_record()?))?;
-                match part.store {
-                    Some(_) => copies.locations[index] = Some((0, index)),
-                    None => copies.write(0, index, &block),
-                }
-            }
-            let Some(index) = partner.next() else { continue };
+        let [own, mut partner] = [rank, from].map(|rank| transport.blocks_of(rank, copies.stubs.len()));
+        // Each message is a piece of a block, and a piece without values ends the block. Alternating between sending and
+        // receiving bounds the number of pieces in flight.
+        let mut receive_piece = |copies: &mut Copies| {
+            let Some(index) = partner.clone().next() else { return Ok(false) };
             transport.receive(from, &mut |bytes| {
-                let stub = &copies.stubs[index];
-                let contents =
-                    try_cast_slice(bytes).ok().and_then(|record| stub.contents.with_records(record));
-                let block = Block { contents: contents.ok_or_else(malformed_message)?, ..*stub };
-                copies.write(1, index, &block);
+                let (stub, records) = (&copies.stubs[index], try_cast_slice::<u8, u32>(bytes).ok());
+                let contents = records.and_then(|records| stub.contents.with_records([records]));
+                let piece = Block { contents: contents.ok_or_else(malformed_message)?, ..*stub };
+                copies.write(PARTNER, index, &piece);
+                partner.start += usize::from(piece.bytes() == 0);
                 Ok(())
             })?;
+            Result::Ok(true)
+        };
+        let mut piece = Vec::new();
+        for index in own {
+            let block = part.block(index)?;
+            match part.store {
+                Some(_) => copies.locations[index] = Some((OWN, index..index + 1)),
+                None => copies.write(OWN, index, &block),
+            }
+            let mut records = block.contents.records()?;
+            loop {
+                piece.clear();
+                for (lengths, values) in records.by_ref().take(RECORDS_PER_PIECE) {
+                    piece.extend_from_slice(&lengths);
+                    piece.extend_from_slice(values);
+                }
+                let is_last = piece.is_empty();
+                piece.resize(piece.len().max(6), 0); // The record of six empty arrays.
+                transport.send(to, cast_slice(&piece))?;
+                receive_piece(&mut copies)?;
+                if is_last {
+                    break;
+                }
+            }
         }
+        while receive_piece(&mut copies)? {}
         Ok(copies)
     }
 
-    fn write(&mut self, store: usize, index: usize, block: &Block) {
-        self.stores[store].take_if(|store| store.push(block).is_err());
-        self.locations[index] = self.stores[store].as_ref().map(|written| (store, written.len() - 1));
+    /// Appends a `piece` of the block at `index` to a store.
+    fn write(&mut self, store: usize, index: usize, piece: &Block) {
+        self.stores[store].take_if(|store| store.push(piece).is_err());
+        let Some(end) = self.stores[store].as_ref().map(BlockStore::len) else { return };
+        self.locations[index].get_or_insert((store, end - 1..end)).1.end = end;
     }
 
-    /// Returns the store that has the block at `index`, and its index there.
-    fn find(&self, index: usize) -> Option<(&BlockStore, usize)> {
-        let (store, index) = (*self.locations.get(index)?)?;
-        Some((self.stores[store].as_ref()?, index))
+    /// Returns the store that has the block at `index`, and the indices of its pieces there.
+    fn find(&self, index: usize) -> Option<(&BlockStore, Range<usize>)> {
+        let (store, pieces) = self.locations.get(index)?.clone()?;
+        Some((self.stores[store].as_ref()?, pieces))
+    }
+
+    fn load(&self, index: usize) -> Result<Contents> {
+        let (store, mut pieces) = self.find(index).ok_or_else(malformed_message)?;
+        let mut contents = store.load(pieces.next().unwrap_or_default(), None)?.contents;
+        for piece in pieces {
+            contents.insert(End::Back, store.load(piece, None)?.contents.arrays()?);
+        }
+        Ok(contents)
     }
 }
 
@@ -133,9 +171,7 @@ impl Backup {
             parts[list] = Some(Part::build((shape.clone(), Names::default()), scratch, |store| {
                 let mut assembler = Assembler::new(group, (stubs, owners), scratch, store)?;
                 for index in (0..senders.len()).filter(|index| senders[*index] == group.rank()) {
-                    let (store, position) =
-                        copies.and_then(|copies| copies.find(index)).ok_or_else(malformed_message)?;
-                    assembler.add_block(index, store.load(position, None)?.contents)?;
+                    assembler.add_block(index, copies.ok_or_else(malformed_message)?.load(index)?)?;
                 }
                 assembler.finish()
             })?);

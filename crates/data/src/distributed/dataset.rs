@@ -2,7 +2,7 @@
 
 use super::{Group, Inputs, Part};
 use crate::{
-    Data, DetectedFormat, HoldOut, Loaded, Names, Notes, Reader, Schema, Scratch, Shape, describe_data,
+    Data, DetectedFormat, HoldOut, Kind, Loaded, Names, Notes, Reader, Schema, Scratch, Shape, describe_data,
     holdout, shuffle,
 };
 use dunlin_error::Result;
@@ -20,7 +20,8 @@ pub struct Report {
     pub test_notes: Notes,
 }
 
-/// One rank's part of the data of a run. Only `train` has names.
+/// One rank's part of the data of a run. Only `train` has names, and those of its one-hot features are in the schema; see
+/// [`OneHotNames`](crate::OneHotNames).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Dataset {
@@ -49,6 +50,7 @@ impl Dataset {
         scratch: Option<&Scratch>,
         group: Group,
     ) -> Result<(Dataset, Report)> {
+        let reader = Reader { keeps_names_compact: true, ..reader };
         let (Loaded { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
         let (description, full_shape) = (describe_data(&data, &notes), data.shape.clone());
         let mut report = Report { description, full_shape, test_notes: Notes::default() };
@@ -62,9 +64,12 @@ impl Dataset {
         };
         let test = test.map(|test| {
             let Data { shape, names, .. } = &train.data;
-            // The readers copy the names of their reference, so the categorical values are passed separately.
-            let reference =
-                Data { shape: shape.clone(), names: names.without_vocabulary(shape), blocks: train.stubs() };
+            // The readers copy the names of their reference, so those of users and items are passed separately.
+            let few_names = match shape.kind {
+                Kind::Ratings => Names::default(),
+                Kind::Labelled | Kind::Documents => names.clone(),
+            };
+            let reference = Data { shape: shape.clone(), names: few_names, blocks: train.stubs() };
             let reader = Reader { vocabulary: Some(names), ..reader.for_evaluation(&reference, &schema) };
             let (Loaded { data, notes, .. }, store) = reader.read_part(test, scratch, group)?;
             report.test_notes = notes;

@@ -4,7 +4,8 @@ use super::*;
 use crate::columnar::tests::{ENCODINGS, encode, vectors};
 use crate::testing::TestDir;
 use crate::{
-    Block, ClassWeights, Data, HoldOut, Kind, Missing, ReadOptions, Reader, Scratch, hold_out, shuffle_rows,
+    Block, ClassWeights, Data, HoldOut, Kind, Missing, OneHotNames, ReadOptions, Reader, Scratch, hold_out,
+    shuffle_rows,
 };
 use arrow_array::{
     ArrayRef, DictionaryArray, Float32Array, Float64Array, Int64Array, StringArray, StringViewArray, types,
@@ -150,7 +151,8 @@ impl Case {
             "seed {seed}"
         );
         datasets.iter().for_each(|dataset| assert_eq!(dataset.train.data.shape, train.shape, "seed {seed}"));
-        assert!(datasets[0].train.data.names == train.names, "seed {seed}");
+        let names = OneHotNames::new(&datasets[0].train.data.names, Some(&datasets[0].schema));
+        assert!(*names.expand(None) == train.names, "seed {seed}");
         let [found_train, found_held_out @ ..] = all_blocks(datasets);
         assert!(found_train == Some(train.blocks) && found_held_out == held_out, "seed {seed}");
     }
@@ -285,6 +287,40 @@ fn ratings_match_the_serial_reader() {
         case.serial().unwrap();
         case.assert_matches_serial(seed);
     }
+}
+
+/// Only the IDs of the training data, which rank 0 has, reveal which column of this test file holds the users.
+#[test]
+fn all_ranks_agree_on_the_columns_of_a_headerless_test_file() {
+    let rows = |row: &dyn Fn(usize, usize) -> String| {
+        (0..30_000).map(|at| row(at % 700, 9000 + at % 53)).collect::<String>()
+    };
+    let files = [
+        (
+            "train.csv".into(),
+            format!("item,user,rating\n{}", rows(&|user, item| format!("{item},{user},3\n"))),
+        ),
+        ("test.csv".into(), rows(&|user, item| format!("{user},{item},4\n"))),
+    ];
+    let case = Case::new(&files, ReadOptions { kind: Some(Kind::Ratings), ..ReadOptions::default() });
+    let (_, _, warnings) = case.serial().unwrap();
+    assert_eq!(warnings[1..], [""; 0], "all users and items are known");
+    (0..4).for_each(|seed| case.assert_matches_serial(seed));
+}
+
+#[test]
+fn categories_in_different_unicode_forms_are_equal() {
+    let (composed, decomposed) = ("Z\u{fc}rich", "Zu\u{308}rich");
+    let table = |cities: [&str; 2]| {
+        format!("label,city\n{}", format!("0,{}\n1,{}\n1,Bern\n", cities[0], cities[1]).repeat(9000))
+    };
+    let files =
+        [("train.csv".into(), table([decomposed, composed])), ("test.csv".into(), table([decomposed; 2]))];
+    let case = Case::new(&files, ReadOptions { categorical: vec!["city".into()], ..ReadOptions::default() });
+    let (train, _, warnings) = case.serial().unwrap();
+    assert_eq!(train.names.columns, [format!("city={composed}"), "city=Bern".into()]);
+    assert_eq!(warnings[1..], [""; 0], "no test value is unseen");
+    case.assert_matches_serial(0);
 }
 
 /// Returns a copy of a case whose CSV files are converted to Parquet or Arrow.

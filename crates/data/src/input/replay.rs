@@ -52,12 +52,10 @@ impl<'a> Replay<'a> {
         Replay { once: Some(Box::new(self.open)), is_complete: false, ..closed }
     }
 
-    /// Opens the input for the first pass. An `explicit` encoding always applies. The encoding of the
-    /// `training` data applies if it can decode the input and the input is not valid Unicode.
+    /// Opens the input for the first pass, with the result of [`choose_encoding`].
     pub(crate) fn open(&mut self, explicit: Option<&str>, training: Option<&str>) -> Result<Input> {
-        let applies =
-            |name: &&str| !is_utf16(name) && !decodes((self.open)(None)) && decodes((self.open)(Some(name)));
-        self.encoding = explicit.or_else(|| training.filter(applies)).map(String::from);
+        self.encoding = choose_encoding((explicit, training), |encoding| Ok(decodes((self.open)(encoding))))?
+            .map(String::from);
         match self.once.take() {
             Some(open) => open(self.encoding.as_deref()),
             None => self.reopen(),
@@ -73,6 +71,18 @@ impl<'a> Replay<'a> {
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete
     }
+}
+
+/// Returns the encoding to use instead of a detected one. An `explicit` encoding always applies. That of the `training`
+/// data applies if the input is not valid Unicode and is valid in that encoding, which `all_decode` tests.
+pub(crate) fn choose_encoding<'e>(
+    (explicit, training): (Option<&'e str>, Option<&'e str>),
+    all_decode: impl Fn(Option<&str>) -> Result<bool>,
+) -> Result<Option<&'e str>> {
+    Ok(match training.filter(|name| explicit.is_none() && !is_utf16(name)) {
+        Some(name) if !all_decode(None)? && all_decode(Some(name))? => training,
+        _ => explicit,
+    })
 }
 
 /// Returns whether an opened `input` decodes without errors and without guessing a code page.

@@ -1,8 +1,8 @@
 //! Construction of rating blocks: indexes the IDs, groups the ratings by user and partitions the users.
 
-use super::ids::Ids;
+use super::ids::{IdList, Ids};
 use super::lookup::KnownIds;
-use crate::collective::{Assignment, Exchange, malformed_message};
+use crate::collective::{Assignment, Exchange};
 use crate::parse::Parsed;
 use crate::partition::{CHUNK_LEN, ChunkQueue, partition_by_weight};
 use crate::stats::ValueStats;
@@ -117,9 +117,30 @@ pub(super) fn finish_splits(
         users,
         items,
     });
-    let local: Vec<Split> = local.collect();
+    build_dataset((local.collect(), splits), Names { rows, columns, ..Names::default() }, reader)
+}
+
+/// Works like [`finish_splits`] for `ratings` whose users and items are indices into `names`, or into the names of the
+/// reference.
+pub(crate) fn from_indexed(ratings: Ratings, names: Names, reader: Reader) -> Result<Data> {
+    let mut records = ChunkQueue::default();
+    for ((user, item), rating) in ratings.users.into_iter().zip(ratings.items).zip(ratings.ratings) {
+        records.push([user, item, rating.to_bits()]);
+    }
+    let known = reader.training_names().unwrap_or(&names);
+    let [users, items] = [&known.rows, &known.columns].map(|ids| (0..ids.len() as u32).collect());
+    Ok(build_dataset((vec![Split { records, users, items }], &Assignment::single()), names, reader)?.0)
+}
+
+/// Partitions the ratings of all splits into blocks. For training data, rank 0 has the `names`.
+fn build_dataset(
+    (local, splits): (Vec<Split>, &Assignment),
+    names: Names,
+    reader: Reader,
+) -> Result<(Data, Notes)> {
+    let group = splits.group;
     let Some(reference) = reader.reference else {
-        let (users, items) = group.broadcast(0, Some((rows.len(), columns.len())))?;
+        let (users, items) = group.broadcast(0, Some((names.rows.len(), names.columns.len())))?;
         let stats = splits.fold(ValueStats::default(), |split, stats| {
             local[split].records.chunks().try_for_each(|chunk| {
                 stats.extend(chunk?.iter().map(|[_, _, rating]| f32::from_bits(*rating)));
@@ -128,7 +149,6 @@ pub(super) fn finish_splits(
         })?;
         let ranges = partition_users(&local, splits, users, reader.options.blocks)?;
         let blocks = build_blocks(local, splits, (ranges, true), reader.options)?;
-        let names = Names { rows, columns, ..Names::default() };
         return Ok((Data { shape: shape(&stats, users, items), names, blocks }, Notes::default()));
     };
     let mut unknown = (0, 0);
@@ -184,14 +204,14 @@ fn index_ids(
     known: Option<&Vec<String>>,
 ) -> Result<(Vec<Vec<u32>>, Vec<String>)> {
     let mut names = Vec::new();
-    let indices = splits.unify(local, Ids::default, |all| {
-        let indices;
-        (indices, names) = all.into_index();
-        let Some(known) = known.map(|known| KnownIds::new(known)) else { return Ok(indices) };
-        Ok(indices
-            .iter()
-            .map(|index| known.find(names[*index as usize].as_bytes()).unwrap_or(UNKNOWN))
-            .collect())
+    let indices = splits.unify(local.into_iter().map(Ids::into_list).collect(), Ids::default(), |lists| {
+        let Some(known) = known.map(|known| KnownIds::new(known)) else {
+            let indices;
+            (indices, names) = IdList::index(&lists)?;
+            return Ok(indices);
+        };
+        let ids = lists.iter().flat_map(IdList::to_strings);
+        Ok(ids.map(|id| known.find(id.as_bytes()).unwrap_or(UNKNOWN)).collect())
     })?;
     Ok((indices, names))
 }
@@ -233,19 +253,16 @@ fn build_blocks(
         exchange.set_order(index)?;
         while split.records.len() > 0 {
             for record in split.records.take(CHUNK_LEN.min(split.records.len()))? {
-                let block = blocks.get(record[0] as usize).ok_or_else(malformed_message)?;
-                exchange.push(*block as usize, [&split.resolve(record)])?;
+                let block = blocks.get(record[0] as usize).map_or(ranges.len() - 1, |block| *block as usize);
+                exchange.push(block, [&split.resolve(record)])?;
             }
         }
     }
     let mut buckets = exchange.finish()?;
     let build = |(users, id): (Range<usize>, u32)| {
-        let records = buckets.take(id as usize)?;
-        let records = records.as_chunks().0.iter().copied();
-        let ratings = match is_sorted {
-            true => sort_by_user(records, users.clone()).0,
-            false => to_ratings(records),
-        };
+        let chunks = buckets.take(id as usize)?;
+        let records = chunks.iter().flat_map(|chunk| chunk.as_chunks().0).copied();
+        let ratings = if is_sorted { sort_by_user(records, users.clone()) } else { to_ratings(records) };
         options.store_block(Block {
             id,
             first_row: users.start,
@@ -254,24 +271,6 @@ fn build_blocks(
         })
     };
     ranges.into_iter().zip(0..).map(build).collect()
-}
-
-/// Groups `ratings` by user, splits them into blocks at user boundaries, and returns the shape and the
-/// blocks. `ratings` must not be empty.
-pub(crate) fn into_blocks(
-    ratings: Ratings,
-    (users, items): (usize, usize),
-    blocks: usize,
-) -> (Shape, Vec<Block>) {
-    let stats = ValueStats::of(&ratings.ratings);
-    let (sorted, starts) = sort_by_user(records(&ratings), 0..users);
-    drop(ratings);
-    let weights: Vec<u64> = starts.windows(2).map(|pair| (pair[1] - pair[0]) as u64).collect();
-    let blocks = partition_by_weight(&weights, blocks).into_iter().zip(0..).map(|(users, id)| {
-        let range = starts[users.start]..starts[users.end];
-        Block { id, first_row: users.start, end_row: users.end, contents: slice_ratings(&sorted, range) }
-    });
-    (shape(&stats, users, items), blocks.collect())
 }
 
 fn shape(stats: &ValueStats, users: usize, items: usize) -> Shape {
@@ -291,64 +290,18 @@ fn shape(stats: &ValueStats, users: usize, items: usize) -> Shape {
     }
 }
 
-/// Assigns test ratings to the training blocks that hold their users. Ratings of unknown users go at the end
-/// of the last block. If `reference` comes from a saved model, which has no blocks, all ratings form one
-/// block in file order.
-pub(crate) fn assign_to_training_blocks(ratings: Ratings, reference: &Data) -> (Data, Notes) {
-    let users = reference.shape.rows;
-    let notes = Notes {
-        unknown_rows: ratings.users.iter().filter(|user| **user == UNKNOWN).count() as u64,
-        unknown_columns: ratings.items.iter().filter(|item| **item == UNKNOWN).count() as u64,
-        ..Notes::default()
-    };
-    if reference.blocks.is_empty() {
-        let only_block = Block { id: 0, first_row: 0, end_row: users, contents: Contents::Ratings(ratings) };
-        return (
-            Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks: vec![only_block] },
-            notes,
-        );
-    }
-    let (ratings, starts) = sort_by_user(records(&ratings), 0..users);
-    let last = reference.blocks.len().saturating_sub(1);
-    let blocks = reference.blocks.iter().enumerate().map(|(at, block)| {
-        let end = if at == last { ratings.ratings.len() } else { starts[block.end_row] };
-        let contents = slice_ratings(&ratings, starts[block.first_row]..end);
-        Block { id: block.id, first_row: block.first_row, end_row: block.end_row, contents }
-    });
-    let blocks = blocks.collect();
-    (Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks }, notes)
-}
-
-fn slice_ratings(ratings: &Ratings, range: Range<usize>) -> Contents {
-    Contents::Ratings(Ratings {
-        users: ratings.users[range.clone()].to_vec(),
-        items: ratings.items[range.clone()].to_vec(),
-        ratings: ratings.ratings[range].to_vec(),
-    })
-}
-
-fn records(ratings: &Ratings) -> impl ExactSizeIterator<Item = Record> + Clone {
-    let triples = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
-    triples.map(|((user, item), rating)| [*user, *item, rating.to_bits()])
-}
-
-/// Sorts ratings by user with a stable counting sort. Users outside `users` come last. Also returns the start
-/// offset of each user in the range, followed by that of the other users.
-fn sort_by_user(
-    records: impl ExactSizeIterator<Item = Record> + Clone,
-    users: Range<usize>,
-) -> (Ratings, Vec<usize>) {
+/// Sorts ratings by user with a stable counting sort. Users outside `users` come last.
+fn sort_by_user(records: impl Iterator<Item = Record> + Clone, users: Range<usize>) -> Ratings {
     let slot = |user: u32| (user as usize).wrapping_sub(users.start).min(users.len());
-    let mut starts = vec![0usize; users.len() + 2];
-    records.clone().for_each(|[user, _, _]| starts[slot(user) + 1] += 1);
-    (0..=users.len()).for_each(|user| starts[user + 1] += starts[user]);
-    let (mut next, count) = (starts.clone(), records.len());
+    let mut next = vec![0usize; users.len() + 2];
+    records.clone().for_each(|[user, _, _]| next[slot(user) + 1] += 1);
+    (0..=users.len()).for_each(|user| next[user + 1] += next[user]);
+    let count = next[users.len() + 1];
     let mut sorted = Ratings { users: vec![0; count], items: vec![0; count], ratings: vec![0.0; count] };
-    for [user, item, rating] in records {
+    records.for_each(|[user, item, rating]| {
         let to = &mut next[slot(user)];
         (sorted.users[*to], sorted.items[*to], sorted.ratings[*to]) = (user, item, f32::from_bits(rating));
         *to += 1;
-    }
-    starts.truncate(users.len() + 1);
-    (sorted, starts)
+    });
+    sorted
 }

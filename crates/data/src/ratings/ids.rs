@@ -1,13 +1,14 @@
 //! Indexing of user and item IDs.
 
 use crate::UNKNOWN;
-use crate::collective::Indexer;
+use crate::collective::{Indexer, Keys, partition};
 use crate::dictionary::{Dictionary, Entries};
 use crate::messages::excerpt;
 use crate::parse::{Parsed, parse_integer};
 use dunlin_error::{Error, Result};
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
 
 /// The maximum number of users or items.
 const MAX_IDS: usize = i32::MAX as usize;
@@ -29,7 +30,7 @@ pub(super) struct Ids {
 
 /// The IDs of an [`Ids`] in provisional order.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Keys {
+pub(super) enum IdList {
     Integers(Vec<u64>),
     Texts(Entries),
 }
@@ -120,40 +121,89 @@ impl Ids {
 
     fn next_index(&self) -> Parsed<u32> {
         match self.len() {
-            MAX_IDS => Err(format!("more than {MAX_IDS} distinct users or items")),
+            MAX_IDS => Err(too_many_ids()),
             next => Ok(next as u32),
         }
     }
 
-    /// Returns the final index for each provisional index, and the IDs in final order.
-    pub(super) fn into_index(self) -> (Vec<u32>, Vec<String>) {
-        let count = self.len() as u32;
-        if let Some(texts) = self.texts {
-            return ((0..count).collect(), texts.entries().iter().map(|(_, id)| id.into()).collect());
+    pub(super) fn into_list(self) -> IdList {
+        self.texts.map_or(IdList::Integers(self.integers), |texts| IdList::Texts(texts.into_entries()))
+    }
+}
+
+fn too_many_ids() -> String {
+    format!("more than {MAX_IDS} distinct users or items")
+}
+
+impl IdList {
+    /// Returns the final index of each ID in `lists`, which have no ID in common, and the IDs in final order.
+    pub(super) fn index(lists: &[IdList]) -> Result<(Vec<u32>, Vec<String>)> {
+        let count = lists.iter().map(IdList::len).sum::<usize>();
+        if count > MAX_IDS {
+            return Err(Error::Data(too_many_ids()));
         }
-        let mut order: Vec<u32> = (0..count).collect();
-        order.sort_unstable_by_key(|at| self.integers[*at as usize]);
-        let mut index = vec![0; count as usize];
-        order.iter().zip(0..).for_each(|(at, position)| index[*at as usize] = position);
-        (index, order.iter().map(|at| self.integers[*at as usize].to_string()).collect())
+        let integers = lists.iter().map(|list| match list {
+            IdList::Integers(ids) => Some(&ids[..]),
+            IdList::Texts(_) => None,
+        });
+        let Some(integers) = integers.collect::<Option<Vec<_>>>() else {
+            return Ok(((0..count as u32).collect(), lists.iter().flat_map(IdList::to_strings).collect()));
+        };
+        let mut sorted: Vec<(u64, u32)> = integers.into_iter().flatten().copied().zip(0..).collect();
+        sorted.sort_unstable_by_key(|(id, _)| *id);
+        let mut indices = vec![0; count];
+        sorted.iter().zip(0..).for_each(|((_, at), index)| indices[*at as usize] = index);
+        Ok((indices, sorted.iter().map(|(id, _)| id.to_string()).collect()))
+    }
+
+    pub(super) fn to_strings(&self) -> Vec<String> {
+        match self {
+            IdList::Integers(ids) => ids.iter().map(u64::to_string).collect(),
+            IdList::Texts(ids) => ids.iter().map(|(_, id)| id.into()).collect(),
+        }
+    }
+}
+
+impl Keys for IdList {
+    fn len(&self) -> usize {
+        match self {
+            IdList::Integers(ids) => ids.len(),
+            IdList::Texts(ids) => ids.len(),
+        }
+    }
+
+    /// An integer has the same hash in a split that stores it as text.
+    fn hashes(&self) -> Vec<u64> {
+        let of_integer = |id: u64| XxHash3_64::oneshot(&id.to_le_bytes());
+        let of_text = |id: &[u8]| Ids::as_integer(id).map_or_else(|| XxHash3_64::oneshot(id), of_integer);
+        match self {
+            IdList::Integers(ids) => ids.iter().copied().map(of_integer).collect(),
+            IdList::Texts(ids) => ids.iter().map(|(_, id)| of_text(id.as_bytes())).collect(),
+        }
+    }
+
+    fn partition(&self, lists: &[u32], count: usize) -> Vec<IdList> {
+        match self {
+            IdList::Integers(ids) => partition(ids.iter().copied(), lists.iter().copied(), count)
+                .into_iter()
+                .map(IdList::Integers)
+                .collect(),
+            IdList::Texts(ids) => ids.partition(lists, count).into_iter().map(IdList::Texts).collect(),
+        }
     }
 }
 
 impl Indexer for Ids {
-    type Keys = Keys;
+    type Keys = IdList;
 
-    fn into_keys(self) -> Keys {
-        self.texts.map_or(Keys::Integers(self.integers), |texts| Keys::Texts(texts.into_entries()))
-    }
-
-    fn absorb(&mut self, keys: Keys) -> Result<Vec<u32>> {
+    fn absorb(&mut self, keys: IdList) -> Result<Vec<u32>> {
         let indices: Parsed<Vec<u32>> = match keys {
-            Keys::Integers(ids) if self.texts.is_none() => ids
+            IdList::Integers(ids) if self.texts.is_none() => ids
                 .into_iter()
                 .map(|id| self.get_integer(id).map_or_else(|| self.insert_integer(id), Ok))
                 .collect(),
-            Keys::Integers(ids) => ids.iter().map(|id| self.add(id.to_string().as_bytes())).collect(),
-            Keys::Texts(ids) => ids.iter().map(|(_, id)| self.add(id.as_bytes())).collect(),
+            IdList::Integers(ids) => ids.iter().map(|id| self.add(id.to_string().as_bytes())).collect(),
+            IdList::Texts(ids) => ids.iter().map(|(_, id)| self.add(id.as_bytes())).collect(),
         };
         indices.map_err(Error::Data)
     }

@@ -5,11 +5,12 @@ use super::columns::{
     ABSENT, ColumnPositions, ROLES, assign_roles_by_name, column_names, detect_columns, is_identifier,
     requested_columns,
 };
+use crate::collective::Group;
 use crate::csv::include_leading_rows;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
 use crate::reader::{Purpose, Reader};
-use crate::{ReadOptions, Schema};
+use crate::{Names, ReadOptions, Schema};
 use dunlin_error::Result;
 use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, rows, sniff};
 
@@ -26,24 +27,24 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Detects the layout from `head`, the first lines of `input`.
-    pub(super) fn detect(input: &Input, head: &str, reader: Reader) -> Result<Layout> {
+    /// Detects the layout from `head`, the first lines of `input`. All ranks must call this.
+    pub(super) fn detect(input: &Input, head: &str, reader: Reader, group: Group) -> Result<Layout> {
         let empty = Schema::default();
         let stored = reader.schema.unwrap_or(&empty);
         let mut hints = reader.options.hints(true);
         let stored_decimals = stored.decimal_comma.filter(|_| hints.decimals.is_none());
-        let mut dialect = detect_dialect(head, hints, reader, stored)
-            .or_else(|_| {
-                hints.decimals = hints.decimals.or(stored_decimals.map(decimals));
-                detect_dialect(head, hints, reader, stored)
-            })
-            .map_err(|ambiguity| input.file_error(ambiguity))?;
+        let mut dialect = detect_dialect(head, hints, (reader, group), stored)?;
+        if dialect.is_err() {
+            hints.decimals = hints.decimals.or(stored_decimals.map(decimals));
+            dialect = detect_dialect(head, hints, (reader, group), stored)?;
+        }
+        let mut dialect = dialect.map_err(|ambiguity| input.file_error(ambiguity))?;
         if reader.purpose == Purpose::Prediction {
             include_leading_rows(head, &mut dialect);
         }
         let sample: Vec<Row> =
             rows(head, &dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
-        Layout::from_sample(input.name(), dialect, &sample, hints, reader)
+        Layout::from_sample(input.name(), dialect, &sample, hints, (reader, group))
     }
 
     /// Chooses the columns and the number format of a table that starts with the rows in `sample`.
@@ -52,12 +53,12 @@ impl Layout {
         mut dialect: Dialect,
         sample: &[Row],
         hints: Hints,
-        reader: Reader,
+        (reader, group): (Reader, Group),
     ) -> Result<Layout> {
         let empty = Schema::default();
         let stored = reader.schema.unwrap_or(&empty);
         let stored_decimals = stored.decimal_comma.filter(|_| reader.options.decimal_comma.is_none());
-        let mut columns = find_columns(file, &dialect, sample, reader, stored)?;
+        let mut columns = find_columns(file, &dialect, sample, (reader, group), stored)?;
         let mut warning = None;
         if is_rating_guessed(&dialect, &columns, reader, stored) {
             let name = &columns.rating;
@@ -140,17 +141,11 @@ fn find_stored_names(names: &[String], stored: &Schema) -> [Option<usize>; 3] {
     })
 }
 
-/// Returns how many of `users` and `items` occur in the training data.
-fn count_known(reader: Reader, [users, items]: [Vec<&str>; 2]) -> usize {
-    reader.reference.map_or(0, |reference| {
-        reference
-            .names
-            .find_rows(users)
-            .into_iter()
-            .chain(reference.names.find_columns(items))
-            .flatten()
-            .count()
-    })
+/// Returns how many of `users` and `items` occur in the training data, whose IDs only rank 0 has.
+fn count_known((reader, group): (Reader, Group), [users, items]: [Vec<&str>; 2]) -> Result<usize> {
+    let count =
+        |names: &Names| names.find_rows(users).into_iter().chain(names.find_columns(items)).flatten().count();
+    group.compute_on(0, || Ok(reader.training_names().map_or(0, count)))
 }
 
 /// Detects the dialect. If all fields are text, only the training data can distinguish a header from a first
@@ -158,31 +153,34 @@ fn count_known(reader: Reader, [users, items]: [Vec<&str>; 2]) -> usize {
 fn detect_dialect(
     head: &str,
     hints: Hints,
-    reader: Reader,
+    (reader, group): (Reader, Group),
     stored: &Schema,
-) -> std::result::Result<Dialect, AmbiguousDialect> {
+) -> Result<std::result::Result<Dialect, AmbiguousDialect>> {
     if let Some(dialect) = reader.is_frame.then(|| frame_dialect(head, hints)).flatten() {
-        return Ok(dialect);
+        return Ok(Ok(dialect));
     }
     let detected = sniff(head, &hints);
     if hints.header.is_some() || (reader.reference.is_none() && stored.roles.is_empty()) {
-        return detected;
+        return Ok(detected);
     }
-    let with_header = sniff(head, &Hints { header: Some(true), ..hints })?;
+    let with_header = match sniff(head, &Hints { header: Some(true), ..hints }) {
+        Ok(dialect) => dialect,
+        ambiguous => return Ok(ambiguous),
+    };
     let first = &with_header.names;
     if let [Some(_), Some(_), _] = find_stored_names(first, stored) {
-        return Ok(with_header);
+        return Ok(Ok(with_header));
     }
     if detected.as_ref().is_ok_and(|dialect| dialect.names.is_empty()) {
-        return detected;
+        return Ok(detected);
     }
     if let [Some(_), Some(_), ..] = assign_roles_by_name(first, [None; 4]) {
-        return Ok(with_header);
+        return Ok(Ok(with_header));
     }
     let fields = || first.iter().map(String::as_str).collect();
-    let is_row =
-        (stored.header == Some(false) && first.len() == 2) || count_known(reader, [fields(), fields()]) > 0;
-    if is_row { sniff(head, &Hints { header: Some(false), ..hints }) } else { detected }
+    let is_row = (stored.header == Some(false) && first.len() == 2)
+        || count_known((reader, group), [fields(), fields()])? > 0;
+    Ok(if is_row { sniff(head, &Hints { header: Some(false), ..hints }) } else { detected })
 }
 
 /// Finds the columns: as in the training file if they are present and the options name no others, and
@@ -191,7 +189,7 @@ fn find_columns(
     file: &str,
     dialect: &Dialect,
     sample: &[Row],
-    reader: Reader,
+    (reader, group): (Reader, Group),
     stored: &Schema,
 ) -> Result<ColumnPositions> {
     let options = reader.options;
@@ -235,13 +233,16 @@ fn find_columns(
     let column = |position: usize| {
         sample.iter().filter_map(|row| row.fields.get(position)).map(String::as_str).collect()
     };
-    let known = |by_role: [usize; 3]| count_known(reader, [column(by_role[0]), column(by_role[1])]);
+    let known = |by_role: [usize; 3]| count_known((reader, group), [column(by_role[0]), column(by_role[1])]);
     // A file without a header may use the standard column order instead of that of the training file. The
     // order under which more of its IDs are known wins.
-    let fits = |other: &ColumnPositions| {
-        other.by_role == by_role || (dialect.names.is_empty() && known(other.by_role) > known(by_role))
+    let fits = match &inferred {
+        Ok(other) => {
+            other.by_role == by_role || (dialect.names.is_empty() && known(other.by_role)? > known(by_role)?)
+        }
+        Err(_) => false,
     };
-    if inferred.as_ref().is_ok_and(fits) || (by_role[2] == ABSENT && !may_lack_rating) {
+    if fits || (by_role[2] == ABSENT && !may_lack_rating) {
         return inferred;
     }
     let rating = dialect.names.get(by_role[2]).cloned().unwrap_or_default();

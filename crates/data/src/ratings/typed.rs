@@ -21,7 +21,13 @@ pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<Loa
     let named = find_named_columns(&dialect.names, reader.options);
     let mut sampled = named.map_or_else(|| (0..table.fields.len()).collect(), Vec::from);
     sampled.retain(|position| table.fields[*position].is_scalar());
-    let layout = Layout::from_sample(&table.file, dialect, &table.sample(splits, &sampled)?, hints, reader)?;
+    let layout = Layout::from_sample(
+        &table.file,
+        dialect,
+        &table.sample(splits, &sampled)?,
+        hints,
+        (reader, splits.group()),
+    )?;
     let [user, item, rating] = layout.columns.by_role;
     let mut positions = vec![user, item];
     positions

@@ -43,27 +43,30 @@ impl OneHot {
         Ok(())
     }
 
-    /// Appends the features of the rows in `range`, which must be the next ones, to their other entries in
-    /// `rows`. If hashing gives several columns the same feature, its value is their number.
-    pub(super) fn append_to(&mut self, rows: SparseRows, range: Range<usize>) -> Result<SparseRows> {
-        let Some(counts) = self.counts.get(range).filter(|counts| !counts.is_empty()) else {
-            return Ok(rows);
-        };
-        let mut ids = self.ids.take(counts.iter().map(|count| *count as usize).sum())?;
+    /// Returns the number of IDs in these `rows`.
+    pub(super) fn count(&self, rows: Range<usize>) -> usize {
+        self.counts.get(rows).unwrap_or_default().iter().map(|count| *count as usize).sum()
+    }
+
+    /// Appends the rows in `range`, which must be the next ones, to `out`. Each row consists of its entries in `numeric`
+    /// and its one-hot features. If hashing gives several columns the same feature, its value is their number.
+    pub(super) fn append_rows(
+        &mut self,
+        range: Range<usize>,
+        numeric: &SparseRows,
+        out: &mut SparseRows,
+    ) -> Result<()> {
+        let mut ids = self.ids.take(self.count(range.clone()))?;
         if let Some(features) = &self.features {
             ids.iter_mut().for_each(|id| *id = feature(features, *id));
         }
-        let capacity = rows.columns.len() + ids.len();
-        let (mut columns, mut values) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
-        let (mut offsets, mut rest) = (Vec::with_capacity(rows.offsets.len()), &mut ids[..]);
-        offsets.push(0);
-        for (bounds, count) in rows.offsets.windows(2).zip(counts) {
+        let (SparseRows { offsets, columns, values, .. }, mut rest) = (out, &mut ids[..]);
+        for (bounds, count) in numeric.offsets.windows(2).zip(&self.counts[range]) {
             let entries = bounds[0] as usize..bounds[1] as usize;
-            columns.extend_from_slice(&rows.columns[entries.clone()]);
-            values.extend_from_slice(&rows.values[entries]);
+            columns.extend_from_slice(&numeric.columns[entries.clone()]);
+            values.extend_from_slice(&numeric.values[entries]);
             let features = rest.split_off_mut(..*count as usize).unwrap_or_default();
-            features.sort_unstable();
-            if features.is_sorted_by(|a, b| a < b) && features.last() != Some(&UNKNOWN) {
+            if sort_distinct(features) && features.last() != Some(&UNKNOWN) {
                 columns.extend_from_slice(features);
                 values.resize(columns.len(), 1.0);
             } else {
@@ -74,11 +77,55 @@ impl OneHot {
             }
             offsets.push(columns.len() as u32);
         }
-        Ok(SparseRows { offsets, columns, values, ..rows })
+        Ok(())
     }
+}
+
+/// Sorts `features` and returns whether they are distinct.
+///
+/// The position of each feature in a short list is the number of smaller ones. Counting those is vectorized and has no
+/// branches to mispredict, which makes it several times as fast as a comparison sort.
+#[inline(always)]
+fn sort_distinct(features: &mut [u32]) -> bool {
+    const MAX_COUNTED: usize = 32;
+    if (8..=MAX_COUNTED).contains(&features.len()) {
+        let (mut padded, mut sorted, mut filled) = ([u32::MAX; MAX_COUNTED], [0; MAX_COUNTED], 0u64);
+        padded[..features.len()].copy_from_slice(features);
+        for feature in &*features {
+            let position: u32 = padded.iter().map(|other| u32::from(other < feature)).sum();
+            sorted[position as usize % MAX_COUNTED] = *feature;
+            filled |= 1 << position;
+        }
+        if filled == (1 << features.len()) - 1 {
+            features.copy_from_slice(&sorted[..features.len()]);
+            return true;
+        }
+    }
+    features.sort_unstable();
+    features.is_sorted_by(|left, right| left < right)
 }
 
 #[inline(always)]
 fn feature(features: &[u32], id: u32) -> u32 {
     features.get(id as usize).copied().unwrap_or(UNKNOWN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sorting_matches_the_standard_library() {
+        let mut rng = dunlin_rng::stream(1, "one-hot sort", &[]);
+        for _ in 0..2000 {
+            let (length, spread) = (rng.below(40), [30, 1000, 1 << 20][rng.below(3)]);
+            let base = [0, UNKNOWN - (spread - 1)][rng.below(2)];
+            let mut features: Vec<u32> =
+                (0..length).map(|_| base + rng.below(spread as usize) as u32).collect();
+            let mut expected = features.clone();
+            expected.sort_unstable();
+            let are_distinct = expected.windows(2).all(|pair| pair[0] != pair[1]);
+            assert_eq!((sort_distinct(&mut features), features), (are_distinct, expected));
+        }
+    }
 }

@@ -132,6 +132,12 @@ impl FileSet {
         FileSet::merge(source, local, manifest, group)
     }
 
+    /// Returns these files, which a single rank has listed, for a group of `ranks` threads of its process.
+    #[must_use]
+    pub fn shared_by(self, ranks: usize) -> FileSet {
+        FileSet { hosts: vec![(0..ranks).collect()], ..self }
+    }
+
     /// Lists `source` as if this host had only the files whose positions satisfy `has_file`.
     #[cfg(test)]
     pub(crate) fn list_where(

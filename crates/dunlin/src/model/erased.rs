@@ -63,6 +63,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
     /// Calls [`Algorithm::predict`].
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
+    /// Calls [`Algorithm::named_columns`].
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>>;
     /// Calls [`Algorithm::table_access`].
     fn table_access(&self) -> TableAccess;
     /// Calls [`Algorithm::class_scores`].
@@ -183,6 +185,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         self.algorithm.predict(block, params, out)
+    }
+
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
+        self.algorithm.named_columns(params)
     }
 
     fn table_access(&self) -> TableAccess {

@@ -2,7 +2,7 @@
 
 use super::{DynAlgorithm, tables};
 use crate::algorithm::TableAccess;
-use crate::data::{Names, Shape};
+use crate::data::{OneHotNames, Shape};
 use crate::table::io::TablesReader;
 use crate::table::{Params, Storage};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
@@ -30,9 +30,14 @@ pub(super) enum Tables<'a> {
 pub(super) fn write(
     out: &Path,
     algorithm: &dyn DynAlgorithm,
-    (shape, names): (&Shape, &Names),
+    (shape, names): (&Shape, OneHotNames),
     source: Tables,
 ) -> Result<()> {
+    let needed = match source {
+        Tables::Memory(params) if names.is_compact() => algorithm.named_columns(params),
+        _ => None,
+    };
+    let names = &*names.expand(needed.as_deref());
     let cannot_write = |name: &str| Error::io(format!("cannot write {}", out.join(name).display()));
     let format = |params: &Params, emit: Emit<(String, String)>| {
         let mut outcome = Ok(());

@@ -5,12 +5,13 @@ use super::{DynAlgorithm, Metrics, Model, Predictions, tables};
 use crate::algorithm::metadata::Predicted;
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::algorithm::{TrainingContext, Unit};
-use crate::data::{Data, Missing, Names, Pairing, ReadOptions, Schema, Shape};
+use crate::data::{Data, Missing, Names, OneHotNames, Pairing, ReadOptions, Schema, Shape};
 use crate::run::Run;
 use crate::table::io::{self, TablesReader, write_atomically};
 use crate::table::{Params, Replica, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result, Sums};
+use dunlin_os::fs::AtomicFile;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::io::ErrorKind;
@@ -170,11 +171,9 @@ impl SavedModel {
     pub fn files(&self) -> Result<[(&'static str, Vec<u8>); 3]> {
         let tables = io::to_bytes(&self.params, |replica| replica.spec.saved)?;
         let card = Card { xxh3: Some(io::checksum(&tables)), ..self.card.clone() };
-        Ok([
-            (io::MODEL, tables),
-            (NAMES, json(&NamesFile { names: &self.names, schema: &self.schema })?),
-            (CARD, pretty_json(&card)?),
-        ])
+        let mut names = Vec::new();
+        OneHotNames::new(&self.names, None).write_json(&self.schema, &mut names).map_err(Error::io(NAMES))?;
+        Ok([(io::MODEL, tables), (NAMES, names), (CARD, pretty_json(&card)?)])
     }
 
     /// Loads a model whose files are supplied by `read`. `source` names the source in errors, and `models`
@@ -436,7 +435,7 @@ fn write_model(
     params: Option<&Params>,
     exporter: Option<&dyn DynAlgorithm>,
 ) -> Result<()> {
-    let tables_path = out.join(io::MODEL);
+    let (tables_path, names) = (out.join(io::MODEL), OneHotNames::new(names, Some(schema)));
     let export = |tables: Tables| {
         exporter.map_or(Ok(()), |algorithm| exports::write(out, algorithm, (&card.shape, names), tables))
     };
@@ -458,7 +457,7 @@ fn write_model(
     let mut checksum = None;
     let write = |task: usize, emit: Emit<String>| match task {
         0 => emit(write_tables()?),
-        _ => write_atomically(&out.join(NAMES), &json(&NamesFile { names, schema })?),
+        _ => write_names(&out.join(NAMES), names, schema),
     };
     map_in_order(2, (available_threads(), 1), &write, &mut |written| {
         checksum = Some(written);
@@ -468,16 +467,13 @@ fn write_model(
     write_atomically(&out.join(CARD), &pretty_json(&card)?)
 }
 
-/// The contents of `names.json`.
-#[derive(Serialize)]
-struct NamesFile<'a> {
-    #[serde(flatten)]
-    names: &'a Names,
-    schema: &'a Schema,
-}
-
-fn json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|error| Error::Damaged(error.to_string()))
+fn write_names(path: &Path, names: OneHotNames, schema: &Schema) -> Result<()> {
+    let write = || {
+        let mut file = AtomicFile::create(path)?;
+        names.write_json(schema, file.file())?;
+        file.commit()
+    };
+    write().map_err(Error::io(format!("cannot write {}", path.display())))
 }
 
 /// Serializes `value` as indented JSON, for files that users read.

@@ -9,6 +9,9 @@ use crate::table::TableSpec;
 use crate::util::humanize::format_bytes;
 use crate::{Error, Result};
 
+/// The typical size of the name of a one-hot feature in [compact form](crate::data::OneHotNames).
+const COMPACT_NAME_BYTES: f64 = 32.0;
+
 impl Model {
     /// Checks that all copies of the tables that `run` creates on this machine fit in memory
     /// ([`crate::run::memory::limit`]). An index or count in an input file can imply any size, and each local
@@ -65,7 +68,14 @@ impl Model {
     /// Returns [`Error::Usage`] with advice if the estimate exceeds the limit.
     pub fn check_budget(&self, run: &Run, data: (&Shape, &Names), block: usize) -> Result<Estimate> {
         let algorithm = self.create(&run.settings, &run.training_context(data.0, false))?;
-        Needs::new(algorithm.plan(), self.spreads, block, data).check(run)
+        let mut needs = Needs::new(algorithm.plan(), self.spreads, block, data);
+        if let (shape, Names { columns, categories, .. }) = data
+            && !categories.is_empty()
+            && run.read.hash_bits().is_none()
+        {
+            needs.names += COMPACT_NAME_BYTES * shape.columns.saturating_sub(columns.len()) as f64;
+        }
+        needs.check(run)
     }
 
     /// Checks that the model supports the strategy.

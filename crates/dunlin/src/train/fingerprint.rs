@@ -12,7 +12,7 @@ use dunlin_params::blocks::{BlockHasher, checksum};
 /// The start of a blockwise fingerprint.
 const BLOCKWISE_PREFIX: &str = "blocks-";
 /// The number of entries above which a new run gets a blockwise fingerprint.
-const MAX_SEQUENTIAL_ENTRIES: usize = 1 << 22;
+const MAX_SEQUENTIAL_ENTRIES: usize = 1 << 19;
 
 /// Returns whether the fingerprint of `train` should be blockwise. If an `earlier` one is given, it decides.
 pub(super) fn is_blockwise(train: &Part, earlier: Option<&str>) -> bool {

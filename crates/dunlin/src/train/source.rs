@@ -11,7 +11,8 @@ use super::tables::is_partitioned;
 use crate::algorithm::Cut;
 use crate::data::distributed::{Backup, Dataset, Group, Part};
 use crate::data::{
-    Block, BlockStore, Data, DetectedFormat, Names, Schema, Scratch, Shape, shuffle_on_disk, shuffle_rows,
+    Block, BlockStore, Data, DetectedFormat, Names, OneHotNames, Schema, Scratch, Shape, shuffle_on_disk,
+    shuffle_rows,
 };
 use crate::model::DynAlgorithm;
 use crate::run::Run;
@@ -20,6 +21,7 @@ use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
+use std::sync::OnceLock;
 
 /// Training and held-out data, shared by the ranks of a process.
 ///
@@ -28,7 +30,10 @@ use std::path::Path;
 #[derive(Debug)]
 pub struct Source {
     pub(super) shape: Shape,
+    /// The names without those of one-hot features, if `schema` has these.
     pub(super) names: Names,
+    /// All names, once they have been requested.
+    complete_names: OnceLock<Names>,
     pub(super) pool: BlockPool,
     pub(super) fingerprint: String,
     detected_format: DetectedFormat,
@@ -73,6 +78,7 @@ impl Source {
         Source {
             shape,
             names,
+            complete_names: OnceLock::new(),
             pool,
             fingerprint,
             detected_format: DetectedFormat::default(),
@@ -140,7 +146,7 @@ impl Source {
         let mut dataset =
             Backup::restore(previous.and_then(|source| source.backup.as_ref()), scratch, group)?;
         if let Some((dataset, previous)) = dataset.as_mut().zip(previous) {
-            dataset.train.data.names = previous.names.clone();
+            (dataset.train.data.names, dataset.schema) = (previous.names.clone(), previous.schema.clone());
         }
         Ok(dataset.zip(fingerprint))
     }
@@ -286,6 +292,16 @@ impl Source {
     /// Returns the names in the training data. If the ranks have loaded it together, only rank 0 has those of
     /// categories, users and items.
     pub fn names(&self) -> &Names {
+        let names = OneHotNames::new(&self.names, Some(&self.schema));
+        if names.is_compact() {
+            self.complete_names.get_or_init(|| names.expand(None).into_owned())
+        } else {
+            &self.names
+        }
+    }
+
+    /// Returns the names without creating those of one-hot features, which [`OneHotNames`] can take from the schema.
+    pub fn compact_names(&self) -> &Names {
         &self.names
     }
 

@@ -42,7 +42,7 @@ pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> 
 /// Fails like [`fitted_ratings`].
 pub fn fitted_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
     match stored_run(run)?.held_out() {
-        Some(_) => Ok(fitted_ratings(run, predictor.model())?.blocks.into()),
+        Some(_) => Ok(fitted_ratings(run, predictor.model())?.into()),
         None => seen_batches(run, predictor, None),
     }
 }

@@ -67,13 +67,10 @@ impl Loader<'_> {
             };
         }
         let whole = (Inputs::Source(&run.train), run.test.as_deref().map(Inputs::Source));
-        let is_parallel = threads > 1 && InputFiles::are_worth_splitting(run)?;
-        self.load(Group::single(), &|reader, scratch| match is_parallel {
-            false => Dataset::load(reader, whole, run.held_out(), scratch, Group::single()),
-            true => load_on_threads(threads, &|group| {
-                let changed =
-                    || Error::Data(format!("{} changed while it was being read", file_list(&run.train)));
-                let files = InputFiles::list(run, None, group)?.ok_or_else(changed)?;
+        let files = if threads > 1 { InputFiles::list_for_threads(run, threads)? } else { None };
+        self.load(Group::single(), &|reader, scratch| match &files {
+            None => Dataset::load(reader, whole, run.held_out(), scratch, Group::single()),
+            Some(files) => load_on_threads(threads, &|group| {
                 Dataset::load(reader, files.inputs(), run.held_out(), scratch, group)
             }),
         })

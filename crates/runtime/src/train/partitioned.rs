@@ -37,10 +37,15 @@ impl InputFiles {
         Ok(test.map(|test| InputFiles { train, test: Some(test) }))
     }
 
-    /// Returns whether the ranks of `run` on this host would partition the loading.
-    pub(super) fn are_worth_splitting(run: &Run) -> Result<bool> {
-        let files = InputFiles::list(run, None, Group::single())?;
-        files.map_or(Ok(false), |files| files.should_split(run, Group::single()))
+    /// Lists the files of `run` for `threads` threads of this process. Returns `None` unless they should be split.
+    pub(super) fn list_for_threads(run: &Run, threads: usize) -> Result<Option<InputFiles>> {
+        Ok(match InputFiles::list(run, None, Group::single())? {
+            Some(files) if files.should_split(run, Group::single())? => Some(InputFiles {
+                train: files.train.shared_by(threads),
+                test: files.test.map(|test| test.shared_by(threads)),
+            }),
+            _ => None,
+        })
     }
 
     fn should_split(&self, run: &Run, group: Group) -> Result<bool> {

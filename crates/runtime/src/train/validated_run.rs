@@ -120,7 +120,7 @@ impl ValidatedRun {
         let is_loaded_by_ranks = self.is_multi_host()
             || matches!(self.backend, ClusterSpec::Processes)
                 && self.single_worker.is_none()
-                && InputFiles::are_worth_splitting(run)?;
+                && InputFiles::list_for_threads(run, 1)?.is_some();
         let source = if is_loaded_by_ranks { None } else { Some(load_source(run, true, log_format)?) };
         if let Some(source) = &source {
             if self.single_worker.is_some()

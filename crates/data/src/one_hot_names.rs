@@ -1,0 +1,231 @@
+//! The names of one-hot features, which a table may have by the million.
+//!
+//! [`Names`] stores two strings per feature, which takes about eight times as much memory as the values themselves. The
+//! loader of a training run therefore leaves these features out of `Names` and keeps their values contiguously in the
+//! [`Schema`]. [`OneHotNames`] gives access to them in either form.
+
+use crate::collective::Keys;
+use crate::dictionary::Entries;
+use crate::{Category, Names, Schema};
+use std::borrow::Cow;
+use std::io::{self, Write};
+
+/// The names of a dataset, together with the values of any one-hot features that they lack.
+#[derive(Clone, Copy, Debug)]
+pub struct OneHotNames<'a> {
+    names: &'a Names,
+    /// The values of the features that follow `names.columns`.
+    compact: Option<&'a Entries>,
+}
+
+impl<'a> OneHotNames<'a> {
+    /// Combines the names and the schema of a dataset.
+    pub fn new(names: &'a Names, schema: Option<&'a Schema>) -> OneHotNames<'a> {
+        let lacks_values =
+            !names.categories.is_empty() && names.categories.iter().all(|category| category.words.is_empty());
+        let compact =
+            schema.map(|schema| &*schema.one_hot_values).filter(|values| lacks_values && values.len() > 0);
+        OneHotNames { names, compact }
+    }
+
+    /// Returns whether the names lack one-hot features, so that [`OneHotNames::expand`] has work to do.
+    pub fn is_compact(self) -> bool {
+        self.compact.is_some()
+    }
+
+    /// Calls `visit` with the categorical column, the value and the index of each one-hot feature.
+    #[inline]
+    pub(crate) fn for_each(self, mut visit: impl FnMut(usize, &'a str, u32)) {
+        if let Some(values) = self.compact {
+            let features = self.names.columns.len() as u32..;
+            return values
+                .iter()
+                .zip(features)
+                .for_each(|((column, value), feature)| visit(column, value, feature));
+        }
+        for (column, category) in self.names.categories.iter().enumerate() {
+            category.words.iter().for_each(|(value, feature)| visit(column, value, *feature));
+        }
+    }
+
+    /// Returns the complete names. If `only` is given, the one-hot features that it does not list may be unnamed.
+    pub fn expand(self, only: Option<&[usize]>) -> Cow<'a, Names> {
+        let Some(values) = self.compact else { return Cow::Borrowed(self.names) };
+        let (mut names, first) = (self.names.clone(), self.names.columns.len());
+        names.columns.resize(first + values.len(), String::new());
+        let mut add = |index: usize| {
+            let (category, value) =
+                (&mut names.categories[values.columns()[index] as usize], values.value(index));
+            names.columns[first + index] = [&category.column, "=", value].concat();
+            category.words.push((value.into(), (first + index) as u32));
+        };
+        match only {
+            Some(features) => {
+                let indices = features.iter().filter_map(|feature| feature.checked_sub(first));
+                indices.filter(|index| *index < values.len()).for_each(add);
+            }
+            None => (0..values.len()).for_each(&mut add),
+        }
+        Cow::Owned(names)
+    }
+
+    /// Writes the complete names as JSON, as serde would, with the additional key `schema`.
+    ///
+    /// # Errors
+    /// Returns the errors of `out`.
+    pub fn write_json(self, schema: &Schema, out: &mut dyn Write) -> io::Result<()> {
+        let Names {
+            rows,
+            columns,
+            classes,
+            first_column,
+            far_columns,
+            label,
+            weight,
+            means,
+            origins,
+            categories,
+        } = self.names;
+        let (no_values, mut json) = (Entries::default(), JsonWriter::new(out));
+        let values = self.compact.unwrap_or(&no_values);
+        let are_plain = !needs_escaping(values.text())
+            && !categories.iter().any(|category| needs_escaping(&category.column));
+        json.raw("{\"rows\":").value(rows)?.raw(",\"columns\":[");
+        for name in columns {
+            json.value(name)?.raw(",");
+        }
+        for (column, value) in values.iter() {
+            json.string([&categories[column].column, "=", value], are_plain)?.raw(",");
+        }
+        json.end_list().raw(",\"classes\":").value(classes)?.raw(",\"first_column\":").value(first_column)?;
+        json.raw(",\"far_columns\":").value(far_columns)?.raw(",\"label\":").value(label)?;
+        json.raw(",\"weight\":").value(weight)?.raw(",\"means\":").value(means)?;
+        json.raw(",\"origins\":").value(origins)?.raw(",\"categories\":[");
+        let by_column =
+            crate::collective::partition(0u32.., values.columns().iter().copied(), categories.len());
+        for (Category { column, words }, indices) in categories.iter().zip(by_column) {
+            json.raw("{\"column\":").value(column)?.raw(",\"words\":[");
+            for word in words {
+                json.value(word)?.raw(",");
+            }
+            for index in indices.into_iter().map(|index| index as usize) {
+                json.raw("[")
+                    .string([values.value(index)], are_plain)?
+                    .raw(",")
+                    .value(&(columns.len() + index))?
+                    .raw("],");
+            }
+            json.end_list().raw("},");
+        }
+        json.end_list().raw(",\"schema\":").value(schema)?.raw("}").flush()
+    }
+}
+
+fn needs_escaping(text: &str) -> bool {
+    text.bytes().fold(false, |found, byte| found | (byte < b' ') | (byte == b'"') | (byte == b'\\'))
+}
+
+/// A buffered writer of JSON text. It flushes only before a value, so a trailing comma can be taken back.
+struct JsonWriter<'a> {
+    buffer: Vec<u8>,
+    out: &'a mut dyn Write,
+}
+
+impl<'a> JsonWriter<'a> {
+    const BUFFER_BYTES: usize = 256 << 10;
+
+    fn new(out: &'a mut dyn Write) -> JsonWriter<'a> {
+        JsonWriter { buffer: Vec::new(), out }
+    }
+
+    #[inline(always)]
+    fn raw(&mut self, text: &str) -> &mut Self {
+        self.buffer.extend_from_slice(text.as_bytes());
+        self
+    }
+
+    #[inline]
+    fn value(&mut self, value: &impl serde::Serialize) -> io::Result<&mut Self> {
+        self.flush_if_full()?;
+        serde_json::to_writer(&mut self.buffer, value)?;
+        Ok(self)
+    }
+
+    /// Writes the concatenated `parts` as a string. They are not scanned if they `are_plain`.
+    #[inline(always)]
+    fn string<const N: usize>(&mut self, parts: [&str; N], are_plain: bool) -> io::Result<&mut Self> {
+        if !are_plain {
+            return self.value(&parts.concat());
+        }
+        self.flush_if_full()?;
+        Ok(parts.into_iter().fold(self.raw("\""), JsonWriter::raw).raw("\""))
+    }
+
+    /// Closes a list whose elements were each followed by a comma.
+    fn end_list(&mut self) -> &mut Self {
+        self.buffer.pop_if(|byte| *byte == b',');
+        self.raw("]")
+    }
+
+    #[inline(always)]
+    fn flush_if_full(&mut self) -> io::Result<()> {
+        if self.buffer.len() < JsonWriter::BUFFER_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.write_all(&self.buffer)?;
+        self.buffer.clear();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Loaded, ReadOptions, Reader};
+    use serde::Serialize;
+
+    /// Returns a table that was read with complete names, and with compact ones.
+    fn read_both(table: &str) -> [Loaded; 2] {
+        let options =
+            ReadOptions { categorical: vec!["city".into(), "shop".into()], ..ReadOptions::default() };
+        [false, true].map(|keeps_names_compact| {
+            Reader { keeps_names_compact, ..Reader::new(&options) }.read_frame("table", table.into()).unwrap()
+        })
+    }
+
+    #[test]
+    fn compact_names_give_the_json_that_serde_writes_for_complete_ones() {
+        #[derive(Serialize)]
+        struct File<'a> {
+            #[serde(flatten)]
+            names: &'a Names,
+            schema: &'a Schema,
+        }
+        let many: String =
+            (0..30_000).map(|row| format!("{},0.{row},c{row},s{}\n", row % 2, row % 7)).collect();
+        for rows in [&many, "0,1.5,\"say \"\"hi\"\"\",a\\b\n1,2.5,Zürich,\"two\tparts\"\n"] {
+            let [complete, compact] = read_both(&format!("label,size,city,shop\n{rows}"));
+            assert_eq!(compact.data.names.columns, ["size"]);
+            let expected =
+                serde_json::to_string(&File { names: &complete.data.names, schema: &complete.schema });
+            for Loaded { data, schema, .. } in [&complete, &compact] {
+                let mut written = Vec::new();
+                OneHotNames::new(&data.names, Some(schema)).write_json(schema, &mut written).unwrap();
+                assert!(written == expected.as_ref().unwrap().as_bytes());
+            }
+        }
+    }
+
+    #[test]
+    fn expanding_names_all_features_or_only_the_requested_ones() {
+        let [_, Loaded { data, schema, .. }] =
+            read_both("label,size,city,shop\n0,1.5,Oslo,a\n1,2.5,Lima,a\n");
+        let names = OneHotNames::new(&data.names, Some(&schema));
+        let complete = names.expand(None);
+        assert_eq!(complete.columns, ["size", "city=Oslo", "shop=a", "city=Lima"]);
+        assert_eq!(complete.categories[0].words, [("Oslo".into(), 1), ("Lima".into(), 3)]);
+        assert_eq!(names.expand(Some(&[0, 3, 4])).columns, ["size", "", "", "city=Lima"]);
+        assert_eq!(OneHotNames::new(&complete, Some(&schema)).expand(None), complete);
+    }
+}
