@@ -1,4 +1,4 @@
-//! Communication errors and rank failures.
+//! The error types of the communication layer, including the report of a failed rank.
 
 use serde::{Deserialize, Serialize};
 
