@@ -139,7 +139,8 @@ pub(crate) fn detect_encoding(
             (encoding, how, 0)
         }
     };
-    // This also works for UTF-16, where the other byte of these characters is 0.
+    // Searching for single bytes also works for UTF-16, which encodes `\r` and `\n` as these bytes and a zero
+    // byte.
     let contains = |byte| memchr::memchr(byte, head).is_some();
     let returns = encoding.is_some() && contains(b'\r') && !contains(b'\n');
     Ok((DetectedEncoding { encoding: encoding.map(Encoding), how, returns }, bom_length))
@@ -161,8 +162,8 @@ fn guess_encoding(
     }
     let ends_mid_character =
         !is_complete && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_none());
-    // A few invalid bytes among many valid UTF-8 characters are corruption, which the decoder reports at its
-    // line.
+    // A few invalid bytes among many valid UTF-8 characters indicate corrupt UTF-8, not another encoding. The
+    // decoder later reports the line on which they occur.
     if invalid == 0 || ends_mid_character && invalid <= 3 || valid > 2 * invalid {
         return Ok((Some(UTF_8), EncodingSource::Told));
     }
@@ -200,8 +201,8 @@ pub(crate) fn likely_encoding(
         found => found,
     };
     let found = guess(None);
-    // Words in the Latin script do not consist only of non-ASCII letters, and double-byte encodings are
-    // detected reliably.
+    // The guess is doubtful if some word consists only of non-ASCII letters, which does not happen in the
+    // Latin script. A guess of Windows-1251 or of a double-byte encoding is reliable even then.
     let mut words = bytes.split(|byte| !is_letter(byte));
     let non_ascii = words.find(|word| word.len() > 1 && word.iter().all(|byte| !byte.is_ascii()));
     let is_reliable = [WINDOWS_1251, GB18030, BIG5, SHIFT_JIS, EUC_JP, EUC_KR].contains(&found);

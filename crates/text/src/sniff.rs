@@ -114,7 +114,8 @@ fn stacked_header_rows(rows: &[Row], width: usize, decimals: Decimals) -> Option
             && column(position).all(|field| parse_number(field, decimals).is_some())
     };
     let needs_more_names = has_duplicates(&headings.first()?.fields);
-    // A data row can lack numbers too, but it then repeats one placeholder, or shares a category with later rows.
+    // A row without numbers may also be a data row. It counts as one if it has the same placeholder in all
+    // numeric columns, or if one of its values also occurs in a later row.
     let is_heading = |row: &&Row| {
         let texts = || row.fields.iter().enumerate().filter(|(_, field)| !is_missing(field));
         let above_numbers: HashSet<&String> =
@@ -178,15 +179,16 @@ fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
     for separator in SEPARATORS.into_iter().filter(is_present) {
         let rows = rows(separator);
         let score = split_score(&rows);
-        // `ann;Heat;3,5` has a greater share of numbers when it is split at its comma, but the header has no
-        // comma.
+        // Prefer another separator to the comma if the first line has no comma. Splitting `ann;Heat;3,5` at
+        // its decimal comma gives a higher score, but is wrong.
         let has_decimal_commas = best.1 == SEPARATORS[0]
             && !first.contains(',')
             && matches!(separator, Separator::Byte(_))
             && score > 0.0
             && is_uniform(&rows);
-        // `950 €;a` has a greater share of numbers when it is split at its space, but then the header has too
-        // few fields.
+        // Do not prefer blanks if they give rows of different widths while the best separator so far does
+        // not. Splitting `950 €;a` at its space gives a higher score, but leaves the header with too few
+        // fields.
         let splits_values = separator == Separator::Blanks
             && best.0 > 0.0
             && best.2.as_deref().is_some_and(is_uniform)
@@ -311,7 +313,7 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, A
     let column = |position: usize| {
         rest.iter().filter_map(move |row| row.fields.get(position)).filter(|field| !is_missing(field))
     };
-    // Concatenated files repeat their header.
+    // Ignore rows that equal the first, because concatenated files repeat their header.
     let is_numeric = |position: usize| {
         let others = rest.iter().filter(|row| !numbers.is_empty() || row.fields != first.fields);
         let mut fields =
@@ -329,8 +331,9 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, A
         AmbiguousDialect { line: first.line, readings, flags: ["--header yes", "--header no"] }
     };
     let has_fractions = numbers.iter().any(|number| number.fract() != 0.0);
-    // Text above a numeric column is a name. If the row also has fractions, it is ambiguous: fractional names
-    // are rare, and so is text in a numeric column.
+    // Text above a numeric column is a column name. But if the row also has fractional numbers, it is
+    // ambiguous, because both explanations are unlikely: numbers with fractions as column names, or text in a
+    // numeric column.
     if texts().any(|(position, _)| is_numeric(position)) {
         return if has_fractions && !hints.worded { Err(ambiguous()) } else { Ok(true) };
     }

@@ -75,7 +75,7 @@ pub struct Dialect {
 #[doc(alias = "tokenizer")]
 pub struct FieldSplitter {
     separator: Separator,
-    core: Reader,
+    parser: Reader,
     is_open: bool,
     fields: Vec<u8>,
     length: usize,
@@ -90,10 +90,10 @@ impl FieldSplitter {
             Separator::Byte(byte) => byte,
             Separator::Colons | Separator::Blanks => b' ',
         };
-        let core = ReaderBuilder::new().delimiter(byte).terminator(Terminator::Any(b'\n')).build();
+        let parser = ReaderBuilder::new().delimiter(byte).terminator(Terminator::Any(b'\n')).build();
         FieldSplitter {
             separator,
-            core,
+            parser,
             is_open: false,
             fields: Vec::new(),
             length: 0,
@@ -162,7 +162,7 @@ impl FieldSplitter {
             self.fields.resize(self.fields.len().max(self.length + chunk.len() + 1), 0);
             self.ends.resize(self.ends.len().max(self.count + 64), 0);
             let (result, read, written, ends) =
-                self.core.read_record(chunk, &mut self.fields[self.length..], &mut self.ends[self.count..]);
+                self.parser.read_record(chunk, &mut self.fields[self.length..], &mut self.ends[self.count..]);
             (self.length, self.count, chunk) = (self.length + written, self.count + ends, &chunk[read..]);
             if let ReadRecordResult::Record | ReadRecordResult::End = result {
                 return true;
