@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 pub fn physical_limit() -> Option<u64> {
     let machine = system::installed()?;
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let files = groups.lines().flat_map(group_files);
+    let files = groups.lines().flat_map(cgroup_limit_files);
     let limits = files.filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
     Some(limits.fold(machine, u64::min))
 }
@@ -41,8 +41,9 @@ pub fn peak_resident() -> Option<u64> {
 }
 
 /// Returns the memory limit files of the cgroup in a line of `/proc/self/cgroup` (cgroups(7)) and of all its
-/// ancestors. Inside a container the path is the host's, and only the root's file exists.
-fn group_files(line: &str) -> Vec<PathBuf> {
+/// ancestors. The ancestors matter in a container, where the line has the host's path but only the file of
+/// the root cgroup exists.
+fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
     let (root, name) = match controllers {
@@ -60,8 +61,8 @@ fn group_files(line: &str) -> Vec<PathBuf> {
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Returns an empty vector with capacity for `count` numbers, backed by huge pages where available. The
-/// caller should fill all of it. By default Linux maps memory 4 KiB at a time, which takes three times as long
-/// as filling it.
+/// caller should fill all of it. Without huge pages, Linux maps memory 4 KiB at a time, and those page faults
+/// take three times as long as filling the vector.
 #[allow(unsafe_code)]
 pub fn with_huge_pages(count: usize) -> Vec<f32> {
     let mut buffer = Vec::<f32>::with_capacity(count);
@@ -150,7 +151,7 @@ mod tests {
     #[test]
     fn cgroup_limits_include_all_ancestors() {
         let files = |line: &str| -> Vec<String> {
-            group_files(line).iter().map(|file| file.display().to_string()).collect()
+            cgroup_limit_files(line).iter().map(|file| file.display().to_string()).collect()
         };
         let expected =
             ["/sys/fs/cgroup/a/b/memory.max", "/sys/fs/cgroup/a/memory.max", "/sys/fs/cgroup/memory.max"];

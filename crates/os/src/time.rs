@@ -1,7 +1,8 @@
 //! Time and sleeping. No other module reads a clock.
 //!
-//! A [`Time`] counts nanoseconds since the cluster started. The transport (the *link*) decides whether that
-//! is wall-clock time or the simulator's virtual time, and the code that uses it cannot tell the difference.
+//! A [`Time`] counts nanoseconds since the cluster started. The transport between the ranks decides whether
+//! that is wall-clock time or the simulator's virtual time, and the code that uses it cannot tell the
+//! difference.
 
 use std::ops::{Add, Sub};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
