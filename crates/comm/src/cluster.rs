@@ -1,4 +1,5 @@
-//! [`Cluster`], the choice of backend, and the runners for threads and the simulator.
+//! Runs a job on every rank of a cluster. [`Cluster`] selects the backend. The thread and simulator backends
+//! are started here, and the TCP backends in [`crate::rendezvous`].
 
 use crate::comm::Comm;
 use crate::job::{Job, catch_panic};

@@ -1,5 +1,5 @@
-//! [`Comm`], a rank's communicator. Rank code blocks only in its methods, which is what lets the simulator
-//! run it unchanged.
+//! [`Comm`], a rank's communicator. The code of a rank blocks only in the methods of this type, so the
+//! simulator can run that code unchanged.
 //!
 //! A communicator has a fixed set of ranks. A membership change creates a new one, so messages from an
 //! earlier membership can never arrive.
@@ -171,8 +171,8 @@ impl Comm {
         Counters { bytes_sent: self.link.bytes_sent(), ..self.counters }
     }
 
-    /// Installs the service that handles [`Channel::SERVICE`] on this rank. `make` receives the previous
-    /// service, if any, and may wrap it.
+    /// Installs the [`Service`] (request handler) that receives the messages on [`Channel::SERVICE`] on this
+    /// rank. `make` receives the previous service, if any, and may wrap it.
     pub fn install(&mut self, make: impl FnOnce(Option<Box<dyn Service>>) -> Box<dyn Service>) {
         match self.link.services() {
             Some(services) => {

@@ -14,8 +14,8 @@ use std::time::Duration;
 #[doc(hidden)]
 pub use self::Locality as Place;
 
-/// The services of the ranks in this process, indexed by rank. A caller locks a slot, lets the service handle
-/// one message, and sends the replies before unlocking, which preserves their order.
+/// The services of the ranks in this process, indexed by rank. A caller locks a slot, lets the [`Service`]
+/// handle one message, and sends the replies before unlocking, so that the replies stay in order.
 pub type SharedServices = Arc<Vec<Mutex<Option<Box<dyn Service>>>>>;
 
 /// How close the ranks are to each other.
@@ -83,7 +83,8 @@ pub trait Link: Send {
     /// on backends that cannot be reopened.
     fn end(&mut self, _reason: &str, _status: u8) {}
 
-    /// Turns updates of [`Link::standings`] on or off. Needed when progress is relayed through rank 0.
+    /// Turns updates of [`Link::standings`] on or off. Only links that must request the progress of other
+    /// ranks from rank 0 need to implement this.
     fn watch(&mut self, _on: bool) {}
 
     /// Returns the known progress of the other ranks.
@@ -112,8 +113,8 @@ pub trait Link: Send {
         0
     }
 
-    /// Flushes queued frames, sends a goodbye to all peers and closes the link. A peer that exits afterwards
-    /// does not count as failed.
+    /// Flushes queued frames, announces a clean shutdown to all peers and closes the link. A peer that exits
+    /// afterwards does not count as failed.
     ///
     /// # Errors
     /// Returns an error if a peer fails before all frames are sent.

@@ -25,7 +25,7 @@ impl Channel {
     pub const KEPT: Channel = Channel(1 << 15);
 }
 
-/// A message with a small serialized head and a bulk body. Clones share the body.
+/// A message with a *head* of small serialized metadata and a *body* of bulk data. Clones share the body.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
     /// The rank that sent it.

@@ -1,4 +1,5 @@
-//! The wire format: encoding and decoding of frames.
+//! The wire format: encoding and decoding of frames. A frame has a fixed-size header, a *head* of small
+//! serialized metadata, and a *body* of bulk data.
 //!
 //! ```text
 //!  0        4    5    6        8      10      12      16                24      28      32            40
@@ -15,8 +16,8 @@
 //! allocated.
 //!
 //! A message whose head or body exceeds the frame limit is split into consecutive frames, with `rest`
-//! counting down to 0. The receiver concatenates the heads and the bodies. It allocates for the frames that
-//! arrive, never for `rest`.
+//! counting down to 0. The receiver concatenates the heads and the bodies. It allocates memory only as frames
+//! arrive, so a false value of `rest` cannot cause a large allocation.
 
 use crate::{Buffer, Error, Result};
 use std::hash::Hasher;

@@ -1,5 +1,5 @@
-//! Clusters of hosts. Most tests run each rank as a thread with its own connections, heartbeat thread and
-//! link. The last test uses two network namespaces.
+//! Tests of clusters that span several hosts. Most tests run each rank as a thread with its own connections,
+//! heartbeat thread and link. The last test uses two network namespaces.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

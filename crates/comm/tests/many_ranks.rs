@@ -1,4 +1,5 @@
-//! Small reductions across many ranks are bitwise identical to those on few ranks and need few messages.
+//! Tests that small reductions across many ranks are bitwise identical to those on few ranks, and need few
+//! messages.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 

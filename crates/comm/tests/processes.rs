@@ -1,4 +1,4 @@
-//! Ranks as local processes, tested with real sockets and signals.
+//! Tests of ranks that run as local processes, with real sockets and signals.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

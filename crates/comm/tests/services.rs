@@ -1,4 +1,5 @@
-//! Replies of a service arrive in the order in which it produced them, regardless of the caller.
+//! Tests that the replies of a service arrive in the order in which it produced them, regardless of the
+//! caller.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 

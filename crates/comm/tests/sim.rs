@@ -1,4 +1,4 @@
-//! The simulator is reproducible, models the network, and reports every failure.
+//! Tests that the simulator is reproducible, models the network, and reports every failure.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 

@@ -1,4 +1,4 @@
-//! A wait continues while the awaited rank makes progress, and names that rank if it stalls.
+//! Tests that a wait continues while the awaited rank makes progress, and names that rank if it stalls.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

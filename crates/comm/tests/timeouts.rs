@@ -1,4 +1,4 @@
-//! Waits time out with the name of the awaited rank.
+//! Tests that a wait times out with an error that names the awaited rank.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 

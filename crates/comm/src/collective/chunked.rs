@@ -1,4 +1,5 @@
-//! Chunked all-reduce of large arrays between processes. Each rank reduces one shard.
+//! All-reduce of large arrays between processes, as a pipelined reduce-scatter and all-gather. The array is
+//! split into one *shard* per rank, which that rank reduces, and each shard is sent in *chunks*.
 //!
 //! In round k, a rank sends chunk k of every shard to its owner, reduces chunk k − [`PIPELINE_DEPTH`] of its
 //! own shard, and receives chunks that other ranks reduced earlier. Sending, reducing and receiving thus
@@ -17,8 +18,8 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// result.
 const PIPELINE_DEPTH: usize = 2;
 
-/// A subtree of this rank's leaves and its partial result. `None` means that the partial result is the array
-/// being reduced in place.
+/// A subtree of the reduction tree whose leaves are all on this rank, and their partial result. `None` means
+/// that the partial result is the array being reduced in place.
 pub(super) type LocalPart = (Node, Option<Arc<Buffer>>);
 
 /// Send buffers, reused once the link has released them.

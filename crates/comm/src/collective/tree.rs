@@ -1,4 +1,6 @@
-//! The reduction tree and the element types that it supports.
+//! The fixed binary tree that determines the order of additions in an all-reduce, and the number types that
+//! can be reduced. Each leaf is the contribution of one logical worker, and a *part* is the partial result of
+//! a subtree.
 
 use bytemuck::Pod;
 use serde::{Deserialize, Serialize};

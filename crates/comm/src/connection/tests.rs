@@ -1,3 +1,5 @@
+//! Tests of reading frames from fragmented, truncated and corrupted streams, and of buffer reuse.
+
 use super::reader::*;
 use super::*;
 use crate::Channel;

@@ -1,4 +1,5 @@
-//! The heartbeat thread.
+//! The background thread that sends heartbeats, detects failed peers and reports them to the *rank's thread*,
+//! which runs the job. The parent module describes the protocol.
 
 use super::{AbortPolicy, HeartbeatTimeout, Request, Shared, drain_waker, lock, print_error};
 use crate::connection::{Connection, Pool, Progress, control_frame, wait};
@@ -53,7 +54,7 @@ struct Peer {
     status: String,
     /// Whether the peer requests the progress of all ranks.
     wants_progress: bool,
-    /// Whether the peer has sent a goodbye.
+    /// Whether the peer has sent a *goodbye*, the frame that announces a clean shutdown.
     sent_goodbye: bool,
     is_closed: bool,
 }
@@ -311,7 +312,7 @@ impl HeartbeatMonitor {
     }
 
     /// Records `failure` as the cause that ends the run, unless one is already recorded. Rank 0 broadcasts it
-    /// before its own rank's thread can react.
+    /// before the job on rank 0 can react to it.
     fn decide(&mut self, mut failure: RankFailure, now: Time) {
         if self.closing_until.is_some() || self.shared.has_failed.load(Ordering::Acquire) {
             return;

@@ -1,7 +1,7 @@
 //! The in-memory transport for threads of one process. Frames are passed by pointer.
 //!
-//! Before it sleeps, a waiting rank *spins*: it busy-polls its mailbox. The spin is normally shorter than the
-//! time that it takes to wake a sleeping thread. If each rank has its own core, it lasts about 1.5 times that
+//! Before it sleeps, a waiting rank *spins*: it busy-polls its mailbox. A spin normally takes less time than
+//! waking a sleeping thread. If each rank has its own core, the rank spins for longer, about 1.5 times the
 //! wake-up latency.
 
 use super::spin::{Spin, has_core_per_rank};

@@ -29,8 +29,8 @@ use std::time::Duration;
 
 /// How long a wait spins before it sleeps, if spinning is allowed.
 const SPIN_BUDGET: Duration = Duration::from_micros(60);
-/// The minimum and maximum number of waits that skip spinning after the OS has preempted this thread. One
-/// preemption costs as much as a hundred round trips.
+/// The minimum and maximum number of waits that skip spinning after the OS has preempted this thread. The
+/// numbers are large because one preemption takes as long as a hundred round trips.
 const PREEMPTION_BACKOFF: (u32, u32) = (200, 20_000);
 
 /// One process's link to the TCP mesh.
@@ -208,8 +208,8 @@ impl Link for TcpLink {
         lock_mesh(&self.mesh).bytes_sent
     }
 
-    /// Also waits for a goodbye from every peer, so that no connection closes while data is still needed.
-    /// Peers may take any amount of time as long as their heartbeats continue.
+    /// Shuts down the link after every peer has announced its own shutdown, so that no connection closes
+    /// while data is still needed. Peers may take any amount of time as long as their heartbeats continue.
     fn finish(&mut self) -> Result<()> {
         self.detector.shared.set_waiting(true);
         let mut mesh = lock_mesh(&self.mesh);

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// How long children may take to print their errors and exit after a run.
 pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_millis(1500);
 
-/// How long a surviving child may take to rejoin after a failure before it is replaced.
+/// How long a surviving child may take to rejoin after a failure. A slower child is replaced.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The child processes of a launcher. None outlives the launcher.

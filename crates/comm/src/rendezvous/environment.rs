@@ -29,8 +29,8 @@ struct Launcher {
     ranks: &'static str,
     /// The number of ranks on this host or, for Slurm, the number of hosts.
     local_count: &'static str,
-    /// The variable whose value `local_count` equals if all ranks are on this host. An empty name stands for
-    /// the value 1.
+    /// The variable that has the same value as `local_count` if all ranks are on this host. If this name is
+    /// empty, `local_count` is compared with 1.
     total_count: &'static str,
     /// An ID that is shared by all ranks of a run and differs between runs.
     run_id: &'static str,

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
-/// A connection that awaits admission, and its hello.
+/// A connection that awaits admission, and the [`Hello`] with which the peer identified itself.
 pub(crate) type PendingJoin = (TcpStream, Hello);
 
 /// Returns whether the peer is still connected. A pending peer sends nothing, so a readable socket means EOF.

@@ -1,7 +1,7 @@
 //! Ranks as local processes. The program re-executes itself once for each additional rank.
 //!
-//! The launching process is rank 0. This saves a process, and its exit is detected like that of any other
-//! rank.
+//! The launching process is rank 0. No separate supervisor process is needed, and the children detect the
+//! launcher's exit like the failure of any other rank.
 
 use super::children::{ChildSpec, Children, SHUTDOWN_GRACE};
 use super::handshake::{Deadline, HandshakeListener, Identity, Welcome};

@@ -1,4 +1,4 @@
-//! Messages that exceed the head limit, the body limit or both.
+//! Tests of messages that exceed the size limit of a frame's head, of its body or of both.
 
 use super::{addresses, dynamic_member, rank};
 use dunlin_comm::wire::{MAX_BODY, MAX_HEAD};

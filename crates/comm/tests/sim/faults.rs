@@ -1,8 +1,8 @@
-//! Fault injection and failure reporting.
+//! Tests that the simulator injects faults and reports the resulting failures.
 
 use super::*;
 
-/// Returns when all ranks have detected the fault.
+/// Returns the time by which all ranks have detected the fault.
 fn detection_time(fault: &Fault, config: &SimConfig) -> Option<f64> {
     match fault {
         Fault::Crash { at, .. } => Some(at.seconds() + config.network.latency_seconds),

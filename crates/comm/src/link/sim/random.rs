@@ -1,4 +1,5 @@
-//! The simulator's random numbers: splitmix64, one stream per purpose.
+//! Random numbers for the simulator, generated with splitmix64. Each purpose has its own stream, so that
+//! drawing more numbers for one purpose does not change those of another.
 
 /// A stream of random numbers.
 #[derive(Clone, Debug)]

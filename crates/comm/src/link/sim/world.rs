@@ -43,7 +43,7 @@ const HISTORY_RESOLUTION: Duration = Duration::from_millis(1);
 /// Maximum length of the progress history.
 const HISTORY_LENGTH: usize = 1024;
 
-/// The scheduling state of a rank.
+/// The scheduling state of a rank. A rank that is *parked* has yielded the baton and waits for its next turn.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum State {
     /// The rank holds the baton.

@@ -1,4 +1,5 @@
-//! A background thread that performs socket I/O and runs the rank's service while the rank computes.
+//! A background thread that performs socket I/O and runs the rank's service (its request handler) while the
+//! rank computes.
 //!
 //! A rank that sends or waits does its own I/O. This thread periodically checks whether the rank has used the
 //! mesh since the previous check and, if not, polls the connections without blocking.

@@ -1,7 +1,8 @@
-//! The connections of one process and the frames received on them.
+//! The TCP connections from one rank to all others, and the queue of frames received on them.
 //!
-//! The thread that holds the mesh performs I/O in both directions and runs the rank's service. That is the
-//! rank's thread while it sends or waits, and the I/O thread otherwise.
+//! The thread that holds the lock on the [`Mesh`] performs I/O in both directions and runs the rank's
+//! [`Service`] (its request handler). That is the rank's own thread while it sends or waits, and the
+//! background I/O thread otherwise.
 
 use crate::connection::{Connection, Pool, Progress, control_frame, wait};
 use crate::failure_detector::{Shared, drain_waker};
@@ -28,7 +29,8 @@ struct Peer {
     received: u64,
     /// A split message that is still being received.
     partial: Option<Frame>,
-    /// The peer sent a goodbye: it sends nothing more and may close its end.
+    /// Whether the peer has sent a *goodbye*, the frame that announces a clean shutdown. It then sends
+    /// nothing more and may close its end.
     sent_goodbye: bool,
     is_closed: bool,
 }
@@ -44,7 +46,7 @@ pub(super) struct Mesh {
     /// Received frames, excluding those that the service handled.
     pub(super) ready: VecDeque<Frame>,
     service: Option<Box<dyn Service>>,
-    /// A pending error of the service.
+    /// An error that the service returned and the rank's thread has not yet seen.
     error: Option<Error>,
     pub(super) bytes_sent: u64,
     /// Incremented each time the rank's thread locks the mesh.

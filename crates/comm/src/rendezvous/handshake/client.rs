@@ -1,4 +1,5 @@
-//! The client side of the handshake.
+//! The client side of the handshake: connects to a peer, identifies this process with a *hello* message, and
+//! waits for the *welcome* with which rank 0 admits it.
 
 use super::{Deadline, FrameReader, Identity, POLL_INTERVAL, RUN_FINISHED, Role, Welcome, write_blocking};
 use crate::connection::{control_frame, wait};
