@@ -1,4 +1,5 @@
-//! Time and sample accounting for each interval, shared by all policies.
+//! Divides each interval of a replay into training, migration and idle time, and counts the samples trained.
+//! All policies that migrate between layouts use this accounting.
 
 use crate::cost::{Change, CostModel, Step};
 use crate::{Interval, Layout};
@@ -35,13 +36,13 @@ pub struct Account<'a> {
     started: bool,
 }
 
-/// The starting state of a plan: a layout and its outstanding migration time.
+/// The state from which a plan starts: the current layout, and how much of the migration to it is unfinished.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[doc(alias = "PlanState")]
 pub struct Standing {
     /// The current layout.
     pub layout: Layout,
-    /// Milliseconds of migration that did not fit into the interval.
+    /// The remaining duration, in milliseconds, of a migration that began in an earlier interval.
     pub owed_ms: f64,
 }
 
@@ -56,8 +57,9 @@ impl<'a> Account<'a> {
         Standing { layout: self.layout, owed_ms: self.owed_ms }
     }
 
-    /// Accounts for `interval` at the expected migration cost, after adapting `requested` to the machines
-    /// available at its end.
+    /// Accounts for `interval` when the policy has `requested` a layout. The layout is first shrunk to fit
+    /// the machines that are available at the end of the interval, and the change is charged its expected
+    /// cost.
     pub fn migrate(&mut self, interval: Interval, requested: Layout) -> Spent {
         let to = adapt(self.costs, requested, interval.after());
         let step = Step { machines: interval.before, lost: interval.removed, from: self.layout, to };

@@ -1,5 +1,5 @@
-//! Models of other systems: Varuna (checkpoint and restart), Bamboo (redundant computation) and Oobleck
-//! (pipelines of different depths).
+//! Simulations of other systems for training on spot instances, for comparison: Varuna (checkpoint and
+//! restart), Bamboo (redundant computation) and Oobleck (pipelines of different depths).
 //!
 //! [`Varuna`], [`Bamboo`] and [`Oobleck`] apply each system's approach to any measured profile on an elastic
 //! cluster. The real systems have not been measured on these profiles, so always display their results with
@@ -29,7 +29,7 @@ pub const LABEL: &str = "modelled, unchecked";
 struct PendingOverhead(f64);
 
 impl PendingOverhead {
-    /// Works off up to `seconds` of the overhead and returns the seconds used.
+    /// Spends up to `seconds` on the pending overhead and returns the seconds spent.
     fn consume(&mut self, seconds: f64) -> f64 {
         let overhead_s = self.0.min(seconds);
         self.0 -= overhead_s;

@@ -1,7 +1,8 @@
 //! Compares policies on one trace, for `dunlin spot replay`.
 //!
 //! An [`Experiment`] describes the conditions. Running it gives a [`Comparison`], which holds each policy's
-//! replay, the reference throughputs that put it in context, and an [`Ablation`].
+//! replay, the throughputs of the reference policies, and an [`Ablation`]. Names such as `dunlin`, `reactive`
+//! and `ideal` are those of [`POLICIES`](crate::policy::POLICIES).
 
 use crate::Result;
 use crate::cost::CostModel;
@@ -66,9 +67,10 @@ struct References {
 pub struct Ablation {
     /// The gain of `reactive-live` without a notice over `reactive`.
     pub live_migration: f64,
-    /// The gain of `reactive-live` from observing the interval that it decides for.
+    /// The further gain of `reactive-live` from knowing an interval's preemptions and arrivals before it
+    /// chooses the layout.
     pub notice: f64,
-    /// The gain of `dunlin` over `reactive-live` when both observe that interval.
+    /// The gain of `dunlin` over `reactive-live` when both have that knowledge.
     pub planning_with_notice: f64,
     /// The gain of `dunlin` over `reactive-live` when neither has a notice.
     pub planning_without_notice: f64,
@@ -137,8 +139,9 @@ impl Comparison {
         if ideal > 0.0 { replay.samples_per_second / ideal } else { 0.0 }
     }
 
-    /// Returns the position of `replay` between `parcae` (0) and `parcae` with a perfect forecast (1), or
-    /// `None` if the two are too close.
+    /// Returns how much of the gap between `parcae` and `parcae` with a perfect forecast `replay` closes: 0
+    /// if it matches the former and 1 if it matches the latter. Returns `None` if the two are too close to
+    /// compare.
     pub fn gap_closed(&self, replay: &Replay) -> Option<f64> {
         let References { parcae, parcae_truth, .. } = self.references;
         let gap = parcae_truth - parcae;
@@ -148,8 +151,8 @@ impl Comparison {
 
 impl References {
     fn new(trace: &Availability, costs: &CostModel, replays: &[Replay]) -> Result<References> {
-        // The published forecast never observes the interval that it plans for, so `parcae` is replayed again
-        // without a notice. The other references do not depend on the notice.
+        // In the published results, Parcae plans an interval without knowing its preemptions, so `parcae` is
+        // replayed again without a notice. The other references do not depend on the notice.
         Ok(References {
             ideal: throughput("ideal", trace, costs, Notice::None, replays)?,
             parcae: throughput("parcae", trace, costs, Notice::None, &[])?,

@@ -2,7 +2,8 @@
 //!
 //! A change goes from D pipelines of P stages to D' pipelines of P' stages.
 //!
-//! The model follows Parcae's released code and uses the cheapest of five cases that applies:
+//! By default, the model follows the released code of Parcae (NSDI 2024). It uses the cheapest of these five
+//! cases that applies:
 //! - *none*: the layout is unchanged and no active machine was preempted;
 //! - *intra-stage*: P is unchanged and every stage keeps at least D' machines, which regroup without moving
 //!   state;
@@ -33,7 +34,8 @@ pub enum Rules {
     /// Parcae's cost model, exactly as its released code computes it.
     #[default]
     Published,
-    /// A model of an efficient implementation; see [`corrected_rules`].
+    /// A model of an efficient implementation of migration, which also counts all bytes transferred; see
+    /// [`corrected_rules`].
     Corrected,
 }
 
@@ -94,7 +96,7 @@ impl Step {
 #[derive(Clone, Debug)]
 struct Stages {
     /// The layer range of each stage.
-    cut: Vec<std::ops::Range<usize>>,
+    layer_ranges: Vec<std::ops::Range<usize>>,
     /// Time to copy each stage's state, in milliseconds.
     copy_ms: Vec<f64>,
     /// The distinct copy times in ascending order, starting with 0. For each stage, `copy_time_index` holds
@@ -146,7 +148,8 @@ impl CostModel {
         CostModel { profile: self.profile.without_shapes(), ..self.clone() }
     }
 
-    /// Sets whether preempted machines drain their state before leaving, so that no stage is lost.
+    /// Sets whether a preempted machine *drains*, that is, sends its state to other machines before it
+    /// leaves. No stage is then lost.
     #[doc(alias = "with_draining")]
     pub fn handing_over(self, drains: bool) -> CostModel {
         CostModel { drains, ..self }
@@ -244,18 +247,18 @@ impl CostModel {
 
 impl Stages {
     fn new(profile: &Profile, stages: u32) -> Stages {
-        let cut = profile.cut(stages);
+        let layer_ranges = profile.cut(stages);
         let time =
             |layers: &std::ops::Range<usize>| profile.network.transfer_ms(profile.bytes(layers.clone()));
-        let copy_ms: Vec<f64> = cut.iter().map(time).collect();
-        let ends = cut.iter().map(|layers| profile.bytes(0..layers.end)).collect();
+        let copy_ms: Vec<f64> = layer_ranges.iter().map(time).collect();
+        let ends = layer_ranges.iter().map(|layers| profile.bytes(0..layers.end)).collect();
         let mut copy_times: Vec<f64> = copy_ms.iter().copied().chain([0.0]).collect();
         copy_times.sort_by(f64::total_cmp);
         copy_times.dedup();
         let copy_time_index = copy_ms.iter().map(|ms| copy_times.partition_point(|time| time < ms)).collect();
         let max_copy_ms = copy_ms.iter().copied().fold(0.0, f64::max);
         Stages {
-            cut,
+            layer_ranges,
             max_copy_ms,
             total_copy_ms: copy_ms.iter().sum(),
             copy_ms,

@@ -1,4 +1,5 @@
-//! Availability intervals and pipeline layouts.
+//! The basic types of this crate: an [`Interval`] of machine availability, and a [`Layout`] of machines into
+//! pipelines.
 
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +33,7 @@ impl Interval {
     }
 }
 
-/// A group of pipelines with the same depth.
+/// A group of pipelines with the same depth (number of stages).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[doc(alias = "PipelineGroup")]
 pub struct Run {

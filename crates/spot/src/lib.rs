@@ -10,7 +10,11 @@
 //! interval. Start with [`interval`], [`trace`] and [`forecast`].
 //!
 //! The *depth* of a pipeline is its number of stages. A machine is *active* if it holds a stage, and a
-//! *victim* is a preempted machine. A *shape* is a layout whose throughput was simulated, not measured.
+//! *victim* is a preempted machine. A *shape* is a layout whose throughput was simulated, not measured. A
+//! *mixed* layout has pipelines of two depths.
+//!
+//! *Published* refers to the paper and code of Parcae (Duan et al., NSDI 2024), whose planner, cost model and
+//! measurements this crate reproduces and extends.
 
 pub mod account;
 pub mod baseline;

@@ -1,4 +1,4 @@
-//! Instance costs per interval.
+//! The cost of renting machines in each interval of a trace.
 //!
 //! A [`PriceSeries`] holds the price in each zone over time. A [`Market`] combines it with a trace to produce
 //! one [`Bill`] per interval, which gives the cost of renting any number of the available machines.

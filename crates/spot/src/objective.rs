@@ -1,7 +1,7 @@
 //! Planning objectives: throughput, cost per sample, or meeting a deadline.
 //!
-//! The planner sums the value of each interval. Let s be its samples and $ the cost of its active machines;
-//! unused machines are released and cost nothing.
+//! The planner maximizes the sum of the values of all intervals. Let s be the samples that an interval trains
+//! and $ the cost of its active machines; unused machines are released and cost nothing.
 //!
 //! ```text
 //! samples          s
@@ -10,20 +10,22 @@
 //! ```
 //!
 //! *Dollars.* The plan that minimizes cost per sample also maximizes λ s − $ when λ equals that minimum
-//! (Dinkelbach 1967). λ is [`HEADROOM`] times the cost per sample so far, with totals initialized to one hour
-//! of the initially cheapest layout. Without headroom, training would be worth the same as waiting, and a
-//! one-hour plan could never recover its startup cost. A user who knows the value of a sample can set λ
-//! directly.
+//! (Dinkelbach 1967). λ is [`HEADROOM`] times the cost per sample so far. To make that defined from the
+//! start, the totals begin with one hour of the layout that is cheapest at that time. Without the headroom,
+//! training would be worth no more than waiting, so a plan with a one-hour horizon could never recover its
+//! startup cost. A user who knows the value of a sample can set λ directly.
 //!
-//! *Deadline.* The probability of finishing dominates, and cost breaks near-ties. Maximum dollars is the cost
-//! of all machines for the whole period, so at most [`MONEY`] of probability is traded for cost. A run is
-//! abandoned if its probability of finishing is below its cost term.
+//! *Deadline.* The probability of finishing dominates, and the cost only decides between plans with nearly
+//! equal probabilities. "Maximum dollars" is the cost of all machines for the whole period, so a plan gives
+//! up at most [`MONEY`] of probability to save cost. A run is abandoned if its probability of finishing is
+//! below its cost term.
 
 use crate::{Error, Result};
 
 /// The ratio of λ to the cost per sample so far.
 pub const HEADROOM: f64 = 1.1;
-/// The weight of the maximum cost, in units of probability.
+/// The weight of the cost term in the deadline objective: the probability that is worth as much as the
+/// maximum cost.
 #[doc(alias = "COST_WEIGHT")]
 pub const MONEY: f64 = 0.01;
 /// Maximum sample count or value in an objective.

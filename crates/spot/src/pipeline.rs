@@ -12,8 +12,9 @@
 //! ```
 //!
 //! One parameter, a scale factor on all compute times, can be fitted to measured iterations ([`fit()`]). The
-//! model follows the simulator released with Parcae (NSDI 2024). Two details that it leaves open were chosen
-//! to match its published profile: sends do not block the sender ([`schedule`]), and stages are balanced.
+//! model follows the simulator released with Parcae (NSDI 2024). Two details that this simulator leaves open
+//! were chosen to match Parcae's published throughputs: sends do not block the sender ([`schedule`]), and
+//! stages are balanced.
 
 pub(crate) mod calibration;
 pub mod mixed;
@@ -47,7 +48,7 @@ const KIBI: f64 = 1024.0;
 /// The policy for activation recomputation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Recompute {
-    /// Recompute if the activations of the in-flight micro-batches alone exceed memory (the published rule).
+    /// Recompute if the activations of the in-flight micro-batches alone exceed memory, as Parcae does.
     #[default]
     Rule,
     /// Recompute in every stage.
@@ -95,8 +96,8 @@ pub struct Entry {
     pub layout: Layout,
     /// Duration of one iteration over the global batch in milliseconds, or `None` if the layout does not fit.
     pub iteration_ms: Option<f64>,
-    /// Peak memory per machine in GiB, assuming recomputation where the policy selects it or nothing else
-    /// fits.
+    /// Peak memory per machine in GiB. A stage is counted with recomputation if the policy selects it or if
+    /// the stage does not fit without it.
     pub memory_gib: f64,
     /// Number of stages that recompute activations.
     pub recomputing: u32,
@@ -276,7 +277,7 @@ impl StageTotals {
     /// segment's activations are live at a time:
     ///
     /// ```text
-    /// min over c of  in_flight x c x bytes of a hop + max(activations / c, the largest layer's activations)
+    /// min over c of  in_flight x c x a segment's input + max(activations / c, the largest layer's activations)
     /// ```
     fn memory(&self, table: &LayerTable, rule: Recompute, in_flight: u32) -> MemoryUse {
         let state = self.parameters * table.bytes_per_parameter / (KIBI * KIBI * KIBI);

@@ -1,4 +1,4 @@
-//! Layout selection over a forecast horizon.
+//! Planners that choose the next layout by looking ahead over a forecast of machine availability.
 //!
 //! [`Planner`] is Parcae's dynamic program, which treats the predicted machine counts as certain.
 //! [`Stochastic`] plans over distributions of preemptions and arrivals.

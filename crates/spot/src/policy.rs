@@ -23,7 +23,7 @@ pub use stochastic::Chances;
 /// The advance notice that a policy gets of preemptions and arrivals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Only the machine count at the end of the previous interval is known, as in the published plans.
+    /// Only the machine count at the end of the previous interval is known, as in Parcae's published results.
     None,
     /// The current interval's arrivals and preemptions are known too.
     AtEvent,

@@ -1,4 +1,5 @@
-//! Replays a policy on an availability trace.
+//! Replays a policy on an availability trace: simulates the layouts that it would choose, and totals the
+//! samples, time and cost. Names such as `dunlin` and `parcae` are those of [`POLICIES`].
 
 mod deadline;
 mod objective;
@@ -101,8 +102,9 @@ impl Replay {
 
 /// Replays `policy` on `trace` after applying `supply`, which the `on-demand` policy ignores.
 ///
-/// On-demand machines are charged the on-demand price and booting machines the spot price. Victims are drawn
-/// from all machines, including on-demand ones, so preemption costs are somewhat overestimated.
+/// On-demand machines are charged the on-demand price and booting machines the spot price. The preempted
+/// machines are drawn from all machines, including on-demand ones, so preemption costs are somewhat
+/// overestimated.
 ///
 /// # Errors
 /// Returns the errors of [`replay`] and [`Supply::check`].
@@ -205,7 +207,7 @@ pub fn replay_on(
     Ok(replay)
 }
 
-/// Policies that use only measured layouts under any rules, like the published planner.
+/// The policies that use only measured layouts under either cost model, as Parcae's published planner does.
 const AS_PUBLISHED: [&str; 2] = ["parcae", "parcae-truth"];
 
 /// Replays `policy` on `trace`. `parcae` and `parcae-truth` use only measured layouts; other policies use all

@@ -1,4 +1,5 @@
-//! Tests of the corrected cost model: single layout changes and policy throughput.
+//! Tests of the corrected cost model (`Rules::Corrected`): the cost of single layout changes, and the
+//! throughput of the policies.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
@@ -273,8 +274,8 @@ fn draining_never_increases_cost() {
                     cheaper += usize::from(after < before - 1.0);
                 }
             }
-            // Under published rules, draining helps only if two stages lose all replicas, which three victims
-            // cannot do to stages of two machines.
+            // Under published rules, draining helps only if two stages lose all replicas, which three
+            // preemptions cannot do to stages of two machines.
             let can_gain =
                 rules == Rules::Corrected || profile.layouts().iter().any(|layout| layout.pipelines == 1);
             assert!(cheaper > 0 || !can_gain, "{} {}", profile.name, rules.word());

@@ -1,4 +1,5 @@
-//! Compares the published plans and cost model with reference replay results.
+//! Compares replays of the plans and the cost model published with Parcae (NSDI 2024) against reference
+//! results.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 

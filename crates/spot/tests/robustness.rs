@@ -1,4 +1,5 @@
-//! A subset of `examples/study`: synthetic traces, scaled costs and different supplies.
+//! Tests that the planner stays competitive on synthetic traces, with scaled costs and with different machine
+//! supplies. They are a subset of `examples/study`.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 

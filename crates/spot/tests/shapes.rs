@@ -1,4 +1,4 @@
-//! Checks that `data/shapes` matches the simulation, and how profiles use those layouts.
+//! Checks that the simulated layouts in `data/shapes` match the simulation, and tests how profiles use them.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 

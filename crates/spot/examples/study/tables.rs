@@ -1,4 +1,4 @@
-//! Throughput tables.
+//! Prints the study's tables, which compare the throughput of the policies.
 
 use crate::{FIRST_HALF, Study, rates};
 use dunlin_spot::cost::CostModel;

@@ -1,4 +1,4 @@
-//! Replay timings. See `examples/decision_times` for single decisions.
+//! Measures how long replays take. See `examples/decision_times` for the time of single decisions.
 
 use crate::Study;
 use dunlin_spot::Result;

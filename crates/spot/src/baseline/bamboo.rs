@@ -1,5 +1,6 @@
-//! A model of Bamboo, in which each machine redundantly computes its successor's stage. It is not validated
-//! against measurements (see [`super`]).
+//! A simulation of the Bamboo training system, in which each machine also computes the next stage of its
+//! pipeline so that it can take over after a preemption. It is not validated against measurements (see
+//! [`super`]).
 //!
 //! ```text
 //! layout      as many pipelines as fit, each 1.5 x the minimum depth;
@@ -11,8 +12,9 @@
 //! arrival     ready after join_s; costs rebalance_s if it completes a pipeline
 //! ```
 //!
-//! Which machines are preempted is unknown, so the model charges expected costs. With k of N machines
-//! preempted and w active in rings of P:
+//! Which machines are preempted is unknown, so the model charges expected costs. Each pipeline forms a ring,
+//! in which the last stage is adjacent to the first. If k of N machines are preempted and w of the N are
+//! active:
 //!
 //! ```text
 //! P(an active machine is preempted)      = 1 - C(N - w, k) / C(N, k)

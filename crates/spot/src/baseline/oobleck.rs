@@ -1,5 +1,5 @@
-//! A model of Oobleck, which combines pipelines of different depths to use nearly every machine. It is not
-//! validated against measurements (see [`super`]).
+//! A simulation of the Oobleck training system, which combines pipelines of different depths to use nearly
+//! every machine. It is not validated against measurements (see [`super`]).
 //!
 //! ```text
 //! layout      D pipelines of the two adjacent profiled depths that use the machines best.
@@ -14,8 +14,8 @@
 //! The durations in [`OobleckRules::for_model`] come from a 200 Gb/s network. If other systems are charged
 //! for creating groups at 10 Gb/s, add that cost to `reconfigure_s` for a fair comparison.
 //!
-//! The model charges expected costs. With k of N machines preempted, w active in D pipelines, and maximum
-//! depth P:
+//! Which machines are preempted is unknown, so the model charges expected costs. If k of N machines are
+//! preempted, and w of the N are active in D pipelines of at most P stages:
 //!
 //! ```text
 //! P(an active machine is preempted) = 1 - C(N - w, k) / C(N, k)

@@ -1,5 +1,6 @@
-//! A model of Varuna, which checkpoints, stops and restarts with the best layout. It is not validated against
-//! measurements (see [`super`]).
+//! A simulation of the Varuna training system, which writes periodic checkpoints and restarts with the best
+//! layout (D pipelines of P stages) when the machines change. It is not validated against measurements (see
+//! [`super`]).
 //!
 //! ```text
 //! layout      the fastest (D, P) that fits, where P divides the number of cut points
@@ -57,16 +58,16 @@ pub struct Varuna {
     rules: VarunaRules,
     running: Option<(Layout, f64)>,
     pending_migration: PendingOverhead,
-    /// Seconds trained that no durable checkpoint covers.
+    /// Seconds of training that a preemption would lose, because no durable checkpoint covers them.
     at_risk_s: f64,
     /// Seconds trained since the last snapshot.
     since_snapshot_s: f64,
-    copying: Option<Copy>,
+    copying: Option<PendingCopy>,
 }
 
 /// A snapshot that is being copied to durable storage.
 #[derive(Clone, Copy, Debug)]
-struct Copy {
+struct PendingCopy {
     remaining_s: f64,
     /// Seconds of training that the snapshot covers.
     covers_s: f64,
@@ -185,7 +186,8 @@ impl Varuna {
             }
         }
         if self.copying.is_none() && self.since_snapshot_s >= period_s {
-            self.copying = Some(Copy { remaining_s: self.rules.checkpoint_copy_s, covers_s: self.at_risk_s });
+            self.copying =
+                Some(PendingCopy { remaining_s: self.rules.checkpoint_copy_s, covers_s: self.at_risk_s });
             self.since_snapshot_s = 0.0;
             self.pending_migration.0 += self.rules.checkpoint_stall_s;
         }

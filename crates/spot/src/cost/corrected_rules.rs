@@ -5,7 +5,7 @@
 //! of P' stages. `rate` is the throughput of a layout. After the preemptions, the old layout still has D_v
 //! complete pipelines, where D_v is the smallest number of survivors in any stage.
 //!
-//! Costs are milliseconds of lost training *at the new layout's throughput*. The model differs from the
+//! Costs are milliseconds of lost training *at the new layout's throughput*. The model differs from Parcae's
 //! published one as follows:
 //! - *Bytes.* Every byte that a machine lacks is sent, for all stages and pipelines. The published model
 //!   counts only the longest copy or that of the last stage. Stages are assigned to survivors so that the
@@ -45,16 +45,16 @@
 //! weighted by 1 - s_K. The cheaper option applies.
 //!
 //! Costs are averaged over the number of active machines preempted and over how these are spread across the
-//! stages, both with exact probabilities. For each number, only the four most likely spreads are kept, and
-//! the stages that they affect are sampled once with a fixed seed.
+//! stages, both with exact probabilities. For each number, only the four most likely distributions over the
+//! stages are kept. Which stages each of them affects is sampled once, with a fixed seed.
 //!
 //! With a preemption notice of at least 25 s ([`CostModel::handing_over`]), draining machines also send, so
 //! no state is lost. If building and transfer fit in those 25 s, the entire old layout trains meanwhile.
 //!
 //! Both cost models handle these edge cases alike:
 //! - If no layout fits, the run idles at no cost and the next start pays for fetching the model.
-//! - If a predicted preemption does not occur, the chosen layout stays and the machine becomes a spare. Using
-//!   it again is an ordinary layout change.
+//! - If a predicted preemption does not occur, the chosen layout stays and the machine that was expected to
+//!   leave becomes a spare. Using that machine again is an ordinary layout change.
 //! - A migration that outlasts its interval continues in the next. Interrupting it with another adds the
 //!   restart time (`CostModel::restart_ms`), which here excludes creating groups.
 
@@ -100,7 +100,7 @@ impl MigrationCost {
 }
 
 impl CostModel {
-    /// Returns the mean cost over all sets of victims.
+    /// Returns the mean cost of `step` over all possible sets of preempted machines.
     pub(super) fn corrected_ms(&self, step: Step) -> f64 {
         let ready = |hit| self.ready(step.machines, step.lost, hit, step.from);
         let hits = self.hits(step.machines, step.lost, step.from);

@@ -1,7 +1,7 @@
 //! The published cost model ([`super::Rules::Published`]), which follows Parcae's released code.
 //!
-//! [`SourceCosts`] caches the terms that all changes from one layout share, and [`TargetCosts`] holds the
-//! terms that depend only on the new layout.
+//! A change goes from a *source* layout to a *target* layout. [`SourceCosts`] caches the terms that all
+//! changes from one source share, and [`TargetCosts`] holds the terms that depend only on the target.
 
 mod depth_change;
 mod same_depth;
@@ -63,14 +63,14 @@ impl CostModel {
 }
 
 impl TargetCosts {
-    /// Returns a lower bound, valid in both cost models, on a change from another layout. Every change at
-    /// least regroups.
+    /// Returns a lower bound on the cost of changing to this layout from any other. It is valid in both cost
+    /// models, because every change must at least recreate the communication groups.
     pub(crate) fn lower_bound_ms(&self) -> f64 {
         if self.layout.is_idle() { 0.0 } else { loosen(self.intra_ms.min(self.add_ms).min(self.remove_ms)) }
     }
 }
 
-/// Lowers a bound slightly to allow for rounding in a mean of costs.
+/// Lowers a bound slightly, so that rounding errors in an averaged cost cannot take the cost below its bound.
 fn loosen(ms: f64) -> f64 {
     ms * (1.0 - 1e-9)
 }
@@ -88,7 +88,7 @@ impl SourceCosts {
         self.patterns = Vec::new();
     }
 
-    /// Returns the mean cost of changing to `to` over all sets of victims.
+    /// Returns the mean cost of changing to `to` over all possible sets of preempted machines.
     pub(crate) fn cost_ms(&mut self, costs: &CostModel, fetches: &mut FetchCache, to: &TargetCosts) -> f64 {
         if to.layout.is_idle() {
             return 0.0;

@@ -1,4 +1,5 @@
-//! ARIMA(1,1,0): the differences are an autoregression of order 1.
+//! Forecasts machine counts with an ARIMA(1,1,0) model, in which the differences between consecutive counts
+//! follow a first-order autoregression.
 
 use super::history::History;
 use super::smoothing::HISTORY;
@@ -95,8 +96,9 @@ fn golden_section_search(value: impl Fn(f64) -> f64, mut low: f64, mut high: f64
     (low + high) / 2.0
 }
 
-/// An ARIMA(1,1,0) forecaster, refitted to the last H counts for each forecast and rounded. It repeats the
-/// last count if the history is constant or has fewer than 4 counts.
+/// An ARIMA(1,1,0) forecaster, which is refitted to the last [`Settings::history`] counts for each forecast
+/// and rounds its predictions. It repeats the last count if the history is constant or has fewer than 4
+/// counts.
 #[derive(Clone, Debug)]
 pub struct Arima {
     history: History,

@@ -1,4 +1,5 @@
-//! An online hazard model of preemptions and arrivals.
+//! A forecaster that learns the hazard rates of preemptions and arrivals online. A hazard rate is the
+//! probability of an event as a function of the time since the last one.
 //!
 //! Preemptions and arrivals are separate processes of the same form ([`event_process`]). The probability of
 //! an event depends on the time since the previous one, and its size follows the observed sizes. Old
@@ -12,8 +13,9 @@ use super::{Forecaster, Outlook, Settings};
 use crate::Interval;
 use event_process::EventProcess;
 
-/// The significance level at which the highest observed count is accepted as the ceiling. That happens once
-/// the lack of arrivals at this count would have a lower probability if there were no ceiling.
+/// The significance level at which the highest observed count is accepted as the *ceiling*, the maximum
+/// number of machines. The count is accepted once the run has stayed at it without any arrival for so long
+/// that, without a ceiling, this would be less likely than this level.
 const CEILING_SIGNIFICANCE: f64 = 0.05;
 /// Smaller probabilities are dropped from the distribution of machine counts.
 const NEGLIGIBLE: f64 = 1e-9;
@@ -78,7 +80,7 @@ impl Forecaster for Hazard {
     }
 
     fn observe(&mut self, interval: Interval) {
-        // The initial machines are not arrivals.
+        // The machines of the first interval are the initial cluster, so they do not count as arrivals.
         if !self.is_new || interval.before > 0 {
             self.learn(interval);
         }

@@ -1,4 +1,4 @@
-//! A sliding window of machine counts.
+//! The sliding window of recent machine counts to which the forecasters are fitted.
 
 use super::Settings;
 use crate::Interval;

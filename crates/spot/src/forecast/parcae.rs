@@ -1,5 +1,5 @@
-//! Parcae's predictor (Duan et al. 2024, as released): ARIMA with drift on the last H counts, with seven
-//! corrections.
+//! The availability forecaster of Parcae (Duan et al. 2024), as in its released code. It fits ARIMA with
+//! drift to the last H machine counts ([`Settings::history`]) and applies seven heuristic corrections.
 
 use super::arima;
 use super::history::History;
@@ -16,7 +16,7 @@ const MAX_DEVIATION: i64 = 3;
 /// 2. If the history has a peak or trough beyond both endpoints, all counts before its last occurrence are
 ///    set to it.
 /// 3. If the history rises (or falls) monotonically by 5 to 9, predicted arrivals (or preemptions) are scaled
-///    by 3/4; for 10 or more, by 1/2. The factor persists.
+///    by 3/4; for 10 or more, by 1/2. The factor stays in effect for later forecasts.
 /// 4. Later predictions stay within 3 of the first.
 /// 5. Predictions are clipped, by default to between 8 and 32.
 /// 6. If the prediction is flat but the history is not, preemptions are sampled from a Poisson distribution.

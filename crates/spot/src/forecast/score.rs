@@ -1,4 +1,5 @@
-//! Forecast evaluation: point error, CRPS and coverage.
+//! Measures the accuracy of a forecaster on a trace: the error of its point forecasts, and the continuous
+//! ranked probability score (CRPS) and coverage of its distributions.
 
 use super::{Forecaster, Outlook};
 use crate::Interval;
@@ -17,8 +18,8 @@ pub struct Scoring {
 }
 
 impl Scoring {
-    /// Returns the schedule of the published error table: every third interval, starting after `history`
-    /// intervals.
+    /// Returns the schedule that Parcae's published forecast errors use: every third interval, starting after
+    /// `history` intervals.
     pub fn published(history: usize, horizon: usize) -> Scoring {
         Scoring { first: history.saturating_sub(1), horizon, stride: 3 }
     }

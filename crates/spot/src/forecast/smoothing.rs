@@ -1,4 +1,5 @@
-//! Smoothing forecasters: persistence, moving average, exponential smoothing and Holt's damped trend.
+//! Simple forecasters of the machine count: the last count, a moving average, exponential smoothing and
+//! Holt's damped trend. H is the length of the history window ([`Settings::history`]).
 
 use super::history::History;
 use super::{Forecaster, Settings};

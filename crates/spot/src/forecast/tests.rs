@@ -1,3 +1,5 @@
+//! Tests of the availability forecasters on the sample trace and on synthetic series.
+
 use super::*;
 use crate::trace::generate::Batched;
 use crate::trace::{Availability, ReadOptions, read};

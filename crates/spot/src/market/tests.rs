@@ -1,3 +1,5 @@
+//! Tests of how machines are priced and billed.
+
 use super::*;
 use crate::trace::{Content, ReadOptions, read};
 

@@ -1,4 +1,5 @@
-//! Fits the compute scale to measured iteration times.
+//! Calibrates the pipeline simulator: fits the factor by which it scales all compute times so that its
+//! iteration times match measured ones.
 
 use super::{LayerTable, Settings, layout};
 use crate::{Error, Layout, Result};
@@ -73,7 +74,8 @@ pub struct Fit {
     pub worst_error: f64,
     /// Spearman's rank correlation of simulated and measured iteration times over all layouts.
     pub rank_correlation: f64,
-    /// The rank correlation for each D that has at least three layouts.
+    /// The rank correlation among the layouts with the same number of pipelines, for each number that has at
+    /// least three layouts.
     pub by_pipelines: Vec<(u32, f64)>,
     /// For each machine count, the measured relative slowdown of the layout that the simulation selects,
     /// compared with the best measured layout that fits. 0 means no slowdown.

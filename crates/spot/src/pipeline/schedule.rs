@@ -4,9 +4,10 @@
 //! passes, so it has at most P - s micro-batches in flight. A forward pass waits for the previous stage and a
 //! backward pass for the next, plus the transfer time.
 //!
-//! Sends overlap with the sender's computation and delay only the receiver. After fitting the compute scale,
-//! blocking sends match Parcae's GPT-1.5B profile equally well (median error 5.4%) but its GPT-6.7B profile
-//! less well (4.2% versus 2.6%).
+//! Sends overlap with the sender's computation and delay only the receiver. This assumption was chosen by
+//! comparing both alternatives with Parcae's measurements, after calibrating the compute times. Blocking
+//! sends match the GPT-1.5B profile equally well (median error 5.4%), but the GPT-6.7B profile less well
+//! (4.2% versus 2.6%).
 
 /// Times of one micro-batch in a stage.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -16,7 +17,7 @@ pub(crate) struct Stage {
 }
 
 /// Returns the time at which each stage finishes its last backward pass, in milliseconds. `micro_batches`
-/// must be at least 1.
+/// must be at least 1, and `hop_ms` is the transfer time between adjacent stages.
 pub(crate) fn one_forward_one_backward(stages: &[Stage], micro_batches: usize, hop_ms: f64) -> Vec<f64> {
     let count = stages.len();
     let mut clocks = vec![0.0f64; count];

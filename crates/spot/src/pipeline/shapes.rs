@@ -1,15 +1,16 @@
-//! Throughput estimates for unmeasured layouts: other depths and mixed layouts.
+//! Estimates the throughput of layouts that were not measured (*shapes*): those with other pipeline depths,
+//! and *mixed* layouts, which combine two depths.
 //!
-//! Simulated times are calibrated against measurements. A pipeline of P stages in a layout of D pipelines is
-//! scaled by
+//! Simulated times are calibrated against measurements. The simulated time of a pipeline of P stages in a
+//! layout of D pipelines is multiplied by
 //!
 //! ```text
 //! slowdown(D, P) = measured / simulated iteration time of DxP     if DxP was measured, otherwise
 //!                  median of slowdown(D', .) over the measured P    for the measured D' nearest to D
 //! ```
 //!
-//! A measured layout therefore keeps its measured throughput, and a mixed layout lies between those of its
-//! depths.
+//! A measured layout therefore keeps its measured throughput, and the slowdown of a mixed layout lies between
+//! the slowdowns of its two depths.
 
 use super::mixed::Fleet;
 use super::{LayerTable, MOST_MACHINES, Measured, Settings};

@@ -1,4 +1,4 @@
-//! Tests against closed forms and brute force, and of input validation.
+//! Tests of the pipeline simulation against closed forms and brute force, and of its input validation.
 
 use super::partition::Cut;
 use super::schedule::{Stage, one_forward_one_backward};

@@ -1,4 +1,5 @@
-//! Memoized migration costs, indexed by layout.
+//! A cache of the time that it takes to migrate between layouts, for the planners. "Published" and
+//! "corrected" name the two cost models ([`Rules`]).
 
 use crate::Layout;
 use crate::cost::{CostModel, FetchCache, MigrationCost, Rules, SourceCosts, TargetCosts};

@@ -1,9 +1,9 @@
 //! The probability of meeting a deadline, tabulated by machine count, remaining samples and remaining time.
 //!
 //! The machine count m follows a bounded first-order autoregression ([`Drift`]) whose transition kernel for
-//! one time step is K. Using n machines for half a step trains r(n) samples and costs money(n). With s
-//! samples and h time steps remaining, V_h is the value at the start of a step and Z_h the value in its
-//! middle:
+//! one time step is K. Using n machines for half a step trains r(n) samples and costs money(n), which is
+//! scaled so that it can be subtracted from a probability (see [`crate::objective`]). With s samples and h
+//! time steps remaining, V_h is the value at the start of a step and Z_h the value in its middle:
 //!
 //! ```text
 //! Z_h(m, s) = E_{m' ~ K(m)} [ max_{n fits m'} V_{h-1}(m', s − r(n)) − money(n) ]
@@ -16,7 +16,7 @@
 
 /// Maximum number of time steps.
 const MAX_STEPS: usize = 32;
-/// Grid points per half step of training.
+/// The number of grid points within the samples that half a step trains.
 const POINTS_PER_HALF_STEP: f64 = 5.0;
 /// Maximum number of grid points.
 const MAX_POINTS: usize = 1024;
@@ -88,7 +88,7 @@ pub struct Use {
     pub machines: u32,
     /// Samples trained per interval.
     pub samples: f64,
-    /// Cost per interval, in units of probability.
+    /// Cost per interval, scaled so that it can be subtracted from a probability.
     pub money: f64,
 }
 

@@ -1,4 +1,5 @@
-//! One step of the dynamic program: the best partial plan for each layout.
+//! One step of the dynamic program of [`Planner`](super::Planner): extends the partial plans by one interval
+//! and keeps the best ones that end in each layout.
 //!
 //! A plan is *migrating* if it ends with outstanding migration time, and *training* otherwise. Each layout
 //! keeps its best plan of each kind.

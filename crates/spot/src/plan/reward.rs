@@ -1,4 +1,5 @@
-//! Reward functions of the stochastic planner.
+//! The reward that the stochastic planner maximizes under each objective: samples, samples minus cost, or the
+//! probability of meeting a deadline.
 
 use super::Odds;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ impl Due {
 #[derive(Clone, Debug, Default)]
 #[doc(alias = "Reward")]
 pub enum Aim {
-    /// Samples.
+    /// The samples trained.
     #[default]
     Samples,
     /// Samples minus each layout's cost per interval, expressed in samples.
@@ -35,7 +36,8 @@ pub enum Aim {
         odds: Arc<Odds>,
         /// The work and time remaining now.
         due: Due,
-        /// Each layout's cost per interval in units of probability, indexed as in `Prices`.
+        /// Each layout's cost per interval, scaled so that it can be subtracted from a probability. The
+        /// indices are those of `Prices`.
         money: Vec<f64>,
     },
 }

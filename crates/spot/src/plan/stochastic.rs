@@ -15,8 +15,11 @@
 //!
 //! V is cached until the outlook changes. Migration costs depend on r but not on m, so R_r is computed once
 //! for all machine counts. The first interval's reward includes migration time carried over from earlier
-//! intervals. V has no carry-over: a migration that is longer than its interval gives that interval a
-//! negative reward.
+//! intervals. V itself does not carry migration time over. Instead, a migration that is longer than its
+//! interval gives that interval a negative reward.
+//!
+//! V is computed in two parts. The *far* part covers the later intervals, which share one forecast. The
+//! *near* part covers the first uncertain interval, with its own forecast.
 
 mod pruning;
 mod state_space;
@@ -55,8 +58,8 @@ struct Solution {
     space: StateSpace,
     /// The per-layout costs for which V was computed.
     layout_costs: Vec<f64>,
-    /// `far[h]` holds each state's expected samples over h intervals under `outlook`.
-    far: Vec<Vec<f64>>,
+    /// `far_values[h]` holds each state's expected samples over h intervals under `outlook`.
+    far_values: Vec<Vec<f64>>,
 }
 
 /// A planner that maximizes expected reward under a probabilistic forecast.
@@ -72,7 +75,7 @@ pub struct Stochastic<'a> {
     preemption_probabilities: PreemptionTables,
     solution: Option<Solution>,
     /// Each state's V at the start of the first interval whose preemptions are not yet announced.
-    near: Vec<f64>,
+    near_values: Vec<f64>,
 }
 
 /// A candidate layout and its expected reward.
@@ -97,7 +100,7 @@ impl<'a> Stochastic<'a> {
             aim: Aim::Samples,
             preemption_probabilities: PreemptionTables::default(),
             solution: None,
-            near: Vec::new(),
+            near_values: Vec::new(),
         }
     }
 
@@ -137,8 +140,8 @@ impl<'a> Stochastic<'a> {
         outlooks: &[Outlook],
     ) -> Vec<Candidate> {
         let known_machines = certain.last().map_or(machines, Interval::after);
-        let far = &outlooks[outlooks.len() - 1];
-        self.solve_far(known_machines, standing.layout, far);
+        let far_outlook = &outlooks[outlooks.len() - 1];
+        self.solve_far(known_machines, standing.layout, far_outlook);
         let mut ranked = match certain {
             [] => {
                 let highest = self.solution.as_ref().map_or(machines, |solution| solution.space.highest);
@@ -179,7 +182,7 @@ impl<'a> Stochastic<'a> {
         let known = space.and_then(|space| {
             let position = space.layouts.binary_search(&index).ok()?;
             let (adapted, first) = space.adapted(machines)?;
-            Some((space.layouts[adapted[position]], self.near[first + adapted[position]]))
+            Some((space.layouts[adapted[position]], self.near_values[first + adapted[position]]))
         });
         known.unwrap_or_else(|| {
             let to = adapt(self.prices.costs(), layout, machines);
@@ -270,7 +273,7 @@ impl<'a> Stochastic<'a> {
     fn value(&self, machines: u32, layout: Layout) -> f64 {
         let Some(solution) = &self.solution else { return 0.0 };
         let state = solution.space.state(machines, self.prices.index(layout));
-        state.map_or(0.0, |state| self.near[state])
+        state.map_or(0.0, |state| self.near_values[state])
     }
 
     /// Returns the future value on `machines` of a layout whose V is `value`.
@@ -316,7 +319,7 @@ impl<'a> Stochastic<'a> {
             self.pruning_threshold,
             &self.aim,
         );
-        let mut far = vec![vec![0.0; space.states()]];
+        let mut far_values = vec![vec![0.0; space.states()]];
         let transitions = space.transitions(
             &self.prices,
             &mut self.preemption_probabilities,
@@ -326,10 +329,10 @@ impl<'a> Stochastic<'a> {
             None,
         );
         for h in 0..self.horizon {
-            far.push(space.backup(self.timing, &transitions, &far[h]));
+            far_values.push(space.backup(self.timing, &transitions, &far_values[h]));
         }
         let layout_costs = self.aim.layout_costs().to_vec();
-        self.solution = Some(Solution { outlook: outlook.clone(), space, layout_costs, far });
+        self.solution = Some(Solution { outlook: outlook.clone(), space, layout_costs, far_values });
     }
 
     /// Computes V over `horizon` intervals for the machine counts `machine_counts`, using `outlook` for the
@@ -341,8 +344,8 @@ impl<'a> Stochastic<'a> {
         machine_counts: RangeInclusive<u32>,
         current_layout: Option<Layout>,
     ) {
-        let Some(Solution { space, far, .. }) = &self.solution else { return };
-        let values = &far[horizon - NEAR_INTERVALS];
+        let Some(Solution { space, far_values, .. }) = &self.solution else { return };
+        let values = &far_values[horizon - NEAR_INTERVALS];
         let transitions = space.transitions(
             &self.prices,
             &mut self.preemption_probabilities,
@@ -351,7 +354,7 @@ impl<'a> Stochastic<'a> {
             machine_counts,
             current_layout,
         );
-        self.near = space.backup(self.timing, &transitions, values);
+        self.near_values = space.backup(self.timing, &transitions, values);
     }
 }
 

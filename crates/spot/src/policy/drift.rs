@@ -1,4 +1,6 @@
-//! Online estimation of long-run availability, for deadlines that are hours away.
+//! Estimates how the number of available machines changes in the long run, for planning toward deadlines that
+//! are hours away. The estimate is a mean-reverting autoregression ([`Drift`]), fitted online by least
+//! squares with priors.
 
 use crate::plan::Drift;
 
@@ -6,8 +8,8 @@ use crate::plan::Drift;
 const REVERSION_MINUTES: f64 = 120.0;
 /// Weight of that prior, as a sum of squared deviations.
 const REVERSION_WEIGHT: f64 = 1000.0;
-/// Weight of the first count in the mean, in minutes.
-const FIRST_MINUTES: f64 = 60.0;
+/// The first observed count serves as the prior of the mean. This is its weight, in minutes of observations.
+const MEAN_PRIOR_MINUTES: f64 = 60.0;
 /// Prior variance of the change per minute, and its weight in observations.
 const VARIANCE_PRIOR: (f64, f64) = (1.0, 10.0);
 /// Number of machines by which the model's maximum exceeds the highest observed count.
@@ -56,15 +58,15 @@ impl Walk {
 
     /// Returns the least-squares estimate, combined with the priors, given the current count `machines`.
     pub fn drift(&self, machines: u32) -> Drift {
-        let [x, d, xx, xd, dd] = self.sums;
-        let weight = FIRST_MINUTES / self.minutes;
-        let mean = (weight * self.first.unwrap_or(f64::from(machines)) + x) / (weight + self.count);
-        let squares = xx - 2.0 * mean * x + mean * mean * self.count;
-        let products = xd - mean * d;
+        let [sum_x, sum_d, sum_xx, sum_xd, sum_dd] = self.sums;
+        let weight = MEAN_PRIOR_MINUTES / self.minutes;
+        let mean = (weight * self.first.unwrap_or(f64::from(machines)) + sum_x) / (weight + self.count);
+        let squares = sum_xx - 2.0 * mean * sum_x + mean * mean * self.count;
+        let products = sum_xd - mean * sum_d;
         let reversion = self.minutes / REVERSION_MINUTES;
         let slope =
             ((products - reversion * REVERSION_WEIGHT) / (squares + REVERSION_WEIGHT)).clamp(-1.0, -1e-4);
-        let noise = dd - 2.0 * slope * products + slope * slope * squares;
+        let noise = sum_dd - 2.0 * slope * products + slope * slope * squares;
         let variance = (noise.max(0.0) + VARIANCE_PRIOR.0 * self.minutes * VARIANCE_PRIOR.1)
             / (self.count + VARIANCE_PRIOR.1);
         let highest = self.highest.max(machines) + HEADROOM;

@@ -1,4 +1,5 @@
-//! The `dunlin` policy for cost and deadline objectives.
+//! The policy named `dunlin` when its objective is cost or a deadline. It derives the reward of the
+//! stochastic planner from the objective, the prices and the run's progress.
 
 use super::drift::Walk;
 use super::{Decision, Notice, Sight};
@@ -19,7 +20,7 @@ const COST_HORIZON: usize = 60;
 const EFFICIENCY_PRIOR: (f64, f64) = (0.95, 1800.0);
 /// Intervals after which the deadline table is recomputed.
 const REFRESH_INTERVALS: f64 = 30.0;
-/// Maximum number of options ([`Use`]) for how many machines to rent in the deadline table.
+/// Maximum number of cluster sizes ([`Use`]) among which the deadline table chooses.
 const MAX_USES: usize = 40;
 
 /// A run's totals so far and the current prices.
@@ -34,7 +35,7 @@ pub struct Books<'m> {
     pub seconds: f64,
     /// Seconds of training.
     pub useful_s: f64,
-    /// Seconds with a layout.
+    /// Seconds in which the run had a layout, whether it was training or migrating.
     pub working_s: f64,
     /// Prices of the machines known to the policy.
     pub bill: &'m Bill,
@@ -47,8 +48,8 @@ struct DeadlineTable {
     drift: Drift,
     /// Intervals that remained when the table was computed.
     intervals: f64,
-    /// The hourly cost of all machines, in units of probability.
-    money: f64,
+    /// The hourly cost of all machines, multiplied by `Aimed::cost_weight`.
+    full_cost: f64,
 }
 
 /// A stochastic policy for an [`Objective`]. It releases the machines that its layout does not use.
@@ -60,10 +61,12 @@ pub struct Aimed<'a> {
     objective: Objective,
     interval_s: f64,
     estimator: Walk,
-    /// Samples and dollars for one hour of the initially cheapest layout.
+    /// The samples and dollars of one hour of the layout that was cheapest at the start. They are added to
+    /// the totals so that the cost per sample is defined before any training.
     first_hour: Option<(f64, f64)>,
-    /// The factor that converts dollars to units of probability, in which a deadline's reward is measured.
-    money: Option<f64>,
+    /// The factor by which dollars are multiplied so that they can be subtracted from the probability of
+    /// meeting a deadline.
+    cost_weight: Option<f64>,
     table: Option<DeadlineTable>,
     chance: Option<f64>,
 }
@@ -89,7 +92,7 @@ impl<'a> Aimed<'a> {
             interval_s,
             estimator: Walk::new(on_demand, interval_s),
             first_hour: None,
-            money: None,
+            cost_weight: None,
             table: None,
             chance: None,
         }
@@ -107,7 +110,8 @@ impl<'a> Aimed<'a> {
         let status = match self.objective {
             Objective::Samples => String::new(),
             Objective::Dollars { per_million } => {
-                let Some(sample_value) = self.worth(per_million, observation.known_machines(), totals) else {
+                let Some(sample_value) = self.sample_value(per_million, observation.known_machines(), totals)
+                else {
                     return idle_decision(format!(
                         "no layout fits on {} machines; waiting",
                         observation.known_machines()
@@ -153,7 +157,7 @@ impl<'a> Aimed<'a> {
     }
 
     /// Returns the value of a sample in dollars (λ in [`crate::objective`]), or `None` until a layout fits.
-    fn worth(&mut self, per_million: Option<f64>, machines: u32, totals: &Books<'_>) -> Option<f64> {
+    fn sample_value(&mut self, per_million: Option<f64>, machines: u32, totals: &Books<'_>) -> Option<f64> {
         if let Some(worth) = per_million {
             return Some(worth / 1e6);
         }
@@ -188,26 +192,27 @@ impl<'a> Aimed<'a> {
     fn set_deadline(&mut self, due: Due, machines: u32, totals: &Books<'_>) -> f64 {
         let drift = self.estimator.drift(machines);
         let spot = self.costs.profile().dollars_per_hour.spot;
-        let money = *self.money.get_or_insert_with(|| {
+        let cost_weight = *self.cost_weight.get_or_insert_with(|| {
             let hourly = totals.bill.dollars_per_hour(drift.highest).max(spot * f64::from(drift.highest));
             let maximum = hourly * due.intervals * self.interval_s / 3600.0;
             if maximum > 0.0 { MONEY / maximum } else { 0.0 }
         });
-        let costs: Vec<f64> = self.dollars(totals.bill).into_iter().map(|dollars| money * dollars).collect();
-        let full_cost = money * totals.bill.dollars_per_hour(drift.highest);
+        let costs: Vec<f64> =
+            self.dollars(totals.bill).into_iter().map(|dollars| cost_weight * dollars).collect();
+        let full_cost = cost_weight * totals.bill.dollars_per_hour(drift.highest);
         let is_valid = |table: &DeadlineTable| {
             table.intervals - due.intervals < REFRESH_INTERVALS
                 && due.intervals > 0.5 * table.intervals
                 && (table.drift.mean - drift.mean).abs() < 1.0
                 && (table.drift.lowest, table.drift.highest) == (drift.lowest, drift.highest)
-                && (table.money - full_cost).abs() <= 0.1 * table.money
+                && (table.full_cost - full_cost).abs() <= 0.1 * table.full_cost
         };
         if !self.table.as_ref().is_some_and(is_valid) {
-            let uses = self.uses(&costs, drift.highest, totals);
+            let uses = self.cluster_sizes(&costs, drift.highest, totals);
             let horizon_samples =
                 uses.last().map_or(0.0, |largest| FORECAST_HORIZON as f64 * largest.samples);
             let odds = Arc::new(Odds::new(drift, &uses, due.samples + horizon_samples, due.intervals));
-            self.table = Some(DeadlineTable { odds, drift, intervals: due.intervals, money: full_cost });
+            self.table = Some(DeadlineTable { odds, drift, intervals: due.intervals, full_cost });
         }
         let Some(table) = &self.table else { return 0.0 };
         self.planner.aim(Aim::Finish { odds: table.odds.clone(), due, money: costs });
@@ -216,7 +221,7 @@ impl<'a> Aimed<'a> {
 
     /// Returns the layouts of up to `highest` machines that are faster than all smaller layouts, with their
     /// throughput discounted for migration time.
-    fn uses(&self, costs: &[f64], highest: u32, totals: &Books<'_>) -> Vec<Use> {
+    fn cluster_sizes(&self, costs: &[f64], highest: u32, totals: &Books<'_>) -> Vec<Use> {
         let efficiency = (totals.useful_s + EFFICIENCY_PRIOR.0 * EFFICIENCY_PRIOR.1)
             / (totals.working_s + EFFICIENCY_PRIOR.1);
         let prices = self.planner.prices();

@@ -1,4 +1,5 @@
-//! Policies that use a point forecast or no forecast.
+//! Policies that ignore uncertainty: Parcae's planner on a single predicted sequence of machine counts, and a
+//! greedy policy without a forecast.
 
 use super::{Decider, Decision, Sight};
 use crate::Interval;
@@ -7,10 +8,10 @@ use crate::cost::CostModel;
 use crate::forecast::Forecaster;
 use crate::plan::Planner;
 
-/// Planning horizon, in intervals. 12 best reproduces the published plans.
+/// Planning horizon, in intervals. This value reproduces Parcae's published plans best.
 const HORIZON: usize = 12;
 
-/// A policy that runs the published planner on a point forecast.
+/// A policy that runs Parcae's planner on a point forecast.
 #[doc(alias = "PointForecastPolicy")]
 pub struct Planned<'a> {
     forecaster: Box<dyn Forecaster>,

@@ -1,4 +1,5 @@
-//! The `dunlin` policy, which plans with a probabilistic forecast.
+//! The policy named `dunlin`, which maximizes the expected number of samples under a probabilistic forecast
+//! of preemptions and arrivals.
 
 use super::{Decider, Decision, Notice, Sight};
 use crate::account::{Standing, adapt};
@@ -21,7 +22,7 @@ pub struct Chances<'a> {
     costs: &'a CostModel,
     forecaster: Box<dyn Forecaster>,
     planner: Stochastic<'a>,
-    /// The constant-count planner used for comparison when the margin applies.
+    /// A planner that assumes a constant machine count. It is present only if [`MARGIN_S`] applies.
     baseline: Option<Planner<'a>>,
 }
 

@@ -61,7 +61,7 @@ impl Allowed {
     }
 }
 
-/// A run of equal layers.
+/// A sequence of equally sized layers.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Layers {
@@ -131,9 +131,9 @@ pub struct Costs {
     pub base_group_ms: f64,
     /// The layout-dependent part of creating groups.
     pub groups: Groups,
-    /// Building a stage of the model, by the number of stages.
+    /// The time to build one stage of the model, keyed by the number of stages.
     pub build_ms: std::collections::BTreeMap<u32, f64>,
-    /// Saving and loading of a checkpoint, for policies that restart.
+    /// The time to save and load a checkpoint, for policies that restart.
     pub save_and_load_ms: f64,
 }
 

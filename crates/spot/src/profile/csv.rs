@@ -55,7 +55,8 @@ pub(super) fn parse(text: &str, model: Option<&str>) -> Result<ProfileFile, Stri
     Ok(file)
 }
 
-/// Returns a profile without throughputs, based on the built-in profile of that name or on defaults.
+/// Returns a profile with an empty throughput table. Its other values come from the built-in profile called
+/// `name` or, if there is none, from the defaults.
 fn empty(name: &str, global_batch: u32, micro_batch: u32) -> ProfileFile {
     let built_in = BUILT_IN.iter().find(|(known, _)| *known == name);
     let built_in = built_in.and_then(|(_, text)| serde_json::from_str::<ProfileFile>(text).ok());

@@ -1,4 +1,4 @@
-//! Machines with several GPUs.
+//! Converts a profile that was measured on single-GPU machines to machines with N GPUs.
 //!
 //! A profile is measured per GPU, but a trace counts machines. All N GPUs of a machine are preempted
 //! together, so they hold N consecutive stages of *one* pipeline. A preemption then breaks at most one

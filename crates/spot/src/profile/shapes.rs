@@ -1,4 +1,6 @@
-//! Simulated layouts: other depths and mixed layouts. Only corrected rules use them.
+//! Loads and validates a profile's *shapes*: layouts whose throughput was simulated instead of measured. They
+//! have other pipeline depths than the measured layouts, or are *mixed* layouts of two depths. Only the
+//! corrected cost model ([`crate::cost::Rules::Corrected`]) uses them.
 
 use super::{MAX_THROUGHPUT, MIN_THROUGHPUT};
 use crate::Layout;
@@ -10,10 +12,11 @@ const BUILT_IN: [(&str, &str); 2] = [
     ("gpt-6.7b", include_str!("../../data/shapes/gpt-6.7b.csv")),
 ];
 
-/// Maximum size of a simulated layout. Stage assignment for mixed layouts works machine by machine.
+/// Maximum number of machines in a simulated layout. The limit is low because stages are assigned to the
+/// machines of a mixed layout one by one, which is slow.
 const MAX_SHAPE_MACHINES: u32 = 256;
-/// A mixed layout is selectable if it reaches this fraction of the best throughput available on no more
-/// machines.
+/// A mixed layout is selectable if it reaches this fraction of the throughput of the fastest layout that uses
+/// at most as many machines.
 const NEAR_BEST: f64 = 0.99;
 
 /// Returns the simulated layouts of a built-in profile.

@@ -1,4 +1,4 @@
-//! Synthetic profiles of any size.
+//! Generates a profile from a throughput formula, for testing the planner on clusters of any size.
 
 use super::{Profile, ProfileFile, default_redundancy_overhead};
 use crate::profile::{Allowed, Costs, Dollars, Layers, MAX_MACHINES, Network};

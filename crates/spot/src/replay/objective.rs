@@ -1,4 +1,5 @@
-//! Replays `dunlin` with a cost or deadline objective, charging only for the machines in its layout.
+//! Replays the policy named `dunlin` with a cost or deadline objective. Unlike other policies, it pays only
+//! for the machines in its layout.
 
 use super::{Finish, Replay, Terms, Turn, summary};
 use crate::account::{Account, Spent};
@@ -84,7 +85,8 @@ fn released_machines(turn: &Turn) -> f64 {
     f64::from(Interval::after(&turn.interval).saturating_sub(turn.spent.machines))
 }
 
-/// Truncates the interval at the last required sample and returns the remaining, uncharged seconds.
+/// If the run reaches the sample count of its deadline objective in this interval, cuts `spent` off at that
+/// point. Returns the seconds that were cut off, which are not charged.
 fn truncate_at_target(spent: &mut Spent, objective: Objective, trained: f64) -> f64 {
     let Objective::Deadline { samples, .. } = objective else { return 0.0 };
     let remaining = samples - trained;

@@ -1,4 +1,5 @@
-//! Perfect-foresight bounds against which policies are compared.
+//! Replays with perfect knowledge of the future, which give the upper bounds against which policies are
+//! compared.
 
 use super::{Turn, summary};
 use crate::account::Account;
@@ -7,10 +8,10 @@ use crate::plan::{Planner, Prices};
 use crate::trace::Availability;
 use crate::{Error, Interval, Result};
 
-/// Number of future intervals given to the published planner.
+/// Number of future intervals that Parcae's planner is given.
 const LOOKAHEAD: usize = 12;
 
-/// Replays the published planner with the next 12 intervals known.
+/// Replays Parcae's planner with the true availability of the next [`LOOKAHEAD`] intervals.
 pub(super) fn planned(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut planner = Planner::new(costs, interval_s);
     let mut account = Account::new(costs, interval_s);
@@ -47,7 +48,7 @@ pub fn told_the_future(trace: &Availability, costs: &CostModel) -> Result<f64> {
 /// ```
 ///
 /// The result is a bound because it ignores migration time beyond an interval and the restart that an
-/// interrupted migration adds. Costs are averaged over the sets of victims.
+/// interrupted migration adds. Costs are averaged over all possible sets of preempted machines.
 ///
 /// # Errors
 /// Returns [`Error::Data`] if the trace is empty.

@@ -115,8 +115,9 @@ impl Generator {
     }
 }
 
-/// Converts counts to a trace with the unique machine names `node1`, `node2`, and so on. Victims are drawn
-/// from the machines present. Events occur at the start of their interval, with preemptions before arrivals.
+/// Converts counts to a trace with the unique machine names `node1`, `node2`, and so on. The machines to
+/// preempt are drawn at random from those present. Events occur at the start of their interval, with
+/// preemptions before arrivals.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if there are more than [`MOST_INTERVALS`] events.

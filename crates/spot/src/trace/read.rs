@@ -11,8 +11,8 @@
 //! are skipped. A header with the names above determines the column order, and other columns are then
 //! ignored.
 //!
-//! Event rows and minutes must be in time order. Polls are sorted, the last poll for a timestamp wins, and
-//! [`Source::notes`] reports both corrections.
+//! Rows in the first two formats must be in time order. Polls are sorted by time, and of several polls with
+//! the same timestamp only the last is kept. [`Source::notes`] reports both corrections.
 
 mod events;
 mod minutes;

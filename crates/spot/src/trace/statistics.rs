@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 /// Maximum autocorrelation lag.
 const LAGS: usize = 12;
 
-/// Summary statistics of a trace. The first interval's machines count toward `additions` but not toward batch
-/// statistics.
+/// Summary statistics of a trace. The machines of the first interval count toward `additions`, but not toward
+/// the statistics of arrivals per interval.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Statistics {
     /// Length of an interval, milliseconds.

@@ -1,3 +1,5 @@
+//! Tests of reading, resampling and generating availability traces.
+
 use super::generate::{Batched, Bootstrap, Diurnal, GENERATORS, Generator, Poisson, named};
 use super::*;
 

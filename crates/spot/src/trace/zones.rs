@@ -1,4 +1,4 @@
-//! Machine counts by zone.
+//! Counts the machines of a trace by availability zone, so that each can be charged its zone's price.
 
 use super::{Change, MOST_INTERVALS, Trace};
 use crate::{Error, Result};

@@ -77,8 +77,8 @@ fn enumerate_scenarios(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, V
     patterns
 }
 
-/// Returns the most likely scenarios in which `run` loses `hit` machines, as (probability, survivors per
-/// stage), in descending order of probability.
+/// Returns the most likely scenarios in which `run`, a group of pipelines of one depth, loses `hit` machines,
+/// as (probability, survivors per stage), in descending order of probability.
 fn victim_patterns(chances: &Chances, run: Run, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let mut patterns = Vec::new();
     partitions(hit, run.pipelines.min(hit), run.stages, &mut Vec::new(), &mut |parts| {
@@ -118,11 +118,11 @@ fn order(stages: u32, draw: u64) -> Vec<usize> {
     order
 }
 
-/// Returns equally weighted samples of `hit` victims among the active machines.
+/// Returns equally likely scenarios, each from a random sample of `hit` of the active machines.
 fn sample_scenarios(from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let runs: Vec<Run> = from.runs().collect();
     let stages: Vec<u32> = runs.iter().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect();
-    // The stage of every machine.
+    // `stage_of` holds the stage of every machine.
     let (mut stage_of, mut first) = (Vec::new(), 0);
     for run in &runs {
         stage_of.extend((0..run.machines()).map(|machine| (first + machine % run.stages) as usize));

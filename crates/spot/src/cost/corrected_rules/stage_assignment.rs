@@ -20,7 +20,7 @@ pub(in crate::cost) struct TransferBytes {
     pub(in crate::cost) max_received: f64,
     /// The maximum that one machine sends.
     pub(in crate::cost) max_sent: f64,
-    /// State that has no surviving copy.
+    /// The state of which no machine has a surviving copy.
     pub(in crate::cost) orphaned: f64,
 }
 

@@ -1,8 +1,9 @@
-//! Migration to a different depth. The published model charges only for fetching the layers that the *last*
-//! new stage lacks.
+//! The cost of migrating to pipelines with a different number of stages. Parcae's published model charges
+//! only for fetching the layers that the machine of the *last* new stage lacks.
 //!
-//! Each new stage, in order, goes to the free survivor that already holds most of its layers. The fetch time
-//! depends only on the two depths and the survivors of the last old stages, so it is cached.
+//! The new stages are assigned in order, each to the unassigned surviving machine that already holds most of
+//! its layers. The fetch time depends only on the two depths and on how many machines survive in the last old
+//! stages, so it is cached.
 
 use super::SourceCosts;
 use crate::cost::{CostModel, Stages};
@@ -17,7 +18,8 @@ const TRACKED_STAGES: usize = 3;
 /// Maximum size of the dense cache for one pair of depths.
 const MAX_DENSE_CACHE: usize = 4096;
 
-/// The number of victims in each tracked stage (padded with zeros) and its probability.
+/// One possible outcome: the number of preempted machines in each tracked stage (padded with zeros), and its
+/// probability.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VictimPattern {
     lost: [u32; TRACKED_STAGES],
@@ -47,7 +49,7 @@ struct FetchTimes {
 /// A partial assignment of new stages to surviving machines.
 #[derive(Clone, Debug)]
 struct Assignment {
-    /// Free machines of each old stage.
+    /// The number of surviving machines in each old stage that have no new stage yet.
     free: Vec<u32>,
     /// Number of new stages assigned.
     count: usize,
@@ -112,7 +114,7 @@ impl SourceCosts {
         sums.into_iter().rev().fold(0.0, |inner, sum| sum + inner)
     }
 
-    /// Enumerates the victim patterns of the tracked stages.
+    /// Enumerates the ways in which the preemptions can fall on the tracked stages.
     fn patterns(&self, chances: &Chances) -> Vec<VictimPattern> {
         let mut patterns =
             vec![(VictimPattern { lost: [0; TRACKED_STAGES], probability: 1.0 }, self.machines, self.lost)];
@@ -139,36 +141,45 @@ impl SourceCosts {
 
 /// Returns the number of new stages that overlap `layers`.
 fn overlapping(layers: &Range<usize>, new: &Stages) -> u32 {
-    new.cut.iter().filter(|other| other.start < layers.end && layers.start < other.end).count() as u32
+    new.layer_ranges.iter().filter(|other| other.start < layers.end && layers.start < other.end).count()
+        as u32
 }
 
 impl FetchCache {
     fn get_or_insert(&mut self, old: &Stages, new: &Stages, replicas: u32) -> &mut FetchTimes {
-        // At most one machine is needed per new stage.
-        let replicas = replicas.min(new.cut.len() as u32);
-        let key = (old.cut.len() as u32, new.cut.len() as u32, replicas);
+        // Each new stage needs at most one machine, so further replicas do not change the result.
+        let replicas = replicas.min(new.layer_ranges.len() as u32);
+        let key = (old.layer_ranges.len() as u32, new.layer_ranges.len() as u32, replicas);
         self.0.entry(key).or_insert_with(|| FetchTimes::new(old, new, replicas))
     }
 }
 
 impl FetchTimes {
     fn new(old: &Stages, new: &Stages, replicas: u32) -> FetchTimes {
-        let first_tracked = old.cut.len().saturating_sub(TRACKED_STAGES);
-        let max_overlaps = old.cut.iter().map(|layers| overlapping(layers, new)).max().unwrap_or(0);
-        // If the untracked stages can supply their overlapping new stages, a tracked stage supplies only the
-        // new stages that overlap the tracked ones.
-        let end = old.cut.last().map_or(0, |last| last.end);
+        let first_tracked = old.layer_ranges.len().saturating_sub(TRACKED_STAGES);
+        let max_overlaps = old.layer_ranges.iter().map(|layers| overlapping(layers, new)).max().unwrap_or(0);
+        // The untracked stages are assumed to supply machines for the new stages that overlap them. A tracked
+        // stage therefore needs no more survivors than there are new stages that overlap the tracked stages.
+        let end = old.layer_ranges.last().map_or(0, |last| last.end);
         let max_useful =
-            replicas.min(max_overlaps.max(overlapping(&(old.cut[first_tracked].start..end), new)));
-        let mut assignment =
-            Assignment { free: vec![replicas; old.cut.len()], count: 0, first_overlapping: 0, first_free: 0 };
-        while new.cut.get(assignment.count).is_some_and(|layers| layers.end <= old.cut[first_tracked].start) {
+            replicas.min(max_overlaps.max(overlapping(&(old.layer_ranges[first_tracked].start..end), new)));
+        let mut assignment = Assignment {
+            free: vec![replicas; old.layer_ranges.len()],
+            count: 0,
+            first_overlapping: 0,
+            first_free: 0,
+        };
+        while new
+            .layer_ranges
+            .get(assignment.count)
+            .is_some_and(|layers| layers.end <= old.layer_ranges[first_tracked].start)
+        {
             match assignment.next(old, new) {
                 Some(stage) if stage < first_tracked => assignment.assign(Some(stage)),
                 _ => break,
             }
         }
-        let cases = (max_useful as usize + 1).pow(TRACKED_STAGES.min(old.cut.len()) as u32);
+        let cases = (max_useful as usize + 1).pow(TRACKED_STAGES.min(old.layer_ranges.len()) as u32);
         FetchTimes {
             first_tracked,
             max_overlaps,
@@ -188,7 +199,7 @@ impl FetchTimes {
         replicas: u32,
         lost: [u32; TRACKED_STAGES],
     ) -> f64 {
-        let tracked = old.cut.len() - self.first_tracked;
+        let tracked = old.layer_ranges.len() - self.first_tracked;
         let max_useful = self.max_useful;
         let survivors = |lost: u32| (replicas - lost).min(max_useful);
         let append_digit =
@@ -212,17 +223,18 @@ impl FetchTimes {
 impl Assignment {
     /// Returns the old stage that supplies a machine for the next new stage, if any machine is free.
     fn next(&mut self, old: &Stages, new: &Stages) -> Option<usize> {
-        let layers = &new.cut[self.count];
-        while self.first_overlapping < self.free.len() && old.cut[self.first_overlapping].end <= layers.start
+        let layers = &new.layer_ranges[self.count];
+        while self.first_overlapping < self.free.len()
+            && old.layer_ranges[self.first_overlapping].end <= layers.start
         {
             self.first_overlapping += 1;
         }
         let overlap = |stage: usize| {
-            let (a, b) = (&old.cut[stage], layers);
+            let (a, b) = (&old.layer_ranges[stage], layers);
             a.end.min(b.end).saturating_sub(a.start.max(b.start))
         };
-        let overlapping =
-            (self.first_overlapping..self.free.len()).take_while(|&stage| old.cut[stage].start < layers.end);
+        let overlapping = (self.first_overlapping..self.free.len())
+            .take_while(|&stage| old.layer_ranges[stage].start < layers.end);
         let overlapping = overlapping.filter(|&stage| self.free[stage] > 0 && overlap(stage) > 0);
         let best = overlapping.max_by_key(|&stage| (overlap(stage), std::cmp::Reverse(stage)));
         while self.first_free < self.free.len() && self.free[self.first_free] == 0 {
@@ -244,13 +256,14 @@ impl CostModel {
     /// Completes the assignment and returns the time to fetch the layers that the last stage's machine lacks.
     fn last_fetch_ms(&self, old: &Stages, new: &Stages, mut assignment: Assignment) -> f64 {
         let mut source_stage = None;
-        while assignment.count < new.cut.len() {
+        while assignment.count < new.layer_ranges.len() {
             source_stage = assignment.next(old, new);
             assignment.assign(source_stage);
         }
-        let Some(last) = new.cut.last() else { return 0.0 };
-        let missing =
-            last.clone().filter(|layer| !source_stage.is_some_and(|stage| old.cut[stage].contains(layer)));
+        let Some(last) = new.layer_ranges.last() else { return 0.0 };
+        let missing = last
+            .clone()
+            .filter(|layer| !source_stage.is_some_and(|stage| old.layer_ranges[stage].contains(layer)));
         let parameters: f64 = missing.map(|layer| self.profile().layers[layer]).sum();
         self.profile().network.transfer_ms(parameters * self.profile().bytes_per_parameter)
     }

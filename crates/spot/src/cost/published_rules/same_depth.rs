@@ -1,4 +1,6 @@
-//! Migration at the same depth: none, intra-stage or inter-stage.
+//! The cost, in Parcae's published model, of a change that keeps the number of stages per pipeline. Such a
+//! change is free, only regroups the surviving machines (*intra-stage*), or copies stages to other machines
+//! (*inter-stage*). A *victim* is a preempted machine.
 
 use super::{SourceCosts, TargetCosts};
 use crate::cost::{CostModel, Stages};
@@ -8,16 +10,16 @@ use std::collections::BTreeMap;
 /// Maximum number of victims for which per-stage probabilities are cached.
 const MAX_CACHED_VICTIMS: u32 = 16;
 
-/// The state after a prefix of the stages: the number of victims, the longest copy to a stage that is short
-/// of machines, and the total copy time of stages without survivors. Times are stored as bits so that they
-/// can be keys.
+/// The state of the dynamic program after the first few stages: the number of victims, the longest copy to a
+/// stage that is short of machines, and the total copy time of stages without survivors. The times are stored
+/// as the bits of an `f64` so that the state can be a map key.
 type PrefixState = (u32, u64, u64);
 
-/// Cached terms for changes at the same depth. All targets with more pipelines share one entry, as do all
-/// targets small enough to be unaffected by the preemptions.
+/// Cached terms for changes from one layout to target layouts of the same depth. All targets with more
+/// pipelines share one entry, as do all targets small enough to be unaffected by the preemptions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SameDepthCache {
-    /// The probability that only spare machines were preempted, if any.
+    /// The cached probability that all preempted machines were spares.
     layout_intact_probability: Option<f64>,
     /// Cached results of `SourceCosts::shortage`: the probability that no stage is short of machines, and the
     /// expected copy time. The index is 1 + the number of machines that a stage may lose. Index 0 is for
@@ -122,7 +124,7 @@ impl SourceCosts {
 
     /// Returns the probability that no stage loses more than `limit` machines, as in [`Chances::all_within`].
     fn all_within(&self, chances: &Chances, limit: u32) -> f64 {
-        // Distribution of the number of victims in the stages visited so far.
+        // The distribution of the number of victims in the stages visited so far.
         let mut by_victims = vec![0.0; self.lost as usize + 1];
         by_victims[0] = 1.0;
         let mut next = by_victims.clone();
@@ -169,7 +171,8 @@ impl SourceCosts {
     /// Returns the mean copy time when every stage has a surviving copy.
     fn copies_from_survivors_ms(&self, chances: &Chances, stages: &Stages, new_pipelines: u32) -> f64 {
         let times = &stages.copy_times;
-        // Indexed by victims so far, then by the longest copy.
+        // `states` holds the probability of each combination of the number of victims so far and the longest
+        // copy so far, indexed in that order.
         let mut states = vec![0.0; (self.lost as usize + 1) * times.len()];
         states[0] = 1.0;
         let mut next = states.clone();

@@ -58,8 +58,8 @@ impl EventProcess {
         self.changes
     }
 
-    /// Records an interval with an event of `size` machines (0 for none). `possible` is whether an event
-    /// could have occurred.
+    /// Records an interval with an event of `size` machines (0 for none). `possible` is false if no event
+    /// could have occurred, for example a preemption when there are no machines.
     pub(super) fn observe(&mut self, size: u32, possible: bool) {
         let happened = size > 0;
         if possible && self.change_detection.has_changed(happened, self.overall_rate()) {

@@ -1,19 +1,20 @@
-//! Pruning of candidate layouts.
+//! Limits the layouts that the stochastic planner considers, so that planning stays fast on large clusters.
 
 use crate::Layout;
 use crate::account::adapt;
 use crate::plan::Prices;
 use std::ops::RangeInclusive;
 
-/// A candidate must reach this fraction of the best throughput available on no more machines.
+/// A candidate must reach this fraction of the throughput of the fastest layout that uses at most as many
+/// machines.
 const NEAR_BEST: f64 = 0.9;
 
-/// Returns idle, `current_layout` and the candidate layouts. If at most `pruning_threshold` layouts fit, all
-/// are candidates.
+/// Returns the indices in `prices` of the idle layout, `current_layout` and the candidate layouts. If at most
+/// `pruning_threshold` layouts fit, all are candidates.
 ///
-/// Otherwise the candidates are the near-optimal layouts and those that they shrink to. Unless
-/// `include_small` is set, layouts that leave room for another pipeline at the lowest machine count are
-/// dropped.
+/// Otherwise the candidates are the near-optimal layouts and the layouts that these shrink to after
+/// preemptions. Unless `include_small` is set, layouts that leave room for another pipeline at the lowest
+/// machine count are dropped.
 pub(super) fn considered_layouts(
     prices: &Prices<'_>,
     machines: RangeInclusive<u32>,
@@ -48,7 +49,8 @@ pub(super) fn selectable_layouts(prices: &Prices<'_>, layouts: &[usize], include
     idle.into_iter().chain(positions).collect()
 }
 
-/// Filters layouts, sorted by machine count, to those near the best throughput available on no more machines.
+/// Keeps the layouts that reach [`NEAR_BEST`] of the throughput of every layout before them. `indices` must
+/// be sorted by machine count.
 fn near_best(prices: &Prices<'_>, indices: impl Iterator<Item = usize>) -> impl Iterator<Item = usize> {
     let mut best: f64 = 0.0;
     indices.filter(move |&index| {

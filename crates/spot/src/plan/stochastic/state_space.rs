@@ -13,7 +13,8 @@ use crate::plan::{Aim, Prices};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-/// If more active machines than this are preempted at once, the cost of this many is used.
+/// The largest number of simultaneously preempted active machines for which costs are computed. Larger
+/// numbers are charged the same cost.
 const MAX_VICTIMS: u32 = 8;
 /// How far the machine counts considered extend below and above the current count.
 const RANGE_BELOW: u32 = 16;
@@ -228,8 +229,9 @@ impl StateSpace {
         transitions
     }
 
-    /// Marks the needed states for the counts `counts`: all of them, or those to which the actions and
-    /// `current_layout` adapt.
+    /// Returns, for each state, whether its V is needed. Among the states with the machine counts `counts`,
+    /// that is all of them or, if `current_layout` is given, those that the actions and `current_layout`
+    /// shrink to.
     fn needed(&self, counts: RangeInclusive<u32>, current_layout: Option<usize>) -> Vec<bool> {
         let count = self.layouts.len();
         let mut needed = vec![false; self.states()];

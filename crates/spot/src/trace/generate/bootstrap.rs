@@ -1,11 +1,13 @@
-//! Block bootstrap of a trace.
+//! Generates synthetic availability traces by resampling blocks of consecutive intervals from a reference
+//! trace.
 
 use super::{Frame, after_first};
 use crate::Interval;
 use crate::trace::Availability;
 use dunlin_rng::stream;
 
-/// Default block length in intervals. Half an hour keeps bursts together.
+/// Default block length in intervals. Blocks of half an hour are long enough to preserve bursts of
+/// preemptions.
 const BLOCK: usize = 30;
 
 /// A moving-block bootstrap of the changes (Kuensch 1989). Blocks of `block` intervals are sampled with

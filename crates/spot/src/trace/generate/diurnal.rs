@@ -1,4 +1,4 @@
-//! Traces with a daily cycle.
+//! Generates synthetic availability traces that follow a daily cycle.
 
 use super::sampling::poisson;
 use super::{Frame, after_first, ratio};

@@ -1,4 +1,5 @@
-//! Generators with independent intervals.
+//! Generates synthetic availability traces in which the arrivals and preemptions of each interval are
+//! independent of earlier ones.
 
 use super::sampling::{binomial, poisson, sample_size};
 use super::{Frame, after_first, ratio};

@@ -1,4 +1,4 @@
-//! Draws from common distributions.
+//! Samples from the Poisson, binomial and empirical distributions, for the trace generators.
 
 use dunlin_rng::Stream;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Traces with preemptions correlated by zone.
+//! Generates synthetic availability traces in which machines of the same zone tend to be preempted together.
 
 use super::sampling::{binomial, sample_size};
 use super::{Batched, Frame, TraceBuilder, after_first, ratio};

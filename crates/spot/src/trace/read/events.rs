@@ -1,4 +1,4 @@
-//! Parser for `ms,add|remove,machine[,zone]` rows.
+//! Parses traces with one row per arrival or preemption: `ms,add|remove,machine[,zone]`.
 
 use super::{Content, ReadOptions, RowParser, Source, excerpt, integer};
 use crate::trace::{Change, Event, PresentMachines, Trace};

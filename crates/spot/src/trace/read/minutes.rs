@@ -1,4 +1,4 @@
-//! Parser for `minute,count[,added,removed]` rows.
+//! Parses traces with one row per minute: `minute,count[,added,removed]`.
 
 use super::{Content, MINUTE_MS, ReadOptions, RowParser, Source, integer};
 use crate::Interval;
@@ -61,7 +61,7 @@ impl RowParser for Minutes {
             self.options.check(integer(added, "added")?)?,
             self.options.check(integer(removed, "removed")?)?,
         );
-        // The first row implies the initial count.
+        // The first row has no previous row, so the count before it is derived from its own changes.
         let before = before.map_or(i64::from(count) + i64::from(removed) - i64::from(added), i64::from);
         let after = before + i64::from(added) - i64::from(removed);
         if before < 0 || after != i64::from(count) {

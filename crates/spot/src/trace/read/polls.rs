@@ -1,4 +1,5 @@
-//! Parser for polled counts: `date,time,count` or `date time,count`. A count applies until the next poll.
+//! Parses traces of *polls*, which are machine counts sampled at arbitrary times: `date,time,count` or
+//! `date time,count`. A count applies until the next poll.
 
 use super::{Content, MINUTE_MS, ReadOptions, RowParser, Source, excerpt, integer};
 use crate::trace::{MOST_INTERVALS, aggregate};

@@ -1,5 +1,5 @@
-//! Parser for `{"metadata": {"gap_seconds": 600}, "data": [4, 4, 3]}`, or a bare array with the spacing given
-//! separately.
+//! Parses traces given as a JSON series of machine counts: `{"metadata": {"gap_seconds": 600}, "data": [4, 4,
+//! 3]}`, or a bare array whose spacing is given separately.
 
 use super::{Content, MAX_INTERVAL_MS, ReadOptions, Source};
 use crate::trace::{Availability, MOST_INTERVALS};

@@ -47,7 +47,7 @@ pub(crate) fn read_text(reader: impl Read, name: &str) -> Result<(String, Vec<St
 pub(crate) struct Table<'a> {
     name: &'a str,
     text: &'a str,
-    form: Dialect,
+    dialect: Dialect,
 }
 
 impl<'a> Table<'a> {
@@ -59,14 +59,14 @@ impl<'a> Table<'a> {
         let hints = Hints { worded: true, ..Hints::default() };
         // Treat ambiguous commas as decimal separators, because counts and prices rarely reach the thousands.
         let with_commas = Hints { decimals: Some(Decimals::Comma), ..hints };
-        let form = sniff(text, &hints).or_else(|_| sniff(text, &with_commas));
-        let form = form.map_err(|ambiguity| Error::data(format!("{name}: {ambiguity}")))?;
-        Ok(Table { name, text, form })
+        let dialect = sniff(text, &hints).or_else(|_| sniff(text, &with_commas));
+        let dialect = dialect.map_err(|ambiguity| Error::data(format!("{name}: {ambiguity}")))?;
+        Ok(Table { name, text, dialect })
     }
 
     /// Returns the column names without trailing empty ones, or an empty slice if there is no header.
     pub(crate) fn names(&self) -> &[String] {
-        let names = &self.form.names;
+        let names = &self.dialect.names;
         &names[..names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1)]
     }
 
@@ -88,7 +88,7 @@ impl<'a> Table<'a> {
         let width = self.names().len();
         // A spreadsheet error such as #REF! is not a comment.
         let is_comment = |row: &Row| row.fields[0].starts_with('#') && !is_missing(&row.fields[0]);
-        let rows = rows(self.text, &self.form).filter(move |row| !row.as_ref().is_ok_and(is_comment));
+        let rows = rows(self.text, &self.dialect).filter(move |row| !row.as_ref().is_ok_and(is_comment));
         rows.map(move |row| {
             let mut row = row.map_err(|invalid| {
                 let location =
@@ -110,6 +110,6 @@ impl<'a> Table<'a> {
 
     /// Parses a field as a number.
     pub(crate) fn number(&self, field: &str) -> Option<f64> {
-        parse_number(field, self.form.decimals)
+        parse_number(field, self.dialect.decimals)
     }
 }

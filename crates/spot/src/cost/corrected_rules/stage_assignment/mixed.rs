@@ -1,4 +1,5 @@
-//! Stage assignment for mixed layouts, to which the dynamic program of the parent module does not apply.
+//! Assigns surviving machines to new stages when the old or new layout has pipelines of two depths. The
+//! dynamic program of the parent module handles only a single depth.
 //!
 //! A machine that already holds exactly a required stage keeps it. The Hungarian method assigns the remaining
 //! machines in O(slots^2 machines).
@@ -69,7 +70,7 @@ pub(in crate::cost) fn moved(old: &[Span], senders: &[u32], new: &[Span]) -> Tra
         let (first, end) = segments.range(holder);
         sender_count[first..end].iter_mut().for_each(|sender_count| *sender_count += senders);
     }
-    // Bytes per sender for each segment.
+    // For each segment, the bytes that each machine that holds it must send.
     let bytes_per_sender: Vec<f64> = (0..segments.ends.len())
         .map(|segment| match (needed[segment], sender_count[segment]) {
             (true, 1..) => segments.bytes(segment) / f64::from(sender_count[segment]),
