@@ -1,4 +1,4 @@
-//! Analysis of a run from its ledger alone, without any I/O.
+//! Analysis of a run from its ledger (event log) alone, without any I/O.
 //!
 //! [`Audit::of`] verifies that every sample was trained on once per epoch ([`Proof`]) and accounts for the
 //! time of every [`Machine`]. [`Audit::bill`] adds costs, and [`Audit::baselines`] estimates other policies

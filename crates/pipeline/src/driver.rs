@@ -1,4 +1,5 @@
-//! The drivers that connect the state machines [`LeaderNode`] and [`Worker`] to sockets, clocks and files.
+//! The event loops that connect the state machines [`LeaderNode`] and [`Worker`] to sockets, clocks and
+//! files.
 
 mod recorder;
 mod worker;
@@ -157,8 +158,8 @@ pub fn run_leader(
         }
         let event = match writer.take_result(true) {
             Ok(done) => done.map(|(step, seconds)| Event::Saved { step, seconds }),
-            // Not fatal: the caller still has the trained model.
-            // The Python package matches on the start of this text.
+            // This failure is not fatal, because the caller still has the trained model. The Python package
+            // matches on the start of this text.
             Err(error) => Some(Event::Remark { text: format!("failed to save a checkpoint: {error}") }),
         };
         event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;

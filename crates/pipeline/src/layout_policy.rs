@@ -1,4 +1,6 @@
-//! The interface through which the leader selects layouts and reports measurements.
+//! The interface through which the leader selects a layout (the numbers of pipelines and of stages per
+//! pipeline) and reports its measurements. A worker's *role* in a layout is the stage and pipeline that it
+//! runs.
 
 use crate::ledger::Event;
 use crate::profile::LinkProfile;

@@ -2,7 +2,7 @@
 //!
 //! Messages enter through [`Leader::handle`] and leave through [`Leader::outbox`], and ledger events collect
 //! in [`Leader::events`]. The leader uses no sockets or clocks. See [`crate::protocol`] for the terms *view*
-//! and *global values*.
+//! and *global values*, and the crate documentation for *layout*, *role* and *lane*.
 //!
 //! ```text
 //! gathering ─▶ migrating ─▶ training ─ all have the gradient: commit ─▶ training ─▶ ... ─▶ finished

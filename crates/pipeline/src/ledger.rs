@@ -95,7 +95,7 @@ pub enum Event {
     },
     /// A new layout takes effect. Any earlier lines that committed `step` or later steps no longer count.
     Layout {
-        /// The sequence number of the layout.
+        /// The sequence number of the layout, which increases with each layout change and each repeated step.
         view: u64,
         /// The first step computed in this layout.
         step: u64,

@@ -1,8 +1,9 @@
 //! Chooses layouts from a run's observations: throughput, machine availability and the duration of layout
 //! changes. Availability is observed, and decisions are made, once per *interval* of fixed length.
 //!
-//! The planner is deterministic and learns only from ledger events, so [`replay`] can reproduce its
-//! decisions. [`BackgroundPlanner`] runs it on a separate thread while training continues.
+//! The planner is deterministic and learns only from the events in the ledger (the run's event log), so
+//! [`replay`] can reproduce its decisions. [`BackgroundPlanner`] runs it on a separate thread while training
+//! continues.
 
 mod background;
 mod budget;

@@ -3,14 +3,14 @@
 use dunlin_spot::pipeline::{Layer, LayerTable, Network};
 use serde::{Deserialize, Serialize};
 
-/// The planner's initial knowledge of the model. It is recorded in the ledger.
+/// The measurements of the model from which the planner starts. They are recorded in the ledger.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ModelProfile {
     /// The name of the model.
     pub name: String,
     /// Number of samples per step.
     pub batch: u32,
-    /// Number of lanes per step.
+    /// Number of lanes (micro-batches) per step.
     pub lanes: u32,
     /// Maximum number of activation values per sample that pass between two layers.
     pub hidden: u32,

@@ -2,7 +2,7 @@
 //!
 //! The *global values* of a step are the result of [`crate::LayeredModel::settle`], such as the gradient
 //! norm. The *view* is a counter that the leader increments for each new layout and each repeated attempt at
-//! a step, so that stale messages can be dropped.
+//! a step, so that stale messages can be dropped. A *lane* is a micro-batch.
 
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Channel};

@@ -1,4 +1,5 @@
-//! Single-threaded simulations of entire runs, in which a seed orders messages, passes, failures and joins.
+//! Tests that simulate entire runs in one thread. A random seed determines the order of messages, forward and
+//! backward passes, failures and joins.
 
 mod toy;
 
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use toy::{LAYERS, Toy};
 
 const LEADER: &str = "home";
-/// The [`TrainingSpec::data`] of runs in which the model repeats every other step.
+/// The value of [`TrainingSpec::data`] that selects a model that repeats every other step.
 const REPEATING: u64 = 1;
 
 /// A policy that picks random layouts. The second field is the worker that it currently deprioritizes.

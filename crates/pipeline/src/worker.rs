@@ -1,4 +1,6 @@
-//! The worker state machine, which runs one stage or holds the full-model replica.
+//! The worker state machine. A worker either runs one pipeline stage or is the *full-model replica*, which
+//! holds all layers on the leader's machine. See [`crate::protocol`] for the terms *view* and *global
+//! values*.
 //!
 //! Messages enter through [`Worker::handle`] and leave through [`Worker::outbox`]. In between,
 //! [`Worker::work`] runs one pass at a time. The worker uses no sockets or clocks.

@@ -1,4 +1,5 @@
-//! Baselines: replays of other policies on the same availability trace, using the run's own profile.
+//! Estimates how other policies would have done on the same machines. Each policy is replayed on the run's
+//! availability trace, with the throughput and migration costs that the run measured.
 //!
 //! A run that was stopped and resumed is replayed separately for each period in which it was active (a
 //! [`Part`]), so that a stop does not count as a preemption.
@@ -13,7 +14,7 @@ use dunlin_spot::replay::replay;
 use dunlin_spot::trace::{self, Availability, Change, Trace};
 use serde::Serialize;
 
-/// The planning interval in seconds, if the ledger does not reveal it.
+/// The planning interval in seconds that is assumed if the ledger has too few lines to derive it.
 const DEFAULT_INTERVAL_SECONDS: f64 = 60.0;
 
 /// The name and description of each baseline policy.

@@ -1,4 +1,4 @@
-//! The cost of a run's machines.
+//! Computes the cost of a run's machines from their lifetimes and hourly prices.
 
 use super::{Audit, Machine};
 use dunlin_spot::market::PriceSeries;

@@ -1,4 +1,4 @@
-//! The lifetime of each machine and the periods in which the run was active.
+//! Reconstructs from the ledger when each machine joined and left, and in which periods the run was active.
 
 use super::{Span, TimedEvent};
 use crate::ledger::Event;

@@ -1,3 +1,5 @@
+//! Tests that an audit verifies a ledger's samples and accounts for all machine time.
+
 use super::*;
 use crate::sampler;
 use dunlin_rng::{Stream, stream};
@@ -109,8 +111,8 @@ fn with_a_failure() -> LedgerBuilder {
 fn all_machine_time_is_accounted_for_once() {
     let audit = with_a_failure().audit();
     assert_eq!(audit.proof, Proof::Holds { epochs: 1, samples_beyond: 4 });
-    // Useful: two steps on two machines and two 2 s steps on one. Machine 3 waits for 6.5 s, and machine 2
-    // fails after 0.5 s of repeated work.
+    // The useful time is two steps on two machines plus two 2 s steps on one. Machine 3 waits for 6.5 s, and
+    // machine 2 fails after 0.5 s of repeated work.
     assert_close(audit.seconds(), [8.0, 1.0, 8.0, 6.5]);
     assert_eq!(audit.machines[1].to, 5.5);
     assert!(matches!(&audit.machines[1].end, End::Gone { why, .. } if why == "preempted"));

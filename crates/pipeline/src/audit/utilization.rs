@@ -1,4 +1,4 @@
-//! The breakdown of each machine's time.
+//! Splits each machine's time into useful training, repeated training, migration and waiting.
 //!
 //! The run is first split into phases. In a phase, a fixed set of machines has a role (a stage of a
 //! pipeline), and all of them have the same activity. A machine's time is then the part of each phase that
@@ -115,7 +115,8 @@ impl PhaseBuilder {
 /// committed steps in ascending order.
 ///
 /// The time before a step's line is attributed to that step. The time before a layout's line is split into
-/// the durations that the line reports: salvaged work, repeated work, and then the pause.
+/// the three durations that the line reports, in this order: work on the aborted step that could be reused,
+/// work that had to be repeated, and the pause.
 pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Phase> {
     let mut builder = PhaseBuilder { phases: Vec::new(), since: 0.0, workers: Vec::new() };
     for (index, TimedEvent { at, event }) in entries.iter().enumerate() {

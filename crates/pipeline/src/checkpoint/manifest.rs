@@ -1,5 +1,5 @@
-//! A checkpoint's manifest: the run settings, format version and checksums. It is stored as `course.json` for
-//! compatibility.
+//! A checkpoint's manifest: the run settings, format version and checksums. Its file name, `course.json`, is
+//! kept for compatibility with earlier releases.
 //!
 //! Format 0 has only the settings. Format 1 adds `format` and `checksums`.
 

@@ -1,4 +1,5 @@
-//! Writes the ledger and the profile to the run directory, and restores what earlier leaders recorded there.
+//! Writes the ledger (the event log) and `profile.json` (the measured throughput and costs) to the run
+//! directory, and restores what earlier leaders recorded there.
 
 use super::{RunHooks, Setup};
 use crate::background::BackgroundTask;

@@ -1,4 +1,5 @@
-//! Admits joining workers and reconciles their state with the leader's.
+//! Admits joining workers. After a change of leader, also determines from the workers' state how many steps
+//! have been committed.
 
 use super::{FULL_REPLICA, Leader, Member, Phase};
 use crate::ledger::Event;

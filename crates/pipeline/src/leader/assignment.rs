@@ -1,4 +1,5 @@
-//! Assigns roles to workers and chooses the sources of their missing layers.
+//! Assigns each worker a *role* (one stage of one pipeline), and chooses the workers from which it fetches
+//! the layers that it lacks.
 
 use super::{FULL_REPLICA, Leader};
 use crate::layout_policy::Stage;
@@ -74,8 +75,8 @@ impl Leader {
     }
 
     /// Returns each worker's missing layers, each with the name of the worker to fetch it from. The source is
-    /// the holder that has been assigned the fewest bytes to send so far. Ties avoid the full-model replica,
-    /// which has more work.
+    /// the holder that has been assigned the fewest bytes to send so far. In a tie, other workers are
+    /// preferred to the full-model replica, which has more work.
     ///
     /// # Errors
     /// Returns an error if no worker holds a required layer.

@@ -1,4 +1,5 @@
-//! Reuses the lanes of a step that finished before a worker failed.
+//! Determines which lanes (micro-batches) of an aborted step can be *salvaged*. A lane need not be recomputed
+//! if, for every stage, a surviving worker still holds its gradient.
 
 use crate::protocol::SalvagedLanes;
 use std::collections::BTreeSet;

@@ -1,7 +1,8 @@
-//! Decides which machines are worth their price.
+//! Decides which machines a run with a deadline should pay for, given their prices and the number of machines
+//! that its plans need.
 //!
-//! A run does not rent machines itself, so cloud accounts, images and quotas are left to a command that the
-//! user provides. The run only reports which machines are [released](Event::Released) and
+//! A run does not rent machines itself. A command that the user provides does that, and deals with cloud
+//! accounts, images and quotas. The run only reports which machines are [released](Event::Released) and
 //! [requested](Event::Wanted). Like `dunlin spot replay`, it assumes that a released machine can be requested
 //! again, until a request goes unanswered.
 

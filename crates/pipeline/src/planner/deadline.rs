@@ -35,22 +35,22 @@ impl Planner {
             return (0.0, None);
         }
         let interval_s = self.model_profile.interval_s;
-        let mut walk = Walk::new(goal.stay, interval_s);
-        self.intervals.iter().for_each(|interval| walk.observe(interval.after()));
-        let (drift, intervals) = (walk.drift(machines), goal.seconds / interval_s);
-        let mut uses: Vec<Use> = Vec::new();
+        let mut drift_estimator = Walk::new(goal.stay, interval_s);
+        self.intervals.iter().for_each(|interval| drift_estimator.observe(interval.after()));
+        let (drift, intervals) = (drift_estimator.drift(machines), goal.seconds / interval_s);
+        let mut sizes: Vec<Use> = Vec::new();
         let rates = self.rates();
         for machines in 1..=self.max_machines {
             let fits = rates.iter().filter(|(layout, _)| layout.machines() == machines);
             let samples = fits.map(|(_, rate)| rate * interval_s).fold(0.0, f64::max);
-            if samples > uses.last().map_or(0.0, |smaller| smaller.samples) {
-                uses.push(Use { machines, samples, money: 0.0 });
+            if samples > sizes.last().map_or(0.0, |smaller| smaller.samples) {
+                sizes.push(Use { machines, samples, money: 0.0 });
             }
         }
         let probability_with = |extra: u32| {
             let mean = drift.mean + f64::from(extra);
             let drift = Drift { mean, lowest: drift.lowest + extra, highest: drift.highest + extra, ..drift };
-            Odds::new(drift, &uses, goal.samples, intervals)
+            Odds::new(drift, &sizes, goal.samples, intervals)
                 .at(intervals, machines + extra, goal.samples)
                 .chance
         };

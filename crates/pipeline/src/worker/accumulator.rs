@@ -1,5 +1,5 @@
-//! Gradient accumulation over the lanes that a stage has finished. The sums survive a layout change, because
-//! a lane's result does not depend on which worker computed it.
+//! Gradient accumulation over the lanes (micro-batches) that a stage has finished. The sums survive a layout
+//! change, because a lane's result does not depend on which worker computed it.
 
 use crate::model::{Gradient, Pass};
 use dunlin_comm::collective::{Node, TreeReducer};

@@ -1,7 +1,7 @@
 //! Validation of a step before it is committed.
 //!
-//! Each worker sends a checksum of its layers and its lane reports to the leader's full-model replica, which
-//! decides whether the step is valid.
+//! Each worker sends a checksum of its layers, and a report on each of its lanes (micro-batches), to the
+//! leader's full-model replica, which decides whether the step is valid.
 
 use super::{Worker, as_floats};
 use crate::model::{LayeredModel, Review};

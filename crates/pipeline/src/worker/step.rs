@@ -1,5 +1,5 @@
-//! A worker's part of a step: the forward and backward passes of its lanes, followed by an all-reduce across
-//! pipelines in which each replica sums one shard.
+//! A worker's part of a step: the forward and backward passes of its lanes (micro-batches), followed by an
+//! all-reduce across pipelines in which each replica sums one shard.
 
 use super::accumulator::{Sums, fold};
 use super::review::review;
