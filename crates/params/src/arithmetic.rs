@@ -1,4 +1,5 @@
-//! Loops over whole arrays for the engine's strategies. This module is not part of the public API.
+//! Elementwise operations and reductions over whole parameter arrays, used by the engine's synchronization
+//! strategies. This module is not part of the public API.
 //!
 //! No public function here is generic, because generic code is compiled with the optimization level of its
 //! caller.
@@ -68,8 +69,9 @@ pub fn all_reduce_f64(
     Ok(comm.all_reduce_tree::<f64>(parts, lanes, length, op)?)
 }
 
-/// Sums the updates of table `table_index` over all `lanes` as dense arrays, and adds the result to the table as
-/// of the start of the clock. `groups` holds this worker's updates, one list per shard.
+/// Sums the updates of table `table_index` over all `lanes` as dense arrays, and adds the result to the
+/// values that the table had at the start of the clock. `groups` holds this worker's updates, one list per
+/// shard.
 ///
 /// # Errors
 /// Returns the errors of [`Comm::all_reduce_tree`].

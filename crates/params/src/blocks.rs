@@ -1,6 +1,7 @@
 //! Serialization of data blocks. This module is not part of the public API.
 //!
-//! Serialization visits every element, so these functions instantiate it here, where it is optimized for speed.
+//! Serialization visits every element of a block. These wrappers make the generic serde code compile in this
+//! crate, which is optimized for speed, rather than in their callers.
 
 use dunlin_data::{Block, Contents};
 use std::hash::Hasher;
@@ -32,7 +33,7 @@ pub fn checksum(bytes: &[u8]) -> u64 {
 #[derive(Default)]
 pub struct BlockHasher {
     hasher: XxHash3_64,
-    /// The buffer is reused, because allocating it costs more than filling it.
+    /// Scratch space for a serialized block. It is reused, because allocating it costs more than filling it.
     bytes: Vec<u8>,
 }
 

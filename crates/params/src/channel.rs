@@ -1,4 +1,5 @@
-//! The message channels of a run, declared together so that they stay distinct.
+//! The channel numbers that separate the kinds of messages in a run. They are declared in one place so that
+//! no number is used twice.
 
 use dunlin_comm::Channel;
 
@@ -10,15 +11,15 @@ pub const CONTROL: Channel = Channel(Channel::USER.0 + 1);
 pub const SAVED: Channel = Channel(Channel::USER.0 + 2);
 /// A channel on which nothing is ever sent. A rank waits on it in order to keep serving requests while idle.
 pub const NEVER: Channel = Channel(Channel::USER.0 + 3);
-/// Wakes a rank that is waiting for the stop protocol to choose the common stop clock.
+/// Wakes a rank that is waiting for the stop protocol to choose the clock at which all ranks stop.
 pub const WAKE: Channel = Channel(Channel::USER.0 + 4);
-/// Rotating row blocks, whose ownership passes to the receiver.
+/// Row blocks that move between lanes under `rotation`. Their ownership passes to the receiver.
 pub const ROTATION: Channel = Channel(Channel::KEPT.0);
 /// Lane state that moves to another worker.
 pub const MIGRATION: Channel = Channel(Channel::USER.0 + 7);
-/// The features that a worker touches.
+/// The sets of features that occur in each worker's data.
 pub const FEATURE_USAGE: Channel = Channel(Channel::USER.0 + 8);
-/// Partial sums of scheduled variables.
+/// Partial sums of scheduled coordinate descent ([`crate::schedule`]).
 pub const SCHEDULE: Channel = Channel(Channel::USER.0 + 6);
 /// Checkpoint files, between ranks that do not share a disk.
 pub const FILES: Channel = Channel(Channel::USER.0 + 9);

@@ -1,8 +1,10 @@
-//! Assignment of blocks to lanes and of lanes to workers, including load balancing by measured speed.
+//! Assigns data blocks to lanes (logical workers) and lanes to workers, and balances the load by measured
+//! speed.
 //!
 //! The placement of a lane does not affect what is learned, so lanes can migrate at any synchronization
-//! point. Every worker hosts a nonempty range of consecutive lanes. Sums follow a tree over lane numbers, and
-//! consecutive lanes form few subtrees, which keeps messages few.
+//! point. Every worker hosts a nonempty range of consecutive lanes. Sums over lanes are computed along a
+//! fixed binary tree, and a range of consecutive lanes covers only a few of its subtrees, so a worker sends
+//! only a few partial sums.
 
 use std::ops::Range;
 
@@ -11,17 +13,19 @@ pub fn share(total: usize, parts: usize, index: usize) -> std::ops::Range<usize>
     total * index / parts..total * (index + 1) / parts
 }
 
-/// The work of a lane in one clock.
+/// The data that a lane must process in one clock (training step).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Due {
     /// The blocks, as positions in the epoch's block order.
     pub blocks: Range<usize>,
-    /// The index of this visit to the blocks, and the number of visits per epoch.
+    /// For a block that is split over several clocks, the index of this part and the number of parts.
+    /// Otherwise `[0, 1]`.
     pub visits: [usize; 2],
 }
 
 /// Returns the work in clock `part` of an epoch with `clocks` clocks and `blocks` blocks. With fewer blocks
-/// than clocks, blocks are visited in parts if `in_parts` is true; otherwise some clocks are empty.
+/// than clocks, each block is split over several clocks if `in_parts` is true; otherwise some clocks have no
+/// work.
 ///
 /// # Examples
 /// ```

@@ -1,4 +1,5 @@
-//! Replica synchronization: every lane has its own parameters, and an algorithm keeps them close.
+//! Algorithms that keep model replicas synchronized. Every lane (logical worker) trains its own copy of the
+//! parameters, and the algorithm keeps the copies close to each other.
 //!
 //! These algorithms serve gradient-based models, mainly neural networks. They hook into three points of a
 //! step:

@@ -1,9 +1,10 @@
-//! Scheduled coordinate descent: `schedule`, `push`, `pull` (STRADS: Lee et al. 2014, Kim et al. 2016).
+//! Parallel coordinate descent in which a scheduler chooses the variables to update together. It follows the
+//! `schedule`, `push` and `pull` steps of STRADS (Lee et al. 2014, Kim et al. 2016).
 //!
-//! A *round* selects some variables, its *picks* ([`Scheduler`]). Every block contributes to their partial
-//! sums (`push`), the contributions of all lanes are added up, the update rule is applied to the totals
-//! (`pull`), and every block updates its dependent state (`apply`). All workers have the same sums and random
-//! streams, so each runs the scheduler itself and picks are never sent.
+//! A *round* selects some variables, its *picks* ([`Scheduler`]). Every data block contributes to their
+//! partial sums (`push`), the contributions of all lanes (logical workers) are added up, the update rule is
+//! applied to the totals (`pull`), and every block updates its dependent state (`apply`). All workers have
+//! the same sums and random streams, so each runs the scheduler itself and picks are never sent.
 //!
 //! ```text
 //! candidates ──drawn by priority──▶ Independence ──▶ picks ──push, summed over lanes──▶ pull ──▶ changes ──▶ priorities
@@ -12,10 +13,10 @@
 //! Throughout this module, x_j is the data column of variable j, and x_j'x_k is the dot product of two
 //! columns. A *stretch* is the sequence of rounds between two points at which the run can stop.
 //!
-//! Correlated variables overshoot when updated together. The picks of `dependency` and `workingset` therefore
-//! have pairwise correlations below a threshold θ, and each pick's correlations with all others sum to less
-//! than 1. The Gram matrix of a round is then diagonally dominant, and a parallel update has the same descent
-//! guarantee as sequential ones.
+//! Correlated variables overshoot when updated together. Under the policies `dependency` and `workingset`,
+//! the picks therefore have pairwise correlations below a threshold θ, and each pick's correlations with all
+//! others sum to less than 1. The Gram matrix of a round is then diagonally dominant, and a parallel update
+//! has the same descent guarantee as sequential ones.
 //!
 //! This module contains only I/O-free state machines. Read [`Scheduled`] first, then `spec`, `tree`, `shard`,
 //! `scheduler`, `independence` and `pipeline`.
@@ -114,16 +115,17 @@ pub trait Scheduled<Local> {
     /// with the residual for the duality gap of the lasso.
     fn survey(&self, _block: &Block, _params: &Params, _local: &Local, _out: &mut [f64]) {}
 
-    /// Derives training measures from the statistics, summed along the lane tree, and adds them to `train`.
-    /// Called on every rank with bitwise identical input, before the model's metrics.
+    /// Derives training metrics from `sums`, the statistics of [`Scheduled::survey`] summed over all lanes,
+    /// and adds them to `train`. Called on every rank with bitwise identical input, before the model's
+    /// metrics.
     fn judge(&self, _sums: &[f64], _params: &Params, _train: &mut Sums) {}
 }
 
 /// A custom encoding of a round's sums for data partitioned by columns.
 ///
-/// Only one lane then has a variable's column, although its change affects all lanes, and no lane has both
-/// columns of every pair. Changes and columns are therefore included in the summed values. A value to which
-/// only one lane contributes arrives exactly.
+/// With this partitioning, only one lane has a variable's column, although its change affects all lanes, and
+/// no lane has both columns of every pair. Changes and columns are therefore included in the summed values. A
+/// value to which only one lane contributes arrives exactly.
 ///
 /// Each worker has one instance and passes it the totals of all lanes, so the tables that it writes are
 /// identical everywhere.

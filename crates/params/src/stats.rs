@@ -1,4 +1,5 @@
-//! Statistics that strategies collect on a worker.
+//! Statistics that the synchronization strategies collect on each worker for the run report, such as waiting
+//! time, staleness and bytes sent.
 
 use dunlin_text::humanize::format_bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
@@ -35,7 +36,7 @@ pub struct Report {
     /// Descriptions of the strategy's automatic decisions.
     #[serde(default)]
     pub remarks: Vec<String>,
-    /// Number of lane clocks that stragglers skipped.
+    /// Number of clocks that straggling lanes skipped, summed over the lanes.
     #[serde(default)]
     pub left_out: u64,
     /// Bytes of rows held outside the tables at the last synchronization point.

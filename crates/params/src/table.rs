@@ -2,9 +2,9 @@
 //!
 //! A model declares its tables ([`TableSpec`]) and gets typed handles ([`Table`], [`TableMut`]) from
 //! [`Params`]. Each table is one flat array whose rows are aligned to whole or half cache lines. With more
-//! than one lane, updates must be tracked: a second array, the *base*, holds the table as of the start of the
-//! clock, and one flag per row records writes. A row's update is row − base. Outside a lane's clock, both
-//! arrays are equal.
+//! than one lane (logical worker), updates must be tracked: a second array, the *base*, holds the table as of
+//! the start of the current clock (training step), and one flag per row records writes. A row's update is row
+//! − base. Outside a lane's clock, both arrays are equal.
 
 mod geometry;
 mod handle;
@@ -193,17 +193,17 @@ impl TableSpec {
 pub struct Replica {
     /// The table's declaration.
     pub spec: TableSpec,
-    /// The elements of all rows, including padding, or only those of a visiting row block
-    /// ([`Replica::first`]).
+    /// The elements of all rows, including padding. Under `rotation`, it holds only the row block (range of
+    /// rows) that the lane currently owns, which starts at row [`Replica::first`].
     pub values: Storage,
-    /// The first row in `values`; 0 unless a row block is visiting.
+    /// The first row in `values`, which is 0 unless `values` holds only one row block.
     pub first: usize,
     /// The rows as of the start of this clock; empty if the table is not tracked.
     pub base: Storage,
     /// Per row: 1 if it was written in this clock.
     pub touched: Vec<u8>,
-    /// Per chunk: whether it still holds an extracted update that the sum of all lanes will overwrite. Empty
-    /// if none does.
+    /// For each chunk of the table, whether `values` still holds an update that was extracted for sending and
+    /// that the sum over all lanes will overwrite. Empty if no chunk does.
     pub left: Vec<bool>,
     /// Whether updates are tracked.
     pub tracked: bool,

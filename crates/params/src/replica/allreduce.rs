@@ -1,4 +1,5 @@
-//! `allreduce`: every lane takes the step that one lane would take on all of their batches combined.
+//! `allreduce`: the lanes (logical workers) sum their gradients, so each takes the step that a single lane
+//! would take on all of their batches combined.
 //!
 //! With g_i the gradient and θ_i the parameters of lane i:
 //!
@@ -10,7 +11,8 @@ use super::{LaneGroup, Replica, ReplicaSync};
 use crate::Result;
 use crate::codec::quantization::Format;
 
-/// Gradient all-reduce. It has no state except each lane's residuals under quantization.
+/// Gradient all-reduce. Its only state is each lane's quantization error (its *residuals*), which is added to
+/// the lane's next gradient.
 #[derive(Debug)]
 pub struct AllReduce;
 

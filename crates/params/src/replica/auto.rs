@@ -1,10 +1,11 @@
-//! `auto`: starts in lockstep, then relaxes synchronization as far as the network and stragglers require.
+//! The `auto` strategy, which starts with a gradient all-reduce in every step and then synchronizes less
+//! often if the network or stragglers make that too slow.
 //!
-//! 1. All lanes start in lockstep, as under `allreduce`, and measure their timings.
+//! 1. All lanes (logical workers) start in lockstep, as under `allreduce`, and measure their timings.
 //! 2. If synchronization takes more than 5% of the time, they switch to `allreduce:every=T`, with T chosen to
-//!    bring it back to 5%. Every review measures again.
-//! 3. If most lanes wait for one, or synchronization stays slow however rare it is, there are stragglers. All
-//!    lanes then switch to gossip, where none waits.
+//!    bring it back to 5%. T is adjusted at every *review*, a periodic check of the timings and the loss.
+//! 3. If most lanes wait for a single one, or synchronization stays slow even when it is rare, there are
+//!    stragglers. All lanes then switch to gossip, in which no lane waits.
 //!
 //! Until that switch the training loss is monitored. If it stays well above its minimum, all lanes roll back
 //! to the parameters of that minimum and synchronize four times as often. Unlike `--keep best`, this rollback
@@ -46,14 +47,17 @@ enum Slot {
     /// The number of steps between synchronizations (T). It is 0 in the initial lockstep phase and infinite
     /// for gossip.
     Interval,
-    /// The step of the last synchronization; `LastReview` is that of the last review.
+    /// The step of the last synchronization.
     LastSync,
+    /// The step of the last review.
     LastReview,
-    /// The total loss and the sample count since the last review.
+    /// The total loss since the last review.
     Loss,
+    /// The number of samples since the last review.
     Samples,
-    /// The minimum mean loss; `BadReviews` counts the consecutive reviews well above it.
+    /// The minimum mean loss of all reviews.
     MinLoss,
+    /// The number of consecutive reviews whose loss was well above the minimum.
     BadReviews,
     /// The number of scalars.
     Count,
@@ -102,7 +106,7 @@ impl Auto {
     fn reduce_measurements(&mut self, group: &mut LaneGroup, replicas: &[Replica]) -> Result<Measurements> {
         let local_total = |slot: Slot| replicas.iter().map(|replica| replica.kept[slot as usize]).sum();
         let [computing, syncing] = std::mem::take(&mut self.seconds).map(|seconds| seconds as f32);
-        // The first lane reports for the whole worker.
+        // The worker's first lane contributes the measurements of the whole worker.
         let mut all = vec![vec![0.0; 3 + group.lanes()]; replicas.len()];
         all[0][..3].copy_from_slice(&[computing, local_total(Slot::Loss), local_total(Slot::Samples)]);
         all[0][3 + replicas[0].lane] = syncing;
@@ -194,7 +198,7 @@ fn next_interval(previous: f32, measured: &Measurements) -> f32 {
         // Local steps would gain nothing, so stay in lockstep.
         0.0 if needed <= 1.0 => 0.0,
         0.0 => needed,
-        // Move halfway, so that one slow measurement has little effect.
+        // Move only halfway to the needed interval, so that one slow measurement has little effect.
         previous => (0.5 * (previous + needed)).round(),
     }
 }

@@ -6,7 +6,8 @@
 //! int8  1, plus 4 per 256 values  steps of 1/127 of the largest of 256 consecutive values
 //! top   6 per 100 values          the largest 1% of the values; the others are 0
 //! ```
-//! The sender gets back the decoded values, so that algorithms can keep the error as a residual.
+//! The sender also gets the values that the receiver will decode, so that it can add the quantization error
+//! to its next message.
 
 use crate::codec::quantization::{Bf16, F16};
 use crate::codec::quantization::{Format, HalfFloat};

@@ -1,5 +1,5 @@
-//! `downpour`, an asynchronous parameter server (Dean et al. 2012): lanes push their progress to the shared
-//! parameters c, called the *center*, and pull their current value.
+//! `downpour`, an asynchronous parameter server (Dean et al. 2012): lanes (logical workers) push their
+//! updates to the shared parameters c, called the *center*, and pull their current value.
 //!
 //! Let θ_i be the parameters of lane i, and b_i the value of c that the lane last read:
 //!
@@ -8,12 +8,12 @@
 //! the shard computes      c ← c + u / lanes, and replies with c
 //! the lane then computes  θ_i ← c + (θ_i − θ_i when u was sent),  b_i ← c
 //! ```
-//! Subtracting b_i makes every step count exactly once. Without the division, many lanes overshoot: 32 lanes
-//! learned nothing. The invariant is that c − Σ u / lanes stays constant, where the sum is over all applied
-//! updates.
+//! Subtracting b_i makes every step count exactly once. Without the division by the number of lanes, their
+//! combined updates overshoot; in a test with 32 lanes, the model did not learn at all. The invariant is that
+//! c − Σ u / lanes stays constant, where the sum is over all applied updates.
 //!
-//! Each lane owns a shard of c. No lane waits: a shard with an outstanding reply is skipped, and later
-//! receives everything learned in the meantime.
+//! Each lane owns a shard of c. No lane waits. A lane skips any shard that has not yet replied, and its next
+//! update to that shard includes the skipped steps.
 //!
 //! A lane sends its optimizer's step rather than its gradient. That is equivalent for plain SGD, and works
 //! with any optimizer.
@@ -22,8 +22,8 @@ use super::{LaneGroup, LaneMessage, Replica, ReplicaSync, handle_pending, recipi
 use crate::Result;
 use std::collections::BTreeMap;
 
-/// A reply's tag is this value minus the shard's version. An update's tag is the version that the lane last
-/// read.
+/// The base of reply tags. A reply is tagged with this value minus the shard's version, which makes it
+/// negative. An update is tagged with the version that the lane last read.
 const REPLY_TAG: f64 = -1.0;
 
 /// The per-worker state of Downpour. Each lane's own state holds its shard of the center, followed by the
@@ -41,8 +41,9 @@ struct ExchangeState {
     sent: Vec<f32>,
     /// Whether each shard has an outstanding reply.
     is_pending: Vec<bool>,
-    /// The version of each shard when it was last read; `version` is the version of this lane's shard.
+    /// The version of each shard when this lane last read it.
     read_versions: Vec<u64>,
+    /// The version of this lane's shard, which counts the updates applied to it.
     version: u64,
 }
 

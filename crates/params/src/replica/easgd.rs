@@ -1,10 +1,10 @@
-//! `easgd`, elastic averaging SGD (Zhang et al. 2015): the parameters θ_i of each lane i are pulled toward a
-//! center variable c.
+//! `easgd`, elastic averaging SGD (Zhang et al. 2015): the parameters θ_i of each lane (logical worker) i are
+//! pulled toward a center variable c.
 //!
 //! ```text
 //! every T steps    u ← β (θ_i − c)        c ← c + u        θ_i ← θ_i − u        invariant: c + Σ θ_i
 //! ```
-//! with β = 0.8 / lanes (Jin et al. 2016). The center is sharded, with one part per lane. No lane waits: u
+//! Here β = 0.8 / lanes (Jin et al. 2016). The center is sharded, with one part per lane. No lane waits: u
 //! arrives while training continues, and a shard with an outstanding reply is skipped until the next
 //! exchange.
 

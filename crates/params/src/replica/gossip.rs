@@ -1,4 +1,4 @@
-//! `gossip`: after a step, a lane sends its parameters to one peer without waiting.
+//! `gossip`: after a step, a lane (logical worker) sends its parameters to one peer without waiting.
 //!
 //! This is push-sum (Kempe et al. 2003; Assran et al. 2019). Each lane has θ and a weight w, initially 1. It
 //! keeps half of its weight and sends the other half with θ, and the receiver mixes both in:
@@ -6,9 +6,9 @@
 //! ```text
 //! send (w/2, θ), w ← w/2        on receiving (v, ϑ):  θ ← θ + v/(w+v) (ϑ − θ),  w ← w + v        invariants: Σ w and Σ w θ
 //! ```
-//! If steps are faster than the network, most of the weight would be in flight with stale parameters and hold
-//! all lanes back; an `mlp` on 32 lanes then learned a third less. A lane therefore does not send while its
-//! weight is below 0.7.
+//! If steps are faster than the network, most of the weight would be in flight, attached to stale parameters
+//! that slow down every receiver. In a test of an `mlp` on 32 lanes, this cost a third of the training
+//! progress. A lane therefore does not send while its weight is below 0.7.
 //!
 //! `gossip:pairs` (symmetric gossip) pairs the lanes at random each time, and each pair averages its
 //! parameters. A lane waits only for its partner. Invariant: Σ θ.
@@ -73,7 +73,7 @@ impl ReplicaSync for Gossip {
             replica.kept[0] /= 2.0;
             let peer = self.peer(group, replica.lane, step);
             let decoded = group.send(replica.lane, peer, f64::from(replica.kept[0]), replica.parameters)?;
-            // The quantization error of the sent half is added to the retained half.
+            // Add the quantization error of the sent half to the retained half, which preserves Σ w θ.
             if let Cow::Owned(decoded) = decoded {
                 replica
                     .parameters

@@ -1,4 +1,5 @@
-//! Messaging and reductions between lanes, independent of their placement.
+//! Messages and reductions between lanes (logical workers). Algorithms address lanes by number and need not
+//! know which worker hosts them.
 
 use super::compression;
 use crate::channel::LANE_MESSAGES;
@@ -187,8 +188,9 @@ impl LaneGroup<'_> {
         }
     }
 
-    /// Replaces each of `arrays`, one per local lane in order, with the sum over all lanes. The sum follows
-    /// the lane tree and is bitwise identical for any number of workers.
+    /// Replaces each of `arrays`, one per local lane in order, with the sum over all lanes. The terms are
+    /// added along a fixed binary tree over the lane numbers, so the sum is bitwise identical for any number
+    /// of workers.
     ///
     /// # Blocking
     /// Waits for all lanes.
@@ -281,8 +283,8 @@ impl LaneGroup<'_> {
         Ok(())
     }
 
-    /// Returns whether all sent messages have been handled. Every lane must have stopped and send only
-    /// replies.
+    /// Returns whether all sent messages have been handled. Every lane must have stopped training, and may
+    /// send nothing but replies.
     ///
     /// # Blocking
     /// Waits for all workers.

@@ -1,4 +1,5 @@
-//! `allreduce:every=T`, local SGD: lanes train independently for T steps and then average their parameters.
+//! `allreduce:every=T`, local SGD: lanes (logical workers) train independently for T steps and then average
+//! their parameters.
 //!
 //! With an outer optimizer (DiLoCo, Douillard et al. 2023), the mean displacement of the lanes is treated as
 //! a gradient with momentum. Let θ_i be the parameters of lane i, ϑ the parameters after the last averaging

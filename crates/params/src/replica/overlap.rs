@@ -48,7 +48,8 @@ impl BucketSender {
     pub fn release_from(&self, array: &[f32], start: usize) {
         let is_ready = |bucket: &Range<usize>| bucket.start >= start.max(1);
         for bucket in buckets(array.len()).skip(self.released.get()).take_while(is_ready) {
-            // The reducer exits early only on a worker failure, which is reported when it is joined.
+            // Ignore a send error. The reducing thread exits early only on a worker failure, which is
+            // reported when the thread is joined.
             let _ = self.buckets.send(array[bucket].to_vec());
             self.released.set(self.released.get() + 1);
         }
@@ -71,7 +72,8 @@ pub fn sum(comm: &mut Comm, buckets: Receiver<Vec<f32>>) -> Result<ReducedBucket
     Ok(sums)
 }
 
-/// The resources that a strategy lends to reduce buckets while a lane computes.
+/// The communicator and the output queue that a background thread borrows to reduce buckets during the
+/// backward pass.
 pub struct OverlappedReduce<'a> {
     /// The worker's communicator.
     pub comm: &'a mut Comm,

@@ -1,4 +1,4 @@
-//! Names and parsing of replica strategies.
+//! Parses and prints the `--strategy` values that select a replica algorithm, such as `gossip` or `easgd:4`.
 
 use super::gossip::{Gossip, Graph, Pairs};
 use super::{AllReduce, ReplicaSync, auto::Auto, downpour::Downpour, easgd::Easgd, local_sgd::LocalSgd};
@@ -59,8 +59,8 @@ pub const WORDS: &[&str] =
 /// Default steps between exchanges. More frequent exchanges cost more than they gain, and on slow networks
 /// they also reduce accuracy.
 const DEFAULT_INTERVAL: u64 = 4;
-/// Default momentum and rate of the outer step. With these, `adamw` lanes learn as well as in lockstep;
-/// without an outer step they learn less.
+/// Default momentum and rate of the outer step. With these values, local SGD with `adamw` reaches the same
+/// quality as an all-reduce in every step. Plain averaging does worse.
 pub(super) const DEFAULT_OUTER_STEP: [f32; 2] = [0.9, 0.7];
 /// Maximum number of steps between exchanges.
 const MAX_INTERVAL: u64 = 1_000_000;

@@ -1,4 +1,4 @@
-//! Selection of nearly uncorrelated candidates.
+//! Selects nearly uncorrelated variables from a round's candidates, so that they can be updated in parallel.
 
 use super::Pair;
 
@@ -15,8 +15,8 @@ pub(super) struct Independence {
     cosines: Vec<f32>,
 }
 
-/// The candidates of a round, with their correlations to each other and to those of rounds that will be in
-/// flight.
+/// The candidate variables of a round, with their correlations to each other and to `others`, the candidates
+/// of earlier rounds that may still be in flight when this one starts.
 #[derive(Clone, Debug)]
 pub(super) struct Candidates {
     pub(super) round: u64,

@@ -1,4 +1,5 @@
-//! The pipeline of rounds, several of which may be in flight.
+//! Sequences the rounds of scheduled coordinate descent. Several rounds may be in flight at once, which hides
+//! the latency of their reductions.
 
 use super::independence::{Candidates, Independence};
 use super::{Change, Pair, Plan, Scheduler};
@@ -15,7 +16,8 @@ pub struct Round {
     pub pairs: Vec<Pair>,
 }
 
-/// The sequencing of rounds: their variables, their requested products and when the next may start.
+/// The state machine that decides which variables each round updates, which column products it requests, and
+/// when the next round may start.
 ///
 /// At depth d, d rounds are in flight, so the partial sums of a round lack the changes of the d − 1 rounds
 /// before it. A round's candidates are drawn d rounds earlier, so that their products are reduced with the

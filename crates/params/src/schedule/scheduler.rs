@@ -1,4 +1,5 @@
-//! The scheduler. Each of its shards owns a slice of the variables, and the shards supply the rounds in turn.
+//! Draws the variables that each round of coordinate descent may update. The scheduler consists of shards,
+//! each of which owns a slice of the variables, and the shards supply the rounds in turn.
 
 use super::shard::{HEADER_LEN, Shard};
 use super::{Change, Plan};
@@ -8,8 +9,8 @@ use crate::rng::stream;
 const HEADER_ROWS: usize = HEADER_LEN / 2;
 
 /// Once in this many rounds of a shard, its next variable in cyclic order (the *due* variable) is drawn
-/// regardless of priority. This happens in the second round of each period, because the first round of a
-/// stretch updates nothing.
+/// regardless of priority. This happens in the second round of each period, because the first round after the
+/// pipeline has drained updates nothing.
 const FORCED_UPDATE_PERIOD: u64 = 4;
 
 /// A deterministic variable scheduler: ranks that record the same changes draw the same variables. Each round

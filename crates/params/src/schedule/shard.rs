@@ -1,4 +1,4 @@
-//! The scheduler of one slice of the variables.
+//! One shard of the scheduler, which applies the selection policy to its slice of the variables.
 //!
 //! A *sweep* is one pass over the slice or over its working set. A variable is *due* when it is next in
 //! cyclic order. If correlations are checked, the priority policies draw the due variable from time to time,
@@ -179,8 +179,8 @@ impl Shard {
             let index = self.weights.find(point).filter(|_| point < total);
             let index = index.unwrap_or_else(|| rng.below(length));
             let weight = self.weights.get(index);
-            // The draw came from either the weights or the uniform term. A busy variable is redrawn, and its
-            // weight is zeroed so that the loop terminates.
+            // `index` came from either the weights or the uniform term. If that variable is busy, the loop
+            // draws again; zeroing its weight makes sure that the loop terminates.
             if weight > 0.0 {
                 taken.push((index, weight));
                 self.weights.set(index, 0.0);

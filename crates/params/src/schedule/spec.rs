@@ -1,4 +1,5 @@
-//! Parsing of scheduling options, and their resolution for a given number of variables and lanes.
+//! Parses the options of `--strategy scheduled:...` into a [`Schedule`], and resolves them into a [`Plan`]
+//! for a given number of variables and lanes.
 
 use crate::{Error, Result};
 use std::fmt::{Display, Formatter};

@@ -1,4 +1,5 @@
-//! Statistical tests of the policies, and tests of the pipeline's guarantees with random sums.
+//! Statistical tests of the scheduling policies, and tests of the guarantees of the round pipeline with
+//! random sums.
 
 use super::*;
 use crate::rng::{Stream, stream};
@@ -53,7 +54,8 @@ fn priority_draws_follow_the_formula() {
                 (counts[variable] - expected).powi(2) / expected
             })
             .sum();
-        // 49 degrees of freedom: mean 49, standard deviation 9.9, and above 100 once in 50,000.
+        // With 49 degrees of freedom, the statistic has mean 49 and standard deviation 9.9, and exceeds 100
+        // once in 50,000 trials.
         assert!(chi_square < 100.0, "seed {seed}: {chi_square}");
     }
 }

@@ -1,4 +1,5 @@
-//! Division of tables into chunks, and assignment of chunks to shards.
+//! Divides tables into chunks, the units in which updates are sent, and assigns each chunk to the shard that
+//! sums its updates.
 
 use super::{TableSpec, Type};
 use std::ops::Range;

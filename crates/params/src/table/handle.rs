@@ -26,7 +26,8 @@ impl<'a, T: Element> Table<'a, T> {
         &self.values[row * self.stride - self.offset..][..self.stride]
     }
 
-    /// Returns the number of available rows, which is all of them unless a row block is visiting.
+    /// Returns the number of available rows. Under `rotation`, only the rows of the lane's current row block
+    /// are available.
     pub fn rows(&self) -> usize {
         self.values.len() / self.stride
     }

@@ -271,7 +271,8 @@ impl TablesFile {
         self.writer.write_rows(table, first, padded_rows)
     }
 
-    /// Appends a unique token to the unfinished file and returns it, for [`RowWriter::join`].
+    /// Appends a unique token to the unfinished file and returns it. [`RowWriter::join`] looks for the token
+    /// to confirm that another process sees the same file.
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path.

@@ -4,13 +4,15 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Named sums over samples, added up over units of work, lanes and blocks in a fixed order.
+/// Named sums over samples, such as the total loss. Partial sums are merged in a fixed order, so the totals
+/// are reproducible.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sums {
     by_name: BTreeMap<Cow<'static, str>, f64>,
-    /// Per-block state that evaluation carries from one row-block visit to the next. It is empty at the first
-    /// visit and is never summed.
+    /// Scratch state of one data block for evaluation under `rotation`, which visits the block once per row
+    /// block of the tables. It carries partial results between visits, is empty at the first visit, and is
+    /// never summed.
     #[serde(skip)]
     pub carried: Vec<f32>,
 }
