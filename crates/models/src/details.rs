@@ -1,5 +1,5 @@
-//! Constructors for the metadata in each model's `details.rs`. Tests check the lists against the models'
-//! actual settings, tables and metrics.
+//! Constructors for the descriptions of settings, tables and metrics that each model lists in its
+//! `details.rs`. Tests check these lists against what the model actually has.
 //!
 //! A metric's description must contain "higher is better" if and only if that is true, because
 //! [`MetricNote::rises`] looks for it.

@@ -24,9 +24,9 @@
 //! Here w is the derivative of a pair's loss with respect to |z|², which is 1, −λ or 0.
 //!
 //! δ is scaled to unit variance per feature and by 1/√(2d), so that the mean squared distance of two random
-//! rows is 1. Centering is unnecessary because the mean cancels in a difference. Each lane takes full steps
-//! on its own pairs, so updates are averaged; summing them would multiply the step size by the number of
-//! lanes.
+//! rows is 1. Centering is unnecessary because the mean cancels in a difference. Each lane (logical worker)
+//! takes full steps on its own pairs, so updates are averaged; summing them would multiply the step size by
+//! the number of lanes.
 //!
 //! The `closed` solver computes the metric from covariances (`dml/closed_form.rs`). The `nca` solver
 //! optimizes nearest-neighbor classification directly (`dml/nca.rs`). It is the default for labeled rows when
@@ -59,10 +59,12 @@ use std::ops::ControlFlow;
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Dml, Options>();
 
+/// The index of the table that holds Lᵀ.
 const MAP: usize = 0;
+/// The index of the table with each feature's sum and sum of squares.
 const MOMENTS: usize = 1;
-/// The tables of the closed-form solver: `SQUARES` holds XᵀX, and `CLASSES` holds the row sum and row count
-/// of each class.
+/// The indices of the closed-form solver's tables. `SQUARES` holds XᵀX, and `CLASSES` holds the row sum and
+/// row count of each class.
 const SQUARES: usize = 2;
 const CLASSES: usize = 3;
 
@@ -112,7 +114,8 @@ impl Dml {
         let deviation = (self.rank as f64).sqrt().recip();
         let init =
             if self.rank == features || self.nca.is_some() { Init::Zero } else { Init::Normal { deviation } };
-        // A single lane writes the closed-form solution.
+        // Only `descent` averages the updates of lanes. The closed-form solution is written by a single lane,
+        // so averaging would shrink it.
         let merge = if self.trains_on_pairs() { Merge::Mean } else { Merge::Sum };
         let mut tables = vec![
             TableSpec::new("L", features, self.rank).merge(merge).init(init),
@@ -535,7 +538,8 @@ impl Algorithm for Dml {
             objective += self.config.prior / (2.0 * self.rank as f64) * self.divergence(params);
         }
         let mut metrics = Vec::new();
-        // Small blocks may hold no pairs, which only `descent` needs.
+        // Small blocks may hold no pairs. That is not an error for the solvers other than `descent`, so omit
+        // the pair metrics.
         let has_pairs = train.get("pairs") > 0.0;
         if let Some(nca) = &self.nca {
             metrics.extend(

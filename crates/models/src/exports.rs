@@ -1,4 +1,4 @@
-//! The text export of factor tables.
+//! Formats the factor tables of a trained model as tab-separated text.
 
 use dunlin::Table;
 use dunlin::data::push_f32;
@@ -21,7 +21,7 @@ pub(crate) fn factors_tsv(
         text.extend_from_slice(name(row).as_bytes());
         for column in columns.iter().cloned().flatten() {
             text.push(b'\t');
-            // A model without biases has no column for them.
+            // Write 0 for a column that the table lacks, such as the bias of a model without biases.
             push_f32(&mut text, table.row(row).get(column).copied().unwrap_or(0.0));
         }
         text.push(b'\n');

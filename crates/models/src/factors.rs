@@ -111,7 +111,7 @@ pub(crate) fn sparsify(block: &mut Block) {
 }
 
 /// Runs a body for every (column, value) of row `$row`. Unlike [`Rows::each`] or `for_each`, this expands to
-/// a plain loop: a closure would be compiled outside the vectorized function.
+/// a plain loop, because a closure would be compiled outside the vectorized function.
 macro_rules! for_each_entry {
     ($rows:expr, $row:expr, |$column:ident, $value:ident| $body:block) => {
         match $rows {
@@ -222,7 +222,7 @@ impl AddProducts<'_, '_, '_> {
                 *factor = f64::from(*coefficient);
                 is_zero &= *coefficient == 0.0;
             }
-            // Coefficients are mostly 0 in many models.
+            // Skip rows whose coefficients are all 0, which is common in many models.
             if is_zero {
                 continue;
             }

@@ -6,11 +6,11 @@
 //!
 //! A row of weight v counts as v rows in means, cluster sizes, sampling and n. Labels are ignored.
 //!
-//! `batch` = 0 selects Lloyd's algorithm. During a clock, every lane assigns its rows to their nearest
-//! centers and adds them to double-precision totals per cluster. If the totals of the previous clock were
-//! kept, it moves only the rows that changed cluster. `end_clock` divides each cluster's sum over all lanes
-//! by its row count. Rows whose nearest center cannot have changed are skipped (`kmeans/bounds.rs`), with
-//! bitwise identical results.
+//! `batch` = 0 selects Lloyd's algorithm. During a clock (training step), every lane (logical worker) assigns
+//! its rows to their nearest centers and adds them to double-precision totals per cluster. If the totals of
+//! the previous clock were kept, it moves only the rows that changed cluster. `end_clock` divides each
+//! cluster's sum over all lanes by its row count. Rows whose nearest center cannot have changed are skipped
+//! (`kmeans/bounds.rs`), with bitwise identical results.
 //!
 //! `batch` > 0 selects mini-batch k-means (Sculley 2010), with one mini-batch per clock. A center c is the
 //! running mean of all N rows ever assigned to it, where the initial center counts as one row. A batch that
@@ -81,7 +81,7 @@ const CANDIDATES: usize = 6;
 /// The index of the table of statistics of those candidates, (3, trials); see `kmeans/greedy.rs`.
 const TRIALS: usize = 7;
 
-/// The number of completed rounds of `begin`.
+/// The number of completed initialization rounds (calls of `begin`).
 const ROUND: usize = 0;
 /// The most recently sampled row, during initialization.
 const CHOSEN: usize = 1;
@@ -94,9 +94,9 @@ const MOVED: usize = 2;
 /// exists only if a tolerance is set.
 const WITHIN_TOLERANCE: usize = 3;
 
-/// Totals are recomputed after a clock in which more than `MAX_MOVED_FRACTION` of the rows changed cluster,
-/// and at least every `MAX_TOTALS_AGE` clocks. Their rounding error thus comes from at most a few additions
-/// per row.
+/// The limits on updating the totals incrementally. Totals are recomputed after a clock in which more than
+/// `MAX_MOVED_FRACTION` of the rows changed cluster, and at least every `MAX_TOTALS_AGE` clocks. Their
+/// rounding error thus comes from at most a few additions per row.
 const MAX_MOVED_FRACTION: f64 = 0.125;
 const MAX_TOTALS_AGE: f64 = 16.0;
 
@@ -335,7 +335,7 @@ impl Algorithm for Kmeans {
     /// mini-batches. If rows have weights, it also samples the rows that become the initial centers.
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
         if self.is_weighted {
-            // A repeated survey samples the same rows, so the first result can stay.
+            // If `survey` is called again, it samples the same rows, so the first result can stay.
             let _ = self.sampled_rows.set(init::sample_by_weight(self, lanes, seed, blocks)?);
         }
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })

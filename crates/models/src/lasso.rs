@@ -16,7 +16,7 @@
 //! a growing set of columns, using only their Gram matrix (`lasso/working_set.rs`). It stops on the duality
 //! gap over all columns. It has three variants:
 //!
-//! - A single lane holds all the data (`lasso/outer_loop.rs`).
+//! - A single lane (logical worker) holds all the data (`lasso/outer_loop.rs`).
 //! - Lanes partition the rows, and sum the correlations and new Gram matrix entries (`lasso/by_rows.rs`).
 //! - Lanes partition the columns, and exchange those that enter the working set (`lasso/by_columns.rs`). This
 //!   suits data with more columns than rows.
@@ -89,7 +89,8 @@ const PRODUCTS: usize = 6;
 /// the fields of a [`scheduled::ResidualView`]. In other runs it is a single zero.
 const RESIDUAL_TABLE: usize = 7;
 
-/// The weighted sum of the targets.
+/// The weighted sum of the targets. This and the following constants are column indices of the [`STATE`]
+/// table.
 const TARGET_SUM: usize = 0;
 /// The number of data blocks.
 const BLOCKS: usize = 1;

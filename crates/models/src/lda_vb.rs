@@ -14,8 +14,9 @@
 //! Here n_dw is the count of word w in document d, D is the number of documents, and τ₀ and κ are the
 //! settings `tau0` and `kappa`.
 //!
-//! A clock that covers all documents uses ρ = 1. This is batch variational Bayes, whose bound never decreases
-//! with `start=warm`. Lanes add their expected counts to a working table, and `end_clock` applies the sum.
+//! A clock (training step) that covers all documents uses ρ = 1. This is batch variational Bayes, whose bound
+//! never decreases with `start=warm`. Lanes add their expected counts to a working table, and `end_clock`
+//! applies the sum.
 //!
 //! `document` implements the E-step, `topics` the M-step and `bound` the lower bound. Held-out evaluation is
 //! shared with `lda`.
@@ -144,7 +145,7 @@ impl LdaVb {
             |name: &str, width| TableSpec::new(name, 1, width).axis(Axis::Whole).element(Type::F64);
         Plan::new(vec![
             TableSpec::new("lambda", words, topics).init(Init::Normal { deviation: 0.1 }),
-            // Saved with the model, because prediction needs the totals.
+            // Save this table with the model, because prediction needs the totals.
             single_row("lambda_totals", topics),
             TableSpec::new("vb_statistics", words, topics).working(),
             TableSpec::new("vb_weights", words, topics + 1).working(),
@@ -215,7 +216,7 @@ impl Algorithm for LdaVb {
         Ok((model, plan))
     }
 
-    /// Returns one clock per mini-batch.
+    /// Returns the number of clocks per epoch, which is one per mini-batch.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
         Ok(if self.config.batch == 0 { 1 } else { self.documents.div_ceil(self.config.batch) })
     }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LeNet>();
 
-/// The model.
+/// The `lenet` model, which is a [`Network`] of the layers in [`Layers`].
 pub(crate) type LeNet = Network<Layers>;
 
 /// The architecture of `lenet`.

@@ -1,6 +1,11 @@
 //! Dunlin's built-in models, one module each.
 //!
 //! To add a model, implement [`dunlin::Algorithm`] in a new module and register it in [`MODELS`].
+//!
+//! The models use these terms of the engine. A *lane* is a logical worker that owns some *blocks* (slices of
+//! the data); a worker process hosts one or more lanes. A *clock* is one training step, after which the
+//! lanes' updates to the shared parameter *tables* are combined. In SIMD kernels, `lane` has its usual
+//! meaning: one element of a vector.
 
 mod details;
 pub mod dml;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mlp>();
 
-/// The model.
+/// The `mlp` model, which is a [`Network`] of the layers in [`Layers`].
 pub(crate) type Mlp = Network<Layers>;
 
 /// The architecture of `mlp`.

@@ -5,10 +5,10 @@
 //! F(W, H) = ½ ‖X − W H‖² + l1 (Σ W + Σ H) + ½ l2 (‖W‖² + ‖H‖²),   W ≥ 0 (rows, K), H ≥ 0 (K, features)
 //! ```
 //!
-//! A clock is one pass over all rows. Every lane updates the weights W of its rows for fixed H, and
-//! accumulates WᵀW and WᵀX. `end_clock` then updates H from the sums of all lanes. Both updates solve the
-//! same kind of problem (`nmf/sweep.rs`). Each makes `inner` *sweeps* over the K components, which share a
-//! single pass over X (Gillis and Glineur 2012).
+//! Each clock (training step) is one pass over all rows. Every lane (logical worker) updates the weights W of
+//! its rows for fixed H, and accumulates WᵀW and WᵀX. `end_clock` then updates H from the sums of all lanes.
+//! Both updates solve the same kind of problem (`nmf/sweep.rs`). Each makes `inner` *sweeps* over the K
+//! components, which share a single pass over X (Gillis and Glineur 2012).
 //!
 //! `hals` minimizes exactly over one component at a time (Cichocki and Phan 2009), and `multiplicative` uses
 //! the updates of Lee and Seung (2001). A sparse X is never densified, because the error is computed as
@@ -77,7 +77,8 @@ const TEST_SWEEPS: usize = 50;
 const MAX_LISTED: usize = 10_000;
 /// A row counts as fitted if its squared error is below this fraction of its squared norm.
 const FIT_TOLERANCE: f64 = 1e-6;
-/// Multiplicative updates cannot leave 0, so initial weights are at least this fraction of their row's largest.
+/// The smallest initial weight, as a fraction of the largest in its row. Weights must start positive, because
+/// multiplicative updates cannot leave 0.
 const MIN_INITIAL_WEIGHT: f32 = 0.01;
 
 /// The non-negative matrix factorization model.
@@ -377,7 +378,7 @@ impl Algorithm for Nmf {
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
-            // The first round of `begin` has summed X.
+            // This clock belongs to initialization. After its first round, the sums over X are known.
             if params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
                 self.initialize(params);
             }

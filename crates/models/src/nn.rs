@@ -182,8 +182,8 @@ impl<A: Architecture> Network<A> {
         });
     }
 
-    /// Returns the row indices of this visit's batch, which is a slice of the block's rows. The rows are
-    /// reshuffled every epoch.
+    /// Returns the row indices of this step's batch. A block is visited several times per epoch, and each
+    /// visit trains on another slice of its rows, which are reshuffled every epoch.
     fn batch(unit: &Unit) -> Vec<usize> {
         let mut order: Vec<usize> = (0..unit.block.rows()).collect();
         unit.rng("network batches").shuffle(&mut order);
@@ -242,7 +242,7 @@ impl<A: Architecture> Algorithm for Network<A> {
             max_rows = max_rows.max(rows);
         }
         scale.finish(A::IS_IMAGE);
-        // A repeated survey computes the same values, so the first result can stay.
+        // If `survey` is called again, it computes the same values, so the first result can stay.
         let _ = self.start.set((scale, targets.scale(), seed));
         Ok(max_rows.div_ceil((self.batch / lanes).max(1)))
     }

@@ -1,5 +1,5 @@
-//! Plateau detection for topic models, which have no duality gap: recent passes are compared with earlier
-//! ones.
+//! Detects when a topic model has stopped improving. These models have no duality gap, so the log-likelihood
+//! of recent passes over the data is compared with that of earlier ones.
 
 use dunlin::Sums;
 use serde::{Deserialize, Deserializer, Serialize};

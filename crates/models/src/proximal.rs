@@ -1,7 +1,7 @@
 //! Proximal gradient descent on shared tables, for a sum of row losses and a separable penalty.
 //!
-//! This implements `solver=proximal` of [`lasso`](crate::lasso) and [`logistic`](crate::logistic) under
-//! `bsp`, `ssp:S`, `essp:S` and `asp`.
+//! This implements `solver=proximal` of [`lasso`](crate::lasso) and [`logistic`](crate::logistic) under the
+//! parameter server strategies `bsp`, `ssp:S`, `essp:S` and `asp`, where S is the staleness bound.
 //!
 //! ```text
 //! F(w) = f Σ_i loss_i(x_i·w) + Σ_j (l1 |w_j| + l2/2 w_j²)
@@ -12,10 +12,10 @@
 //! Here f scales the loss, and soft is the soft threshold. L bounds the curvature of the loss term and τ is
 //! the delay; both are explained under "Step size".
 //!
-//! Rows are partitioned over lanes. In each clock, a lane computes its part of g at the weights it reads
-//! and adds the *difference* from its previous part to a shared table. The table therefore holds the sum of
-//! the lanes' latest gradients (the proximal incremental aggregated gradient method: Vanli, Gurbuzbalaban
-//! and Ozdaglar 2016; Aytekin, Feyzmahdavian and Johansson 2016).
+//! Rows are partitioned over lanes (logical workers). In each clock (training step), a lane computes its part
+//! of g at the weights it reads and adds the *difference* from its previous part to a shared table. The table
+//! therefore holds the sum of the lanes' latest gradients (the proximal incremental aggregated gradient
+//! method: Vanli, Gurbuzbalaban and Ozdaglar 2016; Aytekin, Feyzmahdavian and Johansson 2016).
 //!
 //! **Applying the prox.** Tables can only sum updates, but the prox is nonlinear: summing per-lane
 //! proximal steps would converge to the wrong point. Each lane therefore owns a range of the weights and
@@ -24,11 +24,11 @@
 //!
 //! **Step size.** A read may miss the last S clocks, and its gradients were computed from equally stale
 //! reads, so a step can depend on weights that are τ = 2 S + 1 clocks old (0 with one lane). Aggregated
-//! gradients converge for steps below 2 / (L (2τ + 1)) (Feyzmahdavian and Johansson 2023), which
-//! 1 / (L (τ + 1)) satisfies. L is f times the maximum loss'' times the largest eigenvalue of XᵀX. The
-//! power method estimates that eigenvalue in the clocks of `begin`, which are synchronous under every
-//! strategy; the residual norm is added so that L errs on the large side. `asp` has no staleness bound and
-//! uses S = [`ASSUMED`].
+//! gradients converge for steps below 2 / (L (2τ + 1)) (Feyzmahdavian and Johansson 2023), which 1 / (L (τ +
+//! 1)) satisfies. L is f times the maximum loss'' times the largest eigenvalue of XᵀX. The power method
+//! estimates that eigenvalue in the initialization clocks (`begin`), which are synchronous under every
+//! strategy; the norm of its residual is added to the estimate, so that L errs on the large side. `asp` has
+//! no staleness bound and uses S = [`ASSUMED`].
 //!
 //! **Duality gap.** Any dual point gives a lower bound. Using the duals of the lanes' latest gradients,
 //! whose sum is already in the table, makes the gap free to compute. It closes as the lanes converge.

@@ -37,7 +37,8 @@ impl Ord for Scored {
 #[doc(alias = "top_k")]
 pub fn best_of(scores: &[f32], n: usize) -> Vec<Scored> {
     let mut best: BinaryHeap<Reverse<Scored>> = BinaryHeap::new();
-    // The lowest score that can still enter the list. Most chunks have none, which a vectorized test detects.
+    // Track the lowest score that can still enter the list. Most chunks contain no such score, and a
+    // vectorized test skips them.
     let mut floor = f32::MIN;
     for (first, chunk) in (0..).step_by(32).zip(scores.chunks(32)) {
         if !chunk.iter().fold(false, |found, score| found | (*score >= floor)) {

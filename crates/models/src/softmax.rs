@@ -14,10 +14,12 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/quasi_newton.rs`): a quasi-Newton method that uses the curvature of the data, so features
-//!   can have any scales and correlations. It evaluates one point per clock and needs one clock per epoch.
+//! - `newton` (`linear/quasi_newton.rs`): a quasi-Newton method that uses the curvature of the data, so
+//!   features can have any scales and correlations. It evaluates one point per clock (training step) and
+//!   needs one clock per epoch.
 //! - `dual` ([`dual`]): stochastic dual coordinate ascent. Each example has a distribution over the classes,
-//!   and the duality gap bounds the distance from the optimum. On several lanes it is CoCoA+.
+//!   and the duality gap bounds the distance from the optimum. On several lanes (logical workers), it
+//!   combines their updates by CoCoA+ (Ma et al. 2015).
 //! - `lbfgs` ([`lbfgs`]): limited-memory BFGS, for any number of features. It also needs one clock per epoch.
 //!
 //! `auto` selects `newton` if there are few features. Otherwise it selects `dual`, or `lbfgs` for unscaled
@@ -25,15 +27,15 @@
 //!
 //! # Strategies
 //!
-//! On V lanes, the dual solver relies on ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖² for the concurrent updates u_v. Synchronous
-//! strategies limit these to one clock of V lanes. Under `ssp`, `essp` and `asp`, a staleness of S makes
-//! updates from up to S + 1 clocks concurrent. The bound would then need a scale of V (S + 1), which
-//! averaging over V lanes does not cancel. Ascent would not be guaranteed, so these strategies are not
-//! supported.
+//! On V lanes, the dual solver relies on the bound ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖² for the concurrent updates u_v.
+//! Under synchronous strategies, only the V updates of one clock are concurrent. Under `ssp`, `essp` and
+//! `asp`, a staleness of S makes updates from up to S + 1 clocks concurrent. The bound would then need a
+//! scale of V (S + 1), which averaging over V lanes does not cancel. Ascent would not be guaranteed, so these
+//! strategies are not supported.
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which `solver=auto` then prefers (`linear/selection.rs`). That entry has an
-//! intercept by default.
+//! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`], which the command
+//! line and Python use, also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto` then
+//! prefers (`linear/selection.rs`). That entry has an intercept by default.
 
 mod details;
 pub(crate) mod double_precision;

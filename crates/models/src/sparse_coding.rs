@@ -6,10 +6,11 @@
 //! F(D) = 1/n Σ_i min_a ½ ‖x_i − D a‖² + λ ‖a‖₁,   D (features, K), ‖d_k‖ ≤ 1
 //! ```
 //!
-//! A clock is one mini-batch over all lanes. Every lane computes the codes of its rows by coordinate descent
-//! on DᵀD (`sparse_coding/code.rs`), and accumulates the sums A = Σ a aᵀ and B = Σ x aᵀ. From the sums of all
-//! lanes, `end_clock` minimizes ½ tr(DᵀD A) − tr(DᵀB) over one atom at a time, and projects the atom onto the
-//! unit ball. With the columns a_k of A and b_k of B, the update is
+//! Each clock (training step) processes one mini-batch, which is spread over the lanes (logical workers).
+//! Every lane computes the codes of its rows by coordinate descent on DᵀD (`sparse_coding/code.rs`), and
+//! accumulates the sums A = Σ a aᵀ and B = Σ x aᵀ. From the sums of all lanes, `end_clock` minimizes ½ tr(DᵀD
+//! A) − tr(DᵀB) over one atom at a time, and projects the atom onto the unit ball. With the columns a_k of A
+//! and b_k of B, the update is
 //!
 //! ```text
 //! d_k ← d_k + (b_k − D a_k) / A_kk
@@ -55,7 +56,8 @@ const CODE_GRAM: usize = 2;
 const GRAM: usize = 3;
 /// The table that holds the row that will replace an unused atom, of shape (features, 1).
 const RESEED_ROW: usize = 4;
-/// Scalar state: the clock count, the number of unused atoms and the error of the row in [`RESEED_ROW`].
+/// The table of scalar state, whose columns are the constants below. They hold the clock count, the number of
+/// unused atoms and the error of the row in [`RESEED_ROW`].
 const STATE: usize = 5;
 
 const CLOCKS: usize = 0;

@@ -12,19 +12,19 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/quasi_newton.rs`), for the squared hinge: a quasi-Newton method that uses the curvature of
-//!   the data, so features can have any scale. It evaluates one point per clock and needs one clock per
-//!   epoch.
+//! - `newton` (`linear/quasi_newton.rs`), for the squared hinge: a quasi-Newton method that uses the
+//!   curvature of the data, so features can have any scale. It evaluates one point per clock (training step)
+//!   and needs one clock per epoch.
 //! - `dual` ([`ascent`]): dual coordinate ascent (Hsieh et al. 2008), which visits rows in random order and
 //!   solves exactly for one dual variable at a time. The duality gap bounds the distance from the optimum. On
-//!   several lanes it is CoCoA+; [`softmax`](crate::softmax) explains why it does not support bounded
-//!   staleness.
+//!   several lanes (logical workers), it combines their updates by CoCoA+ (Ma et al. 2015);
+//!   [`softmax`](crate::softmax) explains why it does not support bounded staleness.
 //!
 //! `auto` selects `newton` for the squared hinge with few features, and `dual` otherwise.
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which `solver=auto` then prefers (`linear/selection.rs`). That entry has an
-//! intercept by default.
+//! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`], which the command
+//! line and Python use, also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto` then
+//! prefers (`linear/selection.rs`). That entry has an intercept by default.
 
 pub mod ascent;
 mod details;

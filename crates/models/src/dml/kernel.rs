@@ -1,8 +1,8 @@
-//! Mini-batch kernels for pairs, compiled once per instruction level.
+//! Mini-batch gradient kernels of the `descent` solver, compiled once per instruction set.
 //!
 //! Every operation adds a multiple of one row to another with fused multiply-adds in a fixed order, so all
-//! levels give bitwise identical results. The table holds Lᵀ: row j is column j of L, padded with zeros from
-//! `rank` to `stride`.
+//! instruction sets give bitwise identical results. The table holds Lᵀ: row j is column j of L, padded with
+//! zeros from `rank` to `stride`.
 
 use super::pairs::{Pairs, Rows};
 use dunlin::{Table, TableMut};

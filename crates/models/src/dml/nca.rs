@@ -11,8 +11,9 @@
 //! The constant ε bounds the loss of an outlier, and γ is the weight decay coefficient.
 //!
 //! Neighbors come from an evenly spaced sample of the shuffled rows, the *references*, which every lane
-//! holds. The result therefore does not depend on which rows share a block. Each clock sums the gradient over
-//! all lanes and takes one normalized step with momentum. The saved map L is A, scaled to match `margin`.
+//! holds. The result therefore does not depend on which rows share a block. Each clock (training step) sums
+//! the gradient over all lanes and takes one normalized step with momentum. The saved map L is A, scaled to
+//! match `margin`.
 
 mod init;
 mod loss;
@@ -25,8 +26,8 @@ use dunlin::{Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use loss::{Neighbors, Query};
 use matrix::Matrix;
 
-/// The table that holds Aᵀ, of shape (features, rank). A applies to rows that are centered and multiplied by
-/// [`SCALES`].
+/// The index of the table that holds Aᵀ, of shape (features, rank). A applies to rows that are centered and
+/// multiplied by [`SCALES`].
 const WEIGHTS: usize = 2;
 const GRADIENT: usize = 3;
 const VELOCITY: usize = 4;
@@ -57,7 +58,7 @@ const CHUNK_ROWS: usize = 256;
 
 /// The weight decay coefficient γ.
 const WEIGHT_DECAY: f64 = 0.1;
-/// Step t has the length `STEP / (1 + STEP_DECAY · t)` relative to |A|, before momentum.
+/// The step length relative to |A|, before momentum. Step t has the length `STEP / (1 + STEP_DECAY · t)`.
 const STEP: f64 = 0.07;
 const STEP_DECAY: f64 = 0.15;
 const MOMENTUM: f32 = 0.6;
@@ -250,7 +251,7 @@ impl Nca {
         let gain = (model.config.margin / (within + total)).sqrt() as f32;
         let scales = params.table::<f32>(SCALES).flat().iter().zip(model.scales(params));
         for (row, (nca_scale, standard)) in map.rows_mut().zip(scales) {
-            // L is applied after the model's standard scales.
+            // L is applied to features that already have the model's standard scales, so divide by those.
             let factor = if standard > 0.0 { gain * nca_scale / standard } else { 0.0 };
             row.iter_mut().for_each(|value| *value *= factor);
         }

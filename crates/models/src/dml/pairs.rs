@@ -1,4 +1,5 @@
-//! Pairs of rows of a block, and their differences.
+//! Forms the similar and dissimilar pairs of rows within a data block, and computes the difference of a
+//! pair's rows.
 
 use dunlin::algorithm::Unit;
 use dunlin::data::{ClassIndex, Contents, DenseRows, PairList, RowPairs, SparseRows};

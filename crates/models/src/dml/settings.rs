@@ -1,4 +1,4 @@
-//! Settings, their validation and the choice of solver.
+//! The settings of the `dml` model, their validation, and the rules by which `auto` chooses a solver.
 
 use super::Source;
 use dunlin::algorithm::Settings;
@@ -10,9 +10,9 @@ use std::path::PathBuf;
 /// The maximum number of elements of L, which take 1 GiB.
 const MAX_ELEMENTS: usize = 1 << 28;
 
-/// `auto` selects `closed` if there are fewer than `FEW_ROWS` rows, fewer than `FEW_ROWS_PER_FEATURE` rows
-/// per feature, or a feature count in `MANY_FEATURES`. It never does so above that range, where the closed
-/// form would need gigabytes.
+/// The thresholds of the automatic solver choice. `auto` selects `closed` if there are fewer than `FEW_ROWS`
+/// rows, fewer than `FEW_ROWS_PER_FEATURE` rows per feature, or a feature count in `MANY_FEATURES`. It never
+/// does so above that range, where the closed form would need gigabytes.
 const FEW_ROWS: usize = 1000;
 const FEW_ROWS_PER_FEATURE: usize = 10;
 const MANY_FEATURES: std::ops::RangeInclusive<usize> = 200..=4096;
@@ -241,7 +241,8 @@ impl Settings for Options {
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         match self.uses_nca(true) {
-            // Every worker repeats the work on the references.
+            // Every worker repeats the work on the references, so more workers help only if there are many
+            // more rows than references.
             Ok(true) => shape.is_none_or(|shape| shape.rows / 2 >= self.references),
             _ => self.config().gains_from_workers(shape),
         }

@@ -1,6 +1,7 @@
-//! Reinitialization of unused components from the worst-fitting row of lane 0.
+//! Reinitializes an unused factor from the training row that the model fits worst.
 //!
-//! Using one lane keeps results reproducible and avoids a round of agreement between lanes.
+//! Only the rows of lane 0 (the first logical worker) are considered. This keeps results reproducible and
+//! avoids a round of agreement between lanes.
 
 use super::Rows;
 use dunlin::{Params, Table};

@@ -131,7 +131,7 @@ struct HalfNorms<'a> {
 impl isa::Kernel for HalfNorms<'_> {
     type Out = ();
 
-    /// Uses four accumulators per center, indexed by feature modulo four.
+    /// Computes the half norms with four accumulators per center, indexed by feature modulo four.
     #[inline(always)]
     fn run(self) {
         for (vector, half) in self.half_norms.iter_mut().enumerate() {

@@ -1,4 +1,5 @@
-//! Initialization of the centers, in rounds of `begin`.
+//! Chooses the initial centers. This takes several *rounds*, in each of which the engine calls `begin` for
+//! every data block and then sums the lanes' updates.
 //!
 //! k-means++ samples center k + 1 with probability D² / Σ D², where D² is a row's squared distance from the
 //! nearest of the centers 0..=k. The sampling is distributed over blocks as a *race* between exponential
@@ -27,8 +28,11 @@ use std::ops::ControlFlow;
 enum Phase {
     /// Sets the first center, or all of them if they are random or given.
     First,
+    /// Every block proposes rows, of which the earliest in each race wins.
     Race(usize),
+    /// The blocks that hold the winning rows write them to a shared table.
     Share(usize),
+    /// Every block scores the winners of all trials, so that the best can be kept.
     Score(usize),
 }
 

@@ -316,14 +316,14 @@ impl Tile<'_, '_> {
         let count = features.len();
         let rows: [&[f32]; R] =
             std::array::from_fn(|r| &values[selected[r] as usize * width..][features.clone()][..count]);
-        let fours: [&[[f32; 4]]; R] = rows.map(|row| row.as_chunks().0);
+        let row_chunks: [&[[f32; 4]]; R] = rows.map(|row| row.as_chunks().0);
         let (feature_rows, stride) = self.centers.feature_rows(features);
         // Unroll the loop over four features, so that a larger share of the instructions are multiplications.
         for (at, feature_rows) in feature_rows.chunks_exact(4 * stride).enumerate() {
             for feature in 0..4 {
                 let mut values = [0.0; R];
                 for r in 0..R {
-                    values[r] = fours[r][at][feature];
+                    values[r] = row_chunks[r][at][feature];
                 }
                 self.add_feature(simd, &feature_rows[feature * stride..][..stride], values, &mut sums);
             }

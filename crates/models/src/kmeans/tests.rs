@@ -54,7 +54,7 @@ fn finds_the_known_optimum_on_a_line() {
     let mut sorted_centers: Vec<f32> = centers(&run).concat();
     sorted_centers.sort_by(f32::total_cmp);
     assert_eq!(sorted_centers, [1.0, 11.0, 52.0]);
-    // (1 + 0 + 1 + 1 + 0 + 1 + 4 + 4) / 8
+    // The objective is the mean squared distance, (1 + 0 + 1 + 1 + 0 + 1 + 4 + 4) / 8.
     assert!((metric(&run, "train_objective") - 1.5).abs() < 1e-3);
     assert_eq!(metric(&run, "moved"), 0.0);
     assert_eq!(run.measure(None).converged, Some(true));

@@ -1,13 +1,13 @@
 //! The working-set solver on data partitioned by columns, which suits data with more columns than rows. Each
 //! lane holds all rows of its own columns and a copy of the whole residual.
 //!
-//! A round takes two clocks. In the first, every lane solves the subproblem, computes the residual r and the
-//! correlation x̃ᵀ r of each of its scaled columns x̃, and publishes the largest magnitude. In the second,
-//! all lanes compute the same duality gap, and each publishes the raw values of its columns that most violate
-//! the optimality conditions. A column is thus sent once, when it enters the working set. Every lane then has
-//! it, so the Gram matrix, the subproblem and the residual are bitwise identical everywhere and need no
-//! reduction. A round sends the new columns, one value per lane and the changed coefficients, regardless of
-//! the total number of columns.
+//! A round takes two clocks (synchronized steps). In the first, every lane solves the subproblem, computes
+//! the residual r and the correlation x̃ᵀ r of each of its scaled columns x̃, and publishes the largest
+//! magnitude. In the second, all lanes compute the same duality gap, and each publishes the raw values of its
+//! columns that most violate the optimality conditions. A column is thus sent once, when it enters the
+//! working set. Every lane then has it, so the Gram matrix, the subproblem and the residual are bitwise
+//! identical everywhere and need no reduction. A round sends the new columns, one value per lane and the
+//! changed coefficients, regardless of the total number of columns.
 //!
 //! The alternative is for each lane to optimize its own columns and sum the changes to the residual. That
 //! requires dividing the step by the number of lanes. If two lanes hold nearly collinear columns, the rate of
@@ -47,8 +47,9 @@ pub(super) fn slots(lanes: usize) -> usize {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ByColumns {
     set: SetColumns,
-    /// The correlations of this lane's columns. `set_correlations` has those of the working set.
+    /// The correlations of this lane's columns with the residual.
     local_correlations: Vec<f64>,
+    /// The correlations of the working set's columns with the residual.
     set_correlations: Vec<f64>,
     /// The residual r.
     residual: Vec<f64>,

@@ -1,10 +1,10 @@
 //! The working-set solver on data partitioned by rows. Every lane holds the same working set.
 //!
-//! A round takes two clocks. In the first, every lane computes the correlation x̃ᵀ r of every scaled column
-//! x̃ with the residual r over its rows, and adds it to a shared table. In the second, all lanes compute the
-//! same duality gap from the sums and add their part of the Gram matrix entries of the new columns. Every
-//! lane then solves the same subproblem with bitwise identical results, and only lane 0 writes the solution.
-//! Each lane keeps the full Gram matrix; the table holds only its new rows.
+//! A round takes two clocks (synchronized steps). In the first, every lane computes the correlation x̃ᵀ r of
+//! every scaled column x̃ with the residual r over its rows, and adds it to a shared table. In the second,
+//! all lanes compute the same duality gap from the sums and add their part of the Gram matrix entries of the
+//! new columns. Every lane then solves the same subproblem with bitwise identical results, and only lane 0
+//! writes the solution. Each lane keeps the full Gram matrix; the table holds only its new rows.
 
 use super::outer_loop::Round;
 use super::problem::Point;

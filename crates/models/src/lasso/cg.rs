@@ -1,9 +1,9 @@
 //! `solver=cg`: conjugate gradients for any penalty. If no penalty is given, cross-validation chooses it.
 //!
 //! The solver needs only products ZᵀZ v, where a row of Z is (features, 1, target). With few columns, the
-//! lanes sum ZᵀZ once and every worker continues without communication. With many, each clock is one pass
-//! over the data that multiplies one vector for each fold. All state is in tables and is updated in
-//! `end_clock`, so checkpoints and lane migration need nothing else.
+//! lanes (logical workers) sum ZᵀZ once and every worker continues without communication. With many, each
+//! clock (training step) is one pass over the data that multiplies one vector for each fold. All state is in
+//! tables and is updated in `end_clock`, so checkpoints and lane migration need nothing else.
 //!
 //! The module `products` makes the passes over the data, `fit` solves one regression problem, and `search`
 //! chooses the penalty.
@@ -23,7 +23,7 @@ use products::Design;
 use search::{FOLDS, Problem, Search};
 use std::ops::ControlFlow;
 
-/// Clocks between evaluations. A single iteration makes too little progress to evaluate.
+/// The number of clocks between evaluations. One clock makes too little progress to be worth evaluating.
 pub(super) const CLOCKS_PER_EPOCH: usize = 50;
 /// The maximum number of columns for which Gram matrices are stored.
 const MAX_GRAM_COLUMNS: usize = 512;
@@ -211,7 +211,7 @@ pub(super) fn select_locally(selector: &Lasso, lanes: usize, blocks: &mut LaneBl
         let (mut sums, mut result) = (Sums::default(), Ok(()));
         for lane in 0..lanes {
             blocks(lane, &mut |block| {
-                // Each block acts as a lane, however the run partitions the data.
+                // Treat each block as a lane, regardless of how the run partitions the data.
                 block_count += usize::from(clock == 0);
                 let unit = Unit { epoch: clock, lanes: block_count, ..Unit::alone(block) };
                 if result.is_ok() {

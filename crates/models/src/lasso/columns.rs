@@ -1,5 +1,5 @@
-//! Column-major storage of a block, centered and scaled. Sparse columns are centered implicitly, so their
-//! zeros are not stored.
+//! Stores the centered and scaled features of a data block in column-major order. Sparse columns are centered
+//! implicitly, so their zeros are not stored.
 
 use super::kernel::{Matrix, SIMD_WIDTH, Vector, add, pairs, pairs_f64, products};
 use super::problem::Scale;

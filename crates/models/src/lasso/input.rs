@@ -1,4 +1,4 @@
-//! Validation of input blocks, and residuals and correlations computed from them.
+//! Validates a data block, and computes residuals and column correlations from its raw values.
 
 use super::columns::{Columns, Residual};
 use super::moments;
@@ -119,18 +119,23 @@ impl PreparedBlock {
         let weights = working_set.iter().filter(|(_, weight)| *weight != 0.0);
         let weights: Vec<(u32, f64)> =
             weights.map(|(column, weight)| (column, weight * self.scales[column as usize].factor)).collect();
-        let shift: f64 = weights.iter().map(|(column, a)| a * self.scales[*column as usize].centre).sum();
+        let shift: f64 = weights
+            .iter()
+            .map(|(column, coefficient)| coefficient * self.scales[*column as usize].centre)
+            .sum();
         match &block.contents {
             Contents::Dense(rows) => {
                 for (residual, row) in residual.iter_mut().zip(rows.values.chunks_exact(rows.width.max(1))) {
-                    let sum: f64 =
-                        weights.iter().map(|(column, a)| a * f64::from(row[*column as usize])).sum();
+                    let sum: f64 = weights
+                        .iter()
+                        .map(|(column, coefficient)| coefficient * f64::from(row[*column as usize]))
+                        .sum();
                     *residual -= sum - shift;
                 }
             }
             Contents::Sparse(_) => {
                 let mut by_column = vec![0.0; self.scales.len()];
-                weights.iter().for_each(|(column, a)| by_column[*column as usize] = *a);
+                weights.iter().for_each(|(column, coefficient)| by_column[*column as usize] = *coefficient);
                 residual.iter_mut().for_each(|residual| *residual += shift);
                 for_each_value(block, |row, column, value| residual[row] -= by_column[column] * value);
             }
@@ -150,9 +155,9 @@ impl PreparedBlock {
         let mut sums = vec![0.0; indices.len()];
         match &block.contents {
             Contents::Dense(rows) => {
-                for (v, row) in vector.iter().zip(rows.values.chunks_exact(rows.width.max(1))) {
+                for (row_value, row) in vector.iter().zip(rows.values.chunks_exact(rows.width.max(1))) {
                     for (sum, column) in sums.iter_mut().zip(indices) {
-                        *sum += v * f64::from(row[*column as usize]);
+                        *sum += row_value * f64::from(row[*column as usize]);
                     }
                 }
             }

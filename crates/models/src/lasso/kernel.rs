@@ -2,7 +2,7 @@
 //!
 //! A product uses sixteen single-precision accumulators over [`CHUNK`] rows, and the chunks are summed in
 //! double precision, so the error does not grow with the column length. The order of additions depends on
-//! neither the tiling nor the instruction level, so results are bitwise identical.
+//! neither the tiling nor the instruction set, so results are bitwise identical.
 
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
@@ -183,7 +183,7 @@ impl Kernel for Tiles<'_> {
     }
 }
 
-/// Computes `y += factor · x` at the given instruction level.
+/// Computes `y += factor · x` with the instruction set `isa`.
 pub(super) fn add(isa: Isa, y: &mut [f64], factor: f64, x: &[f32]) {
     struct Add<'a>(&'a mut [f64], f64, &'a [f32]);
     impl Kernel for Add<'_> {

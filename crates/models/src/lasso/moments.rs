@@ -52,7 +52,8 @@ fn unweighted_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
     out
 }
 
-/// Sums in row order, so that the weights of a column without zeros add up to exactly the total weight.
+/// Returns Σ v (x − center)² for each column. It sums in row order, so that the weights of a column without
+/// zeros add up to exactly the total weight.
 fn weighted_squares(block: &Block, weights: &[f64], centers: &[f64]) -> Vec<f64> {
     let (mut out, mut stored) = (vec![0.0; centers.len()], vec![0.0; centers.len()]);
     for_each_value(block, |row, column, value| {

@@ -14,11 +14,11 @@ use dunlin::{Error, Result};
 use dunlin_math::isa::Isa;
 use serde::{Deserialize, Serialize};
 
-/// The approximate number of multiply-adds per clock.
+/// The approximate number of multiply-adds after which a single lane ends its clock (training step).
 const WORK_PER_CLOCK: f64 = 1.5e9;
-/// A round may add `MIN_NEW_COLUMNS` columns, or `NEW_COLUMN_FRACTION` times the number of nonzero
-/// coefficients if that is more. With too many at once, most become nonzero only temporarily, which wastes
-/// Gram matrix entries and sweeps.
+/// The limits on new columns. A round may add `MIN_NEW_COLUMNS` columns, or `NEW_COLUMN_FRACTION` times the
+/// number of nonzero coefficients if that is more. With too many at once, most become nonzero only
+/// temporarily, which wastes Gram matrix entries and sweeps.
 const MIN_NEW_COLUMNS: usize = 20;
 const NEW_COLUMN_FRACTION: f64 = 0.7;
 /// The smallest subproblem tolerance, relative to the configured tolerance.

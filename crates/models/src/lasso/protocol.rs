@@ -1,4 +1,5 @@
-//! The two-clock round of the working-set solver on several lanes.
+//! Runs the working-set solver on several lanes (logical workers). Each round takes two clocks (synchronized
+//! steps), and lanes communicate by adding to shared tables.
 //!
 //! In the first clock, lanes solve the subproblem and publish the inputs of the duality gap. In the second,
 //! every lane computes the same gap and requests the columns that are needed next. The [`Partitioning`]

@@ -11,8 +11,8 @@ use crate::penalty::Penalty;
 use crate::proximal::{self, BOUND_SUMS, Problem, Rows, Tables};
 use dunlin::{Params, Result, Unit};
 
-/// The round of `begin` in which the power iteration starts. The earlier rounds compute the column
-/// statistics.
+/// The initialization round (call of `begin`) in which the power iteration starts. The earlier rounds compute
+/// the column statistics.
 pub(super) const FIRST_POWER_CLOCK: usize = 2;
 
 impl Problem for Lasso {

@@ -38,8 +38,9 @@ pub struct Config {
     /// `scheduled` strategy. Default `auto`.
     ///
     /// `auto` uses columns for the working-set solver if there are more columns than rows. Under `scheduled`
-    /// it always uses rows: with 71 rows, 4,088 columns and two lanes, columns take 1.8 times the
-    /// instructions and 22 times the bytes.
+    /// it always uses rows, because they are cheaper even for wide data. With 71 rows, 4,088 columns and two
+    /// lanes, partitioning by columns executed 1.8 times as many instructions and sent 22 times as many
+    /// bytes.
     pub cut: Cut,
 }
 

@@ -1,4 +1,5 @@
-//! Tests against double-precision coordinate descent and known optima, for several partitionings.
+//! Tests of the lasso against double-precision coordinate descent and known optima, for several
+//! partitionings.
 
 use super::*;
 use crate::linear::testing::metric;

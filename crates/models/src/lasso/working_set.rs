@@ -1,13 +1,14 @@
-//! The subproblem: the lasso on a working set of columns, solved from their Gram matrix alone.
+//! Solves the subproblem of the working-set solver, which is the lasso restricted to a few columns, from the
+//! Gram matrix of those columns alone.
 //!
 //! Coordinate descent skips a coefficient that stays zero in a few instructions, and updates one in a single
 //! pass over a matrix row. Between sweeps, a Newton step solves for all nonzero coefficients at once, with an
 //! exact line search that clamps coefficients at zero. The matrix is in single precision. The caller supplies
 //! exact initial correlations, so errors are relative to the size of the update.
 //!
-//! This is insufficient for small λ. With nearly as many nonzero coefficients as rows, the matrix has
-//! eigenvalues below its rounding error, and steps along those directions stop converging. The caller then
-//! switches to double precision ([`WorkingSet::use_double_precision`]) and supplies all entries again.
+//! Single precision is insufficient for small λ. With nearly as many nonzero coefficients as rows, the matrix
+//! has eigenvalues below its rounding error, and steps along those directions stop converging. The caller
+//! then switches to double precision ([`WorkingSet::use_double_precision`]) and supplies all entries again.
 
 use super::cholesky::{Cholesky, DoubleCholesky};
 use super::kernel::{SIMD_WIDTH, axpy};

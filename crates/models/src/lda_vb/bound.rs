@@ -1,4 +1,5 @@
-//! The variational bound: Hoffman, Blei, Bach 2010, equation 4, in double precision.
+//! Computes the variational lower bound on the log-likelihood (Hoffman, Blei and Bach 2010, equation 4) in
+//! double precision.
 
 use super::digamma::digamma;
 use super::document::InferDocuments;

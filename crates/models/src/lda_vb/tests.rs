@@ -93,7 +93,7 @@ fn reference_clock(
     }
 }
 
-/// Returns the bound of equation 4, with explicit φ.
+/// Returns the variational bound (Hoffman, Blei and Bach 2010, equation 4), computed with an explicit φ.
 fn reference_bound(rows: &Rows, lambda: &[Vec<f64>], config: &Config) -> f64 {
     let (logs, topics) = (reference_log_beta(lambda), config.topics);
     let dirichlet = |parameters: &[f64], logs: &[f64], prior: f64| {

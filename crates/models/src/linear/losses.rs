@@ -1,4 +1,4 @@
-//! The smooth losses of one row, in double precision.
+//! The differentiable per-row losses of the linear classifiers, evaluated in double precision.
 
 use super::pass::{Loss, exp};
 
@@ -28,9 +28,10 @@ impl Loss for LogLoss {
 pub(crate) struct CrossEntropy;
 
 impl Loss for CrossEntropy {
-    /// The Hessian is diag(p) − p pᵀ. This function approximates it by (1 − Σ_k p_k²) / (K − 1) for every
-    /// class. On scores that sum to 0, as those of the optimum do, that is exact for uniform p and has the
-    /// correct trace otherwise.
+    /// Evaluates the loss with an approximate curvature. For the probabilities p of K classes, the Hessian is
+    /// diag(p) − p pᵀ. This function approximates it by (1 − Σ_k p_k²) / (K − 1) for every class. On scores
+    /// that sum to 0, as those of the optimum do, that is exact for uniform p and has the correct trace
+    /// otherwise.
     #[inline(always)]
     fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
         let label_score = scores.as_flattened()[class];

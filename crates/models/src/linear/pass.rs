@@ -76,7 +76,7 @@ pub(super) fn group_width(columns: usize) -> usize {
 }
 
 impl<L: Loss> Kernel for Pass<'_, L> {
-    /// The loss.
+    /// The loss, summed over the block's rows.
     type Out = f64;
 
     #[inline(always)]

@@ -7,9 +7,9 @@
 //! v_i is the weight of row i. The scale s_j is the standard deviation of feature j if that feature is
 //! standardized, and 1 otherwise, so weights stay in the units of the data.
 //!
-//! Each epoch evaluates one trial point. Lanes only add up sums over their rows (`evaluate`), so the number
-//! of lanes affects nothing but rounding. Every rank then makes the same decision to accept or reject the
-//! point (`search`). All state is kept in tables and is therefore checkpointed.
+//! Each epoch evaluates one trial point. Lanes (logical workers) only add up sums over their rows
+//! (`evaluate`), so the number of lanes affects nothing but rounding. Every rank then makes the same decision
+//! to accept or reject the point (`search`). All state is kept in tables and is therefore checkpointed.
 
 mod bound;
 mod direction;
@@ -31,7 +31,8 @@ use dunlin::table::Type;
 use dunlin::{Axis, Params, Shape, TableSpec};
 use dunlin_math::isa::{self, Isa};
 
-/// The model's table, in single precision: the best point so far. All other tables are in double precision.
+/// The index of the model's table, which holds the best point so far in single precision. This and the
+/// following constants are table indices. All other tables are in double precision.
 const WEIGHTS: usize = 0;
 /// The point that this epoch evaluates, of shape (inputs, outputs). An *input* is a feature or the intercept.
 const TRIAL: usize = 1;
@@ -79,7 +80,7 @@ pub(crate) const TABLE_NOTES: [TableNote; 4] = [
 
 /// Maximum number of features in the dense block of the preconditioner.
 const MAX_BLOCK: usize = 512;
-/// Models with more weights keep a shorter history to save memory.
+/// The number of weights above which the L-BFGS history is shortened to save memory.
 const MAX_WEIGHTS_FOR_LONG_HISTORY: usize = 1 << 18;
 
 /// A row of [`VECTORS`]. Each holds all inputs of the first output, then those of the second, and so on.
@@ -134,31 +135,36 @@ struct LossSums {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, bytemuck::Pod, bytemuck::Zeroable)]
 struct State {
-    /// Number of training rows, and the sum of their weights.
+    /// The number of training rows.
     rows: f64,
+    /// The sum of their weights.
     total_weight: f64,
     /// 1 once [`FEATURES`] is filled in.
     is_initialized: f64,
     /// Number of rows evaluated in this epoch, and their loss.
     rows_seen: f64,
     loss: LossSums,
-    /// Number of accepted points, and the count at which the preconditioner is next recomputed.
+    /// The number of accepted points.
     accepted: f64,
+    /// The value of `accepted` at which the preconditioner is next recomputed.
     next_refresh: f64,
     /// Number of pairs written to the ring buffer since it was last cleared.
     pairs: f64,
-    /// The smooth objective at the accepted point, and its derivative along the direction.
+    /// The smooth objective at the accepted point.
     value: f64,
+    /// The derivative of that objective along the search direction.
     slope: f64,
     /// The step length of the trial point. If it is 0, the accepted point is evaluated again.
     step: f64,
-    /// Step lengths known to be too short and too long, or 0.
+    /// A step length that is known to be too short, or 0.
     too_short: f64,
+    /// A step length that is known to be too long, or 0.
     too_long: f64,
     /// Number of rejected trials along this direction.
     rejected: f64,
-    /// The lowest exact objective so far, and a lower bound on the optimum.
+    /// The lowest exact objective so far.
     best: f64,
+    /// A lower bound on the optimum.
     bound: f64,
     /// For the L1 penalty, the fraction by which the diagonal of the preconditioner is increased.
     damping: f64,
@@ -193,7 +199,7 @@ pub(crate) struct Objective {
     pub(crate) loss: Loss,
     pub(crate) c: f64,
     pub(crate) is_l1: bool,
-    /// [`Bias::Auto`] means [`Bias::Free`].
+    /// The kind of intercept. [`Bias::Auto`] is treated as [`Bias::Free`].
     pub(crate) bias: Bias,
     pub(crate) standardize: Standardize,
 }

@@ -1,5 +1,5 @@
 //! The quasi-Newton solver (`solver=newton`), which uses a full curvature matrix of the data. It is a state
-//! machine that makes one pass over the data per clock.
+//! machine that makes one pass over the data per clock (training step).
 //!
 //! ```text
 //! F(W, b) = C Σ_i l_i(x_i·W + b) + ½ ‖W‖²
@@ -8,12 +8,11 @@
 //! l_i is the loss of row i. The intercept b is unpenalized; a penalized intercept is a row of W instead. The
 //! weight matrix has one *weight row* for each feature and for the intercept, and one column per output.
 //!
-//! During a clock, every lane adds the gradient of its rows, and the curvature matrix H (defined below) when
-//! it is due, to shared tables.
-//! `end_clock` passes the sums to the [`Search`], which accepts or rejects the trial point and sets
-//! the next one. All state is kept in tables and is therefore checkpointed, and all ranks compute bitwise
-//! identical results. The solver uses double precision because features can have any magnitude. The model is
-//! the best point so far, rounded to single precision.
+//! During a clock, every lane (logical worker) adds the gradient of its rows, and the curvature matrix H
+//! (defined below) when it is due, to shared tables. `end_clock` passes the sums to the [`Search`], which
+//! accepts or rejects the trial point and sets the next one. All state is kept in tables and is therefore
+//! checkpointed, and all ranks compute bitwise identical results. The solver uses double precision because
+//! features can have any magnitude. The model is the best point so far, rounded to single precision.
 //!
 //! # Search direction
 //!
@@ -63,12 +62,12 @@ const MAX_DUAL_CONDITION: f64 = 16.0;
 /// H is estimated from about this many data rows per weight row, if the data has more.
 const SAMPLES_PER_WEIGHT_ROW: usize = 10;
 
-/// The model's table, in single precision: the best point so far. Its shape is (features + bias, columns) or
-/// the transpose.
+/// The index of the model's table, which holds the best point so far in single precision. Its shape is
+/// (features + bias, columns) or the transpose.
 const WEIGHTS: usize = 0;
-/// The point that this clock evaluates. This and all following tables are in double precision.
+/// The table with the point that this clock evaluates. This and all following tables are in double precision.
 const TRIAL: usize = 1;
-/// Accumulates C Σ x_i l_i'ᵀ during a clock.
+/// The table that accumulates C Σ x_i l_i'ᵀ during a clock.
 const GRADIENT: usize = 2;
 /// The last accepted point.
 const POINT: usize = 3;
@@ -80,7 +79,7 @@ const DIRECTION: usize = 5;
 const STEPS: usize = 6;
 /// The change in the gradient over each of those steps.
 const CHANGES: usize = 7;
-/// Accumulates H − I during a clock in which H is due; see [`Pass::curvature`].
+/// The table that accumulates H − I during a clock in which H is due; see [`Pass::curvature`].
 const CURVATURE: usize = 8;
 /// The latest Cholesky factor L, with H = L Lᵀ.
 const FACTOR: usize = 9;
@@ -308,7 +307,8 @@ impl<L: Loss> Problem<L> {
         };
         let is_finite = run_at(self.isa, search);
         params.table_mut::<f64>(STATE).row_mut(0).copy_from_slice(bytemuck::cast_slice(&[state]));
-        // The first step has not been evaluated yet, but it classifies better than zero weights.
+        // Publish the first trial point before it is evaluated, because it classifies better than zero
+        // weights.
         let best = if state.accepted > 1.0 { POINT } else { TRIAL };
         let best = params.table::<f64>(best).flat().to_vec();
         let mut weights = params.table_mut::<f32>(WEIGHTS);
@@ -462,7 +462,8 @@ impl Kernel for Search<'_> {
                 *trial = self.state.length.mul_add(*direction, *point);
             }
         } else {
-            // The direction may be NaN once the gradient consists of rounding error only.
+            // Stay at the accepted point, because the direction may be NaN once the gradient consists only of
+            // rounding error.
             self.trial.copy_from_slice(self.point);
         }
         self.gradient.fill(0.0);

@@ -1,5 +1,7 @@
-//! Solver selection. `auto` uses `plbfgs` except where another solver reaches the optimum faster or with much
-//! less memory.
+//! Chooses the solver of a linear classifier. `auto` uses preconditioned L-BFGS (`plbfgs`) except where
+//! another solver reaches the optimum faster or with much less memory. The alternatives are quasi-Newton
+//! (`newton`), dual coordinate ascent (`dual`) and preconditioned conjugate gradients on sharded weights
+//! (`pcg`).
 
 use super::plbfgs::{Loss, Objective, Plbfgs};
 use super::settings::{AddedSolver, Extended, Standardize};
@@ -8,8 +10,8 @@ use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, ScaleSensitivity};
 use dunlin::{Error, Result, Shape};
 
-/// The number of passes that dual ascent needs is proportional to lanes × curvature of the loss × C ‖x‖².
-/// While that product is at most this value, few passes are needed.
+/// The largest value of lanes × curvature of the loss × C ‖x‖² for which dual ascent needs only a few passes.
+/// The number of passes is proportional to that product.
 const MAX_DUAL_CONDITION: f64 = 6.0;
 /// Above this number of weights, the working memory of `plbfgs` for many classes exceeds 1.4 GB.
 const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
@@ -18,9 +20,11 @@ const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
 /// Sparse rows with more nonzeros than this are assumed to be images rather than tabular data.
 const MAX_TABLE_NONZEROS: usize = 128;
 
-/// With fewer features, the vectors of `plbfgs` are cheap to replicate, and its dense block covers more of them.
+/// The minimum number of features for the sharded solver `pcg`. With fewer, the vectors of `plbfgs` are cheap
+/// to replicate, and its dense block covers more of the features.
 const MIN_SHARDED_FEATURES: usize = 1 << 15;
-/// Longer rows can have more correlated features than the dense block of the sharded solver holds.
+/// The maximum mean number of nonzeros per row for the sharded solver `pcg`. Longer rows can have more
+/// correlated features than its dense block holds.
 const MAX_SHARDED_NONZEROS: usize = 256;
 
 /// Up to this number of weights, the working memory of `pcg` for `ds-softmax` is at most 40 MB.

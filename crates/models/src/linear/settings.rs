@@ -75,7 +75,7 @@ pub(crate) struct Extended<C> {
     /// Whether `bias=auto` is set for a boolean `bias`. `base` then holds the default.
     pub(crate) is_bias_auto: bool,
     pub(crate) standardize: Standardize,
-    /// The value of `auto_rules`.
+    /// The version of the rules that resolve `auto` settings (the `auto_rules` setting).
     pub(crate) rules: u8,
 }
 
@@ -86,7 +86,7 @@ impl<C> Extended<C> {
     }
 }
 
-/// A plain `Config` keeps the solver and table layout that it was released with.
+/// Converts a plain `Config`, which keeps the solver and table layout that it was released with.
 impl<C: Clone> From<&C> for Extended<C> {
     fn from(base: &C) -> Extended<C> {
         let (base, standardize) = (base.clone(), Standardize::Auto);

@@ -14,7 +14,7 @@ use dunlin_math::isa::{self, Kernel, run_at};
 /// The number of dense rows whose weights stay in cache while all features are processed.
 const TILE_ROWS: usize = 128;
 
-/// Tables larger than this do not fit in the L2 cache, so their rows are prefetched.
+/// The assumed size of the L2 cache. The rows of larger tables are prefetched.
 const CACHE_BYTES: usize = 512 << 10;
 
 /// Splits `width` columns into chunks and calls `$work::<W>` with the first column of each. Chunks are as
@@ -44,7 +44,7 @@ macro_rules! chunks {
 /// The widest chunk of dense rows. No dense code is generated for wider chunks.
 const MAX_DENSE_WIDTH: usize = 24;
 
-/// Chunks wider than this saturate a core without interleaving rows.
+/// The widest chunk for which rows are interleaved. Wider chunks keep a core busy without that.
 const MAX_INTERLEAVED_WIDTH: usize = 32;
 
 /// Returns the number of columns to process: `width` rounded up to whole vectors, but at most `stride`.
@@ -94,11 +94,11 @@ impl Products<'_> {
         match self.rows {
             Rows::Dense { .. } if const { W > MAX_DENSE_WIDTH } => unreachable!("dense chunks are narrower"),
             Rows::Dense { width, values, .. } => {
-                let fours = count / 4 * 4;
-                for row in (0..fours).step_by(4) {
+                let grouped_rows = count / 4 * 4;
+                for row in (0..grouped_rows).step_by(4) {
                     self.dense::<W, 4>(at, row, &values[row * width..], width);
                 }
-                for row in fours..count {
+                for row in grouped_rows..count {
                     self.dense::<W, 1>(at, row, &values[row * width..], width);
                 }
             }
@@ -126,22 +126,22 @@ impl Products<'_> {
     /// Returns the products of two sparse rows.
     #[inline(always)]
     fn pair<const W: usize>(&self, at: usize, [left, right]: [(&[u32], &[f32]); 2]) -> [[f32; W]; 2] {
-        let (mut lefts, mut rights) = ([0.0f32; W], [0.0f32; W]);
+        let (mut left_sums, mut right_sums) = ([0.0f32; W], [0.0f32; W]);
         let shortest = left.0.len().min(right.0.len());
         let factor_of = |column: u32| {
             self.factors.get(column as usize * self.stride + at..).and_then(<[f32]>::first_chunk)
         };
         for entry in 0..shortest {
-            add_scaled(&mut lefts, factor_of(left.0[entry]), left.1[entry]);
-            add_scaled(&mut rights, factor_of(right.0[entry]), right.1[entry]);
+            add_scaled(&mut left_sums, factor_of(left.0[entry]), left.1[entry]);
+            add_scaled(&mut right_sums, factor_of(right.0[entry]), right.1[entry]);
         }
         for (column, value) in left.0[shortest..].iter().zip(&left.1[shortest..]) {
-            add_scaled(&mut lefts, factor_of(*column), *value);
+            add_scaled(&mut left_sums, factor_of(*column), *value);
         }
         for (column, value) in right.0[shortest..].iter().zip(&right.1[shortest..]) {
-            add_scaled(&mut rights, factor_of(*column), *value);
+            add_scaled(&mut right_sums, factor_of(*column), *value);
         }
-        [lefts, rights]
+        [left_sums, right_sums]
     }
 
     /// Computes the products of the `R` dense rows at the start of `values`, the first of which is row

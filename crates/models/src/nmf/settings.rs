@@ -55,9 +55,9 @@ impl Settings for Config {
 pub(super) struct Options {
     #[serde(flatten)]
     pub(super) config: Config,
-    /// Replaces `l1` for H.
+    /// The L1 penalty of H, if it differs from `l1`.
     pub(super) l1_components: Option<f64>,
-    /// Replaces `l2` for H.
+    /// The L2 penalty of H, if it differs from `l2`.
     pub(super) l2_components: Option<f64>,
     /// The initial H, one list per component.
     pub(super) initial: Option<Vec<Vec<f32>>>,

@@ -17,8 +17,8 @@ impl Layer for Dense {
         "dense"
     }
 
-    /// Uses He initialization (He et al. 2015) with ReLU. The last layer starts small, so that no class is
-    /// favored.
+    /// Returns the weight and bias tensors. A layer with ReLU uses He initialization (He et al. 2015). The
+    /// last layer starts with small weights, so that no class is favored.
     fn tensors(&self) -> Vec<Tensor> {
         let inputs = self.inputs as f64;
         let init_bound = if self.relu { (6.0 / inputs).sqrt() } else { 1.0 / inputs.sqrt() };

@@ -104,9 +104,9 @@ impl Kernel for Norm<'_> {
     #[inline(always)]
     fn run(self) -> f64 {
         let mut sums = [0.0f64; 8];
-        let (eights, rest) = self.0.as_chunks::<8>();
-        for eight in eights {
-            sums.iter_mut().zip(eight).for_each(|(sum, value)| *sum += f64::from(*value) * f64::from(*value));
+        let (chunks, rest) = self.0.as_chunks::<8>();
+        for chunk in chunks {
+            sums.iter_mut().zip(chunk).for_each(|(sum, value)| *sum += f64::from(*value) * f64::from(*value));
         }
         let rest: f64 = rest.iter().map(|value| f64::from(*value) * f64::from(*value)).sum();
         (sums.iter().sum::<f64>() + rest).sqrt()

@@ -82,7 +82,7 @@ impl Pass {
         for (row, probabilities) in rows.zip(self.grads[0].chunks_exact_mut(classes)) {
             let weight = block.weight(row);
             stats.rows += weight;
-            // The class is `UNKNOWN`.
+            // Skip a row whose class did not occur in training (`UNKNOWN`).
             let Some(probability) = probabilities.get(labels[row] as usize).copied() else { continue };
             stats.known += weight;
             // Ties go to the first class.

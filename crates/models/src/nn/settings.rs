@@ -28,8 +28,8 @@ pub(crate) trait ModelSettings: Serialize + DeserializeOwned + Default + Clone +
     fn reading(&self, _options: &mut ReadOptions) {}
 }
 
-/// Serde cannot combine `deny_unknown_fields` with `flatten`, so this routes each key to the struct that
-/// defines it and rejects unknown keys.
+/// Deserializes the flattened settings by routing each key to the struct that defines it, and rejects unknown
+/// keys. This is written by hand because serde cannot combine `deny_unknown_fields` with `flatten`.
 impl<'de, O: DeserializeOwned> Deserialize<'de> for Config<O> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Config<O>, D::Error> {
         let entries = Map::deserialize(deserializer)?;

@@ -1,4 +1,5 @@
-//! The items that each user has already interacted with, from a run's training data or from a new file.
+//! Reads the items that each user has already interacted with, so that recommendations can exclude them. They
+//! come from a run's training data or from a new file.
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{Batches, Block, Contents, Data, ReadOptions, Reader, hold_out};
@@ -56,7 +57,7 @@ fn read_history<T>(
     read: &dyn Fn(Reader, &str) -> Result<T>,
 ) -> Result<T> {
     let read = |source: &str, options: ReadOptions| {
-        // Only the pairs matter, so the ratings may be absent.
+        // Only the (user, item) pairs matter, so the rating column may be absent.
         let options = ReadOptions { any_labels: true, ..options };
         read(Reader::new(&options).for_evaluation(template, saved.schema()), source)
     };

@@ -1,4 +1,5 @@
-//! The dual step in double precision, for curvatures that are too large for single precision.
+//! The dual coordinate ascent step of softmax regression in double precision, for examples whose curvature is
+//! too large for single precision.
 //!
 //! When a = C ‖x‖² is in the millions, the distribution of a well-separated example is within 1/a of its true
 //! class y. 1 − p_y is then below the single-precision rounding error of p_y, yet a times that error shifts a

@@ -7,8 +7,8 @@
 //! W = C Σ_i (e_{y_i} − p_i) x_iᵀ
 //! ```
 //!
-//! Let V be the number of lanes, H the entropy, z an example's current scores and a = C V ‖x‖² its curvature.
-//! With all other examples fixed, its optimal p is
+//! Let V be the number of lanes (logical workers), H the entropy, z an example's current scores and a = C V
+//! ‖x‖² its curvature. With all other examples fixed, its optimal p is
 //!
 //! ```text
 //! argmax over the simplex  H(p) + z·p − a/2 ‖p − p_old‖²,    so    ln p_k + a p_k = z_k + a p_old_k − μ,  Σ p = 1
@@ -209,8 +209,8 @@ pub(crate) fn solve<R: AsMut<[f32]>>(
 }
 
 /// Replaces the starting point `new`, which is far from the solution, with a point above the solution. The
-/// solution lies between p_old and softmax(z). The function is convex, so Newton's method descends from above
-/// without overshooting. Sets `logs` to ln `new` + ln `total`.
+/// solution lies between p_old and softmax(z). The function whose root is sought is convex, so Newton's
+/// method descends from above without overshooting. Sets `logs` to ln `new` + ln `total`.
 #[inline(always)]
 fn start_above(old: &[f32], a: impl Fn(usize) -> f32, total: f32, logs: &mut [f32], new: &mut [f32]) {
     let inverse = 1.0 / total;
@@ -238,7 +238,7 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
     let logs = &mut scratch.logs.as_mut()[..width];
     let (damping, terms) = (&mut scratch.damping.as_mut()[..width], &mut scratch.terms.as_mut()[..width]);
     let total = softmax(scores, classes, new);
-    // NaN fails the comparison too.
+    // A NaN also fails this check, because all comparisons with it are false.
     if !(total >= 1.0 && total.is_finite() && max_curvature.is_finite()) {
         return false;
     }

@@ -34,11 +34,11 @@ pub(super) struct Totals {
     pub(super) loss: f64,
     /// The total entropy −Σ_k p_k ln p_k of the dual variables, in nats.
     pub(super) entropy: f64,
-    /// All rows.
+    /// The number of rows.
     pub(super) rows: f64,
-    /// Correctly classified rows. Ties go to the lowest class.
+    /// The number of correctly classified rows. Ties go to the lowest class.
     pub(super) correct: f64,
-    /// Rows whose class was seen in training.
+    /// The number of rows whose class was seen in training.
     pub(super) known: f64,
 }
 

@@ -1,4 +1,5 @@
-//! Limited-memory BFGS, as a state machine that evaluates one point per clock.
+//! Limited-memory BFGS for softmax regression, written as a state machine that evaluates one point per clock
+//! (training step).
 //!
 //! During a clock, every lane adds the gradient of its rows to a shared table. `end_clock` tests the step
 //! against the weak Wolfe conditions, using bracketing and bisection, and sets `weights` to the next trial
@@ -6,8 +7,9 @@
 //! 7.4). All state is kept in tables and is therefore checkpointed. Loops run in a fixed order, so all ranks
 //! compute bitwise identical results.
 //!
-//! F − ½‖W‖² is convex, so F* ≥ F(W) − ½‖∇F(W)‖² at any W. The best such bound is reported as the dual
-//! objective; it equals the dual objective at the distributions softmax(W x_i).
+//! For the objective F, F − ½‖W‖² is convex, so the optimum satisfies F* ≥ F(W) − ½‖∇F(W)‖² at any W. The
+//! best such bound is reported as the dual objective; it equals the dual objective at the distributions
+//! softmax(W x_i).
 
 use super::dual::{add, softmax};
 use super::{Softmax, WEIGHTS};
@@ -17,8 +19,8 @@ use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Sums, Table, TableMut, TableSpec, Unit};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
-/// Accumulates Σ C (softmax(W x_i) − e_{y_i}) x_iᵀ during a clock. `end_clock` adds the gradient of the
-/// penalty.
+/// The index of the table that accumulates Σ C (softmax(W x_i) − e_{y_i}) x_iᵀ during a clock. `end_clock`
+/// adds the gradient of the penalty.
 const GRADIENT: usize = 1;
 /// The last accepted point.
 const POINT: usize = 2;

@@ -1,4 +1,5 @@
-//! The per-row lasso on the Gram matrix G = DᵀD, and the update of an atom.
+//! Computes the sparse code of each row, which is a small lasso problem on the Gram matrix G = DᵀD of the
+//! dictionary D, and updates the dictionary's atoms.
 //!
 //! Codes start at 0. The solver maintains the residual correlations r = Dᵀx − G a. With the other coordinates
 //! fixed, the optimal coordinate k is then
@@ -91,7 +92,7 @@ impl Lasso<'_> {
         for _ in 0..MAX_SWEEPS {
             let mut max_change = 0.0f32;
             for k in 0..self.width {
-                // Most atoms are inactive and remain so.
+                // Skip coordinates that are zero and would stay zero, which is true of most.
                 if code[k] != 0.0 || self.residual[k].abs() > self.lambda {
                     max_change = max_change.max(self.descend(k, code));
                 }

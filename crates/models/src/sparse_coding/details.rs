@@ -1,4 +1,4 @@
-//! Descriptions of the model's settings, tables and metrics.
+//! The descriptions of the `sparse-coding` model's settings, tables and metrics that are shown to users.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;

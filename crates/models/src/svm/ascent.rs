@@ -7,8 +7,8 @@
 //! clamp(α − (y w·x − 1 + D α) / (V ‖x‖² + D), 0, upper bound)
 //! ```
 //!
-//! C is multiplied by the weight of each row. V is the number of lanes. Each lane scales its updates by V and
-//! applies them to its own copy of w (CoCoA+).
+//! C is multiplied by the weight of each row. V is the number of lanes (logical workers). Each lane scales
+//! its updates by V and applies them to its own copy of w (CoCoA+).
 //!
 //! A row whose dual variables stay at their bounds is visited less and less often, but at least every
 //! [`SLEEP`] epochs. This replaces the usual shrinking heuristic and needs no information about the rows of
@@ -190,9 +190,11 @@ pub(super) struct Totals {
     pub(super) hinge: f64,
     /// The corresponding sum of squares.
     pub(super) squared: f64,
-    /// All rows, rows of a known class, and correctly classified rows. Ties go to the lowest class.
+    /// The number of rows.
     pub(super) rows: f64,
+    /// The number of rows whose class was seen in training.
     pub(super) known: f64,
+    /// The number of correctly classified rows. Ties go to the lowest class.
     pub(super) correct: f64,
 }
 

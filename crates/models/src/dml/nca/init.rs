@@ -1,4 +1,5 @@
-//! The initial map: the best of a few feature scalings, projected onto its principal axes.
+//! Initializes the NCA map by choosing the best of a few feature scalings and projecting onto the principal
+//! axes of the scaled rows.
 
 use super::loss::{Neighbors, Query};
 use super::matrix::{Matrix, add_scaled, dot};

@@ -1,4 +1,4 @@
-//! Dense matrices for the NCA solver. Products are bitwise identical at every instruction level.
+//! Dense matrices for the NCA solver. Products are bitwise identical with every instruction set.
 
 use dunlin::Params;
 use dunlin_math::isa;

@@ -94,8 +94,8 @@ fn traffic_per_round_is_independent_of_column_count() {
         (total - start) / (clocks - start_clocks)
     };
     let (narrow, wide) = (per_clock(0), per_clock(40_000));
-    // A table with a value for each of 40,000 columns would take 320 kB. A column has only 200 values and is
-    // sent once, with a header, its index and two coefficients.
+    // The traffic must not grow with the columns. A table with a value for each of 40,000 columns would take
+    // 320 kB. A column has only 200 values and is sent once, with a header, its index and two coefficients.
     assert!(
         narrow < 100_000.0 && wide < 1.5 * narrow + 1000.0,
         "{narrow} bytes per clock, {wide} with 40,000 more columns"

@@ -79,12 +79,16 @@ pub(super) struct Request {
 /// The purpose of the matrix product that a fit has requested.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Phase {
+    /// Computes the column means.
     #[default]
     Means,
     /// Computes the gradient and the errors from scratch.
     Evaluate,
+    /// Takes a conjugate gradient step along the search direction.
     Step,
+    /// Tries a projected step, which may zero several coefficients at once.
     Project,
+    /// Needs no product, because the fit has converged or has not been started.
     Idle,
 }
 

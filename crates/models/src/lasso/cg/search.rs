@@ -18,10 +18,10 @@ const RIDGE_RATIO: f64 = 0.6;
 const RIDGE_START: f64 = 100.0;
 /// A standardized penalty below this value has no effect on single-precision data.
 const MIN_PENALTY: f64 = 1e-10;
-/// If each iteration is a pass over the data, a sequence of λs ends early. It ends once `PATIENCE` λs have
-/// passed since the minimum held-out error, provided that the error exceeds the minimum by `OVERFIT_FACTOR`
-/// or the lasso has selected most columns. With stored Gram matrices the sequence continues, because outliers
-/// and rare categories can give the error several local minima.
+/// The thresholds for ending a sequence of λs early, which apply if each iteration is a pass over the data.
+/// The sequence ends once `PATIENCE` λs have passed since the minimum held-out error, provided that the error
+/// exceeds the minimum by `OVERFIT_FACTOR` or the lasso has selected most columns. With stored Gram matrices
+/// the sequence continues, because outliers and rare categories can give the error several local minima.
 const OVERFIT_FACTOR: f64 = 1.25;
 const PATIENCE: usize = 5;
 /// With at least as many columns as rows, a sequence of λs also ends when the training error falls below this
@@ -86,9 +86,11 @@ enum Stage {
     /// Computing the gradient at zero.
     #[default]
     Initialize,
+    /// Stepping through the sequence of λs.
     CrossValidate,
     /// Computing the gradient at the best coefficients.
     Restore,
+    /// Fitting all rows to full precision with the chosen λ.
     Refit,
     Finished,
 }

@@ -94,7 +94,7 @@ fn gap_is_zero_when_zero_coefficients_are_optimal() {
     assert!(outcome.metrics["relative_gap"] < 1e-12, "{:?}", outcome.metrics);
 }
 
-/// This is why dependencies are checked: simultaneous updates of correlated columns overshoot.
+/// Shows why the scheduler checks correlations: simultaneous updates of correlated columns overshoot.
 #[test]
 fn on_correlated_columns_unchecked_updates_diverge_where_checked_ones_descend() {
     let data = "synth:correlated?n=300&columns=600&nonzeros=25&keep=0.9&jitter=0.1&support=30";

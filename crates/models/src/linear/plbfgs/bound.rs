@@ -16,7 +16,8 @@ use super::{FEATURES, Plbfgs, Vector, coefficients};
 use crate::linear::dot;
 use dunlin::Params;
 
-/// A change of this size in a score multiplies the odds by 22,000.
+/// The largest change of a score that the convergence test considers. A change of this size multiplies the
+/// odds by 22,000.
 pub(crate) const MAX_SCORE_CHANGE: f64 = 10.0;
 
 impl Plbfgs {

@@ -1,5 +1,5 @@
-//! The search direction: the L-BFGS two-loop recursion (Nocedal and Wright, Numerical Optimization, algorithm
-//! 7.4).
+//! Computes the search direction with the L-BFGS two-loop recursion (Nocedal and Wright, Numerical
+//! Optimization, algorithm 7.4).
 //!
 //! With the L1 penalty, which supports one output, a step stays in one orthant, where the penalty is linear.
 //! Weights at or next to zero that would leave the orthant are frozen, and the recursion runs on the others.

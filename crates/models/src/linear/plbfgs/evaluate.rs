@@ -1,4 +1,5 @@
-//! One pass over a block: the loss, its gradient and, when due, the sums for the preconditioner.
+//! Evaluates a trial point on one data block. The pass computes the loss, its gradient and, when the
+//! preconditioner must be refreshed, the curvature sums.
 //!
 //! A row's *margin deficit* is u = 1 − y × score. Its hinge loss max(0, u) is replaced with the augmented
 //! Lagrangian
@@ -137,7 +138,7 @@ impl Kernel for Pass<'_> {
     #[inline(always)]
     fn run(self) -> LossSums {
         match self.solver.outputs {
-            // A constant length removes the inner loops.
+            // Use arrays of constant length, so that the compiler removes the inner loops.
             1 => self.run_with_buffers(&mut [0.0], &mut [0.0]),
             outputs => self.run_with_buffers(&mut vec![0.0; outputs], &mut vec![0.0; outputs]),
         }

@@ -1,5 +1,5 @@
-//! The pass before training: feature statistics determine the penalty's scales and the members of the dense
-//! block.
+//! Collects feature statistics in a pass before training. They determine each feature's scale in the penalty,
+//! and which features are in the preconditioner's dense block.
 
 use super::{FEATURES, MOMENTS, Plbfgs, Standardize, State};
 use crate::kernel::Rows;

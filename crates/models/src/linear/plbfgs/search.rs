@@ -102,7 +102,7 @@ impl Plbfgs {
         Vector::Gradient.set(params, gradient);
         if state.needs_curvature() {
             self.refresh_preconditioner(params);
-            // The curvature changes fastest in the first steps.
+            // Refresh more often at first, because the curvature changes fastest in the first steps.
             state.next_refresh = state.accepted + self.refresh_period.min(state.accepted + 1.0);
         }
         state.accepted += 1.0;
@@ -144,7 +144,8 @@ impl Plbfgs {
             weights.iter().enumerate().for_each(|(input, weight)| *table.at_mut(input, output) = *weight);
         }
         if state.accepted == 1.0 {
-            // The first step has not been evaluated yet, but it classifies better than zero weights.
+            // Publish the first trial point before it is evaluated, because it classifies better than zero
+            // weights.
             self.publish(&trial, params);
         }
     }
