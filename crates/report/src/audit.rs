@@ -1,4 +1,5 @@
-//! The audit of a spot run: exactly-once verification, machine usage and cost.
+//! Formats the output of `dunlin audit`: whether every sample was trained on exactly once per epoch, how the
+//! machines spent their time, and what they cost.
 
 use crate::format::{plural, row};
 use crate::ledger::{RunLedger, facts};
@@ -38,7 +39,8 @@ pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
             &format!("{all}, {changes} of which changed the layout; see --json for the reasons"),
         );
     }
-    // The built-in models do not record when each machine was training.
+    // Runs of the built-in models have no plan in their ledger, and do not record when each machine was
+    // training.
     if audit.plan.is_some() {
         append_machine_time(&mut text, audit.seconds());
     }

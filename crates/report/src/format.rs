@@ -16,9 +16,10 @@ pub fn epoch_structure(run: &Run, clocks_per_epoch: usize) -> String {
     }
 }
 
-/// Describes how load balancing changed a worker's lanes, such as "worker 3 is 2.0 x slower and keeps 2 of 16
-/// lanes (had 4)". Worker `i` now has the lanes from `boundaries[i]` up to `boundaries[i + 1]`. Lanes can
-/// differ in size, so a fast worker may also end up with fewer lanes.
+/// Describes how load balancing changed the number of lanes (logical workers) that a worker runs, such as
+/// "worker 3 is 2.0 x slower and keeps 2 of 16 lanes (had 4)". Worker `i` now has the lanes from
+/// `boundaries[i]` up to `boundaries[i + 1]`. Lanes can differ in size, so a fast worker may also end up with
+/// fewer lanes.
 pub fn lane_migration(
     worker: usize,
     slowdown: f64,

@@ -1,4 +1,5 @@
-//! Loads and formats the ledger of a spot run, skipping any unreadable lines.
+//! Loads and formats the ledger of a spot run, which is the log of its machines, layouts and steps.
+//! Unreadable lines are skipped.
 
 use crate::format::{duration, figure, plural, row};
 use crate::html::Page;

@@ -1,4 +1,4 @@
-//! The report on a single layout decision.
+//! Formats the output of `dunlin spot plan`: one decision on the pipeline layout, and its reason.
 
 use dunlin_spot::Layout;
 use dunlin_spot::cost::CostModel;

@@ -45,7 +45,8 @@ impl PredictionInput {
 
 /// Returns the index in the input file of the row with index `row` among those that were not `dropped`.
 fn input_row(dropped: &[u64], row: usize) -> u64 {
-    // `dropped[k] - k` rows are kept before dropped row k.
+    // Binary search for the number of dropped rows that precede `row`. Dropped row k is preceded by
+    // `dropped[k] - k` rows that were kept.
     let (mut low, mut high) = (0, dropped.len());
     while low < high {
         let middle = low.midpoint(high);
@@ -62,7 +63,8 @@ pub struct PredictionFormatter<'a> {
     labels: Vec<String>,
     /// The labels as cells of a table.
     label_cells: Vec<String>,
-    /// The offset to add to the values. Unless it is zero, they have more digits than single precision.
+    /// The offset that was subtracted from the targets for training, and is added back to the predictions. If
+    /// it is not zero, the sums are computed and printed in double precision.
     origin: f64,
 }
 
@@ -106,7 +108,7 @@ impl<'a> PredictionFormatter<'a> {
             true => parquet_file::write(self, input, format, file, &context),
             false => self.write_text(input, format, file, &context),
         };
-        // Renaming would replace a device, a pipe or a link.
+        // Write directly to a device, a pipe or a symbolic link, because an atomic rename would replace it.
         if std::fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
             return write(&mut std::fs::File::create(path).map_err(Error::io(&context))?);
         }

@@ -1,4 +1,5 @@
-//! The report on a comparison of policies: a summary table as text or JSON, and charts as HTML.
+//! Formats the output of `dunlin spot replay`, which compares scaling policies on an availability trace: a
+//! summary table as text or JSON, and charts as HTML.
 
 mod html;
 

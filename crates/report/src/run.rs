@@ -1,4 +1,4 @@
-//! The report on one run directory.
+//! The report of `dunlin show` on a run directory, as text, JSON or HTML.
 
 mod html;
 mod text;
@@ -124,7 +124,7 @@ fn state_to_json(run_state: &RunState) -> Value {
         "checkpoints": checkpoints.collect::<Vec<_>>(),
         "warnings": run_state.warnings,
         "evaluations": evaluations.collect::<Vec<_>>(),
-        "damaged_lines": run_state.damaged,
-        "torn_last_line": run_state.torn,
+        "damaged_lines": run_state.invalid_lines,
+        "torn_last_line": run_state.is_last_line_incomplete,
     })
 }

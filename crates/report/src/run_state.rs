@@ -1,5 +1,5 @@
-//! Folds the event log of a run directory into the state of the run. The run may be finished, active, or
-//! killed in the middle of a line.
+//! Reconstructs the state of a run from the event log in its directory. The run may have finished, may be
+//! active, or may have been killed while writing a line.
 
 use crate::format::lane_migration;
 use crate::html::Curve;
@@ -77,10 +77,11 @@ pub struct RunState {
     /// Descriptions of all events except evaluations and progress.
     pub(crate) log: Vec<String>,
     /// The one-based numbers of lines that are not valid events.
-    pub(crate) damaged: Vec<usize>,
+    pub(crate) invalid_lines: Vec<usize>,
     /// Whether the last line is incomplete.
-    pub(crate) torn: bool,
-    /// Whether a run holds the file lock. A run on another host may be active without a visible lock.
+    pub(crate) is_last_line_incomplete: bool,
+    /// Whether a process holds the lock on the event log. A run on another host may be active although its
+    /// lock is not visible here.
     is_running: bool,
 }
 
@@ -114,9 +115,9 @@ impl RunState {
                     event_count += 1;
                     run_state.apply(event);
                 }
-                None if line.last() != Some(&b'\n') => run_state.torn = true,
+                None if line.last() != Some(&b'\n') => run_state.is_last_line_incomplete = true,
                 None if line.iter().all(u8::is_ascii_whitespace) => {}
-                None => run_state.damaged.push(line_number),
+                None => run_state.invalid_lines.push(line_number),
             }
         }
         run_state.is_running = matches!(reader.get_ref().try_lock_shared(), Err(TryLockError::WouldBlock));
@@ -257,12 +258,12 @@ impl RunState {
     /// Returns warnings about invalid or incomplete lines in the event log.
     pub(crate) fn log_warnings(&self) -> Vec<String> {
         let mut notes = Vec::new();
-        if let [first, ..] = self.damaged[..] {
-            let count = self.damaged.len();
+        if let [first, ..] = self.invalid_lines[..] {
+            let count = self.invalid_lines.len();
             let lines = if count == 1 { "line" } else { "lines" };
             notes.push(format!("events.jsonl: skipped {count} invalid {lines}, starting at line {first}"));
         }
-        if self.torn {
+        if self.is_last_line_incomplete {
             notes.push(
                 "events.jsonl: the last line is incomplete (still being written, or the process was killed)"
                     .into(),

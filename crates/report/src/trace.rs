@@ -1,4 +1,5 @@
-//! The report on an availability trace: statistics, a plot and forecast scores.
+//! Formats the output of `dunlin spot trace`: the statistics of a machine availability trace, a plot and
+//! forecast scores.
 
 mod html;
 

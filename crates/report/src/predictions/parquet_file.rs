@@ -1,4 +1,4 @@
-//! Predictions as a Parquet file with typed columns.
+//! Writes predictions to a Parquet file with typed columns.
 
 use super::{PredictionFormat, PredictionFormatter, PredictionInput, best_class};
 use arrow_array::builder::StringBuilder;
@@ -56,10 +56,10 @@ pub(super) fn write(
         if output.pending.len() >= BATCH_BYTES { output.write_batch() } else { Ok(()) }
     })?;
     output.write_batch()?;
-    output.writer.map_or(Ok(()), |writer| writer.close().map(drop).map_err(failed(context)))
+    output.writer.map_or(Ok(()), |writer| writer.close().map(drop).map_err(write_error(context)))
 }
 
-fn failed<E: std::error::Error + Send + Sync + 'static>(context: &str) -> impl Fn(E) -> Error {
+fn write_error<E: std::error::Error + Send + Sync + 'static>(context: &str) -> impl Fn(E) -> Error {
     move |error| Error::Io { what: context.into(), source: std::io::Error::other(error) }
 }
 
@@ -67,7 +67,7 @@ struct Output<'a> {
     formatter: &'a PredictionFormatter<'a>,
     format: PredictionFormat,
     ids: Option<IdRows>,
-    /// The file, until the first batch determines the schema of `writer`.
+    /// The output file. It moves into `writer` once the first batch has determined the schema.
     file: Option<&'a mut File>,
     writer: Option<ArrowWriter<&'a mut File>>,
     context: &'a str,
@@ -148,21 +148,22 @@ impl Output<'_> {
             columns.push((name, array, false));
         }
         self.pending.clear();
-        let batch = RecordBatch::try_from_iter_with_nullable(columns).map_err(failed(self.context))?;
+        let batch = RecordBatch::try_from_iter_with_nullable(columns).map_err(write_error(self.context))?;
         if let Some(file) = self.file.take() {
-            // Dictionaries would cost memory for every column, and predicted values rarely repeat.
+            // Disable dictionary encoding, which would cost memory for every column although predicted values
+            // rarely repeat.
             let properties = WriterProperties::builder()
                 .set_compression(Compression::SNAPPY)
                 .set_dictionary_enabled(false);
             self.writer = Some(
                 ArrowWriter::try_new(file, batch.schema(), Some(properties.build()))
-                    .map_err(failed(self.context))?,
+                    .map_err(write_error(self.context))?,
             );
         }
         let Some(writer) = &mut self.writer else { return Ok(()) };
-        writer.write(&batch).map_err(failed(self.context))?;
+        writer.write(&batch).map_err(write_error(self.context))?;
         if writer.in_progress_size() >= ROW_GROUP_BYTES {
-            writer.flush().map_err(failed(self.context))?;
+            writer.flush().map_err(write_error(self.context))?;
         }
         Ok(())
     }
