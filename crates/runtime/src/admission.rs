@@ -1,11 +1,11 @@
-//! Admission control for `dunlin spot run -- train`.
+//! Decides when joining workers are admitted to the run of a built-in model (`dunlin spot run -- train`).
 //!
 //! While its process is the leader, the controller decides when to admit joining workers, records all nodes
 //! in the ledger and reports events to the launcher. It identifies nodes by the labels in their handshakes.
 //!
-//! Admitting a worker makes all ranks checkpoint and restart. That is not worthwhile if the lanes would be no
-//! better balanced or if the nodes are likely to be preempted soon. The pipeline planner makes this decision,
-//! treating the model as a neural network with one layer.
+//! Admitting a worker makes all ranks checkpoint and restart. That is not worthwhile if the lanes (logical
+//! workers) would not be spread more evenly afterward, or if the nodes are likely to be preempted soon. The
+//! pipeline planner makes this decision, treating the model as a neural network with one layer.
 
 use crate::console::log_line;
 use crate::control::RunControl;
@@ -38,7 +38,8 @@ pub(crate) struct AdmissionController {
     /// The event file that `dunlin spot run` reads.
     launcher_events: File,
     scaler: Option<Scaler>,
-    /// Open only during training, because another process may become the leader afterward.
+    /// The event log of the run's nodes. It is open only during training, because another process may become
+    /// the leader afterward.
     ledger: Option<Ledger>,
     /// The failure that caused the last restart, or `None` if the restart was planned.
     last_failure: Option<String>,

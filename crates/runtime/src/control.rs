@@ -1,6 +1,7 @@
-//! The state of one run in one process, which outlives the run's restarts.
+//! [`RunControl`], the state that one process keeps about its run across restarts, such as stop requests,
+//! timeouts and the data that survived a failure.
 //!
-//! Code receives the [`RunControl`] as an argument wherever it can. Three callers cannot, and use
+//! Most code receives the [`RunControl`] as an argument. Three callers cannot take one, and use
 //! [`RunControl::current`] instead: the signal handlers, the rendezvous callback, which is a plain function
 //! pointer, and a job that arrives from rank 0 by deserialization.
 //!

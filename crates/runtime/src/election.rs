@@ -1,4 +1,4 @@
-//! Leader election.
+//! Chooses the process that leads a run as rank 0, at the start and after the leader fails.
 //!
 //! Dunlin has no consensus protocol of its own. Rank 0 is assigned by the launcher, or is the process that
 //! can bind the rendezvous address, or is elected through etcd. A new rank 0 knows nothing about its

@@ -34,8 +34,8 @@ pub(crate) fn run_hook(command: &str, event: &Value, timeout: f64) {
 }
 
 fn start(command: &str, event: &Value) -> std::io::Result<Child> {
-    // Unlike a pipe, a file holds the whole event without a reader, even if this process exits
-    // immediately.
+    // Pass the event in a file. Unlike a pipe, a file holds the whole event until the command reads it, even
+    // if this process exits immediately.
     let mut input = anonymous_file("event")?;
     input.write_all(format!("{event}\n").as_bytes())?;
     input.rewind()?;
@@ -72,7 +72,8 @@ fn supervise(mut child: Child, timeout: f64) -> Result<(), String> {
 }
 
 fn log_failure(reason: &str) {
-    // A launcher runs one hook command, and the detached threads that supervise it share only this flag.
+    // A static is enough, because a launcher has only one hook command. The detached threads that supervise
+    // the command share no other state.
     static LOGGED: AtomicBool = AtomicBool::new(false);
     if !LOGGED.swap(true, Ordering::Relaxed) {
         log_line(&format!("dunlin: the --on-event command {reason}; further failures will not be logged"));

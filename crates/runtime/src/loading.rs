@@ -1,4 +1,4 @@
-//! The record of how a run loads its data, which outlives the run's restarts.
+//! Records how a run loads its data, so that it loads the same data after every restart.
 
 use dunlin::Result;
 use dunlin::data::distributed::Manifest;
@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 /// The way in which a run loads its data. It stays fixed when workers fail or join, so the dataset cannot change.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Loading {
+    /// Every rank reads all the data.
     Replicated,
+    /// Each rank reads only its share of the listed files.
     Partitioned(Manifests),
 }
 

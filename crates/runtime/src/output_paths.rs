@@ -28,7 +28,8 @@ pub fn check_directory(flag: &str, directory: &Path) -> Result<()> {
         (created, written)
     };
     let (mut created, mut written) = attempt();
-    // A concurrent run that checks the same directory may have just removed it.
+    // Retry if the directory is missing, because a concurrent run that checks the same directory may have
+    // just removed it.
     for _ in 0..9 {
         if matches!(&written, Some(Err(error)) if error.kind() == ErrorKind::NotFound) {
             (created, written) = attempt();

@@ -4,7 +4,7 @@ use crate::console::log_line;
 use dunlin::comm::RendezvousStatus;
 use dunlin::comm::time::Clock;
 
-/// The gap between two polls after which the second belongs to a new rendezvous, in seconds.
+/// A poll that comes more than this many seconds after the previous one belongs to a new rendezvous.
 const MAX_POLL_GAP: f64 = 3.0;
 
 /// The logging state of the latest rendezvous.

@@ -163,7 +163,7 @@ fn cached_source<'a>(cache: &'a mut Option<(usize, Source)>, validated: &Validat
     Ok(&cache.insert((blocks, source)).1)
 }
 
-/// Trains for `seconds` of cluster time, or longer if no step completes in that time.
+/// Trains for `seconds` on the cluster's clock, or longer if no step completes in that time.
 fn measure(validated: &ValidatedRun, source: &Source, seconds: f64) -> Result<Measurement> {
     let mut run = validated.run.clone();
     run.check(source.blocks())?;

@@ -18,8 +18,8 @@ pub(crate) struct Timeouts {
     pub(crate) abort_delay: f64,
     /// The time that a run has to stop if training has not started yet.
     pub(crate) startup_grace: f64,
-    /// The time that a run has to finish its clock and start a checkpoint. Cloud providers allow 30 seconds
-    /// in total, or less.
+    /// The time that a run has to finish its current step and start a checkpoint. Cloud providers allow 30
+    /// seconds in total, or less.
     pub(crate) stop_grace: f64,
     /// The time without new arrivals after which a rendezvous completes with fewer than all ranks.
     pub(crate) settle: f64,

@@ -42,7 +42,7 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
         let launcher_pid = std::process::id().to_string();
         let mut shim = Command::new(&program);
         shim.args(["run", "--beneath", &launcher_pid, "--"]).args(command).env("MASTER_ADDR", "127.0.0.1");
-        // The variables that torchrun sets on a single node.
+        // Set the variables that torchrun sets on a single node.
         for (name, value) in [
             ("RANK", rank),
             ("LOCAL_RANK", rank),
@@ -55,7 +55,7 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
         ] {
             shim.env(name, value.to_string());
         }
-        // Otherwise every PyTorch process starts one thread per core.
+        // Limit the threads, because every PyTorch process would otherwise start one per core.
         if ranks > 1 && std::env::var_os("OMP_NUM_THREADS").is_none() {
             shim.env("OMP_NUM_THREADS", "1");
         }

@@ -145,7 +145,8 @@ impl SpotLauncher {
                 supervisor.drain(None)?;
             }
             if let Some(election) = &mut election {
-                // A leader change after a preemption notice matters only if the notice is withdrawn.
+                // A draining machine ignores leader changes, which matter to it only if its preemption notice
+                // is withdrawn.
                 if draining_since.is_none()
                     && !is_stopping
                     && let Some((address, is_local)) = election.poll_leader()?

@@ -35,7 +35,7 @@ pub(super) const SLURM: Provider = Provider {
     open: |_| subscribe(&[SIGTERM, SIGUSR1], "Slurm is terminating this job"),
 };
 
-/// Checking for pending signals is cheap, so the interval is short.
+/// The time between checks for pending signals. It is short because the check is cheap.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct SignalPoller {

@@ -1,4 +1,4 @@
-//! Tests against loopback mocks that follow the providers' documentation.
+//! Tests of the preemption notice pollers against loopback mocks that follow the providers' documentation.
 
 use super::mock::Mock;
 use super::*;

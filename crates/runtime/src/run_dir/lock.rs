@@ -63,7 +63,8 @@ fn open(path: &Path, events: &Path) -> Result<File> {
         std::fs::create_dir_all(path).map_err(Error::io(format!("cannot create {}", path.display())))?;
         tries += 1;
         match OpenOptions::new().create(true).append(true).open(events) {
-            // A concurrent run has just checked that the directory can be created, and removed it again.
+            // Retry, because a concurrent run may have just created the directory as a check and removed it
+            // again.
             Err(error) if error.kind() == ErrorKind::NotFound && tries < 100 => {}
             file => return file.map_err(Error::io(format!("cannot write {}", events.display()))),
         }

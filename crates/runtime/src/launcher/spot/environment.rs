@@ -54,7 +54,7 @@ impl SpotLauncher {
         };
         command.extend(cluster);
         command.extend(flag_value(&command, "--min-workers").is_none().then(|| "--min-workers=1".into()));
-        // Any process may have to take over a run that another one started.
+        // Add `--resume`, because any process may have to take over a run that another one started.
         if flag_value(&command, "--log-order").is_none()
             && !command.iter().any(|argument| argument == "--resume")
         {

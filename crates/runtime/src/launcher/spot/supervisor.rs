@@ -22,7 +22,7 @@ const MAX_RESTARTS: usize = 20;
 const RESTART_RESET_SECONDS: f64 = 600.0;
 /// The time to wait for the first worker to listen, in seconds.
 const LEADER_START_TIMEOUT: f64 = 10.0;
-/// The exit code of a run that lost rank 0, or state that only one machine held.
+/// The exit code of a run that lost either rank 0 or some state that only one machine held.
 const EXIT_RANK_FAILED: i32 = 4;
 
 /// The status of the run on this machine.
@@ -129,7 +129,8 @@ impl Supervisor {
 
     /// Applies an election result: starts a leader if this machine won, and stops any earlier one.
     pub(super) fn elect(&mut self, is_leader: bool) -> Result<()> {
-        // A leader that is still running was unreachable for so long that the run continued without it.
+        // If the previous leader is still running, it was unreachable for so long that the run continued
+        // without it, so it must be stopped.
         if let Some(mut leader) = self.leader.take() {
             let _ = leader.kill(); // it may have exited
             leader.wait().map_err(Error::io("cannot wait for the previous leader"))?;

@@ -12,14 +12,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Prints the CRC, size and name of every file below the working directory.
+/// A shell command that prints the CRC, size and name of every file below the working directory.
 const LIST_CHECKSUMS: &str = "find . -type f -exec cksum {} +";
 
 /// Downloads the directory `remote` into `out`, verifies every file and flushes it to disk. Returns false if
 /// `remote` does not exist.
 ///
 /// # Errors
-/// If the transfer or the verification fails. The caller must then keep the remote directory.
+/// Returns an error if the transfer or the verification fails. The caller must then keep the remote
+/// directory.
 pub(super) fn verified(host: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
     let directory = quote(remote);
     let script =

@@ -161,7 +161,8 @@ impl RemoteHost {
     pub(crate) fn install(&self, deployment: &Deployment) -> Result<()> {
         let (work_dir, rendezvous_files, set_program) =
             (quote(&deployment.work_dir), &deployment.rendezvous_files, self.set_program(deployment));
-        // In a shared directory, another user could have created a file with the executable's name.
+        // Check the owner (`test -O`), because in a shared directory another user could have created a file
+        // with the executable's name.
         let has_program = r#"test -O "$program" && "$program" --version >/dev/null 2>&1"#;
         let list_missing = format!(
             "umask 077; mkdir -p {work_dir} || exit; {set_program}; {has_program} || echo program; \

@@ -72,9 +72,9 @@ pub(crate) fn read(path: &str, options: &RemoteOptions) -> Result<Vec<Member>> {
 
 /// Maps aliases from the SSH configuration to their host names.
 ///
-/// Returns nothing if the hosts can resolve the aliases themselves: the configured names may then be tunnels
-/// or public addresses that only work from the launcher. Two hosts are asked, because every host resolves its
-/// own name.
+/// The map is empty if the hosts can resolve the aliases themselves, because the configured names may then be
+/// tunnels or public addresses that only work from the launcher. Two hosts are asked, because every host
+/// resolves its own name.
 fn resolve_aliases<'a>(entries: &[Entry<'a>], ssh: &Ssh) -> BTreeMap<&'a str, String> {
     let mut aliases = BTreeMap::new();
     for entry in entries.iter().filter(|entry| entry.address.is_none()) {

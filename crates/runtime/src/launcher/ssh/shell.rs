@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 pub const DEFAULT_SSH_COMMAND: &str =
     "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=5 -o ServerAliveCountMax=3";
 
-/// The line that separates the output of shell startup files from the output of our script.
+/// The line that separates the output of shell startup files from the output of the script that Dunlin runs.
 const OUTPUT_MARKER: &str = "dunlin-output-begins";
 
 /// A login command, invoked as `COMMAND HOST SCRIPT`.
@@ -44,7 +44,8 @@ impl Ssh {
     /// Runs `script` on `login` and returns its standard output.
     ///
     /// # Errors
-    /// [`Error::Usage`] if the login or the script fails, or if the login shell never starts the script.
+    /// Returns [`Error::Usage`] if the login or the script fails, or if the login shell never starts the
+    /// script.
     pub(super) fn run(&self, login: &str, script: &str, input: Stdio) -> Result<String> {
         let output = self.command(login, script).stdin(input).output().map_err(self.spawn_error(login))?;
         if output.status.success() {
@@ -93,7 +94,7 @@ impl std::fmt::Display for Ssh {
 /// Skips what the login printed to `stdout` before the script started.
 ///
 /// # Errors
-/// If the stream fails or ends before the script starts.
+/// Returns an error if the stream fails or ends before the script starts.
 pub(crate) fn script_output<R: Read>(stdout: R) -> std::io::Result<BufReader<R>> {
     let mut reader = BufReader::new(stdout);
     for line in reader.by_ref().split(b'\n') {

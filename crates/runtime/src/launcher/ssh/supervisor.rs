@@ -102,7 +102,7 @@ pub(crate) fn train(
         }
         exists => Ok(exists),
     });
-    // After a failed download nothing is deleted on any host: they may share a home directory.
+    // After a failed download, delete nothing on any host, because the hosts may share a home directory.
     if downloaded.is_ok() {
         clean(hosts);
     }
