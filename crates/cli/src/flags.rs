@@ -346,8 +346,8 @@ impl TrainFlags {
         TrainFlags { set, ..self.merge(overrides) }
     }
 
-    /// Returns whether no parallelism option other than `--workers` is set. The worker count is then only a
-    /// hint for speed.
+    /// Returns whether no parallelism option other than `--workers` is set. The user then only wants speed,
+    /// so the run may use a single worker if more would not be faster.
     pub(crate) fn workers_are_only_a_hint(&self) -> bool {
         let options =
             [&self.strategy, &self.cluster, &self.transfer, &self.bandwidth, &self.memory, &self.rehost];

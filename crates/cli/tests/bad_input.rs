@@ -337,7 +337,7 @@ fn unwritable_outputs_are_rejected_before_training() {
     assert!(!dir.path("a").exists());
 }
 
-/// Not even root can write to /proc.
+/// Uses a directory under /proc, to which not even root can write.
 #[cfg(target_os = "linux")]
 #[test]
 fn read_only_directories_are_rejected_before_training() {

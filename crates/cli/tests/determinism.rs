@@ -1,6 +1,6 @@
-//! Tests that equal lane counts give bitwise identical models. They cover every model under every
-//! deterministic strategy, across worker counts, cluster backends and instruction sets, and after resuming
-//! from a checkpoint.
+//! Tests that runs with the same number of lanes (logical workers) give bitwise identical models. They cover
+//! every model under every deterministic strategy, across worker counts, cluster backends and instruction
+//! sets, and after resuming from a checkpoint.
 
 use crate::common::{TestDir, dunlin};
 

@@ -147,7 +147,7 @@ fn ctrl_c_once_checkpoints_and_exits() {
 #[test]
 fn ctrl_c_twice_aborts() {
     let dir = TestDir::new();
-    // Use long clocks, so that the second signal arrives before the run has stopped.
+    // Make each training step long, so that the second signal arrives before the run has stopped.
     let line = endless_command("processes", "--eval-every 1000000 --slow random:1:60000");
     let mut running = dir.start_with_timeouts(&line, "abort_delay=0.000001");
     running.wait_for_stderr("training mf");

@@ -1,4 +1,5 @@
-//! `predict`, `eval` and `recommend` on several threads and within a memory budget, and the files they write.
+//! Tests of `predict`, `eval` and `recommend` on several threads and within a memory budget, and of the files
+//! that they write.
 
 use crate::common::TestDir;
 
@@ -6,7 +7,8 @@ fn stdout(dir: &TestDir, line: &str) -> String {
     dir.run_line(line).assert_exit(0).out
 }
 
-/// Each budget is less than three times the model, so the model is streamed.
+/// Each budget is less than three times the size of the model, which makes the commands stream the model from
+/// disk.
 #[test]
 fn results_do_not_depend_on_memory_or_threads() {
     let dir = TestDir::new();

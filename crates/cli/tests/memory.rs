@@ -58,7 +58,7 @@ fn small_or_invalid_budget_is_rejected() {
     dir.run_line(pairs).assert_exit(2).assert_error(&["--memory", "pairs"]);
 }
 
-/// The scratch file is unlinked, but remains accessible through /proc.
+/// Truncates the scratch file through /proc, where it stays accessible after it has been unlinked.
 #[cfg(target_os = "linux")]
 #[test]
 fn truncated_scratch_file_is_reported() {

@@ -1,4 +1,5 @@
-//! Tests that lane migration does not change the trained model, for several models and cluster backends.
+//! Tests that moving lanes (logical workers) between workers does not change the trained model, for several
+//! models and cluster backends.
 
 use crate::common::TestDir;
 

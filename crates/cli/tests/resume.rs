@@ -64,7 +64,7 @@ fn mf_resumes_identically() {
     assert_resume_is_identical(MF, "--workers 2", &["--workers 3", "--workers 3 --servers 2"]);
 }
 
-/// Rotation does not accept --clocks-per-epoch.
+/// This case is separate because `rotation` does not accept --clocks-per-epoch.
 #[test]
 fn mf_under_rotation_resumes_identically() {
     let line = format!("{} --strategy rotation", MF.replace("--clocks-per-epoch 2 ", ""));
@@ -98,8 +98,8 @@ fn checkpoints_convert_between_rotation_and_bsp() {
     }
 }
 
-/// Local state can be stored per row block, and `rotation:async` uses more row blocks. A resumed run keeps
-/// the checkpoint's number.
+/// Local state can be stored per row block, and `rotation:async` uses more row blocks than `rotation`. A
+/// resumed run must keep the number of row blocks of its checkpoint.
 #[test]
 fn checkpoints_convert_between_sync_and_async_rotation() {
     let dir = TestDir::new();
@@ -128,7 +128,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
             let (after, json_after) = run(&out, 3, second, "--workers 2 --resume");
             assert!(before.1 == after.1, "{out}: resuming must not change the model of epoch 3");
             assert_eq!(json_before["row_blocks"], json_after["row_blocks"], "{out}");
-            // The sums over lanes are taken in a different order.
+            // The results are only close, because the sums over lanes are taken in a different order.
             assert!(
                 (value(&json_before) / value(&json_after) - 1.0).abs() < 1e-6,
                 "{out}: {json_before} and {json_after}"
@@ -147,7 +147,8 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     }
 }
 
-/// Only one rank is killed. The others abort, and the run resumes from the last saved lap.
+/// Only one rank is killed. The others abort, and the run resumes from the last saved lap (one full rotation
+/// of the row blocks, which is an epoch).
 #[test]
 fn rank_failure_under_rotation_loses_at_most_one_lap() {
     let dir = TestDir::new();
@@ -329,7 +330,7 @@ fn resume_with_fewer_epochs_than_completed_is_rejected() {
     dir.run_line(&format!("{line} --epochs 4 --resume")).assert_exit(0);
 }
 
-/// The saved value takes precedence over the model's default.
+/// The number of epochs saved with a run takes precedence over the model's default.
 #[test]
 fn resume_keeps_the_saved_epochs_unless_overridden() {
     let dir = TestDir::new();
@@ -396,7 +397,7 @@ fn finished_run_without_a_checkpoint_is_not_restarted() {
     assert!(files() == before, "a rejected run must change nothing");
 }
 
-/// All lanes stop at the end of a lap, which is one epoch.
+/// All lanes stop at the end of a lap, which is one full rotation of the row blocks and equals an epoch.
 #[test]
 fn rotation_stops_at_the_end_of_a_lap() {
     let dir = TestDir::new();

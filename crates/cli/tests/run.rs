@@ -6,7 +6,7 @@ mod logins;
 use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, processes};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A replacement for `ssh` that maps the host NAME to the directory home-NAME.
+/// A shell script that replaces `ssh` and maps the host NAME to the directory home-NAME.
 const LOGIN: &str = "test \"$1\" != gone && test ! -e \"down-$1\" || { echo 'no route to host' >&2; exit 255; }\n\
     mkdir -p home-$1 && cd home-$1 && HOME=$PWD exec sh -c \"$2\"\n";
 

@@ -43,7 +43,7 @@ fn back_to_back_signals_count_as_one_request() {
     }
 }
 
-/// `nohup` starts a program with SIGHUP ignored.
+/// This matters because `nohup` starts a program with SIGHUP ignored.
 #[test]
 fn a_signal_that_was_ignored_at_the_start_stays_ignored() {
     let dir = TestDir::new();
@@ -95,7 +95,8 @@ fn closed_stderr_does_not_stop_the_run() {
     }
 }
 
-/// A clock that would take too long is abandoned, and the run resumes from the state before it.
+/// A clock (training step) that would take too long is abandoned, and the run resumes from the state before
+/// it.
 #[test]
 fn long_clock_is_abandoned_on_interrupt() {
     let dir = TestDir::new();

@@ -18,7 +18,8 @@ fn new_workers_wait_until_they_improve_the_lane_balance() {
     first.wait_for_stderr(" 2 workers");
     first.wait_for_stderr(" is 0%; more machines would not make it likely");
     let join = || dir.start_line(&format!("spot run --join {address} --workers 1 -- {RUN}"));
-    // With three workers, one would still have two of the four lanes.
+    // A third worker does not improve the balance, because one of the three would still have two of the four
+    // lanes.
     let third = join();
     let unchanged = r#""decided","machines":3,"from":"2x1","to":"2x1""#;
     first.wait_for("a decision", |_| dir.text("run/ledger.jsonl").contains(unchanged).then_some(()));
@@ -35,7 +36,7 @@ fn new_workers_wait_until_they_improve_the_lane_balance() {
     );
 }
 
-/// A run that finishes by itself.
+/// The command of a run that finishes by itself.
 const SHORT: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 3 --set rate=0.001 --strategy rotation --epochs 60";
 const SLOW_FLAGS: &str = "--slow random:1:40 --checkpoint-epochs 1 --out run";
 

@@ -5,7 +5,7 @@ use crate::common::{ProcessOutput, TestDir};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-/// A run that overfits: the validation error falls and then rises.
+/// The command of a run that overfits, so that the validation error falls and then rises.
 const MF: &str =
     "train mf --train sample:ratings --set rank=32 --set regularisation=0 --lanes 4 --validation 0.2";
 

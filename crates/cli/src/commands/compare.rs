@@ -68,8 +68,8 @@ impl Compare {
             let name = strategy.split(':').next().unwrap_or_default();
             name == StrategyKind::Rotation.word() || name == StrategyKind::Scheduled.word()
         };
-        // The rotation and scheduled strategies determine their own number of clocks per epoch. If the list
-        // also has other strategies, `--clocks-per-epoch` applies only to those.
+        // The rotation and scheduled strategies determine their own number of clocks (synchronization steps)
+        // per epoch. If the list also has other strategies, `--clocks-per-epoch` applies only to those.
         let all_fix_clocks = strategies.iter().all(fixes_clocks);
         let allows_staleness =
             |strategy: &String| ["ssp", "essp", "asp"].iter().any(|name| strategy.starts_with(name));

@@ -60,9 +60,9 @@ impl Predict {
         let predictor = self.limits.open(&self.run)?;
         let (saved, scratch) = (predictor.model(), predictor.scratch());
         let options = self.reading.apply_to(saved.prediction_options())?;
-        let details = &dunlin_models::find(&saved.card.model)?.details;
-        let is_regression = details.predicted.is_of_classes() && !saved.predicted().is_of_classes();
-        let predicts = if is_regression { "the predicted target" } else { details.predicts };
+        let model_details = &dunlin_models::find(&saved.card.model)?.details;
+        let is_regression = model_details.predicted.is_of_classes() && !saved.predicted().is_of_classes();
+        let predicts = if is_regression { "the predicted target" } else { model_details.predicts };
         if self.labels && !saved.predicted().is_of_classes() {
             let text = format!(
                 "--labels: {} does not predict classes; each line contains {predicts}",
@@ -87,7 +87,7 @@ impl Predict {
             _ => PredictionFormat::Values,
         };
         let formatter = PredictionFormatter::new(&predictor);
-        // Explain the columns only on a terminal, so that piped output keeps a fixed format.
+        // Describe the output columns only on a terminal, so that piped output keeps a fixed format.
         if format == PredictionFormat::Values && self.output.is_none() && std::io::stdout().is_terminal() {
             log_line(&format!("dunlin: {predicts}{}", formatter.label_list()));
         }

@@ -108,7 +108,8 @@ fn parse_train_flags(arguments: &[String]) -> Result<TrainFlags> {
     Ok(flags)
 }
 
-/// Validates `flags` on the launcher. The options that only apply to a cluster of hosts are validated on the hosts.
+/// Validates `flags` on the local machine, before any host is contacted. The options that only apply to a
+/// cluster of hosts are validated later, on the hosts.
 fn check_locally(flags: TrainFlags) -> Result<Run> {
     let cluster = Some("threads".into());
     let local =

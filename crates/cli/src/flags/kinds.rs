@@ -1,4 +1,5 @@
-//! The value types of flags and the scopes in which flags apply.
+//! Helper types for the `flags!` macro: traits that tell whether a flag was given or is empty, and the kinds
+//! of run to which a flag applies.
 
 use dunlin::data::Kind;
 use dunlin_runtime::cluster::ClusterSpec;

@@ -1,4 +1,4 @@
-//! The flags for reaching remote hosts.
+//! The flags with which `run` and `doctor` log in to remote hosts and find the executable there.
 
 use dunlin::util::location::require_local;
 use dunlin_runtime::launcher::ssh::{DEFAULT_SSH_COMMAND, RemoteOptions, Ssh};

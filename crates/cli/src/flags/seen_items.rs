@@ -1,4 +1,5 @@
-//! The items that users have already interacted with, which recommenders exclude.
+//! The flags of `eval` and `recommend` that select the items to exclude because a user has already interacted
+//! with them.
 
 use dunlin::data::Batches;
 use dunlin::model::Predictor;

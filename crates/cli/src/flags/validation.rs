@@ -96,8 +96,8 @@ impl TrainFlags {
         let read = ReadOptions { blocks, ..ReadOptions::default() };
         let mut read = model.reading(settings, self.apply_to(read)?)?;
         if let Some(previous) = self.out.as_deref().filter(|_| self.resume).and_then(saved_run) {
-            // The saved parameters assume the column origins (offsets subtracted from the features) of the
-            // earlier run, so keep its setting.
+            // Whether offsets (*origins*) are subtracted from the feature columns must match the earlier run,
+            // because its saved parameters depend on that.
             read.from_origins = previous.read.from_origins;
         }
         Ok(ReadOptions { kind: Some(model.data), ..read })
@@ -213,7 +213,7 @@ impl TrainFlags {
 
     /// Returns the requested strategy, or the model's preferred one that is compatible with the other flags.
     fn strategy_for(&self, model: &Model) -> Result<StrategySpec> {
-        // These flags are specific to parameter server strategies.
+        // These flags require a parameter server strategy, so they affect which strategy is the default.
         let needs_servers = self.servers.is_some()
             || self.transfer.is_some()
             || self.bandwidth.is_some()

@@ -90,7 +90,8 @@ fn parse_duration(text: &str) -> std::result::Result<f64, String> {
     time.filter(|time| (1.0..=1e9).contains(time)).ok_or("expected a duration such as 90m, 6h or 2d".into())
 }
 
-/// Validates a name, which must fit in a handshake and on one line.
+/// Validates the name of a machine or zone. It must be short enough for the handshake message and must not
+/// contain line breaks.
 fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
     let fits = (1..=255).contains(&text.len()) && !text.contains(char::is_control);
     fits.then(|| text.into()).ok_or("expected 1 to 255 bytes on one line")
