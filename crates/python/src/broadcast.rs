@@ -1,4 +1,4 @@
-//! Broadcast of the trained model from rank 0 to the other processes of a launcher.
+//! Sends the trained model from rank 0 to the other processes that a launcher such as torchrun started.
 
 use crate::errors::to_py_err;
 use crate::model::{Serialized, Trained};
@@ -39,7 +39,7 @@ pub(crate) fn broadcast_model(
         let timeout = Duration::from_secs_f64(timeout);
         let (hosts, clock) = (Hosts { patience: timeout, token, least: Some(1), ..hosts }, Clock::start());
         let mut comm = loop {
-            // The previous run may still be announcing its end at the rendezvous address.
+            // Retry, because the training run that just finished may still occupy the rendezvous address.
             match hosts.open() {
                 Err(_) if clock.now().seconds() < timeout.as_secs_f64() => sleep(RETRY_INTERVAL),
                 comm => break comm?,

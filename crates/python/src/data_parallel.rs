@@ -1,4 +1,7 @@
-//! A data-parallel rank with its own training loop, for `dunlin.join`.
+//! Bindings for `dunlin.join`, with which a user's own training loop takes part in data-parallel training.
+//!
+//! Collective operations are grouped into *transactions*. If a rank fails during one, the surviving ranks
+//! repeat it.
 
 use crate::errors::to_py_err;
 use dunlin::codec::quantization::Transfer;
@@ -17,8 +20,8 @@ use std::time::Duration;
 const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The cluster from this process's latest call of `dunlin.join`. The next call reuses its listener and member
-/// list, because other ranks may connect before rank 0 has finished leaving, and forked data loader workers
-/// keep the port open.
+/// list, for two reasons: other ranks may reconnect before rank 0 has left the previous group, and the port
+/// cannot be bound again while forked data loader workers hold it open.
 static LATEST_HOSTS: Mutex<Option<Hosts>> = Mutex::new(None);
 
 /// A membership view: the step at which it took effect, and the initial ranks of its members.
@@ -169,7 +172,8 @@ impl Member {
         self.with_member(py, |member| member.try_sum(values))
     }
 
-    /// Sums like `sum_f32`, in the transfer format and with error feedback.
+    /// Sums like `sum_f32`, but sends the values in the compressed format given to `join`. `residuals`
+    /// carries the quantization error over to the next call (error feedback).
     fn sum_quantized(
         &self,
         py: Python,

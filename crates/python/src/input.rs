@@ -1,4 +1,5 @@
-//! Input data from Python, and their conversion to blocks.
+//! The kinds of input data that Python can pass, and their conversion to the blocks of rows that the engine
+//! trains on.
 
 use crate::errors::to_py_err;
 use crate::options::with_flags;
@@ -55,7 +56,8 @@ pub(crate) enum LabelArray<'py> {
 /// Data with optional labels and sample weights.
 pub(crate) type LabeledInput<'py> = (Input<'py>, Option<LabelArray<'py>>, Option<PyReadonlyArray1<'py, f64>>);
 
-/// The purpose of reading data. New data are read with the shape, names and schema of the training data.
+/// The purpose for which data are read. Data for evaluation and prediction are read with the shape, names and
+/// schema of the training data.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose<'a> {
     Training,
@@ -124,7 +126,7 @@ pub(crate) fn read(
     }
 }
 
-/// Passes an in-memory table through the reader for files.
+/// Reads an in-memory table by converting it to CSV and passing that to the file reader.
 fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
     let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(to_py_err)?);
     let (training_label, schema) = match purpose {
@@ -133,8 +135,8 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
             (reference.names.label.as_ref(), Some(schema))
         }
     };
-    // This table's numbers are formatted here, so their decimal separator is known and the reader must not
-    // guess it.
+    // This function formats the table's numbers itself, so it knows their decimal separator and the reader
+    // must not guess it.
     if table.has_fractions() {
         options.decimal_comma =
             options.decimal_comma.or(schema.and_then(Schema::decimal_comma)).or(Some(false));
@@ -187,7 +189,8 @@ fn from_arrays(
         Some(LabelArray::Classes(classes)) => Labels::Classes(classes.as_slice()?),
         Some(LabelArray::Targets(targets)) => {
             let targets = targets.as_slice()?;
-            // Class labels are often stored as floats.
+            // Treat whole numbers as class labels unless the model expects targets, because labels are often
+            // stored as floats.
             match !options.targets
                 && targets.iter().all(|target| target.fract() == 0.0 && target.abs() < 1e15)
             {

@@ -1,4 +1,4 @@
-//! Waiting for a run while other Python threads continue and Ctrl-C is handled.
+//! Runs training in a background thread, so that other Python threads keep running and Ctrl-C can stop it.
 
 use dunlin::train::StopToken;
 use pyo3::prelude::*;

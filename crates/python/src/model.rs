@@ -1,4 +1,5 @@
-//! A trained model.
+//! The native class behind a trained model in Python: prediction, evaluation, recommendation, saving and
+//! pickling.
 
 use crate::errors::to_py_err;
 use crate::input::{Input, LabeledInput, Purpose, read};
@@ -51,7 +52,7 @@ impl Trained {
         Ok((files.into_iter().map(|(name, bytes)| (name.into(), bytes)).collect(), self.record.clone()))
     }
 
-    /// Reads the pairs that a loaded model was trained on, as `dunlin eval` does.
+    /// Reads the user-item pairs that a loaded model was trained on, as `dunlin eval` does.
     fn read_training_pairs(&self, py: Python) -> PyResult<Data> {
         let pairs = match &self.directory {
             Some(directory) => py.detach(|| fitted_ratings(directory, &self.saved)),

@@ -1,4 +1,4 @@
-//! Reading options from Python.
+//! Converts the options for reading data from their Python form to [`ReadOptions`].
 
 use dunlin::data::{Fix, ReadOptions};
 use dunlin::{Error, Result};
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 const MAX_BLOCKS: usize = 1_000_000;
 
-/// Reading options by name, with the values of the equivalent CLI flags.
+/// Options for reading data, by name. Their values have the syntax of the equivalent CLI flags.
 pub(crate) type Flags = BTreeMap<String, Vec<String>>;
 
 /// Returns `options` overridden by `flags`.

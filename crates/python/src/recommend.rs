@@ -23,7 +23,8 @@ pub(crate) fn find_ids(known: Vec<String>, queries: Vec<String>) -> Vec<Option<u
     Names { rows: known, ..Names::default() }.find_rows(queries.iter().map(String::as_str))
 }
 
-/// Returns the `n` best items of each user, concatenated. Seen items with a score of -inf pad the shorter lists.
+/// Returns the `n` best items of each user, concatenated. If a user has fewer than `n` unseen items, the list
+/// is padded with seen items that have a score of -inf.
 ///
 /// User `u` has seen `items[starts[u]..starts[u + 1]]`; if `starts` is empty, no item is excluded.
 pub(crate) fn best_items(

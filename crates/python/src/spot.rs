@@ -1,4 +1,5 @@
-//! Bindings for `dunlin.spot`: runs a model written in Python on `dunlin_pipeline`.
+//! Bindings for `dunlin.spot`, which trains a model written in Python with the pipeline-parallel engine in
+//! `dunlin_pipeline`.
 
 use crate::errors::to_py_err;
 use dunlin::Error;
@@ -137,7 +138,8 @@ impl LayeredModel for PyModel {
     }
 
     fn keep(&mut self, layers: Range<u32>) {
-        // This method cannot return an error, but the exception recurs when the layers are used.
+        // Ignore an exception, because this method cannot return an error. The same problem raises another
+        // one when the layers are next used.
         let _ = self.with_object(|_, object| {
             object.call_method1("retain_layers", (layers.start, layers.end)).map(|_| ())
         });
@@ -246,7 +248,8 @@ fn to_hosts((address, token, insecure): Rendezvous) -> Hosts {
     }
 }
 
-/// A layer's name, forward and backward milliseconds per lane, activation MiB, parameter count and state bytes.
+/// A layer's name, forward and backward milliseconds per micro-batch, activation MiB, parameter count and
+/// state bytes.
 type ProfileFields = (String, f64, f64, f64, f64, f64);
 
 /// Runs the leader, in a single process if `rendezvous` is `None`.
@@ -352,7 +355,8 @@ pub(crate) fn run_spot_worker(
     let hosts = Hosts { chair: Some(Arc::new(find_leader)), ..to_hosts(rendezvous) };
     run_without_gil(py, (model, hooks), move |model, hooks| {
         match dunlin_pipeline::run_worker(&hosts, (machine, dataset_digest), model, hooks) {
-            // A rejection is not an error in the script, so a traceback would not help.
+            // If the leader rejects this worker, only log the reason. It is not an error in the script, so a
+            // traceback would not help.
             Err(comm::Error::Failed { status: 2, text }) => {
                 hooks.tell(&Event::Remark { text });
                 Ok(2)

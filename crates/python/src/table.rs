@@ -136,7 +136,7 @@ impl Table<'_> {
                     csv.push(b',');
                 }
                 csv.pop();
-                // A blank line would not count as a row.
+                // Write an empty row as `""`, because the reader would skip a blank line.
                 let end: &[u8] = if csv[start..].trim_ascii().is_empty() { b"\"\"\n" } else { b"\n" };
                 csv.extend_from_slice(end);
             }

@@ -40,7 +40,7 @@ pub(crate) struct Options {
     classes: Vec<String>,
     /// The column means of an array, if missing values in later data are to be imputed.
     means: Vec<f64>,
-    /// Reading options.
+    /// The options for reading the data.
     flags: Flags,
     /// The function that issues warnings about the data.
     warn: Py<PyAny>,
