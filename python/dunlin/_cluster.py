@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 #: A function that receives each evaluation as JSON and returns true to stop training.
 JsonCallback = Callable[[str], bool]
 
-#: Makes a rank use the training data of rank 0.
+#: The CLI argument that makes a rank use the training data of rank 0.
 _USE_RANK_0_DATA = "--train=as-rank-0"
 #: The time in seconds that rank 0 waits for the other ranks to fetch the result.
 _SEND_TIMEOUT = 120.0

@@ -1,4 +1,4 @@
-"""Conversion of user data into the inputs of the extension module."""
+"""Converts the user's files, tables, arrays and ratings into the inputs of the Rust extension module."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def file_list(data: object) -> str | None:
 
 
 def describe(data: Any, prefix: str = "") -> Any:
-    """Returns how to write `data` in the call that an error message suggests: its paths, or a name such as `df`."""
+    """Returns the source code that stands for `data` in a suggested call: its paths, or a name such as `df`."""
     if file_list(data) is not None:
         return data
     if is_distributed(data):
@@ -117,7 +117,7 @@ class Reader:
             roles["label"] = [str(self.label_name)]
         for label_name in {**flags, **roles}.get("label", []):
             label = _tables.find(columns, label_name)
-            # Boolean labels in an array were trained as the classes 0 and 1.
+            # Boolean labels in an array were trained as the classes 0 and 1, so convert these labels to match.
             if label is not None and label.distinct and not self.classes:
                 label.distinct = [int(value) if isinstance(value, bool) else value for value in label.distinct]
         return _table(name, columns, roles), None, None
@@ -208,7 +208,7 @@ class Reader:
             if "missing" not in flags:
                 _check_labels(label, columns)
         for column in without("ignore", "numeric", "categorical"):
-            # The Rust reader would treat `inf` as a category.
+            # Reject infinite values, because the Rust reader would treat `inf` as a category.
             if len(rows := np.flatnonzero(np.isinf(column.values))):
                 name = literal(column.name)
                 raise ValueError(f"row {rows[0]}: column {name} is infinite; numeric=[{name}] treats this as missing")
@@ -269,7 +269,7 @@ class Reader:
             weights = dict(part.rsplit("=", 1) for part in weights.split(","))
         if not isinstance(weights, Mapping):
             return "none" if weights is None else weights
-        # True and 1.0 are the class 1, as in the labels.
+        # Convert keys such as True and 1.0 to the class 1, as is done for the labels.
         integer_like = (bool, np.bool_, float, np.floating)
         weights = {
             int(k) if isinstance(k, integer_like) and k == int(k) else k: weight for k, weight in weights.items()

@@ -1,4 +1,4 @@
-"""User and item IDs, and their indices in a model."""
+"""Maps user and item IDs of any type to the row indices of a model."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 #: The index of a user or an item that was not seen in training.
 UNKNOWN = np.uint32(0xFFFFFFFF)
 
-#: Text that survives a round trip through a 64-bit integer.
+#: Matches text that survives a round trip through a 64-bit integer.
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 
 
@@ -89,7 +89,7 @@ class Ids:
         exact = [self._by_text.get(text) for text in texts]
         if None not in exact:
             return exact
-        # The reader trims the IDs in files and tables.
+        # Trim the remaining IDs, because the reader trims those in files and tables.
         trimmed = [text if text in self._by_text else text.strip() for text in texts]
         return _core.find_ids(self.names(), trimmed)
 

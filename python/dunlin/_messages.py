@@ -1,4 +1,4 @@
-"""Warnings, and the translation of CLI flags in messages into Python arguments."""
+"""Issues warnings, and rewrites the CLI flags in the engine's messages as Python keyword arguments."""
 
 from __future__ import annotations
 
@@ -45,9 +45,10 @@ _VALUE = "|".join(
     ]
 )
 _NAMES = "|".join(_LISTS + _MAPPINGS + _NUMBERS + _SWITCHES + _STRINGS)
-#: Quoted text is matched too, so that a flag inside a data value or a column name stays unchanged.
+#: Matches a flag and its value. It also matches quoted text, so that a flag inside a data value or a column name is
+#: skipped.
 _FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_NAMES})(?![\w-])(?: ({_VALUE}))?")
-#: Notes of the reader that only confirm the roles of columns.
+#: Matches the reader's notes that only confirm the roles of columns. They are not issued as warnings.
 _CONFIRMATION = re.compile(r': (user, item and rating: columns .*"|column ".*" has the weights of rows)$')
 
 

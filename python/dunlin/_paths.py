@@ -1,11 +1,11 @@
-"""Conversion and validation of paths."""
+"""Converts path-like arguments to strings, and tells local paths from object store URLs."""
 
 from __future__ import annotations
 
 import os
 import re
 
-#: One slash is enough, because `pathlib` collapses `s3://bucket` to `s3:/bucket`.
+#: Matches a URL. It requires only one slash, because `pathlib` collapses `s3://bucket` to `s3:/bucket`.
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")
 _COLLAPSED_STORE_URL = re.compile(r"^(s3a?|gs|az|abfss?):/(?!/)")
 

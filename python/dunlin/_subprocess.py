@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 #: The exit code of an interrupted run.
 INTERRUPTED = 3
 
-#: The command that the CLI suggests. The options of the fix come last and, unlike the others, have no `=`.
+#: Matches the corrected command that a CLI error suggests, and captures the added options. They come last and, unlike
+#: the other options, contain no `=`.
 _CORRECTED_COMMAND = re.compile(r"; run: .*?((?: --\w+ (?:'[^']*'|[^\s'-]\S*))+)$")
 
 

@@ -62,7 +62,7 @@ class Column:
             array = np.asarray(source)
             if array.dtype.kind in "iu" and np.can_cast(array.dtype, np.int64):
                 return Column(name, np.ascontiguousarray(array, dtype=np.int64))
-            # Nullable integers are converted to floats, which may have rounded them.
+            # Nullable integers arrive as floats. Use them only if they are small enough not to have been rounded.
             if array.dtype.kind == "f" and not ("int" in type_name and (np.abs(array) >= 2**53).any()):
                 return Column(name, np.ascontiguousarray(array, dtype=np.promote_types(array.dtype, np.float32)))
         return Column(name, *_factorize(source), _is_categorical(source))

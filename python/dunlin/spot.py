@@ -281,13 +281,13 @@ def _memory_per_worker(workers: int) -> float:
 
 
 class _RunHooks:
-    """The receiver of a run's events, and the source of its control requests. Handles signals while it is entered."""
+    """Receives a run's events and supplies its stop and drain requests. As a context manager, it handles signals."""
 
     def __init__(self, is_worker: bool, verbose: bool) -> None:
         self._is_worker, self._verbose = is_worker, verbose
         self.losses: list[float] = []
         self.has_resigned = False
-        # With leader election, the file in which the launcher writes the leader's address.
+        # The file in which the launcher writes the leader's address, if the leader is elected.
         self._leader_file = os.environ.get("DUNLIN_SPOT_CHAIR")
         self._requests: list[tuple[str, float | None]] = []
         self._previous_handlers: dict[int, Any] = {}

@@ -1,4 +1,4 @@
-"""Validation, early stopping and the TensorBoard callback."""
+"""Tests of validation, early stopping and the TensorBoard callback."""
 
 import sys
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""The Kubernetes manifest in the documentation."""
+"""Checks the Kubernetes manifest in the documentation."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""Parquet and Arrow files as pyarrow, pandas and Polars write them."""
+"""Tests of reading Parquet and Arrow files as pyarrow, pandas and Polars write them."""
 
 import datetime
 import decimal

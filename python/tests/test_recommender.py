@@ -1,4 +1,4 @@
-"""`dunlin.Recommender` with explicit ratings and implicit feedback."""
+"""Tests of `dunlin.Recommender` with explicit ratings and implicit feedback."""
 
 from typing import Any
 

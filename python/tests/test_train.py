@@ -1,4 +1,4 @@
-"""`dunlin.train` and `dunlin.Model`."""
+"""Tests of `dunlin.train` and `dunlin.Model`."""
 
 import os
 import pickle

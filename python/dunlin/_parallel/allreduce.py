@@ -127,7 +127,8 @@ class AllReduce(Strategy):
         self.replica.refresh()
         self._order += [slot for slot in self._hook_new_parameters() if not self.replica.is_paused(slot)]
         if self._order:
-            # A gradient that is accumulated several times, as in checkpointed shared layers, cannot be sent early.
+            # Predict the order for later passes. Leave out gradients that were accumulated several times, as in
+            # checkpointed shared layers, because they cannot be sent early.
             counts = Counter(self._order)
             self._earlier_orders[self._order[0]] = [
                 slot for slot in counts if counts[slot] == 1 and not getattr(slot.parameter.grad, "is_sparse", True)
@@ -180,7 +181,7 @@ class AllReduce(Strategy):
         ]
 
     def _hook_new_parameters(self, *, adopts: bool = True) -> list[Slot]:
-        """Hook the new parameters. With `adopts`, return the result of `_adopt_gradients` for them."""
+        """Install hooks on new parameters. If `adopts` is true, also adopt their gradients and return those slots."""
         if new := self._hooks.update(self.replica.slots):
             self._earlier_orders.clear()
             self._next_check = self.steps

@@ -68,7 +68,7 @@ def describe(slots: list[Slot], pending: list[Slot], *, quantizes: bool) -> Head
     return {
         "pending": [index for index in gradients if slots[index] in pending_slots],
         "dense": list(dense),
-        # Quantization would hide an overflow from GradScaler.
+        # Do not quantize non-finite gradients, because that would hide an overflow from GradScaler.
         "quantizes": quantizes and all(bool(gradient.isfinite().all()) for gradient in dense.values()),
     }
 

@@ -1,4 +1,4 @@
-"""Collectives that survive the failure of a worker."""
+"""The process group of `dunlin.join`. Its collectives run in transactions that are retried if a worker fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Observes backward passes and optimizer steps. The hooks are not copied or pickled with the model."""
+"""PyTorch hooks that observe backward passes and optimizer steps. They are not copied or pickled with the model."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class BackwardHooks:
         return self._callback() is not None
 
     def update(self, slots: list[Slot]) -> list[Slot]:
-        """Hook exactly `slots`, and return those that had no hooks before."""
+        """Install hooks on `slots` and remove all others. Return the slots that had no hooks before."""
         new = []
         while self._provisional:
             self._provisional.pop().remove()

@@ -38,7 +38,7 @@ class Loader:
         self.is_padding = False
         self._session, self._shuffle, self._seed, self._options = session, bool(shuffle), int(seed), options
         self._weighted = weighted
-        # Batch normalization cannot train on a single sample.
+        # Merge a tiny last batch into the previous one, because batch normalization cannot train on a single sample.
         self._merges_tail = any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules())
         self._idle_readers = [_Reader(dataset, options)]
         #: The latest epoch, and the one that `set_epoch` or `load_state_dict` has chosen to come next.

@@ -1,4 +1,4 @@
-"""The joined models of this process, with their parameters and optimizers."""
+"""Tracks the models that this process has passed to `dunlin.join`, with their parameters and optimizers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Copies a replica's state to another process."""
+"""Saves and loads the state of models and optimizers, so that one process can copy it to another."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Buffers that change in the forward pass, such as running means.
+"""Handles module buffers that change in the forward pass, such as the running means of batch normalization.
 
 Every micro-batch starts from the same values. After the step, a buffer becomes the mean of the micro-batches' results.
 """
@@ -10,7 +10,8 @@ from torch import Tensor, nn
 
 from .codec import flat_bytes
 
-#: Larger buffers are compared after every micro-batch only if they changed during profiling.
+#: The size up to which a buffer is checked for changes after every micro-batch. Larger buffers are checked only if they
+#: changed during profiling.
 _MAX_WATCHED_ELEMENTS = 1 << 16
 
 

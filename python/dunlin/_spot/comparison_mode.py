@@ -1,4 +1,7 @@
-"""Disables random noise and batch statistics, which legitimately differ between batch sizes and between devices."""
+"""A mode in which a model's results can be compared across batch sizes and devices.
+
+It disables random noise and batch statistics, which would make correct results differ.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,10 +15,11 @@ from .model import Model
 from .nested import tensors
 
 _EVAL_MODULES = (nn.modules.batchnorm._BatchNorm, nn.modules.dropout._DropoutNd, nn.MultiheadAttention, nn.RReLU)
-#: `ScriptModule` may be missing, because TorchScript is being removed from PyTorch.
+#: The TorchScript module type, if there is one. TorchScript is being removed from PyTorch.
 _SCRIPT_MODULES = (torch.jit.ScriptModule,) if hasattr(torch.jit, "ScriptModule") else ()
 _NOISE = {"rand", "rand_like", "randn", "randn_like", "normal", "uniform", "bernoulli", "exponential"}
-#: Replaces all random values. It is within the usual range of the continuous distributions in `_NOISE`.
+#: The constant that replaces all random values. It is within the usual range of the continuous distributions in
+#: `_NOISE`.
 _CONSTANT = 0.75
 
 

@@ -1,4 +1,4 @@
-"""Digests that tell datasets apart."""
+"""Hashes the dataset, to detect a worker or a checkpoint that has different data than the leader."""
 
 import json
 import time

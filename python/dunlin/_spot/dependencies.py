@@ -1,4 +1,7 @@
-"""Finds what layers and the loss read or write besides their arguments and their own state."""
+"""Finds hidden dependencies: tensors that a layer or the loss uses besides its arguments and its own state.
+
+Such dependencies break when the layers run in different processes.
+"""
 
 import weakref
 from collections.abc import Iterator

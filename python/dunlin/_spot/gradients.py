@@ -1,4 +1,4 @@
-"""The flat gradient vector that is summed over micro-batches.
+"""Lays out the gradients of all layers as one flat vector, which the pipeline sums over micro-batches.
 
 Each parameter has a slot: its dense gradient, then the number of micro-batches that produced a dense gradient. The slot
 of a sparse embedding also counts the sparse gradients and the uses of each row. The counts preserve `None` and sparse

@@ -1,4 +1,4 @@
-"""Interception of the PyTorch calls that user code makes."""
+"""A base class for observing or replacing the PyTorch calls that user code makes."""
 
 import sys
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The layers, loss, dataset and optimizer factory of a run, evaluated identically in every process."""
+"""The user's layers, loss, dataset and optimizer factory, seeded so that every process computes the same results."""
 
 import random
 from collections.abc import Callable, Iterable, Iterator
@@ -106,7 +106,7 @@ class Model:
 
         def run(*flat: Tensor) -> Any:
             self.reseed(step, lane, index)
-            # The layer may modify its input in place.
+            # Copy the inputs where necessary, because the layer may modify them in place.
             copies = (tensor.clone() if recompute or tensor.is_leaf else tensor for tensor in flat)
             return call(self.layers[index], map_tensors(lambda _: next(copies), inputs))
 
@@ -119,7 +119,8 @@ class Model:
             describe(output, [])
         except TypeError as error:
             raise TypeError(f"{self.label(index)} must return tensors, or tuples or dicts of them: {error}") from None
-        # Tensors from another process are contiguous, and rounding depends on strides.
+        # Make the output contiguous, as it would be if it came from another process, because rounding depends on
+        # strides.
         output = map_tensors(lambda tensor: tensor.contiguous(), output)
         for tensor in differentiable(output):
             self.last_layer_reduces |= tensor.ndim == 0 and index + 1 == len(self)

@@ -1,4 +1,4 @@
-"""Tensors nested in tuples, named tuples, lists and mappings."""
+"""Helpers for tensors that are nested in tuples, named tuples, lists and mappings."""
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping

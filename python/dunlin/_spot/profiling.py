@@ -23,7 +23,7 @@ class LayerProfile(NamedTuple):
     backward_ms: float
     activation_mib: float
     parameters: float
-    #: Includes the optimizer state.
+    #: The memory of the parameters and the optimizer state.
     state_bytes: float
 
 
@@ -35,7 +35,8 @@ def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tu
     with model.dry_run():
         best, width = _profile_layers(model, samples, exact)
         deadline = time.monotonic() + _MAX_SECONDS
-        # Workers are starting on the same cores, and one slow measurement would unbalance the stages for the whole run.
+        # Repeat the measurement and keep the minimum. Workers are starting on the same cores, and one slow measurement
+        # would unbalance the stages for the whole run.
         for _ in range(_MAX_ROUNDS - 1 if is_distributed else 0):
             if time.monotonic() < deadline:
                 best = [
@@ -83,7 +84,7 @@ def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[
         output = model.run_loss(output, map_tensors(torch.clone, target))
     middle = _milliseconds()
     if roots := differentiable(output):
-        # A later layer or the loss may use a tensor that this layer has stored.
+        # Retain the graph, because a later layer or the loss may use a tensor that this layer has stored.
         torch.autograd.backward(roots, [torch.ones_like(root) for root in roots], retain_graph=True)
     end = _milliseconds()
     gradients = [source.grad for source in [*tensors(inputs), *model.parameters[index]]]

@@ -52,7 +52,7 @@ class Replica:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
-        # Recorded now, because `retain_layers` empties parameters.
+        # Record the shapes now, because `retain_layers` later frees the parameters of other stages.
         self._shapes = [
             {name: tuple(weight.shape) for name, weight in layer.named_parameters()} for layer in model.layers
         ]
@@ -186,7 +186,7 @@ class Replica:
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
         device = next((tensor.device for tensor in local.values()), self._model.device)
         state = _torch_state.loads(encoded.tobytes(), str(device))
-        # Loaded tensors are not resizable, but buffers must be.
+        # Clone the buffers, because they must be resizable and loaded tensors are not.
         saved = state["parameters"] | {name: buffer.clone() for name, buffer in state["buffers"].items()}
         shapes = {name: tuple(parameter.shape) for name, parameter in state["parameters"].items()}
         for expected, found in [(sorted(local), sorted(saved)), (self._shapes[index], shapes)]:

@@ -1,4 +1,4 @@
-"""The leader's checks before training: which findings are errors, and which only restrict the run."""
+"""Runs the leader's checks before training, and decides which findings are errors and which only restrict the run."""
 
 import inspect
 import warnings

@@ -30,7 +30,7 @@ from .normalization import LaneLoss, UnalignedTerms
 _MAX_CHECKED_BYTES = 1 << 18
 #: The relative rounding error of a loss value, with 32 bits and with 16 bits.
 _TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 3e-2
-#: Multiplies the tolerance in checks that end the run on failure, because the leader's hardware may differ.
+#: The factor by which the tolerance is relaxed in checks that end the run, since the leader's hardware may differ.
 _FATAL_SLACK = 20
 
 #: A micro-batch's step, lane, number of samples, and share of the step's samples.
@@ -74,7 +74,7 @@ class _Report:
     info: LaneInfo
     value: float
     tolerance: float
-    #: `None` if the micro-batch skipped its backward pass.
+    #: The terms of the loss, or `None` if the micro-batch skipped its backward pass.
     loss: LaneLoss | None
     #: The output of the last layer and the target, if they were sent.
     arguments: Any

@@ -1,4 +1,7 @@
-"""Parameters and submodules that several layers share. Each layer trains a copy, and their gradients are summed."""
+"""Supports parameters and submodules that several layers share, such as tied embeddings.
+
+Each layer trains its own copy, so that layers can run in different processes. The copies' gradients are summed.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

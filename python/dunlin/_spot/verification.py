@@ -203,7 +203,8 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
     """Selects a policy with which all `splits` match plain PyTorch, or records a difference."""
     references = {total: _Reference(model, total, is_split=True) for total in set(map(sum, splits))}
     first = references[sum(splits[0])]
-    # A repeated forward pass must reproduce the outputs that the leader has differentiated.
+    # Gathering needs `exact`, because the repeated forward pass must reproduce the outputs that the leader has
+    # differentiated.
     obstacle = None if exact else "with exact=False"
     if first.step.output_bytes / sum(splits[0]) * batch > _MAX_GATHERED_MIB * 2**20:
         obstacle = f"for outputs above {_MAX_GATHERED_MIB} MiB per global batch"

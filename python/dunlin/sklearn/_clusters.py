@@ -1,4 +1,4 @@
-"""k-means clustering."""
+"""The scikit-learn estimator for k-means clustering."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
 
     cluster_centers_: NDArray[np.float64]
     _model: Model
-    #: Subtracted from samples before they reach `_model`.
+    #: The vector that is subtracted from samples before they reach `_model`, if any.
     _offset: NDArray[np.float64] | None = None
 
     def __init__(
@@ -78,7 +78,8 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         if self.tol > 0:
             variances = mean_variance_axis(X, axis=0)[1] if is_sparse else X.var(axis=0, dtype=np.float64)
             settings["tolerance"] = float(self.tol * variances.mean())
-        # With explicit centers the engine does not center the data before rounding them to single precision.
+        # Center the data here if `init` gives explicit centers. The engine then does not center them itself before
+        # rounding them to single precision.
         self._offset = None if is_sparse or isinstance(self.init, str) else X.mean(axis=0, dtype=np.float64)
         rows = self._shifted(X)
         data = rows if weights is None else (rows, None, weights)

@@ -1,4 +1,4 @@
-"""Linear models."""
+"""The scikit-learn estimators for linear classification and regression."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topic models."""
+"""The scikit-learn estimator for topic modeling by latent Dirichlet allocation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Individual features of `dunlin.join` against plain PyTorch, and the errors for unsupported scripts."""
+"""Compares individual features of `dunlin.join` with plain PyTorch, and tests the errors for unsupported scripts."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""`Flock.loader` against `DataLoader`."""
+"""Compares `Flock.loader` with PyTorch's `DataLoader`."""
 
 import json
 from itertools import islice
