@@ -66,8 +66,6 @@ pub struct Reader<'a> {
     pub(crate) options: &'a ReadOptions,
     /// The training data that new rows are mapped to; `None` while the training data are being read.
     pub(crate) reference: Option<&'a Data>,
-    /// The names of the training data while it is being loaded, in which case `reference` has only some of them.
-    pub(crate) vocabulary: Option<&'a Names>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
     /// Whether the input is a data frame serialized as CSV or a columnar file, whose dialect needs no detection.
@@ -75,7 +73,8 @@ pub struct Reader<'a> {
     pub(crate) legacy_rules: bool,
     /// Whether ratings for a saved model are divided into consecutive blocks.
     pub(crate) splits_ratings: bool,
-    /// Whether the values of one-hot features stay in the schema; see [`OneHotNames`](super::OneHotNames).
+    /// Whether the names take as little memory as possible: the values of one-hot features stay in the schema (see
+    /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
 }
@@ -91,7 +90,6 @@ impl<'a> Reader<'a> {
         Reader {
             options,
             reference,
-            vocabulary: None,
             schema: None,
             purpose,
             is_frame: false,
@@ -205,7 +203,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the names of the training data. Only rank 0 has all of them.
     pub(crate) fn training_names(self) -> Option<&'a Names> {
-        self.vocabulary.or(self.reference.map(|reference| &reference.names))
+        self.reference.map(|reference| &reference.names)
     }
 
     /// Reads `source` without pairing its rows.

@@ -52,9 +52,9 @@ fn is_plain(value: &[u8]) -> bool {
 
 /// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
 fn hashed_features(plan: &Plan, reader: Reader) -> Option<usize> {
-    let count = match (reader.reference, reader.vocabulary) {
+    let count = match (reader.reference, reader.keeps_names_compact) {
         // Only hashed features have no names.
-        (Some(reference), None) => reference.shape.columns.saturating_sub(reference.names.columns.len()),
+        (Some(reference), false) => reference.shape.columns.saturating_sub(reference.names.columns.len()),
         _ => 1 << reader.options.hash_bits()?,
     };
     (count > 0 && !plan.names.categories.is_empty()).then_some(count)

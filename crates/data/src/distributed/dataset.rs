@@ -2,7 +2,7 @@
 
 use super::{Group, Inputs, Part};
 use crate::{
-    Data, DetectedFormat, HoldOut, Kind, Loaded, Names, Notes, Reader, Schema, Scratch, Shape, describe_data,
+    Data, DetectedFormat, HoldOut, Loaded, Names, Notes, Reader, Schema, Scratch, Shape, describe_data,
     holdout, shuffle,
 };
 use dunlin_error::Result;
@@ -54,7 +54,7 @@ impl Dataset {
         let (Loaded { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
         let (description, full_shape) = (describe_data(&data, &notes), data.shape.clone());
         let mut report = Report { description, full_shape, test_notes: Notes::default() };
-        let (train, validation) = match validation {
+        let (mut train, validation) = match validation {
             None => (Part { data, store }, None),
             Some(config) => {
                 let (train, mut held_out) = holdout::split(Part { data, store }, config, scratch, group)?;
@@ -63,15 +63,11 @@ impl Dataset {
             }
         };
         let test = test.map(|test| {
-            let Data { shape, names, .. } = &train.data;
-            // The readers copy the names of their reference, so those of users and items are passed separately.
-            let few_names = match shape.kind {
-                Kind::Ratings => Names::default(),
-                Kind::Labelled | Kind::Documents => names.clone(),
-            };
-            let reference = Data { shape: shape.clone(), names: few_names, blocks: train.stubs() };
-            let reader = Reader { vocabulary: Some(names), ..reader.for_evaluation(&reference, &schema) };
-            let (Loaded { data, notes, .. }, store) = reader.read_part(test, scratch, group)?;
+            let names = std::mem::take(&mut train.data.names);
+            let reference = Data { shape: train.data.shape.clone(), names, blocks: train.stubs() };
+            let (Loaded { data, notes, .. }, store) =
+                reader.for_evaluation(&reference, &schema).read_part(test, scratch, group)?;
+            train.data.names = reference.names;
             report.test_notes = notes;
             Result::Ok(Part { data: Data { names: Names::default(), ..data }, store })
         });

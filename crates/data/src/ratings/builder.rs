@@ -167,7 +167,8 @@ fn build_dataset(
         true => blocks_in_file_order(local, reference.shape.rows, reader.options)?,
         false => build_blocks(local, splits, (ranges, is_sorted), reader.options)?,
     };
-    let data = Data { shape: reference.shape.clone(), names: reference.names.clone(), blocks };
+    let names = if reader.keeps_names_compact { Names::default() } else { reference.names.clone() };
+    let data = Data { shape: reference.shape.clone(), names, blocks };
     Ok((data, Notes { unknown_rows, unknown_columns, ..Notes::default() }))
 }
 
