@@ -1,4 +1,5 @@
-//! Data for a saved model, in blocks that are small enough to be processed one at a time.
+//! Input for prediction and evaluation with a saved model, in blocks that are small enough to be processed
+//! one at a time.
 
 use crate::block_arrays::End;
 use crate::distributed::{Group, Inputs, Part};
@@ -9,10 +10,11 @@ use dunlin_error::Result;
 use std::borrow::Cow;
 use std::ops::Range;
 
-/// The number of input bytes per block, for inputs that would otherwise have larger blocks.
+/// The approximate maximum of input bytes per block. A large input gets more blocks to stay within it.
 const INPUT_BYTES_PER_BLOCK: u64 = 1 << 20;
 
-/// The maximum number of ratings in a block that is in file order.
+/// The maximum number of ratings in a block, if the ratings stay in file order instead of being grouped by
+/// user.
 pub(crate) const MAX_BLOCK_RATINGS: usize = 1 << 15;
 
 /// A list of blocks in memory or on disk. The blocks are the same in both cases.
@@ -26,8 +28,9 @@ impl From<Data> for Batches {
 }
 
 impl Reader<'_> {
-    /// Reads `source` for a saved model, into files of `scratch` if it is given. A large input gets more blocks
-    /// than the options request. Ratings stay in file order unless the reference has blocks.
+    /// Reads `source` as input for a saved model. The blocks are stored in `scratch` if it is given. A large
+    /// input gets more blocks than the options request. Ratings stay in file order unless the training data
+    /// has blocks, in which case they are grouped by the users of those blocks.
     ///
     /// # Errors
     /// Returns the errors of [`Reader::read_to_disk`].
@@ -37,7 +40,7 @@ impl Reader<'_> {
         let options = &ReadOptions { blocks, ..self.options.clone() };
         let reader = Reader { options, splits_ratings: true, ..self };
         let (loaded, store) = reader.read_part(Inputs::Source(source), scratch, Group::single())?;
-        // Some generators keep their blocks in memory.
+        // Some synthetic sources leave the store empty and return their blocks in memory.
         let store = store.filter(|store| !store.is_empty());
         Ok((Batches(Part { store, ..Batches::from(loaded.data).0 }), loaded.notes))
     }
@@ -89,7 +92,7 @@ impl Batches {
         self.0.block(index)
     }
 
-    /// Returns a non-empty range of blocks as one block.
+    /// Concatenates a non-empty range of blocks into one block.
     ///
     /// # Errors
     /// Returns the errors of [`BlockStore::load`](crate::BlockStore::load), or a usage error for several blocks of pairs.

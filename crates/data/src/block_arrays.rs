@@ -5,7 +5,7 @@ use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};
 use twox_hash::XxHash3_64;
 
-/// The maximum number of values in a record of an array other than the offsets (64 kB).
+/// The maximum number of values in a record, which then takes 64 kB with its six lengths. Offsets are exempt.
 const RECORD_LEN: usize = (16 << 10) - 6;
 
 #[cold]
@@ -53,12 +53,13 @@ impl Contents {
         })
     }
 
-    /// Divides the contents into records for [`Contents::with_records`], most of them small. A record consists of the
-    /// lengths of six [`arrays`](Contents::arrays), followed by their values.
+    /// Divides the contents into records, from which [`Contents::with_records`] rebuilds them. A record
+    /// consists of the lengths of six [`arrays`](Contents::arrays), followed by their values. Each record
+    /// returned here holds a part of a single array, and its other five lengths are 0.
     pub(crate) fn records(&self) -> Result<impl Iterator<Item = ([u32; 6], &[u32])>> {
         let has_offsets = matches!(self, Contents::Sparse(_) | Contents::Documents(_));
         Ok(self.arrays()?.into_iter().enumerate().flat_map(move |(index, array)| {
-            // Offsets are relative to the start of their record, so they stay together.
+            // The receiver expects the offsets in each record to start at 0, so they cannot be divided.
             let max_len = if has_offsets && index == 0 { u32::MAX as usize } else { RECORD_LEN };
             array.chunks(max_len).map(move |values| {
                 let mut lengths = [0; 6];
@@ -68,8 +69,8 @@ impl Contents {
         }))
     }
 
-    /// Returns contents with this layout and the rows in `chunks` of [`records`](Contents::records). Returns `None` if
-    /// a record is truncated.
+    /// Builds contents with the same layout as `self` from `chunks`, each of which holds whole
+    /// [`records`](Contents::records). Returns `None` if a record is truncated.
     pub(crate) fn with_records(
         &self,
         chunks: impl IntoIterator<Item = impl AsRef<[u32]>>,
@@ -78,7 +79,8 @@ impl Contents {
         contents.append_records(chunks).map(|()| contents)
     }
 
-    /// Appends the rows in `chunks` of [`records`](Contents::records). Returns `None` if a record is truncated.
+    /// Appends the rows in `chunks`, each of which holds whole [`records`](Contents::records). Returns `None`
+    /// if a record is truncated.
     pub(crate) fn append_records(
         &mut self,
         chunks: impl IntoIterator<Item = impl AsRef<[u32]>>,

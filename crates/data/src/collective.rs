@@ -1,8 +1,8 @@
 //! Communication among the ranks that load a dataset together; see [`crate::distributed`].
 //!
-//! `group` has the basic collectives, and `assignment` those over an ordered sequence of splits or blocks. `unify`
-//! merges dictionaries. `exchange` sends records to other ranks in bounded memory, and `assembler` builds blocks from
-//! them.
+//! `group` has the basic collectives, such as broadcast and all-reduce. `assignment` has collectives that
+//! follow the order of the splits or blocks instead of that of the ranks. `unify` merges dictionaries.
+//! `exchange` sends records to other ranks in bounded memory, and `assembler` builds blocks from them.
 
 mod assembler;
 mod assignment;

@@ -86,7 +86,7 @@ type ScanRows<'a> = &'a dyn Fn(&mut Splits, u64) -> Result<Option<Profile>>;
 /// A function that parses the local splits.
 type ParseRows<'a> = &'a dyn Fn(&mut Splits, &Plan) -> Result<Attempt<Vec<ParsedSplit>>>;
 
-/// Parses the rows by the `plan` for the sample, and revises the plan until it fits all of them.
+/// Parses the rows by `plan`, which was made from a sample, and revises the plan until it fits all rows.
 fn read_by_plan(
     splits: &mut Splits,
     (mut plan, columns, layout): (Plan, &Columns, &Layout),

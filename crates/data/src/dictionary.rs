@@ -12,7 +12,8 @@ use twox_hash::XxHash3_64;
 /// length touches no other memory.
 const INLINE_BYTES: usize = 8;
 
-/// The distinct values of one or more columns, indexed jointly in order of first appearance.
+/// The distinct values of one or more columns. All columns share one sequence of indices, which are assigned
+/// in order of first appearance.
 #[derive(Debug)]
 pub(crate) struct Dictionary {
     entries: Entries,

@@ -7,11 +7,11 @@
 //!    parsing all files in sequence.
 //! 4. Rows are sent to the ranks that host their blocks.
 //!
-//! The blocks are bitwise identical for any number of ranks and any placement of the files. Reading on one
-//! rank is the same code with a [`Group`] of one, in which nothing is serialized.
+//! The blocks are bitwise identical for any number of ranks and any placement of the files. A single rank
+//! runs the same code with a [`Group`] of one, in which nothing is serialized.
 //!
-//! Every rank ends with the [`Shape`](crate::Shape) of the whole dataset and a list of all blocks, in which
-//! those of other ranks are empty *stubs*. Only rank 0 has the names of categories, users and items.
+//! Afterward, every rank has the [`Shape`](crate::Shape) of the whole dataset and a list of all blocks, in
+//! which those of other ranks are empty *stubs*. Only rank 0 has the names of categories, users and items.
 //!
 //! A few steps do not get faster with more ranks: floating-point sums are passed from split to split so that
 //! they are rounded identically, and every rank computes the whole shuffle permutation. They take a few

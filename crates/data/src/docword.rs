@@ -28,7 +28,7 @@ pub(crate) const MAX_WORD_COUNT: u64 = 1_000_000;
 const BASE_TOKEN_LIMIT: u64 = 100_000_000;
 const TOKENS_PER_ENTRY: u64 = 100;
 /// A header may declare `BASE_ROW_LIMIT` documents (or words, without a vocabulary) plus `ROWS_PER_ENTRY` for
-/// each entry. They take memory even if they are empty.
+/// each entry. The limit exists because even empty documents and unused words take memory.
 const BASE_ROW_LIMIT: u64 = 1_000_000;
 const ROWS_PER_ENTRY: u64 = 64;
 
@@ -232,8 +232,9 @@ struct FirstFile {
     columns: WordMap,
     /// Whether the file is the only one and may have several splits.
     is_divided: bool,
-    /// The number of entries that the running size limits assume, because a split does not know how many precede it. An
-    /// undivided file gets the same allowance, so that any number of ranks accepts the same files.
+    /// The minimum entry count from which the limits on documents and tokens are computed while parsing. A
+    /// split cannot use the actual count, because it does not know how many entries precede it. An undivided
+    /// file gets the same minimum, so that any number of ranks accepts the same files.
     min_entries: u64,
 }
 
@@ -343,8 +344,9 @@ impl ReadState {
     /// Finishes the documents before the one with the ID `next`.
     fn advance_to(&mut self, next: u64) -> Parsed<()> {
         while let Some(document) = self.document.filter(|document| *document < next) {
-            let twice = |word| format!("word {} occurs twice in document {document}", u64::from(word) + 1);
-            self.builder.end_document().map_err(twice)?;
+            let duplicate_error =
+                |word| format!("word {} occurs twice in document {document}", u64::from(word) + 1);
+            self.builder.end_document().map_err(duplicate_error)?;
             self.document = Some(document + 1);
         }
         Ok(())

@@ -35,8 +35,7 @@ impl UsedIds {
     }
 }
 
-/// Returns whether `count` used IDs are so rare among those from [`FIRST_REMAPPED`] to `width` that they are
-/// remapped.
+/// Returns whether to remap the IDs from [`FIRST_REMAPPED`] to `width`, given that `count` of them occur.
 pub(crate) fn is_sparse(count: usize, width: usize) -> bool {
     MIN_SPARSITY * count < width.saturating_sub(FIRST_REMAPPED as usize)
 }

@@ -5,8 +5,8 @@ use std::io::Write;
 
 /// Appends the text that `{value}` would print, several times faster.
 pub fn push_f32(out: &mut Vec<u8>, value: f32) {
-    // A value with few fractional bits can lie exactly between two shortest decimals. The two algorithms break
-    // such ties differently.
+    // A value with few fractional bits can lie exactly between two shortest decimals. The fast formatter
+    // breaks such ties differently from the standard library.
     let scaled = value * 32_768.0;
     if !value.is_normal() || value.abs() >= 256.0 || scaled == scaled as i32 as f32 {
         let _ = write!(out, "{value}"); // Writing to a vector cannot fail.

@@ -16,7 +16,7 @@ use dunlin_text::{Dialect, FieldSplitter};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The size from which recorded rows are moved to the scratch file.
+/// The number of bytes at which the buffer of recorded rows is moved to the scratch file.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The length that marks a null value.

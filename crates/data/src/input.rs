@@ -54,8 +54,9 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    /// Opens a file as [`Input::open_as`] does, detecting its encoding. It reads the current version of an object,
-    /// because companion files are not part of a listing.
+    /// Opens a file as [`Input::open_as`] does, detecting its encoding. For an object in a store, it first
+    /// looks up the current version, because companion files such as vocabularies are not part of the
+    /// dataset's listing.
     pub(crate) fn open(source: &str) -> Result<Input> {
         if is_remote(source) {
             storage::refresh(source)?;

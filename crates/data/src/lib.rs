@@ -5,9 +5,15 @@
 //! and each lane (logical worker) is assigned a contiguous range of blocks. A block is the unit of work, of
 //! random streams and of local state.
 //!
+//! A *stub* is a block with its ID and row range but without contents. It stands for a block that is on disk
+//! or on another rank. A *split* is a part of the input that one rank parses; see [`distributed`].
+//!
 //! Test data are read with the training data as their *reference*, which fixes the mapping of features,
 //! classes, users and items to indices. Class weights are multiplied into the row weights while reading, so
 //! models see only row weights.
+//!
+//! The *legacy rules* are those by which earlier releases inferred column types and classes. They apply only
+//! when a run of such a release is resumed ([`Reader::with_legacy_rules`]).
 //!
 //! Values are stored in single precision. The *origin* of a column is an offset that is subtracted from its
 //! values while reading, so that large values such as Unix times keep their variation ([`Names::origins`]).
@@ -406,7 +412,8 @@ impl Names {
     pub(crate) fn without_vocabulary(&self, shape: &Shape) -> Names {
         let columns =
             if self.categories.is_empty() { self.columns.len() } else { self.numeric_features(shape) };
-        // Older releases made categories of some values that now count as missing. The parser needs those.
+        // Older releases treated some values as categories that now count as missing. Keep these values, so
+        // that the parser still recognizes them as categories.
         let category = |Category { column, words }: &Category| Category {
             column: column.clone(),
             words: words.iter().filter(|(value, _)| dunlin_text::is_missing(value)).cloned().collect(),

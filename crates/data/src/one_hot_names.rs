@@ -1,8 +1,9 @@
-//! The names of one-hot features, which a table may have by the million.
+//! Compact storage for the names of one-hot features, of which a table may have millions.
 //!
-//! [`Names`] stores two strings per feature, which takes about eight times as much memory as the values themselves. The
-//! loader of a training run therefore leaves these features out of `Names` and keeps their values contiguously in the
-//! [`Schema`]. [`OneHotNames`] gives access to them in either form.
+//! [`Names`] stores two strings per feature, which takes about eight times as much memory as the values
+//! themselves. The loader of a training run therefore leaves these features out of `Names` and keeps their
+//! values contiguously in the [`Schema`]. This is the *compact* form. [`OneHotNames`] gives access to the
+//! names in either form.
 
 use crate::collective::Keys;
 use crate::dictionary::Entries;
@@ -10,7 +11,7 @@ use crate::{Category, Names, Schema};
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-/// The names of a dataset, together with the values of any one-hot features that they lack.
+/// A view of a dataset's [`Names`], together with any one-hot features that are stored in compact form.
 #[derive(Clone, Copy, Debug)]
 pub struct OneHotNames<'a> {
     names: &'a Names,
@@ -28,7 +29,7 @@ impl<'a> OneHotNames<'a> {
         OneHotNames { names, compact }
     }
 
-    /// Returns whether the names lack one-hot features, so that [`OneHotNames::expand`] has work to do.
+    /// Returns whether the names lack one-hot features, which [`OneHotNames::expand`] would have to create.
     pub fn is_compact(self) -> bool {
         self.compact.is_some()
     }
@@ -48,7 +49,8 @@ impl<'a> OneHotNames<'a> {
         }
     }
 
-    /// Returns the complete names. If `only` is given, the one-hot features that it does not list may be unnamed.
+    /// Returns the complete names. If `only` is given, one-hot features that it does not list may get empty
+    /// names.
     pub fn expand(self, only: Option<&[usize]>) -> Cow<'a, Names> {
         let Some(values) = self.compact else { return Cow::Borrowed(self.names) };
         let (mut names, first) = (self.names.clone(), self.names.columns.len());
@@ -125,7 +127,8 @@ fn needs_escaping(text: &str) -> bool {
     text.bytes().fold(false, |found, byte| found | (byte < b' ') | (byte == b'"') | (byte == b'\\'))
 }
 
-/// A buffered writer of JSON text. It flushes only before a value, so a trailing comma can be taken back.
+/// A buffered writer of JSON text. It flushes only before a value, so a trailing comma is still in the buffer
+/// and can be removed.
 struct JsonWriter<'a> {
     buffer: Vec<u8>,
     out: &'a mut dyn Write,
@@ -151,7 +154,7 @@ impl<'a> JsonWriter<'a> {
         Ok(self)
     }
 
-    /// Writes the concatenated `parts` as a string. They are not scanned if they `are_plain`.
+    /// Writes the concatenated `parts` as a string. `are_plain` guarantees that they need no escaping.
     #[inline(always)]
     fn string<const N: usize>(&mut self, parts: [&str; N], are_plain: bool) -> io::Result<&mut Self> {
         if !are_plain {

@@ -24,13 +24,14 @@ struct Column {
 impl Column {
     fn relative_error(&self) -> f64 {
         let range = self.max - self.min;
-        // A smaller range is arithmetic noise in a constant column.
+        // A range below this limit is only arithmetic noise in a constant column.
         if range > f64::max(1e-6, 1e-15 * self.max.abs()) { self.max_error / range } else { 0.0 }
     }
 }
 
 /// A streaming check that tracks the columns whose range has so far been small compared with their magnitude.
-/// Most columns are cleared within a few rows and are no longer tracked.
+/// A column is *cleared*, and no longer tracked, once its range is large enough that rounding cannot matter.
+/// Most columns are cleared within a few rows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PrecisionCheck {
     columns: Vec<Column>,

@@ -66,16 +66,19 @@ pub struct Reader<'a> {
     pub(crate) options: &'a ReadOptions,
     /// The training data that new rows are mapped to; `None` while the training data are being read.
     pub(crate) reference: Option<&'a Data>,
-    /// The names of the training data while it is being loaded, in which case `reference` has only some of them.
+    /// The names of the training data, if the test data is loaded together with it. `reference` then lacks
+    /// the names of users and items.
     pub(crate) vocabulary: Option<&'a Names>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
     /// Whether the input is a data frame serialized as CSV or a columnar file, whose dialect needs no detection.
     pub(crate) is_frame: bool,
     pub(crate) legacy_rules: bool,
-    /// Whether ratings for a saved model are divided into consecutive blocks.
+    /// Whether ratings that are read for a saved model are divided into several blocks in file order, instead
+    /// of one.
     pub(crate) splits_ratings: bool,
-    /// Whether the values of one-hot features stay in the schema; see [`OneHotNames`](super::OneHotNames).
+    /// Whether the names of one-hot features are stored in the schema instead of in `Names`; see
+    /// [`OneHotNames`](super::OneHotNames).
     pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
 }
@@ -355,7 +358,7 @@ impl FileSet {
     /// Returns an error if a rank fails, or if the first file is invalid and rank 0 does not have all files.
     pub fn is_splittable(&self, options: &ReadOptions, group: Group) -> Result<bool> {
         let detect_format = |first: &str| match options.format {
-            // These can be divided like CSV files, whatever they hold.
+            // Parquet and Arrow files can be split whatever kind of data they hold, so treat them like CSV.
             _ if is_columnar(first)? => Ok(Some(Format::Csv)),
             Some(format) => Ok(Some(format)),
             None => detect(&mut Input::open_as(first, options.encoding.as_deref())?, options).map(Some),

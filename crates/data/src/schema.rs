@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 /// The layout, encoding and number format of a training file.
 ///
-/// Together with [`Names`](super::Names), which holds the features, categories and classes, it lets a [`Reader`](super::Reader)
-/// parse new data in the same way. The default stands for arrays and for models that were saved without a schema.
+/// Together with [`Names`](super::Names), which holds the features, categories and classes, it lets a
+/// [`Reader`](super::Reader) parse new data in the same way. Data from arrays, and models that were saved
+/// without a schema, use the default value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

@@ -150,7 +150,8 @@ pub(crate) fn shuffle(mut part: Part, scratch: Option<&Scratch>, group: Group) -
         for (row, position) in (0..block.rows()).zip(&mut destinations) {
             let bucket = ends.partition_point(|end| *end <= position);
             let (columns, values) = row_entries(&block.contents, row);
-            // One-hot features end a sparse row, so its trailing ones are not sent.
+            // A sparse row ends with its one-hot features, so trailing values of 1.0 are omitted. The
+            // receiver restores them from the number of columns.
             let ones = values.iter().rev().take(columns.len()).take_while(|value| **value == 1.0).count();
             let values = &values[..values.len() - ones];
             let bits = |per_row: &[f32]| per_row.get(row).map_or(0, |value| value.to_bits());
@@ -230,8 +231,8 @@ fn destinations(rows: usize, local: Range<usize>) -> Result<Vec<u32>> {
     Ok(destinations)
 }
 
-/// Fills `stub` with the rows in `chunks` of records, reusing the memory of `spare`. Returns `None` unless there is
-/// exactly one record for each row.
+/// Fills `stub` with the rows whose records are in `chunks`, reusing the memory of `spare`. Returns `None`
+/// unless there is exactly one record for each row.
 fn from_records(
     stub: Block,
     chunks: &[Vec<u32>],

@@ -1,9 +1,9 @@
 //! The input of a format reader, divided into splits that ranks parse independently.
 //!
-//! A split is a byte range of the concatenated files. Its bounds are first spaced evenly and then moved to the
-//! start of a row. Where a quoted field contains line breaks, that can only be a guess. The guess is verified by
-//! the preceding split, which must not end inside a quote. If it does, that split is extended to the end of the
-//! file and parsed again.
+//! A split is a byte range of the concatenated files. Its bounds are first spaced evenly and then moved to
+//! the start of a row. If quoted fields contain line breaks, the start of a row can only be guessed. Parsing
+//! the preceding split verifies the guess: if that split ends inside a quoted field, it is extended to the
+//! end of the file and parsed again.
 
 mod boundary;
 mod file_set;
@@ -21,7 +21,7 @@ use std::ops::{ControlFlow, Range};
 /// The size in bytes below which a range of files is not divided further.
 const MIN_SPLIT_BYTES: u64 = 64 << 10;
 
-/// A source of data, as a group of ranks reads it.
+/// The input that a group of ranks reads.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Inputs<'a> {
@@ -31,7 +31,7 @@ pub enum Inputs<'a> {
     Files(&'a FileSet),
 }
 
-/// The input of a format reader.
+/// The input of a format reader, divided into splits.
 pub(crate) struct Splits<'a> {
     /// The start of the first file, for detecting the format. All ranks have it.
     pub(crate) head: Input,
@@ -71,7 +71,7 @@ pub(crate) struct FileRange<'a> {
     pub(crate) bytes: Range<u64>,
 }
 
-/// The result of parsing a split, as the other ranks see it.
+/// The result of parsing a split, in the form in which it is sent to the other ranks.
 #[derive(Serialize, Deserialize)]
 enum Outcome {
     Parsed(DetectedFormat),
@@ -82,7 +82,7 @@ enum Outcome {
     Problem(String),
 }
 
-/// The result of parsing all splits, unless one of them has failed.
+/// The combined result of all splits, if none of them returned an error.
 enum Verdict {
     /// All splits were parsed, and this is the encoding of the last one.
     Parsed(DetectedFormat),
@@ -313,7 +313,8 @@ impl<'a> Splits<'a> {
             self.assignment.fold_until((state, None::<SharedError>), &mut |position, (state, error)| {
                 Ok(files.ranges(local[position]).try_for_each(|range| {
                     step(state, &range).unwrap_or_else(|cause| {
-                        // A file that is being rewritten looks damaged.
+                        // A file that is being rewritten looks damaged, so report a change in preference to
+                        // the decoding error.
                         *error =
                             Some((&files.check_unchanged(local[position]).err().unwrap_or(cause)).into());
                         ControlFlow::Break(())
@@ -330,7 +331,8 @@ impl<'a> Splits<'a> {
         }
     }
 
-    /// Parses the local splits until one fails. The first split of any rank that fails decides the result on all ranks.
+    /// Parses the local splits until one fails. If splits fail on several ranks, all ranks return the failure
+    /// of the earliest split.
     fn parse_local(&self, parse_split: &mut dyn FnMut(usize) -> Result<Outcome>) -> Result<Verdict> {
         let (mut outcomes, mut has_failed) = (Vec::new(), false);
         for split in self.assignment.local() {
@@ -374,8 +376,9 @@ fn encoding_of(input: &Input) -> DetectedFormat {
     format
 }
 
-/// Returns the unaligned start and the owner of each split. Each run of files that the same ranks have is
-/// divided evenly among those ranks, or among the least loaded ones if the run is small.
+/// Returns the unaligned start and the owner of each split. Consecutive files that are on the same ranks are
+/// divided evenly among those ranks. If the files are small, only the least loaded of those ranks get a
+/// split.
 fn plan(set: &FileSet, ranks: usize) -> (Vec<u64>, Vec<usize>) {
     let (mut starts, mut owners, mut loads, mut position) = (Vec::new(), Vec::new(), vec![0; ranks], 0);
     for run in set.runs() {

@@ -1,3 +1,5 @@
+//! Tests of datasets that are built from in-memory arrays.
+
 use super::*;
 use crate::{ClassWeights, Layout, Ratings, UNKNOWN, read};
 

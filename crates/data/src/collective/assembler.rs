@@ -1,4 +1,5 @@
-//! Assembly of blocks, on the ranks that own them, from runs of consecutive rows that any rank may hold.
+//! Assembly of blocks from parsed rows. Any rank may hold a run of consecutive rows of a block, and sends it
+//! to the rank that owns the block.
 
 use super::exchange::Exchange;
 use super::group::{Group, malformed_message};
@@ -7,8 +8,9 @@ use crate::{Block, Contents, Scratch};
 use dunlin_error::Result;
 use std::ops::Range;
 
-/// A function that receives each finished block, including the stubs of other ranks, and returns what to keep
-/// of it. When data is kept on disk, it receives the blocks in order.
+/// A function that receives each finished block, including the stubs of other ranks, and returns the block,
+/// or its stub if it has written the block to disk. When data is kept on disk, the function receives the
+/// blocks in order.
 pub(crate) type Complete<'a> = &'a mut dyn FnMut(Block) -> Result<Block>;
 
 /// A builder for a list of blocks. All ranks must create one and [finish](Assembler::finish) it.
@@ -16,8 +18,9 @@ pub(crate) struct Assembler<'a> {
     /// A stub for each block that is not finished yet.
     blocks: Vec<Block>,
     is_finished: Vec<bool>,
-    /// For each local block, the first run of its rows that this rank had, with the index of its split. It stays in
-    /// place while the other runs go through the exchange.
+    /// For each local block, the first run of rows that this rank has added, with the index of the run's
+    /// split. To save a copy, this run bypasses the exchange, and the other runs are inserted before and
+    /// after it.
     kept: Vec<Option<(usize, Contents)>>,
     owners: Vec<usize>,
     rank: usize,
@@ -28,14 +31,15 @@ pub(crate) struct Assembler<'a> {
 }
 
 impl<'a> Assembler<'a> {
-    /// Creates a builder for the blocks described by `stubs`, which end up on their `owners`.
+    /// Creates a builder for the blocks described by `stubs`, where `owners` has the rank that receives each
+    /// block.
     pub(crate) fn new(
         group: Group<'a>,
         (stubs, owners): (Vec<Block>, Vec<usize>),
         scratch: Option<&Scratch>,
         complete: Complete<'a>,
     ) -> Result<Assembler<'a>> {
-        // A single rank adds whole blocks in order, so they need no detour through the disk.
+        // A single rank adds whole blocks in order, so its exchange needs no scratch file.
         let scratch = scratch.filter(|_| group.size() > 1);
         Ok(Assembler {
             is_finished: vec![false; stubs.len()],
@@ -49,8 +53,8 @@ impl<'a> Assembler<'a> {
         })
     }
 
-    /// Creates a builder for blocks with these row `ranges` and the same layout as `empty`, which end up on the
-    /// ranks that host them.
+    /// Creates a builder for blocks with these row `ranges` and the same layout as `empty`. Each block goes
+    /// to the rank that hosts it.
     pub(crate) fn for_ranges(
         group: Group<'a>,
         (ranges, empty): (Vec<Range<usize>>, &Contents),

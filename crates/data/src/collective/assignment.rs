@@ -1,6 +1,6 @@
 //! Collective operations over a sequence of items, such as splits or blocks, that are assigned to ranks.
 //!
-//! Results depend only on the order of the items, never on which rank has which.
+//! Results depend only on the order of the items, never on their assignment to ranks.
 
 use super::group::{Group, malformed_message};
 use dunlin_error::Result;
@@ -25,7 +25,7 @@ enum Relay<S> {
 }
 
 impl<'a> Assignment<'a> {
-    /// Returns the assignment of one item to the caller.
+    /// Returns an assignment of a single item in a group of one rank.
     pub(crate) fn single() -> Assignment<'static> {
         Assignment { group: Group::single(), owners: vec![0] }
     }
@@ -41,12 +41,12 @@ impl<'a> Assignment<'a> {
         (0..self.owners.len()).filter(move |item| self.owners[*item] == rank)
     }
 
-    /// Returns the values of all items on all ranks.
+    /// Gathers one value per item, and returns them in sequence order on every rank.
     pub(crate) fn all_gather<T: Serialize + DeserializeOwned>(&self, local: Vec<T>) -> Result<Vec<T>> {
         self.in_order(self.group.concat(local)?)
     }
 
-    /// Returns the values of all items on rank 0.
+    /// Gathers one value per item, and returns them in sequence order on rank 0. Other ranks get `None`.
     pub(crate) fn gather<T: Serialize + DeserializeOwned>(&self, local: Vec<T>) -> Result<Option<Vec<T>>> {
         if self.group.rank() > 0 {
             return self.group.send(0, &local).map(|()| None);
@@ -104,7 +104,8 @@ impl<'a> Assignment<'a> {
         self.group.broadcast(self.group.broadcast(self.owners[last], holder)?, result)
     }
 
-    /// Returns the values of this rank's items, given those of `all` items on rank 0.
+    /// Distributes one value per item from rank 0, which passes `all` of them. Returns the values of this
+    /// rank's items.
     pub(super) fn scatter<T: Serialize + DeserializeOwned>(&self, all: Option<Vec<T>>) -> Result<Vec<T>> {
         let Some(all) = all else { return self.group.receive(0) };
         let mut by_rank = self.by_rank(all).into_iter();

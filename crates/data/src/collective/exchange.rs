@@ -11,22 +11,22 @@ use std::sync::Arc;
 
 /// The total length of the buffers of all buckets, in values (4 MB).
 const TOTAL_BUFFER_LEN: usize = 1 << 20;
-/// The number of values that a rank emits between two rounds (2 MB).
+/// The number of values that a rank flushes from its buffers before it starts a round (2 MB).
 const ROUND_LEN: usize = 1 << 19;
 
 /// The sending side of an exchange. All ranks must create one and [finish](Exchange::finish) it.
 pub(crate) struct Exchange<'a> {
     group: Group<'a>,
     owners: Vec<usize>,
-    /// The latest records of each bucket.
+    /// For each bucket, the records that have been pushed but not yet flushed.
     buffers: Vec<Vec<u32>>,
     buffer_len: usize,
     /// The sort key of the records that are being pushed.
     order: u32,
-    /// The next message to each rank: a flag that marks the last one, then chunks of the form
-    /// `bucket, order, length, values...`.
+    /// The next message to each rank: a flag that is 1 if this rank has no more records, then chunks of the
+    /// form `bucket, order, length, values...`.
     messages: Vec<Vec<u32>>,
-    /// The number of values emitted since the last round.
+    /// The number of values flushed since the last round.
     pending: usize,
     buckets: Buckets,
 }
@@ -153,7 +153,8 @@ impl<'a> Exchange<'a> {
 
 impl Buckets {
     fn append(&mut self, bucket: usize, order: u32, values: &[u32]) -> Result<()> {
-        // Small allocations reuse the memory that the sender has freed, whereas a large one needs new pages.
+        // Each chunk gets its own allocation. Small allocations can reuse memory that this rank has freed by
+        // sending rows, whereas one large buffer per bucket would need new pages.
         let chunk = match &self.file {
             Some(file) => Chunk::Disk(file.append(&[cast_slice(values)])?, values.len()),
             None => Chunk::Memory(values.to_vec()),

@@ -145,7 +145,7 @@ impl<'a> Group<'a> {
         self.0.report_progress();
     }
 
-    /// Returns a function for inner loops, which reports progress once in many calls.
+    /// Returns a function that is cheap enough for inner loops, and reports progress once in 65,536 calls.
     pub(crate) fn progress_ticker(self) -> impl FnMut() {
         let mut calls = 0u16;
         move || {
@@ -185,7 +185,8 @@ impl<'a> Group<'a> {
         Ok(value)
     }
 
-    /// Returns, on all ranks, the `block` of rank `root`. The other ranks pass its stub.
+    /// Broadcasts the `block` of rank `root` and returns it on all ranks. The other ranks pass a stub of that
+    /// block.
     ///
     /// # Errors
     /// Returns an error if a rank fails.
@@ -281,7 +282,8 @@ impl<'a> Group<'a> {
         (0..self.size()).map(receive).collect()
     }
 
-    /// Returns the local `result`, unless any rank has an error. All ranks then return that of the lowest rank.
+    /// Returns the local `result` if no rank has an error. Otherwise all ranks return the error of the lowest
+    /// rank that has one.
     pub(crate) fn agree<T>(self, result: Result<T>) -> Result<T> {
         if self.size() == 1 {
             return result;

@@ -1,8 +1,10 @@
-//! The merging of the dictionaries of all splits into one.
+//! Merges the dictionaries of all splits into one, so that a key (a category or an ID) has the same index in
+//! every split.
 //!
-//! The keys are divided among the ranks by hash. Each rank finds, for the keys of its *shard*, the split in which
-//! they first appear. Rank 0 then receives every key once, in order of first appearance, and assigns the final
-//! indices. These return to the splits through the shards, so no other rank holds all keys.
+//! The keys are divided by hash into one *shard* per rank. Each rank finds the split in which each key of its
+//! shard first appears. Rank 0 then receives every key once, in order of first appearance, and assigns the
+//! final indices. Rank 0 sends each index to the split in which the key first appeared. That split passes it
+//! to the key's shard, which sends it to all splits that have the key. Only rank 0 ever holds all keys.
 
 use super::assignment::Assignment;
 use super::group::malformed_message;
@@ -17,7 +19,8 @@ pub(crate) trait Keys: Serialize + DeserializeOwned {
     /// Returns a hash of each key, which must be the same on all ranks.
     fn hashes(&self) -> Vec<u64>;
 
-    /// Divides the keys into `count` lists, keeping their order. `lists` has the list of each key.
+    /// Divides the keys into `count` lists, keeping their order. Key i goes to the list with the index
+    /// `lists[i]`.
     fn partition(&self, lists: &[u32], count: usize) -> Vec<Self>;
 }
 
@@ -30,10 +33,12 @@ pub(crate) trait Indexer {
 }
 
 impl Assignment<'_> {
-    /// Returns the final index of each key of each `local` item. All ranks must call this.
+    /// Merges the key lists of all items, of which `local` holds this rank's. Returns the final index of each
+    /// key in `local`. All ranks must call this.
     ///
-    /// On rank 0, `resolve` receives lists that together hold each distinct key once, in order of first appearance,
-    /// and returns their final indices. `shard` is an empty dictionary.
+    /// On rank 0, `resolve` receives lists that together hold each distinct key once, in order of first
+    /// appearance, and returns their final indices. `shard` is an empty dictionary, in which this rank
+    /// deduplicates the keys of its shard.
     pub(crate) fn unify<I: Indexer>(
         &self,
         local: Vec<I::Keys>,
@@ -52,7 +57,8 @@ impl Assignment<'_> {
             self.send_to_shards(parts)?.into_iter().map(|keys| shard.absorb(keys)).collect::<Result<_>>()?;
         drop(shard);
 
-        // A key is new if it has the next unused index of its shard.
+        // The shard numbers its keys in order, so a key appears for the first time exactly if its index is
+        // the next unused one.
         let mut unused = 0;
         let mut flag_if_new = |index: &u32| {
             let is_new = u32::from(*index == unused);
@@ -79,7 +85,8 @@ impl Assignment<'_> {
         self.reply_to_items(replies.ok_or_else(malformed_message)?, &shards)
     }
 
-    /// Sends the parts of each local item, one to each shard. Returns this shard's part of every item.
+    /// Sends part s of each local item to shard s. Returns the parts that this shard has received, one for
+    /// every item of the sequence.
     fn send_to_shards<T: Serialize + DeserializeOwned>(
         &self,
         local: impl Iterator<Item = Vec<T>>,
@@ -91,8 +98,9 @@ impl Assignment<'_> {
         self.in_order(self.group.all_to_all(messages)?.into_iter().flatten().collect())
     }
 
-    /// Sends this shard's value for each of its keys of each item. Returns the values of all keys of each local item,
-    /// whose `shards` are given.
+    /// Sends one value per key from the shards back to the items. `replies` holds, for every item, the values
+    /// of its keys in this shard. `shards` holds the shard of each key of each local item. Returns the values
+    /// for each local item, in the order of its keys.
     fn reply_to_items(&self, replies: Vec<Vec<u32>>, shards: &[Vec<u32>]) -> Result<Vec<Vec<u32>>> {
         let by_shard: Vec<Vec<Vec<u32>>> = self.group.all_to_all(self.by_rank(replies))?;
         let interleave = |(item, shards): (usize, &Vec<u32>)| {
@@ -118,7 +126,8 @@ impl Assignment<'_> {
     }
 }
 
-/// Divides `values` into `count` lists, keeping their order. `lists` has the list of each value.
+/// Divides `values` into `count` lists, keeping their order. `lists` yields the index of the list for each
+/// value.
 pub(crate) fn partition<T>(
     values: impl Iterator<Item = T>,
     lists: impl Iterator<Item = u32>,

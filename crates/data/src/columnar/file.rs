@@ -13,13 +13,14 @@ use std::ops::Range;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
-/// The number of bytes at the end of a file that are read in the hope that they include the whole footer.
+/// The number of bytes at the end of a file that are fetched by the first read. They usually include the
+/// whole footer.
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// Record batches. A decoding error is an [`Error::Damaged`] that does not name the file.
 pub(crate) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>;
 
-/// How many of the selected rows the caller expects to use.
+/// Whether the caller expects to use all selected rows or only the first ones, which need smaller reads.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Extent {
     FirstRows,
@@ -102,7 +103,8 @@ impl<'a> BatchFile<'a> {
         Box::new(guarded.filter(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0)))
     }
 
-    /// Formats the location of the zero-based `row` among the batches from the position `start` on.
+    /// Formats the file name and row number for a message. `row` is zero-based, and counts from the first
+    /// batch at or after the byte position `start`.
     pub(super) fn location(&self, start: u64, row: usize) -> String {
         let before = match &self.contents {
             Contents::Parquet(file) => file.rows_before(self.parts_in(&(0..start)).end),

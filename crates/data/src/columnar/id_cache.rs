@@ -7,7 +7,8 @@ use std::rc::Rc;
 /// The number of integers that are cached. Each integer has one possible slot.
 const INTEGER_SLOTS: usize = 1 << 12;
 
-/// The IDs of dictionary entries and of integers, which then need not be hashed or formatted for every row.
+/// A cache of the IDs of dictionary entries and integers. It avoids hashing or formatting the value of every
+/// row.
 #[derive(Default)]
 pub(crate) struct IdCache {
     dictionary: Option<Rc<Values>>,

@@ -26,8 +26,8 @@ const MIN_BATCH_ROWS: u64 = 64;
 pub(super) struct ParquetFile {
     metadata: ArrowReaderMetadata,
     size: u64,
-    /// The position of each row group. If the groups are stored out of order, it is raised to that of the
-    /// preceding group.
+    /// The byte position of each row group. If a group is stored before its predecessor, it gets the
+    /// predecessor's position, so that the list ascends.
     pub(super) starts: Vec<u64>,
 }
 
@@ -119,8 +119,9 @@ impl ParquetFile {
         })))
     }
 
-    /// Returns metadata that decodes each of the `chunks` of text as a dictionary if it is stored as one. The
-    /// decoder would otherwise build or expand a dictionary, at the cost of a hash or a copy per row.
+    /// Returns metadata that makes the decoder return a text column as a dictionary exactly if its entry in
+    /// `chunks` is stored as one. The decoder would otherwise build or expand a dictionary, at the cost of a
+    /// hash or a copy per row.
     fn with_fast_types(&self, chunks: &[(usize, &ColumnChunkMetaData)]) -> ArrowReaderMetadata {
         let mut fields = self.schema().fields().to_vec();
         for (root, chunk) in chunks {

@@ -127,7 +127,8 @@ fn pandas_index(schema: &Schema) -> Vec<String> {
 /// A function that returns the text format whose rules apply to a table with the given column names.
 pub(crate) type ChooseFormat = fn(&[String], Reader) -> Format;
 
-/// Returns the keys of the directories that are columns: those below the `source`, and any that a model needs.
+/// Returns the keys of the `key=value` directories in `path` that become columns: the directories below
+/// `source`, and any others whose key is a column of the training data.
 fn directory_keys(path: &str, source: &str, reader: Reader) -> Vec<String> {
     let below = partitions::parse(partitions::relative_path(path, source));
     let is_needed = |key: &String| {

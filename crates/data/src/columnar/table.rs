@@ -16,7 +16,8 @@ use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-/// The limits of the sample, which are those of a CSV file.
+/// The limits on the sample of first rows from which column roles are inferred. They are the same as for a
+/// CSV file.
 const SAMPLE_ROWS: usize = 200;
 const MIN_SAMPLE_ROWS: usize = 3;
 const SAMPLE_BYTES: usize = 64 << 10;
@@ -66,7 +67,8 @@ pub(crate) struct Table<'a> {
     pub(crate) fields: Vec<Field>,
     source: String,
     group: Group<'a>,
-    /// Whether other files may have further columns. Training would silently lose those as features.
+    /// Whether later files may have columns that the first file lacks. This is false for a training table,
+    /// because those features would be dropped silently.
     allows_more_columns: bool,
 }
 
@@ -128,7 +130,7 @@ impl<'a> Table<'a> {
     /// Returns the first rows as text, in which only the scalar columns at `positions` have values. All ranks must
     /// call this.
     pub(crate) fn sample(&self, splits: &Splits, positions: &[usize]) -> Result<Vec<Row>> {
-        // Sizes are those of a CSV file in which all text is quoted.
+        // Count the bytes that the rows would take in a CSV file in which all text is quoted.
         let header_bytes: usize =
             positions.iter().map(|position| self.fields[*position].name.len() + 3).sum();
         let start = (Vec::<Vec<String>>::new(), header_bytes);
@@ -150,7 +152,8 @@ impl<'a> Table<'a> {
                 }
                 ControlFlow::Continue(())
             });
-            // A later error is reported when the rows are read, unless its column turns out to be unused.
+            // An error after the first row only ends the sample. It recurs when all rows are read, unless its
+            // column turns out to be unused.
             scanned.or_else(|error| if rows.is_empty() { Err(error) } else { Ok(ControlFlow::Break(())) })
         })?;
         Ok(rows.into_iter().zip(2..).map(|(fields, line)| Row { line, fields }).collect())
@@ -205,7 +208,7 @@ impl<'a> Table<'a> {
         let file = BatchFile::open(range.name, range.size)?;
         let mut decoder = match self.match_columns(&file, range.name, positions, extent) {
             Ok(decoder) => decoder,
-            // Writers cannot infer column types for an empty part.
+            // A file without rows may have other column types, because its writer could not infer them.
             Err(_) if !has_rows(&file, range)? => return Ok(Ok(ControlFlow::Continue(()))),
             Err(problem) => {
                 let name = range.name;

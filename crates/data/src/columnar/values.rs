@@ -45,7 +45,8 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// Returns the value if [`Cell::text`] formats it as an integer. It may return `None` even so.
+    /// Returns the value if [`Cell::text`] formats it as an integer. Large floats and scaled decimals give
+    /// `None` even in that case.
     #[inline(always)]
     pub(crate) fn integer(self) -> Option<i64> {
         let exact = |value: f64, limit: u64| {
@@ -90,8 +91,9 @@ impl<'a> Cell<'a> {
     }
 }
 
-/// Returns the `f64` that the shortest decimal form of `value` denotes, as a CSV file would have it. This differs
-/// from a cast only if an offset is subtracted before the result is rounded back.
+/// Returns the `f64` that the shortest decimal form of `value` denotes, as a CSV file would have it. The
+/// difference from a cast matters only if an origin is subtracted before the result is rounded to `f32`
+/// again.
 pub(crate) fn widen(value: f32, buffer: &mut String) -> f64 {
     match Cell::Single(value).integer() {
         Some(_) => value.into(),
@@ -289,7 +291,7 @@ pub(crate) struct Scalars {
     pub(super) values: Rc<Values>,
     /// The index in `values` of each row, or [`NULL`]. `None` if there is one value per row.
     pub(super) indices: Option<Vec<u32>>,
-    /// Whether rows share their values, which later batches may share too.
+    /// Whether `values` is a dictionary that the rows refer to. Later batches may use the same dictionary.
     pub(super) is_dictionary: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Encoding of categorical values as features, by a dictionary or by hashing.
 //!
 //! While a split is parsed, each distinct value gets a provisional ID. [`resolve`] then maps the IDs of all
-//! splits to features: new ones in order of first appearance for training data, and those of the training data
-//! otherwise.
+//! splits to features. In training data, each distinct value becomes a new feature, in order of first
+//! appearance. In other data, a value gets the feature that it has in the training data.
 
 use super::columns::{Plan, Role};
 use super::tally::SkippedValues;
@@ -21,7 +21,8 @@ const MAX_FEATURES: usize = 1 << 24;
 /// The encoder of one split.
 pub(super) struct Encoder {
     dictionary: Dictionary,
-    /// The number of rows with each ID. It is counted only for new data, to report unseen values.
+    /// The number of rows with each ID. It is counted only in test or prediction data, to report values not
+    /// seen in training.
     occurrences: Option<Vec<u64>>,
     hashing: Option<Hashing>,
     numeric_count: usize,
@@ -53,7 +54,7 @@ fn is_plain(value: &[u8]) -> bool {
 /// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
 fn hashed_features(plan: &Plan, reader: Reader) -> Option<usize> {
     let count = match (reader.reference, reader.vocabulary) {
-        // Only hashed features have no names.
+        // The reference has a name for every feature except the hashed ones.
         (Some(reference), None) => reference.shape.columns.saturating_sub(reference.names.columns.len()),
         _ => 1 << reader.options.hash_bits()?,
     };
@@ -70,7 +71,8 @@ impl Encoder {
     pub(super) fn new(plan: &Plan, reader: Reader) -> Encoder {
         let categories = &plan.names.categories;
         let mut dictionary = Dictionary::new(categories.len());
-        // These are values that would otherwise count as missing; see `Names::without_vocabulary`.
+        // The plan lists only the training categories that would otherwise count as missing; see
+        // `Names::without_vocabulary`.
         for (column, category) in categories.iter().enumerate() {
             for (value, _) in &category.words {
                 dictionary.get_or_insert(column, value);
@@ -102,7 +104,7 @@ impl Encoder {
         Some(id)
     }
 
-    /// Counts another occurrence of a value whose ID the caller has kept.
+    /// Counts another occurrence of a value whose ID the caller has cached.
     #[inline(always)]
     pub(super) fn count(&mut self, id: u32) {
         if let (Some(counts), None) = (&mut self.occurrences, &self.hashing) {
@@ -208,7 +210,8 @@ fn look_up(values: Entries, plan: &Plan, reader: Reader) -> Result<Vec<u32>> {
     training.for_each(|column, value, feature| {
         dictionary.get(column, value.as_bytes()).into_iter().for_each(|id| features[id as usize] = feature);
     });
-    // Normalizing is slow, so it is limited to the columns in which it may find a match.
+    // Match the remaining values by their normalized spelling. That is slow, so it is limited to columns with
+    // an unmatched value that can be spelled in several ways.
     let is_unseen_variant = |value: &str, feature: u32| feature == UNKNOWN && has_variants(value);
     let mut known: Vec<Option<Vec<(&str, u32)>>> = vec![None; columns];
     for ((column, value), feature) in dictionary.entries().iter().zip(&features) {

@@ -158,7 +158,7 @@ pub(super) struct Columns<'a> {
     renamed: Vec<(usize, String)>,
     /// The declared types of the columns. Empty for a text file.
     fields: &'a [Field],
-    /// Whether the user has given a decimal comma for the text columns among `fields`.
+    /// Whether `--decimal` selects a comma for the text columns among `fields`; `None` without that option.
     text_decimal_comma: Option<bool>,
 }
 
@@ -461,7 +461,8 @@ impl<'a> Columns<'a> {
                             "column {column_name:?} mixes numbers and text and is read as categorical"
                         ));
                     }
-                    // The first rows of a sorted table may hold only a marker such as `unknown`.
+                    // In a sorted table, the first rows of a numeric column may hold only a marker such as
+                    // `unknown`, which makes the column look categorical.
                     plan.needs_larger_sample |= !categorical.contains(&position);
                 }
                 ColumnType::Numeric | ColumnType::MostlyNumeric => {

@@ -13,7 +13,7 @@ pub(super) struct Layout {
     pub(super) dialect: Dialect,
     /// Whether more header rows follow the column names.
     pub(super) has_subheader: bool,
-    /// The hints for the remaining files of a dataset.
+    /// The hints for detecting the dialect of the remaining files of a dataset.
     hints: Hints,
     /// Whether repeated headers and footnotes below the header are recognized and skipped.
     skips_extra_lines: bool,

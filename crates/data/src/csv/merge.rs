@@ -37,7 +37,8 @@ pub(super) fn finish(
     if tally.rows == 0 && has_header {
         return Err(data_error(format!("no rows; {}", tally.reason_for_no_rows(options.missing))));
     }
-    // New data may need the means even if the training data is complete.
+    // Compute the means even if no training value is missing, because later input may need them for
+    // imputation.
     if reference.is_none() && plan.numeric_count > 0 {
         plan.names.means = means(&builders, &splits.assignment, plan.numeric_count, tally.rows)?;
         if options.missing == Missing::Mean {

@@ -78,7 +78,7 @@ impl<'a> FormattedNumber<'a> {
         parse_unitless(&self.digits, decimals).map(|value| if self.is_negative { -value } else { value })
     }
 
-    /// Returns the value under whichever decimal mark fits.
+    /// Returns the value, parsed with whichever decimal mark makes it a valid number.
     pub(super) fn any_value(&self) -> Option<f64> {
         self.value(Decimals::Point).or_else(|| self.value(Decimals::Comma))
     }
@@ -113,7 +113,7 @@ pub(crate) struct DecimalEvidence {
     pub(super) point: bool,
     /// Whether some field is a number only with a decimal comma.
     pub(super) comma: bool,
-    /// Whether some number contains a comma, in either role.
+    /// Whether some number contains a comma, as a decimal mark or as a thousands separator.
     pub(super) has_commas: bool,
     /// An example of a field whose value depends on the decimal mark, such as `1,234` or `1.234`. Examples
     /// with a comma are preferred.

@@ -184,7 +184,7 @@ impl<'a> RowParser<'a> {
         Ok(())
     }
 
-    /// Returns the error for text without separators on `line`, which rows of data follow.
+    /// Returns the error for a `line` that looked like a footnote but is followed by rows of data.
     fn misplaced_footnote(&mut self, line: u64) -> String {
         let message = self.field_count_error(1);
         self.bad_value = Some(BadValue { message: message.clone(), lines_back: self.lines - line });
@@ -436,7 +436,7 @@ impl RowParser<'_> {
                 self.is_dropped = true;
                 0.0
             }
-            // Replaced once the mean is known.
+            // NaN is a placeholder, which is replaced once the column's mean is known.
             (None, Missing::Mean, None) => f64::NAN,
             (None, Missing::Mean, Some(reference)) => f64::from(*reference.names.means.get(column).ok_or_else(|| {
                 format!("no value in column {column_name:?}, and the model stores no means; train it again or use --missing drop")

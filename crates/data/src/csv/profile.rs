@@ -41,7 +41,8 @@ pub(super) struct ColumnProfile {
     /// Whether the file declares the values as text, so that none of them counts as a number.
     pub(super) is_declared_text: bool,
     pub(super) missing: u64,
-    /// The number of missing values that cannot be class names either.
+    /// The number of values that would be missing even in a label column, where markers such as `none` are
+    /// class names.
     pub(super) missing_classes: u64,
     pub(super) decimals: DecimalEvidence,
     /// The number of values that are not missing.
@@ -136,7 +137,8 @@ impl ColumnProfile {
     /// Returns whether nearly all values are numbers, and some of them have units.
     pub(super) fn looks_like_quantities(&self) -> bool {
         let with_unit: u64 = self.units.iter().map(|(_, count)| count).sum();
-        // This excludes `1st`, `2nd`, `3rd` and `1Story`, `1.5Fin`.
+        // Units alone are not enough, because categories can look like quantities: `1st`, `2nd`, `3rd` and
+        // `1Story`, `1.5Fin`.
         let has_currency =
             self.units.iter().any(|(unit, _)| is_currency(unit.trim_end_matches(char::is_alphabetic)));
         let is_plausible = has_currency || self.units.len() == 1 || self.distinct_text.len() > MAX_LEVELS;

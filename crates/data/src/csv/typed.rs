@@ -13,10 +13,12 @@ use std::ops::ControlFlow;
 
 /// Reads `table`. All ranks must call this.
 pub(crate) fn read(splits: &mut Splits, table: &Table, reader: Reader) -> Result<Loaded> {
-    // Numbers are formatted with decimal points, so `--decimal` applies only to the text columns.
+    // Values of numeric columns are always formatted with a decimal point, so `--decimal` applies only to the
+    // text columns.
     let mut options = ReadOptions { decimal_comma: Some(false), ..reader.options.clone() };
     if reader.legacy_rules {
-        // These rules have removed the ignored columns from the table.
+        // Under the legacy rules, the table already lacks the ignored columns. Remove their names from the
+        // options, where they would be reported as unknown.
         let is_position = |name: &String| name.parse::<usize>().is_ok();
         let is_present =
             |name: &String| table.fields.iter().any(|field| field.name.eq_ignore_ascii_case(name));

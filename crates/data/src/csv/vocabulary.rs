@@ -1,4 +1,5 @@
-//! Lookup of categories and classes that tolerates the ways in which programs rewrite values.
+//! Lookup of categories and classes that tolerates differences in spelling, such as `1` and `1.0`, `true` and
+//! `True`, or different Unicode normalization forms.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

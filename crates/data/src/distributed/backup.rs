@@ -1,8 +1,8 @@
 //! Copies of loaded blocks on local disks, from which a run recovers without reading its input again.
 //!
-//! Each rank keeps its own blocks and those of one other rank. That rank is half the group away, because
-//! neighboring ranks often share a host. After a membership change, the ranks that have a block send it to its
-//! new host.
+//! Each rank keeps its own blocks and those of one other rank, its *partner*. The two rank numbers differ by
+//! half the group size, because neighboring ranks often share a host. After a membership change, a rank that
+//! has a copy of a block sends it to the block's new owner.
 
 use super::{Dataset, Part};
 use crate::block_arrays::End;
@@ -16,7 +16,8 @@ use std::ops::Range;
 const OWN: usize = 0;
 const PARTNER: usize = 1;
 
-/// The number of records that are sent in one message, which then has up to 512 kB.
+/// The number of records in a *piece*, the part of a block that is sent in one message. A piece has up to 512
+/// kB, plus any row offsets.
 const RECORDS_PER_PIECE: usize = 8;
 
 /// The blocks that one rank keeps for recovery. The files are deleted when it is dropped.
@@ -31,7 +32,7 @@ pub struct Backup {
     is_leader: bool,
 }
 
-/// The copies of some blocks of a list.
+/// One rank's copies of the training, the test or the validation blocks.
 #[derive(Debug)]
 struct Copies {
     stubs: Vec<Block>,
@@ -147,7 +148,7 @@ impl Backup {
         scratch: Option<&Scratch>,
         group: Group,
     ) -> Result<Option<Dataset>> {
-        // A schema omits empty fields, which only a self-describing format can do.
+        // The schema is sent as JSON, because it omits empty fields and postcard cannot deserialize that.
         let describe = |backup: &Backup| {
             let stubs = backup.lists.each_ref().map(|list| list.as_ref().map(|copies| copies.stubs.clone()));
             (

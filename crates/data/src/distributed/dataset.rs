@@ -8,7 +8,8 @@ use crate::{
 use dunlin_error::Result;
 use std::ops::Range;
 
-/// What the user should be told about a dataset. It is complete only on rank 0.
+/// The description of a loaded dataset and its warnings, for display to the user. It is complete only on rank
+/// 0.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Report {
@@ -20,8 +21,8 @@ pub struct Report {
     pub test_notes: Notes,
 }
 
-/// One rank's part of the data of a run. Only `train` has names, and those of its one-hot features are in the schema; see
-/// [`OneHotNames`](crate::OneHotNames).
+/// One rank's part of the data of a run. Only `train` has names. The names of its one-hot features are stored
+/// in `schema` instead; see [`OneHotNames`](crate::OneHotNames).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Dataset {
@@ -64,12 +65,13 @@ impl Dataset {
         };
         let test = test.map(|test| {
             let Data { shape, names, .. } = &train.data;
-            // The readers copy the names of their reference, so those of users and items are passed separately.
-            let few_names = match shape.kind {
+            // The readers clone the names in their reference. There may be millions of users and items, so
+            // their names are passed only through `Reader::vocabulary`, which is borrowed.
+            let reference_names = match shape.kind {
                 Kind::Ratings => Names::default(),
                 Kind::Labelled | Kind::Documents => names.clone(),
             };
-            let reference = Data { shape: shape.clone(), names: few_names, blocks: train.stubs() };
+            let reference = Data { shape: shape.clone(), names: reference_names, blocks: train.stubs() };
             let reader = Reader { vocabulary: Some(names), ..reader.for_evaluation(&reference, &schema) };
             let (Loaded { data, notes, .. }, store) = reader.read_part(test, scratch, group)?;
             report.test_notes = notes;

@@ -1,3 +1,5 @@
+//! Tests of the validation split.
+
 use super::*;
 use crate::{read, read_to_disk};
 use std::collections::BTreeSet;

@@ -73,8 +73,10 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Returns the encoding to use instead of a detected one. An `explicit` encoding always applies. That of the `training`
-/// data applies if the input is not valid Unicode and is valid in that encoding, which `all_decode` tests.
+/// Returns the encoding to use instead of a detected one. An `explicit` encoding always applies. The encoding
+/// of the `training` data applies if the input is not valid Unicode but is valid in that encoding.
+/// `all_decode` returns whether all input files decode with a given encoding, or with the detected one for
+/// `None`.
 pub(crate) fn choose_encoding<'e>(
     (explicit, training): (Option<&'e str>, Option<&'e str>),
     all_decode: impl Fn(Option<&str>) -> Result<bool>,

@@ -196,8 +196,9 @@ fn to_ratings(records: impl Iterator<Item = Record>) -> Ratings {
     Ratings { users, items, ratings }
 }
 
-/// Returns the final index of each ID in each local split. IDs are looked up among the `known` ones if those are
-/// given. Otherwise they are indexed, and rank 0 also gets them in that order.
+/// Returns the final index of each ID in each local split. If the `known` IDs of the training data are given,
+/// the indices refer to them. Otherwise new indices are assigned, and rank 0 also returns the IDs in index
+/// order.
 fn index_ids(
     local: Vec<Ids>,
     splits: &Assignment,

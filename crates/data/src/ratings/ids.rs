@@ -76,7 +76,8 @@ impl Ids {
         }
     }
 
-    /// Works like [`Ids::add`] with the digits of `id`, or returns `None` if they would be stored as text.
+    /// Works like [`Ids::add`] without formatting `id` as text. Returns `None` if the ID must be stored as
+    /// text, in which case the caller must use [`Ids::add`].
     #[inline(always)]
     pub(super) fn add_integer(&mut self, id: i64) -> Option<Parsed<u32>> {
         let id = u64::try_from(id).ok().filter(|id| *id < INTEGER_LIMIT && self.texts.is_none())?;
@@ -172,7 +173,7 @@ impl Keys for IdList {
         }
     }
 
-    /// An integer has the same hash in a split that stores it as text.
+    /// Hashes an integer ID by its value even if it is stored as text, so that all splits agree on its shard.
     fn hashes(&self) -> Vec<u64> {
         let of_integer = |id: u64| XxHash3_64::oneshot(&id.to_le_bytes());
         let of_text = |id: &[u8]| Ids::as_integer(id).map_or_else(|| XxHash3_64::oneshot(id), of_integer);

@@ -20,7 +20,7 @@ const SAMPLE_ROWS: usize = 200;
 pub(super) struct Layout {
     pub(super) dialect: Dialect,
     pub(super) columns: ColumnPositions,
-    /// The hints for the remaining files of a dataset.
+    /// The hints for detecting the dialect of the remaining files of a dataset.
     pub(super) hints: Hints,
     pub(super) schema: Schema,
     pub(super) warning: Option<String>,
@@ -103,7 +103,8 @@ impl Layout {
     }
 }
 
-/// Returns whether names identify the user and the item, but the rating is merely the column that remains.
+/// Returns whether the user and item columns were identified by name, but the rating column only by
+/// elimination.
 fn is_rating_guessed(dialect: &Dialect, columns: &ColumnPositions, reader: Reader, stored: &Schema) -> bool {
     let named = requested_columns("", &dialect.names, reader.options)
         .map(|requested| assign_roles_by_name(&dialect.names, requested));
@@ -183,8 +184,8 @@ fn detect_dialect(
     Ok(if is_row { sniff(head, &Hints { header: Some(false), ..hints }) } else { detected })
 }
 
-/// Finds the columns: as in the training file if they are present and the options name no others, and
-/// otherwise from scratch.
+/// Finds the user, item and rating columns. They are those of the training file if this file has them and the
+/// options name no others. Otherwise they are detected as for a training file.
 fn find_columns(
     file: &str,
     dialect: &Dialect,

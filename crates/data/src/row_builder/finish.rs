@@ -215,7 +215,7 @@ fn ids_to_remap(builders: &[RowBuilder], width: usize, group: Group) -> Result<V
     if !feature_remap::is_sparse(0, width) {
         return Ok(Vec::new());
     }
-    // Once there are too many IDs, they need not be listed any further.
+    // The union is `None` once too many IDs occur for remapping, so that no long list is sent.
     let union = |ids: &mut dyn Iterator<Item = u32>| {
         let mut set = UsedIds::default();
         ids.for_each(|id| set.insert(id));

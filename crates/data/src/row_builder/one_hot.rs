@@ -48,8 +48,9 @@ impl OneHot {
         self.counts.get(rows).unwrap_or_default().iter().map(|count| *count as usize).sum()
     }
 
-    /// Appends the rows in `range`, which must be the next ones, to `out`. Each row consists of its entries in `numeric`
-    /// and its one-hot features. If hashing gives several columns the same feature, its value is their number.
+    /// Appends the rows in `range`, which must be the next ones, to `out`. Each row consists of its entries
+    /// in `numeric` and its one-hot features. If hashing gives several columns the same feature, its value is
+    /// the number of those columns.
     pub(super) fn append_rows(
         &mut self,
         range: Range<usize>,
@@ -83,8 +84,8 @@ impl OneHot {
 
 /// Sorts `features` and returns whether they are distinct.
 ///
-/// The position of each feature in a short list is the number of smaller ones. Counting those is vectorized and has no
-/// branches to mispredict, which makes it several times as fast as a comparison sort.
+/// A short list is sorted by counting, for each feature, how many others are smaller. This is vectorized and
+/// has no branches to mispredict, which makes it several times as fast as a comparison sort.
 #[inline(always)]
 fn sort_distinct(features: &mut [u32]) -> bool {
     const MAX_COUNTED: usize = 32;

@@ -8,7 +8,7 @@ use dunlin_error::{Error, Result};
 use dunlin_text::{FieldSplitter, Separator};
 use std::io::{BufRead, BufReader, Read};
 
-/// The number of bytes after a position in which the start of a row is searched.
+/// The number of bytes after a position that are searched for the start of a row.
 const WINDOW_BYTES: u64 = 64 << 10;
 /// The number of well-formed rows that must follow a line for it to count as the start of a row.
 const CONFIRMING_ROWS: usize = 16;
@@ -23,7 +23,7 @@ pub(crate) enum Boundary {
     Line,
     /// Before any row of a table with this separator and number of columns.
     Row(Separator, usize),
-    /// Before any line that starts with another integer than the previous line.
+    /// Before any line whose first integer differs from that of the previous line.
     Key,
     /// Before any row group or record batch of a Parquet or Arrow file.
     /// The function finds the batch nearest to an offset, given the name and size of a file and that offset.
@@ -31,8 +31,8 @@ pub(crate) enum Boundary {
 }
 
 impl Boundary {
-    /// Returns the first position from `offset` on at which `file` can be divided. If it cannot be divided there,
-    /// returns the nearer one of its ends.
+    /// Returns the first position from `offset` on at which `file` can be divided. If it cannot be divided
+    /// there, returns the start or the end of the file, whichever is nearer.
     pub(super) fn align(self, file: &File, offset: u64, encoding: Option<&str>) -> Result<u64> {
         let nearest_end = if offset <= file.bytes / 2 { 0 } else { file.bytes };
         if offset == 0 || matches!(self, Boundary::File) {
@@ -88,7 +88,8 @@ fn has_rows(text: &[u8], separator: Separator, width: usize) -> bool {
     rows > 0
 }
 
-/// Returns the number of bytes before the first line that starts with another integer than the first line.
+/// Returns the number of bytes before the first line whose leading integer differs from that of the lines
+/// before it.
 fn skip_key(reader: &mut impl BufRead) -> std::io::Result<Option<usize>> {
     let (mut key, mut line, mut skipped) = (None, Vec::new(), 0);
     while reader.read_until(b'\n', &mut line)? > 0 {

@@ -82,8 +82,8 @@ fn try_list_local(source: &str) -> Result<Listing> {
 }
 
 impl Manifest {
-    /// Checks that `source` selects no other files on this host. Only file names and sizes are compared, since
-    /// directories may differ between hosts.
+    /// Checks that every file that `source` selects on this host is in one of the `manifests`. Only file
+    /// names and sizes are compared, since directories may differ between hosts.
     ///
     /// # Errors
     /// Returns [`Error::Data`] with the first file that is not in any of the `manifests`.
@@ -132,7 +132,8 @@ impl FileSet {
         FileSet::merge(source, local, manifest, group)
     }
 
-    /// Returns these files, which a single rank has listed, for a group of `ranks` threads of its process.
+    /// Adapts a set that a single rank has listed to a group of `ranks` threads of the same process, all of
+    /// which have every file.
     #[must_use]
     pub fn shared_by(self, ranks: usize) -> FileSet {
         FileSet { hosts: vec![(0..ranks).collect()], ..self }

@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 
 /// The maximum number of objects that one listing may return, before they are filtered.
 const MAX_LISTED_OBJECTS: usize = 5_000_000;
-/// The start of the version of an object without a strong ETag.
+/// The prefix of the version string of an object that has no strong ETag. Its modification time follows.
 const MODIFIED: &str = "modified at ";
 
 #[derive(Default)]

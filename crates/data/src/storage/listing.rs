@@ -19,7 +19,8 @@ pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
     let (bucket, key) = Bucket::open(source)?;
     let object = match bucket.head(key) {
         Ok(Some(object)) if object.bytes > 0 => return Ok(None),
-        // Access may be limited to the keys below a prefix. If it is not, the listing gives a more specific error.
+        // After a 3xx or 4xx status, try the listing anyway: the credentials may cover only the keys below
+        // this prefix. If the listing fails too, its error is more specific.
         Err(failure) if !matches!(failure.status(), Some(300..500)) => return Err(failure.at(source)),
         object => object,
     };

@@ -7,7 +7,7 @@ use crate::input::Input;
 use crate::splits::FileSet;
 use crate::{ReadOptions, multi_file, object_versions, read, source_files};
 
-/// Returns bytes in which a misplaced range is noticed.
+/// Returns test data that varies with the position, so that reading the wrong range is detected.
 fn numbers(bytes: usize) -> Vec<u8> {
     (0..).flat_map(|number: u32| format!("{number}\n").into_bytes()).take(bytes).collect()
 }

@@ -24,7 +24,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 /// The maximum size of a frame of a response. It is not a power of two, so that the last frame of a typical range is
 /// short: reading it reaches the end of the response, which returns the connection to the pool.
 const FRAME_BYTES: usize = 250_000;
-/// The number of bytes of an error response in which its code is searched.
+/// The number of bytes of an error response that are searched for its error code.
 const MAX_ERROR_BYTES: u64 = 16 << 10;
 /// The number of retries for a server that has never responded, which is usually a configuration error.
 const MAX_FIRST_CONTACT_RETRIES: u32 = 2;
@@ -210,7 +210,7 @@ fn identifier(text: &str) -> Option<String> {
 struct Body {
     /// The mutex only makes the reader `Sync`.
     reader: Mutex<Box<dyn Read + Send>>,
-    /// The error that follows the data of the previous frame.
+    /// A read error, which is reported once the data that preceded it has been returned.
     error: Option<std::io::Error>,
     server: String,
     trace: Trace,

@@ -19,7 +19,7 @@ const SAMPLE_READ_BYTES: u64 = 128 << 10;
 const MAX_GAP_BYTES: u64 = 256;
 /// The number of bytes at the start of a page header that include all fields of [`PageSizes`].
 const PAGE_SIZES_BYTES: u64 = 40;
-/// The size and the number of values up to which a page is accepted whatever the footer declares.
+/// A page with at most this many bytes and values is accepted, even if the footer declares a smaller chunk.
 const SMALL_PAGE: i64 = 1 << 22;
 
 /// The source from which the Parquet decoder reads one row group.
@@ -33,7 +33,7 @@ struct State {
     /// The chunks in file order.
     chunks: Vec<Chunk>,
     spans: Vec<Span>,
-    /// The last error, which the decoder passes on only as text.
+    /// The last read error. It is kept here because the decoder reduces it to text.
     error: Option<Error>,
 }
 
@@ -121,7 +121,8 @@ impl State {
         }
     }
 
-    /// Returns the buffered bytes from `start` on. They are at least `count`, unless the span ends before.
+    /// Returns the buffered bytes from `start` on. There are at least `count` of them, unless the span ends
+    /// earlier.
     fn bytes_from(&mut self, start: u64, count: u64) -> Result<Bytes> {
         let index = self.chunks[self.chunk_at(start)?].span;
         let span = &mut self.spans[index];

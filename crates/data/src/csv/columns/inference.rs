@@ -163,7 +163,8 @@ impl Columns<'_> {
                 plan.decimal_comma = Some(false);
                 plan.remarks.extend(evidence.thousands_warning().filter(|_| has_semicolons && !is_dollars));
             }
-            // A semicolon table is likely to have decimal commas, whatever the training table had.
+            // Warn, because a semicolon-separated table is likely to have decimal commas even if the training
+            // table did not.
             Some(false)
                 if has_semicolons && field.contains(',') && self.reader.options.decimal_comma.is_none() =>
             {

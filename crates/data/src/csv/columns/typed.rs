@@ -48,8 +48,9 @@ impl<'a> Columns<'a> {
         self.fields.get(position).is_none_or(|field| field.origin == Origin::Column && field.is_scalar())
     }
 
-    /// Assigns the training features `name[0]`, `name[1]` and so on to each vector column, or all features if they
-    /// have no names. Returns whether each feature was assigned.
+    /// Matches each vector column `name` with the training features `name[0]`, `name[1]` and so on. If the
+    /// training features have no names, the column is matched with all of them. Returns whether each feature
+    /// was assigned.
     pub(super) fn match_vectors(&self, plan: &mut Plan, reference: &Data) -> Result<Vec<bool>> {
         let (names, mut is_assigned) = (&reference.names, vec![false; plan.numeric_count]);
         let features = names.columns.get(..plan.numeric_count).unwrap_or_default();
@@ -90,7 +91,8 @@ impl<'a> Columns<'a> {
         Ok(is_assigned)
     }
 
-    /// Sets the decimal marks that follow from the types, and checks that each column can have its role.
+    /// Sets the decimal marks that follow from the column types, and checks that each column's type suits its
+    /// role.
     pub(super) fn apply_types(&self, plan: &mut Plan) -> Result<()> {
         for ((field, role), format) in self.fields.iter().zip(&plan.roles).zip(&mut plan.formats) {
             let problem = match (&field.value_type, role) {

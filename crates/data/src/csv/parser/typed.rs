@@ -119,7 +119,8 @@ impl<'a> BatchParser<'a> {
         }
     }
 
-    /// Returns the valid numbers of a column minus its `origin`, which is `None` if it is chosen later.
+    /// Returns the numbers of a column minus its `origin`, with NaN for each value that must be parsed as
+    /// text. `origin` is `None` if it has not been chosen yet.
     fn numbers(&mut self, column: &Scalars, position: usize, origin: Option<f64>) -> Vec<f64> {
         let (plan, rejects_text) = (self.parser.plan, self.rejects_text(position));
         let (has_unit, is_shifted) = (!plan.formats[position].unit.is_empty(), origin != Some(0.0));
@@ -135,7 +136,8 @@ impl<'a> BatchParser<'a> {
         })
     }
 
-    /// Returns whether a column is a numeric feature although its type is text.
+    /// Returns whether a column is declared as text but must supply a numeric feature. Any value in it that
+    /// is not missing is then an error.
     fn rejects_text(&self, position: usize) -> bool {
         self.columns.sample.columns[position].is_declared_text
             && matches!(self.parser.plan.roles[position], Role::Number(_))
@@ -217,7 +219,7 @@ impl<'a> BatchParser<'a> {
         Ok(())
     }
 
-    /// Sets the features from `first` on to the vector in `row`.
+    /// Copies the vector in `row` to the features that start at index `first`.
     fn add_vector(&mut self, position: usize, first: usize, vectors: &Vectors, row: usize) -> Parsed<()> {
         let BatchParser { parser, vector_features, buffer, .. } = self;
         let is_present = vectors.for_each(row, |index, value| {
