@@ -96,7 +96,7 @@ impl<'a> Unit<'a> {
     }
 }
 
-/// The parts of its tables that a trained model needs at a time. Any value but `Whole` lets the model be
+/// How much of its tables a trained model needs in memory at once. Any value but `Whole` lets the model be
 /// saved and applied without holding it in memory.
 ///
 /// For such a model, [`Algorithm::readable`] must describe only the available rows ([`Table::range`](crate::Table::range)),
@@ -191,8 +191,8 @@ pub struct Plan {
     pub keeps_to_its_features: bool,
     /// Whether a clock may process part of a block. If so, and there are more clocks per epoch than blocks
     /// per lane, `step` is called several times per block and epoch ([`Unit::visits`]) and must use different
-    /// samples each time. `begin` should then only inspect the samples. If not, the clocks for which no block
-    /// is left do nothing.
+    /// samples each time. `begin` should then only inspect the samples. If this is false, the clocks for
+    /// which no block is left do nothing.
     pub in_parts: bool,
     /// The tables to replicate, if the model allows each lane its own parameters.
     pub replicas: Option<Replicated>,
@@ -354,8 +354,9 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         None
     }
 
-    /// Returns the solver if it runs on sharded features. The engine then calls it instead of `step`, and does
-    /// not synchronize the tables. It needs a synchronous strategy, and [`serial::Serial`] cannot run it.
+    /// Returns the model's solver for [sharded features](crate::sharding), if it uses one. The engine then
+    /// calls the solver instead of `step`, and does not synchronize the tables. Such a solver needs a
+    /// synchronous strategy, and [`serial::Serial`] cannot run it.
     fn sharded(&self) -> Option<&dyn Sharded<Self::Local>> {
         None
     }
@@ -371,8 +372,8 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums);
 
     /// Returns whether [`Algorithm::measure_rows`] covers everything that the training metrics need from the
-    /// rotating tables. Without held-out data, `rotation` then evaluates the rows where they are, and `measure`
-    /// and `metrics` must not read those tables.
+    /// rotating tables. Without held-out data, `rotation` then evaluates each row on the worker that holds it
+    /// instead of gathering the tables, and `measure` and `metrics` must not read those tables.
     fn measures_rows(&self) -> bool {
         false
     }
@@ -412,8 +413,8 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// With [`TableAccess::ClassBlocks`], converts the scores of all classes for one row into its prediction.
     fn finish_scores(&self, _scores: &mut [f32]) {}
 
-    /// Returns the columns whose names [`Algorithm::readable`] uses, if those are only a few. This saves creating the
-    /// names of all others.
+    /// Returns the columns whose names [`Algorithm::readable`] uses, or `None` if it may use any. Given a
+    /// list, the engine does not create the names of the other one-hot features.
     fn named_columns(&self, _params: &Params) -> Option<Vec<usize>> {
         None
     }

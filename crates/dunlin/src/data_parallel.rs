@@ -9,7 +9,7 @@
 //! ```
 //! During the backward pass, `reduce_finished()` starts reducing the finished part of the gradient. In
 //! lockstep, a failure may leave one rank with the result of a reduction that another was still waiting for.
-//! The first then forwards it, so that no step is applied by only some ranks.
+//! The rank that has the result then forwards it, so that no step is applied by only some ranks.
 
 mod overlap;
 mod recovery;

@@ -182,8 +182,9 @@ pub trait Strategy: Send {
     #[doc(alias = "synchronize")]
     fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()>;
 
-    /// Completes the rotating tables on all workers, if the strategy has deferred that at the synchronization
-    /// point after `clock` clocks. All workers call this before they save the tables or move lanes.
+    /// Gathers all rows of the rotating tables on every worker, if [`Strategy::meet`] left them distributed
+    /// at the synchronization point after `clock` clocks. All workers call this before they save the tables
+    /// or move lanes.
     ///
     /// # Blocking
     /// Waits for all workers.
@@ -194,8 +195,8 @@ pub trait Strategy: Send {
         Ok(())
     }
 
-    /// If the strategy defers [`Strategy::assemble`], calls `visit` with each row block that the hosted lane
-    /// `lane` holds. Valid after [`Strategy::meet`].
+    /// If the rotating tables stay distributed until [`Strategy::assemble`], calls `visit` with each row
+    /// block that the hosted lane `lane` holds. Valid after [`Strategy::meet`].
     fn visit_resident_rows(&mut self, _lane: usize, _params: &mut Params, _visit: &mut dyn FnMut(&Params)) {}
 
     /// Returns the state of the hosted lane `lane` that is not in the tables. Valid after [`Strategy::meet`].

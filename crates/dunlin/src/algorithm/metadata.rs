@@ -70,7 +70,7 @@ pub fn validation_name(name: &str) -> String {
     format!("validation_{}", suffix.unwrap_or(name))
 }
 
-/// The naming of the values in a line of `dunlin predict`.
+/// The meaning and names of the values in a line of output from `dunlin predict`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Predicted {
     /// One value per class, named after its label. With two classes there may be a single value, positive for

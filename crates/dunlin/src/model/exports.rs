@@ -13,7 +13,7 @@ use std::collections::btree_map::Entry;
 use std::io::Write;
 use std::path::Path;
 
-/// The size of the table rows that one task formats.
+/// The approximate total size in bytes of the table rows that one task formats.
 const TASK_BYTES: usize = 256 << 10;
 
 /// The maximum number of threads. More would only wait for the disk.

@@ -122,7 +122,7 @@ impl SavedModel {
         Ok((saved, file.map_err(|error| explain(io::MODEL, error))?))
     }
 
-    /// Loads the selected tables from `file`. Working tables are zero.
+    /// Loads the selected tables from `file`. Tables that are not saved with the model are filled with zeros.
     pub(super) fn load_tables(
         &mut self,
         file: &TablesReader,

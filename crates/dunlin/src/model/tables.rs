@@ -1,8 +1,9 @@
-//! Tables of which only some rows are in memory.
+//! Construction of tables that have only some of their rows in memory, for saving and applying models that
+//! are larger than memory.
 
 use crate::table::{Axis, Params, Replica, Storage, TableSpec};
 
-/// Returns a table that holds `values` as its rows from `first` on.
+/// Returns a table whose only rows are `values`, starting at row `first`.
 pub(super) fn partial(spec: &TableSpec, first: usize, values: Storage) -> Replica {
     let base = Storage::zeroed(spec.element, 0);
     Replica { spec: spec.clone(), values, first, base, touched: Vec::new(), left: Vec::new(), tracked: false }

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 /// The metrics of an evaluation, by name.
 pub type MetricValues = BTreeMap<String, f64>;
 
-/// The prefix under which a run stores values of its latest evaluation in [`Best::metrics`]. They are
-/// checkpointed that way, because neither [`Best`] nor the manifest can gain a field.
+/// The prefix of the keys in [`Best::metrics`] that hold values of the latest evaluation. The values are
+/// checkpointed there because [`Best`] and the manifest are released types, which cannot gain a field.
 const LATEST: &str = "latest ";
 
 /// The best evaluation so far, by one metric.
@@ -44,7 +44,7 @@ impl Best {
         is_better || (best_value.is_nan() && !new_value.is_nan())
     }
 
-    /// Returns the metrics whose values tell models apart.
+    /// Returns the metrics that are compared to detect whether the model has changed.
     fn identifying_metrics(&self) -> [&str; 2] {
         ["train_objective", &self.metric]
     }

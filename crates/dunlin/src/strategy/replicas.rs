@@ -125,7 +125,7 @@ impl Replicas {
         Replicas { backup: Some(Backup::new(self.placement.workers(), count)), ..self }
     }
 
-    /// Sets the messaging state, which knows whether workers share a host.
+    /// Sets the mailbox through which replicas exchange messages. It records whether workers share a host.
     #[must_use]
     pub fn with_mailbox(self, mailbox: Mailbox) -> Replicas {
         Replicas { mailbox, ..self }

@@ -58,7 +58,7 @@ pub struct Scheduled {
     next: u64,
     /// Lanes that have not yet taken part in a round.
     unprepared: Vec<usize>,
-    /// The current round; `sum_lengths` holds the lengths of its sums for picks and for pairs.
+    /// The current round; `sum_lengths` holds the lengths of its sums; see [`Scheduled::numbers`].
     round: Round,
     sum_lengths: [usize; 2],
     local: TreeReducer<Buffer>,
@@ -143,7 +143,8 @@ impl Scheduled {
         is_first
     }
 
-    /// Returns the lengths of the current round's sums: first for its picks, then for its pairs.
+    /// Returns the lengths of the current round's sums: first for the picked variables, then for the pairs of
+    /// candidates whose correlation is computed.
     pub fn numbers(&self) -> [usize; 2] {
         self.sum_lengths
     }

@@ -6,7 +6,7 @@
 //! feature goes directly to the next worker that uses it, so a row block arrives in pieces from several
 //! workers. Its *home* worker, where it starts each lap and rests at synchronization points, receives all
 //! features, including unused ones. The block is complete there, so synchronization, checkpoints and
-//! migration need not know about pieces.
+//! migration never see pieces.
 //!
 //! If each of P workers touches a fraction t of the features, a lap transfers 1 + (P − 1) t times the model
 //! size instead of P times. Every feature visits the same lanes in the same order as with full row blocks, so

@@ -38,7 +38,7 @@ pub(super) fn is_validation(block: &Block) -> bool {
 #[derive(Debug)]
 pub(super) struct BlockPool {
     backing: Backing,
-    /// Cached result of [`BlockPool::partition_columns`], for the other ranks.
+    /// Cached result of [`BlockPool::partition_columns`], which the other ranks of this process reuse.
     column_ranges: Mutex<Option<Vec<Range<usize>>>>,
 }
 

@@ -94,7 +94,8 @@ impl<'a> EarlyStopping<'a> {
             .filter(|model| self.run.keeps_best() && model.best.is_some())
     }
 
-    /// Marks the end of a synchronization point. Recovery continues from the state as of this call.
+    /// Records that a synchronization point has been fully processed. Recovery continues from the state as of
+    /// this call.
     pub(super) fn commit(&mut self) {
         self.committed_best_model = self.best_model.clone();
     }

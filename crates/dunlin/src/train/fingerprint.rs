@@ -9,12 +9,13 @@ use crate::data::distributed::{Group, Part};
 use crate::data::{Block, Contents};
 use dunlin_params::blocks::{BlockHasher, checksum};
 
-/// The start of a blockwise fingerprint.
+/// The prefix that marks a fingerprint as blockwise.
 const BLOCKWISE_PREFIX: &str = "blocks-";
 /// The number of entries above which a new run gets a blockwise fingerprint.
 const MAX_SEQUENTIAL_ENTRIES: usize = 1 << 19;
 
-/// Returns whether the fingerprint of `train` should be blockwise. If an `earlier` one is given, it decides.
+/// Returns whether the fingerprint of `train` should be blockwise. If an `earlier` fingerprint of the run is
+/// given, the new one gets the same format.
 pub(super) fn is_blockwise(train: &Part, earlier: Option<&str>) -> bool {
     let has_pairs = train.data.blocks.iter().any(|block| matches!(block.contents, Contents::Pairs(_)));
     let is_large = train.data.shape.entries > MAX_SEQUENTIAL_ENTRIES;

@@ -26,7 +26,7 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
             return stream_model(state);
         }
         None => {
-            // The strategy gathers the rotating tables.
+            // Gather the per-example tables here. The call to `meet` below gathers the rotating tables.
             gather_example_rows(state)?;
             complete_tables(state)?;
             let clock = state.clock_of(state.position) + state.evaluation_clocks;
@@ -39,8 +39,8 @@ pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>)
     }
 }
 
-/// Completes the tables on rank 0 that synchronization points leave incomplete because evaluation does not need
-/// them. Partitioned tables stay partitioned.
+/// Completes the tables on rank 0. A synchronization point may leave rows on other workers if evaluation does
+/// not need them. Partitioned tables stay partitioned.
 ///
 /// # Blocking
 /// Waits for all workers.
@@ -131,8 +131,9 @@ fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
     Ok(())
 }
 
-/// Writes the model to its file. Workers that see the same file write their own rows, in parallel. Rank 0 verifies
-/// those and requests the rows of the other workers, one range at a time so that none accumulate in memory.
+/// Writes the model to its file. Workers that see the same file write their own rows, in parallel. Rank 0
+/// verifies those rows and requests the rows of the other workers, one range at a time so that none
+/// accumulate in memory.
 fn stream_model(state: &mut TrainingState) -> Result<()> {
     let specs: Vec<TableSpec> = state.params.replicas.iter().map(|replica| replica.spec.clone()).collect();
     let specs: Vec<&TableSpec> = specs.iter().collect();
@@ -140,7 +141,8 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
     if state.comm.rank() > 0 {
         let token: Option<Vec<u8>> = state.comm.broadcast(0, Message::default())?.head()?;
         let writer = path.zip(token).and_then(|(path, token)| RowWriter::join(&path, &specs, &token));
-        // After an error, rank 0 writes these rows instead, and reports the error if it persists.
+        // An error is ignored here: rank 0 then writes this worker's rows itself, and reports its own error
+        // if that fails too.
         let written = writer.and_then(|mut writer| {
             let outcome = for_each_row_range(state, |_, table, first, bytes| {
                 writer.write_rows(usize::from(table), first as usize, bytes)
@@ -154,7 +156,8 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
     let mut file = path.map(|path| TablesFile::create(&path, &specs)).transpose()?;
     let token = file.as_mut().map(TablesFile::share).transpose()?;
     state.comm.broadcast(0, Message::new(&token, Buffer::new()))?;
-    // Rank 0 writes last, so that no concurrent write can undo its unverified rows.
+    // Rank 0 writes only after the workers have finished. Nothing verifies the rows that it writes, so no
+    // concurrent write may overwrite them.
     let reports = state.comm.gather(0, Message::default())?;
     let mut senders = Vec::new();
     for (worker, report) in reports.iter().enumerate().skip(1) {

@@ -14,7 +14,7 @@ use crate::table::Params;
 /// A worker's sharding state.
 #[derive(Default)]
 pub(super) struct Sharding {
-    /// The shard of each hosted lane. Empty until its first use. Lanes do not migrate under these strategies.
+    /// The shard of each hosted lane. Empty until its first use. Lanes with sharded features never migrate.
     pub(super) shards: Vec<Shard>,
     /// Total time that epochs have waited for other workers.
     pub(super) blocked_seconds: f64,
@@ -69,7 +69,7 @@ pub(super) fn run_epoch(state: &mut TrainingState) -> Result<()> {
     Ok(())
 }
 
-/// Writes the weights that this worker's held-out rows use to its table.
+/// Fetches the weights of the features in this worker's held-out rows, and stores them in its weight table.
 pub(super) fn fetch_held_out_weights(state: &mut TrainingState) -> Result<()> {
     match state.source.pool.has_test() || state.source.pool.has_validation() {
         true => update_table(state, |group, owned, params| group.fetch_held_out(owned, params)),
@@ -77,12 +77,13 @@ pub(super) fn fetch_held_out_weights(state: &mut TrainingState) -> Result<()> {
     }
 }
 
-/// Completes the table on rank 0.
+/// Gathers the weights of all features into the table on rank 0.
 pub(super) fn gather_weights(state: &mut TrainingState) -> Result<()> {
     update_table(state, |group, owned, params| group.gather(owned, params))
 }
 
-/// Writes the table's rows after the features, and passes the weights of the owned features to `transfer`.
+/// Fills the rows of the weight table that follow the features, such as the bias. Then calls `transfer` with
+/// the weights of the features that each hosted lane owns.
 fn update_table(
     state: &mut TrainingState,
     transfer: fn(&mut ShardGroup, &[Vec<f32>], &mut Params) -> Result<()>,

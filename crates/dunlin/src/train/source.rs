@@ -30,7 +30,8 @@ use std::sync::OnceLock;
 #[derive(Debug)]
 pub struct Source {
     pub(super) shape: Shape,
-    /// The names without those of one-hot features, if `schema` has these.
+    /// The names in the training data. They omit the one-hot features if `schema` stores those in compact
+    /// form.
     pub(super) names: Names,
     /// All names, once they have been requested.
     complete_names: OnceLock<Names>,

@@ -1,3 +1,5 @@
+//! Tests of the sparse transfer of row blocks.
+
 use super::*;
 use crate::rng::{Stream, stream};
 use crate::table::Type;
