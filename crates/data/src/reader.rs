@@ -71,7 +71,8 @@ pub struct Reader<'a> {
     /// Whether the input is a data frame serialized as CSV or a columnar file, whose dialect needs no detection.
     pub(crate) is_frame: bool,
     pub(crate) legacy_rules: bool,
-    /// Whether ratings for a saved model are divided into consecutive blocks.
+    /// Whether ratings that are read for a saved model are divided into several blocks in file order, instead
+    /// of one.
     pub(crate) splits_ratings: bool,
     /// Whether the names take as little memory as possible: the values of one-hot features stay in the schema (see
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
@@ -353,7 +354,7 @@ impl FileSet {
     /// Returns an error if a rank fails, or if the first file is invalid and rank 0 does not have all files.
     pub fn is_splittable(&self, options: &ReadOptions, group: Group) -> Result<bool> {
         let detect_format = |first: &str| match options.format {
-            // These can be divided like CSV files, whatever they hold.
+            // Parquet and Arrow files can be split whatever kind of data they hold, so treat them like CSV.
             _ if is_columnar(first)? => Ok(Some(Format::Csv)),
             Some(format) => Ok(Some(format)),
             None => detect(&mut Input::open_as(first, options.encoding.as_deref())?, options).map(Some),

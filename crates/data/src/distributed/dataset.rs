@@ -8,7 +8,8 @@ use crate::{
 use dunlin_error::Result;
 use std::ops::Range;
 
-/// What the user should be told about a dataset. It is complete only on rank 0.
+/// The description of a loaded dataset and its warnings, for display to the user. It is complete only on rank
+/// 0.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Report {
@@ -20,8 +21,8 @@ pub struct Report {
     pub test_notes: Notes,
 }
 
-/// One rank's part of the data of a run. Only `train` has names, and those of its one-hot features are in the schema; see
-/// [`OneHotNames`](crate::OneHotNames).
+/// One rank's part of the data of a run. Only `train` has names. The names of its one-hot features are stored
+/// in `schema` instead; see [`OneHotNames`](crate::OneHotNames).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Dataset {
