@@ -4,9 +4,14 @@
 //! local connection. macOS has no such table, but `lsof` lists the sockets of the current user, so a local
 //! peer that is missing from the list belongs to another user. The owner of a remote peer is unknown.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::Duration;
+
+/// The size of a read from the socket table, which holds a few lines.
+const READ_BYTES: usize = 1024;
 
 /// How long `lsof` may take before the owner counts as unknown. It usually takes a tenth of a second.
 const LSOF_TIMEOUT: Duration = Duration::from_secs(3);
@@ -15,7 +20,9 @@ const LSOF_TIMEOUT: Duration = Duration::from_secs(3);
 fn peer_uid(stream: &TcpStream) -> Option<u32> {
     let (local, peer) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
     let table = if peer.ip().to_canonical().is_ipv4() { "/proc/net/tcp" } else { "/proc/net/tcp6" };
-    find(&std::fs::read_to_string(table).ok()?, peer, local)
+    // The kernel takes milliseconds to generate the whole table, so reading stops at the peer's line.
+    let lines = BufReader::with_capacity(READ_BYTES, File::open(table).ok()?).lines();
+    lines.map_while(Result::ok).find_map(|line| find(&line, peer, local))
 }
 
 /// Returns whether the peer is known to belong to a different user than this process.
