@@ -4,7 +4,7 @@ use super::ids::{IdList, Ids};
 use super::lookup::KnownIds;
 use crate::collective::{Assignment, Exchange};
 use crate::parse::Parsed;
-use crate::partition::{CHUNK_LEN, ChunkQueue, partition_by_weight};
+use crate::partition::{ChunkQueue, partition_by_weight};
 use crate::stats::ValueStats;
 use crate::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Reader, Shape, UNKNOWN};
 use dunlin_error::{Error, Result};
@@ -13,12 +13,18 @@ use std::ops::Range;
 /// A user, an item and the bits of a rating.
 type Record = [u32; 3];
 
+/// The number of ratings whose IDs are looked up in one loop.
+const BATCH_LEN: usize = 512;
+
 /// A builder that collects the ratings of one split, with provisional user and item indices.
 #[derive(Debug)]
 pub(crate) struct RatingsBuilder {
     users: Ids,
     items: Ids,
     records: ChunkQueue<Record>,
+    /// The latest ratings with integer IDs, which have not been indexed yet. Indexing many in one loop overlaps the
+    /// cache misses.
+    pending: Vec<([u64; 2], f32)>,
 }
 
 impl RatingsBuilder {
@@ -27,21 +33,45 @@ impl RatingsBuilder {
             users: Ids::default(),
             items: Ids::default(),
             records: ChunkQueue::new(options.scratch()),
+            pending: Vec::with_capacity(BATCH_LEN),
         }
     }
 
     /// Adds a rating.
     #[inline(always)]
     pub(crate) fn add(&mut self, user: &[u8], item: &[u8], rating: f32) -> Parsed<()> {
-        let (user, item) = (self.users.add(user)?, self.items.add(item)?);
+        if self.users.are_integers()
+            && self.items.are_integers()
+            && let (Some(user), Some(item)) = (Ids::as_integer(user), Ids::as_integer(item))
+        {
+            return self.add_integers([user, item], rating);
+        }
+        let [users, items] = self.ids()?;
+        let (user, item) = (users.add(user)?, items.add(item)?);
         self.add_indexed(user, item, rating);
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn add_integers(&mut self, ids: [u64; 2], rating: f32) -> Parsed<()> {
+        self.pending.push((ids, rating));
+        if self.pending.len() < BATCH_LEN { Ok(()) } else { self.index_pending() }
+    }
+
+    fn index_pending(&mut self) -> Parsed<()> {
+        for ([user, item], rating) in self.pending.drain(..) {
+            self.records.push([self.users.add_parsed(user)?, self.items.add_parsed(item)?, rating.to_bits()]);
+        }
         Ok(())
     }
 
     /// Returns the sets of users and of items.
     #[inline(always)]
-    pub(super) fn ids(&mut self) -> [&mut Ids; 2] {
-        [&mut self.users, &mut self.items]
+    pub(super) fn ids(&mut self) -> Parsed<[&mut Ids; 2]> {
+        if !self.pending.is_empty() {
+            self.index_pending()?;
+        }
+        Ok([&mut self.users, &mut self.items])
     }
 
     /// Adds a rating whose user and item are given by their indices in [`RatingsBuilder::ids`].
@@ -52,7 +82,7 @@ impl RatingsBuilder {
 
     /// Returns the number of ratings added so far.
     pub(super) fn len(&self) -> usize {
-        self.records.len()
+        self.records.len() + self.pending.len()
     }
 
     /// Runs [`finish_splits`] for a dataset of one split.
@@ -97,7 +127,7 @@ impl Split {
 /// # Errors
 /// Returns [`Error::Data`] if there are no ratings.
 pub(super) fn finish_splits(
-    (builders, splits): (Vec<RatingsBuilder>, &Assignment),
+    (mut builders, splits): (Vec<RatingsBuilder>, &Assignment),
     source: &str,
     reader: Reader,
 ) -> Result<(Data, Notes)> {
@@ -107,6 +137,7 @@ pub(super) fn finish_splits(
     {
         return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
     }
+    builders.iter_mut().try_for_each(RatingsBuilder::index_pending).map_err(Error::Data)?;
     let (users, items, mut records): (Vec<_>, Vec<_>, Vec<_>) =
         builders.into_iter().map(|builder| (builder.users, builder.items, builder.records)).collect();
     records.iter_mut().try_for_each(ChunkQueue::check)?;
@@ -167,7 +198,11 @@ fn build_dataset(
         true => blocks_in_file_order(local, reference.shape.rows, reader.options)?,
         false => build_blocks(local, splits, (ranges, is_sorted), reader.options)?,
     };
-    let names = if reader.keeps_names_compact { Names::default() } else { reference.names.clone() };
+    let names = if reader.keeps_names_compact || reader.splits_ratings {
+        Names::default()
+    } else {
+        reference.names.clone()
+    };
     let data = Data { shape: reference.shape.clone(), names, blocks };
     Ok((data, Notes { unknown_rows, unknown_columns, ..Notes::default() }))
 }
@@ -212,8 +247,11 @@ fn index_ids(
             (indices, names) = IdList::index(&lists)?;
             return Ok(indices);
         };
-        let ids = lists.iter().flat_map(IdList::to_strings);
-        Ok(ids.map(|id| known.find(id.as_bytes()).unwrap_or(UNKNOWN)).collect())
+        let mut indices = Vec::new();
+        lists
+            .iter()
+            .for_each(|list| list.for_each(|id| indices.push(known.find(id.as_bytes()).unwrap_or(UNKNOWN))));
+        Ok(indices)
     })?;
     Ok((indices, names))
 }
@@ -254,10 +292,14 @@ fn build_blocks(
         let blocks: Vec<u32> = split.users.iter().map(block_of).collect();
         exchange.set_order(index)?;
         while split.records.len() > 0 {
-            for record in split.records.take(CHUNK_LEN.min(split.records.len()))? {
-                let block = blocks.get(record[0] as usize).map_or(ranges.len() - 1, |block| *block as usize);
-                exchange.push(block, [&split.resolve(record)])?;
-            }
+            // The lookups have a loop of their own, in which their cache misses overlap.
+            let records = split.records.take(BATCH_LEN.min(split.records.len()))?;
+            let block_of = |record: &Record| {
+                blocks.get(record[0] as usize).map_or(ranges.len() - 1, |block| *block as usize)
+            };
+            let resolved: Vec<_> =
+                records.iter().map(|record| (block_of(record), split.resolve(*record))).collect();
+            resolved.iter().try_for_each(|(block, record)| exchange.push(*block, [record]))?;
         }
     }
     let mut buckets = exchange.finish()?;

@@ -48,7 +48,7 @@ impl Ids {
 
     /// Parses `id` as an integer if it consists of digits without leading zeros.
     #[inline(always)]
-    fn as_integer(id: &[u8]) -> Option<u64> {
+    pub(super) fn as_integer(id: &[u8]) -> Option<u64> {
         parse_integer(id).filter(|_| id[0] != b'0' || id.len() == 1)
     }
 
@@ -81,7 +81,19 @@ impl Ids {
     #[inline(always)]
     pub(super) fn add_integer(&mut self, id: i64) -> Option<Parsed<u32>> {
         let id = u64::try_from(id).ok().filter(|id| *id < INTEGER_LIMIT && self.texts.is_none())?;
-        Some(self.get_integer(id).map_or_else(|| self.insert_integer(id), Ok))
+        Some(self.add_parsed(id))
+    }
+
+    /// Returns whether all IDs so far are plain integers.
+    #[inline(always)]
+    pub(super) fn are_integers(&self) -> bool {
+        self.texts.is_none()
+    }
+
+    /// Adds a result of [`Ids::as_integer`] to a set of integers.
+    #[inline(always)]
+    pub(super) fn add_parsed(&mut self, id: u64) -> Parsed<u32> {
+        self.get_integer(id).map_or_else(|| self.insert_integer(id), Ok)
     }
 
     #[cold]
@@ -148,7 +160,9 @@ impl IdList {
             IdList::Texts(_) => None,
         });
         let Some(integers) = integers.collect::<Option<Vec<_>>>() else {
-            return Ok(((0..count as u32).collect(), lists.iter().flat_map(IdList::to_strings).collect()));
+            let mut names = Vec::with_capacity(count);
+            lists.iter().for_each(|list| list.for_each(|id| names.push(id.into())));
+            return Ok(((0..count as u32).collect(), names));
         };
         let mut sorted: Vec<(u64, u32)> = integers.into_iter().flatten().copied().zip(0..).collect();
         sorted.sort_unstable_by_key(|(id, _)| *id);
@@ -157,10 +171,11 @@ impl IdList {
         Ok((indices, sorted.iter().map(|(id, _)| id.to_string()).collect()))
     }
 
-    pub(super) fn to_strings(&self) -> Vec<String> {
+    /// Calls `visit` with the text of each ID.
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&str)) {
         match self {
-            IdList::Integers(ids) => ids.iter().map(u64::to_string).collect(),
-            IdList::Texts(ids) => ids.iter().map(|(_, id)| id.into()).collect(),
+            IdList::Integers(ids) => ids.iter().for_each(|id| visit(&id.to_string())),
+            IdList::Texts(ids) => ids.iter().for_each(|(_, id)| visit(id)),
         }
     }
 }
@@ -199,10 +214,9 @@ impl Indexer for Ids {
 
     fn absorb(&mut self, keys: IdList) -> Result<Vec<u32>> {
         let indices: Parsed<Vec<u32>> = match keys {
-            IdList::Integers(ids) if self.texts.is_none() => ids
-                .into_iter()
-                .map(|id| self.get_integer(id).map_or_else(|| self.insert_integer(id), Ok))
-                .collect(),
+            IdList::Integers(ids) if self.texts.is_none() => {
+                ids.into_iter().map(|id| self.add_parsed(id)).collect()
+            }
             IdList::Integers(ids) => ids.iter().map(|id| self.add(id.to_string().as_bytes())).collect(),
             IdList::Texts(ids) => ids.iter().map(|(_, id)| self.add(id.as_bytes())).collect(),
         };

@@ -110,7 +110,7 @@ impl BatchParser<'_> {
 
     #[inline(always)]
     fn add_rating(&mut self, [users, items]: [&Scalars; 2], row: usize, rating: f32) -> Parsed<()> {
-        let [user_ids, item_ids] = self.builder.ids();
+        let [user_ids, item_ids] = self.builder.ids()?;
         let user = index(user_ids, &mut self.caches[0], (users, row), &mut self.buffer)?;
         let item = index(item_ids, &mut self.caches[1], (items, row), &mut self.buffer)?;
         self.builder.add_indexed(user, item, rating);
