@@ -81,6 +81,15 @@ fn different_files_with_one_name_are_rejected() {
 }
 
 #[test]
+fn a_host_that_cannot_list_its_files_stops_the_run() {
+    let hosts = [host(&[0], 500), host(&[1], 500)];
+    std::os::unix::fs::symlink("nowhere", hosts[1].path("data/part-2.csv")).unwrap();
+    for rank in start(&hosts, "train logistic --train data --categorical shop,city") {
+        rank.wait().assert_exit(2).assert_error(&["data/part-2.csv: broken symbolic link"]);
+    }
+}
+
+#[test]
 fn recovery_uses_copies_of_the_blocks_and_names_files_that_are_lost() {
     let line = "train logistic --train data --categorical shop,city --lanes 4 --set tolerance=1e-12 --set solver=dual --epochs 30";
     let slow = format!("{line} --slow random:1:10 --checkpoint-epochs 1 --out run");

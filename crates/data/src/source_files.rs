@@ -15,8 +15,6 @@ use std::path::{Component, Path, PathBuf};
 /// # Errors
 /// Returns [`dunlin_error::Error::Data`] if a file is missing or cannot be opened.
 pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
-    let is_virtual =
-        |source: &str| source == "-" || source.starts_with("synth:") || source.starts_with("sample:");
     let mut named = Vec::new();
     // A generator's query string may look like a glob pattern.
     for line in source.lines().filter(|line| !is_virtual(line) && !is_remote(line)) {
@@ -39,6 +37,25 @@ pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>>
     files.sort();
     files.dedup();
     Ok(files)
+}
+
+/// Returns the local files that `source` selects on this host, which may be none. They are not opened.
+///
+/// # Errors
+/// Returns an error if a directory cannot be listed, or has a broken link or an unexpected subdirectory.
+pub fn selected_files(source: &str) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for line in source.lines().filter(|line| !is_virtual(line) && !is_remote(line)) {
+        files.extend(
+            multi_file::find(line)?.unwrap_or_else(|| vec![line.into()]).into_iter().map(PathBuf::from),
+        );
+    }
+    files.retain(|file| file.is_file());
+    Ok(files)
+}
+
+fn is_virtual(source: &str) -> bool {
+    source == "-" || source.starts_with("synth:") || source.starts_with("sample:")
 }
 
 /// Returns the current version of each object that `source` selects in an object store, by URL. No data is downloaded.

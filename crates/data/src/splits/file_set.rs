@@ -86,7 +86,8 @@ impl Manifest {
     /// names and sizes are compared, since directories may differ between hosts.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] with the first file that is not in any of the `manifests`.
+    /// Returns [`Error::Data`] with the first file that is not in any of the `manifests`, or an error if `source` cannot
+    /// be listed.
     pub fn check_complete(manifests: &[&Manifest], source: &str) -> Result<()> {
         let key = |name: &str, bytes: u64| (name.rsplit('/').next().unwrap_or(name).to_string(), bytes);
         let known: HashSet<_> = manifests
@@ -94,7 +95,7 @@ impl Manifest {
             .flat_map(|manifest| &manifest.0)
             .map(|(name, bytes, _)| key(name, *bytes))
             .collect();
-        match list_local(source)
+        match try_list_local(source)?
             .iter()
             .flatten()
             .find(|file| !known.contains(&key(&file.name, file.metadata.bytes)))

@@ -1,6 +1,6 @@
 //! Comparison of a worker's input files with the leader's, for runs in which every rank reads all of them.
 
-use dunlin::data::{ReadOptions, object_versions, source_files};
+use dunlin::data::{ReadOptions, object_versions, selected_files, source_files};
 use dunlin::run::Run;
 use dunlin::table::io::checksum_of_file;
 use dunlin::util::location::is_remote;
@@ -39,7 +39,12 @@ impl Inputs {
     /// Fails if the leader's or the worker's flags select local data that training would skip.
     pub(super) fn check_nothing_skipped(&self, runs: [&Run; 2]) -> Result<()> {
         let sources = runs.into_iter().flat_map(|run| std::iter::once(&run.train).chain(&run.test));
-        let local: BTreeSet<PathBuf> = sources.flat_map(|source| local_files(source)).collect();
+        let local: BTreeSet<PathBuf> = sources
+            .map(|source| local_files(source))
+            .collect::<Result<Vec<_>>>()?
+            .into_iter()
+            .flatten()
+            .collect();
         let known: BTreeSet<&String> = self.0.values().collect();
         // A worker that lacks any file reads staged copies of all of them instead of its own.
         let reads_own_copy = self.0.keys().all(|name| is_remote(name) || Path::new(name).exists());
@@ -59,7 +64,7 @@ impl Inputs {
     /// Fails if a local test file differs from the leader's. The fingerprint of the parsed data covers only
     /// training files.
     pub(super) fn check_test_files(&self, run: &Run) -> Result<()> {
-        for file in run.test.iter().flat_map(|source| local_files(source)) {
+        for file in local_files(run.test.as_deref().unwrap_or_default())? {
             if self.0.get(&*file.to_string_lossy()) != Some(&checksum_of_input(&file)?) {
                 return Err(mismatch("test", &file.to_string_lossy()));
             }
@@ -89,17 +94,10 @@ pub(super) fn checksum_of_input(path: &Path) -> Result<String> {
 }
 
 /// Lists the files on this host that `source` names, which may be none.
-fn local_files(source: &str) -> Vec<PathBuf> {
+fn local_files(source: &str) -> Result<Vec<PathBuf>> {
     let expand = |name: &str| match Path::new(name).is_file() {
-        true => vec![name.into()],
-        false => source_files(name, &ReadOptions::default()).unwrap_or_else(|_| subdirectories(name)),
+        true => Ok(vec![name.into()]),
+        false => source_files(name, &ReadOptions::default()).or_else(|_| selected_files(name)),
     };
-    source.lines().flat_map(expand).collect()
-}
-
-/// Lists the subdirectories of `directory`, except hidden ones and those like `_temporary`.
-fn subdirectories(directory: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let visible = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with(['.', '_']));
-    visible.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
+    Ok(source.lines().map(expand).collect::<Result<Vec<_>>>()?.concat())
 }
