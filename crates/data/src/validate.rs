@@ -1,6 +1,6 @@
 //! Bounds checks for blocks received from another rank, which run before any index is used.
 
-use super::{Block, Contents, Shape, UNKNOWN};
+use super::{Block, Contents, Shape, SparseRows, UNKNOWN};
 use std::ops::Range;
 
 impl Block {
@@ -9,9 +9,11 @@ impl Block {
     /// Test blocks may contain rows, columns and classes not seen in training.
     #[doc(alias = "validate")]
     pub fn fault(&self, shape: &Shape, columns: &Range<usize>, is_test: bool) -> Option<String> {
-        let is_known =
-            |id: u32, range: &Range<usize>| range.contains(&(id as usize)) || (is_test && id == UNKNOWN);
-        let are_valid_columns = |ids: &[u32]| ids.iter().all(|id| is_known(*id, columns));
+        let is_known = |id: u32, range: &Range<usize>| {
+            ((id as usize).wrapping_sub(range.start) < range.len()) | (is_test & (id == UNKNOWN))
+        };
+        // Without an early exit, the loop is vectorized.
+        let are_valid_columns = |ids: &[u32]| ids.iter().fold(true, |all, id| all & is_known(*id, columns));
         let are_valid_classes =
             |ids: &[u32]| ids.iter().all(|id| is_known(*id, &(0..shape.classes.len().max(1))));
         let last = if is_test { usize::MAX } else { shape.rows };
@@ -53,6 +55,16 @@ impl Block {
             Contents::Pairs(_) => false, // Pairs are never sent between ranks.
         };
         (!is_valid).then(|| format!("block {} with inconsistent lengths or indices", self.id))
+    }
+}
+
+impl SparseRows {
+    /// Returns whether the arrays describe `rows` rows of at most `width` columns.
+    pub(crate) fn is_consistent(&self, rows: usize, width: usize) -> bool {
+        are_valid_offsets(&self.offsets, rows, self.columns.len())
+            && self.values.len() == self.columns.len()
+            && self.classes.len() == rows
+            && self.columns.iter().all(|column| (*column as usize) < width)
     }
 }
 

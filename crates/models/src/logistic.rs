@@ -56,8 +56,8 @@ use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{AddedSolver, BaseConfig, Extended};
 use crate::linear::{
-    add_accuracy_counts, check, check_rows, is_within_tolerance, mean_per_row, quasi_newton, test_metrics,
-    weights_text,
+    add_accuracy_counts, check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
+    test_metrics, weights_text,
 };
 use crate::proximal::{ProximalState, delay};
 use dual::{Duals, Pass};
@@ -494,12 +494,12 @@ impl Algorithm for Logistic {
         Ok(())
     }
 
-    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for the
-    /// positive class.
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
-        Some(crate::linear::listed_features(params.table(WEIGHTS)))
+        Some(listed_features(params.table(WEIGHTS)))
     }
 
+    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for the
+    /// positive class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &[(1, 0)]));
     }

@@ -51,7 +51,8 @@ use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{
-    check, check_rows, is_within_tolerance, mean_per_row, quasi_newton, test_metrics, weights_text,
+    check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton, test_metrics,
+    weights_text,
 };
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -379,12 +380,12 @@ impl Algorithm for Softmax {
         Ok(())
     }
 
-    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
-    /// each class.
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
-        Some(crate::linear::listed_features(params.table(WEIGHTS)))
+        Some(listed_features(params.table(WEIGHTS)))
     }
 
+    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
+    /// each class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let columns: Vec<(usize, usize)> = (0..self.classes).map(|class| (class, class)).collect();
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &columns));

@@ -37,7 +37,8 @@ use crate::linear::losses::SquaredHinge;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{
-    check, check_rows, is_within_tolerance, mean_per_row, quasi_newton, test_metrics, weights_text,
+    check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton, test_metrics,
+    weights_text,
 };
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -361,12 +362,12 @@ impl Algorithm for Svm {
         Ok(())
     }
 
-    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
-    /// each class. With two classes, it lists only the positive class.
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
-        Some(crate::linear::listed_features(params.table(WEIGHTS)))
+        Some(listed_features(params.table(WEIGHTS)))
     }
 
+    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
+    /// each class. With two classes, it lists only the positive class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let is_binary = self.columns() == 1;
         let columns: Vec<(usize, usize)> =

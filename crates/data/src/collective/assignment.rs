@@ -61,6 +61,9 @@ impl<'a> Assignment<'a> {
     /// Sorts values that are grouped by rank into sequence order.
     pub(super) fn in_order<T>(&self, by_rank: Vec<T>) -> Result<Vec<T>> {
         let mut items: Vec<usize> = (0..self.owners.len()).collect();
+        if by_rank.len() != items.len() {
+            return Err(malformed_message());
+        }
         items.sort_by_key(|item| self.owners[*item]);
         let mut values: Vec<Option<T>> = items.iter().map(|_| None).collect();
         items.into_iter().zip(by_rank).for_each(|(item, value)| values[item] = Some(value));

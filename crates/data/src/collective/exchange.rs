@@ -137,7 +137,7 @@ impl<'a> Exchange<'a> {
                     self.buckets.append(*bucket as usize, *order, chunk)?;
                     rest = tail;
                 }
-                Ok(())
+                if rest.is_empty() { Ok(()) } else { Err(malformed_message()) }
             })?;
         }
         Ok(are_all_done)

@@ -18,7 +18,7 @@ const PARTNER: usize = 1;
 
 /// The number of records in a *piece*, the part of a block that is sent in one message. A piece has up to 512
 /// kB, plus any row offsets.
-const RECORDS_PER_PIECE: usize = 8;
+const RECORDS_PER_PIECE: usize = 16;
 
 /// The blocks that one rank keeps for recovery. The files are deleted when it is dropped.
 #[derive(Debug)]
@@ -45,52 +45,54 @@ struct Copies {
 impl Copies {
     /// Writes the copies. A full disk is not an error, because the input can still be read again.
     fn create(part: &Part, scratch: &Scratch, group: Group) -> Result<Copies> {
-        let (stubs, rank, size) = (part.stubs(), group.rank(), group.size());
+        let stubs = part.stubs();
         let stores =
             [part.store.clone().or_else(|| BlockStore::new(scratch).ok()), BlockStore::new(scratch).ok()];
         let mut copies = Copies { locations: vec![None; stubs.len()], stubs, stores };
-        let (to, from, transport) =
-            ((rank + size / 2) % size, (rank + size - size / 2) % size, group.transport());
-        let [own, mut partner] = [rank, from].map(|rank| transport.blocks_of(rank, copies.stubs.len()));
-        // Each message is a piece of a block, and a piece without values ends the block. Alternating between sending and
-        // receiving bounds the number of pieces in flight.
-        let mut receive_piece = |copies: &mut Copies| {
-            let Some(index) = partner.clone().next() else { return Ok(false) };
-            transport.receive(from, &mut |bytes| {
-                let (stub, records) = (&copies.stubs[index], try_cast_slice::<u8, u32>(bytes).ok());
-                let contents = records.and_then(|records| stub.contents.with_records([records]));
-                let piece = Block { contents: contents.ok_or_else(malformed_message)?, ..*stub };
-                copies.write(PARTNER, index, &piece);
-                partner.start += usize::from(piece.bytes() == 0);
-                Ok(())
-            })?;
-            Result::Ok(true)
-        };
-        let mut piece = Vec::new();
-        for index in own {
+        for index in group.local_blocks(copies.stubs.len()) {
             let block = part.block(index)?;
             match part.store {
                 Some(_) => copies.locations[index] = Some((OWN, index..index + 1)),
                 None => copies.write(OWN, index, &block),
             }
-            let mut records = block.contents.records()?;
-            loop {
+            let (mut records, mut piece) = (block.contents.records()?.peekable(), Vec::new());
+            while piece.is_empty() || records.peek().is_some() {
                 piece.clear();
+                piece.push(index as u32);
                 for (lengths, values) in records.by_ref().take(RECORDS_PER_PIECE) {
                     piece.extend_from_slice(&lengths);
                     piece.extend_from_slice(values);
                 }
-                let is_last = piece.is_empty();
-                piece.resize(piece.len().max(6), 0); // The record of six empty arrays.
-                transport.send(to, cast_slice(&piece))?;
-                receive_piece(&mut copies)?;
-                if is_last {
-                    break;
-                }
+                copies.swap_pieces(&piece, group)?;
             }
         }
-        while receive_piece(&mut copies)? {}
+        while copies.swap_pieces(&[], group)? {}
         Ok(copies)
+    }
+
+    /// Sends a `piece` to the rank that keeps this rank's copies, and stores one from the partner. A piece is the index
+    /// of a block followed by some of its records, or is empty. Returns whether any rank has sent a non-empty one. All
+    /// ranks call this in step, so that each has only one piece in flight.
+    fn swap_pieces(&mut self, piece: &[u32], group: Group) -> Result<bool> {
+        let (rank, size, transport) = (group.rank(), group.size(), group.transport());
+        let partner = (rank + size - size / 2) % size;
+        transport.send((rank + size / 2) % size, cast_slice(piece))?;
+        transport.receive(partner, &mut |bytes| {
+            if bytes.is_empty() {
+                return Ok(());
+            }
+            let parse = || {
+                let (index, records) = try_cast_slice::<u8, u32>(bytes).ok()?.split_first()?;
+                let index = Some(*index as usize)
+                    .filter(|index| transport.blocks_of(partner, self.stubs.len()).contains(index))?;
+                let stub = &self.stubs[index];
+                Some((index, Block { contents: stub.contents.with_records([records])?, ..*stub }))
+            };
+            let (index, piece) = parse().ok_or_else(malformed_message)?;
+            self.write(PARTNER, index, &piece);
+            Ok(())
+        })?;
+        group.all_reduce(!piece.is_empty(), |any, more| *any |= more)
     }
 
     /// Appends a `piece` of the block at `index` to a store.

@@ -497,7 +497,12 @@ fn a_file_that_changes_after_it_was_listed_is_rejected() {
 #[test]
 fn backups_restore_all_blocks_unless_both_copies_are_lost() {
     let scratch = Scratch::new(&std::env::temp_dir());
-    for (case, on_disk) in [(table(1), None), (ratings(1), Some(&scratch))] {
+    // These blocks are sent in several pieces, and some ranks have none.
+    let rows: String = (0..250_000).map(|at| format!("{},{},{}\n", at % 1009, at % 97, at % 5)).collect();
+    let files = [("train.csv".into(), rows), ("test.csv".into(), "1,2,3\n".into())];
+    let large =
+        Case::new(&files, ReadOptions { kind: Some(Kind::Ratings), blocks: 2, ..ReadOptions::default() });
+    for (case, on_disk) in [(table(1), None), (ratings(1), Some(&scratch)), (large, None)] {
         let (datasets, backups): (Vec<_>, Vec<_>) = on_ranks(4, |group| {
             let (dataset, _) = case.load(group, None, on_disk).unwrap();
             let backup = Backup::create(&dataset, &scratch, group).unwrap();

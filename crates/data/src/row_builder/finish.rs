@@ -100,6 +100,7 @@ pub(crate) fn finish_splits(
         names: reference.map_or(&names, |reference| &reference.names),
         options,
         dense_width: is_dense.then_some(width),
+        checked_width: (splits.group.size() > 1 && (is_dense || options.non_negative)).then_some(width),
         stats: vec![(0, 0.0); ranges.len()],
         negative_value: None,
     };
@@ -275,6 +276,8 @@ struct BlockFinisher<'a> {
     options: &'a ReadOptions,
     /// The number of columns, if the layout is dense.
     dense_width: Option<usize>,
+    /// The number of columns, if this step follows offsets and indices that may come from other ranks.
+    checked_width: Option<usize>,
     /// The number of entries and the sum of squared values in each block.
     stats: Vec<(usize, f64)>,
     /// The first row with a negative value and the message for it, if the model rejects those.
@@ -284,6 +287,10 @@ struct BlockFinisher<'a> {
 impl BlockFinisher<'_> {
     fn finish(&mut self, block: Block) -> Result<Block> {
         let Contents::Sparse(rows) = block.contents else { return Err(malformed_message()) };
+        let (is_stub, count) = (rows == SparseRows::default(), block.end_row - block.first_row);
+        if !is_stub && self.checked_width.is_some_and(|width| !rows.is_consistent(count, width)) {
+            return Err(malformed_message());
+        }
         if self.options.non_negative
             && let Some(at) = rows.values.iter().position(|value| *value < 0.0)
         {

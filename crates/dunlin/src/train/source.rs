@@ -149,6 +149,8 @@ impl Source {
         if let Some((dataset, previous)) = dataset.as_mut().zip(previous) {
             (dataset.train.data.names, dataset.schema) = (previous.names.clone(), previous.schema.clone());
         }
+        // `from_dataset` skips this check for one rank, which may still have received its copies from others.
+        dataset.iter().filter(|_| group.size() == 1).try_for_each(|dataset| check_blocks(dataset, group))?;
         Ok(dataset.zip(fingerprint))
     }
 
