@@ -1,0 +1,128 @@
+"""Projects the speedup of several machines from the input files to the saved model, and plots it.
+
+usage: end_to_end.py DUNLIN DATA [--workers 1,2,4,8] [--repeat 3] [--only clicks,ratings] [--plot FILE.svg]
+
+Each process stands for one machine. The projected time of a run is the sum, over loading, training and saving, of the
+CPU time of the busiest process. Every run trains until it reaches the same quality.
+
+DATA is a directory that `../shared/bench/scale/generate.py` has written, and `measure.py` beside that script starts
+and measures the processes. `--plot` needs Matplotlib.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import subprocess
+import sys
+import tempfile
+from dataclasses import astuple, dataclass
+from pathlib import Path
+
+MEASURE = Path(__file__).resolve().parents[2] / "shared/bench/scale/measure.py"
+
+
+@dataclass(frozen=True)
+class Task:
+    """A task of `measure.py`, with the options that end it at a fixed quality."""
+
+    title: str
+    flags: tuple[str, ...]
+
+
+TASKS = {
+    "clicks": Task("logistic, 800,000 clicks", ("--set", "c=0.03")),
+    "ratings": Task("mf, 10 million ratings", ("--epochs", "100", "--until", "test_rmse<=0.73")),
+    "documents": Task("lda, 3 million tokens", ("--epochs", "100", "--until", "train_loglik_per_token>=-10.95")),
+}
+
+
+@dataclass(frozen=True)
+class Cost:
+    """The cost of one run. Each field is the maximum over its processes."""
+
+    read_mb: float
+    load_seconds: float
+    train_seconds: float
+    save_seconds: float
+    peak_mb: float
+    epochs: float
+
+    @property
+    def seconds(self) -> float:
+        """The projected time from the input files to the saved model."""
+        return self.load_seconds + self.train_seconds + self.save_seconds
+
+
+def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
+    """Runs a task once."""
+    with tempfile.NamedTemporaryFile("r") as log:
+        command = [sys.executable, MEASURE, args.dunlin, args.data, name, "--workers", str(workers), "--log", log.name]
+        subprocess.run([*command, "--", *TASKS[name].flags], check=True, stdout=subprocess.DEVNULL, timeout=3600)
+        result = json.load(log)
+    ranks, outcome = result["ranks"], result["outcome"]
+    if outcome["reason"] in ("epochs", "epochs_used_up"):
+        raise SystemExit(f"{name} on {workers} workers did not reach its target quality: {outcome['metrics']}")
+    return Cost(
+        read_mb=max(rank["read_mb"] for rank in ranks),
+        load_seconds=max(rank["load_seconds"] for rank in ranks),
+        train_seconds=max(rank["train_seconds"] for rank in ranks),
+        save_seconds=max(rank["total_seconds"] - rank["load_seconds"] - rank["train_seconds"] for rank in ranks),
+        peak_mb=max(rank["peak_mb"] for rank in ranks),
+        epochs=outcome["epochs"],
+    )
+
+
+def median(costs: list[Cost]) -> Cost:
+    """Returns the median of each field."""
+    return Cost(*map(statistics.median, zip(*map(astuple, costs), strict=True)))
+
+
+def plot(speedups: dict[str, list[float]], workers: list[int], path: Path) -> None:
+    """Draws the speedup of each task against the number of workers."""
+    import matplotlib as mpl
+    from matplotlib.figure import Figure
+
+    mpl.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "dunlin"})
+    figure = Figure(figsize=(5.5, 3.4), layout="constrained")
+    axes = figure.subplots()
+    axes.plot(workers, workers, color="gray", linestyle=":", label="linear")
+    for (name, values), marker in zip(speedups.items(), "os^", strict=False):
+        axes.plot(workers, values, marker=marker, label=TASKS[name].title)
+    axes.set(xlabel="Machines", ylabel="Projected speedup", xticks=workers, ylim=(0, None))
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False)
+    figure.savefig(path, metadata={"Date": None})
+
+
+def main() -> None:
+    """Prints a Markdown table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("dunlin", type=Path)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--workers", default="1,2,4,8", help="the first one is the baseline")
+    parser.add_argument("--repeat", type=int, default=3)
+    parser.add_argument("--only", default=",".join(TASKS))
+    parser.add_argument("--plot", type=Path)
+    args = parser.parse_args()
+    if not MEASURE.exists():
+        raise SystemExit(f"{MEASURE} is absent; this benchmark needs it")
+    workers, speedups = [int(count) for count in args.workers.split(",")], {}
+    print("| Task | Processes | Epochs | Read, MB | Load | Train | Save | Speedup | Peak memory, MB |")
+    print("|---|" + "--:|" * 8)
+    for name in args.only.split(","):
+        rounds = [[measure(args, name, count) for count in workers] for _ in range(args.repeat)]
+        costs = [median(list(runs)) for runs in zip(*rounds, strict=True)]
+        speedups[name] = [costs[0].seconds / cost.seconds for cost in costs]
+        for count, cost, speedup in zip(workers, costs, speedups[name], strict=True):
+            title = TASKS[name].title if cost is costs[0] else ""
+            phases = f"{cost.load_seconds:.2f} | {cost.train_seconds:.2f} | {cost.save_seconds:.2f}"
+            row = f"{count} | {cost.epochs:g} | {cost.read_mb:.0f} | {phases} | {speedup:.1f} | {cost.peak_mb:.0f}"
+            print(f"| {title} | {row} |", flush=True)
+    if args.plot:
+        plot(speedups, workers, args.plot)
+
+
+if __name__ == "__main__":
+    main()
