@@ -105,7 +105,7 @@ fn written(outcome: rustix::io::Result<usize>) -> Result<usize> {
 
 /// A connection to one peer, with its read state and write queue.
 pub(crate) struct Connection {
-    stream: TcpStream,
+    stream: Arc<TcpStream>,
     reader: Reader,
     queue: VecDeque<Outgoing>,
 }
@@ -124,7 +124,7 @@ impl Connection {
             stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(Error::io("setting SO_RCVTIMEO"))?;
         }
         let _ = stream.set_nodelay(true); // Fails harmlessly on the Unix socket of a TLS proxy.
-        Ok(Connection { stream, reader: Reader::new(), queue: VecDeque::new() })
+        Ok(Connection { stream: Arc::new(stream), reader: Reader::new(), queue: VecDeque::new() })
     }
 
     /// Returns whether both ends have the same IP address.
@@ -233,6 +233,11 @@ impl Connection {
 
     pub(crate) fn stream(&self) -> &TcpStream {
         &self.stream
+    }
+
+    /// Returns the socket and the events to wait for, for a thread that waits without access to this connection.
+    pub(crate) fn interest(&self) -> (Arc<TcpStream>, PollFlags) {
+        (self.stream.clone(), if self.is_writing() { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN })
     }
 }
 

@@ -21,10 +21,9 @@ use crate::failure_detector::FailureDetector;
 use crate::message::Service;
 use crate::time::Clock;
 use crate::wire::Frame;
-use crate::{Error, RankProgress, Result, Time};
-use io_thread::IoThread;
+use crate::{RankProgress, Result, Time};
+use io_thread::ServedMesh;
 use mesh::Mesh;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long a wait spins before it sleeps, if spinning is allowed.
@@ -35,23 +34,12 @@ const PREEMPTION_BACKOFF: (u32, u32) = (200, 20_000);
 
 /// One process's link to the TCP mesh.
 pub struct TcpLink {
-    mesh: Arc<Mutex<Mesh>>,
     detector: FailureDetector,
     clock: Clock,
     spin: Spin,
     is_single_host: bool,
-    _io_thread: IoThread,
-}
-
-/// Locks the mesh on behalf of the rank's thread.
-fn lock_mesh(mesh: &Mutex<Mesh>) -> MutexGuard<'_, Mesh> {
-    let is_poisoned = mesh.is_poisoned();
-    let mut mesh = mesh.lock().unwrap_or_else(PoisonError::into_inner);
-    if is_poisoned {
-        mesh.fail(Error::Body("internal error: a service panicked".into()));
-    }
-    mesh.lock_count += 1;
-    mesh
+    /// Dropped last, so that the connections stay open until the failure detector has closed.
+    mesh: ServedMesh,
 }
 
 impl TcpLink {
@@ -68,23 +56,21 @@ impl TcpLink {
     ) -> Result<TcpLink> {
         let is_single_host = connections.iter().all(|(_, connection)| connection.is_same_host());
         let clock = detector.shared.clock();
-        let mesh = Arc::new(Mutex::new(Mesh::new(rank, connections, detector.shared.clone())));
-        let (spin, _io_thread) = (
-            Spin::new(should_busy_poll && is_single_host, SPIN_BUDGET, PREEMPTION_BACKOFF),
-            IoThread::start(mesh.clone())?,
-        );
-        Ok(TcpLink { mesh, detector, clock, spin, is_single_host, _io_thread })
+        let mesh = ServedMesh::start(Mesh::new(rank, connections, detector.shared.clone()))?;
+        let spin = Spin::new(should_busy_poll && is_single_host, SPIN_BUDGET, PREEMPTION_BACKOFF);
+        Ok(TcpLink { mesh, detector, clock, spin, is_single_host })
     }
 
     /// Receives the next frame, prioritizing rank `from` if given.
     fn receive_any(&mut self, from: Option<usize>, deadline: Time) -> Result<Option<Frame>> {
         let TcpLink { mesh, detector, clock, spin, .. } = self;
-        let mut mesh = lock_mesh(mesh);
-        let from = from.filter(|_| !mesh.has_service()); // A rank with a service must receive requests from all peers.
-        if mesh.ready.is_empty() {
-            detector.shared.set_waiting(true);
-        }
-        let found = Wait { mesh: &mut mesh, detector, clock, spin }.for_frame(from, deadline);
+        let found = mesh.with(|mesh| {
+            let from = from.filter(|_| !mesh.has_service()); // A rank with a service must receive requests from all peers.
+            if mesh.ready.is_empty() {
+                detector.shared.set_waiting(true);
+            }
+            Wait { mesh, detector, clock, spin }.for_frame(from, deadline)
+        });
         detector.shared.set_waiting(false);
         if let Ok(Some(_)) = &found {
             detector.shared.record_progress();
@@ -159,7 +145,7 @@ impl Link for TcpLink {
     fn send(&mut self, frame: Frame) -> Result<()> {
         self.detector.shared.check()?;
         self.detector.shared.record_progress();
-        lock_mesh(&self.mesh).push(frame)
+        self.mesh.with(|mesh| mesh.push(frame))
     }
 
     fn receive(&mut self, deadline: Time) -> Result<Option<Frame>> {
@@ -196,7 +182,7 @@ impl Link for TcpLink {
     }
 
     fn install(&mut self, make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) -> bool {
-        lock_mesh(&self.mesh).install(make);
+        self.mesh.with(|mesh| mesh.install(make));
         true
     }
 
@@ -205,21 +191,22 @@ impl Link for TcpLink {
     }
 
     fn bytes_sent(&self) -> u64 {
-        lock_mesh(&self.mesh).bytes_sent
+        self.mesh.with(|mesh| mesh.bytes_sent)
     }
 
     /// Also waits for a goodbye from every peer, so that no connection closes while data is still needed.
     /// Peers may take any amount of time as long as their heartbeats continue.
     fn finish(&mut self) -> Result<()> {
         self.detector.shared.set_waiting(true);
-        let mut mesh = lock_mesh(&self.mesh);
-        mesh.send_goodbye()?;
-        while !mesh.is_done() {
-            self.detector.shared.check()?;
-            mesh.wait(Duration::from_secs(1), Some(&self.detector.waker));
-            mesh.ready.clear(); // Nothing will receive these frames.
-        }
-        drop(mesh);
+        self.mesh.with(|mesh| -> Result<()> {
+            mesh.send_goodbye()?;
+            while !mesh.is_done() {
+                self.detector.shared.check()?;
+                mesh.wait(Duration::from_secs(1), Some(&self.detector.waker));
+                mesh.ready.clear(); // Nothing will receive these frames.
+            }
+            Ok(())
+        })?;
         self.detector.shared.check()?;
         self.detector.close(true);
         Ok(())

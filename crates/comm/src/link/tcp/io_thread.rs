@@ -1,60 +1,128 @@
 //! A background thread that performs socket I/O and runs the rank's service while the rank computes.
 //!
-//! A rank that sends or waits does its own I/O. This thread periodically checks whether the rank has used the
-//! mesh since the previous check and, if not, polls the connections without blocking.
+//! A rank that sends or waits does its own I/O. While it keeps using the mesh, this thread only checks on it
+//! periodically. Once the rank has left the mesh alone for one such interval, this thread serves the connections
+//! whenever one is ready. It uses no CPU time while the rank is blocked or the connections are idle.
 
 use super::mesh::Mesh;
+use crate::connection::{socket_pair, wait};
+use crate::failure_detector::drain_waker;
 use crate::{Error, Result};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, TryLockError};
+use rustix::event::{PollFd, PollFlags};
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The polling interval while connections are active, and while they are idle.
-const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(5)];
-/// Number of consecutive empty polls after which the connections count as idle.
-const IDLE_AFTER_POLLS: u32 = 20;
+/// The interval between checks on an active rank, without and with a service whose requests await replies.
+const CHECK_INTERVALS: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(1)];
+/// The maximum duration of a wait for the connections.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A handle that stops the I/O thread when dropped.
-pub(super) struct IoThread {
-    stop: Option<Sender<()>>,
+/// The state that the rank's thread and the I/O thread share.
+struct State {
+    mesh: Mutex<Mesh>,
+    /// Incremented each time the rank's thread locks the mesh.
+    uses: AtomicU64,
+    /// Whether the I/O thread is waiting for the connections, and so does not know about newly queued data.
+    is_waiting: AtomicBool,
+    is_stopped: AtomicBool,
+    /// The ends of a socket pair that wakes the I/O thread.
+    wake_sender: UnixStream,
+    wake_receiver: UnixStream,
+}
+
+impl State {
+    fn wake(&self) {
+        let _ = (&self.wake_sender).write(&[0]); // If the socket is full, a wakeup is already pending.
+    }
+}
+
+/// A mesh and its I/O thread, which stops when this is dropped.
+pub(super) struct ServedMesh {
+    state: Arc<State>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl IoThread {
+impl ServedMesh {
     /// Starts the thread.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the thread cannot be started.
-    pub(super) fn start(mesh: Arc<Mutex<Mesh>>) -> Result<IoThread> {
-        let (stop, stopped) = channel();
-        let thread = std::thread::Builder::new().name("dunlin-io".into()).spawn(move || run(&mesh, &stopped));
-        Ok(IoThread { stop: Some(stop), thread: Some(thread.map_err(Error::io("starting the I/O thread"))?) })
+    pub(super) fn start(mesh: Mesh) -> Result<ServedMesh> {
+        let (wake_sender, wake_receiver) = socket_pair()?;
+        for socket in [&wake_sender, &wake_receiver] {
+            socket.set_nonblocking(true).map_err(Error::io("setting up the I/O thread"))?;
+        }
+        let state = Arc::new(State {
+            mesh: Mutex::new(mesh),
+            uses: AtomicU64::new(0),
+            is_waiting: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
+            wake_sender,
+            wake_receiver,
+        });
+        let shared = state.clone();
+        let thread = std::thread::Builder::new().name("dunlin-io".into()).spawn(move || run(&shared));
+        Ok(ServedMesh { state, thread: Some(thread.map_err(Error::io("starting the I/O thread"))?) })
+    }
+
+    /// Runs `work` on the mesh, on behalf of the rank's thread.
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Mesh) -> T) -> T {
+        let mut mesh = self.lock();
+        let result = work(&mut mesh);
+        if self.state.is_waiting.load(Ordering::Relaxed) && mesh.is_writing() {
+            self.state.is_waiting.store(false, Ordering::Relaxed);
+            self.state.wake();
+        }
+        result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Mesh> {
+        self.state.uses.fetch_add(1, Ordering::Relaxed);
+        let is_poisoned = self.state.mesh.is_poisoned();
+        let mut mesh = self.state.mesh.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_poisoned {
+            mesh.fail(Error::Body("internal error: a service panicked".into()));
+        }
+        mesh
     }
 }
 
-impl Drop for IoThread {
+impl Drop for ServedMesh {
     fn drop(&mut self) {
-        self.stop = None;
+        self.state.is_stopped.store(true, Ordering::SeqCst);
+        self.state.wake();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join(); // If the thread panicked, the rank has done all I/O itself.
         }
     }
 }
 
-fn run(mesh: &Mutex<Mesh>, stopped: &Receiver<()>) {
-    let (mut lock_count, mut empty_polls) = (0, IDLE_AFTER_POLLS);
-    while stopped.recv_timeout(POLL_INTERVALS[usize::from(empty_polls >= IDLE_AFTER_POLLS)])
-        == Err(RecvTimeoutError::Timeout)
-    {
-        let mut mesh = match mesh.try_lock() {
-            Ok(mesh) => mesh,
-            Err(TryLockError::WouldBlock) => continue, // The rank's thread holds the mesh.
-            Err(TryLockError::Poisoned(_)) => return,
-        };
-        let rank_was_active = std::mem::replace(&mut lock_count, mesh.lock_count) != mesh.lock_count;
-        if !rank_was_active {
-            empty_polls = if mesh.poll() { 0 } else { empty_polls.saturating_add(1) };
+fn run(state: &State) {
+    let (mut seen_uses, mut has_service) = (0, true);
+    while !state.is_stopped.load(Ordering::SeqCst) {
+        let uses = state.uses.load(Ordering::Relaxed);
+        let (mut interests, mut timeout) = (Vec::new(), CHECK_INTERVALS[usize::from(has_service)]);
+        if std::mem::replace(&mut seen_uses, uses) == uses {
+            // This blocks for as long as the rank waits for a frame.
+            let Ok(mut mesh) = state.mesh.lock() else { return };
+            has_service = mesh.has_service();
+            if state.uses.load(Ordering::Relaxed) == uses {
+                mesh.poll();
+                (interests, timeout) = (mesh.interests(), IDLE_TIMEOUT);
+                // The lock orders this store before the rank's next use of the mesh.
+                state.is_waiting.store(true, Ordering::Relaxed);
+            }
+        }
+        let mut sources = vec![PollFd::new(&state.wake_receiver, PollFlags::IN)];
+        sources.extend(interests.iter().map(|(stream, events)| PollFd::new(stream, *events)));
+        wait(&mut sources, timeout);
+        state.is_waiting.store(false, Ordering::Relaxed);
+        if !sources[0].revents().is_empty() {
+            drain_waker(&state.wake_receiver);
         }
     }
 }

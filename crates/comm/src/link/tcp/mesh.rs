@@ -10,6 +10,7 @@ use crate::wire::{Frame, Kind};
 use crate::{Error, Result};
 use rustix::event::{PollFd, PollFlags};
 use std::collections::VecDeque;
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +48,6 @@ pub(super) struct Mesh {
     /// A pending error of the service.
     error: Option<Error>,
     pub(super) bytes_sent: u64,
-    /// Incremented each time the rank's thread locks the mesh.
-    pub(super) lock_count: u64,
 }
 
 impl Mesh {
@@ -77,7 +76,6 @@ impl Mesh {
             service: None,
             error: None,
             bytes_sent: 0,
-            lock_count: 0,
         }
     }
 
@@ -104,6 +102,16 @@ impl Mesh {
         for frame in early {
             self.dispatch(frame);
         }
+    }
+
+    /// Returns whether any connection has unwritten data.
+    pub(super) fn is_writing(&self) -> bool {
+        self.peers.iter().any(|peer| peer.connection.is_writing())
+    }
+
+    /// Returns the socket of each open connection, and the events that let it make progress.
+    pub(super) fn interests(&self) -> Vec<(Arc<TcpStream>, PollFlags)> {
+        self.peers.iter().filter(|peer| !peer.is_closed).map(|peer| peer.connection.interest()).collect()
     }
 
     /// Reads and writes every connection once without blocking. Returns whether anything arrived.
