@@ -12,8 +12,8 @@
 //! narrow16 all elements, as integers in -32768..=32767, two bytes each
 //! ```
 //! On the wire, `f32` elements in the dense, rows and pairs encodings may use 16 bits (`codec/packed.rs`).
-//! Row blocks of counts use these encodings too (`codec/counts.rs`). Every section starts at a multiple of 8
-//! bytes. All encodings are lossless; only [`quantization`] changes values.
+//! Every section starts at a multiple of 8 bytes. Row blocks of counts have their own format
+//! (`codec/counts.rs`). All encodings are lossless; only [`quantization`] changes values.
 
 mod counts;
 mod packed;

@@ -9,8 +9,7 @@
 //! roughly equal numbers of entries.
 //!
 //! Between ranks that share memory, a block moves as a pointer. Otherwise it moves as one frame, or in pieces
-//! if the receiver's data touches only part of it (`strategy/sparse_transfer.rs`). Over a network, counts use
-//! their most compact encoding.
+//! if the receiver's data touches only part of it (`strategy/sparse_transfer.rs`). Counts are compressed.
 //!
 //! Tables with one row per training example stay with their lane. Tables on the `Whole` axis are merged once
 //! per lap (`row_blocks/merged.rs`), and only they make lanes wait for each other at the end of a lap. Unless

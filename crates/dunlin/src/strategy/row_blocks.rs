@@ -33,12 +33,11 @@ pub(super) fn rows_of(
 
 /// Encodes rows for another rank.
 ///
-/// Over a network, counts use their most compact encoding. Floats are sent unchanged, because the sparse
-/// encodings would lose a −0. Within a host, encoding is slower than copying: `lda` with 100 topics takes 1.3
-/// x the time of threads instead of 1.05 x. Ranks that share memory pass a pointer.
+/// Counts are compressed, which is faster than sending them even within a host. Ranks that share memory pass a
+/// pointer.
 pub(super) fn encode_rows(comm: &Comm, element: Type, numbers: Arc<Buffer>) -> Part {
     match comm.locality() {
-        Locality::Threads | Locality::Host => Part { entries: Vec::new(), body: numbers },
-        Locality::Simulator | Locality::Network => pack_counts(element, numbers),
+        Locality::Threads => Part { entries: Vec::new(), body: numbers },
+        Locality::Host | Locality::Simulator | Locality::Network => pack_counts(element, numbers),
     }
 }

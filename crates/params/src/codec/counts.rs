@@ -1,22 +1,37 @@
 //! Compact encoding of row blocks of counts.
 //!
-//! Most counts are small or zero, so each chunk is sent in its smallest encoding. Floats are sent unchanged,
-//! because few are zero and a −0 would be lost.
+//! Most counts are zero and the others small. They are divided into *groups* of 64, and *sections* of 64 groups.
+//! Each section is encoded as follows, with little-endian masks:
+//!
+//! ```text
+//! u64 mask of the groups that are not all zero, then for each of those groups:
+//!     u64 mask of its nonzero counts, then each of those counts as a LEB128 number
+//! ```
+//!
+//! Floats are sent unchanged, because few are zero and a −0 would be lost.
 
-use super::{Entry, Numbers, Part, Writer};
+use super::{Encoding, Entry, Part};
 use crate::Result;
-use crate::table::Geometry;
-use crate::table::{TableSpec, Type};
+use crate::table::Type;
 use dunlin_comm::{Buffer, Message};
 use dunlin_math::isa::{self, Kernel};
 use std::sync::Arc;
 
-/// Returns the chunking of `bytes` bytes of counts, ignoring their row structure.
-fn chunks(bytes: usize) -> Geometry {
-    Geometry::new(&TableSpec::new("counts", bytes / size_of::<i32>(), 1).element(Type::I32))
-}
+/// Counts per group, and groups per section: the number of bits in a mask.
+const GROUP: usize = 64;
+const MASK_BYTES: usize = GROUP / 8;
+/// Counts per section.
+const SECTION: usize = GROUP * GROUP;
+/// The maximum size of an encoded count.
+const MAX_COUNT_BYTES: usize = 5;
+/// The maximum size of an encoded section.
+const MAX_SECTION_BYTES: usize = MASK_BYTES + GROUP * MASK_BYTES + SECTION * MAX_COUNT_BYTES;
 
-/// Encodes `numbers` of type `element` for another process. A part without entries holds them unencoded.
+/// The only entry of a part that holds encoded counts.
+const ENCODED: Entry = Entry { table: 0, chunk: 0, offset: 0, encoding: Encoding::Rows };
+
+/// Encodes `numbers` of type `element` for [`unpack_counts`] in another process. A part without entries holds
+/// them unencoded.
 ///
 /// # Examples
 /// ```
@@ -35,14 +50,11 @@ pub fn pack_counts(element: Type, numbers: Arc<Buffer>) -> Part {
     if element != Type::I32 || numbers.is_empty() {
         return Part { entries: Vec::new(), body: numbers };
     }
-    let geometry = [chunks(numbers.len())];
-    let mut writer = Writer::new(&geometry, Buffer::new());
-    isa::run(Pack {
-        numbers: bytemuck::cast_slice(numbers.bytes()),
-        geometry: &geometry,
-        writer: &mut writer,
-    });
-    writer.finish()
+    let body = isa::run(Pack { counts: bytemuck::cast_slice(numbers.bytes()) });
+    match body.len() < numbers.len() {
+        true => Part { entries: vec![ENCODED], body: Arc::new(body) },
+        false => Part { entries: Vec::new(), body: numbers },
+    }
 }
 
 /// Decodes `bytes` bytes of type `element` from `message`. Empty `entries` mean that they are unencoded.
@@ -64,58 +76,184 @@ pub fn unpack_counts(
         }
         return Ok(std::mem::take(&mut message.body));
     }
-    let geometry = [chunks(bytes)];
-    if element != Type::I32 || entries.len() != geometry[0].chunks {
-        let (given, expected) = (entries.len(), geometry[0].chunks);
-        let text = match element {
-            Type::I32 => format!("{what} in {given} chunks of counts; expected {expected}"),
-            _ => format!("{what} with floats encoded as counts"),
-        };
-        return Err(message.bad(text).into());
+    if element != Type::I32 {
+        return Err(message.bad(format!("{what} with floats encoded as counts")).into());
     }
-    let part = Part::received(message, entries, &geometry)?;
     let mut numbers = Buffer::zeroed(bytes);
-    isa::run(Unpack {
-        part: &part,
-        geometry: &geometry,
-        counts: bytemuck::cast_slice_mut(numbers.bytes_mut()),
-    });
+    let counts = bytemuck::cast_slice_mut(numbers.bytes_mut());
+    if entries != [ENCODED] || isa::run(Unpack { encoded: message.body.bytes(), counts }).is_none() {
+        return Err(message.bad(format!("{what} with truncated or invalid counts")).into());
+    }
     Ok(Arc::new(numbers))
 }
 
-struct Pack<'a, 'w> {
-    numbers: &'a [i32],
-    geometry: &'a [Geometry],
-    writer: &'a mut Writer<'w>,
+/// Returns a mask of the nonzero counts of a group.
+#[inline(always)]
+fn nonzero_mask(group: &[u32; GROUP]) -> u64 {
+    // Halves keep the vector elements 32 bits wide.
+    let mut halves = [0u32; 2];
+    for (half, counts) in halves.iter_mut().zip(group.as_chunks::<32>().0) {
+        for (bit, count) in counts.iter().enumerate() {
+            *half |= if *count != 0 { 1 << bit } else { 0 };
+        }
+    }
+    u64::from(halves[0]) | u64::from(halves[1]) << 32
 }
 
-impl Kernel for Pack<'_, '_> {
-    type Out = ();
+/// Clears the lowest set bit of a nonzero `mask` and returns its index.
+#[inline(always)]
+fn take_lowest_bit(mask: &mut u64) -> usize {
+    let bit = mask.trailing_zeros() as usize % GROUP;
+    *mask &= mask.wrapping_sub(1);
+    bit
+}
+
+/// Encodes a group that has nonzero counts at the start of `out`, and returns the number of bytes.
+#[inline(always)]
+fn pack_group(group: &[u32; GROUP], mut mask: u64, out: &mut [u8]) -> usize {
+    out[..MASK_BYTES].copy_from_slice(&mask.to_le_bytes());
+    let mut end = MASK_BYTES;
+    while mask != 0 {
+        let mut count = group[take_lowest_bit(&mut mask)];
+        while count >= 0x80 {
+            out[end] = count as u8 | 0x80;
+            (end, count) = (end + 1, count >> 7);
+        }
+        out[end] = count as u8;
+        end += 1;
+    }
+    end
+}
+
+struct Pack<'a> {
+    counts: &'a [u32],
+}
+
+impl Kernel for Pack<'_> {
+    type Out = Buffer;
 
     #[inline(always)]
-    fn run(self) {
-        for chunk in 0..self.geometry[0].chunks {
-            self.writer.chunk(0, chunk, &self.numbers[self.geometry[0].elements(chunk)]);
+    fn run(self) -> Buffer {
+        let (mut body, mut padded) = (Buffer::new(), [0; GROUP]);
+        for section in self.counts.chunks(SECTION) {
+            let start = body.len();
+            body.resize(start + MAX_SECTION_BYTES);
+            let out = &mut body.bytes_mut()[start..];
+            let (mut groups, mut end) = (0u64, MASK_BYTES);
+            for (index, group) in section.chunks(GROUP).enumerate() {
+                let group = match group.first_chunk() {
+                    Some(group) => group,
+                    None => {
+                        padded[..group.len()].copy_from_slice(group);
+                        &padded
+                    }
+                };
+                let mask = nonzero_mask(group);
+                if mask != 0 {
+                    groups |= 1 << index;
+                    end += pack_group(group, mask, &mut out[end..]);
+                }
+            }
+            out[..MASK_BYTES].copy_from_slice(&groups.to_le_bytes());
+            body.resize(start + end);
         }
+        body
     }
 }
 
 struct Unpack<'a> {
-    part: &'a Part,
-    geometry: &'a [Geometry],
-    counts: &'a mut [i32],
+    encoded: &'a [u8],
+    /// Zeroed counts. Only the nonzero ones are written, so that pages that hold only zeros are never mapped.
+    counts: &'a mut [u32],
 }
 
 impl Kernel for Unpack<'_> {
-    type Out = ();
+    /// `None` if the bytes do not encode exactly this many counts.
+    type Out = Option<()>;
 
-    /// Adds to the zeroed counts instead of copying, so that pages that hold only zeros are never mapped.
     #[inline(always)]
-    fn run(self) {
-        for entry in &self.part.entries {
-            let numbers: Option<Numbers<'_, i32>> = self.part.numbers(entry, self.geometry);
-            let range = self.geometry[0].elements(entry.chunk as usize);
-            numbers.into_iter().for_each(|numbers| numbers.add_to(&mut self.counts[range.clone()]));
+    fn run(self) -> Option<()> {
+        let mut rest = self.encoded;
+        for section in self.counts.chunks_mut(SECTION) {
+            let mut groups = read_mask(&mut rest)?;
+            while groups != 0 {
+                let group = section.get_mut(GROUP * take_lowest_bit(&mut groups)..)?;
+                let mut mask = read_mask(&mut rest)?;
+                while mask != 0 {
+                    *group.get_mut(take_lowest_bit(&mut mask))? = read_count(&mut rest)?;
+                }
+            }
         }
+        rest.is_empty().then_some(())
+    }
+}
+
+#[inline(always)]
+fn read_mask(bytes: &mut &[u8]) -> Option<u64> {
+    let (mask, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(u64::from_le_bytes(*mask))
+}
+
+#[inline(always)]
+fn read_count(bytes: &mut &[u8]) -> Option<u32> {
+    let mut count = 0;
+    for index in 0..MAX_COUNT_BYTES {
+        let byte = *bytes.split_off_first()?;
+        count |= u32::from(byte & 0x7f) << (7 * index);
+        if byte < 0x80 {
+            return Some(count);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rng::stream;
+
+    fn pack(counts: &[i32]) -> Part {
+        pack_counts(Type::I32, Buffer::from(counts).into())
+    }
+
+    fn unpack(body: &[u8], entries: &[Entry], count: usize) -> Result<Vec<i32>> {
+        let mut message = Message::new(&(), Buffer::from(body));
+        let numbers = unpack_counts(&mut message, entries.to_vec(), Type::I32, 4 * count, "rows")?;
+        Ok(bytemuck::cast_slice(numbers.bytes()).to_vec())
+    }
+
+    #[test]
+    fn counts_have_the_documented_format() {
+        let mut counts = [0; 200];
+        (counts[1], counts[3], counts[192]) = (5, 300, -1);
+        let mask = |bits: u64| bits.to_le_bytes();
+        let expected = [&mask(0b1001)[..], &mask(0b1010), &[5, 0xac, 2], &mask(1), &[255, 255, 255, 255, 15]];
+        assert_eq!(pack(&counts).body.bytes(), expected.concat());
+    }
+
+    #[test]
+    fn random_counts_round_trip_and_never_grow() {
+        for seed in 0..300 {
+            let mut rng = stream(seed, "counts", &[]);
+            let (length, one_in, shift) = (rng.below(3 * SECTION), 1 << rng.below(12), rng.below(32));
+            let draw = |_| if rng.below(one_in) == 0 { (rng.next() as u32 >> shift) as i32 } else { 0 };
+            let counts: Vec<i32> = (0..length).map(draw).collect();
+            let part = pack(&counts);
+            assert!(part.body.len() <= 4 * length, "seed {seed}");
+            assert_eq!(unpack(part.body.bytes(), &part.entries, length).unwrap(), counts, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn truncated_extended_and_out_of_range_counts_are_rejected() {
+        let counts: Vec<i32> = (0..SECTION as i32 + 70).map(|at| if at % 49 == 0 { at } else { 0 }).collect();
+        let Part { entries, body } = pack(&counts);
+        for length in 0..body.len() {
+            assert!(unpack(&body.bytes()[..length], &entries, counts.len()).is_err(), "{length} bytes");
+        }
+        assert!(unpack(&[body.bytes(), &[0]].concat(), &entries, counts.len()).is_err());
+        assert_ne!(counts.last(), Some(&0));
+        assert!(unpack(body.bytes(), &entries, counts.len() - 1).is_err());
     }
 }
