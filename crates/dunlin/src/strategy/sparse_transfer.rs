@@ -213,7 +213,7 @@ impl FeatureUsage {
             if pieces.is_empty() || !piece.is_empty() {
                 pieces.push((worker, piece));
             }
-            if worker == home {
+            if worker == home || remaining.is_empty() {
                 return pieces;
             }
         }
