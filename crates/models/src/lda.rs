@@ -48,6 +48,7 @@ use dunlin_math::isa::{self, Isa};
 use dunlin_math::simd;
 use mh::Order;
 use prior::Prior;
+use quality::LogRisingFactorial;
 use serde::{Deserialize, Serialize};
 use sparse::{Lists, Sparse, visits};
 
@@ -125,6 +126,9 @@ pub struct Lda {
     tokens: usize,
     isa: Isa,
     plateau: Plateau,
+    /// The log-likelihood terms of the counts n_dk and n_wk.
+    document_terms: LogRisingFactorial,
+    word_terms: LogRisingFactorial,
 }
 
 impl Settings for Config {
@@ -144,7 +148,9 @@ impl Algorithm for Lda {
         check(config, shape)?;
         let (config, plateau) = (config.clone(), Plateau::default());
         let (words, documents, tokens) = (shape.columns, shape.rows, shape.samples);
-        let model = Lda { config, words, documents, tokens, isa: isa::level(), plateau };
+        let [document_terms, word_terms] = [config.alpha, config.beta].map(LogRisingFactorial::new);
+        let model =
+            Lda { config, words, documents, tokens, isa: isa::level(), plateau, document_terms, word_terms };
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -175,11 +181,11 @@ impl Algorithm for Lda {
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Assignments, sums: &mut Sums) -> Result<()> {
         let documents = documents(unit.block)?;
-        if unit.visit == 0 && unit.epoch.is_multiple_of(HISTORY_INTERVAL) {
-            local.history.push(self.documents_loglik(local));
-        }
         if unit.visits > 1 && unit.visit == 0 {
             local.cache_document_counts(self.config.topics, self.sampler());
+        }
+        if unit.visit == 0 && unit.epoch.is_multiple_of(HISTORY_INTERVAL) {
+            local.history.push(self.documents_loglik(local));
         }
         let starts = match self.sampler() {
             Sampler::Mh => local.starts(unit.row_block),
@@ -226,7 +232,10 @@ impl Algorithm for Lda {
                     DocumentCounts::Dense(counts) => Some(&mut counts[..]),
                     _ => None,
                 };
-                simd::run(self.isa, Dense { sweep, counts, ahead: sampler == Sampler::Ahead });
+                simd::run(
+                    self.isa,
+                    Dense { sweep, lengths: &cell.lengths, counts, ahead: sampler == Sampler::Ahead },
+                );
             }
         }
         sums.add("tokens", cell.topics.len() as f64);

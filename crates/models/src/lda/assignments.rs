@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Assignments {
     /// One cell per rotating row block, or a single cell if all rows are local.
     pub cells: Vec<Cell>,
-    /// The documents' topic counts, cached from one cell to the next. They are rebuilt before the first cell
-    /// of every epoch, so a resumed run has the same state.
+    /// The documents' topic counts, cached from one cell to the next. Those whose layout depends on their
+    /// history are rebuilt before the first cell of every epoch, so a resumed run has the same state.
     #[serde(skip)]
     pub(super) document_counts: DocumentCounts,
     /// The documents' log p(z), recorded every [`HISTORY_INTERVAL`](super::HISTORY_INTERVAL) sweeps.
@@ -49,18 +49,36 @@ pub(super) enum DocumentCounts {
     Mh(FullDocuments),
 }
 
+/// The topic assignments of all of a block's tokens, ordered by document and then by cell.
+pub(super) struct DocumentTopics {
+    topics: Vec<u16>,
+    lengths: Vec<u32>,
+}
+
+impl DocumentTopics {
+    /// Returns the assignments of each document.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u16]> {
+        by_document(&self.topics, &self.lengths)
+    }
+}
+
 impl Assignments {
+    fn document_count(&self) -> usize {
+        self.cells.first().map_or(0, |cell| cell.lengths.len())
+    }
+
     /// Returns each document's topic assignments, concatenated over cells.
-    pub(super) fn documents(&self) -> Vec<Vec<u16>> {
-        let mut documents = vec![Vec::new(); self.cells.first().map_or(0, |cell| cell.lengths.len())];
-        for cell in &self.cells {
-            let cell_topics = by_document(&cell.topics, &cell.lengths);
-            documents
-                .iter_mut()
-                .zip(cell_topics)
-                .for_each(|(document, topics)| document.extend_from_slice(topics));
-        }
-        documents
+    pub(super) fn documents(&self) -> DocumentTopics {
+        let mut cells: Vec<_> =
+            self.cells.iter().map(|cell| by_document(&cell.topics, &cell.lengths)).collect();
+        let mut topics = Vec::with_capacity(self.tokens());
+        let append_document = |_| {
+            let start = topics.len();
+            cells.iter_mut().filter_map(Iterator::next).for_each(|part| topics.extend_from_slice(part));
+            (topics.len() - start) as u32
+        };
+        let lengths = (0..self.document_count()).map(append_document).collect();
+        DocumentTopics { topics, lengths }
     }
 
     /// Returns the number of tokens.
@@ -68,22 +86,23 @@ impl Assignments {
         self.cells.iter().map(|cell| cell.topics.len()).sum()
     }
 
+    /// Prepares the documents' topic counts for a sweep over all cells.
     pub(super) fn cache_document_counts(&mut self, topics: usize, sampler: Sampler) {
-        let documents = self.documents();
         self.document_counts = match sampler {
+            Sampler::Sparse => DocumentCounts::Sparse(Lists::new(self.documents().iter(), topics)),
+            Sampler::Mh => DocumentCounts::Mh(FullDocuments::new(self.documents().iter(), topics)),
+            // The dense samplers keep the counts current.
+            _ if matches!(self.document_counts, DocumentCounts::Dense(_)) => return,
             Sampler::Auto | Sampler::ByTopics | Sampler::Dense | Sampler::Ahead => {
                 let vectors = topics.div_ceil(16);
-                let mut counts = vec![[0; 16]; documents.len() * vectors];
-                for (counts, assigned) in counts.chunks_exact_mut(vectors).zip(&documents) {
-                    assigned.iter().for_each(|topic| counts.as_flattened_mut()[usize::from(*topic)] += 1);
+                let mut counts = vec![[0; 16]; self.document_count() * vectors];
+                for cell in &self.cells {
+                    let documents = by_document(&cell.topics, &cell.lengths);
+                    for (counts, assigned) in counts.chunks_exact_mut(vectors).zip(documents) {
+                        assigned.iter().for_each(|topic| counts.as_flattened_mut()[usize::from(*topic)] += 1);
+                    }
                 }
                 DocumentCounts::Dense(counts)
-            }
-            Sampler::Sparse => {
-                DocumentCounts::Sparse(Lists::new(documents.iter().map(Vec::as_slice), topics))
-            }
-            Sampler::Mh => {
-                DocumentCounts::Mh(FullDocuments::new(documents.iter().map(Vec::as_slice), topics))
             }
         };
     }
@@ -92,7 +111,7 @@ impl Assignments {
     /// ordered by document and then by cell.
     pub(super) fn starts(&self, cell: usize) -> Vec<u32> {
         let mut start = 0;
-        let documents = 0..self.cells.first().map_or(0, |cell| cell.lengths.len());
+        let documents = 0..self.document_count();
         let mut next = |document: usize| {
             let lengths = self.cells.iter().map(|cell| cell.lengths.get(document).copied().unwrap_or(0));
             let cell_start = start + lengths.clone().take(cell).sum::<u32>();

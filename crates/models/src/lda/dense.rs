@@ -42,6 +42,8 @@ pub(super) struct Sweep<'a> {
 /// The dense sampler over a [`Sweep`].
 pub(super) struct Dense<'a> {
     pub(super) sweep: Sweep<'a>,
+    /// Number of the sweep's tokens in each document.
+    pub(super) lengths: &'a [u32],
     /// The document-topic counts n_dk, of shape (documents, ⌈topics / 16⌉, 16). They are given only if the
     /// documents also have tokens in other cells.
     pub(super) counts: Option<&'a mut [[i32; 16]]>,
@@ -110,6 +112,10 @@ struct Topics {
     total: [i32; 16],
     /// The topic's number of tokens in the document, n_dk.
     in_document: [i32; 16],
+    /// The reciprocal 1 / (n_k + Vβ), and 0 in the padding. It is kept so that starting a document needs no division.
+    inverse: [f32; 16],
+    /// The reciprocal with one more token.
+    next_inverse: [f32; 16],
     /// The document factor, (n_dk + α) / (n_k + Vβ).
     factor: [f32; 16],
     /// The factor with one more token, precomputed to keep the division off the critical path.
@@ -117,13 +123,18 @@ struct Topics {
 }
 
 impl Topics {
-    /// Returns the document factor of topic `i` with `extra` more tokens.
+    /// Computes the document factor of topic `i` from its counts and reciprocal.
     #[inline(always)]
-    fn factor_with(&self, i: usize, extra: i32, prior: Prior) -> f32 {
-        // Overflow checks would prevent vectorization.
-        let (in_document, total) =
-            (self.in_document[i].wrapping_add(extra), self.total[i].wrapping_add(extra));
-        (in_document as f32 + prior.alpha) * prior.inverse(total)
+    fn update_factor(&mut self, i: usize, prior: Prior) {
+        self.factor[i] = (self.in_document[i] as f32 + prior.alpha) * self.inverse[i];
+    }
+
+    /// Computes the document factor of topic `i` with one more token.
+    #[inline(always)]
+    fn update_next_factor(&mut self, i: usize, prior: Prior) {
+        // An overflow check would prevent vectorization.
+        self.next_factor[i] =
+            (self.in_document[i].wrapping_add(1) as f32 + prior.alpha) * self.next_inverse[i];
     }
 }
 
@@ -157,11 +168,9 @@ impl<S: Simd> DocumentSampler<'_, S> {
     fn begin(&mut self, simd: S) {
         let prior = self.prior;
         for (v, topics) in self.topics.iter_mut().enumerate() {
-            let used = (self.count - 16 * v).min(16) as i32;
             for i in 0..16 {
-                let factor = topics.factor_with(i, 0, prior);
-                topics.factor[i] = if (i as i32) < used { factor } else { 0.0 };
-                topics.next_factor[i] = topics.factor_with(i, 1, prior);
+                topics.update_factor(i, prior);
+                topics.update_next_factor(i, prior);
             }
             self.factor[v] = simd.floats(&topics.factor);
         }
@@ -185,8 +194,9 @@ impl<S: Simd> DocumentSampler<'_, S> {
         topics.in_document[i] -= 1;
         topics.total[i] -= 1;
         *count -= 1;
-        topics.next_factor[i] = topics.factor[i];
-        topics.factor[i] = topics.factor_with(i, 0, prior);
+        (topics.next_factor[i], topics.next_inverse[i]) = (topics.factor[i], topics.inverse[i]);
+        topics.inverse[i] = prior.inverse(topics.total[i]);
+        topics.update_factor(i, prior);
         simd.put(self.factor, old, topics.factor[i]);
         simd.put(self.row, old, prior.word(*count));
         let (factor, sums, row) = (&*self.factor, &mut *self.sums, &*self.row);
@@ -218,8 +228,9 @@ impl<S: Simd> DocumentSampler<'_, S> {
         topics.in_document[i] += 1;
         topics.total[i] += 1;
         let (before, after) = (topics.factor[i], topics.next_factor[i]);
-        topics.factor[i] = after;
-        topics.next_factor[i] = topics.factor_with(i, 1, prior);
+        (topics.factor[i], topics.inverse[i]) = (after, topics.next_inverse[i]);
+        topics.next_inverse[i] = prior.inverse(topics.total[i].wrapping_add(1));
+        topics.update_next_factor(i, prior);
         simd.put(self.factor, new, after);
         let word_factor = prior.word(*counts.at(word, new));
         let word_count = counts.at_mut(assigned_word, new);
@@ -246,6 +257,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
     ) {
         let (topics, mut entry) = (self.count, 0);
         let (mut word, mut remaining) = (words[entry] as usize, counts[entry]);
+        prefetch_word(word_topic, words.get(PREFETCH_DISTANCE));
         let word_counts = word_topic.padded_mut(word);
         self.load_word(simd, word_counts, has_partial_vector);
         let old = usize::from(assigned[0]);
@@ -278,10 +290,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
                 self.assign(simd, new, word_topic, assigned_word, word);
             }
             if word != assigned_word {
-                if let Some(word) = words.get(entry + PREFETCH_DISTANCE) {
-                    let row = word_topic.padded(*word as usize);
-                    row.as_chunks::<16>().0.iter().for_each(|line| prefetch(line));
-                }
+                prefetch_word(word_topic, words.get(entry + PREFETCH_DISTANCE));
                 self.load_word(simd, word_topic.padded(word), has_partial_vector);
             }
             weights = self.remove_token(simd, old, word_topic.at_mut(word, old));
@@ -290,6 +299,14 @@ impl<S: Simd> DocumentSampler<'_, S> {
                 last = new;
             }
         }
+    }
+}
+
+/// Prefetches the counts of `word`, if given.
+#[inline(always)]
+fn prefetch_word(word_topic: &TableMut<i32>, word: Option<&u32>) {
+    if let Some(word) = word {
+        word_topic.padded(*word as usize).as_chunks::<16>().0.iter().for_each(|line| prefetch(line));
     }
 }
 
@@ -302,18 +319,21 @@ fn sweep<S: Simd>(
     [factor, sums, row]: [&mut [S::Floats]; 3],
     topic_buffer: &mut [Topics],
 ) {
-    let Dense { sweep: mut kernel, counts: mut document_counts, ahead } = kernel;
+    let Dense { sweep: mut kernel, lengths, counts: mut document_counts, ahead } = kernel;
     let (prior, count) = (kernel.prior, kernel.totals.len());
     let mut sampler = DocumentSampler::<S> { factor, sums, row, topics: topic_buffer, count, prior };
     let vectors = sampler.factor.len();
     for (topics, totals) in sampler.topics.iter_mut().zip(kernel.totals.chunks(16)) {
-        topics.total[..totals.len()].copy_from_slice(totals);
+        for (i, total) in totals.iter().enumerate() {
+            topics.total[i] = *total;
+            topics.inverse[i] = prior.inverse(*total);
+            topics.next_inverse[i] = prior.inverse(total.wrapping_add(1));
+        }
     }
     let (words, counts) = (&kernel.documents.words[..], &kernel.documents.counts[..]);
     let mut token = 0;
-    for (document, range) in kernel.documents.offsets.windows(2).enumerate() {
-        let entry = range[0] as usize;
-        let tokens: usize = counts[entry..range[1] as usize].iter().map(|count| *count as usize).sum();
+    for (document, (entry, tokens)) in kernel.documents.offsets.iter().zip(lengths).enumerate() {
+        let (entry, tokens) = (*entry as usize, *tokens as usize);
         if tokens == 0 {
             continue;
         }
@@ -321,6 +341,8 @@ fn sweep<S: Simd>(
         token += tokens;
         match &document_counts {
             Some(counts) => {
+                let next = counts.get((document + 1) * vectors..(document + 2) * vectors);
+                next.unwrap_or_default().iter().for_each(|line| prefetch(line));
                 for (topics, counts) in sampler.topics.iter_mut().zip(&counts[document * vectors..]) {
                     topics.in_document = *counts;
                 }

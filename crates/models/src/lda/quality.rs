@@ -1,6 +1,7 @@
 //! Topic quality: the joint log-likelihood of training data, and document completion on test data.
 
-use super::{Assignments, Lda, TOTALS, WORD_TOPIC};
+use super::assignments::DocumentCounts;
+use super::{Assignments, Lda, Sampler, TOTALS, WORD_TOPIC};
 use dunlin::data::Documents;
 use dunlin::rng::stream;
 use dunlin::{Block, Params, Sums};
@@ -10,13 +11,14 @@ use libm::lgamma;
 const EM_ITERATIONS: usize = 50;
 
 /// The function lgamma(n + prior) − lgamma(prior), with a lookup table for the common small counts.
-struct LogRisingFactorial {
+#[derive(Clone, Debug)]
+pub(super) struct LogRisingFactorial {
     prior: f64,
     small: Vec<f64>,
 }
 
 impl LogRisingFactorial {
-    fn new(prior: f64) -> LogRisingFactorial {
+    pub(super) fn new(prior: f64) -> LogRisingFactorial {
         LogRisingFactorial {
             prior,
             small: (0..1024).map(|n| lgamma(n as f64 + prior) - lgamma(prior)).collect(),
@@ -24,11 +26,27 @@ impl LogRisingFactorial {
     }
 
     /// Evaluates the function. A negative count, which only a stale read can produce, gives 0.
+    #[inline(always)]
     fn eval(&self, count: i32) -> f64 {
-        match self.small.get(count.max(0) as usize) {
+        match self.small.get(count as usize) {
             Some(value) => *value,
-            None => lgamma(f64::from(count) + self.prior) - lgamma(self.prior),
+            None => self.compute(count),
         }
+    }
+
+    #[cold]
+    fn compute(&self, count: i32) -> f64 {
+        lgamma(f64::from(count.max(0)) + self.prior) - lgamma(self.prior)
+    }
+
+    /// Returns the sum over `counts`. Four accumulators hide the latency of the additions.
+    fn sum(&self, counts: &[i32]) -> f64 {
+        let (fours, rest) = counts.as_chunks::<4>();
+        let mut sums = [0.0; 4];
+        for four in fours {
+            sums.iter_mut().zip(four).for_each(|(sum, count)| *sum += self.eval(*count));
+        }
+        rest.iter().fold(sums.iter().sum(), |sum: f64, count| sum + self.eval(*count))
     }
 }
 
@@ -39,16 +57,34 @@ impl Lda {
     /// log p(z) = Σ_d [ lgamma(Kα) − lgamma(Kα + n_d) + Σ_k (lgamma(n_dk + α) − lgamma(α)) ]
     /// ```
     pub(super) fn documents_loglik(&self, local: &Assignments) -> f64 {
-        let (topics, alpha) = (self.config.topics, self.config.alpha);
-        let (rising, prior_sum) = (LogRisingFactorial::new(alpha), topics as f64 * alpha);
+        let topics = self.config.topics;
+        let prior_sum = topics as f64 * self.config.alpha;
+        let log_gamma_of_sum = lgamma(prior_sum);
+        let length_term = |length: usize| log_gamma_of_sum - lgamma(prior_sum + length as f64);
+        let dense_terms = |counts: &[i32]| {
+            length_term(counts.iter().copied().fold(0, i32::wrapping_add) as usize)
+                + self.document_terms.sum(counts)
+        };
+        if let DocumentCounts::Dense(counts) = &local.document_counts {
+            let documents = counts.chunks_exact(topics.div_ceil(16));
+            return documents
+                .fold(0.0, |total, counts| total + dense_terms(&counts.as_flattened()[..topics]));
+        }
+        // A dense sampler's result must not depend on whether its counts are cached, so it sums in the same order.
+        let is_dense = matches!(self.sampler(), Sampler::Dense | Sampler::Ahead);
         let mut counts = vec![0i32; topics];
         let mut total = 0.0;
-        for assigned in local.documents() {
+        for assigned in local.documents().iter() {
             assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
-            total += lgamma(prior_sum) - lgamma(prior_sum + assigned.len() as f64);
+            if is_dense {
+                total += dense_terms(&counts);
+                counts.fill(0);
+                continue;
+            }
+            total += length_term(assigned.len());
             for topic in assigned {
                 // `take` resets the count, so each topic is added only once.
-                total += rising.eval(std::mem::take(&mut counts[usize::from(topic)]));
+                total += self.document_terms.eval(std::mem::take(&mut counts[usize::from(*topic)]));
             }
         }
         total
@@ -71,12 +107,8 @@ impl Lda {
 
     /// Returns Σ_k (lgamma(n_wk + β) − lgamma(β)), summed over the available words.
     pub(super) fn word_terms(&self, params: &Params) -> f64 {
-        let (rising, counts) = (LogRisingFactorial::new(self.config.beta), params.table::<i32>(WORD_TOPIC));
-        let mut sum = 0.0;
-        for word in counts.range() {
-            sum += counts.row(word).iter().map(|count| rising.eval(*count)).sum::<f64>();
-        }
-        sum
+        let counts = params.table::<i32>(WORD_TOPIC);
+        counts.range().fold(0.0, |sum, word| sum + self.word_terms.sum(counts.row(word)))
     }
 
     /// Returns a document fitter for φ_wk = (n_wk + β) / (n_k + Vβ).

@@ -144,6 +144,27 @@ fn fixed_metrics(data: Data, config: &Config, topics: &[u16]) -> Vec<(&'static s
 }
 
 #[test]
+fn document_likelihood_does_not_depend_on_cached_counts() {
+    let data = data(&synthetic_corpus(20, 30, 1), 30, 1);
+    let model = |sampler| Lda::new(&config(21, sampler), &crate::testing::context(&data.shape)).unwrap().0;
+    let cell = |topics: &[u16], lengths: &[u32]| Cell {
+        topics: topics.to_vec(),
+        lengths: lengths.to_vec(),
+        ..Cell::default()
+    };
+    // The documents have the topics [20, 3, 20], [] and [0, 17].
+    let cells = vec![cell(&[20, 3, 0], &[2, 0, 1]), cell(&[20, 17], &[1, 0, 1])];
+    let mut local = Assignments { cells, ..Assignments::default() };
+    let expected = (0.1f64 * 0.1 * 1.1 / (2.1 * 3.1 * 4.1) * 0.1 * 0.1 / (2.1 * 3.1)).ln();
+    let uncached = model(Sampler::Ahead).documents_loglik(&local);
+    for found in [uncached, model(Sampler::Sparse).documents_loglik(&local)] {
+        assert!((found - expected).abs() < 1e-12, "{found} instead of {expected}");
+    }
+    local.cache_document_counts(21, Sampler::Ahead);
+    assert_eq!(model(Sampler::Ahead).documents_loglik(&local), uncached);
+}
+
+#[test]
 fn run_stops_at_plateau_or_reports_epoch_limit() {
     let stop_reason = |model: &str, epochs: usize, least_gain: f64| {
         let source = Source::new(data(&synthetic_corpus(90, 60, 4), 60, 6), None);
