@@ -260,6 +260,12 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
     fn gains_from_workers(&self, _shape: Option<&Shape>) -> bool {
         false
     }
+
+    /// Returns the number of epochs between evaluations on data of this shape, for runs that leave the choice to
+    /// the model. For `None`, returns the maximum over all data. The answer must depend only on sizes.
+    fn eval_interval(&self, _shape: Option<&Shape>) -> usize {
+        1
+    }
 }
 
 /// Settings that construct algorithm `A`; see [`crate::model::model_with`].
@@ -316,6 +322,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// # Errors
     /// Returns [`Error::Data`] if the block cannot be used.
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Self::Local>) -> Result<Self::Local>;
+
+    /// Returns whether [`Algorithm::begin`] reads or writes any table. If not, `rotation` sends no row blocks
+    /// during initialization.
+    fn begin_uses_tables(&self) -> bool {
+        true
+    }
 
     /// Runs one pass over a block. The engine sizes blocks so that a unit takes at most about 50 ms.
     ///

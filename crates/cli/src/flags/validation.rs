@@ -6,7 +6,7 @@ use crate::run_file;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::data::ReadOptions;
-use dunlin::model::{Model, default_eval_every, lanes_for};
+use dunlin::model::{Model, lanes_for};
 use dunlin::run::{CHECKPOINT_SECONDS, CheckpointPolicy, Run, Slow, Stop, Until, parse_bandwidth};
 use dunlin::strategy::StrategySpec;
 use dunlin::util::humanize::parse_bytes;
@@ -48,6 +48,7 @@ impl TrainFlags {
         let lanes = lanes_for(&strategy, workers, flags.lanes)?;
         let seed = flags.seed.unwrap_or(1);
         let read = flags.read_options(model, &settings, model.default_blocks(lanes, &strategy))?;
+        let eval_every = model.eval_every(flags.eval_every, &settings, &strategy)?;
         let run = Run {
             model: model.name.into(),
             settings,
@@ -63,7 +64,7 @@ impl TrainFlags {
             patience: flags.patience.as_deref().map(str::parse).transpose()?,
             keep: flags.keep.as_deref().map(str::parse).transpose()?,
             clocks_per_epoch: flags.clocks_per_epoch,
-            eval_every: flags.eval_every.unwrap_or(default_eval_every(&strategy)),
+            eval_every,
             strategy,
             seed,
             checkpoint: flags.checkpoints()?,

@@ -2,9 +2,11 @@
 
 use super::Model;
 use crate::algorithm::strategy_spec::StrategySpec;
-use crate::data::Kind;
+use crate::data::{Kind, Shape};
 use crate::replica::ReplicaSpec;
+use crate::run::Run;
 use crate::{Error, Result};
+use serde_json::Value;
 
 /// Default blocks per lane: enough to divide an epoch into clocks, and few enough to amortize the per-block
 /// overhead.
@@ -29,6 +31,38 @@ impl Model {
             _ => BLOCKS_PER_LANE,
         };
         lanes.saturating_mul(per_lane).clamp(1, 1_000_000)
+    }
+
+    /// Returns [`Run::eval_every`] for a new run: `requested`, or the default for the settings and strategy.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if `requested` is 0 or the settings are invalid.
+    pub fn eval_every(
+        &self,
+        requested: Option<usize>,
+        settings: &Value,
+        strategy: &StrategySpec,
+    ) -> Result<usize> {
+        match (requested, default_eval_every(strategy)) {
+            (Some(0), _) => Err(Error::Usage("--eval-every: must be at least 1".into())),
+            (Some(requested), _) => Ok(requested),
+            (None, 1) if (self.eval_interval)(settings, None)? > 1 => Ok(Run::AUTO_EVAL_EVERY),
+            (None, default) => Ok(default),
+        }
+    }
+
+    /// Returns the number of epochs between the evaluations of `run` on data of this shape. A run that stops,
+    /// selects a model or checkpoints at evaluations is evaluated after every epoch unless it sets an interval.
+    pub(crate) fn resolve_eval_every(&self, run: &Run, shape: &Shape) -> Result<usize> {
+        match run.eval_every {
+            Run::AUTO_EVAL_EVERY
+                if run.stop.until.is_some() || run.compares() || run.checkpoint.epochs > 0 =>
+            {
+                Ok(1)
+            }
+            Run::AUTO_EVAL_EVERY => Ok((self.eval_interval)(&run.settings, Some(shape))?.max(1)),
+            epochs => Ok(epochs),
+        }
     }
 }
 

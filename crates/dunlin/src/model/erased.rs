@@ -45,6 +45,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn arrange(&self, block: &mut Block, seed: u64);
     /// Calls [`Algorithm::begin`].
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<LocalState>) -> Result<LocalState>;
+    /// Calls [`Algorithm::begin_uses_tables`].
+    fn begin_uses_tables(&self) -> bool;
     /// Calls [`Algorithm::step`].
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut LocalState, sums: &mut Sums) -> Result<()>;
     /// Calls [`Algorithm::end_clock`].
@@ -145,6 +147,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<LocalState>) -> Result<LocalState> {
         let local = local.and_then(|state| state.0.downcast().ok()).map(|local| *local);
         self.algorithm.begin(unit, params, local).map(LocalState::new)
+    }
+
+    fn begin_uses_tables(&self) -> bool {
+        self.algorithm.begin_uses_tables()
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut LocalState, sums: &mut Sums) -> Result<()> {

@@ -49,6 +49,19 @@ pub(super) fn run_clock(
     Ok(())
 }
 
+/// Runs all initialization clocks of the hosted lanes without the strategy, for a model whose `begin` uses no
+/// tables. Each lane visits its cells in the order of the ring. Returns the elapsed seconds.
+pub(super) fn initialize_in_place(state: &mut TrainingState) -> Result<f64> {
+    let (start, row_blocks) = (state.comm.now(), state.plan.row_blocks.len().max(1));
+    for clock in 0..state.init_clocks as usize {
+        for lane in state.clocks.hosted.clone() {
+            state.comm.describe(&format!("initializing lane {lane}"));
+            initialize_lane(state, lane, (row_blocks / state.run.lanes * lane + clock) % row_blocks, clock)?;
+        }
+    }
+    Ok(state.comm.now().since(start).as_secs_f64())
+}
+
 /// Runs an initialization clock, which calls `Algorithm::begin` on every block of `lane`.
 pub(super) fn initialize_lane(
     state: &mut TrainingState,

@@ -17,10 +17,10 @@ use super::strategy_factory::install_strategy;
 use super::warnings::{convergence_warning, label_warning};
 use super::{resume, scheduled_rounds, step};
 use crate::checkpoint::{Position, VerifiedCheckpoint};
-use crate::run::Until;
 use crate::run::best_model::{Best, MetricValues};
 use crate::run::event::{EPOCHS_USED_UP, Event, KeptBy, Outcome, WorkerTimes};
-use crate::strategy::{GatherTarget, Task};
+use crate::run::{Run, Until};
+use crate::strategy::{GatherTarget, StrategySpec, Task};
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Message, RankFailure, Time};
 use std::sync::atomic::Ordering;
@@ -41,6 +41,8 @@ pub(super) struct Worker<'a> {
     evaluator: Evaluator,
     early_stopping: EarlyStopping<'a>,
     migrator: Migrator<'a>,
+    /// Epochs between evaluations.
+    eval_every: usize,
     /// The latest synchronization point that was fully processed.
     last_sync: Position,
     /// The time at which training continued after that point.
@@ -53,13 +55,14 @@ pub(super) struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    pub(super) fn new(state: TrainingState<'a>) -> Worker<'a> {
+    pub(super) fn new(state: TrainingState<'a>, eval_every: usize) -> Worker<'a> {
         Worker {
             stop_protocol: StopProtocol::default(),
             checkpointer: Checkpointer::new(state.run),
             evaluator: Evaluator::default(),
             early_stopping: EarlyStopping::new(state.run),
             migrator: Migrator::new(&*state.algorithm, state.run, state.source, &state.lanes),
+            eval_every,
             last_sync: Position::default(),
             running_since: Time(0),
             start_seconds: 0.0,
@@ -102,8 +105,12 @@ impl<'a> Worker<'a> {
         }
         let resumes_from_disk = checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_start());
         let is_resumed = recovered_clock.is_some() || resumes_from_disk;
-        let clock =
-            recovered_clock.unwrap_or(if is_resumed { self.state.clock_of(self.state.position) } else { 0 });
+        // A lap returns every row block to the lane where it started, so the ring can begin after those laps.
+        let skips_init_laps =
+            self.state.run.strategy == StrategySpec::Rotation && !self.state.algorithm.begin_uses_tables();
+        let first_clock =
+            if is_resumed || skips_init_laps { self.state.clock_of(self.state.position) } else { 0 };
+        let clock = recovered_clock.unwrap_or(first_clock);
         self.last_sync = self.state.position;
         self.early_stopping.commit();
         self.state.clocks.clocks.fill(clock);
@@ -123,9 +130,9 @@ impl<'a> Worker<'a> {
         self.running_since = self.state.comm.now();
         self.checkpointer.start_timer(stops.1, clock, self.running_since);
         if !is_resumed {
-            let clocks_per_round = self.state.plan.row_blocks.len().max(1);
-            for round_end in (0..=self.state.init_clocks).step_by(clocks_per_round).skip(1) {
-                self.run_to(round_end)?;
+            match skips_init_laps {
+                true => self.times.compute_seconds += step::initialize_in_place(&mut self.state)?,
+                false => self.run_init_rounds()?,
             }
             self.start_seconds = self.training_seconds();
         }
@@ -146,7 +153,7 @@ impl<'a> Worker<'a> {
             return self.finish(reason);
         }
         if resumes_from_disk
-            && self.early_stopping.lacks_evaluation(self.state.position)
+            && self.early_stopping.lacks_evaluation(self.state.position, self.eval_every)
             && let Some(reason) =
                 self.synchronize().map_err(|error| self.checkpointer.annotate_divergence(error))?
         {
@@ -154,6 +161,15 @@ impl<'a> Worker<'a> {
         }
         let reason = self.run_epochs().map_err(|error| self.checkpointer.annotate_divergence(error))?;
         self.finish(reason)
+    }
+
+    /// Runs the initialization rounds, and synchronizes the tables after each.
+    fn run_init_rounds(&mut self) -> Result<()> {
+        let clocks_per_round = self.state.plan.row_blocks.len().max(1);
+        for round_end in (0..=self.state.init_clocks).step_by(clocks_per_round).skip(1) {
+            self.run_to(round_end)?;
+        }
+        Ok(())
     }
 
     /// Resumes from `checkpoint`.
@@ -185,6 +201,13 @@ impl<'a> Worker<'a> {
             resumed_clock: if is_resumed { clock % state.plan.clocks_per_epoch } else { 0 },
         };
         state.observer.event(&event);
+        if state.run.eval_every == Run::AUTO_EVAL_EVERY && self.eval_every > 1 {
+            let text = format!(
+                "evaluating every {} epochs because the data is large; set --eval-every to change this",
+                self.eval_every
+            );
+            state.observer.event(&Event::Remark { text });
+        }
         for problem in skipped_checkpoints {
             let position = state.position.describe();
             let text = format!("{problem}; resuming from an older checkpoint, taken after {position}");
@@ -203,8 +226,7 @@ impl<'a> Worker<'a> {
             if self.state.position.epochs >= max_epochs {
                 return Ok("epochs".to_string());
             }
-            let eval_every = self.state.run.eval_every;
-            let next = (self.state.position.epochs / eval_every + 1) * eval_every;
+            let next = (self.state.position.epochs / self.eval_every + 1) * self.eval_every;
             let next = Position { epochs: next.min(max_epochs), ..Position::default() };
             let clock =
                 self.run_to(self.state.clock_of(next))?.saturating_sub(self.state.init_clocks) as usize;
