@@ -21,7 +21,9 @@
 
 pub(crate) mod als;
 mod details;
+mod dot;
 mod kernel;
+mod predict;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -31,12 +33,13 @@ use als::{Layout, Sides};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, StrategyKind, TableAccess, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, Ratings};
-use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, Table, TableSpec, Unit};
+use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::Isa;
 use kernel::Pass;
+use predict::{Model, Rows, predict};
 pub(crate) use settings::unit;
 pub use settings::{Config, Schedule, Solver};
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mf>();
@@ -51,6 +54,12 @@ const CACHED_BYTES: usize = 4 << 20;
 /// The size of a group of user rows that are processed together. The first value, the size of an L1 cache,
 /// applies if the tables fit in [`CACHED_BYTES`]. The second, part of an L2 cache, applies otherwise.
 const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
+
+/// The number of ratings from which SGD is evaluated less often by default. An evaluation reads every rating and
+/// sends the item table to every lane, so it costs a large part of an epoch.
+const LARGE_DATA_RATINGS: usize = 5_000_000;
+/// The default number of epochs between evaluations of such runs.
+const LARGE_DATA_EVAL_INTERVAL: usize = 5;
 
 /// Biased matrix factorization. See the module documentation.
 #[derive(Clone, Debug)]
@@ -129,54 +138,14 @@ impl Mf {
         (self.users + self.items) * stride * size_of::<f32>() <= CACHED_BYTES
     }
 
-    /// Returns Σ (unit · |factors|² + bias²) over `ids`, which must lie within `rows` of the table with index
-    /// `table_index`.
-    fn weighted_squared_norms(
-        &self,
-        model: &Model,
-        table_index: usize,
-        rows: Range<usize>,
-        ids: &[u32],
-    ) -> f64 {
-        let mut counts = vec![0; rows.len()];
-        for id in ids {
-            if let Some(count) = counts.get_mut((*id as usize).wrapping_sub(rows.start)) {
-                *count += 1;
-            }
-        }
-        kernel::weighted_squared_norms(self.level, model, table_index, rows.start, &counts)
-    }
-
     fn model<'a>(&self, params: &'a Params) -> Model<'a> {
-        let tables = [params.table(USERS), params.table(ITEMS)];
         Model {
-            tables,
-            rows: [self.users, self.items],
+            users: Rows::new(params.table(USERS), self.users),
+            items: Rows::new(params.table(ITEMS), self.items),
             rank: self.config.rank,
+            has_bias: self.config.bias,
             mean: self.mean,
-            unit: self.unit,
         }
-    }
-}
-
-/// A read-only view of a trained model's tables.
-struct Model<'a> {
-    tables: [Table<'a, f32>; 2],
-    rows: [usize; 2],
-    rank: usize,
-    mean: f32,
-    /// The weight of squared factors relative to squared biases.
-    unit: f32,
-}
-
-impl Model<'_> {
-    /// Returns the factors and bias of a row of the user or item table, or no factors and 0 for an unseen ID.
-    fn row(&self, table_index: usize, row: u32) -> (&[f32], f32) {
-        if row as usize >= self.rows[table_index] {
-            return (&[], 0.0); // This includes the ID `UNKNOWN`.
-        }
-        let (factors, bias) = self.tables[table_index].row(row as usize).split_at(self.rank);
-        (factors, bias.first().copied().unwrap_or(0.0))
     }
 }
 
@@ -202,6 +171,11 @@ impl Settings for Config {
     /// where a pass on two lanes takes as long as its synchronization.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.entries * (self.rank + 1) >= 2_000_000)
+    }
+
+    fn eval_interval(&self, shape: Option<&Shape>) -> usize {
+        let is_large = shape.is_none_or(|shape| shape.entries >= LARGE_DATA_RATINGS);
+        if self.solver == Solver::Sgd && is_large { LARGE_DATA_EVAL_INTERVAL } else { 1 }
     }
 }
 
@@ -306,6 +280,10 @@ impl Algorithm for Mf {
         Ok(local)
     }
 
+    fn begin_uses_tables(&self) -> bool {
+        self.config.solver == Solver::Als
+    }
+
     /// Trains on one block and adds `squared_error` (measured before each update) and `ratings` to `sums`.
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Sides, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
@@ -348,31 +326,21 @@ impl Algorithm for Mf {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Sides>, sums: &mut Sums) {
         let Some(ratings) = ratings(unit.block) else { return };
-        let model = self.model(params);
         let (low, high) = self.range;
-        let (mut clipped, mut squared, mut penalty) = (0.0, 0.0, 0.0);
-        let add_errors = |at: usize, predicted: f32, rating_penalty: f32| {
-            let rating = ratings.ratings[at];
-            let (clipped_error, error) =
-                (f64::from(rating - predicted.clamp(low, high)), f64::from(rating - predicted));
-            clipped += clipped_error * clipped_error;
-            squared += error * error;
-            penalty += f64::from(rating_penalty);
+        let (mut clipped, mut squared) = (0.0, 0.0);
+        let mut add_errors = |start: usize, predictions: &[f32]| {
+            let errors = predictions.iter().zip(&ratings.ratings[start..]).map(|(predicted, rating)| {
+                (f64::from(rating - predicted.clamp(low, high)), f64::from(rating - predicted))
+            });
+            (clipped, squared) =
+                errors.fold((clipped, squared), |(clipped, squared), (clipped_error, error)| {
+                    (clipped + clipped_error * clipped_error, squared + error * error)
+                });
         };
-        let (rows, columns) = (unit.block.first_row..unit.block.end_row, params.table::<f32>(ITEMS).range());
-        let (users, items) = (&ratings.users[..], &ratings.items[..]);
-        // If rows have many ratings each, compute each row's norm once. Otherwise compute it while the row is
-        // in the cache.
-        let has_many_per_row = users.len() > 2 * (rows.len() + columns.len());
-        match local.is_some() && !has_many_per_row {
-            true => kernel::predict::<true>(self.level, &model, users, items, add_errors),
-            false => kernel::predict::<false>(self.level, &model, users, items, add_errors),
-        }
+        let norms =
+            predict(self.level, self.model(params), [&ratings.users, &ratings.items], &mut add_errors);
         if local.is_some() {
-            if has_many_per_row {
-                penalty = self.weighted_squared_norms(&model, USERS, rows, users)
-                    + self.weighted_squared_norms(&model, ITEMS, columns, items);
-            }
+            let penalty = f64::from(self.unit) * norms.factors + norms.biases;
             sums.add("objective", 0.5 * (squared + self.config.regularisation * penalty));
         }
         sums.add("clipped_squared_error", clipped);
@@ -399,10 +367,17 @@ impl Algorithm for Mf {
                 "mf predicts ratings, but the file contains another kind of data".into(),
             ));
         };
-        let (model, (low, high)) = (self.model(params), self.range);
-        kernel::predict::<false>(self.level, &model, &ratings.users, &ratings.items, |row, predicted, _| {
-            out(row, &[predicted.clamp(low, high)]);
-        });
+        let (low, high) = self.range;
+        predict(
+            self.level,
+            self.model(params),
+            [&ratings.users, &ratings.items],
+            &mut |start, predictions| {
+                for (row, predicted) in (start..).zip(predictions) {
+                    out(row, &[predicted.clamp(low, high)]);
+                }
+            },
+        );
         Ok(())
     }
 

@@ -1,10 +1,11 @@
 //! The inner loop of matrix factorization, specialized by row width and instruction set.
 //!
-//! Results are bitwise identical on all instruction sets. Products are summed in 16 accumulators (column c
-//! goes to accumulator c mod 16) that are reduced pairwise, and every multiply-add is fused. Only the
-//! number of accumulators per register differs.
+//! Results are bitwise identical on all instruction sets, because every multiply-add is fused and dot products
+//! have a fixed order (`dot.rs`).
 
-use super::Model;
+#[cfg(target_arch = "x86_64")]
+use super::dot::{Avx, Avx512};
+use super::dot::{Dot, Portable};
 use dunlin::TableMut;
 use dunlin::table::prefetch;
 use dunlin_math::isa::Isa;
@@ -62,101 +63,6 @@ fn run_avx512(pass: &Pass, tables: Tables) -> f64 {
 #[target_feature(enable = "avx2,fma")]
 fn run_avx2(pass: &Pass, tables: Tables) -> f64 {
     dispatch_rank::<Avx>(pass, tables)
-}
-
-/// Predicts each (user, item) pair. `out` receives the index, the prediction and the penalty term, which is
-/// unit · (|p|² + |q|²) plus the squared biases if `WITH_PENALTY`, and 0 otherwise.
-pub(super) fn predict<const WITH_PENALTY: bool>(
-    level: Isa,
-    model: &Model,
-    users: &[u32],
-    items: &[u32],
-    out: impl FnMut(usize, f32, f32),
-) {
-    match level {
-        #[cfg(target_arch = "x86_64")]
-        #[allow(unsafe_code)]
-        // SAFETY: as in `run`; the wider level includes these features.
-        Isa::Avx2 | Isa::Avx512 if Isa::detected() >= level => unsafe {
-            predict_avx2::<WITH_PENALTY>(model, users, items, out);
-        },
-        _ => predict_with::<Portable, WITH_PENALTY>(model, users, items, out),
-    }
-}
-
-#[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2,fma")]
-fn predict_avx2<const WITH_PENALTY: bool>(
-    model: &Model,
-    users: &[u32],
-    items: &[u32],
-    out: impl FnMut(usize, f32, f32),
-) {
-    predict_with::<Avx, WITH_PENALTY>(model, users, items, out);
-}
-
-#[inline(always)]
-fn predict_with<D: Dot, const WITH_PENALTY: bool>(
-    model: &Model,
-    users: &[u32],
-    items: &[u32],
-    mut out: impl FnMut(usize, f32, f32),
-) {
-    for (at, (user, item)) in users.iter().zip(items).enumerate() {
-        if let (Some(user), Some(item)) =
-            (users.get(at + PREFETCH_DISTANCE), items.get(at + PREFETCH_DISTANCE))
-        {
-            for (factors, _) in [model.row(0, *user), model.row(1, *item)] {
-                (0..factors.len()).step_by(16).for_each(|at| prefetch(&factors[at..]));
-            }
-        }
-        let ((p, user_bias), (q, item_bias)) = (model.row(0, *user), model.row(1, *item));
-        let product = if p.len() == q.len() { D::dot(p, q) } else { 0.0 };
-        let penalty = if WITH_PENALTY {
-            model.unit * (D::dot(p, p) + D::dot(q, q)) + user_bias * user_bias + item_bias * item_bias
-        } else {
-            0.0
-        };
-        out(at, model.mean + user_bias + item_bias + product, penalty);
-    }
-}
-
-/// Returns Σ count · (unit · |factors|² + bias²) over rows of the user or item table. `counts` holds the
-/// count of each row, starting at row `first`.
-pub(super) fn weighted_squared_norms(
-    level: Isa,
-    model: &Model,
-    table_index: usize,
-    first: usize,
-    counts: &[u32],
-) -> f64 {
-    match level {
-        #[cfg(target_arch = "x86_64")]
-        #[allow(unsafe_code)]
-        // SAFETY: as in `run`; the wider level includes these features.
-        Isa::Avx2 | Isa::Avx512 if Isa::detected() >= level => unsafe {
-            squared_norms_avx2(model, table_index, first, counts)
-        },
-        _ => squared_norms_with::<Portable>(model, table_index, first, counts),
-    }
-}
-
-#[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2,fma")]
-fn squared_norms_avx2(model: &Model, table_index: usize, first: usize, counts: &[u32]) -> f64 {
-    squared_norms_with::<Avx>(model, table_index, first, counts)
-}
-
-#[inline(always)]
-fn squared_norms_with<D: Dot>(model: &Model, table_index: usize, first: usize, counts: &[u32]) -> f64 {
-    let mut sum = 0.0;
-    for (at, count) in counts.iter().enumerate() {
-        if *count > 0 {
-            let (factors, bias) = model.row(table_index, (first + at) as u32);
-            sum += f64::from(*count) * f64::from(model.unit * D::dot(factors, factors) + bias * bias);
-        }
-    }
-    sum
 }
 
 /// Dispatches to the loop specialized for this rank.
@@ -264,105 +170,4 @@ fn update<const F: usize, const W: usize>(p: &mut [f32; W], q: &mut [f32; W], st
         p[F] = keep.mul_add(p[F], bias_step);
         q[F] = keep.mul_add(q[F], bias_step);
     }
-}
-
-/// A dot product for one instruction set.
-trait Dot {
-    /// Returns p · q over the shorter length, using 16 accumulators.
-    fn dot(p: &[f32], q: &[f32]) -> f32;
-}
-
-struct Portable;
-
-impl Dot for Portable {
-    #[inline(always)]
-    fn dot(p: &[f32], q: &[f32]) -> f32 {
-        let mut sums = [0.0f32; 16];
-        for (p, q) in p.chunks(16).zip(q.chunks(16)) {
-            for (sum, (p, q)) in sums.iter_mut().zip(p.iter().zip(q)) {
-                *sum = p.mul_add(*q, *sum);
-            }
-        }
-        let eight: [f32; 8] = std::array::from_fn(|c| sums[c] + sums[c + 8]);
-        let four: [f32; 4] = std::array::from_fn(|c| eight[c] + eight[c + 4]);
-        (four[0] + four[2]) + (four[1] + four[3])
-    }
-}
-
-/// A dot product with the 16 accumulators in two registers.
-#[cfg(target_arch = "x86_64")]
-struct Avx;
-
-/// A dot product with the 16 accumulators in one register. Rows are loaded at the width of the update, so
-/// they are read only once.
-#[cfg(target_arch = "x86_64")]
-struct Avx512;
-
-/// A mask table: the 8 elements starting at 8 − n select the first n floats.
-#[cfg(target_arch = "x86_64")]
-const TAIL_MASKS: [i32; 16] = [-1, -1, -1, -1, -1, -1, -1, -1, 0, 0, 0, 0, 0, 0, 0, 0];
-
-#[cfg(target_arch = "x86_64")]
-impl Dot for Avx {
-    #[inline(always)]
-    #[allow(unsafe_code)]
-    fn dot(p: &[f32], q: &[f32]) -> f32 {
-        use std::arch::x86_64::*;
-        let count = p.len().min(q.len());
-        let (full_len, rest) = (count / 8 * 8, count % 8);
-        // SAFETY: loads start at most 8 before `count`, or are masked to the elements before it; the mask's
-        // window lies in its 16 elements. This type is used only inside functions with AVX2 and FMA.
-        unsafe {
-            let mut sums = [_mm256_setzero_ps(); 2];
-            for c in (0..full_len).step_by(8) {
-                let (p, q) = (_mm256_loadu_ps(p.as_ptr().add(c)), _mm256_loadu_ps(q.as_ptr().add(c)));
-                sums[c / 8 % 2] = _mm256_fmadd_ps(p, q, sums[c / 8 % 2]);
-            }
-            if rest > 0 {
-                let mask = _mm256_loadu_si256(TAIL_MASKS.as_ptr().add(8 - rest).cast());
-                let p = _mm256_maskload_ps(p.as_ptr().add(full_len), mask);
-                let q = _mm256_maskload_ps(q.as_ptr().add(full_len), mask);
-                sums[full_len / 8 % 2] = _mm256_fmadd_ps(p, q, sums[full_len / 8 % 2]);
-            }
-            horizontal_sum(_mm256_add_ps(sums[0], sums[1]))
-        }
-    }
-}
-
-#[cfg(target_arch = "x86_64")]
-impl Dot for Avx512 {
-    #[inline(always)]
-    #[allow(unsafe_code)]
-    fn dot(p: &[f32], q: &[f32]) -> f32 {
-        use std::arch::x86_64::*;
-        let count = p.len().min(q.len());
-        let (full_len, rest) = (count / 16 * 16, count % 16);
-        // SAFETY: loads start at most 16 before `count`, or are masked to the elements before it. This type is used
-        // only inside functions with AVX-512 F and DQ, and AVX2.
-        unsafe {
-            let mut sums = _mm512_setzero_ps();
-            for c in (0..full_len).step_by(16) {
-                let (p, q) = (_mm512_loadu_ps(p.as_ptr().add(c)), _mm512_loadu_ps(q.as_ptr().add(c)));
-                sums = _mm512_fmadd_ps(p, q, sums);
-            }
-            if rest > 0 {
-                let mask = (1u16 << rest) - 1;
-                let p = _mm512_maskz_loadu_ps(mask, p.as_ptr().add(full_len));
-                let q = _mm512_maskz_loadu_ps(mask, q.as_ptr().add(full_len));
-                sums = _mm512_fmadd_ps(p, q, sums);
-            }
-            horizontal_sum(_mm256_add_ps(_mm512_castps512_ps256(sums), _mm512_extractf32x8_ps::<1>(sums)))
-        }
-    }
-}
-
-/// Sums 8 floats with three pairwise reductions.
-#[cfg(target_arch = "x86_64")]
-#[inline]
-#[target_feature(enable = "avx2")]
-fn horizontal_sum(eight: std::arch::x86_64::__m256) -> f32 {
-    use std::arch::x86_64::*;
-    let four = _mm_add_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
-    let two = _mm_add_ps(four, _mm_movehl_ps(four, four));
-    _mm_cvtss_f32(_mm_add_ss(two, _mm_movehdup_ps(two)))
 }

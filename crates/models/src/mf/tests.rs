@@ -150,6 +150,95 @@ fn predictions_agree_on_all_levels() {
     }
 }
 
+#[test]
+fn training_metrics_match_double_precision_on_all_levels() {
+    for (rank, bias) in [(1, true), (8, false), (16, true), (27, true), (32, true), (32, false), (64, true)] {
+        let config = Config { rank, bias, unit: 2.0, ..Config::default() };
+        let mut model = Serial::<Mf>::new(&config, synthetic(31, 17, 7, 2, 5), 1, 1, 7).unwrap();
+        model.epoch().unwrap();
+        let row = |table: usize, id: u32| -> Vec<f64> {
+            let row = model.params.table::<f32>(table).row(id as usize);
+            row.iter().map(|value| f64::from(*value)).chain([0.0]).take(rank + 1).collect()
+        };
+        let (mut objective, mut clipped) = (0.0, 0.0);
+        for ratings in model.blocks().iter().filter_map(ratings) {
+            for ((user, item), rating) in ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings) {
+                let (p, q, rating) = (row(USERS, *user), row(ITEMS, *item), f64::from(*rating));
+                let dot = |a: &[f64], b: &[f64]| (0..rank).map(|c| a[c] * b[c]).sum::<f64>();
+                let predicted = f64::from(model.algorithm.mean) + p[rank] + q[rank] + dot(&p, &q);
+                let penalty = 2.0 * (dot(&p, &p) + dot(&q, &q)) + p[rank].powi(2) + q[rank].powi(2);
+                objective += 0.5 * ((rating - predicted).powi(2) + config.regularisation * penalty) / 217.0;
+                clipped += (rating - predicted.clamp(1.0, 5.0)).powi(2) / 217.0;
+            }
+        }
+        let metrics = model.metrics(None);
+        for (name, expected) in [("train_objective", objective), ("train_rmse", clipped.sqrt())] {
+            let found = metric(&model, None, name);
+            assert!((found / expected - 1.0).abs() < 1e-6, "rank {rank}: {name} is {found}, not {expected}");
+        }
+        for level in Isa::available() {
+            model.algorithm = model.algorithm.clone().at_level(level);
+            assert_eq!(model.metrics(None), metrics, "rank {rank}, {level:?}");
+        }
+    }
+}
+
+/// An observer that records the epoch of each evaluation.
+#[derive(Default)]
+struct EvaluatedEpochs(Vec<usize>);
+
+impl dunlin::train::Observer for EvaluatedEpochs {
+    fn event(&mut self, event: &dunlin::run::event::Event) {
+        if let dunlin::run::event::Event::Evaluated { epochs, .. } = event {
+            self.0.push(*epochs);
+        }
+    }
+}
+
+#[test]
+fn large_data_is_evaluated_less_often_unless_the_run_depends_on_evaluations() {
+    use dunlin::run::Run;
+    let evaluations = |entries: usize, requested: Option<usize>, change: fn(&mut Run)| {
+        let mut data = synthetic(30, 10, 5, 2, 3);
+        data.shape.entries = entries;
+        let source = dunlin::train::Source::new(data, None);
+        let mut run = crate::run("mf", "ratings").unwrap();
+        run.stop.epochs = 7;
+        change(&mut run);
+        run.eval_every = MODEL.eval_every(requested, &run.settings, &run.strategy).unwrap();
+        let results = dunlin::comm::Cluster::Threads(1).run_closure(|comm| {
+            let mut epochs = EvaluatedEpochs::default();
+            let outcome = MODEL.train(&run, &source, comm, &mut epochs)?;
+            Ok((epochs.0, outcome.metrics))
+        });
+        results.unwrap().remove(0)
+    };
+    let (every_epoch, metrics) = evaluations(4_999_999, None, |_| {});
+    assert_eq!(every_epoch, [1, 2, 3, 4, 5, 6, 7]);
+    assert_eq!(evaluations(5_000_000, None, |_| {}), (vec![5, 7], metrics));
+    assert_eq!(evaluations(5_000_000, Some(1), |_| {}).0, every_epoch);
+    assert_eq!(evaluations(5_000_000, Some(3), |_| {}).0, [3, 6, 7]);
+    let dependent: [fn(&mut Run); 4] = [
+        |run| run.stop.until = Some("train_rmse<=0".parse().unwrap()),
+        |run| run.patience = Some("9,train_rmse".parse().unwrap()),
+        |run| run.checkpoint.epochs = 2,
+        |run| run.settings["solver"] = "als".into(),
+    ];
+    for change in dependent {
+        assert_eq!(evaluations(5_000_000, None, change).0, every_epoch);
+    }
+}
+
+#[test]
+fn sgd_sends_no_rows_during_initialization() {
+    let source = dunlin::train::Source::new(synthetic(90, 40, 12, 12, 3), None);
+    let mut run = dunlin::run::Run { workers: 3, lanes: 3, ..crate::run("mf", "ratings").unwrap() };
+    run.stop.epochs = 1;
+    let outcome = crate::train(&dunlin::comm::Cluster::Threads(3), &run, &source).unwrap();
+    // Each of 3 workers forwards 40 rows of 160 bytes once to train and once to evaluate.
+    assert_eq!(outcome.report.update_bytes[0], 2 * 3 * 40 * 160);
+}
+
 /// Checks one step against central differences (in f64) of ½ (r − r̂)² + ½ λ (squared parameters).
 #[test]
 fn sgd_step_matches_the_numerical_gradient() {
