@@ -32,6 +32,9 @@ const MAX_TOUCHED_FRACTION: [f64; 2] = [0.5, 0.75];
 /// Minimum bytes of a row block per worker. Below this, sending the full block is faster than sending pieces.
 const MIN_BYTES_PER_WORKER: usize = 1024;
 
+/// Minimum bytes of a row block that is sent in one piece for stripping its padding to be worthwhile.
+const MIN_STRIPPED_BYTES: usize = 8 << 10;
+
 /// The fraction of padding above which stripping it is worthwhile over a network.
 const MAX_PADDING_FRACTION: f64 = 0.125;
 
@@ -150,8 +153,13 @@ impl FeatureUsage {
         }
         let specs: Vec<&TableSpec> = rotating.iter().map(|table| &params.replicas[*table].spec).collect();
         let bytes: usize = specs.iter().map(|spec| spec.rows * spec.bytes_per_row()).sum();
-        if bytes / row_blocks.max(1) < workers * MIN_BYTES_PER_WORKER {
-            return Ok(None);
+        let block_bytes = bytes / row_blocks.max(1);
+        if block_bytes < workers * MIN_BYTES_PER_WORKER {
+            if block_bytes < MIN_STRIPPED_BYTES {
+                return Ok(None);
+            }
+            // Send row blocks in one piece, but possibly without their padding.
+            touched.fill(IndexSet::all(local.bound));
         }
         Ok(FeatureUsage::new(touched, local.bound, &specs, is_one_host))
     }
