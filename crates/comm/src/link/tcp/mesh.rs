@@ -11,6 +11,7 @@ use crate::wire::{Frame, Kind};
 use crate::{Error, Result};
 use rustix::event::{PollFd, PollFlags};
 use std::collections::VecDeque;
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +50,6 @@ pub(super) struct Mesh {
     /// An error that the service returned and the rank's thread has not yet seen.
     error: Option<Error>,
     pub(super) bytes_sent: u64,
-    /// Incremented each time the rank's thread locks the mesh.
-    pub(super) lock_count: u64,
 }
 
 impl Mesh {
@@ -79,7 +78,6 @@ impl Mesh {
             service: None,
             error: None,
             bytes_sent: 0,
-            lock_count: 0,
         }
     }
 
@@ -106,6 +104,16 @@ impl Mesh {
         for frame in early {
             self.dispatch(frame);
         }
+    }
+
+    /// Returns whether any connection has unwritten data.
+    pub(super) fn is_writing(&self) -> bool {
+        self.peers.iter().any(|peer| peer.connection.is_writing())
+    }
+
+    /// Returns the socket of each open connection, and the events that let it make progress.
+    pub(super) fn interests(&self) -> Vec<(Arc<TcpStream>, PollFlags)> {
+        self.peers.iter().filter(|peer| !peer.is_closed).map(|peer| peer.connection.interest()).collect()
     }
 
     /// Reads and writes every connection once without blocking. Returns whether anything arrived.
