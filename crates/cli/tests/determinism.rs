@@ -76,6 +76,7 @@ determinism_tests! {
     svm_hinge: "svm --train sample:digits --set loss=hinge", ["allreduce"];
     ds_softmax: "ds-softmax --train sample:digits --set solver=dual", ["rotation"];
     ds_softmax_pcg: "ds-softmax --train sample:digits --set solver=pcg", ["rotation"];
+    ds_softmax_dual_pcg: "ds-softmax --train sample:digits --set solver=dual-pcg", ["rotation"];
     ds_softmax_auto: "ds-softmax --train sample:digits", ["rotation"];
     ds_softmax_stochastic: "ds-softmax --train sample:digits --set solver=stochastic --set bias=true", ["rotation"];
     dml: "dml --train sample:digits --set solver=descent", ["bsp", "allreduce"];

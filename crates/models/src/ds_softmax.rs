@@ -22,7 +22,7 @@
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
 //! (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane (`linear/selection.rs`), and conjugate
 //! gradients (`ds_softmax/pcg.rs`), which need the same number of epochs on any number of lanes and which
-//! `auto` prefers on several. That entry has an intercept by default.
+//! `auto` prefers on several, after a warm start by dual ascent if the features are scaled. That entry has an intercept by default.
 //!
 //! # Dual ascent on several lanes
 //!
@@ -85,6 +85,8 @@ pub struct DsSoftmax {
     uses_pcg: bool,
     /// Number of laps that conjugate gradients spend on initialization.
     pcg_init_laps: usize,
+    /// Number of laps of dual ascent that precede conjugate gradients.
+    warm_start_laps: usize,
 }
 
 /// Index of the weight table, which has shape (classes, features + bias).
@@ -100,13 +102,14 @@ const NO_PROGRESS: &str =
 impl DsSoftmax {
     /// Returns the plan. The stochastic solver decays every weight, so unlike the others it also writes the
     /// weights of features that do not occur in a lane's data.
-    fn plan(&self) -> Plan {
+    fn plan(&self, lanes: usize) -> Plan {
         let weights = TableSpec::new("weights", self.classes, self.width()).axis(Axis::Output);
         if let Some(solver) = &self.plbfgs {
             return Plan::new(solver.tables(weights));
         }
         if self.uses_pcg {
-            return Plan { rounds: self.pcg_init_laps, ..pcg::plan(weights, self.rows) };
+            let plan = pcg::plan(weights, self.rows, lanes, self.warm_start_laps > 0);
+            return Plan { rounds: self.pcg_init_laps, ..plan };
         }
         let tables =
             if self.has_newton_tables { self.problem().tables(weights, self.width()) } else { vec![weights] };
@@ -233,7 +236,7 @@ impl DsSoftmax {
 }
 
 impl BaseConfig for Config {
-    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs, AddedSolver::Pcg];
+    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs, AddedSolver::Pcg, AddedSolver::DualPcg];
     const HAS_BOOLEAN_BIAS: bool = true;
 
     fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
@@ -243,7 +246,7 @@ impl BaseConfig for Config {
 
 impl Build<DsSoftmax> for Extended<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        let is_pcg_requested = self.added_solver == Some(AddedSolver::Pcg);
+        let is_pcg_requested = matches!(self.added_solver, Some(AddedSolver::Pcg | AddedSolver::DualPcg));
         let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
         let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
@@ -260,6 +263,8 @@ impl Build<DsSoftmax> for Extended<Config> {
         let is_auto = config.solver == Solver::Auto && !is_pcg_requested;
         let plbfgs = self.select(objective, is_auto, context)?.map(Plbfgs::transposed);
         let uses_pcg = is_pcg_requested || (is_auto && self.prefers_rotating_pcg(&objective, context));
+        let has_warm_start = self.added_solver == Some(AddedSolver::DualPcg)
+            || (is_auto && uses_pcg && self.prefers_warm_start(&objective, context));
         let has_newton_tables = match config.solver {
             Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy()) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
@@ -284,7 +289,8 @@ impl Build<DsSoftmax> for Extended<Config> {
             plbfgs,
             uses_pcg,
             // `auto` must return a trained model after any number of epochs, so it starts one lap earlier.
-            pcg_init_laps: if is_pcg_requested { 1 } else { 2 },
+            pcg_init_laps: if is_pcg_requested || has_warm_start { 1 } else { 2 },
+            warm_start_laps: if has_warm_start { pcg::WARM_START_LAPS } else { 0 },
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
@@ -295,7 +301,7 @@ impl Build<DsSoftmax> for Extended<Config> {
                 config.rate
             ));
         }
-        let plan = model.plan();
+        let plan = model.plan(context.lanes);
         Ok((model, plan))
     }
 }
@@ -310,7 +316,7 @@ impl Algorithm for DsSoftmax {
     }
 
     fn changes_model(&self, epoch: usize) -> bool {
-        !self.uses_pcg || (epoch + self.pcg_init_laps).is_multiple_of(2)
+        !self.uses_pcg || self.lap_kind(epoch + self.pcg_init_laps) != pcg::LapKind::Search
     }
 
     fn needs_merged_tables(&self) -> bool {
@@ -334,7 +340,7 @@ impl Algorithm for DsSoftmax {
             return Ok(local);
         }
         if self.uses_pcg {
-            self.pcg_begin(unit, params, &mut local)?;
+            self.pcg_visit(unit, unit.epoch, params, &mut local)?;
             return Ok(local);
         }
         if self.uses_newton(unit) {
@@ -405,7 +411,7 @@ impl Algorithm for DsSoftmax {
         }
         let range = params.table::<f32>(WEIGHTS).range();
         let reserve = local.and_then(|local| local.reserve.as_ref());
-        let parts = local.map_or(&[][..], |local| &local.parts);
+        let parts = local.filter(|_| !self.uses_pcg).map_or(&[][..], |local| &local.parts);
         // Only the class block being visited is resident, unless this worker has gathered the whole table.
         let resident = parts.iter().filter(|part| part.classes > 0 && range.contains(&part.first));
         let mut square = 0.0;

@@ -20,14 +20,15 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "auto, true or false",
             "adds an intercept: true is penalized like a weight; auto is unpenalized with solver=plbfgs \
              or newton and penalized otherwise, except that it stays zero for normalized sparse rows \
-             on several lanes with a solver other than pcg",
+             on several lanes with a solver other than pcg or dual-pcg",
         )
         .before("false"),
         setting(
             "solver",
-            "auto, pcg, plbfgs, newton, dual or stochastic",
-            "preconditioned conjugate gradients, plbfgs and newton as for softmax (one lane only), dual ascent, or the stochastic \
-             steps of the DS-MLR paper; auto: as for softmax on one lane, else pcg, or dual for large \
+            "auto, pcg, dual-pcg, plbfgs, newton, dual or stochastic",
+            "preconditioned conjugate gradients, the same after a warm start by dual ascent, plbfgs and newton \
+             as for softmax (one lane only), dual ascent, or the stochastic steps of the DS-MLR paper; auto: \
+             as for softmax on one lane, else dual-pcg for scaled features, pcg for others, or dual for large \
              models with few rows",
         ),
         TOLERANCE,

@@ -18,7 +18,7 @@ pub struct Local {
     /// The dual solver's reserve class, or `None` if all classes are resident at once.
     pub reserve: Option<Reserve>,
     /// For the stochastic solver: −ln Σ_k exp(w_k·x) of each row, from the previous epoch. For conjugate
-    /// gradients: each row's normalizers at the trial steps.
+    /// gradients: each row's normalizers at the trial steps, or its total mass during the warm start.
     pub offsets: Vec<f32>,
 }
 
@@ -29,9 +29,11 @@ pub struct Part {
     pub first: usize,
     /// Number of classes in the block.
     pub classes: usize,
-    /// The dual variables, of shape (rows, classes). Empty for the stochastic solver.
+    /// The dual variables, of shape (rows, classes). Empty for the stochastic solver. The warm start of
+    /// conjugate gradients packs two residuals into each element instead.
     pub duals: Vec<f32>,
-    /// For the stochastic solver: each row's log-sum-exp of these classes' margins at the last visit.
+    /// For the stochastic solver: each row's log-sum-exp of these classes' margins at the last visit. For the
+    /// warm start: the sums themselves, of shape (tiles, rows).
     pub log_mass: Vec<f32>,
 }
 

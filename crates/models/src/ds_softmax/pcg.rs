@@ -24,6 +24,9 @@
 //! A step is taken only if it lowers F (`pcg/line_search.rs`). F is 1-strongly convex, so F − ½‖g‖² is a lower
 //! bound on the optimum. It equals the dual objective at the predicted probabilities.
 //!
+//! `solver=dual-pcg` starts with laps of dual ascent instead (`pcg/warm_start.rs`), the first of them during
+//! initialization. A *handover lap* follows, which is a search lap along the line from their result to zero.
+//!
 //! # Shared state
 //!
 //! The direction, gradients and curvature sums of a class rotate with its weights. The first unit that visits
@@ -34,9 +37,9 @@ mod kernels;
 mod line_search;
 #[cfg(test)]
 mod tests;
+mod warm_start;
 
 use super::{DsSoftmax, Local, WEIGHTS};
-use crate::kernel::Rows;
 use crate::softmax::lbfgs::inner;
 use dunlin::algorithm::Plan;
 use dunlin::table::Type;
@@ -45,6 +48,9 @@ use kernels::RowState;
 use line_search::{Line, STEPS, Search};
 use std::ops::Range;
 
+pub(super) use warm_start::LAPS as WARM_START_LAPS;
+
+/// The search direction, or the iterate of the warm start.
 const DIRECTION: usize = 1;
 const GRADIENT: usize = 2;
 const PREVIOUS_GRADIENT: usize = 3;
@@ -53,12 +59,21 @@ const PREVIOUS_GRADIENT: usize = 3;
 const MOMENTS: usize = 4;
 /// A [`ClassState`] for each class.
 const CLASS_STATE: usize = 5;
-/// Three rows, each a [`LapSums`] followed by Σ z over the classes. Lap n adds to row n mod 3, reads the row of
-/// lap n − 1 and clears the row of lap n + 1.
+/// Three rows, each a [`LapSums`] followed by the sum over the classes of z, or of the weights during the warm
+/// start. Lap n adds to row n mod 3, reads the row of lap n − 1 and clears the row of lap n + 1.
 const SEARCH_STATE: usize = 6;
 
 /// β is set to 0 if the term β d would cancel more than this fraction of the descent along −z.
 const MAX_LOST_DESCENT: f64 = 0.9;
+
+/// The work of a lap.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum LapKind {
+    WarmStart,
+    Handover,
+    Search,
+    Gradient,
+}
 
 /// The state that rotates with a class.
 #[repr(C)]
@@ -109,8 +124,8 @@ fn update_lap_sums(params: &mut Params, lap: usize, update: impl FnOnce(&mut Lap
     update(bytemuck::from_bytes_mut(bytemuck::cast_slice_mut(fields)), total);
 }
 
-/// Returns the plan for the table `weights` and `rows` training rows.
-pub(super) fn plan(weights: TableSpec, rows: usize) -> Plan {
+/// Returns the plan for the table `weights` and `rows` training rows on `lanes` lanes.
+pub(super) fn plan(weights: TableSpec, rows: usize, lanes: usize, has_warm_start: bool) -> Plan {
     let (classes, width) = (weights.rows, weights.width);
     let rotating = |name: &str, width| TableSpec::new(name, classes, width).axis(Axis::Output).working();
     let tables = vec![
@@ -122,7 +137,8 @@ pub(super) fn plan(weights: TableSpec, rows: usize) -> Plan {
         rotating("curvature", CLASS_FIELDS).element(Type::F64),
         TableSpec::new("search_state", 3, LAP_FIELDS + width).element(Type::F64).axis(Axis::Whole).working(),
     ];
-    let row_bytes = size_of::<RowState>() + 4 * super::evaluate::FIELDS;
+    let warm_start_bytes = if has_warm_start { warm_start::bytes_per_row(classes, lanes) } else { 0 };
+    let row_bytes = size_of::<RowState>().max(warm_start_bytes) + 4 * super::evaluate::FIELDS;
     Plan { local_bytes: rows as f64 * row_bytes as f64, ..Plan::new(tables) }
 }
 
@@ -144,13 +160,18 @@ fn conjugacy(sums: &LapSums) -> f64 {
 }
 
 impl DsSoftmax {
-    /// Creates the state of the unit's rows if it is missing, and runs its part of an initialization lap.
-    pub(super) fn pcg_begin(&self, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
-        if let (Some((_, labels)), true) = (Rows::new(unit.block), local.offsets.is_empty()) {
-            let states = vec![RowState::at_zero_weights(self.classes); labels.len()];
-            local.offsets = bytemuck::cast_slice(&states).to_vec();
+    fn first_gradient_lap(&self) -> usize {
+        if self.warm_start_laps > 0 { self.warm_start_laps + 1 } else { 0 }
+    }
+
+    /// Returns the kind of `lap`, counted from the start of initialization.
+    pub(super) fn lap_kind(&self, lap: usize) -> LapKind {
+        match lap.checked_sub(self.first_gradient_lap()) {
+            None if lap < self.warm_start_laps => LapKind::WarmStart,
+            None => LapKind::Handover,
+            Some(laps) if laps % 2 == 0 => LapKind::Gradient,
+            Some(_) => LapKind::Search,
         }
-        self.pcg_visit(unit, unit.epoch, params, local)
     }
 
     /// Processes the unit's rows and the resident classes in `lap`, counted from the start of initialization.
@@ -164,8 +185,8 @@ impl DsSoftmax {
         params: &mut Params,
         local: &mut Local,
     ) -> Result<()> {
-        let states: &mut [RowState] = bytemuck::cast_slice_mut(&mut local.offsets);
-        if states.is_empty() {
+        let count = local.squares.len();
+        if count == 0 {
             return Ok(());
         }
         let classes = params.table::<f32>(WEIGHTS).range();
@@ -176,28 +197,41 @@ impl DsSoftmax {
                 self.rows
             )));
         }
-        let rows = progress.map_or(0, |progress| progress.rows as usize) + states.len();
-        let (opens, closes) = (progress.is_some() && rows == states.len(), rows == self.rows);
-        let (previous, _) = lap_sums(params, lap + 2);
-        let search = if lap % 2 == 1 {
-            if opens {
-                self.form_direction(params, lap, classes.clone());
+        let rows = progress.map_or(0, |progress| progress.rows as usize) + count;
+        let (opens, closes) = (progress.is_some() && rows == count, rows == self.rows);
+        let (previous, kind) = (lap_sums(params, lap + 2).0, self.lap_kind(lap));
+        if unit.visit == 0 && matches!((lap, kind), (0, LapKind::Gradient) | (_, LapKind::Handover)) {
+            local.parts = Vec::new();
+            local.offsets = bytemuck::cast_slice(&[RowState::at_zero_weights(self.classes)]).repeat(count);
+        }
+        let search = match kind {
+            LapKind::WarmStart => {
+                self.warm_start_visit(unit, lap, [opens, closes], params, local);
+                Search::TOWARD_ZERO
             }
-            self.search_visit(unit, lap, params, previous.search.steps(), states);
-            previous.search
-        } else {
-            let (choice, next) = match lap {
-                0 => (0, Search::FIRST),
-                _ => previous.search.choose(&previous.line),
-            };
-            if opens {
-                take_step(params, classes.clone(), previous.search.steps()[choice]);
+            LapKind::Handover | LapKind::Search => {
+                if opens {
+                    self.form_direction(params, lap, classes.clone());
+                }
+                let states = bytemuck::cast_slice_mut(&mut local.offsets);
+                self.search_visit(unit, lap, params, previous.search.steps(), states);
+                previous.search
             }
-            self.add_gradient(unit.block, params, choice, states);
-            if closes && !self.precondition(params, lap, classes.clone()) {
-                return Err(self.diverged(unit, "the gradient is not finite"));
+            LapKind::Gradient => {
+                let (choice, next) = match lap {
+                    0 => (0, Search::FIRST),
+                    _ if lap == self.first_gradient_lap() => (previous.line.lowest(), Search::FIRST),
+                    _ => previous.search.choose(&previous.line),
+                };
+                if opens {
+                    take_step(params, classes.clone(), previous.search.steps()[choice]);
+                }
+                self.add_gradient(unit.block, params, choice, bytemuck::cast_slice(&local.offsets));
+                if closes && !self.precondition(params, lap, classes.clone()) {
+                    return Err(self.diverged(unit, "the gradient is not finite"));
+                }
+                next
             }
-            next
         };
         if opens && classes.start == 0 {
             update_lap_sums(params, lap, |sums, _| sums.search = search);
@@ -213,17 +247,26 @@ impl DsSoftmax {
     }
 
     /// Sets the search direction of `classes` and adds their penalty at each trial step to the lap's
-    /// [`Line`].
+    /// [`Line`]. In a handover lap, it first subtracts their mean from the weights, which no later step would do.
     fn form_direction(&self, params: &mut Params, lap: usize, classes: Range<usize>) {
         let (previous, total) = lap_sums(params, lap - 1);
         let beta = conjugacy(&previous) as f32;
         let mean: Vec<f32> = total.iter().map(|total| (total / self.classes as f64) as f32).collect();
-        let [weights, mut directions, moments] = params.tables_mut::<f32, 3>([WEIGHTS, DIRECTION, MOMENTS]);
+        let [mut weights, mut directions, moments] =
+            params.tables_mut::<f32, 3>([WEIGHTS, DIRECTION, MOMENTS]);
         let (mut product, mut square) = (0.0, 0.0);
         for class in classes {
             let direction = directions.row_mut(class);
-            for ((direction, z), mean) in direction.iter_mut().zip(moments.row(class)).zip(&mean) {
-                *direction = beta * *direction - (z - mean);
+            if self.lap_kind(lap) == LapKind::Handover {
+                for ((direction, weight), mean) in direction.iter_mut().zip(weights.row_mut(class)).zip(&mean)
+                {
+                    *weight -= mean;
+                    *direction = -*weight;
+                }
+            } else {
+                for ((direction, z), mean) in direction.iter_mut().zip(moments.row(class)).zip(&mean) {
+                    *direction = beta * *direction - (z - mean);
+                }
             }
             product += inner(self.isa, weights.row(class), direction);
             square += inner(self.isa, direction, direction);
@@ -300,7 +343,7 @@ impl DsSoftmax {
         let gradients = params.table::<f32>(GRADIENT);
         for class in gradients.range() {
             let state = class_state(params, class);
-            if state.laps > 0.0 && state.rows == 0.0 {
+            if state.laps > self.first_gradient_lap() as f64 && state.rows == 0.0 {
                 sums.add("gradient_square", inner(self.isa, gradients.row(class), gradients.row(class)));
                 sums.add("gradient_classes", 1.0);
             }

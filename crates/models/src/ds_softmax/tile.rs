@@ -87,6 +87,7 @@ impl Tile {
     pub(super) fn dot(&self, columns: &[u32], values: &[f32], bias: Option<usize>, scores: &mut [f32]) {
         let mut first = 0;
         first = self.dot_chunks::<64>(first, columns, values, bias, scores);
+        first = self.dot_chunks::<32>(first, columns, values, bias, scores);
         first = self.dot_chunks::<16>(first, columns, values, bias, scores);
         first = self.dot_chunks::<8>(first, columns, values, bias, scores);
         first = self.dot_chunks::<4>(first, columns, values, bias, scores);
@@ -106,13 +107,18 @@ impl Tile {
         let tile = self.values.as_slice();
         while first + W <= self.width {
             let mut sums = [0.0f32; W];
-            for (column, value) in columns.iter().zip(values) {
-                add::<W>(&mut sums, &tile[*column as usize * self.width + first..], *value);
+            let (chunks, width) = (tile.get(first..).unwrap_or_default(), self.width as u32);
+            for entry in 0..columns.len().min(values.len()) {
+                if let Some(row) = chunks[chunk_range::<W>(columns[entry], width)].first_chunk() {
+                    sums = mul_add(values[entry], *row, sums);
+                }
             }
-            if let Some(bias) = bias {
-                add::<W>(&mut sums, &tile[bias * self.width + first..], 1.0);
+            if let Some(row) = bias.and_then(|bias| chunks[bias * self.width..].first_chunk()) {
+                sums = mul_add(1.0, *row, sums);
             }
-            scores[first..first + W].copy_from_slice(&sums);
+            if let Some(scores) = scores[first..].first_chunk_mut() {
+                *scores = sums;
+            }
             first += W;
         }
         first
@@ -139,6 +145,22 @@ impl Tile {
         }
     }
 
+    /// Adds the outer product of a sparse row and `step` to all classes, and adds `step` to their bias. `step` must
+    /// have the tile's width.
+    #[inline(always)]
+    pub(super) fn add_to_all(&mut self, columns: &[u32], values: &[f32], bias: Option<usize>, step: &[f32]) {
+        let mut first = 0;
+        while first + 32 <= step.len() {
+            self.add_chunk::<32>(columns, values, bias, &step[first..], first);
+            first += 32;
+        }
+        while first < step.len() {
+            let end = step.len().min(first + 16);
+            self.add(columns, values, bias, &step[first..end], first);
+            first = end;
+        }
+    }
+
     #[inline(always)]
     fn add_chunk<const W: usize>(
         &mut self,
@@ -150,15 +172,14 @@ impl Tile {
     ) {
         let (width, Some(step)) = (self.width, step.first_chunk::<W>()) else { return };
         let (tile, step) = (self.values.as_mut_slice(), *step);
-        let bias = bias.map(|bias| (bias as u32, 1.0));
-        let entries = columns.iter().copied().zip(values.iter().copied());
-        for (column, value) in entries.chain(bias) {
-            let Some(row) = tile[column as usize * width + from..].first_chunk_mut::<W>() else { continue };
-            let mut sums = *row;
-            for (sum, step) in sums.iter_mut().zip(&step) {
-                *sum = value.mul_add(*step, *sum);
+        let chunks = tile.get_mut(from..).unwrap_or_default();
+        for entry in 0..columns.len().min(values.len()) {
+            if let Some(row) = chunks[chunk_range::<W>(columns[entry], width as u32)].first_chunk_mut() {
+                *row = mul_add(values[entry], step, *row);
             }
-            *row = sums;
+        }
+        if let Some(row) = bias.and_then(|bias| chunks[bias * width..].first_chunk_mut()) {
+            *row = mul_add(1.0, step, *row);
         }
     }
 
@@ -173,10 +194,21 @@ impl Tile {
     }
 }
 
+/// Returns the first `W` elements of row `column` in a tile of this `width`. With 32-bit factors, indexing needs
+/// only one comparison.
 #[inline(always)]
-fn add<const W: usize>(sums: &mut [f32; W], row: &[f32], value: f32) {
-    let Some(row) = row.first_chunk::<W>() else { return };
-    for (sum, weight) in sums.iter_mut().zip(row) {
-        *sum = value.mul_add(*weight, *sum);
+fn chunk_range<const W: usize>(column: u32, width: u32) -> std::ops::Range<usize> {
+    let start = column as usize * width as usize;
+    start..start + W
+}
+
+/// Returns `sums` + `value` × `terms`.
+#[inline(always)]
+fn mul_add<const W: usize>(value: f32, terms: [f32; W], mut sums: [f32; W]) -> [f32; W] {
+    let mut k = 0;
+    while k < W {
+        sums[k] = value.mul_add(terms[k], sums[k]);
+        k += 1;
     }
+    sums
 }

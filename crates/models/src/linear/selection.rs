@@ -26,6 +26,9 @@ const MAX_SHARDED_NONZEROS: usize = 256;
 /// Up to this number of weights, the working memory of `pcg` for `ds-softmax` is at most 40 MB.
 const MAX_SMALL_MODEL_WEIGHTS: usize = 1 << 21;
 
+/// The limit on a lane's dual variables in the warm start of `ds-softmax`, which take two bytes each.
+const MAX_WARM_START_DUALS: usize = 1 << 29;
+
 /// Returns the mean of C ‖x‖² over the rows.
 fn condition(c: f64, shape: &Shape) -> f64 {
     c * shape.mean_weight() * shape.mean_square
@@ -94,6 +97,15 @@ impl<C> Extended<C> {
         let fits =
             inputs.saturating_mul(outputs) <= MAX_SMALL_MODEL_WEIGHTS || 5 * inputs <= context.shape.rows;
         self.rules >= 3 && context.lanes > 1 && fits
+    }
+
+    /// Returns whether `auto` starts the `pcg` of `ds-softmax` with dual ascent. It does so for the scale of
+    /// features at which one lane would use dual ascent.
+    pub(crate) fn prefers_warm_start(&self, objective: &Objective, context: &TrainingContext) -> bool {
+        let duals = context.shape.rows.div_ceil(context.lanes).saturating_mul(context.shape.classes.len());
+        self.rules >= 4
+            && 0.25 * condition(objective.c, context.shape) <= MAX_DUAL_CONDITION
+            && duals <= MAX_WARM_START_DUALS
     }
 
     /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among

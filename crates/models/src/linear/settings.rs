@@ -18,14 +18,14 @@ pub(crate) const STANDARDIZE: Setting = setting(
 
 pub(crate) const AUTO_RULES: Setting = setting(
     "auto_rules",
-    "1, 2 or 3",
+    "1 to 4",
     "version of the rules that resolve auto; stored runs keep their version, and with it their solver and intercept",
 )
 .before("1");
 
-/// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, and version 3
-/// added `pcg`.
-const LATEST_RULES: u8 = 3;
+/// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, version 3
+/// added `pcg`, and version 4 added `dual-pcg`.
+const LATEST_RULES: u8 = 4;
 
 /// Whether the penalty applies to the weights of standardized features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,7 @@ pub(crate) enum Standardize {
 pub(crate) enum AddedSolver {
     Plbfgs,
     Pcg,
+    DualPcg,
 }
 
 impl AddedSolver {
@@ -49,6 +50,7 @@ impl AddedSolver {
         match self {
             AddedSolver::Plbfgs => "plbfgs",
             AddedSolver::Pcg => "pcg",
+            AddedSolver::DualPcg => "dual-pcg",
         }
     }
 }

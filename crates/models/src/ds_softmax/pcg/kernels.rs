@@ -8,12 +8,16 @@ use crate::kernel::Rows;
 use bytemuck::{Pod, Zeroable};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
-use dunlin_math::loops::{exp, ln};
+use dunlin_math::loops::{exp, greatest, ln, sum};
+use std::mem::replace;
 use std::ops::Range;
 
 /// Number of classes processed together. Fewer would read every row more often, and more would overflow the
 /// fast caches.
-const CLASSES_PER_TILE: usize = 64;
+pub(super) const CLASSES_PER_TILE: usize = 64;
+
+/// Number of classes in a vector. Tiles are padded to a multiple of it, because leftover classes are slow.
+pub(super) const VECTOR: usize = 8;
 
 /// Smaller probabilities count as 0, because their products could be subnormal numbers, which are slow.
 const MIN_PROBABILITY: f32 = 1e-25;
@@ -47,37 +51,31 @@ impl RowState {
         RowState { shifts, masses: [1.0 - 1.0 / classes; STEPS], ..RowState::EMPTY }
     }
 
-    /// Adds classes with the given `margins` w·x and `rates` of change d·x. `label` is the index of the true
-    /// class among them; it is out of range if they do not include that class.
+    /// Adds classes with the given `margins` w·x and `rates` of change d·x. A margin of `f32::MIN` with a rate of 0
+    /// stands for no class: its terms vanish as soon as any other class is added. `terms` is scratch space.
     #[inline(always)]
-    fn add(&mut self, steps: [f32; STEPS], margins: &[f32], rates: &[f32], label: usize) {
-        if label < margins.len() {
-            self.label = [margins[label], rates[label]];
-        }
-        let RowState { mut shifts, mut masses, mut moments, .. } = *self;
-        for (class, (margin, rate)) in margins.iter().zip(rates).enumerate() {
-            if class != label {
-                for trial in 0..STEPS {
-                    let score = steps[trial].mul_add(*rate, *margin);
-                    shifts[trial] = if score > shifts[trial] { score } else { shifts[trial] };
-                }
+    fn add(&mut self, steps: [f32; STEPS], margins: &[f32], rates: &[f32], terms: &mut [Vec<f32>; 2]) {
+        let (count, [masses, moments]) = (margins.len(), terms);
+        let (rates, masses, moments) = (&rates[..count], &mut masses[..count], &mut moments[..count]);
+        for (trial, step) in steps.into_iter().enumerate() {
+            for class in 0..count {
+                masses[class] = step.mul_add(rates[class], margins[class]);
             }
-        }
-        for trial in 0..STEPS {
-            let factor = probability(self.shifts[trial] - shifts[trial]);
-            masses[trial] *= factor;
-            moments[trial] *= factor;
-        }
-        for (class, (margin, rate)) in margins.iter().zip(rates).enumerate() {
-            if class != label {
-                for trial in 0..STEPS {
-                    let term = probability(steps[trial].mul_add(*rate, *margin) - shifts[trial]);
-                    masses[trial] += term;
-                    moments[trial] = term.mul_add(*rate, moments[trial]);
-                }
+            let (old_shift, largest) = (self.shifts[trial], greatest(masses));
+            if largest > old_shift {
+                let factor = probability(old_shift - largest);
+                self.shifts[trial] = largest;
+                self.masses[trial] *= factor;
+                self.moments[trial] *= factor;
             }
+            let shift = self.shifts[trial];
+            for class in 0..count {
+                masses[class] = probability(masses[class] - shift);
+                moments[class] = masses[class] * rates[class];
+            }
+            self.masses[trial] += sum(masses);
+            self.moments[trial] += sum(moments);
         }
-        (self.shifts, self.masses, self.moments) = (shifts, masses, moments);
     }
 
     /// Normalizes the state once all classes are added, and adds `c` times the row's loss to `line`.
@@ -129,14 +127,20 @@ impl Kernel for TrialScores<'_> {
     #[inline(always)]
     fn run(self) {
         let Visit { mut rows, labels, classes, tile, bias } = self.visit;
-        let (mut scores, count) = (vec![0.0; tile.width], classes.len());
+        let (mut scores, count, padded) = (vec![0.0; tile.width], classes.len(), tile.width / 2);
+        let mut terms = [vec![0.0; padded], vec![0.0; padded]];
         for (row, (state, label)) in self.states.iter_mut().zip(labels).enumerate() {
             let next = rows.stored_columns(row + 1);
             let (columns, values) = rows.row(row);
             tile.dot(columns, values, bias, &mut scores);
             tile.prefetch(next);
             let label = (*label as usize).wrapping_sub(classes.start);
-            state.add(self.steps, &scores[..count], &scores[count..2 * count], label);
+            let (margins, rates) = scores.split_at_mut(padded);
+            margins[count..].fill(f32::MIN);
+            if label < count {
+                state.label = [replace(&mut margins[label], f32::MIN), replace(&mut rates[label], 0.0)];
+            }
+            state.add(self.steps, margins, rates, &mut terms);
         }
     }
 }
@@ -170,10 +174,12 @@ impl Kernel for Gradient<'_> {
             tile.dot(columns, values, bias, &mut margins);
             tile.prefetch(next);
             let (normalizer, others) = (state.shifts[self.trial], state.masses[self.trial]);
-            for ((residual, h), margin) in factors[..count].iter_mut().zip(&mut curvatures).zip(&margins) {
-                let log = margin - normalizer;
-                *residual = probability(if log > 0.0 { 0.0 } else { log });
-                *h = (*residual * (1.0 - *residual)).max(0.0);
+            let (residuals, margins) = (&mut factors[..count], &margins[..count]);
+            let h = &mut curvatures[..count];
+            for class in 0..count {
+                let log = margins[class] - normalizer;
+                residuals[class] = probability(if log > 0.0 { 0.0 } else { log });
+                h[class] = residuals[class] * (1.0 - residuals[class]);
             }
             let label = (*label as usize).wrapping_sub(classes.start);
             if label < count {
@@ -183,19 +189,15 @@ impl Kernel for Gradient<'_> {
             totals.iter_mut().zip(&curvatures).for_each(|(total, h)| *total += f64::from(*h));
             squared_values.clear();
             squared_values.extend(values.iter().map(|value| value * value));
-            for (chunk, factors) in factors.chunks(16).enumerate() {
-                self.sums.add(columns, values, bias, factors, 16 * chunk);
-            }
-            for (chunk, curvatures) in curvatures.chunks(16).enumerate() {
-                self.squares.add(columns, &squared_values, bias, curvatures, 16 * chunk);
-            }
+            self.sums.add_to_all(columns, values, bias, &factors);
+            self.squares.add_to_all(columns, &squared_values, bias, &curvatures);
         }
         totals
     }
 }
 
 /// Returns the resident classes, split into tiles.
-fn tiles(params: &Params) -> impl Iterator<Item = Range<usize>> + use<> {
+pub(super) fn tiles(params: &Params) -> impl Iterator<Item = Range<usize>> + use<> {
     let Range { start, end } = params.table::<f32>(WEIGHTS).range();
     (start..end).step_by(CLASSES_PER_TILE).map(move |first| first..end.min(first + CLASSES_PER_TILE))
 }
@@ -211,8 +213,9 @@ impl DsSoftmax {
     ) {
         for classes in tiles(params) {
             let Some((rows, labels)) = Rows::new(block) else { return };
-            let mut tile = Tile::new(self.width(), 2 * classes.len());
-            for (table, offset) in [(WEIGHTS, 0), (DIRECTION, classes.len())] {
+            let padded = classes.len().next_multiple_of(VECTOR);
+            let mut tile = Tile::new(self.width(), 2 * padded);
+            for (table, offset) in [(WEIGHTS, 0), (DIRECTION, padded)] {
                 let table = params.table::<f32>(table);
                 let start = (classes.start - table.range().start) * table.stride();
                 tile.gather(&table.flat()[start..], table.stride(), classes.len(), offset);

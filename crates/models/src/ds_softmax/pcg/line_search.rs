@@ -25,6 +25,12 @@ pub(super) struct Line {
 }
 
 impl Line {
+    /// Returns the index of the step with the lowest finite objective, or 0 if there is none.
+    pub(super) fn lowest(&self) -> usize {
+        let finite = (0..STEPS).filter(|trial| self.values[*trial].is_finite());
+        finite.min_by(|a, b| self.values[*a].total_cmp(&self.values[*b])).unwrap_or(0)
+    }
+
     /// Adds the change in the penalty at each of `steps`. For weights w and direction d, `product` is w·d and
     /// `square` is d·d.
     pub(super) fn add_penalty(&mut self, steps: [f32; STEPS], product: f64, square: f64) {
@@ -48,6 +54,10 @@ pub(super) struct Search {
 impl Search {
     /// The first search. The preconditioner ignores correlations, so steps tend to be below 1.
     pub(super) const FIRST: Search = Search { scale: 0.25, restart: 1.0 };
+
+    /// The search along the negated weights, whose longest step reaches zero.
+    pub(super) const TOWARD_ZERO: Search =
+        Search { scale: 1.0 / WIDE_STEP_FACTORS[STEPS - 1] as f64, restart: 1.0 };
 
     pub(super) fn is_restart(&self) -> bool {
         self.restart != 0.0

@@ -116,13 +116,48 @@ fn epochs_do_not_depend_on_the_lanes() {
 }
 
 #[test]
-fn auto_runs_pcg_one_lap_ahead_and_older_rules_keep_dual_ascent() {
+fn warm_start_nears_the_optimum_in_three_epochs_on_any_number_of_lanes() {
+    for bias in ["true", "false"] {
+        let optimum = many_classes_optimum(bias);
+        for lanes in [1, 8, 32] {
+            let settings = [("solver", "dual-pcg"), ("bias", bias), ("tolerance", "1e-5")];
+            let mut trained = train(&configure("ds-softmax", MANY_CLASSES, lanes, &settings));
+            let excess = trained.history[2].0 / optimum - 1.0;
+            assert!(excess < 1e-3, "bias = {bias}, {lanes} lanes: {:?}", trained.history);
+            trained.history.drain(..2); // Only conjugate gradients decrease the objective monotonically.
+            trained.assert_converged(optimum, 1e-5);
+        }
+    }
+}
+
+#[test]
+fn a_bad_warm_start_on_unscaled_digits_is_overcome() {
+    let (c, optimum) = DIGITS_OPTIMA[1];
+    let run = configure("ds-softmax", DIGITS, 8, &[("solver", "dual-pcg"), ("c", c)]);
+    let objective_at_zero = load(&run).shape().rows as f64 * 10f64.ln();
+    let mut trained = train(&run);
+    trained.history.drain(..4);
+    assert!(trained.history[0].0 <= objective_at_zero * (1.0 + 1e-6));
+    trained.assert_converged(optimum, 1e-3);
+}
+
+#[test]
+fn handover_takes_the_lowest_finite_objective() {
+    let values = [f64::NAN, 9.0, 8.0, 7.0, 6.0, 5.0, 4.0, 3.0];
+    let choice = Line { values, slopes: [-1.0, -1.0, -1.0, -1.0, -1.0, -1.0, -1.0, 50.0] }.lowest();
+    assert_eq!(Search::TOWARD_ZERO.steps()[choice], 1.0);
+}
+
+#[test]
+fn auto_starts_warm_on_scaled_features_and_older_rules_keep_their_solvers() {
     let trained = |epochs, settings: &[(&str, &str)]| {
         let mut run = configure("ds-softmax", MANY_CLASSES, 2, settings);
         run.stop.epochs = epochs;
         weights(&train(&run).model)
     };
-    assert_eq!(trained(1, &[]), trained(2, &[("solver", "pcg")]));
+    assert_eq!(trained(1, &[]), trained(1, &[("solver", "dual-pcg")]));
+    assert_eq!(trained(1, &[("c", "100")]), trained(2, &[("solver", "pcg"), ("c", "100")]));
+    assert_eq!(trained(1, &[("auto_rules", "3")]), trained(2, &[("solver", "pcg")]));
     assert_eq!(trained(1, &[("auto_rules", "2")]), trained(1, &[("solver", "dual")]));
 }
 
@@ -141,10 +176,14 @@ fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
 fn reaches_a_tight_tolerance_with_several_blocks_per_lane_and_either_rotation() {
     let optimum = many_classes_optimum("true");
     for (strategy, lanes) in [("rotation", 1), ("rotation", 3), ("rotation:async", 3)] {
-        let mut run =
-            configure("ds-softmax", MANY_CLASSES, lanes, &[("solver", "pcg"), ("tolerance", "1e-8")]);
-        (run.strategy, run.workers, run.read.blocks) = (strategy.parse().unwrap(), lanes, 3 * lanes);
-        train(&run).assert_converged(optimum, 1e-8);
+        for (solver, warm_epochs) in [("pcg", 0), ("dual-pcg", 2)] {
+            let mut run =
+                configure("ds-softmax", MANY_CLASSES, lanes, &[("solver", solver), ("tolerance", "1e-8")]);
+            (run.strategy, run.workers, run.read.blocks) = (strategy.parse().unwrap(), lanes, 3 * lanes);
+            let mut trained = train(&run);
+            trained.history.drain(..warm_epochs);
+            trained.assert_converged(optimum, 1e-8);
+        }
     }
 }
 
@@ -163,12 +202,19 @@ fn objective_never_rises_with_extreme_c_or_beyond_convergence() {
 
 #[test]
 fn workers_and_resuming_do_not_change_the_model() {
-    let mut run = configure("ds-softmax", MANY_CLASSES, 6, &[("solver", "pcg"), ("tolerance", "1e-9")]);
+    // Stop after each kind of lap.
+    assert_independent_of_workers_and_resuming(("solver", "pcg"), 6, &[3, 4]);
+    assert_independent_of_workers_and_resuming(("auto_rules", "3"), 6, &[2]);
+    assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 8, &[1, 3, 4]);
+    assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 32, &[2]);
+}
+
+fn assert_independent_of_workers_and_resuming(setting: (&str, &str), lanes: usize, stops: &[usize]) {
+    let mut run = configure("ds-softmax", MANY_CLASSES, lanes, &[setting, ("tolerance", "1e-12")]);
     run.stop.epochs = 8;
     let expected = train(&run);
     assert_eq!(weights(&train(&Run { workers: 4, ..run.clone() }).model), weights(&expected.model));
-    // Stop after a search lap and after a gradient lap.
-    for epochs in [3, 4] {
+    for &epochs in stops {
         let directory = TempDir::new("pcg").unwrap();
         let mut first = Run { workers: 2, out: Some(directory.path().into()), ..run.clone() };
         (first.checkpoint.epochs, first.stop.epochs) = (1, epochs);
@@ -209,7 +255,7 @@ fn asynchronous_lanes_wait_for_the_sums_of_the_previous_lap() {
 
 #[test]
 fn lane_migration_does_not_change_the_model() {
-    let mut run = configure("ds-softmax", MANY_CLASSES, 12, &[("solver", "pcg")]);
+    let mut run = configure("ds-softmax", MANY_CLASSES, 12, &[("solver", "dual-pcg")]);
     run.stop.epochs = 6;
     let expected = train(&run);
     let slow = vec![Slow::Rank { rank: 1, factor: 3.0 }];
@@ -225,7 +271,7 @@ fn lane_migration_does_not_change_the_model() {
 
 #[test]
 fn memory_limit_does_not_change_the_saved_model() {
-    let run = configure("ds-softmax", MANY_CLASSES, 4, &[("solver", "pcg")]);
+    let run = configure("ds-softmax", MANY_CLASSES, 4, &[("solver", "dual-pcg")]);
     let expected = train(&run);
     let directory = TempDir::new("pcg").unwrap();
     let scratch = Scratch::new(directory.path());
@@ -261,6 +307,11 @@ fn wrong_row_count_and_overflowing_features_are_errors() {
     let error = crate::train(&Cluster::Threads(1), &run, &Source::new(data, None)).unwrap_err();
     assert!(error.to_string().contains("do not add up to the 1501 rows"), "{error}");
 
+    let data = crate::linear::testing::data(&vec![vec![3e30, 1.0]; 4], &[0, 1, 1, 1], 2, 2, true);
+    let error = crate::train(&Cluster::Threads(1), &run, &Source::new(data, None)).unwrap_err();
+    assert!(error.to_string().contains("scale the features down"), "{error}");
+
+    let run = configure("ds-softmax", MANY_CLASSES, 2, &[("solver", "dual-pcg")]);
     let data = crate::linear::testing::data(&vec![vec![3e30, 1.0]; 4], &[0, 1, 1, 1], 2, 2, true);
     let error = crate::train(&Cluster::Threads(1), &run, &Source::new(data, None)).unwrap_err();
     assert!(error.to_string().contains("scale the features down"), "{error}");
