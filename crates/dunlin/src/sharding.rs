@@ -27,7 +27,8 @@ use std::borrow::Cow;
 /// The model's first table must have one `f32` per feature, followed by any rows that belong to no feature,
 /// such as an intercept. The solver keeps all its state in the blocks' `Local` values, and the engine fills the
 /// table from [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely on
-/// rank 0 before it saves the model. Training blocks must therefore be evaluated from their local state.
+/// rank 0 before it saves the model. Training blocks must therefore be evaluated from their local state and their
+/// [labels](ShardGroup::labels). The model must not reorder rows in [`arrange`](crate::Algorithm::arrange).
 pub trait Sharded<Local> {
     /// Runs one epoch on this worker's lanes. `locals` holds the state of each block, by hosted lane. All
     /// workers must call the collective methods of `group` in the same order.
@@ -35,6 +36,10 @@ pub trait Sharded<Local> {
     /// # Errors
     /// Returns [`crate::Error::Diverged`] if training cannot continue, or any error from `group`.
     fn epoch(&self, group: &mut ShardGroup, locals: &mut [Vec<&mut Local>]) -> Result<()>;
+
+    /// Returns the peak bytes of solver state for a lane that uses `used` features and owns `owned` of them. With
+    /// `--memory`, the engine checks them once the features are assigned, and the plan should not count them.
+    fn feature_bytes(&self, used: usize, owned: usize) -> usize;
 
     /// Writes the weights of a lane's features to `owned`, and the table's rows after the features to
     /// `trailing`. `first` is the state of the lane's first block.
@@ -53,7 +58,7 @@ pub struct LocalRows<'a> {
 }
 
 impl<'a> LocalRows<'a> {
-    /// Returns the block, whose own column indices are global.
+    /// Returns the block, for its labels and row numbers. Its own column indices may be global or local.
     pub fn block(&self) -> &'a Block {
         self.block
     }
@@ -103,19 +108,21 @@ impl ShardGroup<'_> {
         self.shards[lane].owned
     }
 
+    /// Returns the training blocks of the hosted lane `lane` without their features. They are always in memory.
+    pub fn labels(&self, lane: usize) -> &[Block] {
+        &self.shards[lane].labels
+    }
+
     /// Calls `visit` with the index and rows of each training block of the hosted lane `lane`, in order.
     ///
     /// # Errors
     /// Returns an error if a block cannot be read from disk.
     pub fn for_each_block(&self, lane: usize, visit: &mut dyn FnMut(usize, LocalRows)) -> Result<()> {
-        let shard = &self.shards[lane];
-        let local_indices = if shard.columns.is_empty() { shard.local_indices() } else { Vec::new() };
         let mut index = 0;
         (self.blocks)(lane, &mut |block| {
-            let columns = match shard.columns.get(index) {
-                Some(columns) => Cow::Borrowed(&columns[..]),
-                None => Cow::Owned(ownership::renumber(block, &local_indices)),
-            };
+            let columns = self.shards[lane].columns[index]
+                .as_deref()
+                .map_or_else(|| stored_features(block), Cow::Borrowed);
             visit(index, LocalRows { block, columns: &columns });
             index += 1;
         })

@@ -124,8 +124,8 @@ fn none_if_absent<'de, D: Deserializer<'de>>(
 
 impl Logistic {
     fn plan(&self, context: &TrainingContext) -> Plan {
-        if self.pcg.is_some() {
-            let local_bytes = Pcg::state_bytes(context.shape, context.at_hand);
+        if let Some(solver) = &self.pcg {
+            let local_bytes = solver.state_bytes(context.shape, context.at_hand);
             return Plan { local_bytes, ..Plan::new(vec![TableSpec::new("weights", self.rows(), 1)]) };
         }
         if let Some(solver) = &self.plbfgs {

@@ -6,7 +6,9 @@ use crate::run_file;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::data::ReadOptions;
+use dunlin::data::distributed::{FileSet, Group};
 use dunlin::model::{Model, default_eval_every, lanes_for};
+use dunlin::run::memory::blocks_within;
 use dunlin::run::{CHECKPOINT_SECONDS, CheckpointPolicy, Run, Slow, Stop, Until, parse_bandwidth};
 use dunlin::strategy::StrategySpec;
 use dunlin::util::humanize::parse_bytes;
@@ -17,6 +19,11 @@ use dunlin_runtime::train::{ValidatedRun, select_strategy};
 use serde_json::Value;
 use std::path::Path;
 use std::sync::Once;
+
+/// Returns the size of the files of `source`, or 0 if it is unknown. Loading reports any problem with them.
+fn input_bytes(source: &str) -> u64 {
+    FileSet::list(source, None, Group::single()).ok().flatten().map_or(0, |files| files.bytes())
+}
 
 impl TrainFlags {
     /// Merges the run file, if there is one, and validates all options.
@@ -47,7 +54,13 @@ impl TrainFlags {
             workers_are_hint.then(|| Box::new(TrainFlags { workers: Some(1), ..flags.clone() }.check()));
         let lanes = lanes_for(&strategy, workers, flags.lanes)?;
         let seed = flags.seed.unwrap_or(1);
-        let read = flags.read_options(model, &settings, model.default_blocks(lanes, &strategy))?;
+        let memory = flags.memory.as_deref().map(|text| parse_bytes("--memory", text)).transpose()?;
+        let blocks = model.default_blocks(lanes, &strategy);
+        let blocks = match memory.filter(|_| flags.blocks.is_none()) {
+            Some(budget) => blocks_within(budget, input_bytes(&train), lanes, blocks),
+            None => blocks,
+        };
+        let read = flags.read_options(model, &settings, blocks)?;
         let run = Run {
             model: model.name.into(),
             settings,
@@ -79,7 +92,7 @@ impl TrainFlags {
             transfer: flags.transfer.as_deref().map_or(Ok(Transfer::default()), str::parse)?,
             bandwidth: flags.bandwidth.as_deref().map(parse_bandwidth).transpose()?,
             rehost: parse_auto_or_off("--rehost", flags.rehost.as_deref())?,
-            memory: flags.memory.as_deref().map(|text| parse_bytes("--memory", text)).transpose()?,
+            memory,
         };
         run.check_strategy().and_then(|()| model.check_transfer(&run))?;
         run.check_validation()?;

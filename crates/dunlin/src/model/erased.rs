@@ -221,6 +221,10 @@ impl<L: Send + 'static> Sharded<LocalState> for ErasedSharded<'_, L> {
         self.0.epoch(group, &mut lanes.collect::<Vec<_>>())
     }
 
+    fn feature_bytes(&self, used: usize, owned: usize) -> usize {
+        self.0.feature_bytes(used, owned)
+    }
+
     fn weights(&self, first: &LocalState, owned: &mut [f32], trailing: &mut [f32]) {
         self.0.weights(first.get(), owned, trailing);
     }

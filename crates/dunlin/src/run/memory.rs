@@ -29,6 +29,20 @@ pub(crate) const BLOCKS_IN_MEMORY: usize = PREFETCH_BLOCKS + 1;
 /// the block, and the blocks in flight at the sender or the receiver.
 pub(crate) const MIGRATION_BLOCKS: usize = 5;
 
+/// The ratio of the budget to the input bytes per block that [`blocks_within`] aims for. It leaves room for
+/// compressed input, which grows when it is read.
+const BUDGET_PER_BLOCK: u64 = 64;
+
+/// Returns the number of blocks for `input_bytes` of files on `lanes` lanes with a memory `budget`. The number can
+/// affect the result, so it is `default` unless the blocks that are in memory together would exceed the budget.
+pub fn blocks_within(budget: u64, input_bytes: u64, lanes: usize, default: usize) -> usize {
+    if BLOCKS_IN_MEMORY as u64 * (input_bytes / default.max(1) as u64) <= budget {
+        return default;
+    }
+    let blocks = input_bytes.div_ceil((budget / BUDGET_PER_BLOCK).max(1)) as usize;
+    blocks.next_multiple_of(lanes.max(1)).min(1_000_000)
+}
+
 /// The inputs of a memory estimate, other than the [`Run`].
 #[derive(Clone, Debug)]
 pub struct Needs {
@@ -297,6 +311,14 @@ mod tests {
         assert_eq!(needs.model_here(&run(1, "threads")), table);
         assert_eq!(needs.model_here(&run(4, "threads")), 11.0 * table);
         assert_eq!(needs.model_here(&run(4, "hosts:a")) * 4.0, 11.0 * table);
+    }
+
+    #[test]
+    fn blocks_are_added_only_if_the_default_cannot_fit() {
+        assert_eq!(blocks_within(640, 400, 2, 2), 2);
+        assert_eq!(blocks_within(640, 0, 1, 1), 1);
+        assert_eq!(blocks_within(640, 1000, 3, 3), 102);
+        assert_eq!(blocks_within(1, 1 << 40, 1, 1), 1_000_000);
     }
 
     fn needs(rows: usize, block: usize) -> Needs {

@@ -6,7 +6,7 @@
 //! every owner the list of features that it needs. No lane handles the lists of all others.
 
 use super::{Exchange, HostedBlocks, stored_features};
-use crate::data::Block;
+use crate::data::{Block, BlockStore, Contents, DenseRows};
 use crate::{Error, Result};
 use std::ops::Range;
 
@@ -31,8 +31,10 @@ pub(crate) struct Shard {
     pub(crate) owned: usize,
     pub(super) training: Routes,
     pub(super) held_out: Routes,
-    /// The local indices of each training block's entries. Empty if blocks are read from disk for every pass.
-    pub(super) columns: Vec<Vec<u32>>,
+    /// The local indices of each training block's entries. `None` if its copy on disk has them.
+    pub(super) columns: Vec<Option<Vec<u32>>>,
+    /// The training blocks without their features.
+    pub(crate) labels: Vec<Block>,
     /// Number of features in the dataset.
     total: usize,
 }
@@ -47,8 +49,17 @@ fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
 }
 
 /// Returns the local index of each of the block's stored features.
-pub(super) fn renumber(block: &Block, local_indices: &[u32]) -> Vec<u32> {
+fn renumber(block: &Block, local_indices: &[u32]) -> Vec<u32> {
     stored_features(block).iter().map(|feature| local_indices[*feature as usize]).collect()
+}
+
+fn without_features(block: &Block) -> Block {
+    let (classes, targets, weights) =
+        (block.classes().to_vec(), block.targets().to_vec(), block.weights().to_vec());
+    Block {
+        contents: Contents::Dense(DenseRows { classes, targets, weights, ..DenseRows::default() }),
+        ..*block
+    }
 }
 
 /// Returns the bitmap of the features below `total` that the hosted lane `lane` uses, and whether it also has
@@ -102,8 +113,8 @@ impl Routes {
 }
 
 impl Shard {
-    /// Assigns the `total` features to lanes and returns the shards of the hosted ones. If `is_in_memory` is
-    /// true, the shards keep the renumbered columns of the training blocks. This is a collective.
+    /// Assigns the `total` features to lanes and returns the shards of the hosted ones, to which their
+    /// blocks must then be [added](Shard::add_block). This is a collective.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if a training row has a feature index of `total` or more, or an error if
@@ -112,7 +123,6 @@ impl Shard {
         exchange: &mut Exchange,
         [training, held_out]: [HostedBlocks; 2],
         total: usize,
-        is_in_memory: bool,
     ) -> Result<Vec<Shard>> {
         let (hosted, lanes, words) = (exchange.hosted(), exchange.placement.lanes(), total.div_ceil(64));
         let mut bitmaps: Vec<Vec<[u64; 2]>> = Vec::new();
@@ -158,7 +168,7 @@ impl Shard {
             }
             let owned = by_owner[0][number].len();
             let [training, held_out] = by_owner.map(|by_owner| Routes::new(number, &by_owner));
-            shards.push(Shard { owned, training, held_out, columns: Vec::new(), total });
+            shards.push(Shard { owned, training, held_out, columns: Vec::new(), labels: Vec::new(), total });
         }
 
         let training_requests = exchange.all_to_all::<u32>(&mut |lane, owner, out| {
@@ -187,15 +197,41 @@ impl Shard {
                 served.collect::<Result<Vec<_>>>()
             });
             (shard.training.served, shard.held_out.served) = (for_training?, for_held_out?);
-            if is_in_memory {
-                training(lane, &mut |block| shard.columns.push(renumber(block, &local_indices)))?;
-            }
         }
         Ok(shards)
     }
 
+    /// Returns the number of features that the lane uses in training.
+    pub(crate) fn used(&self) -> usize {
+        self.training.features.len()
+    }
+
+    /// Renumbers the lane's next training block with its [`Shard::local_indices`]. If there is a `store`, the
+    /// result is written there, and the solver must read that copy. Otherwise the indices stay in memory.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if writing fails.
+    pub(crate) fn add_block(
+        &mut self,
+        block: &Block,
+        local_indices: &[u32],
+        store: Option<&mut BlockStore>,
+    ) -> Result<()> {
+        let mut columns = Some(renumber(block, local_indices));
+        if let Some(store) = store {
+            let mut copy = block.clone();
+            if let Contents::Sparse(rows) = &mut copy.contents {
+                rows.columns = columns.take().unwrap_or_default();
+            }
+            store.push(&copy)?;
+        }
+        self.columns.push(columns);
+        self.labels.push(without_features(block));
+        Ok(())
+    }
+
     /// Returns the local index of every feature in the dataset, or 0 if the lane does not use it.
-    pub(super) fn local_indices(&self) -> Vec<u32> {
+    pub(crate) fn local_indices(&self) -> Vec<u32> {
         let mut indices = vec![0; self.total];
         for (index, feature) in self.training.features.iter().enumerate() {
             indices[*feature as usize] = index as u32;

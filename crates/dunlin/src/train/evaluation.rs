@@ -4,6 +4,7 @@
 //! which every row block visits every lane once. An evaluation lap uses the training strategy to move the
 //! rows but does not modify them, so no second mechanism for moving rows is needed.
 
+use super::block_cache::BlockGuard;
 use super::block_pool::is_validation;
 use super::cluster_status::ClusterStatus;
 use super::lane::Lane;
@@ -179,11 +180,15 @@ pub(super) fn compute_metrics(
 fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
     let evaluate_lane = |lane: &Lane| {
         let mut sums = SplitSums::default();
-        lane.blocks.prefetch(0..lane.blocks.len());
+        let labels = |index: usize| state.sharding.labels(lane.number - state.clocks.hosted.start, index);
+        lane.blocks.prefetch((0..lane.blocks.len()).filter(|index| labels(*index).is_none()));
         for (index, local) in lane.locals.iter().enumerate() {
             sums[0].carried.clear();
             for cell in 0..lane.cells {
-                let block = lane.blocks.get(index * lane.cells + cell)?;
+                let block = match labels(index) {
+                    Some(labels) => BlockGuard::Memory(labels),
+                    None => lane.blocks.get(index * lane.cells + cell)?,
+                };
                 let mut unit = evaluation_unit(state, lane, &block, cell, [cell, lane.cells]);
                 unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
                 state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);

@@ -2,22 +2,33 @@
 //!
 //! All functions are collectives, and do nothing for other solvers.
 
-use super::block_cache::Blocks;
+use super::block_cache::{BlockCache, Blocks};
 use super::lane::Lane;
 use super::state::TrainingState;
 use crate::Result;
 use crate::data::Block;
 use crate::model::LocalState;
+use crate::run::memory::Needs;
 use crate::sharding::{Exchange, Shard, ShardGroup, Sharded};
 use crate::table::Params;
+use std::rc::Rc;
 
 /// A worker's sharding state.
 #[derive(Default)]
 pub(super) struct Sharding {
     /// The shard of each hosted lane. Empty until its first use. Lanes do not migrate under these strategies.
     pub(super) shards: Vec<Shard>,
+    /// The training blocks of each hosted lane with local feature indices, if the data is on disk.
+    renumbered: Vec<Blocks>,
     /// Total time that epochs have waited for other workers.
     pub(super) blocked_seconds: f64,
+}
+
+impl Sharding {
+    /// Returns training block `index` of the hosted lane `slot` without its features, or `None` unless the features are sharded.
+    pub(super) fn labels(&self, slot: usize, index: usize) -> Option<&Block> {
+        self.shards.get(slot).map(|shard| &shard.labels[index])
+    }
 }
 
 /// The state of each block, by hosted lane.
@@ -31,29 +42,70 @@ fn visit_blocks(blocks: &Blocks, visit: &mut dyn FnMut(&Block)) -> Result<()> {
     Ok(())
 }
 
-/// Runs `work` with the solver and the hosted lanes, and returns the seconds that it waited for other workers.
-fn with_group(
-    state: &mut TrainingState,
-    work: impl FnOnce(&dyn Sharded<LocalState>, &mut ShardGroup, &mut Locals, &mut Params) -> Result<()>,
-) -> Result<f64> {
-    let Some(solver) = state.algorithm.sharded() else { return Ok(0.0) };
-    let (mut blocks, mut locals) = (Vec::new(), Vec::new());
-    for Lane { blocks: training, held_out, locals: states, .. } in &mut state.lanes {
-        blocks.push([&*training, &*held_out]);
-        locals.push(states.iter_mut().flatten().collect());
-    }
-    let training = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(blocks[lane][0], visit);
-    let held_out = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(blocks[lane][1], visit);
-    let mut blocked_seconds = 0.0;
+/// Assigns the features to lanes and renumbers the training blocks. Returns the seconds that it waited for other
+/// workers.
+fn create_shards(state: &mut TrainingState) -> Result<f64> {
+    let (lanes, mut blocked_seconds) = (&state.lanes, 0.0);
+    let training = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(&lanes[lane].blocks, visit);
+    let held_out = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(&lanes[lane].held_out, visit);
     let mut exchange = Exchange {
         comm: state.comm,
         placement: &state.clocks.hosting,
         blocked_seconds: &mut blocked_seconds,
     };
-    if state.sharding.shards.is_empty() {
-        let (features, is_in_memory) = (state.source.shape.columns, !state.run.has_memory_limit());
-        state.sharding.shards = Shard::assign(&mut exchange, [&training, &held_out], features, is_in_memory)?;
+    let mut shards = Shard::assign(&mut exchange, [&training, &held_out], state.source.shape.columns)?;
+    check_memory(state, &shards)?;
+    let (mut store, mut ranges) = (state.source.pool.new_store()?, Vec::new());
+    for (shard, Lane { blocks, .. }) in shards.iter_mut().zip(&state.lanes) {
+        let local_indices = shard.local_indices();
+        blocks.prefetch(0..blocks.len());
+        for index in 0..blocks.len() {
+            shard.add_block(&*blocks.get(index)?, &local_indices, store.as_mut())?;
+        }
+        ranges.extend(store.as_ref().map(|store| store.len() - blocks.len()..store.len()));
     }
+    if let Some(cache) = store.map(|store| Rc::new(BlockCache::new(store))) {
+        state.sharding.renumbered =
+            ranges.into_iter().map(|range| Blocks::Disk(Rc::clone(&cache), range)).collect();
+    }
+    state.sharding.shards = shards;
+    Ok(blocked_seconds)
+}
+
+/// Checks `--memory` again, now that the number of features that this worker's `shards` use is known.
+fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
+    let (Some(solver), Some(block)) = (state.algorithm.sharded(), state.source.largest_block()) else {
+        return Ok(());
+    };
+    let bytes =
+        |shard: &Shard| solver.feature_bytes(shard.used(), shard.owned) + size_of::<u32>() * shard.used();
+    let per_lane = shards.iter().map(bytes).sum::<usize>() as f64 / shards.len().max(1) as f64;
+    // The original blocks and the renumbered ones have separate caches.
+    let mut needs =
+        Needs::new(state.algorithm.plan(), false, 2 * block, (&state.source.shape, &state.source.names));
+    needs.local_bytes += per_lane * state.run.lanes as f64;
+    needs.check(state.run).map(drop)
+}
+
+/// Runs `work` with the solver and the hosted lanes, and returns the seconds that it waited for other workers.
+fn with_group(
+    state: &mut TrainingState,
+    work: impl FnOnce(&dyn Sharded<LocalState>, &mut ShardGroup, &mut Locals, &mut Params) -> Result<()>,
+) -> Result<f64> {
+    let needs_shards = state.algorithm.sharded().is_some() && state.sharding.shards.is_empty();
+    let mut blocked_seconds = if needs_shards { create_shards(state)? } else { 0.0 };
+    let Some(solver) = state.algorithm.sharded() else { return Ok(0.0) };
+    let (mut blocks, mut locals) = (Vec::new(), Vec::new());
+    for (slot, Lane { blocks: original, locals: states, .. }) in state.lanes.iter_mut().enumerate() {
+        blocks.push(state.sharding.renumbered.get(slot).unwrap_or(original));
+        locals.push(states.iter_mut().flatten().collect());
+    }
+    let training = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(blocks[lane], visit);
+    let exchange = Exchange {
+        comm: state.comm,
+        placement: &state.clocks.hosting,
+        blocked_seconds: &mut blocked_seconds,
+    };
     let mut group = ShardGroup { exchange, shards: &state.sharding.shards, blocks: &training };
     work(&*solver, &mut group, &mut locals, &mut state.params)?;
     Ok(blocked_seconds)

@@ -158,11 +158,11 @@ impl Pcg {
         Pcg { objective, block, sample_stride, isa: isa::level() }
     }
 
-    /// Returns the approximate bytes of solver state on all lanes, given whether they keep their renumbered
-    /// columns in memory.
-    pub(super) fn state_bytes(shape: &Shape, is_in_memory: bool) -> f64 {
-        let columns = if is_in_memory { 4 * shape.entries } else { 0 };
-        (24 * shape.rows + (size_of::<Feature>() + 56) * shape.columns + columns) as f64
+    /// Returns the approximate bytes of solver state on all lanes, given whether the data is in memory. If it is
+    /// not, the features are left to [`Sharded::feature_bytes`], because most hashed features may be unused.
+    pub(super) fn state_bytes(&self, shape: &Shape, is_in_memory: bool) -> f64 {
+        let features = self.feature_bytes(shape.columns, shape.columns) + 4 * shape.entries;
+        (32 * shape.rows + if is_in_memory { features } else { 0 }) as f64
     }
 
     /// Returns the intercept's coefficient in the penalty.
@@ -207,6 +207,11 @@ impl Sharded<Local> for Pcg {
         let Epoch { lanes, search, .. } = epoch;
         lanes.into_iter().for_each(|lane| lane.search.clone_from(&search));
         Ok(())
+    }
+
+    fn feature_bytes(&self, used: usize, owned: usize) -> usize {
+        // The direction, the scratch vector and the moments of the preconditioner.
+        (4 + 8 + 16) * used + size_of::<Feature>() * owned
     }
 
     fn weights(&self, first: &Local, owned: &mut [f32], trailing: &mut [f32]) {

@@ -90,7 +90,7 @@ impl OnDisk {
 
     /// Claims the blocks of the `hosted` lanes, splits them into cells, lets the model reorder their rows and
     /// writes them to a private file. If lanes may migrate, each gets its own file, which is deleted when the
-    /// lane leaves.
+    /// lane leaves. A sharded solver writes its own copy, so a worker with all lanes keeps the pool's files for it.
     pub(super) fn take_lanes(
         &self,
         algorithm: &dyn DynAlgorithm,
@@ -100,32 +100,41 @@ impl OnDisk {
     ) -> Result<Vec<Lane>> {
         let (train, held_out) = self.stores()?;
         let (mut private_store, mut written) = (BlockStore::new(&self.scratch)?, Vec::new());
+        let is_reused = algorithm.sharded().is_some() && hosted.len() == options.lanes;
+        let (mut reused, mut count) = (Vec::new(), 0);
         for number in hosted.clone() {
             if may_migrate && !private_store.is_empty() {
                 private_store.begin_file(&self.scratch)?;
             }
-            let (train_start, range) = (private_store.len(), share(train.len(), options.lanes, number));
+            let (train_start, range) = (count, share(train.len(), options.lanes, number));
             let rows = train.stub(range.start).first_row..train.stub(range.end - 1).end_row;
-            for index in range.clone() {
-                for mut cell in options.cells_of(train.load(index, None)?)? {
-                    algorithm.arrange(&mut cell, options.seed);
-                    private_store.push(&cell)?;
+            let mut add = |store, range: Range<usize>, is_training: bool| -> Result<usize> {
+                if is_reused {
+                    count += range.len();
+                    reused.push((store, range));
+                    return Ok(count);
                 }
-            }
-            let train_end = private_store.len();
+                for index in range {
+                    let block = BlockStore::load(store, index, None)?;
+                    let cells =
+                        if is_training { options.cells_of(block) } else { options.held_out_cells_of(block) };
+                    for mut cell in cells? {
+                        if is_training {
+                            algorithm.arrange(&mut cell, options.seed);
+                        }
+                        private_store.push(&cell)?;
+                        count += 1;
+                    }
+                }
+                Ok(count)
+            };
+            let train_end = add(&train, range.clone(), true)?;
             for store in held_out.iter().flatten() {
-                for index in share(store.len(), options.lanes, number) {
-                    let cells = options.held_out_cells_of(store.load(index, None)?)?;
-                    cells.iter().try_for_each(|cell| private_store.push(cell))?;
-                }
+                add(store, share(store.len(), options.lanes, number), false)?;
             }
-            written.push((
-                number,
-                [train_start..train_end, train_end..private_store.len()],
-                range.len(),
-                rows,
-            ));
+            written.push((number, [train_start..train_end, train_end..count], range.len(), rows));
         }
+        let private_store = BlockStore::gathered(reused).unwrap_or(private_store);
         drop((train, held_out));
         self.count_claimed(hosted.len(), options.lanes);
         let cache = Rc::new(BlockCache::new(private_store));

@@ -1,7 +1,6 @@
 //! The line search: Newton's method on the slope, safeguarded by a bracket. It uses only the cached scores.
 
 use super::{Epoch, RowState};
-use crate::kernel::Rows;
 use crate::logistic::kernel::Losses;
 use dunlin::Result;
 use dunlin_math::isa::{Kernel, run_at};
@@ -72,14 +71,11 @@ impl Epoch<'_, '_> {
         let mut parts = Vec::new();
         for (index, (states, lane)) in self.rows.iter_mut().zip(&self.lanes).enumerate() {
             let mut part = [&[0.0; 5][..], &lane.penalty_products].concat();
-            self.group.for_each_block(index, &mut |block, rows| {
-                let Some((_, classes)) = Rows::new(rows.block()) else { return };
-                let sums = run_at(
-                    isa,
-                    Evaluate { state: states[block], classes, weights: rows.block().weights(), step },
-                );
+            for (state, block) in states.iter_mut().zip(self.group.labels(index)) {
+                let sums =
+                    run_at(isa, Evaluate { state, classes: block.classes(), weights: block.weights(), step });
                 part.iter_mut().zip(sums).for_each(|(total, sum)| *total += c * sum);
-            })?;
+            }
             parts.push(part);
         }
         let sums = self.group.sum(&parts)?;

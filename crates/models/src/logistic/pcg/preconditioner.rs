@@ -244,11 +244,15 @@ impl Epoch<'_, '_> {
                 lane_moments.push(sums.map(|sum| curvature * sum));
                 // Correlations matter most between the features that the penalty restrains least.
                 candidates.push([statistics.variance / coefficient, f64::from(*feature)]);
+                if candidates.len() == 64 * self.solver.block {
+                    keep_highest(&mut candidates, self.solver.block);
+                }
             }
             keep_highest(&mut candidates, self.solver.block);
             moments.push(lane_moments);
             nominees.push(candidates.into_flattened());
         }
+        drop((ones, others));
         let mut candidates = self.group.concatenate(&nominees)?.as_chunks::<2>().0.to_vec();
         keep_highest(&mut candidates, self.solver.block);
         let mut members: Vec<u32> = candidates.into_iter().map(|[_, feature]| feature as u32).collect();

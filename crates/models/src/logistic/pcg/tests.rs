@@ -120,11 +120,37 @@ fn servers_and_disk_storage_do_not_change_the_model() {
     let (_, model) = MODEL.fit(&Cluster::Threads(3), &served, &load(&run), &mut |_| {}).unwrap();
     assert!(weights(&model) == expected);
 
+    for workers in [1, 2] {
+        let (_, model) = train_on_disk(&Run { workers, memory: Some(1 << 30), ..run.clone() }).unwrap();
+        assert!(weights(&model) == expected, "{workers} workers");
+    }
+}
+
+/// Trains with the training data on disk, and a second copy of it as test data.
+fn train_on_disk(run: &Run) -> dunlin::Result<(Outcome, SavedModel)> {
     let directory = TempDir::new("pcg").unwrap();
     let scratch = Scratch::new(directory.path());
-    let (data, _, store) = read_to_disk(WIDE, &run.read, None, &scratch).unwrap();
-    let source = Source::on_disk((data, store), None, &scratch).unwrap();
-    assert!(weights(&train(&Run { workers: 2, memory: Some(1 << 30), ..run }, &source).1) == expected);
+    let [training, test] = [(); 2].map(|()| {
+        let (data, _, store) = read_to_disk(&run.train, &run.read, None, &scratch).unwrap();
+        (data, store)
+    });
+    let source = Source::on_disk(training, Some(test), &scratch).unwrap();
+    MODEL.fit(&Cluster::Threads(run.workers), run, &source, &mut |_| {})
+}
+
+#[test]
+fn memory_limit_counts_only_the_features_in_use() {
+    // The state of all 1,000,000 features would take 88 MB.
+    let run = |rows: usize| Run {
+        train: format!("synth:softmax?n={rows}&columns=1000000&nonzeros=100&classes=2"),
+        memory: Some(40_000_000),
+        read: dunlin::data::ReadOptions { blocks: 50, ..configure(1, &[]).read },
+        ..configure(1, &[("solver", "pcg")])
+    };
+    let (outcome, _) = train_on_disk(&run(100)).unwrap();
+    assert_eq!(outcome.metrics["train_accuracy"], outcome.metrics["test_accuracy"]);
+    let error = train_on_disk(&run(20_000)).err().unwrap().to_string();
+    assert!(error.contains("--memory 40.0 MB: the worker needs about"), "{error}");
 }
 
 #[test]
