@@ -47,6 +47,24 @@ fn results_do_not_depend_on_memory_or_threads() {
 }
 
 #[test]
+fn recommend_streams_items_that_exceed_the_budget() {
+    let dir = TestDir::new();
+    let line = |item: usize| format!("u{}\ti{item}\t{}\n", item % 50, 1 + item * item % 5);
+    dir.write("ratings.tsv", (0..20_000).map(line).collect::<String>());
+    dir.write("new.tsv", "x\ti7\t5\nx\ti19000\t1\n");
+    for model in ["mf", "implicit"] {
+        stdout(&dir, &format!("train {model} --train ratings.tsv --epochs 1 --set rank=32 --out {model}"));
+        assert!(dir.model(model).len() > 2_500_000);
+        for request in ["--all", "--new new.tsv", "--similar i19999"] {
+            let command = format!("recommend {model} {request}");
+            let expected = stdout(&dir, &command);
+            assert!(expected.lines().count() >= 10, "{command}: {expected}");
+            assert!(stdout(&dir, &format!("{command} --memory 1.5MB --workers 2")) == expected, "{command}");
+        }
+    }
+}
+
+#[test]
 fn id_columns_stay_aligned_when_rows_are_dropped() {
     let dir = TestDir::new();
     dir.write("train.csv", "x,kind\n1,low\n2,low\n3,low\n7,high\n8,high\n9,high\n");

@@ -6,9 +6,14 @@ use dunlin_math::isa;
 use dunlin_math::product::Product;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
+use std::convert::Infallible;
 
-/// The maximum number of scores held in memory at once.
-const MAX_BUFFERED_SCORES: usize = 1 << 22;
+/// The number of items that are scored at a time.
+const ITEMS_PER_BLOCK: usize = 512;
+/// The maximum number of users that share a pass over the items.
+const MAX_USERS_PER_BATCH: usize = 1024;
+/// The maximum total length of the lists of a batch of several users.
+const MAX_LISTED_ITEMS: usize = 1 << 20;
 
 /// An item and its score, ordered by score. On a tie, the lower item index compares greater.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -36,26 +41,87 @@ impl Ord for Scored {
 /// Returns the `n` highest `scores` in descending order, excluding scores of −∞.
 #[doc(alias = "top_k")]
 pub fn best_of(scores: &[f32], n: usize) -> Vec<Scored> {
-    let mut best: BinaryHeap<Reverse<Scored>> = BinaryHeap::new();
-    // The lowest score that can still enter the list. Most chunks have none, which a vectorized test detects.
-    let mut floor = f32::MIN;
-    for (first, chunk) in (0..).step_by(32).zip(scores.chunks(32)) {
-        if !chunk.iter().fold(false, |found, score| found | (*score >= floor)) {
-            continue;
-        }
-        for (item, score) in (first..).zip(chunk).filter(|(_, score)| **score >= floor) {
-            let next = Scored { item, score: *score };
-            if best.len() < n {
-                best.push(Reverse(next));
-            } else if let Some(mut worst) = best.peek_mut()
-                && next > worst.0
-            {
-                *worst = Reverse(next);
-            }
-        }
-        floor = best.peek().filter(|_| best.len() == n).map_or(floor, |worst| worst.0.score);
+    let mut best = TopItems::new(n);
+    best.add(0, scores);
+    best.finish()
+}
+
+/// The `n` items with the highest scores so far.
+#[derive(Clone, Debug)]
+pub(crate) struct TopItems {
+    best: BinaryHeap<Reverse<Scored>>,
+    n: usize,
+    /// The lowest score that can still enter the list.
+    floor: f32,
+}
+
+impl TopItems {
+    pub(crate) fn new(n: usize) -> TopItems {
+        TopItems { best: BinaryHeap::new(), n, floor: f32::MIN }
     }
-    best.into_sorted_vec().into_iter().map(|Reverse(scored)| scored).collect()
+
+    /// Considers the items from `first` on, except those with a score of −∞.
+    pub(crate) fn add(&mut self, first: u32, scores: &[f32]) {
+        let (best, n) = (&mut self.best, self.n);
+        for (first, chunk) in (first..).step_by(32).zip(scores.chunks(32)) {
+            let floor = self.floor;
+            // Most chunks have no candidate, which a vectorized test detects.
+            if !chunk.iter().fold(false, |found, score| found | (*score >= floor)) {
+                continue;
+            }
+            for (item, score) in (first..).zip(chunk).filter(|(_, score)| **score >= floor) {
+                let next = Scored { item, score: *score };
+                if best.len() < n {
+                    best.push(Reverse(next));
+                } else if let Some(mut worst) = best.peek_mut()
+                    && next > worst.0
+                {
+                    *worst = Reverse(next);
+                }
+            }
+            self.floor = best.peek().filter(|_| best.len() == n).map_or(floor, |worst| worst.0.score);
+        }
+    }
+
+    /// Returns the items in descending order.
+    pub(crate) fn finish(self) -> Vec<Scored> {
+        self.best.into_sorted_vec().into_iter().map(|Reverse(scored)| scored).collect()
+    }
+}
+
+/// A factor matrix whose rows are in memory or in a file.
+pub(crate) trait RowSource {
+    type Error;
+
+    /// Returns the numbers of rows and columns.
+    fn shape(&self) -> (usize, usize);
+
+    /// Returns a copy of the given rows.
+    fn select(&self, rows: &[u32]) -> Result<Factors, Self::Error>;
+
+    /// Calls `visit` with consecutive blocks of rows and the index of their first row.
+    fn for_each_block(&self, visit: &mut dyn FnMut(u32, &Factors)) -> Result<(), Self::Error> {
+        let count = self.shape().0 as u32;
+        for first in (0..count).step_by(ITEMS_PER_BLOCK) {
+            let rows: Vec<u32> = (first..count).take(ITEMS_PER_BLOCK).collect();
+            visit(first, &self.select(&rows)?);
+        }
+        Ok(())
+    }
+}
+
+impl RowSource for Factors {
+    type Error = Infallible;
+
+    fn shape(&self) -> (usize, usize) {
+        (self.count(), self.width)
+    }
+
+    fn select(&self, rows: &[u32]) -> Result<Factors, Infallible> {
+        let mut values = Vec::with_capacity(rows.len() * self.width);
+        rows.iter().for_each(|row| values.extend_from_slice(self.row(*row as usize)));
+        Ok(Factors { width: self.width, values })
+    }
 }
 
 /// A row-major factor matrix with shape (count, `width`).
@@ -80,12 +146,17 @@ impl Factors {
 
     /// Returns the Gram matrix Σ y yᵀ, summed over all rows y, with shape (width, width).
     pub fn gram(&self) -> Vec<f32> {
+        let mut gram = vec![0.0; self.width * self.width];
+        self.add_gram_to(&mut gram);
+        gram
+    }
+
+    /// Adds the Gram matrix to `gram`.
+    pub(crate) fn add_gram_to(&self, gram: &mut [f32]) {
         let (width, count) = (self.width, self.count());
-        let mut gram = vec![0.0; width * width];
         let mut product = Product::new(isa::level());
         product.left(&self.values, [1, width], width, count).right(&self.values, [1, width], width, count);
-        product.add_to(&mut gram, width);
-        gram
+        product.add_to(gram, width);
     }
 }
 
@@ -99,35 +170,68 @@ pub fn best<'a>(
     seen: impl Fn(usize) -> &'a [u32],
     mut visit: impl FnMut(usize, Vec<Scored>),
 ) {
-    rank_in_batches(users, items, n, &seen, &mut visit);
+    rank_in_memory(users, items, n, &seen, &mut visit);
 }
 
 /// Implements [`best`] without generics, so that it is compiled once and with this crate's optimization level.
-fn rank_in_batches<'a>(
+fn rank_in_memory<'a>(
     users: &Factors,
     items: &Factors,
     n: usize,
     seen: &dyn Fn(usize) -> &'a [u32],
     visit: &mut dyn FnMut(usize, Vec<Scored>),
 ) {
-    let (count, width) = (items.count(), items.width);
-    let mut product = Product::new(isa::level());
-    product.right(&items.values, [width, 1], count, width);
-    let users_per_batch = (MAX_BUFFERED_SCORES / count.max(1)).max(1);
-    let mut scores = Vec::new();
-    for start in (0..users.count()).step_by(users_per_batch) {
-        let batch = start..(start + users_per_batch).min(users.count());
-        scores.clear();
-        scores.resize(batch.len() * count, 0.0);
+    let Ok(()) = rank(users, items, n, seen, visit);
+}
+
+/// Does the work of [`best`] with one pass over `items` per batch of users.
+pub(crate) fn rank<'a, E>(
+    users: &Factors,
+    items: &dyn RowSource<Error = E>,
+    n: usize,
+    seen: &dyn Fn(usize) -> &'a [u32],
+    visit: &mut dyn FnMut(usize, Vec<Scored>),
+) -> Result<(), E> {
+    let (item_count, width) = items.shape();
+    let (mut product, mut scores) = (Product::new(isa::level()), Vec::new());
+    let batch_size = users_per_batch(n.min(item_count));
+    for start in (0..users.count()).step_by(batch_size) {
+        let batch = start..(start + batch_size).min(users.count());
         product.left(&users.values[start * width..], [width, 1], batch.len(), width);
-        product.add_to(&mut scores, count);
-        for (user, scores) in batch.zip(scores.chunks_exact_mut(count.max(1))) {
-            for item in seen(user).iter().filter(|item| (**item as usize) < count) {
-                scores[*item as usize] = f32::NEG_INFINITY;
+        let mut lists = vec![TopItems::new(n); batch.len()];
+        // Each user's seen items in descending order, so that those of the next block are at the end.
+        let mut excluded: Vec<Vec<u32>> = batch.clone().map(|user| seen(user).to_vec()).collect();
+        excluded.iter_mut().for_each(|items| items.sort_unstable_by_key(|item| Reverse(*item)));
+        items.for_each_block(&mut |first, block| {
+            let count = block.count();
+            scores.clear();
+            scores.resize(batch.len() * count, 0.0);
+            product.right(&block.values, [width, 1], count, width).add_to(&mut scores, count);
+            for ((list, excluded), scores) in
+                lists.iter_mut().zip(&mut excluded).zip(scores.chunks_exact_mut(count))
+            {
+                while let Some(item) = excluded.pop_if(|item| ((*item - first) as usize) < count) {
+                    scores[(item - first) as usize] = f32::NEG_INFINITY;
+                }
+                list.add(first, scores);
             }
-            visit(user, best_of(scores, n));
-        }
+        })?;
+        batch.zip(lists).for_each(|(user, list)| visit(user, list.finish()));
     }
+    Ok(())
+}
+
+/// Returns the number of users that are ranked together if each gets a list of `n` items.
+pub(crate) fn users_per_batch(n: usize) -> usize {
+    (MAX_LISTED_ITEMS / n.max(1)).clamp(1, MAX_USERS_PER_BATCH)
+}
+
+/// Returns the memory that [`rank`] needs for `users` and items of this shape, excluding the seen items.
+pub(crate) fn working_bytes(users: usize, (items, width): (usize, usize), n: usize) -> usize {
+    let (users, block) = (users.min(users_per_batch(n.min(items))), items.min(ITEMS_PER_BLOCK));
+    // Rows are read, copied and packed. A heap's capacity can be twice its length.
+    (users * block + 3 * (users + block) * width) * size_of::<f32>()
+        + 2 * users * n.min(items) * size_of::<Scored>()
 }
 
 /// Returns the items of `user`. `ratings` must be sorted by user.
@@ -268,5 +372,34 @@ mod tests {
             actual,
             [(0, vec![(1, 3.0), (2, 2.0), (0, 1.0)]), (1, vec![(0, 5.0), (1, 5.0), (2, 1.0)])]
         );
+    }
+
+    #[test]
+    fn lists_span_blocks_of_items_and_batches_of_users() {
+        let (user_count, item_count) = (MAX_USERS_PER_BATCH + 3, 2 * ITEMS_PER_BLOCK + 5);
+        // Small integers make the products exact, and give many ties.
+        let factors = |count: usize, modulus: usize| Factors {
+            width: 2,
+            values: (0..2 * count).map(|at| (at * at % modulus) as f32 - 9.0).collect(),
+        };
+        let (users, items) = (factors(user_count, 23), factors(item_count, 1021));
+        let seen: Vec<u32> = (0..item_count as u32).rev().step_by(2).chain([UNKNOWN, 0, 511, 512]).collect();
+        let mut visited = 0;
+        let check = |user: usize, list: Vec<Scored>| {
+            assert_eq!(user, visited);
+            visited += 1;
+            if user.is_multiple_of(64) {
+                let score = |item: u32| {
+                    users.row(user).iter().zip(items.row(item as usize)).map(|(u, i)| u * i).sum::<f32>()
+                        + 0.0
+                };
+                let unseen = (0..item_count as u32).filter(|item| !seen[user % 3..].contains(item));
+                let mut expected: Vec<_> = unseen.map(|item| Scored { item, score: score(item) }).collect();
+                expected.sort_by(|a, b| b.cmp(a));
+                assert_eq!(list, expected[..20]);
+            }
+        };
+        best(&users, &items, 20, |user| &seen[user % 3..], check);
+        assert_eq!(visited, user_count);
     }
 }

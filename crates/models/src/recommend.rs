@@ -1,22 +1,23 @@
 //! Recommendations from a trained model: top items for known and new users, and similar items.
 
 mod history;
+mod streamed;
 
 use crate::mf::als::{Layout, solve};
-use crate::ranking::{self, Factors, Scored, items_of};
+use crate::ranking::{self, Factors, RowSource, Scored, TopItems};
 use crate::{implicit, mf};
 use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
-use dunlin::data::Batches;
-use dunlin::model::{Predictor, SavedModel};
-use dunlin::util::parallel::{Emit, map_in_order};
+use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
 pub use history::fitted_batches;
 pub use history::{fitted_ratings, no_ratings, ratings_by_user, seen_batches, training_ratings};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
+pub use streamed::StreamedRecommender;
 
-/// The number of users that one task ranks items for.
-const USERS_PER_TASK: usize = 1024;
+/// The indices of the tables of `mf` and `implicit`.
+const USERS: usize = 0;
+const ITEMS: usize = 1;
 
 /// A recommender backed by a trained `mf` or `implicit` model.
 #[derive(Clone, Debug)]
@@ -25,13 +26,18 @@ pub struct Recommender {
     users: Factors,
     /// One row per item, in the same layout.
     items: Factors,
+    scorer: Scorer,
+    /// The result of [`Scorer::initial_sums`].
+    sums: Vec<f32>,
+}
+
+/// The settings that turn rows of users and items into scores.
+#[derive(Clone, Copy, Debug)]
+struct Scorer {
     rank: usize,
     /// The global mean rating.
     mean: f32,
     objective: Objective,
-    /// The initial normal-equation sums of every new user. For [`Objective::Implicit`], they contain the Gram
-    /// matrix of the item factors; otherwise they are 0.
-    sums: Vec<f32>,
 }
 
 /// The objective that a new user's factors minimize.
@@ -49,6 +55,55 @@ impl Recommender {
     /// # Errors
     /// Returns [`Error::Usage`] if the model is neither `mf` nor `implicit`.
     pub fn new(saved: &SavedModel) -> Result<Recommender> {
+        let scorer = Scorer::new(saved)?;
+        let table = |index: usize| {
+            let table = saved.params.table::<f32>(index);
+            let values: Vec<f32> = table.range().flat_map(|row| table.row(row)).copied().collect();
+            Factors { width: saved.params.replicas[index].spec.width, values }
+        };
+        let (users, items) = (table(USERS), table(ITEMS));
+        let Ok(sums) = scorer.initial_sums(&items);
+        Ok(Recommender { users, items, scorer, sums })
+    }
+
+    /// Returns the rows of the given training users, for use with [`Recommender::best`].
+    pub fn rows(&self, users: &[u32]) -> Factors {
+        let Ok(rows) = self.users.select(users);
+        rows
+    }
+
+    /// Returns the row of a new user with the given ratings or counts, solved exactly with the items fixed.
+    #[doc(alias = "fold_in")]
+    pub fn row_of(&self, ratings: &[(u32, f32)]) -> Vec<f32> {
+        let Ok(row) = self.scorer.fold_in(&self.items, &self.sums, ratings);
+        row
+    }
+
+    /// Calls `visit(index, top_items)` with the `n` best items for each user in `rows`, excluding the items in
+    /// `seen(index)`.
+    #[doc(alias = "recommend")]
+    pub fn best<'a>(
+        &self,
+        rows: &Factors,
+        n: usize,
+        seen: impl Fn(usize) -> &'a [u32],
+        mut visit: impl FnMut(usize, Vec<Scored>),
+    ) {
+        let (users, offsets) = self.scorer.split_offsets(rows.clone());
+        ranking::best(&users, &self.items, n, seen, |index, best| {
+            visit(index, shifted(best, offsets[index]))
+        });
+    }
+
+    /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
+    pub fn similar(&self, item: u32, n: usize) -> Vec<Scored> {
+        let Ok(best) = self.scorer.similar(&self.items, item, n);
+        best
+    }
+}
+
+impl Scorer {
+    fn new(saved: &SavedModel) -> Result<Scorer> {
         let shape = &saved.card.shape;
         let (rank, mean, objective) = match saved.card.model.as_str() {
             "mf" => {
@@ -69,34 +124,35 @@ impl Recommender {
                 return Err(Error::Usage(text));
             }
         };
-        let table = |index: usize| {
-            let table = saved.params.table::<f32>(index);
-            let values: Vec<f32> = table.range().flat_map(|row| table.row(row)).copied().collect();
-            Factors { width: saved.params.replicas[index].spec.width, values }
-        };
-        let (users, items) = (table(0), table(1));
-        let layout = Layout::new(rank, items.width > rank);
+        Ok(Scorer { rank, mean, objective })
+    }
+
+    /// Returns the initial normal-equation sums of every new user. For [`Objective::Implicit`], they contain the
+    /// Gram matrix of the item factors; otherwise they are 0.
+    fn initial_sums<E>(&self, items: &dyn RowSource<Error = E>) -> std::result::Result<Vec<f32>, E> {
+        let layout = Layout::new(self.rank, items.shape().1 > self.rank);
         let mut sums = vec![0.0; layout.width()];
-        if let Objective::Implicit(_) = objective {
-            for (i, row) in items.gram().chunks_exact(rank).enumerate() {
+        if let Objective::Implicit(_) = self.objective {
+            let mut gram = vec![0.0; self.rank * self.rank];
+            items.for_each_block(&mut |_, block| block.add_gram_to(&mut gram))?;
+            for (i, row) in gram.chunks_exact(self.rank).enumerate() {
                 (0..=i).for_each(|j| sums[layout.at(i, j)] = row[j]);
             }
         }
-        Ok(Recommender { users, items, rank, mean, objective, sums })
+        Ok(sums)
     }
 
-    /// Returns the rows of the given training users, for use with [`Recommender::best`].
-    pub fn rows(&self, users: &[u32]) -> Factors {
-        let values = users.iter().flat_map(|user| self.users.row(*user as usize)).copied().collect();
-        Factors { width: self.users.width, values }
-    }
-
-    /// Returns the row of a new user with the given ratings or counts, solved exactly with the items fixed.
-    #[doc(alias = "fold_in")]
-    pub fn row_of(&self, ratings: &[(u32, f32)]) -> Vec<f32> {
-        let has_bias = self.items.width > self.rank;
+    /// Returns the row of a new user, given the result of [`Scorer::initial_sums`].
+    fn fold_in<E>(
+        &self,
+        items: &dyn RowSource<Error = E>,
+        initial_sums: &[f32],
+        ratings: &[(u32, f32)],
+    ) -> std::result::Result<Vec<f32>, E> {
+        let width = items.shape().1;
+        let has_bias = width > self.rank;
         let layout = Layout::new(self.rank, has_bias);
-        let (mut sums, mut row) = (self.sums.clone(), vec![0.0; self.items.width]);
+        let (mut sums, mut row) = (initial_sums.to_vec(), vec![0.0; width]);
         let mut add = |item: &[f32], weight: f32, target: f32| {
             let x = |at: usize| if at == self.rank { 1.0 } else { item[at] };
             for i in 0..item.len() {
@@ -107,9 +163,9 @@ impl Recommender {
         let penalties = match self.objective {
             Objective::Explicit(penalties) => {
                 for (item, rating) in ratings {
-                    let item = self.items.row(*item as usize);
+                    let item = items.select(&[*item])?.values;
                     let bias = if has_bias { item[self.rank] } else { 0.0 };
-                    add(item, 1.0, rating - self.mean - bias);
+                    add(&item, 1.0, rating - self.mean - bias);
                 }
                 sums[layout.count()] = ratings.len() as f32;
                 penalties
@@ -119,102 +175,50 @@ impl Recommender {
                 ratings.iter().for_each(|(item, count)| *counts.entry(*item).or_default() += count);
                 for (item, count) in counts.into_iter().filter(|(_, count)| *count > 0.0) {
                     let weight = alpha as f32 * count;
-                    add(self.items.row(item as usize), weight, 1.0 + weight);
+                    add(&items.select(&[item])?.values, weight, 1.0 + weight);
                 }
                 sums[layout.count()] = 1.0;
                 [penalty; 2]
             }
         };
         solve(layout, &sums, penalties, &mut row);
-        row
+        Ok(row)
     }
 
-    /// Calls `visit(index, top_items)` with the `n` best items for each user in `rows`, excluding the items in
-    /// `seen(index)`.
-    #[doc(alias = "recommend")]
-    pub fn best<'a>(
+    /// Replaces each user's bias by 1, so that the product with an item's row adds the item's bias. Also returns
+    /// the rest of each user's scores, which does not affect their order.
+    fn split_offsets(&self, mut users: Factors) -> (Factors, Vec<f32>) {
+        let rows = users.values.chunks_exact_mut(users.width.max(1));
+        let bias = |row: &mut [f32]| row.get_mut(self.rank).map_or(0.0, |bias| std::mem::replace(bias, 1.0));
+        let offsets = rows.map(|row| self.mean + bias(row)).collect();
+        (users, offsets)
+    }
+
+    fn similar<E>(
         &self,
-        rows: &Factors,
+        items: &dyn RowSource<Error = E>,
+        item: u32,
         n: usize,
-        seen: impl Fn(usize) -> &'a [u32],
-        mut visit: impl FnMut(usize, Vec<Scored>),
-    ) {
-        // Replace each user's bias by 1, so that the product adds the item's bias. The user's bias does not
-        // affect the order and is added afterward.
-        let mut users = rows.clone();
-        let biases: Vec<f32> = match rows.width > self.rank {
-            true => users
-                .values
-                .iter_mut()
-                .skip(self.rank)
-                .step_by(rows.width)
-                .map(|b| std::mem::replace(b, 1.0))
-                .collect(),
-            false => Vec::new(),
-        };
-        ranking::best(&users, &self.items, n, seen, |index, mut best| {
-            let offset = self.mean + biases.get(index).copied().unwrap_or(0.0);
-            best.iter_mut().for_each(|scored| scored.score += offset);
-            visit(index, best);
-        });
-    }
-
-    /// Passes the `n` best items for each of the training `users` to `visit`, in order, excluding those in `seen`
-    /// ([`seen_batches`]). The users' rows come from `predictor`, so they need not be in memory.
-    ///
-    /// # Errors
-    /// Returns the error of `visit`, or an error if the model or `seen` cannot be read.
-    pub fn best_for_users(
-        &self,
-        (predictor, threads): (&Predictor, usize),
-        users: &[u32],
-        n: usize,
-        seen: &Batches,
-        visit: Emit<(usize, Vec<Scored>)>,
-    ) -> Result<()> {
-        let produce = |task: usize, emit: Emit<Vec<(usize, Vec<Scored>)>>| {
-            let first = task * USERS_PER_TASK;
-            let users = &users[first..users.len().min(first + USERS_PER_TASK)];
-            let rows = Factors { width: self.items.width, values: predictor.rows(0, users)? };
-            let (seen, mut lists) = (seen_items(seen, users)?, Vec::new());
-            self.best(&rows, n, |index| &seen[index], |index, best| lists.push((first + index, best)));
-            emit(lists)
-        };
-        let tasks = users.len().div_ceil(USERS_PER_TASK);
-        map_in_order(tasks, (threads, 2), &produce, &mut |lists: Vec<_>| {
-            lists.into_iter().try_for_each(&mut *visit)
-        })
-    }
-
-    /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
-    pub fn similar(&self, item: u32, n: usize) -> Vec<Scored> {
-        let factors = |item: usize| &self.items.row(item)[..self.rank];
+    ) -> std::result::Result<Vec<Scored>, E> {
         let dot = |left: &[f32], right: &[f32]| left.iter().zip(right).map(|(l, r)| l * r).sum::<f32>();
-        let query = factors(item as usize);
-        let length = dot(query, query).sqrt().max(1e-30);
-        let similarity = |other: usize| {
-            let (is_query, other) = (other == item as usize, factors(other));
-            let cosine = dot(query, other) / (length * dot(other, other).sqrt().max(1e-30));
-            if is_query { f32::NEG_INFINITY } else { cosine.min(1.0) }
-        };
-        ranking::best_of(&(0..self.items.count()).map(similarity).collect::<Vec<_>>(), n)
+        let query = &items.select(&[item])?.values[..self.rank];
+        let (length, mut best) = (dot(query, query).sqrt().max(1e-30), TopItems::new(n));
+        items.for_each_block(&mut |first, block| {
+            let similarity = |row: usize| {
+                let other = &block.row(row)[..self.rank];
+                let cosine = dot(query, other) / (length * dot(other, other).sqrt().max(1e-30));
+                if first + row as u32 == item { f32::NEG_INFINITY } else { cosine.min(1.0) }
+            };
+            best.add(first, &(0..block.count()).map(similarity).collect::<Vec<_>>());
+        })?;
+        Ok(best.finish())
     }
 }
 
-/// Returns the items of each of `users`, loading each block of `seen` at most once.
-fn seen_items(seen: &Batches, users: &[u32]) -> Result<Vec<Vec<u32>>> {
-    let mut by_block: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-    for (index, user) in users.iter().enumerate() {
-        by_block.entry(seen.block_of_user(*user as usize)).or_default().push(index);
-    }
-    let mut items = vec![Vec::new(); users.len()];
-    for (block, indices) in by_block {
-        let block = seen.load(block)?;
-        let ratings = mf::ratings(&block)
-            .ok_or_else(|| Error::Damaged("the seen items are not a list of ratings".into()))?;
-        indices.into_iter().for_each(|index| items[index] = items_of(ratings, users[index]).to_vec());
-    }
-    Ok(items)
+/// Adds `offset` to all scores.
+fn shifted(mut items: Vec<Scored>, offset: f32) -> Vec<Scored> {
+    items.iter_mut().for_each(|scored| scored.score += offset);
+    items
 }
 
 fn settings<C: DeserializeOwned>(saved: &SavedModel) -> Result<C> {

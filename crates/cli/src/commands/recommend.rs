@@ -5,8 +5,7 @@ use dunlin::data::{Loaded, ReadOptions, Reader};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
-use dunlin_models::ranking::Factors;
-use dunlin_models::recommend::{Recommender, ratings_by_user};
+use dunlin_models::recommend::{StreamedRecommender, ratings_by_user};
 use dunlin_report::format::plural;
 use dunlin_report::predictions::RecommendationPrinter;
 use dunlin_runtime::console::log_line;
@@ -58,33 +57,23 @@ pub(crate) struct Recommend {
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
-        let mut predictor = self.limits.open(&self.run)?;
-        predictor.load_items()?;
-        let saved = predictor.model();
-        let model = Recommender::new(saved)?;
+        let predictor = self.limits.open(&self.run)?;
+        let (saved, model) = (predictor.model(), StreamedRecommender::new(&predictor)?);
         let mut lists = RecommendationPrinter::new(saved, self.json);
         if let Some(item) = &self.similar {
             let index = saved.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
-            lists.write("item", item, &model.similar(index, self.n));
+            lists.write("item", item, &model.similar(index, self.n)?);
         } else if let Some(file) = &self.new {
-            let new = self.read_new_users(saved, file)?;
-            let rows = new.values().flat_map(|ratings| model.row_of(ratings)).collect();
-            let rows = Factors { width: model.rows(&[]).width, values: rows };
-            let names: Vec<&String> = new.keys().collect();
-            let seen_items: Vec<Vec<u32>> =
-                new.values().map(|ratings| ratings.iter().map(|(item, _)| *item).collect()).collect();
-            model.best(
-                &rows,
-                self.n,
-                |index| &seen_items[index],
-                |index, best| lists.write("user", names[index], &best),
-            );
+            let (names, ratings): (Vec<_>, Vec<_>) = self.read_new_users(saved, file)?.into_iter().unzip();
+            model.best_for_new_users(&ratings, self.n, &mut |(index, best)| {
+                lists.write("user", &names[index], &best);
+                Ok(())
+            })?;
         } else {
             let (names, users) = self.requested_users(saved)?;
             let seen = self.seen.read_all(&self.run, &predictor)?;
-            let threads = predictor.ranking_threads(&seen)?;
-            model.best_for_users((&predictor, threads), &users, self.n, &seen, &mut |(index, best)| {
+            model.best_for_users(&users, self.n, &seen, &mut |(index, best)| {
                 lists.write("user", &names[index], &best);
                 Ok(())
             })?;

@@ -23,8 +23,8 @@ const MAX_BUFFER_BYTES: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 /// The number of users in a block of ratings that is grouped by user.
 const USERS_PER_BLOCK: usize = 1024;
-/// The memory for the scores of a batch of users against all items.
-const MAX_RANKING_BYTES: usize = 16 << 20;
+/// The memory for the scores of a batch of users against a block of items.
+const MAX_RANKING_BYTES: usize = 2 << 20;
 
 /// The resources that inference may use.
 #[derive(Clone, Copy, Debug)]
@@ -287,7 +287,7 @@ impl Predictor {
         let (tasks, task_bytes) = self.plan(data);
         let threads = match seen {
             Some(seen) => self.load_items().and_then(|()| self.ranking_threads(seen))?,
-            None => self.schedule(task_bytes)?.0,
+            None => self.threads_for(task_bytes)?,
         };
         let (this, algorithm) = (&*self, &*self.saved.algorithm);
         let produce = |task: usize, emit: Emit<Sums>| {
@@ -337,11 +337,8 @@ impl Predictor {
             .sum()
     }
 
-    /// Loads the item tables of a recommender if they are on disk, since ranking needs all items.
-    ///
-    /// # Errors
-    /// Returns an error if the file cannot be read, or [`Error::Usage`] if the items do not fit in the budget.
-    pub fn load_items(&mut self) -> Result<()> {
+    /// Loads the item tables of a recommender if they are on disk, since its evaluation needs all items.
+    fn load_items(&mut self) -> Result<()> {
         if self.is_streamed && self.saved.card.shape.kind == Kind::Ratings {
             self.schedule(self.item_bytes() + self.ranking_bytes())?;
             self.saved.load_tables(&self.file, &|spec| spec.saved && spec.axis == Axis::Feature)?;
@@ -349,20 +346,25 @@ impl Predictor {
         Ok(())
     }
 
-    /// Returns the memory for ranking items on one thread, which copies and packs them.
+    /// Returns the memory for ranking items on one thread, which copies them twice.
     fn ranking_bytes(&self) -> usize {
         let shape = &self.saved.card.shape;
         let scores = shape.rows.min(USERS_PER_BLOCK) * shape.columns * size_of::<f32>();
-        3 * self.item_bytes() + scores.min(MAX_RANKING_BYTES)
+        2 * self.item_bytes() + scores.min(MAX_RANKING_BYTES)
     }
 
     /// Returns the number of threads that can rank items within the budget while each holds a block of `seen`.
+    fn ranking_threads(&self, seen: &Batches) -> Result<usize> {
+        let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
+        self.threads_for(self.ranking_bytes() + 2 * largest)
+    }
+
+    /// Returns the number of threads that fit in the budget if each needs `bytes`.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the budget is too small for one.
-    pub fn ranking_threads(&self, seen: &Batches) -> Result<usize> {
-        let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
-        Ok(self.schedule(self.ranking_bytes() + 2 * largest)?.0)
+    pub fn threads_for(&self, bytes: usize) -> Result<usize> {
+        Ok(self.schedule(bytes)?.0)
     }
 
     /// Returns the values of `rows` of an `f32` table in row-major order, wherever the table is.

@@ -1,0 +1,151 @@
+//! Recommendations from the file of a saved model, whose users and items need not fit in memory.
+
+use super::{ITEMS, Scorer, USERS, shifted};
+use crate::mf;
+use crate::ranking::{self, Factors, RowSource, Scored, items_of};
+use dunlin::data::Batches;
+use dunlin::model::Predictor;
+use dunlin::util::parallel::{Emit, map_in_order};
+use dunlin::{Error, Result};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// The number of finished batches of lists that a thread may hold.
+const MAX_QUEUED_BATCHES: usize = 2;
+
+/// The rows of some users, and the items to exclude for each of them.
+type Batch = (Factors, Vec<Vec<u32>>);
+
+/// A table in the model file.
+#[derive(Debug)]
+struct SavedRows<'a>(&'a Predictor, usize);
+
+impl RowSource for SavedRows<'_> {
+    type Error = Error;
+
+    fn shape(&self) -> (usize, usize) {
+        let spec = &self.0.model().params.replicas[self.1].spec;
+        (spec.rows, spec.width)
+    }
+
+    fn select(&self, rows: &[u32]) -> Result<Factors> {
+        Ok(Factors { width: self.shape().1, values: self.0.rows(self.1, rows)? })
+    }
+}
+
+/// A recommender that gives the results of [`super::Recommender`] within the limits of a [`Predictor`].
+///
+/// Its methods fail if the model cannot be read or the budget is too small, and return the errors of `visit`.
+#[derive(Debug)]
+pub struct StreamedRecommender<'a> {
+    predictor: &'a Predictor,
+    items: SavedRows<'a>,
+    scorer: Scorer,
+}
+
+impl StreamedRecommender<'_> {
+    /// Creates a recommender for the model of `predictor`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the model is neither `mf` nor `implicit`.
+    pub fn new(predictor: &Predictor) -> Result<StreamedRecommender<'_>> {
+        let scorer = Scorer::new(predictor.model())?;
+        Ok(StreamedRecommender { predictor, items: SavedRows(predictor, ITEMS), scorer })
+    }
+
+    /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
+    ///
+    /// # Errors
+    /// See [`StreamedRecommender`].
+    pub fn similar(&self, item: u32, n: usize) -> Result<Vec<Scored>> {
+        self.predictor.threads_for(ranking::working_bytes(1, self.items.shape(), n))?;
+        self.scorer.similar(&self.items, item, n)
+    }
+
+    /// Passes the `n` best items for each of the training `users` to `visit`, in order, excluding those in `seen`
+    /// ([`super::seen_batches`]).
+    ///
+    /// # Errors
+    /// See [`StreamedRecommender`].
+    pub fn best_for_users(
+        &self,
+        users: &[u32],
+        n: usize,
+        seen: &Batches,
+        visit: Emit<(usize, Vec<Scored>)>,
+    ) -> Result<()> {
+        let load = |batch: Range<usize>| {
+            let users = &users[batch];
+            Ok((SavedRows(self.predictor, USERS).select(users)?, seen_items(seen, users)?))
+        };
+        let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
+        self.rank(users.len(), n, 2 * largest, &load, visit)
+    }
+
+    /// Passes the `n` best items for each new user to `visit`, in order, given their ratings or counts.
+    ///
+    /// # Errors
+    /// See [`StreamedRecommender`].
+    pub fn best_for_new_users(
+        &self,
+        users: &[Vec<(u32, f32)>],
+        n: usize,
+        visit: Emit<(usize, Vec<Scored>)>,
+    ) -> Result<()> {
+        let sums = self.scorer.initial_sums(&self.items)?;
+        let load = |batch: Range<usize>| {
+            let (mut rows, mut seen) =
+                (Factors { width: self.items.shape().1, values: Vec::new() }, Vec::new());
+            for ratings in &users[batch] {
+                rows.values.extend(self.scorer.fold_in(&self.items, &sums, ratings)?);
+                seen.push(ratings.iter().map(|(item, _)| *item).collect());
+            }
+            Ok((rows, seen))
+        };
+        self.rank(users.len(), n, 2 * size_of_val(&sums[..]), &load, visit)
+    }
+
+    /// Ranks the items for `count` users in parallel batches. `load` needs `load_bytes` of memory.
+    fn rank(
+        &self,
+        count: usize,
+        n: usize,
+        load_bytes: usize,
+        load: &(dyn Fn(Range<usize>) -> Result<Batch> + Sync),
+        visit: Emit<(usize, Vec<Scored>)>,
+    ) -> Result<()> {
+        let n = n.min(self.items.shape().0);
+        let size = ranking::users_per_batch(n);
+        let queue_bytes = MAX_QUEUED_BATCHES * size.min(count) * n * size_of::<Scored>();
+        let working_bytes = ranking::working_bytes(count, self.items.shape(), n);
+        let threads = self.predictor.threads_for(working_bytes + queue_bytes + load_bytes)?;
+        let produce = |task: usize, emit: Emit<Vec<(usize, Vec<Scored>)>>| {
+            let first = task * size;
+            let (rows, seen) = load(first..count.min(first + size))?;
+            let ((users, offsets), mut lists) = (self.scorer.split_offsets(rows), Vec::new());
+            ranking::rank(&users, &self.items, n, &|index| &seen[index], &mut |index, best| {
+                lists.push((first + index, shifted(best, offsets[index])));
+            })?;
+            emit(lists)
+        };
+        map_in_order(count.div_ceil(size), (threads, MAX_QUEUED_BATCHES), &produce, &mut |lists: Vec<_>| {
+            lists.into_iter().try_for_each(&mut *visit)
+        })
+    }
+}
+
+/// Returns the items of each of `users`, loading each block of `seen` at most once.
+fn seen_items(seen: &Batches, users: &[u32]) -> Result<Vec<Vec<u32>>> {
+    let mut by_block: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    for (index, user) in users.iter().enumerate() {
+        by_block.entry(seen.block_of_user(*user as usize)).or_default().push(index);
+    }
+    let mut items = vec![Vec::new(); users.len()];
+    for (block, indices) in by_block {
+        let block = seen.load(block)?;
+        let ratings = mf::ratings(&block)
+            .ok_or_else(|| Error::Damaged("the seen items are not a list of ratings".into()))?;
+        indices.into_iter().for_each(|index| items[index] = items_of(ratings, users[index]).to_vec());
+    }
+    Ok(items)
+}
