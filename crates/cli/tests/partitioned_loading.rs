@@ -80,6 +80,14 @@ fn different_files_with_one_name_are_rejected() {
     }
 }
 
+/// Returns the number of unlinked files that a process has open, or 0 without `/proc`.
+fn scratch_files(process: &RunningProcess) -> usize {
+    let files =
+        std::fs::read_dir(format!("/proc/{}/fd", process.pid().as_raw_nonzero())).into_iter().flatten();
+    let targets = files.flatten().filter_map(|file| file.path().read_link().ok());
+    targets.filter(|target| target.to_string_lossy().ends_with("(deleted)")).count()
+}
+
 #[test]
 fn recovery_uses_copies_of_the_blocks_and_names_files_that_are_lost() {
     let line = "train logistic --train data --categorical shop,city --lanes 4 --set tolerance=1e-12 --set solver=dual --epochs 30";
@@ -91,8 +99,14 @@ fn recovery_uses_copies_of_the_blocks_and_names_files_that_are_lost() {
         let hosts = [0, 1, 2, 3].map(|part| host(&[part], 500));
         let mut ranks = start(&hosts, &slow);
         ranks[0].wait_for_stderr("epoch    3 ");
+        let copies = scratch_files(&ranks[0]);
+        assert!(copies > 0 || !cfg!(target_os = "linux"));
         failed.iter().for_each(|rank| ranks[*rank].signal(Signal::STOP));
         failed.iter().for_each(|rank| ranks[*rank].signal(Signal::KILL));
+        if failed.len() == 1 {
+            ranks[0].wait_for_stderr("epoch   20 ");
+            assert!(scratch_files(&ranks[0]) <= copies, "the copies from before the failure are still open");
+        }
         let leader = ranks.remove(0).wait();
         if failed.len() == 1 {
             assert_contains(&leader.assert_exit(0).err, "recovering with the surviving workers");

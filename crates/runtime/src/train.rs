@@ -303,6 +303,10 @@ impl TrainJob {
         self.control.set_can_drain(can_drain);
         comm.waits.warn = Some(Box::new(|text| log_line(&format!("dunlin: warning: {text}"))));
         let shared = self.source(&run, comm)?;
+        // The new source has adopted the recovery state. Dropping the old one frees its copies of the blocks.
+        if let Some(earlier) = self.control.recovery_state().as_mut().filter(|_| self.is_restart) {
+            *earlier = shared.clone();
+        }
         let source = &*shared;
         let memory_check = model.check_copies(&run, source.shape(), source.names());
         match &self.validation {
