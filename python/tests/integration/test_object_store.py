@@ -1,79 +1,28 @@
-"""Reading from S3, against a MinIO server on loopback.
+"""Reading from S3, against a MinIO server on loopback."""
 
-Every client has an explicit endpoint and static credentials, so none contacts a cloud metadata service.
-"""
-
-import hashlib
-import hmac
 import multiprocessing
 import os
 import shutil
-import socket
 import subprocess
-import time
-from http.client import HTTPConnection
 from pathlib import Path
-from urllib.parse import quote
 
 import dunlin
 import numpy as np
 import pytest
+from minio_server import client_variables, put, serve
 
 pytestmark = pytest.mark.skipif(
     not shutil.which("minio"), reason="minio is not on the PATH; `./check integrations` installs it with micromamba"
 )
 
-USER, SECRET = "tester", "a-secret-for-tests"
 COLUMNS = ["--label", "y", "--categorical", "city"]
 TRAIN = ["train", "logistic", *COLUMNS, "--lanes", "4", "--epochs", "3"]
 
 
-def free_address():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{listener.getsockname()[1]}"
-
-
-def put(address, path, body=b""):
-    """Creates a bucket or an object with a request in AWS Signature Version 4, and returns the HTTP status."""
-    path, now = quote(path), time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    digest, scope = hashlib.sha256(body).hexdigest(), f"{now[:8]}/us-east-1/s3/aws4_request"
-    headers = {"host": address, "x-amz-content-sha256": digest, "x-amz-date": now}
-    names = ";".join(headers)
-    request = "\n".join(["PUT", path, "", *(f"{name}:{value}" for name, value in headers.items()), "", names, digest])
-    key = f"AWS4{SECRET}".encode()
-    for part in [
-        *scope.split("/"),
-        f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}",
-    ]:
-        key = hmac.digest(key, part.encode(), "sha256")
-    headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={USER}/{scope},SignedHeaders={names},Signature={key.hex()}"
-    connection = HTTPConnection(address, timeout=30)
-    try:
-        connection.request("PUT", path, body, headers)
-        return connection.getresponse().status
-    except ConnectionError:
-        return None
-    finally:
-        connection.close()
-
-
 @pytest.fixture(scope="module")
 def minio(tmp_path_factory):
-    """Starts a server with the bucket `data`, and returns its address."""
-    home, address = tmp_path_factory.mktemp("minio"), free_address()
-    settings = {"MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
-    command = [shutil.which("minio"), "server", "--quiet", "--address", address, home / "disk"]
-    with subprocess.Popen(command, env={"HOME": str(home), "PATH": os.environ["PATH"], **settings}) as server:
-        try:
-            deadline = time.monotonic() + 60
-            while put(address, "/data") != 200:
-                assert server.poll() is None, "MinIO exited"
-                assert time.monotonic() < deadline, "MinIO did not start"
-                time.sleep(0.1)
-            yield address
-        finally:
-            server.kill()
+    with serve(shutil.which("minio"), tmp_path_factory.mktemp("minio")) as address:
+        yield address
 
 
 @pytest.fixture(autouse=True)
@@ -81,10 +30,8 @@ def environment(minio, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
-    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{minio}")
-    monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", USER)
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+    for name, value in client_variables(minio).items():
+        monkeypatch.setenv(name, value)
 
 
 def table(seed, rows):
