@@ -142,6 +142,8 @@ class Spool:
         sources = [name for name in (TRAIN, TEST) if (self._directory / name).exists()]
         command = [self._cli, *arguments, *(f"--{name}={name}" for name in sources), "--cluster=env", "--quiet"]
         run_directory = os.path.abspath(out or self._directory / "run")
+        if out is None:
+            command.append("--exports=off")
         if self._rank == 0:
             command += [f"--out={run_directory}", "--events", *(["--resume"] if resume else [])]
         process = CliProcess(command, variables, [], verbose, self._directory)

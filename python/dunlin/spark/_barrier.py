@@ -165,7 +165,7 @@ def _train(
         # Spark restarts all tasks when one fails, so the ranks need no recovery of their own.
         arguments = [*cli_arguments(estimator._run_options(statistics)), "--elastic=off"]
         if out is not None:
-            arguments.append(f"--checkpoint-epochs={estimator._get('checkpointInterval')}")
+            arguments += [f"--checkpoint-epochs={estimator._get('checkpointInterval')}", "--exports=off"]
         variables = {"RANK": str(rank), "WORLD_SIZE": str(len(tasks)), **gathered[0][0], **token}
         result = spool.train(arguments, variables, out, out is not None, False)
     if result is None:
