@@ -15,11 +15,13 @@
 //! [`CheckpointWriter`] writes the files to a hidden directory while training continues, then syncs and
 //! renames it. The two newest checkpoints are kept.
 
+mod contents;
 mod manifest;
 mod peer_transfer;
 pub mod run_metadata;
 mod writer;
 
+pub(crate) use contents::FileContents;
 pub use manifest::{FileEntry, Manifest};
 pub use peer_transfer::find;
 pub use writer::{CheckpointWriter, Done};
@@ -223,8 +225,7 @@ impl VerifiedCheckpoint {
     ) -> Result<LaneState> {
         let name = lane_file(lane);
         let damaged = |what: String| Error::Damaged(format!("{}: {what}", self.dir.join(&name).display()));
-        let mut state: LaneState =
-            postcard::from_bytes(&self.file(&name)?).map_err(|e| damaged(e.to_string()))?;
+        let mut state = contents::decode_lane(self.file(&name)?).map_err(|e| damaged(e.to_string()))?;
         for (table, first, bytes) in std::mem::take(&mut state.rows) {
             if !store_rows(usize::from(table), first as usize, bytes) {
                 return Err(damaged(format!("rows starting at {first} do not fit table {table}")));

@@ -10,12 +10,13 @@
 //!           └ files ─┐    ┌─ manifest, rename                  └ files ─────┐
 //!                    └────┴◀──────────── names, bytes, xxh3 ◀───────────────┘
 //! ```
-//! Ranks that do not share rank 0's disk send it their files synchronously, which pauses training. The
+//! Under a memory limit, a rank makes no copy and writes its files before it continues. Ranks that do not
+//! share rank 0's disk send it their files synchronously, which also pauses training. The
 //! simulator does everything synchronously, because thread timing would break its determinism.
 
 use super::peer_transfer::{fetch, serve_files};
-use super::{FileEntry, Manifest, Position, list};
-use crate::table::io::{checksum, write_atomically};
+use super::{FileContents, FileEntry, Manifest, Position, list};
+use crate::table::io::write_atomically;
 use crate::util::channel::{NEVER, SAVED};
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Locality, Message, Time};
@@ -109,6 +110,18 @@ impl CheckpointWriter {
         parts: Vec<(String, Vec<u8>)>,
         start: Time,
     ) -> Result<CheckpointWriter> {
+        let parts = parts.into_iter().map(|(name, bytes)| (name, bytes.into())).collect();
+        CheckpointWriter::begin_borrowed(comm, out, manifest, parts, start)
+    }
+
+    /// Works like [`CheckpointWriter::begin`], and copies the contents only if the run has no memory limit.
+    pub(crate) fn begin_borrowed(
+        comm: &mut Comm,
+        out: &Path,
+        manifest: Manifest,
+        parts: Vec<(String, FileContents)>,
+        start: Time,
+    ) -> Result<CheckpointWriter> {
         let (dir, name) = (out.join("checkpoints"), manifest.position.name());
         let staging_dir = staging_dir(&dir, &name);
         let mut reports = vec![None; manifest.run.workers];
@@ -135,8 +148,12 @@ impl CheckpointWriter {
                 held_seconds,
             });
         }
-        let write = move || parts.iter().map(|(name, bytes)| write_file(&staging_dir, name, bytes)).collect();
-        let files = Some(BackgroundTask::start(comm, write)?);
+        let files = Some(if manifest.run.has_memory_limit() {
+            BackgroundTask::Done(write_files(&staging_dir, &parts))
+        } else {
+            let parts: Vec<_> = parts.into_iter().map(|(name, part)| (name, part.into_owned())).collect();
+            BackgroundTask::start(comm, move || write_files(&staging_dir, &parts))?
+        });
         let held_seconds = comm.now().since(start).as_secs_f64();
         let manifest = Some(manifest);
         Ok(CheckpointWriter { files, dir, manifest, reports, publishing: None, name, start, held_seconds })
@@ -251,7 +268,7 @@ fn wait_for<T: Send + 'static>(comm: &mut Comm, work: BackgroundTask<T>) -> Resu
 fn upload_unless_shared(
     comm: &mut Comm,
     staging_dir: &Path,
-    parts: &[(String, Vec<u8>)],
+    parts: &[(String, FileContents)],
     reports: &mut [Option<WriteReport>],
 ) -> Result<bool> {
     // Use a unique marker, because another host may have a directory of the same name from a killed run.
@@ -264,11 +281,6 @@ fn upload_unless_shared(
     }
     comm.barrier()?;
     let is_shared = marker_path.exists();
-    let entry = |(name, bytes): &(String, Vec<u8>)| FileEntry {
-        name: name.clone(),
-        bytes: bytes.len() as u64,
-        xxh3: checksum(bytes),
-    };
     let uploads: Option<Vec<FileEntry>> = (!is_shared).then(|| parts.iter().map(entry).collect());
     let messages = comm.all_gather(Message::new(&uploads, Buffer::new()))?;
     if comm.rank() == 0 {
@@ -286,9 +298,8 @@ fn upload_unless_shared(
         }
     } else if !is_shared {
         serve_files(comm, 1, |name, offset, limit| {
-            let part = parts.iter().find(|(part, _)| part == name).map(|(_, bytes)| &bytes[..]);
-            let bytes = part.and_then(|bytes| bytes.get(offset as usize..)).unwrap_or_default();
-            Ok(bytes[..bytes.len().min(limit as usize)].to_vec())
+            let part = parts.iter().find(|(part, _)| part == name);
+            Ok(part.map(|(_, contents)| contents.read(offset as usize, limit as usize)).unwrap_or_default())
         })?;
     }
     Ok(is_shared)
@@ -323,10 +334,16 @@ fn remove_partial(dir: &Path) {
     }
 }
 
-fn write_file(dir: &Path, name: &str, bytes: &[u8]) -> Result<FileEntry> {
-    write_atomically(&dir.join(name), bytes)?;
-    let xxh3 = checksum(bytes);
-    Ok(FileEntry { name: name.into(), bytes: bytes.len() as u64, xxh3 })
+fn entry((name, contents): &(String, FileContents)) -> FileEntry {
+    FileEntry { name: name.clone(), bytes: contents.size(), xxh3: contents.checksum() }
+}
+
+fn write_files(dir: &Path, parts: &[(String, FileContents)]) -> Result<Vec<FileEntry>> {
+    for (name, contents) in parts {
+        let path = dir.join(name);
+        contents.write(&path).map_err(Error::io(format!("cannot write {}", path.display())))?;
+    }
+    Ok(parts.iter().map(entry).collect())
 }
 
 /// Writes the manifest into `staging_dir`, renames it to `path` and deletes all but the two newest

@@ -7,6 +7,7 @@
 use super::Observer;
 use super::early_stopping::BestModel;
 use super::interrupt::InterruptGuard;
+use super::lane_state::LaneSerializer;
 use super::state::TrainingState;
 use crate::checkpoint::{self, CheckpointWriter, Done, Manifest, Position};
 use crate::run::Run;
@@ -170,7 +171,7 @@ impl<'a> Checkpointer<'a> {
         is_time && self.run.checkpoint_dir().is_some() && self.writer.is_none() && !self.is_disabled
     }
 
-    /// Waits for the previous checkpoint, copies the current state and starts writing it in the background.
+    /// Waits for the previous checkpoint, and starts writing the current state.
     /// `stop_reason` is set if the run ends here.
     pub(super) fn save(
         &mut self,
@@ -183,15 +184,18 @@ impl<'a> Checkpointer<'a> {
         self.wait(state.comm, state.observer)?;
         super::model_export::complete_tables(state)?;
         let mut parts = Vec::new();
+        let serializer = LaneSerializer::new(&*state.algorithm, &state.params, &*state.strategy);
         for lane in &state.lanes {
-            parts.push(state.serializer().lane_state(lane)?.into_file(lane.number)?);
+            parts.push((checkpoint::lane_file(lane.number), serializer.file_contents(lane)?));
         }
         if state.comm.rank() == 0 {
             let is_partitioned = state.is_partitioned();
             let is_shared = |axis: Axis| axis != Axis::Example && !(is_partitioned && axis.rotates());
             let tables = io::to_bytes(&state.params, |replica| is_shared(replica.spec.axis))?;
-            parts.push((checkpoint::TABLES.into(), tables));
-            parts.extend(best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables.to_vec())));
+            parts.push((checkpoint::TABLES.into(), tables.into()));
+            parts.extend(
+                best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables.to_vec().into())),
+            );
         }
         let ended = stop_reason
             .filter(|stop_reason| ["converged", "until", "patience"].contains(stop_reason))
@@ -200,7 +204,7 @@ impl<'a> Checkpointer<'a> {
             Manifest::new(self.run, &state.source.fingerprint, state.position, state.plan.clocks_per_epoch);
         let manifest = Manifest { ended, best: best_model.best.clone(), ..manifest };
         self.last_started = manifest.position;
-        self.writer = Some(CheckpointWriter::begin(state.comm, out, manifest, parts, start)?);
+        self.writer = Some(CheckpointWriter::begin_borrowed(state.comm, out, manifest, parts, start)?);
         if state.comm.locality() == Locality::Simulator {
             self.wait(state.comm, state.observer)?;
         }

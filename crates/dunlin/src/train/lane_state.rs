@@ -2,7 +2,7 @@
 
 use super::lane::Lane;
 use crate::Result;
-use crate::checkpoint::LaneState;
+use crate::checkpoint::{FileContents, LaneState};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::strategy::Strategy;
@@ -43,7 +43,15 @@ impl<'a> LaneSerializer<'a> {
         LaneSerializer { algorithm, params, strategy }
     }
 
-    /// Returns the state of `lane` in checkpoint form.
+    /// Returns the checkpoint file of `lane`.
+    pub(super) fn file_contents(&self, lane: &Lane) -> Result<FileContents<'a>> {
+        let locals = lane.locals_by_block();
+        let locals = locals.map(|(block, local)| Ok((block, self.algorithm.serialize_local(local)?)));
+        let carries = self.strategy.keep(lane.number).carries;
+        FileContents::of_lane(locals.collect::<Result<_>>()?, self.rows(lane), carries)
+    }
+
+    /// Returns a copy of the state of `lane`.
     pub(super) fn lane_state(&self, lane: &Lane) -> Result<LaneState> {
         let mut state = LaneState { locals: Vec::new(), rows: Vec::new(), carries: Vec::new() };
         self.visit_parts(lane, &mut |part, bytes| {
@@ -70,15 +78,26 @@ impl<'a> LaneSerializer<'a> {
 
     /// Visits only the lane's table rows, which are its share of the model.
     pub(super) fn visit_rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
-        self.visit_example_rows(lane, visit)?;
-        let mut partitioned = self.strategy.keep(lane.number).rows.into_iter();
-        partitioned.try_for_each(|(table, first, bytes)| visit(table as u16, first as u64, bytes))
+        self.rows(lane).into_iter().try_for_each(|(table, first, bytes)| visit(table, first, bytes))
     }
 
-    /// Visits the lane's rows of tables with one row per training example. The rows are divided into as many
-    /// ranges as the lane has blocks, so that each range is about as small as a block.
+    /// Visits the lane's rows of tables with one row per training example.
     pub(super) fn visit_example_rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
-        let parts = lane.locals.len().max(1);
+        self.example_rows(lane).into_iter().try_for_each(|(table, first, bytes)| visit(table, first, bytes))
+    }
+
+    /// Returns the lane's rows of per-example and partitioned tables.
+    fn rows(&self, lane: &Lane) -> Vec<(u16, u64, &'a [u8])> {
+        let partitioned = self.strategy.keep(lane.number).rows.into_iter();
+        let mut rows = self.example_rows(lane);
+        rows.extend(partitioned.map(|(table, first, bytes)| (table as u16, first as u64, bytes)));
+        rows
+    }
+
+    /// Returns the lane's rows of per-example tables. They are divided into as many ranges as the lane has
+    /// blocks, so that each range is about as small as a block.
+    fn example_rows(&self, lane: &Lane) -> Vec<(u16, u64, &'a [u8])> {
+        let (parts, mut ranges) = (lane.locals.len().max(1), Vec::new());
         for (table, replica) in self.params.replicas.iter().enumerate() {
             if replica.spec.axis != Axis::Example {
                 continue;
@@ -87,9 +106,9 @@ impl<'a> LaneSerializer<'a> {
                 (0..parts).map(|part| share(lane.rows.len(), parts, part)).filter(|part| !part.is_empty())
             {
                 let rows = lane.rows.start + part.start..lane.rows.start + part.end;
-                visit(table as u16, rows.start as u64, replica.row_bytes(rows))?;
+                ranges.push((table as u16, rows.start as u64, replica.row_bytes(rows)));
             }
         }
-        Ok(())
+        ranges
     }
 }
