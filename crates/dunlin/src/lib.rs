@@ -31,6 +31,7 @@ mod compat;
 pub mod data_parallel;
 pub mod error;
 pub mod model;
+mod rotation_limits;
 pub mod run;
 pub mod sharding;
 pub mod strategy;

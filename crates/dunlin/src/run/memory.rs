@@ -7,6 +7,7 @@ use crate::algorithm::Plan;
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::codec::quantization::Format;
 use crate::data::{Kind, Names, Shape};
+use crate::rotation_limits::{MAX_CLOCKS_AHEAD, blocks_per_lane};
 use crate::run::Run;
 use crate::table::{Axis, TableSpec};
 use crate::util::humanize::format_bytes;
@@ -102,9 +103,7 @@ impl Needs {
             }
             let is_partitioned = self.spreads && run.strategy.rotates() && lanes > 1;
             let (tables, exchange) = match is_partitioned && spec.axis != Axis::Whole {
-                // The worker's share of the rows, plus rows that are queued, retained by their owner or
-                // copied for the final gather.
-                true => (full_size * share, 3.0 * full_size * share),
+                true => (full_size * share, self.partitioned_exchange(spec, run, lanes) * full_size * share),
                 false => table_bytes(spec, &run.strategy, lanes, full_size, share),
             };
             estimate.tables += tables;
@@ -117,6 +116,19 @@ impl Needs {
             estimate.exchange += exchange;
         }
         estimate
+    }
+
+    /// Returns the memory for exchanging a partitioned table, as a multiple of the worker's share.
+    fn partitioned_exchange(&self, spec: &TableSpec, run: &Run, lanes: usize) -> f64 {
+        let row_blocks = blocks_per_lane(&self.tables, lanes);
+        let has_backpressure = run.strategy == StrategySpec::Rotation && !is_one_process(run);
+        if !(has_backpressure && spec.axis.rotates() && row_blocks > MAX_CLOCKS_AHEAD) {
+            return 3.0; // Rows are queued, retained by their owner or copied for the final gather.
+        }
+        // Row blocks queue up on both sides of the worker, and one is converted to or from pieces. On a network, a
+        // whole share may also be waiting to be sent.
+        let queued = (2 * MAX_CLOCKS_AHEAD + 1) as f64 / row_blocks as f64;
+        queued + if run.cluster == "processes" { 0.0 } else { 1.0 }
     }
 
     /// Estimates the bytes that the model takes on this machine, for all workers unless they are on other
@@ -351,6 +363,17 @@ mod tests {
             estimate.tables + estimate.exchange
         };
         assert!((model(8) * 8.0 - model(2) * 2.0).abs() < 1.0, "{} and {}", model(8), model(2));
+    }
+
+    /// A share of 500 MB has four row blocks.
+    #[test]
+    fn large_shares_queue_a_fixed_number_of_row_blocks() {
+        let tables = vec![TableSpec::new("weights", 4000, 250_000).axis(Axis::Output)];
+        let needs = Needs { tables, spreads: true, ..needs(1000, 0) };
+        for (cluster, megabytes) in [("processes", 625.0), ("hosts:a", 1125.0), ("threads", 1500.0)] {
+            let run = Run { cluster: cluster.into(), strategy: StrategySpec::Rotation, ..Run::default() };
+            assert_eq!((needs.estimate(&run, 8).exchange / 1e6).round(), megabytes, "{cluster}");
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ const TOKENS_PER_LANE: usize = 8;
 pub fn tokens_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
     let rows = tables.iter().filter(|table| table.axis.rotates()).map(|table| table.rows).max();
     let preferred = (rows.unwrap_or(0) / lanes.max(1)).clamp(1, TOKENS_PER_LANE);
-    preferred.max(super::rotation::min_per_lane(tables, lanes))
+    preferred.max(crate::rotation_limits::min_per_lane(tables, lanes))
 }
 
 /// A message between workers.

@@ -14,7 +14,7 @@
 //!
 //! Tables with one row per training example stay with their lane. Tables on the `Whole` axis are merged once
 //! per lap (`row_blocks/merged.rs`), and only they make lanes wait for each other at the end of a lap. Unless
-//! ranks share memory, a lane runs at most m clocks ahead of its receiver (`rotation/backpressure.rs`).
+//! ranks share memory, a lane runs at most two clocks ahead of its receiver (`rotation/backpressure.rs`).
 //!
 //! The order in which lanes visit a block does not depend on their placement, so the same number of lanes
 //! gives bitwise identical results.
@@ -32,7 +32,8 @@ use super::sparse_transfer::FeatureUsage;
 use super::{GatherTarget, Lanes, Report, Strategy, StrategyState, Task};
 use crate::codec::{Entry, Part};
 use crate::placement::Placement;
-use crate::table::{Geometry, Params, Storage, TableSpec};
+pub use crate::rotation_limits::blocks_per_lane;
+use crate::table::{Geometry, Params, Storage};
 use crate::util::channel::ROTATION;
 use crate::{Result, Sums};
 use dunlin_comm::collective::Node;
@@ -41,25 +42,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-
-/// Row blocks per lane: one is processed while the other is in transit. Threads could manage with one, but
-/// the count determines the visit order and must be the same on every backend.
-const BLOCKS_PER_LANE: usize = 2;
-
-/// Maximum size of a row block in bytes, well below the frame limit.
-const MAX_BLOCK_BYTES: usize = 128 << 20;
-
-/// Returns the number of row blocks per lane when `lanes` lanes train these tables.
-pub fn blocks_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
-    BLOCKS_PER_LANE.max(min_per_lane(tables, lanes))
-}
-
-/// Returns the minimum number of row blocks per lane for which each fits in a frame.
-pub(super) fn min_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
-    let rotating = tables.iter().filter(|table| table.axis.rotates());
-    let bytes = rotating.map(|table| table.rows * table.bytes_per_row()).max();
-    bytes.unwrap_or(0).div_ceil(lanes.max(1) * MAX_BLOCK_BYTES)
-}
 
 /// A message between workers. Empty `entries` mean unencoded rows
 /// ([`unpack_counts`](crate::codec::unpack_counts)).
@@ -319,6 +301,7 @@ impl Strategy for Rotation {
             while let Some(message) = comm.recv_deadline(ROTATION, None, Time(0))? {
                 self.handle_message(message, params)?;
             }
+            self.assemble_pieces(1);
             if let Some((lane, clock)) = self.next_runnable(lanes, until) {
                 self.begin_visit(params, lane, clock);
                 return Ok(Task::Work { lane, row_block: self.row_block(lane, clock), clock, visit: None });

@@ -3,7 +3,7 @@
 use crate::algorithm::StrategyKind;
 use crate::model::DynAlgorithm;
 use crate::run::Run;
-use crate::table::{Axis, Init, Params, Replica, Storage};
+use crate::table::{Axis, Init, Params, Replica, TableSpec};
 use std::ops::Range;
 
 /// Returns whether the rotating tables are partitioned, meaning that no worker holds them in full.
@@ -25,11 +25,12 @@ pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<u
         let rotates = run.strategy.rotates() && spec.axis.rotates();
         let is_private = is_per_example || has_replicas(run, algorithm) || algorithm.sharded().is_some();
         let is_shared = run.lanes > 1 && !is_private && !rotates;
-        let mut replica = Replica::new(spec, is_shared);
         if rotates && is_partitioned(run, algorithm) {
-            replica.values = Storage::zeroed(replica.spec.element, 0);
-            return replica;
+            // Even untouched memory for the whole table would count toward `ulimit -d` and `ulimit -v`.
+            let empty = Replica::new(TableSpec { rows: 0, ..spec.clone() }, false);
+            return Replica { touched: vec![0; spec.rows], spec, ..empty };
         }
+        let mut replica = Replica::new(spec, is_shared);
         let rows = if is_per_example { rows.clone() } else { 0..replica.spec.rows };
         if replica.tracked {
             replica.map();

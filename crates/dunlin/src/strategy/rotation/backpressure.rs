@@ -2,13 +2,14 @@
 //!
 //! The ring alone only keeps lanes within one lap of each other. All row blocks could queue up at a slow
 //! lane, whose worker would then need memory for the whole model. That is harmless between threads, which
-//! share memory. On other backends, with m row blocks per lane, a lane starts clock c only after its receiver
-//! has completed clock c − m. At most 2m row blocks are then at or in transit to any lane, so a worker's
+//! share memory. On other backends, a lane starts clock c only after its receiver has completed clock c − 2.
+//! With m row blocks per lane, at most m + 2 are then at or in transit to any lane, so a worker's
 //! share of the model shrinks with the number of workers. The least advanced lane never waits for this rule,
 //! which rules out deadlock.
 
 use super::{Packet, Rotation};
 use crate::Result;
+use crate::rotation_limits::MAX_CLOCKS_AHEAD;
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
 
@@ -30,7 +31,7 @@ impl Rotation {
         let Some(receiver_clock) = self.receiver_clock else { return true };
         let receiver = self.receiver(lane);
         let local_clock = receiver.checked_sub(self.hosted.start).and_then(|index| self.clocks.get(index));
-        clock < local_clock.copied().unwrap_or(receiver_clock) + self.per_lane as u64
+        clock < local_clock.copied().unwrap_or(receiver_clock) + self.per_lane.min(MAX_CLOCKS_AHEAD) as u64
     }
 
     /// Returns the maximum number of clocks by which a row block may arrive before its visit.

@@ -2,7 +2,7 @@
 //!
 //! A row block enters a worker at its last lane and leaves at its first. In between it is one buffer, in
 //! which the features that this worker does not touch are zero. Pieces stay in their compact form until the
-//! last one arrives, so data in transit uses no extra memory.
+//! visit or a synchronization point needs the block, so waiting data uses no extra memory.
 
 use super::{Piece, Rotation};
 use crate::Result;
@@ -91,8 +91,19 @@ impl Rotation {
         let what = format!("a piece of row block {row_block}");
         let body = unpack_counts(&mut message, entries, element, bytes, &what)?;
         self.pieces.entry(clock).or_default().push(Piece { from: message.from, slot, body });
-        self.assemble(clock, slot);
         Ok(())
+    }
+
+    /// Assembles the complete row blocks for the next `visits` visits to this worker's last lane.
+    pub(super) fn assemble_pieces(&mut self, visits: usize) {
+        let next = self.clocks.last().copied().unwrap_or(0);
+        for clock in next..next + visits as u64 {
+            for slot in 0..self.rotating.len() {
+                if self.pieces.contains_key(&clock) {
+                    self.assemble(clock, slot);
+                }
+            }
+        }
     }
 
     /// Returns the index of `table` in `rotating` and the expected features, if rank `from` may send a piece

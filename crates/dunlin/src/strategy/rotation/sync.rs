@@ -17,9 +17,10 @@ impl Rotation {
         }
         let lap = self.lap_of(clock);
         let upcoming_visits = self.upcoming_visits(clock);
-        while let Some((lane, visit)) =
-            upcoming_visits.iter().find(|(lane, visit)| !self.is_held(*lane, *visit))
-        {
+        loop {
+            self.assemble_pieces(self.per_lane);
+            let missing = upcoming_visits.iter().find(|(lane, visit)| !self.is_held(*lane, *visit));
+            let Some((lane, visit)) = missing else { break };
             let what = self.describe_visit(*lane, *visit);
             self.wait(comm, params, &what)?;
         }

@@ -6,6 +6,7 @@ use crate::Error;
 use crate::codec::pack_counts;
 use crate::rng::{Stream, stream};
 use crate::strategy::sparse_transfer::tests::random_usage;
+use crate::table::TableSpec;
 use crate::table::{Axis, Replica, Type};
 
 pub(in crate::strategy) const ROWS: usize = 37;
@@ -27,7 +28,7 @@ pub(in crate::strategy) fn params(lanes: usize) -> Params {
 /// Returns the state of worker `rank` of `workers` with all of its lanes at `clock`.
 fn rotation(workers: usize, lanes: usize, rank: usize, clock: u64) -> (Rotation, Params) {
     let params = params(lanes);
-    let count = BLOCKS_PER_LANE * lanes;
+    let count = blocks_per_lane(&[], lanes) * lanes;
     let row_blocks = (0..count).map(|block| ROWS * block / count..ROWS * (block + 1) / count).collect();
     let lanes = Lanes::new(Placement::even(lanes, workers), rank, clock);
     let mut rotation = Rotation::new(&params, &lanes, row_blocks, clock, None)
@@ -163,6 +164,7 @@ fn random_messages_are_rejected_or_use_bounded_memory() {
             let pieces = rotation.pieces.len();
             match rotation.handle_message(message, &mut params) {
                 Ok(()) => {
+                    rotation.assemble_pieces(rotation.per_lane);
                     accepted[0] += usize::from(rotation.held.len() > before.0);
                     accepted[3] += usize::from(rotation.pieces.len() > pieces);
                     accepted[1] += usize::from(rotation.copies.bodies.len() > before.1);
@@ -313,6 +315,8 @@ fn lane_waits_for_its_receiver() {
     assert!(rotation.has_room(0, 10) && !rotation.has_room(0, 11));
     rotation.clocks[0] = 9;
     assert!(rotation.has_room(1, 10) && !rotation.has_room(1, 11));
+    let rotation = Rotation { per_lane: 5, ..rotation };
+    assert!(rotation.has_room(0, 10) && !rotation.has_room(0, 11), "also with more row blocks per lane");
     let free = Rotation { receiver_clock: None, ..rotation };
     assert!(
         free.has_room(0, 15) && free.pending_report(16).is_none(),
