@@ -56,7 +56,9 @@ impl TrainFlags {
         let seed = flags.seed.unwrap_or(1);
         let memory = flags.memory.as_deref().map(|text| parse_bytes("--memory", text)).transpose()?;
         let blocks = model.default_blocks(lanes, &strategy);
-        let blocks = match memory.filter(|_| flags.blocks.is_none()) {
+        // All hosts must choose the same number, but they may hold different local files.
+        let sees_all_input = !backend.is_multi_host() || train.lines().all(dunlin::util::location::is_remote);
+        let blocks = match memory.filter(|_| flags.blocks.is_none() && sees_all_input) {
             Some(budget) => blocks_within(budget, input_bytes(&train), lanes, blocks),
             None => blocks,
         };
