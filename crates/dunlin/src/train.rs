@@ -148,7 +148,7 @@ pub(crate) fn train_model(
     observer: &mut dyn Observer,
 ) -> Result<Outcome> {
     run.check(source.blocks())?;
-    let eval_every = model.resolve_eval_every(run, &source.shape)?;
+    let eval_every = evaluation::interval(model, run, &source.shape)?;
     comm.waits.stall_timeout = Duration::from_secs_f64(run.stall_timeout);
     comm.limit_collectives(run.workers);
     source.check_same_data(comm, run)?;

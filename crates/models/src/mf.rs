@@ -59,7 +59,7 @@ const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
 /// sends the item table to every lane, so it costs a large part of an epoch.
 const LARGE_DATA_RATINGS: usize = 5_000_000;
 /// The default number of epochs between evaluations of such runs.
-const LARGE_DATA_EVAL_INTERVAL: usize = 5;
+const LARGE_DATA_EVAL_INTERVAL: usize = 10;
 
 /// Biased matrix factorization. See the module documentation.
 #[derive(Clone, Debug)]

@@ -51,18 +51,9 @@ impl Model {
         }
     }
 
-    /// Returns the number of epochs between the evaluations of `run` on data of this shape. A run that stops,
-    /// selects a model or checkpoints at evaluations is evaluated after every epoch unless it sets an interval.
-    pub(crate) fn resolve_eval_every(&self, run: &Run, shape: &Shape) -> Result<usize> {
-        match run.eval_every {
-            Run::AUTO_EVAL_EVERY
-                if run.stop.until.is_some() || run.compares() || run.checkpoint.epochs > 0 =>
-            {
-                Ok(1)
-            }
-            Run::AUTO_EVAL_EVERY => Ok((self.eval_interval)(&run.settings, Some(shape))?.max(1)),
-            epochs => Ok(epochs),
-        }
+    /// Returns the model's default number of epochs between evaluations on data of this shape.
+    pub(crate) fn eval_interval(&self, settings: &Value, shape: &Shape) -> Result<usize> {
+        Ok((self.eval_interval)(settings, Some(shape))?.max(1))
     }
 }
 

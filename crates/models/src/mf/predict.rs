@@ -33,33 +33,39 @@ pub(super) struct Model<'a> {
 pub(super) struct Rows<'a> {
     values: &'a [f32],
     /// The ID of the first available row.
-    first: usize,
-    stride: usize,
+    first: u32,
+    stride: u32,
     /// Number of IDs seen in training. Higher IDs, including `UNKNOWN`, have no row.
     known: usize,
 }
 
 impl<'a> Rows<'a> {
     pub(super) fn new(table: Table<'a, f32>, known: usize) -> Rows<'a> {
-        Rows { values: table.flat(), first: table.range().start, stride: table.stride(), known }
+        let (range, stride) = (table.range(), table.stride());
+        let values = &table.flat()[..range.end.min(known).saturating_sub(range.start) * stride];
+        Rows { values, first: range.start as u32, stride: stride as u32, known }
     }
 
-    /// Returns the offset of a row in `values`. It is out of bounds if the row is not available.
+    /// Returns the first `width` values of a row, if it is available.
     #[inline(always)]
-    fn offset(&self, id: u32) -> usize {
-        (id as usize).wrapping_sub(self.first).wrapping_mul(self.stride)
+    fn available(&self, id: u32, width: usize) -> Option<&'a [f32]> {
+        // A product of 32-bit numbers cannot overflow, which leaves a single bounds check.
+        let start = id.wrapping_sub(self.first) as usize * self.stride as usize;
+        self.values.get(start..start + width)
     }
 
     /// Returns the first `width` values of a row, or `None` for an ID that was not seen in training.
     #[inline(always)]
     fn get(&self, id: u32, width: usize) -> Option<&'a [f32]> {
-        if (id as usize) < self.known { Some(&self.values[self.offset(id)..][..width]) } else { None }
+        let row = self.available(id, width);
+        assert!(row.is_some() || id as usize >= self.known, "the row of a known ID is not available");
+        row
     }
 
     /// Prefetches the first `width` values of a row, if it is available.
     #[inline(always)]
     fn prefetch(&self, id: u32, width: usize) {
-        if let Some(row) = self.values.get(self.offset(id)..).and_then(|rest| rest.get(..width)) {
+        if let Some(row) = self.available(id, width) {
             for line in 0..width.div_ceil(16) {
                 prefetch(&row[16 * line..]);
             }

@@ -203,7 +203,7 @@ fn large_data_is_evaluated_less_often_unless_the_run_depends_on_evaluations() {
         data.shape.entries = entries;
         let source = dunlin::train::Source::new(data, None);
         let mut run = crate::run("mf", "ratings").unwrap();
-        run.stop.epochs = 7;
+        run.stop.epochs = 12;
         change(&mut run);
         run.eval_every = MODEL.eval_every(requested, &run.settings, &run.strategy).unwrap();
         let results = dunlin::comm::Cluster::Threads(1).run_closure(|comm| {
@@ -214,14 +214,13 @@ fn large_data_is_evaluated_less_often_unless_the_run_depends_on_evaluations() {
         results.unwrap().remove(0)
     };
     let (every_epoch, metrics) = evaluations(4_999_999, None, |_| {});
-    assert_eq!(every_epoch, [1, 2, 3, 4, 5, 6, 7]);
-    assert_eq!(evaluations(5_000_000, None, |_| {}), (vec![5, 7], metrics));
+    assert_eq!(every_epoch, Vec::from_iter(1..=12));
+    assert_eq!(evaluations(5_000_000, None, |_| {}), (vec![10, 12], metrics));
     assert_eq!(evaluations(5_000_000, Some(1), |_| {}).0, every_epoch);
-    assert_eq!(evaluations(5_000_000, Some(3), |_| {}).0, [3, 6, 7]);
-    let dependent: [fn(&mut Run); 4] = [
+    assert_eq!(evaluations(5_000_000, Some(5), |_| {}).0, [5, 10, 12]);
+    let dependent: [fn(&mut Run); 3] = [
         |run| run.stop.until = Some("train_rmse<=0".parse().unwrap()),
-        |run| run.patience = Some("9,train_rmse".parse().unwrap()),
-        |run| run.checkpoint.epochs = 2,
+        |run| run.patience = Some("20,train_rmse".parse().unwrap()),
         |run| run.settings["solver"] = "als".into(),
     ];
     for change in dependent {
