@@ -52,7 +52,7 @@ fn blocks_are_chosen_to_fit_the_budget() {
     let features: String = (1..=200).map(|column| format!(" {column}:1")).collect();
     dir.write("rows.svm", format!("0{features}\n1{features} 201:1\n").repeat(5000));
     let train = "train logistic --train rows.svm --set solver=pcg --epochs 1 --memory 32MB";
-    dir.run_line(&format!("{train} --blocks 1")).assert_exit(2).assert_error(&["more --blocks"]);
+    dir.run_line(&format!("{train} --blocks 1")).assert_exit(2).assert_error(&["the worker needs about"]);
     dir.run_line(train).assert_exit(0);
 }
 
