@@ -6,7 +6,7 @@ usage: python bench/capped.py [--size 1] [--only ratings,classes] [--dunlin PATH
 4 GB. `--size` multiplies the ratings and the model, but not the cap. The kernel enforces the cap on each process
 (`ulimit -d`), and the commands get the same amount as `--memory`. Results are compared with NumPy on the saved model.
 
-The full size needs Linux, 12 GB of memory and 11 GB in `TMPDIR`, as well as NumPy and PyArrow.
+The full size needs Linux, NumPy, PyArrow, 12 GB of memory and up to 13 GB in `TMPDIR`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ RATINGS, USERS, ITEMS, PARTS = 100_000_000, 2_000_000, 50_000, 16
 CLASSES, FEATURE_GROUPS, TEST_ROWS = 4000, 63, 200
 #: The number of ratings per part that are predicted with NumPy.
 CHECKED_RATINGS = 50_000
-TIMEOUT_SECONDS = 1800
+TIMEOUT_SECONDS = 3600
 
 
 class CheckError(Exception):
@@ -109,25 +109,25 @@ class Runner:
         return [json.loads(line) for line in out.read_text().splitlines()]
 
     def train(self, *arguments: object) -> dict[str, float]:
-        """Trains, kills a worker after the first checkpoint, and returns the final metrics."""
-        checkpoint, is_killed = self.run / "checkpoints" / "epochs-000001", False
+        """Trains, kills a worker after the checkpoint of epoch 1, and returns the final metrics."""
+        checkpoints, is_killed = self.run / "checkpoints", False
 
         def watch() -> None:
             nonlocal is_killed
-            evaluations = read_events(self.run, "evaluated")
-            if self.options.kill and not is_killed and evaluations and checkpoint.exists():
+            published, evaluations = sorted(checkpoints.glob("epochs-*")), read_events(self.run, "evaluated")
+            if self.options.kill and not is_killed and evaluations and checkpoints / "epochs-000001" in published:
                 os.kill(evaluations[-1]["workers"][KILLED_RANK]["process"], signal.SIGKILL)
                 is_killed = True
-            elif len(read_events(self.run, "started")) > self.options.kill and len(evaluations) >= EPOCHS:
-                # The first checkpoint has been used. Keeping it would take the disk space of another model.
-                shutil.rmtree(checkpoint, ignore_errors=True)
+            # Each older checkpoint would take the disk space of another model.
+            for path in published[:-1]:
+                shutil.rmtree(path, ignore_errors=True)
 
         schedule = ["--epochs", EPOCHS, "--checkpoint-epochs", 1, "--cluster", "processes"]
         result = self.dunlin("train", *arguments, *schedule, "--out", self.run, "--json", watch=watch)[-1]
         starts = [event["resumed_epochs"] for event in read_events(self.run, "started")]
         check_close("the epochs from which training started", starts, [0, 1] if self.options.kill else [0])
         check_close("epochs", result["epochs"], EPOCHS)
-        shutil.rmtree(self.run / "checkpoints")
+        shutil.rmtree(checkpoints)
         return dict(result["metrics"])
 
     def describe_model(self) -> str:
