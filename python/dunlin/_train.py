@@ -274,9 +274,6 @@ def fit(
         flags=flags,
         **arguments,
     )
-    if callbacks and options["eval_every"] is None:
-        # Callbacks may stop training, so large data must not make evaluations less frequent.
-        options["eval_every"] = _core.strategy_eval_every(options)
     is_parsed = isinstance(rows[0], str | dict)
 
     def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.LabeledInput:

@@ -275,7 +275,7 @@ flags_with_data_options! {
         /// Stop after this many seconds of training
         seconds: Option<f64>, Anywhere;
         /// Number of epochs between evaluations, at which all lanes synchronize [default: 1; 5 with ssp,
-        /// essp, asp and rotation:async; 10 for mf on large data]
+        /// essp, asp and rotation:async]
         eval_every: Option<usize>, Anywhere;
     }
     "Output and checkpoints" {

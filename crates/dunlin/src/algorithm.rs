@@ -260,12 +260,6 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
     fn gains_from_workers(&self, _shape: Option<&Shape>) -> bool {
         false
     }
-
-    /// Returns the number of epochs between evaluations on data of this shape, for runs that leave the choice to
-    /// the model. For `None`, returns the maximum over all data. The answer must depend only on sizes.
-    fn eval_interval(&self, _shape: Option<&Shape>) -> usize {
-        1
-    }
 }
 
 /// Settings that construct algorithm `A`; see [`crate::model::model_with`].

@@ -64,8 +64,6 @@ pub struct Model {
     apply_read_options: fn(&Value, &mut ReadOptions) -> Result<()>,
     /// Calls [`Settings::gains_from_workers`].
     gains_from_workers: fn(&Value, Option<&Shape>) -> Result<bool>,
-    /// Calls [`Settings::eval_interval`].
-    eval_interval: fn(&Value, Option<&Shape>) -> Result<usize>,
     create: Create,
 }
 
@@ -110,7 +108,6 @@ const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
             Ok(())
         },
         gains_from_workers: |settings, shape| Ok(config::<A, S>(settings)?.gains_from_workers(shape)),
-        eval_interval: |settings, shape| Ok(config::<A, S>(settings)?.eval_interval(shape)),
         create,
     }
 }

@@ -62,7 +62,7 @@ pub struct Run {
     pub keep: Option<Keep>,
     /// Clocks per epoch; `None` lets the model choose.
     pub clocks_per_epoch: Option<usize>,
-    /// Epochs between evaluations, or [`Run::AUTO_EVAL_EVERY`].
+    /// Epochs between evaluations.
     pub eval_every: usize,
     /// Seed of all random streams.
     pub seed: u64,
@@ -235,9 +235,6 @@ impl Default for Run {
 }
 
 impl Run {
-    /// The value of [`Run::eval_every`] that lets the model choose the interval from the size of the data.
-    pub const AUTO_EVAL_EVERY: usize = 0;
-
     /// Returns whether row blocks rotate, which requires a rotation strategy and more than one lane.
     pub fn rotates(&self) -> bool {
         self.strategy.rotates() && self.lanes > 1

@@ -148,7 +148,6 @@ pub(crate) fn train_model(
     observer: &mut dyn Observer,
 ) -> Result<Outcome> {
     run.check(source.blocks())?;
-    let eval_every = evaluation::interval(model, run, &source.shape)?;
     comm.waits.stall_timeout = Duration::from_secs_f64(run.stall_timeout);
     comm.limit_collectives(run.workers);
     source.check_same_data(comm, run)?;
@@ -175,7 +174,7 @@ pub(crate) fn train_model(
     let resumed = checkpoint.as_ref().map(|(checkpoint, _)| &checkpoint.manifest);
     let lanes = recovery_state::planned_lanes(preserved, &*algorithm, run, source, comm, resumed)?;
     let state = TrainingState::new(algorithm, lanes, run, source, comm, observer);
-    let outcome = Worker::new(state, eval_every).run(recovery_plan, checkpoint);
+    let outcome = Worker::new(state).run(recovery_plan, checkpoint);
     if comm.rank() == 0 {
         for server in run.workers..comm.size() {
             comm.send(server, CONTROL, Message::default())?;

@@ -55,12 +55,6 @@ const CACHED_BYTES: usize = 4 << 20;
 /// applies if the tables fit in [`CACHED_BYTES`]. The second, part of an L2 cache, applies otherwise.
 const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
 
-/// The number of ratings from which SGD is evaluated less often by default. An evaluation reads every rating and
-/// sends the item table to every lane, so it costs a large part of an epoch.
-const LARGE_DATA_RATINGS: usize = 5_000_000;
-/// The default number of epochs between evaluations of such runs.
-const LARGE_DATA_EVAL_INTERVAL: usize = 10;
-
 /// Biased matrix factorization. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct Mf {
@@ -171,11 +165,6 @@ impl Settings for Config {
     /// where a pass on two lanes takes as long as its synchronization.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.entries * (self.rank + 1) >= 2_000_000)
-    }
-
-    fn eval_interval(&self, shape: Option<&Shape>) -> usize {
-        let is_large = shape.is_none_or(|shape| shape.entries >= LARGE_DATA_RATINGS);
-        if self.solver == Solver::Sgd && is_large { LARGE_DATA_EVAL_INTERVAL } else { 1 }
     }
 }
 

@@ -31,7 +31,7 @@ mod _core {
     #[pymodule_export]
     use crate::spot::{run_spot_leader, run_spot_worker};
     #[pymodule_export]
-    use crate::train::{models, needs_labels, pack, strategy_eval_every, train};
+    use crate::train::{models, needs_labels, pack, train};
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -70,7 +70,6 @@ impl Options {
             )));
         }
         let until = self.until.as_deref().map(str::parse).transpose()?;
-        let eval_every = model.eval_every(self.eval_every, &settings, &strategy)?;
         let run = Run {
             model: model.name.into(),
             settings,
@@ -79,7 +78,7 @@ impl Options {
             workers,
             lanes,
             stop: Stop { epochs: self.epochs.unwrap_or(model.epochs), until, seconds: self.seconds },
-            eval_every,
+            eval_every: self.eval_every.unwrap_or(default_eval_every(&strategy)),
             validation: self.validation,
             patience: self.patience.as_deref().map(str::parse).transpose()?,
             keep: self.keep.as_deref().map(str::parse).transpose()?,
@@ -155,13 +154,6 @@ fn prepare(
     };
     let test = test.map(read_test).transpose()?;
     Ok((run, Prepared { train: train_data, schema, test, validation }))
-}
-
-/// Returns the default number of epochs between evaluations for the strategy, whatever the size of the data.
-#[pyfunction]
-pub(crate) fn strategy_eval_every(options: Options) -> PyResult<usize> {
-    let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
-    Ok(default_eval_every(&options.to_run(model, options.workers).map_err(to_py_err)?.strategy))
 }
 
 /// Trains a model. `callback` receives each evaluation as JSON and can stop training by returning a truthy

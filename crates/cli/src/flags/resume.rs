@@ -72,7 +72,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         transfer: Some(run.transfer.to_string()),
         bandwidth: run.bandwidth.map(|bytes| format!("{bytes}B/s")).filter(|_| same_strategy),
         clocks_per_epoch: run.clocks_per_epoch.filter(|_| same_strategy),
-        eval_every: Some(run.eval_every).filter(|every| same_strategy && *every != Run::AUTO_EVAL_EVERY),
+        eval_every: Some(run.eval_every).filter(|_| same_strategy),
         epochs: Some(run.stop.epochs),
         until: run.stop.until.as_ref().map(ToString::to_string),
         patience: run.patience.as_ref().map(ToString::to_string),

@@ -2,11 +2,9 @@
 
 use super::Model;
 use crate::algorithm::strategy_spec::StrategySpec;
-use crate::data::{Kind, Shape};
+use crate::data::Kind;
 use crate::replica::ReplicaSpec;
-use crate::run::Run;
 use crate::{Error, Result};
-use serde_json::Value;
 
 /// Default blocks per lane: enough to divide an epoch into clocks, and few enough to amortize the per-block
 /// overhead.
@@ -31,29 +29,6 @@ impl Model {
             _ => BLOCKS_PER_LANE,
         };
         lanes.saturating_mul(per_lane).clamp(1, 1_000_000)
-    }
-
-    /// Returns [`Run::eval_every`] for a new run: `requested`, or the default for the settings and strategy.
-    ///
-    /// # Errors
-    /// Returns [`Error::Usage`] if `requested` is 0 or the settings are invalid.
-    pub fn eval_every(
-        &self,
-        requested: Option<usize>,
-        settings: &Value,
-        strategy: &StrategySpec,
-    ) -> Result<usize> {
-        match (requested, default_eval_every(strategy)) {
-            (Some(0), _) => Err(Error::Usage("--eval-every: must be at least 1".into())),
-            (Some(requested), _) => Ok(requested),
-            (None, 1) if (self.eval_interval)(settings, None)? > 1 => Ok(Run::AUTO_EVAL_EVERY),
-            (None, default) => Ok(default),
-        }
-    }
-
-    /// Returns the model's default number of epochs between evaluations on data of this shape.
-    pub(crate) fn eval_interval(&self, settings: &Value, shape: &Shape) -> Result<usize> {
-        Ok((self.eval_interval)(settings, Some(shape))?.max(1))
     }
 }
 

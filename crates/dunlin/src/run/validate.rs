@@ -58,8 +58,8 @@ impl Run {
         if let Some((flag, count)) = counts.iter().find(|(_, count)| *count > MAX_EPOCHS) {
             return invalid(format!("{flag} {count}: must be at most {MAX_EPOCHS}"));
         }
-        if self.clocks_per_epoch == Some(0) {
-            return invalid("--clocks-per-epoch: must be at least 1".into());
+        if self.clocks_per_epoch == Some(0) || self.eval_every == 0 {
+            return invalid("--clocks-per-epoch and --eval-every: must be at least 1".into());
         }
         if let Some(slow) =
             self.slow.iter().find(|slow| matches!(slow, Slow::Rank { rank, .. } if *rank >= self.workers))

@@ -59,8 +59,9 @@ impl<'a> EarlyStopping<'a> {
 
     /// Returns whether the checkpoint at `position` was written just before a scheduled evaluation. The
     /// resumed run must then perform that evaluation first, because early stopping has not yet counted it.
-    pub(super) fn lacks_evaluation(&self, position: Position, eval_every: usize) -> bool {
-        let is_due = position.epochs.is_multiple_of(eval_every) || position.epochs == self.run.stop.epochs;
+    pub(super) fn lacks_evaluation(&self, position: Position) -> bool {
+        let is_due =
+            position.epochs.is_multiple_of(self.run.eval_every) || position.epochs == self.run.stop.epochs;
         let is_evaluated = self.best_model.best.as_ref().is_some_and(|best| best.seen >= position.epochs);
         self.run.compares() && position.epochs > 0 && position.clock == 0 && is_due && !is_evaluated
     }

@@ -8,16 +8,13 @@ use super::block_cache::BlockGuard;
 use super::block_pool::is_validation;
 use super::cluster_status::ClusterStatus;
 use super::lane::Lane;
-use super::lane_migration::may_migrate;
 use super::state::TrainingState;
 use super::stop_protocol::StopProtocol;
 use super::{scheduled_rounds, sharded_epochs};
 use crate::algorithm::metadata::validation_name;
 use crate::algorithm::{Measured, Unit};
 use crate::checkpoint::Position;
-use crate::data::{Block, Shape};
-use crate::model::Model;
-use crate::run::Run;
+use crate::data::Block;
 use crate::run::best_model::MetricValues;
 use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
@@ -27,18 +24,6 @@ use dunlin_comm::collective::Node;
 
 /// The factor by which the objective must exceed its first value to count as diverged.
 const DIVERGENCE_FACTOR: f64 = 1e3;
-
-/// Returns the number of epochs between the evaluations of `run` on data of this shape. The model's choice does not
-/// apply to a run that stops, selects a model, checkpoints or moves lanes at evaluations.
-pub(super) fn interval(model: &Model, run: &Run, shape: &Shape) -> Result<usize> {
-    let needs_evaluations =
-        run.stop.until.is_some() || run.compares() || run.checkpoint.epochs > 0 || may_migrate(run);
-    match run.eval_every {
-        Run::AUTO_EVAL_EVERY if needs_evaluations => Ok(1),
-        Run::AUTO_EVAL_EVERY => model.eval_interval(&run.settings, shape),
-        epochs => Ok(epochs),
-    }
-}
 
 /// The result of an evaluation: [`Measured`] with the metric names that a run reports.
 pub(super) struct Evaluation {

@@ -17,9 +17,9 @@ use super::strategy_factory::install_strategy;
 use super::warnings::{convergence_warning, label_warning};
 use super::{resume, scheduled_rounds, step};
 use crate::checkpoint::{Position, VerifiedCheckpoint};
+use crate::run::Until;
 use crate::run::best_model::{Best, MetricValues};
 use crate::run::event::{EPOCHS_USED_UP, Event, KeptBy, Outcome, WorkerTimes};
-use crate::run::{Run, Until};
 use crate::strategy::{GatherTarget, StrategySpec, Task};
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Message, RankFailure, Time};
@@ -41,8 +41,6 @@ pub(super) struct Worker<'a> {
     evaluator: Evaluator,
     early_stopping: EarlyStopping<'a>,
     migrator: Migrator<'a>,
-    /// Epochs between evaluations.
-    eval_every: usize,
     /// The latest synchronization point that was fully processed.
     last_sync: Position,
     /// The time at which training continued after that point.
@@ -55,14 +53,13 @@ pub(super) struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    pub(super) fn new(state: TrainingState<'a>, eval_every: usize) -> Worker<'a> {
+    pub(super) fn new(state: TrainingState<'a>) -> Worker<'a> {
         Worker {
             stop_protocol: StopProtocol::default(),
             checkpointer: Checkpointer::new(state.run),
             evaluator: Evaluator::default(),
             early_stopping: EarlyStopping::new(state.run),
             migrator: Migrator::new(&*state.algorithm, state.run, state.source, &state.lanes),
-            eval_every,
             last_sync: Position::default(),
             running_since: Time(0),
             start_seconds: 0.0,
@@ -153,7 +150,7 @@ impl<'a> Worker<'a> {
             return self.finish(reason);
         }
         if resumes_from_disk
-            && self.early_stopping.lacks_evaluation(self.state.position, self.eval_every)
+            && self.early_stopping.lacks_evaluation(self.state.position)
             && let Some(reason) =
                 self.synchronize().map_err(|error| self.checkpointer.annotate_divergence(error))?
         {
@@ -201,13 +198,6 @@ impl<'a> Worker<'a> {
             resumed_clock: if is_resumed { clock % state.plan.clocks_per_epoch } else { 0 },
         };
         state.observer.event(&event);
-        if state.run.eval_every == Run::AUTO_EVAL_EVERY && self.eval_every > 1 {
-            let text = format!(
-                "evaluating every {} epochs because the data is large; set --eval-every to change this",
-                self.eval_every
-            );
-            state.observer.event(&Event::Remark { text });
-        }
         for problem in skipped_checkpoints {
             let position = state.position.describe();
             let text = format!("{problem}; resuming from an older checkpoint, taken after {position}");
@@ -226,7 +216,8 @@ impl<'a> Worker<'a> {
             if self.state.position.epochs >= max_epochs {
                 return Ok("epochs".to_string());
             }
-            let next = (self.state.position.epochs / self.eval_every + 1) * self.eval_every;
+            let eval_every = self.state.run.eval_every;
+            let next = (self.state.position.epochs / eval_every + 1) * eval_every;
             let next = Position { epochs: next.min(max_epochs), ..Position::default() };
             let clock =
                 self.run_to(self.state.clock_of(next))?.saturating_sub(self.state.init_clocks) as usize;

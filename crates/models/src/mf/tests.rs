@@ -183,51 +183,6 @@ fn training_metrics_match_double_precision_on_all_levels() {
     }
 }
 
-/// An observer that records the epoch of each evaluation.
-#[derive(Default)]
-struct EvaluatedEpochs(Vec<usize>);
-
-impl dunlin::train::Observer for EvaluatedEpochs {
-    fn event(&mut self, event: &dunlin::run::event::Event) {
-        if let dunlin::run::event::Event::Evaluated { epochs, .. } = event {
-            self.0.push(*epochs);
-        }
-    }
-}
-
-#[test]
-fn large_data_is_evaluated_less_often_unless_the_run_depends_on_evaluations() {
-    use dunlin::run::Run;
-    let evaluations = |entries: usize, requested: Option<usize>, change: fn(&mut Run)| {
-        let mut data = synthetic(30, 10, 5, 2, 3);
-        data.shape.entries = entries;
-        let source = dunlin::train::Source::new(data, None);
-        let mut run = crate::run("mf", "ratings").unwrap();
-        run.stop.epochs = 12;
-        change(&mut run);
-        run.eval_every = MODEL.eval_every(requested, &run.settings, &run.strategy).unwrap();
-        let results = dunlin::comm::Cluster::Threads(1).run_closure(|comm| {
-            let mut epochs = EvaluatedEpochs::default();
-            let outcome = MODEL.train(&run, &source, comm, &mut epochs)?;
-            Ok((epochs.0, outcome.metrics))
-        });
-        results.unwrap().remove(0)
-    };
-    let (every_epoch, metrics) = evaluations(4_999_999, None, |_| {});
-    assert_eq!(every_epoch, Vec::from_iter(1..=12));
-    assert_eq!(evaluations(5_000_000, None, |_| {}), (vec![10, 12], metrics));
-    assert_eq!(evaluations(5_000_000, Some(1), |_| {}).0, every_epoch);
-    assert_eq!(evaluations(5_000_000, Some(5), |_| {}).0, [5, 10, 12]);
-    let dependent: [fn(&mut Run); 3] = [
-        |run| run.stop.until = Some("train_rmse<=0".parse().unwrap()),
-        |run| run.patience = Some("20,train_rmse".parse().unwrap()),
-        |run| run.settings["solver"] = "als".into(),
-    ];
-    for change in dependent {
-        assert_eq!(evaluations(5_000_000, None, change).0, every_epoch);
-    }
-}
-
 #[test]
 fn sgd_sends_no_rows_during_initialization() {
     let source = dunlin::train::Source::new(synthetic(90, 40, 12, 12, 3), None);
