@@ -1,21 +1,26 @@
 """Compare `dunlin.spark` with MLlib on the same cached DataFrame, at equal quality.
 
-usage: python bench/spark.py [--rows N] [--workers N] [--master URL] [--only logistic,als,kmeans,lda]
+usage: python bench/spark.py [--rows N] [--workers N] [--repeat N] [--master URL] [--only logistic,als,kmeans,lda]
 
-MLlib trains with its default number of iterations. Dunlin gets the fewest iterations from `ITERATIONS` that reach
-MLlib's loss, within `TOLERANCE`. One function computes the loss of both, and each time is that of a second `fit`, so
-that neither includes warming up. The data is synthetic, and is generated on the executors.
+The target is the loss of MLlib with its default number of iterations, plus `TOLERANCE`. One function computes the loss
+of both libraries, and each gets the fewest iterations from `ITERATIONS` that reach the target. That search also warms
+them up. They are then timed alternately, and the table has the medians. CPU time is that of the driver and all its
+descendants, so it covers the executors only without `--master`. The executors generate the synthetic data.
 """
 
 from __future__ import annotations
 
 import argparse
+import bisect
+import contextlib
+import functools
 import os
 import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import dunlin.spark
@@ -23,15 +28,19 @@ import numpy as np
 import pyarrow as pa
 from pyspark.ml import classification, clustering, recommendation
 from pyspark.ml.feature import CountVectorizerModel
-from pyspark.ml.functions import array_to_vector, vector_to_array
+from pyspark.ml.functions import array_to_vector
 from pyspark.sql import DataFrame, SparkSession, functions
 
-ITERATIONS = (2, 3, 5, 7, 10, 15, 20, 30, 50, 100, 200)
+ITERATIONS = (1, 2, 3, 4, 5, 7, 10, 15, 20, 30, 50, 100, 200)
 TOLERANCE = 0.001
 FEATURES, CLUSTERS, RANK, TOPICS, WORDS, TOKENS_PER_DOCUMENT = 50, 20, 10, 20, 2000, 100
 PENALTY = 0.001
 #: The maximum number of rows on which the losses of k-means and LDA are computed.
 MAX_SCORED_ROWS = 5000
+BATCH_ROWS = 10_000
+
+#: A function that returns the columns of a batch, given a generator and the number of rows.
+MakeColumns = Callable[[np.random.Generator, int], dict[str, Any]]
 
 
 @dataclass(frozen=True)
@@ -45,12 +54,22 @@ class Task:
     loss: Callable[[Any], float]
 
 
-def generate(ids: DataFrame, schema: str, make: Callable[[np.random.Generator, int], dict[str, Any]]) -> DataFrame:
-    """Returns one row per ID. `make` returns the columns of a batch, given a generator and the number of rows."""
+def make_batch(make: MakeColumns, index: int) -> dict[str, Any]:
+    """Returns the columns of one batch of a dataset."""
+    return make(np.random.default_rng([1, index]), BATCH_ROWS)
+
+
+def generate(ids: DataFrame, schema: str, make: MakeColumns) -> DataFrame:
+    """Returns one batch per ID. The rows of a matrix become arrays."""
+
+    def to_arrow(values: Any) -> Any:
+        if values.ndim == 1:
+            return pa.array(values)
+        return pa.ListArray.from_arrays(np.arange(len(values) + 1, dtype=np.int32) * values.shape[1], values.ravel())
 
     def batches(inputs: Iterator[Any]) -> Iterator[Any]:
-        for batch in inputs:
-            yield pa.record_batch(make(np.random.default_rng([1, batch[0][0].as_py()]), len(batch)))
+        for index in (index for batch in inputs for index in batch[0].to_pylist()):
+            yield pa.record_batch({name: to_arrow(values) for name, values in make_batch(make, index).items()})
 
     return ids.mapInArrow(batches, schema)
 
@@ -62,14 +81,16 @@ def logistic(ids: DataFrame, rows: int) -> Task:
 
     def make(random: np.random.Generator, count: int) -> dict[str, Any]:
         x = random.normal(size=(count, FEATURES)) @ mixing
-        return {"features": list(x), "label": 1.0 * (0.2 * x @ weights > random.logistic(size=count))}
+        return {"features": x, "label": 1.0 * (0.2 * x @ weights > random.logistic(size=count))}
 
     train = generate(ids, "features array<double>, label double", make)
     train = train.withColumn("features", array_to_vector("features")).cache()
+    batches = [make_batch(make, index) for index in range(rows // BATCH_ROWS)]
 
     def loss(model: Any) -> float:
-        probability = vector_to_array("probability")[functions.col("label").cast("int")]
-        log_loss = model.transform(train).agg(functions.avg(-functions.log(probability))).first()[0]
+        coefficients, intercept = model.coefficients.toArray(), model.intercept
+        margins = [(batch["features"] @ coefficients + intercept) * (2 * batch["label"] - 1) for batch in batches]
+        log_loss = np.logaddexp(0, -np.concatenate(margins)).mean()
         return float(log_loss + PENALTY / 2 * model.coefficients.norm(2) ** 2)
 
     options = {"regParam": PENALTY, "standardization": False}
@@ -95,11 +116,9 @@ def als(ids: DataFrame, rows: int) -> Task:
 
     # MLlib needs one more factor for the mean, so both get it.
     options = {"rank": RANK + 1, "regParam": 0.05, "coldStartStrategy": "drop", "seed": 1}
-    return Task(train, recommendation.ALS(**options), dunlin.spark.ALS(**options), "test RMSE", loss)
-
-
-def _sample(frame: DataFrame) -> Any:
-    return np.array([row.features.toArray() for row in frame.limit(MAX_SCORED_ROWS).collect()])
+    # One block per worker is faster than MLlib's default of ten.
+    mllib = recommendation.ALS(**options).setNumBlocks(ids.rdd.getNumPartitions())
+    return Task(train, mllib, dunlin.spark.ALS(**options), "test RMSE", loss)
 
 
 def kmeans(ids: DataFrame, rows: int) -> Task:
@@ -107,10 +126,10 @@ def kmeans(ids: DataFrame, rows: int) -> Task:
     means = 0.5 * np.random.default_rng(0).normal(size=(CLUSTERS, FEATURES))
 
     def make(random: np.random.Generator, count: int) -> dict[str, Any]:
-        return {"features": list(means[random.integers(CLUSTERS, size=count)] + random.normal(size=(count, FEATURES)))}
+        return {"features": means[random.integers(CLUSTERS, size=count)] + random.normal(size=(count, FEATURES))}
 
     train = generate(ids, "features array<double>", make).select(array_to_vector("features").alias("features")).cache()
-    points = _sample(train)
+    points = make_batch(make, 0)["features"][:MAX_SCORED_ROWS]
 
     def loss(model: Any) -> float:
         distances = [np.square(points - center).sum(axis=1) for center in model.clusterCenters()]
@@ -120,12 +139,12 @@ def kmeans(ids: DataFrame, rows: int) -> Task:
 
 
 def lda(ids: DataFrame, rows: int) -> Task:
-    """Returns documents from a topic model, one for every ten IDs."""
+    """Returns documents from a topic model, one for every ten rows."""
     topics = np.random.default_rng(0).dirichlet(np.full(WORDS, 0.05), TOPICS)
 
     def make(random: np.random.Generator, count: int) -> dict[str, Any]:
-        mixtures = random.dirichlet(np.full(TOPICS, 0.1), max(1, count // 10)) @ topics
-        return {"words": [random.choice(WORDS, TOKENS_PER_DOCUMENT, p=mixture) for mixture in mixtures]}
+        mixtures = random.dirichlet(np.full(TOPICS, 0.1), count // 10) @ topics
+        return {"words": np.array([random.choice(WORDS, TOKENS_PER_DOCUMENT, p=mixture) for mixture in mixtures])}
 
     words = generate(ids, "words array<long>", make).select(functions.col("words").cast("array<string>"))
     counter = CountVectorizerModel.from_vocabulary(list(map(str, range(WORDS))), "words", "features")
@@ -150,25 +169,53 @@ def lda(ids: DataFrame, rows: int) -> Task:
 TASKS = {task.__name__: task for task in (logistic, als, kmeans, lda)}
 
 
-def time_fit(estimator: Any, train: DataFrame) -> float:
-    """Returns the wall time of `fit` in seconds."""
-    start = time.perf_counter()
-    estimator.fit(train)
-    return time.perf_counter() - start
+def cpu_seconds(pid: int) -> float:
+    """Returns the CPU time of a process and its descendants on Linux, including those that it has waited for."""
+    seconds = 0.0
+    with contextlib.suppress(OSError):
+        fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+        seconds = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):
+            seconds += sum(cpu_seconds(int(child)) for child in children.read_text().split())
+    return seconds
 
 
-def compare(task: Task, workers: int) -> str:
+def timed_fit(estimator: Any, train: DataFrame) -> tuple[Any, float, float]:
+    """Returns the fitted model, and the wall time and the CPU time of `fit` in seconds."""
+    cpu, start = cpu_seconds(os.getpid()), time.perf_counter()
+    model = estimator.fit(train)
+    return model, time.perf_counter() - start, cpu_seconds(os.getpid()) - cpu
+
+
+def compare(task: Task, repeat: int) -> str:
     """Returns the cells of one row of the result table."""
     task.train.count()
-    target = task.loss(task.mllib.fit(task.train))
-    baseline = time_fit(task.mllib, task.train)
-    for iterations in ITERATIONS:
-        estimator = task.dunlin.setParams(maxIter=iterations, numWorkers=workers)
-        if is_reached := (loss := task.loss(estimator.fit(task.train))) <= target * (1 + TOLERANCE):
-            break
-    seconds = time_fit(estimator, task.train)
-    speedup = f"{baseline / seconds:.1f}" if is_reached else "quality not reached"
-    return f"{task.metric} | {target:.5g} | {loss:.5g} | {iterations} | {baseline:.2f} | {seconds:.2f} | {speedup}"
+
+    @functools.cache
+    def loss(estimator: Any, iterations: int) -> float:
+        model, wall, cpu = timed_fit(estimator.setMaxIter(iterations), task.train)
+        name, value = f"{type(estimator).__module__}.{type(estimator).__name__}", task.loss(model)
+        print(f"{name}, {iterations} iterations: {value:.5g} in {wall:.1f} s, CPU {cpu:.1f} s", file=sys.stderr)
+        return value
+
+    def fewest_iterations(estimator: Any, limit: int) -> int:
+        """Bisects the iterations below `limit`, and returns `limit` if none of them reaches the target."""
+        choices = [*(count for count in ITERATIONS if count < limit), limit]
+        return choices[bisect.bisect(choices, False, hi=len(choices) - 1, key=lambda n: loss(estimator, n) <= target)]
+
+    default = task.mllib.getMaxIter()
+    target = loss(task.mllib, default) * (1 + TOLERANCE)
+    estimators = task.mllib, task.dunlin
+    counts = fewest_iterations(task.mllib, default), fewest_iterations(task.dunlin, ITERATIONS[-1])
+    losses = list(map(loss, estimators, counts))
+    for estimator, count in zip(estimators, counts, strict=True):
+        estimator.setMaxIter(count)
+    times = np.median([[timed_fit(each, task.train)[1:] for each in estimators] for _ in range(repeat)], axis=0)
+    cells = [f"{task.metric} ≤ {target:.5g}", "{:.5g}, {:.5g}".format(*losses), "{}, {}".format(*counts)]
+    for theirs, ours in times.T:
+        cells += [f"{theirs:.2f}, {ours:.2f}", f"{theirs / ours:.1f}" if losses[1] <= target else "target not reached"]
+    return " | ".join(cells)
 
 
 def main() -> None:
@@ -176,11 +223,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows or ratings; LDA gets a tenth as documents")
     parser.add_argument("--workers", type=int, default=2)
+    parser.add_argument("--repeat", type=int, default=3, help="timed fits per library and model")
     parser.add_argument("--master", help="the Spark master; the default starts one local executor per worker")
     parser.add_argument("--only", default=",".join(TASKS))
     arguments = parser.parse_args()
     if unknown := set(arguments.only.split(",")) - TASKS.keys():
         parser.error(f"unknown model {min(unknown)}; expected {', '.join(TASKS)}")
+    if arguments.rows < BATCH_ROWS or arguments.rows % BATCH_ROWS:
+        parser.error(f"invalid value {arguments.rows} for --rows: expected a multiple of {BATCH_ROWS}")
     options = {"spark.ui.enabled": "false", "spark.ui.showConsoleProgress": "false"}
     options["spark.sql.shuffle.partitions"] = str(arguments.workers)
     # The lineage of MLlib's ALS can overflow the default stack.
@@ -192,11 +242,14 @@ def main() -> None:
     warnings.simplefilter("ignore", dunlin.ConvergenceWarning)
     with SparkSession.builder.master(master).config(map=options).getOrCreate() as spark:
         spark.sparkContext.setLogLevel("ERROR")
-        print("| Model | Loss | MLlib | Dunlin | Dunlin's iterations | MLlib (s) | Dunlin (s) | Speedup |")
+        print("Pairs are MLlib, Dunlin.\n")
+        print("| Model | Target | Loss | Iterations | Wall time (s) | Speedup | CPU time (s) | CPU ratio |")
         print("|---" * 8 + "|")
         for name in arguments.only.split(","):
-            task = TASKS[name](spark.range(arguments.rows, numPartitions=arguments.workers), arguments.rows)
-            print(f"| {name} | {compare(task, arguments.workers)} |", flush=True)
+            ids = spark.range(arguments.rows // BATCH_ROWS, numPartitions=arguments.workers)
+            task = TASKS[name](ids, arguments.rows)
+            task.dunlin.setNumWorkers(arguments.workers)
+            print(f"| {name} | {compare(task, arguments.repeat)} |", flush=True)
             spark.catalog.clearCache()
 
 
