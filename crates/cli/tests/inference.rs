@@ -83,6 +83,8 @@ fn id_columns_stay_aligned_when_rows_are_dropped() {
         stdout(&dir, "predict run out.parquet --labels --id-columns label,x"),
         "low\t1\tlow\nhigh\t9\thigh\nlow\t2\tlow\n"
     );
+    let by_position = "predict run new.csv --missing drop --id-columns 0 --table";
+    assert_eq!(stdout(&dir, by_position), stdout(&dir, &format!("{predict} --table")));
     dir.run_line("predict run new.csv --id-columns kye").assert_exit(2).assert_error(&["ID column", "key"]);
     dir.run_line("predict run new.csv --output new.csv").assert_exit(2).assert_error(&["input file"]);
 }

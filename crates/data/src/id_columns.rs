@@ -39,6 +39,8 @@ struct Spool {
     chunks: VecDeque<(ChunkLocation, usize)>,
     tail: Vec<u8>,
     rows: usize,
+    /// The names of the columns in the output.
+    names: Vec<String>,
 }
 
 impl Spool {
@@ -95,12 +97,29 @@ impl IdColumns {
         self.names.iter().map(position).collect()
     }
 
+    /// Returns the output names of the columns at `positions`. A column that was selected by position gets its name in
+    /// the `header`, unless that name is taken.
+    fn output_names(&self, header: &[&str], positions: &[usize]) -> Vec<String> {
+        let mut names = self.names.clone();
+        for (index, position) in positions.iter().enumerate() {
+            let is_free = |name: &&&str| !name.is_empty() && !names.iter().any(|taken| taken == **name);
+            if let Some(name) = header.get(*position).filter(is_free) {
+                names[index] = name.to_string();
+            }
+        }
+        names
+    }
+
     /// Starts to record a text table, discarding any earlier attempt to parse it.
     pub(crate) fn record(&self, dialect: &Dialect) -> Result<IdRecorder<'_>> {
         let header: Vec<&str> = dialect.names.iter().map(String::as_str).collect();
         let positions = self.positions(&header, dialect.width.max(header.len()))?;
         let mut spool = self.spool.lock().unwrap_or_else(PoisonError::into_inner);
-        *spool = Some(Spool { file: self.file.clone(), ..Spool::default() });
+        *spool = Some(Spool {
+            file: self.file.clone(),
+            names: self.output_names(&header, &positions),
+            ..Spool::default()
+        });
         Ok(IdRecorder { spool, positions, splitter: FieldSplitter::new(dialect.separator) })
     }
 
@@ -119,11 +138,19 @@ impl IdColumns {
             return Err(Error::Data(format!("{source}: --id-columns found {ids} IDs for {rows} rows")));
         }
         let dropped = dropped.iter().copied().collect();
-        Ok(IdRows { names: self.names, is_integer, spool, chunk: Vec::new(), at: 0, row: 0, dropped })
+        Ok(IdRows {
+            names: spool.names.clone(),
+            is_integer,
+            spool,
+            chunk: Vec::new(),
+            at: 0,
+            row: 0,
+            dropped,
+        })
     }
 
     fn read_columnar(&self, source: &str) -> Result<(Spool, Vec<bool>)> {
-        let mut spool = Spool { file: self.file.clone(), ..Spool::default() };
+        let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
         let mut is_integer = vec![true; self.names.len()];
         for file in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
             let size = storage::metadata(&file)?.map(|found| found.bytes);
@@ -140,6 +167,7 @@ impl IdColumns {
                 batches.schema().fields().iter().map(|field| field.name().as_str()).collect();
             let mut positions = self.positions(&header, header.len())?;
             let names: Vec<&str> = positions.iter().map(|position| header[*position]).collect();
+            spool.names = self.output_names(&header, &positions);
             positions.sort_unstable();
             positions.dedup();
             for batch in batches.batches(&(0..size), &positions, Extent::AllRows) {
