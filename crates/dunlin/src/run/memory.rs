@@ -286,9 +286,13 @@ impl Estimate {
     /// Explains why no number of workers fits the budget. `self` must be the estimate for 1,000 workers.
     fn infeasibility_reason(&self, run: &Run) -> String {
         let training = self.data + self.tables + self.exchange + self.locals;
+        if run.memory.is_some_and(|budget| self.program >= budget as f64) {
+            return "no number of workers would be enough: the program and the names alone exceed the limit"
+                .into();
+        }
         if self.reading > training {
-            return "no number of workers would be enough: every process scans all of the data, and its per-row \
-             and per-block state is too large; more --blocks may help"
+            return "no number of workers would be enough: the buffers and per-row state for loading the data are too \
+             large; more --blocks may help"
                 .into();
         }
         if self.data > self.tables + self.exchange {
