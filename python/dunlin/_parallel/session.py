@@ -109,7 +109,7 @@ class Session:
             strategy.group.warn_once(
                 "thread",
                 "flock.loader is iterated in a background thread, so it acts like a DataLoader with a "
-                "DistributedSampler: it does not weight uneven batches, see torch.no_grad() or recover from a worker "
+                "DistributedSampler: it does not weight uneven batches, detect torch.no_grad() or recover from a worker "
                 "failure. To prefetch, pass num_workers= instead",
             )
 
