@@ -109,8 +109,8 @@ class Session:
             strategy.group.warn_once(
                 "thread",
                 "flock.loader is iterated in a background thread, so it acts like a DataLoader with a "
-                "DistributedSampler: it does not weight uneven batches, detect torch.no_grad() or recover from a worker "
-                "failure. To prefetch, pass num_workers= instead",
+                "DistributedSampler: it does not weight uneven batches, detect torch.no_grad() or recover from a "
+                "worker failure. To prefetch, pass num_workers= instead",
             )
 
     def mean(self, model_id: int) -> None:
