@@ -58,7 +58,17 @@ class Cost:
 def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
     """Runs a task once."""
     with tempfile.NamedTemporaryFile("r") as log:
-        command = [sys.executable, MEASURE, args.dunlin, args.data, name, "--workers", str(workers), "--log", log.name]
+        command = [
+            sys.executable,
+            str(MEASURE),
+            args.dunlin,
+            args.data,
+            name,
+            "--workers",
+            str(workers),
+            "--log",
+            log.name,
+        ]
         subprocess.run([*command, "--", *TASKS[name].flags], check=True, stdout=subprocess.DEVNULL, timeout=3600)
         result = json.load(log)
     ranks, outcome = result["ranks"], result["outcome"]
