@@ -1,4 +1,4 @@
-//! Validation of the locations that users give for input and output.
+//! Classification and validation of the locations that users give for input and output.
 
 pub use crate::storage::is_remote;
 use dunlin_error::{Error, Result};
@@ -8,6 +8,17 @@ use std::path::Path;
 /// `s3:/bucket`.
 const STORAGE_SCHEMES: [&str; 10] =
     ["s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "hdfs", "http", "https"];
+
+/// Returns whether `source` is standard input (`-`), synthetic data (`synth:`) or a built-in sample
+/// (`sample:`). Such a source is not a path.
+pub fn is_stdin_or_builtin(source: &str) -> bool {
+    source == "-" || source.starts_with("synth:") || source.starts_with("sample:")
+}
+
+/// Returns whether `source` can be read only once: standard input, a pipe or a device.
+pub fn is_stream(source: &str) -> bool {
+    source == "-" || std::fs::metadata(source).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
+}
 
 /// Rejects an input `path` that is not [remote](is_remote) but looks like a URL.
 pub(crate) fn reject_unsupported_url(path: &Path) -> Result<()> {

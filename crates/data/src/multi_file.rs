@@ -58,8 +58,14 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
     Ok(Some(found))
 }
 
+/// Lists the files, if any, that one line of a source selects. A plain path selects itself, whether or not it
+/// exists.
+pub(crate) fn list(line: &str) -> Result<Vec<String>> {
+    Ok(find(line)?.unwrap_or_else(|| vec![line.into()]))
+}
+
 /// Lists the files, if any, in a directory or that match a pattern. Returns `None` if `source` is a plain path.
-pub(crate) fn find(source: &str) -> Result<Option<Vec<String>>> {
+fn find(source: &str) -> Result<Option<Vec<String>>> {
     let path = Path::new(source);
     let mut found = if is_remote(source) {
         let Some(objects) = storage::list_objects(source)? else { return Ok(None) };

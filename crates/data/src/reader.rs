@@ -6,6 +6,7 @@ use super::collective::Group;
 use super::container::is_columnar;
 use super::detect::{detect, detect_from_columns};
 use super::input::{Input, Replay};
+use super::location::is_stream;
 use super::messages::count_with_noun;
 use super::splits::{Boundary, FileSet, Inputs, Splits};
 use super::{
@@ -231,7 +232,7 @@ impl<'a> Reader<'a> {
             let expected = if is_test { "t10k" } else { "train" };
             return Err(Error::Data(format!("{source} is a directory without {expected}-images-idx3-ubyte")));
         }
-        if is_pipe(source) {
+        if is_stream(source) {
             return self.read_stream(source, Box::new(std::fs::File::open(path).map_err(Error::io(source))?));
         }
         let files = multi_file::expand(source)?;
@@ -241,7 +242,7 @@ impl<'a> Reader<'a> {
             if let Some(files) = FileSet::list(source, None, Group::single())? {
                 return self.read_columnar(&files, Group::single());
             }
-            all.iter().filter(|name| !is_pipe(name)).try_for_each(|name| Input::open(name).map(drop))?;
+            all.iter().filter(|name| !is_stream(name)).try_for_each(|name| Input::open(name).map(drop))?;
             let name = source.replace('\n', ", ");
             return Err(Error::Data(format!(
                 "{name}: Parquet and Arrow input must consist of non-empty regular files"
@@ -251,7 +252,7 @@ impl<'a> Reader<'a> {
             Some(files) => Input::open_all(source, files.clone(), encoding),
             None => Input::open_as(source, encoding),
         });
-        self.parse(if all.iter().any(|file| is_pipe(file)) { replay.only_once() } else { replay })
+        self.parse(if all.iter().any(|file| is_stream(file)) { replay.only_once() } else { replay })
     }
 
     pub(crate) fn read_stream(self, name: &str, stream: Box<dyn Read>) -> Result<Loaded> {
@@ -370,11 +371,6 @@ impl FileSet {
                 Some(Format::Idx | Format::MatrixMarket) | None => false,
             })
     }
-}
-
-/// Returns whether `source` can be read only once.
-fn is_pipe(source: &str) -> bool {
-    source == "-" || std::fs::metadata(source).is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
 /// Reads a dataset as [`read_with_notes`] does, and discards the notes.

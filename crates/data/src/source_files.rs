@@ -2,7 +2,7 @@
 
 use super::input::Input;
 use super::{Pairing, ReadOptions, docword, idx, multi_file};
-use crate::location::is_remote;
+use crate::location::{is_remote, is_stdin_or_builtin};
 use crate::storage;
 use dunlin_error::Result;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::path::{Component, Path, PathBuf};
 pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
     let mut named = Vec::new();
     // A generator's query string may look like a glob pattern.
-    for line in source.lines().filter(|line| !is_virtual(line) && !is_remote(line)) {
+    for line in source.lines().filter(|line| !is_stdin_or_builtin(line) && !is_remote(line)) {
         named.extend(multi_file::expand(line)?.unwrap_or_else(|| vec![line.to_string()]));
     }
     if source.is_empty() {
@@ -45,17 +45,11 @@ pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>>
 /// Returns an error if a directory cannot be listed, or has a broken link or an unexpected subdirectory.
 pub fn selected_files(source: &str) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for line in source.lines().filter(|line| !is_virtual(line) && !is_remote(line)) {
-        files.extend(
-            multi_file::find(line)?.unwrap_or_else(|| vec![line.into()]).into_iter().map(PathBuf::from),
-        );
+    for line in source.lines().filter(|line| !is_stdin_or_builtin(line) && !is_remote(line)) {
+        files.extend(multi_file::list(line)?.into_iter().map(PathBuf::from));
     }
     files.retain(|file| file.is_file());
     Ok(files)
-}
-
-fn is_virtual(source: &str) -> bool {
-    source == "-" || source.starts_with("synth:") || source.starts_with("sample:")
 }
 
 /// Returns the current version of each object that `source` selects in an object store, by URL. No data is downloaded.
@@ -65,7 +59,7 @@ fn is_virtual(source: &str) -> bool {
 pub fn object_versions(source: &str) -> Result<BTreeMap<String, String>> {
     let mut versions = BTreeMap::new();
     for line in source.lines().filter(|line| is_remote(line)) {
-        for name in multi_file::find(line)?.unwrap_or_else(|| vec![line.to_string()]) {
+        for name in multi_file::list(line)? {
             versions.extend(storage::metadata(&name)?.map(|object| (name, object.version)));
         }
     }

@@ -327,7 +327,7 @@ fn categories_in_different_unicode_forms_are_equal() {
 fn to_columnar(case: &Case, seed: u64) -> Case {
     let mut rng = stream(seed, "columnar", &[]);
     let mut tables = Vec::new();
-    for path in crate::multi_file::find(&case.directory.path("")).unwrap().unwrap() {
+    for path in crate::multi_file::list(&case.directory.path("")).unwrap() {
         let separator = Separator::Byte(b',');
         let dialect =
             Dialect { separator, decimals: Decimals::Plain, width: 0, names: Vec::new(), first_line: 1 };

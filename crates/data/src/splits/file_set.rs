@@ -6,7 +6,7 @@
 
 use crate::collective::Group;
 use crate::container::is_columnar;
-use crate::location::is_remote;
+use crate::location::{is_remote, is_stdin_or_builtin};
 use crate::messages::join_truncated;
 use crate::multi_file;
 use crate::storage::{self, Metadata};
@@ -67,10 +67,10 @@ fn list_local(source: &str) -> Listing {
 fn try_list_local(source: &str) -> Result<Listing> {
     let mut listing = Vec::new();
     for (line, pattern) in source.lines().enumerate() {
-        if pattern == "-" || pattern.starts_with("synth:") || pattern.starts_with("sample:") {
+        if is_stdin_or_builtin(pattern) {
             return Ok(None);
         }
-        for name in multi_file::find(pattern)?.unwrap_or_else(|| vec![pattern.into()]) {
+        for name in multi_file::list(pattern)? {
             match storage::metadata(&name)? {
                 Some(metadata) if metadata.bytes > 0 => listing.push(Listed { line, name, metadata }),
                 None if Path::new(&name).exists() => return Ok(None),

@@ -11,7 +11,7 @@ use crate::data::{Pairing, source_files, to_relative_path};
 use crate::run::Run;
 use crate::util::channel::STAGING;
 use crate::util::humanize::format_bytes;
-use crate::util::location::is_remote;
+use crate::util::location::{is_remote, is_stdin_or_builtin};
 use crate::util::temp_dir::TempDir;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
@@ -100,14 +100,13 @@ pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
 
 /// Returns `run` with its local input paths moved under `dir`.
 fn with_staged_paths(run: &Run, dir: &Path) -> Run {
-    let is_file = |line: &str| !line.starts_with("synth:") && !line.starts_with("sample:");
     let staged_path = |path: &Path| match is_remote(&path.to_string_lossy()) {
         true => path.to_path_buf(),
         false => dir.join(to_relative_path(path)),
     };
-    let staged_line = |line: &str| match is_file(line) {
-        true => staged_path(Path::new(line)).to_string_lossy().into_owned(),
-        false => line.into(),
+    let staged_line = |line: &str| match is_stdin_or_builtin(line) {
+        true => line.into(),
+        false => staged_path(Path::new(line)).to_string_lossy().into_owned(),
     };
     let staged_source = |source: &String| source.split('\n').map(staged_line).collect::<Vec<_>>().join("\n");
     let mut run =

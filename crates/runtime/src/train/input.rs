@@ -10,6 +10,7 @@ use dunlin::run::Run;
 use dunlin::run::memory::scratch_folder;
 use dunlin::train::Source;
 use dunlin::train::loading::load_on_threads;
+use dunlin::util::location::is_stream;
 use dunlin::{Error, Result};
 use dunlin_report::format::{file_list, plural};
 use std::path::Path;
@@ -159,10 +160,6 @@ impl Loader<'_> {
             log_data_warnings(test, &report.test_notes);
         }
     }
-}
-
-fn is_stream(source: &str) -> bool {
-    source == "-" || std::fs::metadata(source).is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
 /// Logs the size of the validation split, given the shapes before and after it was held out.

@@ -4,7 +4,7 @@ use super::input_files::checksum_of_input;
 use dunlin::data::source_files;
 use dunlin::run::Run;
 use dunlin::table::io::checksum;
-use dunlin::util::location::is_remote;
+use dunlin::util::location::{is_remote, is_stdin_or_builtin};
 use dunlin::{Error, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -19,8 +19,7 @@ impl Signature {
         let mut signature = Signature(BTreeMap::new());
         // Files are compared by content, since their paths may differ between hosts. URLs do not.
         let generated = |source: &String| {
-            if source.starts_with("synth:") || source.starts_with("sample:") || source.lines().all(is_remote)
-            {
+            if is_stdin_or_builtin(source) || source.lines().all(is_remote) {
                 source.clone()
             } else {
                 String::new()
