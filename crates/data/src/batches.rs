@@ -2,10 +2,8 @@
 //! one at a time.
 
 use crate::block_arrays::End;
-use crate::distributed::{Group, Inputs, Part};
-use crate::{
-    Block, Contents, Data, Names, Notes, Pairing, ReadOptions, Reader, Scratch, multi_file, storage,
-};
+use crate::distributed::{FileSet, Group, Inputs, Part};
+use crate::{Block, Contents, Data, Names, Notes, Pairing, ReadOptions, Reader, Scratch};
 use dunlin_error::Result;
 use std::borrow::Cow;
 use std::ops::Range;
@@ -35,21 +33,22 @@ impl Reader<'_> {
     /// # Errors
     /// Returns the errors of [`Reader::read_to_disk`].
     pub fn read_batches(self, source: &str, scratch: Option<&Scratch>) -> Result<(Batches, Notes)> {
-        let bytes = if self.options.pairing == Pairing::None { input_bytes(source) } else { 0 };
+        let files =
+            if self.options.pairing == Pairing::None { FileSet::list_on_this_host(source) } else { None };
+        let bytes = files.as_ref().map_or(0, FileSet::bytes);
         let blocks = self.options.blocks.max((bytes / INPUT_BYTES_PER_BLOCK) as usize);
         let options = &ReadOptions { blocks, ..self.options.clone() };
         let reader = Reader { options, splits_ratings: true, ..self };
-        let (loaded, store) = reader.read_part(Inputs::Source(source), scratch, Group::single())?;
+        // Reuse the listing for Parquet and Arrow files, which are always read from a file set.
+        let inputs = match &files {
+            Some(files) if files.is_columnar(Group::single())? => Inputs::Files(files),
+            _ => Inputs::Source(source),
+        };
+        let (loaded, store) = reader.read_part(inputs, scratch, Group::single())?;
         // Some synthetic sources leave the store empty and return their blocks in memory.
         let store = store.filter(|store| !store.is_empty());
         Ok((Batches(Part { store, ..Batches::from(loaded.data).0 }), loaded.notes))
     }
-}
-
-/// Returns the size of the files of `source`, or 0 if it is unknown. The reader reports any errors.
-fn input_bytes(source: &str) -> u64 {
-    let files = multi_file::expand(source).ok().flatten().unwrap_or_else(|| vec![source.into()]);
-    files.iter().filter_map(|file| storage::metadata(file).ok().flatten()).map(|file| file.bytes).sum()
 }
 
 impl Batches {

@@ -113,6 +113,7 @@ pub use shuffle::for_each_shuffled;
 pub use shuffle::{shuffle_on_disk, shuffle_rows};
 pub use source_files::{object_versions, selected_files, source_files, to_relative_path};
 pub use spill::{SpillTarget, read_to_disk};
+pub use splits::input_bytes;
 pub use suggested_fix::Fix;
 pub use summary::{DetectedFormat, Summary, describe_data, summary};
 pub use synth::generators;

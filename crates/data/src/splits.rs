@@ -13,7 +13,7 @@ use crate::collective::{Assignment, Group, SharedError, malformed_message};
 use crate::input::{Input, Piece, Replay, choose_encoding, decodes};
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
-pub use file_set::{FileSet, Manifest};
+pub use file_set::{FileSet, Manifest, input_bytes};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range};

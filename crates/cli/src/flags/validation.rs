@@ -5,8 +5,7 @@ use crate::flags::TrainFlags;
 use crate::run_file;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
-use dunlin::data::ReadOptions;
-use dunlin::data::distributed::{FileSet, Group};
+use dunlin::data::{ReadOptions, input_bytes};
 use dunlin::model::{Model, default_eval_every, lanes_for};
 use dunlin::run::memory::blocks_within;
 use dunlin::run::{CHECKPOINT_SECONDS, CheckpointPolicy, Run, Slow, Stop, Until, parse_bandwidth};
@@ -19,11 +18,6 @@ use dunlin_runtime::train::{ValidatedRun, select_strategy};
 use serde_json::Value;
 use std::path::Path;
 use std::sync::Once;
-
-/// Returns the size of the files of `source`, or 0 if it is unknown. Loading reports any problem with them.
-fn input_bytes(source: &str) -> u64 {
-    FileSet::list(source, None, Group::single()).ok().flatten().map_or(0, |files| files.bytes())
-}
 
 impl TrainFlags {
     /// Merges the run file, if there is one, and validates all options.

@@ -81,6 +81,12 @@ fn try_list_local(source: &str) -> Result<Listing> {
     Ok(Some(listing))
 }
 
+/// Returns the total size of the files that `source` selects on this host, or 0 if it is unknown. Reading the
+/// source reports any problem with them.
+pub fn input_bytes(source: &str) -> u64 {
+    FileSet::list_on_this_host(source).map_or(0, |files| files.bytes())
+}
+
 impl Manifest {
     /// Checks that every file that `source` selects on this host is in one of the `manifests`. Only file
     /// names and sizes are compared, since directories may differ between hosts.
@@ -131,6 +137,11 @@ impl FileSet {
                 .retain(|file| expected.get(&file.name) == Some(&file.metadata.bytes));
         }
         FileSet::merge(source, local, manifest, group)
+    }
+
+    /// Runs [`FileSet::list`] for a single rank. Returns `None` on any error, which reading the source reports.
+    pub(crate) fn list_on_this_host(source: &str) -> Option<FileSet> {
+        FileSet::list(source, None, Group::single()).ok().flatten()
     }
 
     /// Adapts a set that a single rank has listed to a group of `ranks` threads of the same process, all of
