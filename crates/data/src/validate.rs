@@ -38,10 +38,8 @@ impl Block {
                     && are_valid_columns(&documents.words)
             }
             Contents::Sparse(sparse) => {
-                are_valid_offsets(&sparse.offsets, rows, sparse.columns.len())
-                    && sparse.values.len() == sparse.columns.len()
+                sparse.has_consistent_lengths(rows)
                     && are_valid_columns(&sparse.columns)
-                    && sparse.classes.len() == rows
                     && are_valid_classes(&sparse.classes)
                     && have_row_count(&sparse.targets, &sparse.weights)
             }
@@ -61,10 +59,14 @@ impl Block {
 impl SparseRows {
     /// Returns whether the arrays describe `rows` rows of at most `width` columns.
     pub(crate) fn is_consistent(&self, rows: usize, width: usize) -> bool {
+        self.has_consistent_lengths(rows) && self.columns.iter().all(|column| (*column as usize) < width)
+    }
+
+    /// Returns whether the offsets, columns, values and classes have the right lengths for `rows` rows.
+    fn has_consistent_lengths(&self, rows: usize) -> bool {
         are_valid_offsets(&self.offsets, rows, self.columns.len())
             && self.values.len() == self.columns.len()
             && self.classes.len() == rows
-            && self.columns.iter().all(|column| (*column as usize) < width)
     }
 }
 
