@@ -28,5 +28,5 @@ pub use compat::*;
 pub use compression::{COMPRESSION_EXTENSIONS, Decompressed, decompress, identify_archive};
 pub use decode::{DecodingReader, decode};
 pub use encoding::{DecodeError, DetectedEncoding, Encoding, EncodingSource};
-pub use sniff::{AmbiguousDialect, Hints, LABEL_NAMES, is_missing, parse_number, sniff};
+pub use sniff::{AmbiguousDialect, Hints, LABEL_NAMES, is_missing, is_missing_bytes, parse_number, sniff};
 pub use table::{Decimals, Dialect, FieldSplitter, Row, Separator, rows};

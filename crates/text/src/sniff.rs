@@ -380,13 +380,22 @@ pub const LABEL_NAMES: [&str; 3] = ["label", "target", "class"];
 
 /// Returns whether a field is a missing value: empty, a marker such as `NA` or `?`, or a spreadsheet error.
 pub fn is_missing(field: &str) -> bool {
+    is_missing_bytes(field.as_bytes())
+}
+
+/// Works like [`is_missing`] for a field that has not been validated as UTF-8.
+#[inline]
+pub fn is_missing_bytes(field: &[u8]) -> bool {
     const MARKERS: [&str; 14] =
         ["na", "n/a", "n.a.", "k.a.", "nan", "null", "none", "nil", "missing", "<na>", "-nan", "?", "-", "."];
-    let error = || {
-        field.len() > 3 && field.starts_with('#') && (field.ends_with(['!', '?']) || field.ends_with("N/A"))
+    const MAX_MARKER_LEN: usize = "missing".len();
+    let is_marker = || {
+        field.len() <= MAX_MARKER_LEN
+            && MARKERS.iter().any(|marker| field.eq_ignore_ascii_case(marker.as_bytes()))
     };
-    let is_marker = || field.len() <= 7 && MARKERS.iter().any(|marker| field.eq_ignore_ascii_case(marker));
-    field.bytes().next().is_none_or(|first| !first.is_ascii_digit() && (is_marker() || error()))
+    let is_spreadsheet_error =
+        || field.len() > 3 && matches!(field, [b'#', .., b'!' | b'?'] | [b'#', .., b'N', b'/', b'A']);
+    field.first().is_none_or(|first| !first.is_ascii_digit() && (is_marker() || is_spreadsheet_error()))
 }
 
 /// Parses a field as a finite number in the format `decimals`.

@@ -12,6 +12,7 @@ use crate::dictionary::{Dictionary, Entries};
 use crate::one_hot_names::OneHotNames;
 use crate::{Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
+use dunlin_text::is_missing_bytes;
 use std::collections::BTreeMap;
 use twox_hash::XxHash3_64;
 
@@ -46,9 +47,9 @@ impl Hashing {
 
 /// Returns whether `value` is certainly in its [`canonical`] spelling and not a marker for a missing value.
 #[inline(always)]
-fn is_plain(value: &[u8]) -> bool {
+fn can_hash_directly(value: &[u8]) -> bool {
     let is_alphanumeric = value.iter().fold(true, |all, byte| all & byte.is_ascii_alphanumeric());
-    is_alphanumeric && (value.len() > "missing".len() || value.iter().any(u8::is_ascii_digit))
+    is_alphanumeric && !is_missing_bytes(value)
 }
 
 /// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
@@ -97,7 +98,7 @@ impl Encoder {
     #[inline(always)]
     pub(super) fn get(&mut self, column: usize, value: &[u8]) -> Option<u32> {
         if let Some(hashing) = &self.hashing {
-            return is_plain(value).then(|| hashing.feature(column, value));
+            return can_hash_directly(value).then(|| hashing.feature(column, value));
         }
         let id = self.dictionary.get(column, value)?;
         self.occurrences.iter_mut().for_each(|counts| counts[id as usize] += 1);
