@@ -30,13 +30,13 @@ struct RowsMetadata<'a> {
     lengths: Vec<u32>,
     names: Names,
     options: &'a ReadOptions,
-    reference: Option<&'a Data>,
+    training_data: Option<&'a Data>,
 }
 
 impl RowsMetadata<'_> {
     /// Returns whether the rows use the dense layout if they have `entries` non-zeros.
     fn is_dense(&self, entries: u64) -> bool {
-        self.options.layout.is_dense((self.count, self.columns), entries, self.reference)
+        self.options.layout.is_dense((self.count, self.columns), entries, self.training_data)
     }
 
     /// Partitions the rows into blocks. `build_contents(rows, entries)` builds the contents for a range of
@@ -72,8 +72,8 @@ impl RowsMetadata<'_> {
             self.row_labels.copy_to(&mut contents, range.clone());
             blocks.push(Block { id, first_row: range.start, end_row: range.end, contents });
         }
-        let reference = self.reference.map(|reference| (reference.shape.clone(), reference.names.clone()));
-        let (shape, names) = reference.unwrap_or_else(|| {
+        let training_data = self.training_data.map(|data| (data.shape.clone(), data.names.clone()));
+        let (shape, names) = training_data.unwrap_or_else(|| {
             let shape = Shape {
                 kind: Kind::Labelled,
                 rows,
@@ -125,9 +125,8 @@ fn invalid_value(row: usize, column: usize, value: f32) -> Error {
 /// Validates the dimensions of an array.
 ///
 /// # Errors
-/// Returns [`Error::Data`] if it is empty, is too large, or has a different number of columns than the
-/// training data `reference`.
-fn check_sizes(rows: usize, columns: usize, reference: Option<&Data>) -> Result<()> {
+/// Returns [`Error::Data`] if it is empty, is too large, or has a different number of columns than `training_data`.
+fn check_sizes(rows: usize, columns: usize, training_data: Option<&Data>) -> Result<()> {
     if rows == 0 || columns == 0 {
         return Err(Error::Data(format!(
             "the array has {rows} rows of {columns} columns; at least one row and one column are required"
@@ -140,7 +139,7 @@ fn check_sizes(rows: usize, columns: usize, reference: Option<&Data>) -> Result<
             i32::MAX
         )));
     }
-    match reference.map(|reference| reference.shape.columns).filter(|expected| *expected != columns) {
+    match training_data.map(|data| data.shape.columns).filter(|expected| *expected != columns) {
         None => Ok(()),
         Some(expected) => Err(Error::Data(format!("{columns} columns; the training data have {expected}"))),
     }

@@ -59,7 +59,7 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
 pub(crate) fn detect_from_columns(names: &[String], reader: Reader) -> Format {
     let options = reader.options;
     let has_table_options = options.label.is_some() || !options.categorical.is_empty();
-    match (options.format, options.kind.or(reader.reference.map(|reference| reference.shape.kind))) {
+    match (options.format, options.kind.or(reader.training_data.map(|data| data.shape.kind))) {
         (Some(format @ (Format::Ratings | Format::Docword)), _) => format,
         (None, Some(Kind::Ratings)) => Format::Ratings,
         (None, Some(Kind::Documents)) => Format::Docword,

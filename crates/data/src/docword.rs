@@ -95,14 +95,14 @@ impl DocumentsBuilder {
         columns: usize,
         vocabulary: Vec<String>,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<Data> {
         DocumentsBuilder::finish_splits(
             (vec![self], &Assignment::single()),
             source,
             (columns, vocabulary),
             options,
-            reference,
+            training_data,
         )
     }
 
@@ -112,7 +112,7 @@ impl DocumentsBuilder {
         source: &str,
         (columns, vocabulary): (usize, Vec<String>),
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<Data> {
         let size = |split: &DocumentsBuilder| {
             [split.lengths.len() as u64, split.lengths.iter().sum(), split.tokens.iter().sum()]
@@ -123,7 +123,7 @@ impl DocumentsBuilder {
         if documents == 0 {
             return Err(Error::Data(format!("{source}: no documents")));
         }
-        if entries == 0 && reference.is_none() {
+        if entries == 0 && training_data.is_none() {
             return Err(Error::Data(format!("{source}: all documents are empty")));
         }
         let shape = Shape {
@@ -160,7 +160,7 @@ impl DocumentsBuilder {
         let blocks = assembler.finish()?;
         let names = Names { columns: vocabulary, first_column: 1, ..Names::default() };
         let (shape, names) =
-            reference.map_or((shape, names), |reference| (reference.shape.clone(), reference.names.clone()));
+            training_data.map_or((shape, names), |data| (data.shape.clone(), data.names.clone()));
         Ok(Data { shape, names, blocks })
     }
 }
@@ -179,7 +179,7 @@ struct Header {
 pub(crate) fn read(
     splits: &mut Splits,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let head = splits.head.head(1 << 16)?.to_vec();
     let header = read_header(&mut Input::from_head(splits.first_file(), head)?)?;
@@ -191,7 +191,7 @@ pub(crate) fn read(
     let size_on_disk = || Some(storage::metadata(splits.first_file()).ok()??.bytes);
     let file = FirstFile {
         name: splits.first_file().into(),
-        columns: word_map(header.words, &vocabulary, reference),
+        columns: word_map(header.words, &vocabulary, training_data),
         // The shortest entry has six bytes.
         min_entries: splits
             .divided_bytes()
@@ -218,7 +218,7 @@ pub(crate) fn read(
             &source,
             columns,
             options,
-            reference,
+            training_data,
         )?,
         notes,
     ))
@@ -509,11 +509,11 @@ impl WordMap {
     }
 }
 
-fn word_map(words: u64, vocabulary: &[String], reference: Option<&Data>) -> WordMap {
-    let Some(reference) = reference else { return WordMap::Identity(words) };
-    let known = &reference.names.columns;
+fn word_map(words: u64, vocabulary: &[String], training_data: Option<&Data>) -> WordMap {
+    let Some(training_data) = training_data else { return WordMap::Identity(words) };
+    let known = &training_data.names.columns;
     if vocabulary.is_empty() || known.is_empty() || vocabulary == known {
-        return WordMap::Identity(reference.shape.columns as u64);
+        return WordMap::Identity(training_data.shape.columns as u64);
     }
     let positions: HashMap<&str, u32> = known.iter().map(String::as_str).zip(0..).collect();
     WordMap::ByName(vocabulary.iter().map(|word| positions.get(word.as_str()).copied()).collect())

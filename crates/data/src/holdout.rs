@@ -24,6 +24,7 @@ use std::ops::Range;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HoldOut {
     /// The fraction of rows, ratings or documents to hold out, strictly between 0 and 1.
+    #[doc(alias = "fraction")]
     pub share: f64,
     /// The seed of the run.
     pub seed: u64,
@@ -72,9 +73,9 @@ pub(crate) fn split(
     let held_counts =
         group.concat(is_held.iter().map(|flags| flags.iter().filter(|flag| **flag).count()).collect())?;
     if held_counts.iter().all(|count| *count == 0) {
-        let (share, noun) = (config.share, sample_noun(shape.kind));
+        let (fraction, noun) = (config.share, sample_noun(shape.kind));
         return Err(Error::Usage(format!(
-            "--validation {share}: none of the {noun} can be held out, because each is the only one of \
+            "--validation {fraction}: none of the {noun} can be held out, because each is the only one of \
              its class, user or item"
         )));
     }
@@ -230,13 +231,13 @@ struct Sampler {
 }
 
 impl Sampler {
-    fn new(shape: &Shape, HoldOut { share, .. }: HoldOut) -> Result<Sampler> {
+    fn new(shape: &Shape, HoldOut { share: fraction, .. }: HoldOut) -> Result<Sampler> {
         let (total, groups) = match shape.kind {
             Kind::Ratings => (shape.samples, [shape.rows, shape.columns]),
             Kind::Labelled => (shape.rows, [shape.classes.len().max(1), 0]),
             Kind::Documents => (shape.rows, [0, 0]),
         };
-        let quota = (share * total as f64).round() as usize;
+        let quota = (fraction * total as f64).round() as usize;
         let min_training = if shape.kind == Kind::Labelled { groups[0] } else { 1 };
         if quota == 0 || quota + min_training > total {
             let (noun, classes) = (sample_noun(shape.kind), shape.classes.len());
@@ -258,7 +259,7 @@ impl Sampler {
                 false => "the dataset is too small for a validation split".to_string(),
             };
             return Err(Error::Usage(format!(
-                "--validation {share}: with {total} {noun}, {problem}; {allowed}"
+                "--validation {fraction}: with {total} {noun}, {problem}; {allowed}"
             )));
         }
         Ok(Sampler {

@@ -135,7 +135,7 @@ fn find_labels_of_any_type(images: &str) -> Option<PathBuf> {
     files.filter(is_labels_file).min()
 }
 
-/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `reference`
+/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `training_data`
 /// is given.
 ///
 /// # Errors
@@ -143,18 +143,18 @@ fn find_labels_of_any_type(images: &str) -> Option<PathBuf> {
 pub(crate) fn read(
     input: &mut Input,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let Some(path) = find_labels(input.name())? else {
-        if reference.is_some() {
-            return read_pair(input, None, options, reference);
+        if training_data.is_some() {
+            return read_pair(input, None, options, training_data);
         }
         let expected =
             "expected a file in the same directory with labels-idx1 in place of images-idx3 in its name";
         return Err(input.file_error(format!("no labels for these images; {expected}")));
     };
     let mut labels = Input::open(&path.to_string_lossy())?;
-    read_pair(input, Some(&mut labels), options, reference)
+    read_pair(input, Some(&mut labels), options, training_data)
 }
 
 /// A reader for the labels file.
@@ -213,18 +213,18 @@ pub(crate) fn read_pair(
     images: &mut Input,
     labels: Option<&mut Input>,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let header = read_header(images)?;
     let (count, width) = (header.count, header.width);
     let mut labels = labels.map(|input| LabelReader::open(input, images, count)).transpose()?;
-    if let Some(reference) = reference
-        && reference.shape.columns as u64 != width
+    if let Some(training_data) = training_data
+        && training_data.shape.columns as u64 != width
     {
-        let trained = reference.shape.columns;
+        let trained = training_data.shape.columns;
         return Err(images.file_error(format!("images of {width} pixels; the training data have {trained}")));
     }
-    let (mut rows, mut label_index) = (RowBuilder::new(options, reference), LabelIndex::default());
+    let (mut rows, mut label_index) = (RowBuilder::new(options, training_data), LabelIndex::default());
     rows.ensure_columns(width as usize);
     let scale = if header.element == Element::Byte { 255.0 } else { 1.0 };
     let mut image = vec![0u8; width as usize * header.element.bytes()];
@@ -245,9 +245,9 @@ pub(crate) fn read_pair(
         }
         let label = labels.as_mut().map(|labels| labels.next(index, count)).transpose()?;
         match (label, &labels) {
-            (None, _) if options.targets => rows.end_row_with_target(0.0),
+            (None, _) if options.is_regression() => rows.end_row_with_target(0.0),
             (None, _) => rows.end_row(UNKNOWN),
-            (Some(label), _) if options.targets && (label as f32).is_finite() => {
+            (Some(label), _) if options.is_regression() && (label as f32).is_finite() => {
                 rows.end_row_with_target(label)
             }
             (Some(label), _) if label.fract() == 0.0 && label.abs() < 1e15 => {
@@ -264,7 +264,7 @@ pub(crate) fn read_pair(
     check_end(images, count)?;
     let unlabelled = if labels.is_some() { 0 } else { count };
     labels.map_or(Ok(()), |labels| check_end(labels.input, count))?;
-    let (data, notes) = rows.finish(images.name(), &label_index, Names::default(), options, reference)?;
+    let (data, notes) = rows.finish(images.name(), &label_index, Names::default(), options, training_data)?;
     Ok((data, Notes { unlabelled, unknown_rows: notes.unknown_rows.saturating_sub(unlabelled), ..notes }))
 }
 

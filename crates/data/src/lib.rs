@@ -8,7 +8,7 @@
 //! A *stub* is a block with its ID and row range but without contents. It stands for a block that is on disk
 //! or on another rank. A *split* is a part of the input that one rank parses; see [`distributed`].
 //!
-//! Test data are read with the training data as their *reference*, which fixes the mapping of features,
+//! Test data are read together with the training data, which fixes the mapping of features,
 //! classes, users and items to indices. Class weights are multiplied into the row weights while reading, so
 //! models see only row weights.
 //!
@@ -405,6 +405,7 @@ pub struct Category {
     pub column: String,
     /// Each categorical value with the index of its feature. Empty if the values are hashed
     /// ([`ReadOptions::hash_bits`]).
+    #[doc(alias = "values")]
     pub words: Vec<(String, u32)>,
 }
 
@@ -415,9 +416,9 @@ impl Names {
             if self.categories.is_empty() { self.columns.len() } else { self.numeric_features(shape) };
         // Older releases treated some values as categories that now count as missing. Keep these values, so
         // that the parser still recognizes them as categories.
-        let category = |Category { column, words }: &Category| Category {
+        let category = |Category { column, words: values }: &Category| Category {
             column: column.clone(),
-            words: words.iter().filter(|(value, _)| dunlin_text::is_missing(value)).cloned().collect(),
+            words: values.iter().filter(|(value, _)| dunlin_text::is_missing(value)).cloned().collect(),
         };
         Names {
             rows: self.rows.clone(),

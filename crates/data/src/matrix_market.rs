@@ -165,11 +165,11 @@ struct Entries {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
 pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
-    let Reader { options, reference, .. } = reader;
-    let kind = options.kind.or(reference.map(|reference| reference.shape.kind)).unwrap_or(Kind::Labelled);
+    let Reader { options, training_data, .. } = reader;
+    let kind = options.kind.or(training_data.map(|data| data.shape.kind)).unwrap_or(Kind::Labelled);
     let needs_classes =
-        options.kind == Some(Kind::Labelled) && !options.any_labels && options.pairing == Pairing::None;
-    if needs_classes && reference.is_none() {
+        options.kind == Some(Kind::Labelled) && !options.ignores_labels() && options.pairing == Pairing::None;
+    if needs_classes && training_data.is_none() {
         return Err(input.file_error(
             "a MatrixMarket file has no labels, but this model requires class labels; use svmlight or csv",
         ));
@@ -185,8 +185,8 @@ pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
     let names = docword::read_vocabulary(input.name(), options, sizes.columns)?;
     match kind {
         Kind::Labelled => matrix.into_rows(names, reader),
-        Kind::Ratings => matrix.into_ratings(options, reference),
-        Kind::Documents => matrix.into_documents(names, options, reference),
+        Kind::Ratings => matrix.into_ratings(options, training_data),
+        Kind::Documents => matrix.into_documents(names, options, training_data),
     }
 }
 
@@ -400,13 +400,13 @@ impl Matrix<'_> {
     }
 
     fn into_rows(self, names: Vec<String>, reader: Reader) -> Result<(Data, Notes)> {
-        let Reader { options, reference, .. } = reader;
+        let Reader { options, training_data, .. } = reader;
         let mut precision = PrecisionCheck::new([]);
-        let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
+        let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
         let placeholder_label = labels.position(0);
         rows.ensure_columns(self.sizes.columns as usize);
         self.for_each_row(|row, entries| {
-            if reference.is_none() && !reader.legacy_rules {
+            if training_data.is_none() && !reader.legacy_rules {
                 precision.add_sparse(row, entries);
             }
             entries.iter().for_each(|(column, value)| rows.entry(*column, *value as f32));
@@ -418,12 +418,12 @@ impl Matrix<'_> {
         // Unnamed columns keep their one-based index from the file.
         let names = Names { columns: names, first_column: 1, ..Names::default() };
         let warning = precision.finish(source, options, |column| names.column_name(column))?;
-        let (data, mut notes) = rows.finish(source, &labels, names, options, reference)?;
-        notes.understood.remarks.extend(warning);
+        let (data, mut notes) = rows.finish(source, &labels, names, options, training_data)?;
+        notes.add_remarks(warning);
         Ok((data, notes))
     }
 
-    fn into_ratings(self, options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
+    fn into_ratings(self, options: &ReadOptions, training_data: Option<&Data>) -> Result<(Data, Notes)> {
         let mut builder = RatingsBuilder::new(options);
         self.for_each_row(|row, entries| {
             let user = (row + 1).to_string();
@@ -436,16 +436,16 @@ impl Matrix<'_> {
         })?;
         let source = self.source;
         drop(self.listed);
-        builder.finish(source, options, reference)
+        builder.finish(source, options, training_data)
     }
 
     fn into_documents(
         self,
         names: Vec<String>,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        let columns = reference.map_or(self.sizes.columns as usize, |reference| reference.shape.columns);
+        let columns = training_data.map_or(self.sizes.columns as usize, |data| data.shape.columns);
         let (mut builder, mut notes, mut found, mut tokens) =
             (DocumentsBuilder::default(), Notes::default(), 0, 0);
         self.for_each_row(|row, entries| {
@@ -473,7 +473,7 @@ impl Matrix<'_> {
         })?;
         let (source, width) = (self.source, self.sizes.columns as usize);
         drop(self.listed);
-        Ok((builder.finish(source, width, names, options, reference)?, notes))
+        Ok((builder.finish(source, width, names, options, training_data)?, notes))
     }
 }
 

@@ -105,10 +105,10 @@ impl<'a> OneHotNames<'a> {
         json.raw(",\"origins\":").value(origins)?.raw(",\"categories\":[");
         let by_column =
             crate::collective::partition(0u32.., values.columns().iter().copied(), categories.len());
-        for (Category { column, words }, indices) in categories.iter().zip(by_column) {
+        for (Category { column, words: named_values }, indices) in categories.iter().zip(by_column) {
             json.raw("{\"column\":").value(column)?.raw(",\"words\":[");
-            for word in words {
-                json.value(word)?.raw(",");
+            for value in named_values {
+                json.value(value)?.raw(",");
             }
             for index in indices.into_iter().map(|index| index as usize) {
                 json.raw("[")

@@ -88,10 +88,10 @@ impl Layout {
         self,
         (rows, columns): (usize, usize),
         entries: u64,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> bool {
         let (entries, cells) = (entries as f64, rows as f64 * columns as f64);
-        match (reference.and_then(|reference| reference.blocks.first()), self) {
+        match (training_data.and_then(|data| data.blocks.first()), self) {
             (Some(block), _) => block.contents.is_dense() && cells <= 16.0 * entries + 1e7,
             (None, Layout::Auto) => entries >= 0.4 * cells,
             (None, Layout::Sparse) => false,
@@ -162,7 +162,8 @@ pub struct ReadOptions {
     pub decimal_comma: Option<bool>,
     /// The memory layout of feature rows. Test data follow the training data.
     pub layout: Layout,
-    /// Whether the model ignores labels, so that they may all be equal. Defaults to false.
+    /// Whether the model ignores labels, as an unsupervised one does. Labels may then be missing or all
+    /// equal. Defaults to false.
     #[serde(default)]
     #[doc(alias = "ignores_labels")]
     pub any_labels: bool,
@@ -174,12 +175,14 @@ pub struct ReadOptions {
     /// The model's sensitivity to feature scales. The reader warns if the scales would dominate the result.
     /// Defaults to [`ScaleSensitivity::NoMatter`].
     #[serde(default)]
+    #[doc(alias = "scale_sensitivity")]
     pub units: ScaleSensitivity,
     /// Whether the model rejects negative values. Defaults to false.
     #[serde(default)]
     pub non_negative: bool,
     /// Whether labels are read as regression targets rather than classes. Defaults to false.
     #[serde(default)]
+    #[doc(alias = "is_regression")]
     pub targets: bool,
     /// Whether the model learns from implicit feedback, so that a (user, item) pair without a rating counts
     /// as 1. Defaults to false.
@@ -272,6 +275,26 @@ impl ReadOptions {
         bits.parse().ok().filter(|bits| *bits <= MAX_HASH_BITS)
     }
 
+    /// Returns whether the model ignores labels, as an unsupervised one does.
+    pub(crate) fn ignores_labels(&self) -> bool {
+        self.any_labels
+    }
+
+    /// Returns whether labels are read as regression targets rather than classes.
+    pub(crate) fn is_regression(&self) -> bool {
+        self.targets
+    }
+
+    /// Returns whether the model learns from implicit feedback rather than explicit ratings.
+    pub(crate) fn is_implicit_feedback(&self) -> bool {
+        self.deeds
+    }
+
+    /// Returns whether the model allows an offset to be subtracted from a column.
+    pub(crate) fn is_shift_invariant(&self) -> bool {
+        self.from_origins
+    }
+
     pub(crate) fn infers_categorical(&self) -> bool {
         self.categorical.iter().any(|name| name == "auto")
     }
@@ -279,7 +302,7 @@ impl ReadOptions {
     /// Returns whether the model is a classifier that learns from the labels in the data.
     pub(crate) fn needs_class_labels(&self) -> bool {
         let has_own_pairs = matches!(self.pairing, Pairing::File(_));
-        self.kind == Some(Kind::Labelled) && !self.any_labels && !self.targets && !has_own_pairs
+        self.kind == Some(Kind::Labelled) && !self.ignores_labels() && !self.is_regression() && !has_own_pairs
     }
 
     /// Returns the hints that these options give for detecting a table's dialect. `has_text_header` means
@@ -370,10 +393,16 @@ pub struct Notes {
     #[doc(alias = "dropped_rows")]
     pub left_out: Vec<u64>,
     /// The auto-detected header, label column and encoding of the input, with remarks for the user.
+    #[doc(alias = "detected_format")]
     pub understood: DetectedFormat,
 }
 
 impl Notes {
+    /// Adds remarks for the user about how the input was interpreted.
+    pub(crate) fn add_remarks(&mut self, remarks: impl IntoIterator<Item = String>) {
+        self.understood.remarks.extend(remarks);
+    }
+
     /// Returns one message for each part of the data that was dropped, unknown to the model, or read in an
     /// unexpected way.
     pub fn warnings(&self) -> Vec<String> {

@@ -269,13 +269,19 @@ mod tests {
     #[test]
     fn pairs_are_independent_of_the_number_of_blocks() {
         for source in ["sample:digits-test", "synth:softmax?n=300&columns=50&nonzeros=5&classes=4&seed=2"] {
-            let reference = read(source, &ReadOptions::default(), None).unwrap();
+            let training_data = read(source, &ReadOptions::default(), None).unwrap();
             let read_pairs = |pairing: &Pairing, blocks, is_test| {
                 let options = ReadOptions { blocks, ..ReadOptions::default() };
-                pair_rows(read(source, &options, Some(&reference)).unwrap(), source, pairing, blocks, is_test)
+                pair_rows(
+                    read(source, &options, Some(&training_data)).unwrap(),
+                    source,
+                    pairing,
+                    blocks,
+                    is_test,
+                )
             };
             for (pairing, is_test) in [(Pairing::Labels, true), (Pairing::Adjacent, false)] {
-                if is_test || reference.shape.rows.is_multiple_of(2) {
+                if is_test || training_data.shape.rows.is_multiple_of(2) {
                     let [one, many] = [1, 23].map(|blocks| read_pairs(&pairing, blocks, is_test).unwrap());
                     assert_eq!((one.blocks.len(), many.blocks.len()), (1, 23));
                     assert_eq!(format_pairs(&one), format_pairs(&many), "{source} {pairing:?}");

@@ -95,7 +95,7 @@ impl PrecisionCheck {
         let mut moved = false;
         for column in self
             .affected()
-            .filter(|column| options.from_origins && column.index < feature_remap::FIRST_REMAPPED)
+            .filter(|column| options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED)
         {
             let index = column.index as usize;
             origins.resize(origins.len().max(index + 1), 0.0);

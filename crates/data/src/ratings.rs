@@ -176,7 +176,8 @@ impl RatingsParser {
         for (role, position) in (0..).zip(columns.by_role) {
             roles.get_mut(position).into_iter().for_each(|slot| *slot = role);
         }
-        let constant_rating = (is_prediction || options.deeds && columns.by_role[2] == ABSENT).then_some(1.0);
+        let constant_rating =
+            (is_prediction || options.is_implicit_feedback() && columns.by_role[2] == ABSENT).then_some(1.0);
         let format = LineFormat {
             separator: dialect.separator,
             decimals: dialect.decimals,
@@ -379,17 +380,22 @@ fn finish(
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
     let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
-    if reader.reference.is_none() {
+    if reader.is_training() {
         for (role, ids) in [("user", &data.names.rows), ("item", &data.names.columns)] {
             if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
                 remarks.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
             }
         }
     }
-    let understood = DetectedFormat { header: schema.header, remarks, ..DetectedFormat::default() };
+    let detected_format = DetectedFormat { header: schema.header, remarks, ..DetectedFormat::default() };
     Ok(Loaded {
         data,
-        notes: Notes { unlabelled: tally.unrated, left_out: tally.dropped_rows, understood, ..notes },
+        notes: Notes {
+            unlabelled: tally.unrated,
+            left_out: tally.dropped_rows,
+            understood: detected_format,
+            ..notes
+        },
         schema,
     })
 }

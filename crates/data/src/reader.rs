@@ -28,8 +28,8 @@ pub(crate) enum Purpose {
     Training,
     Evaluation,
     Prediction,
-    /// Evaluation or prediction: labels are read where they are present.
-    Either,
+    /// The caller has not said which of the two, so labels are read where they are present.
+    EvaluationOrPrediction,
 }
 
 /// A dataset with everything that was inferred while reading it.
@@ -66,11 +66,12 @@ impl From<(Data, Notes)> for Loaded {
 pub struct Reader<'a> {
     pub(crate) options: &'a ReadOptions,
     /// The training data that new rows are mapped to; `None` while the training data are being read.
-    pub(crate) reference: Option<&'a Data>,
+    pub(crate) training_data: Option<&'a Data>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
-    /// Whether the input is a data frame serialized as CSV or a columnar file, whose dialect needs no detection.
-    pub(crate) is_frame: bool,
+    /// Whether the input is a DataFrame: either serialized as CSV, or stored in Parquet or Arrow files. Its
+    /// dialect needs no detection.
+    pub(crate) is_dataframe: bool,
     pub(crate) legacy_rules: bool,
     /// Whether ratings that are read for a saved model are divided into several blocks in file order, instead
     /// of one.
@@ -84,17 +85,21 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Creates a reader for training data.
     pub fn new(options: &'a ReadOptions) -> Reader<'a> {
-        Reader::with_reference(options, None)
+        Reader::with_training_data(options, None)
     }
 
-    pub(crate) fn with_reference(options: &'a ReadOptions, reference: Option<&'a Data>) -> Reader<'a> {
-        let purpose = if reference.is_some() { Purpose::Either } else { Purpose::Training };
+    pub(crate) fn with_training_data(
+        options: &'a ReadOptions,
+        training_data: Option<&'a Data>,
+    ) -> Reader<'a> {
+        let purpose =
+            if training_data.is_some() { Purpose::EvaluationOrPrediction } else { Purpose::Training };
         Reader {
             options,
-            reference,
+            training_data,
             schema: None,
             purpose,
-            is_frame: false,
+            is_dataframe: false,
             legacy_rules: false,
             splits_ratings: false,
             keeps_names_compact: false,
@@ -102,15 +107,23 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads labeled rows with the features, categories and classes of `training`.
-    pub fn for_evaluation(self, training: &'a Data, schema: &'a Schema) -> Reader<'a> {
-        Reader { reference: Some(training), purpose: Purpose::Evaluation, ..self.with_schema(schema) }
+    /// Reads labeled rows with the features, categories and classes of `training_data`.
+    pub fn for_evaluation(self, training_data: &'a Data, schema: &'a Schema) -> Reader<'a> {
+        Reader {
+            training_data: Some(training_data),
+            purpose: Purpose::Evaluation,
+            ..self.with_schema(schema)
+        }
     }
 
-    /// Reads rows with the features and categories of `training`. A table's labels are ignored and its empty
+    /// Reads rows with the features and categories of `training_data`. A table's labels are ignored and its empty
     /// rows are kept.
-    pub fn for_prediction(self, training: &'a Data, schema: &'a Schema) -> Reader<'a> {
-        Reader { reference: Some(training), purpose: Purpose::Prediction, ..self.with_schema(schema) }
+    pub fn for_prediction(self, training_data: &'a Data, schema: &'a Schema) -> Reader<'a> {
+        Reader {
+            training_data: Some(training_data),
+            purpose: Purpose::Prediction,
+            ..self.with_schema(schema)
+        }
     }
 
     /// Resolves an ambiguous encoding or number format as `schema` does. Explicit options take precedence.
@@ -134,7 +147,7 @@ impl<'a> Reader<'a> {
         self,
         dialect: &dunlin_text::Dialect,
     ) -> Result<Option<super::id_columns::IdRecorder<'a>>> {
-        self.id_columns.filter(|_| !self.is_frame).map(|columns| columns.record(dialect)).transpose()
+        self.id_columns.filter(|_| !self.is_dataframe).map(|columns| columns.record(dialect)).transpose()
     }
 
     /// Reads any source that [`read_with_notes`] accepts.
@@ -165,18 +178,13 @@ impl<'a> Reader<'a> {
         };
         self.pair_rows(
             name,
-            Reader { options, is_frame: true, ..self }.parse(Replay::from_bytes(name, csv.into()))?,
+            Reader { options, is_dataframe: true, ..self }.parse(Replay::from_bytes(name, csv.into()))?,
         )
     }
 
     pub(crate) fn pair_rows(self, name: &str, loaded: Loaded) -> Result<Loaded> {
-        let data = pair_rows(
-            loaded.data,
-            name,
-            &self.options.pairing,
-            self.options.blocks,
-            self.reference.is_some(),
-        )?;
+        let data =
+            pair_rows(loaded.data, name, &self.options.pairing, self.options.blocks, !self.is_training())?;
         Ok(Loaded { data, ..loaded })
     }
 
@@ -199,18 +207,23 @@ impl<'a> Reader<'a> {
         self.check_has_labels(&loaded, splits).map(|()| loaded)
     }
 
+    /// Returns whether the input is training data, as opposed to data for evaluation or prediction.
+    pub(crate) fn is_training(self) -> bool {
+        self.training_data.is_none()
+    }
+
     fn training_encoding(self) -> Option<&'a str> {
         self.schema.and_then(|schema| schema.encoding.as_deref())
     }
 
     /// Returns the names of the training data. Only rank 0 has all of them.
     pub(crate) fn training_names(self) -> Option<&'a Names> {
-        self.reference.map(|reference| &reference.names)
+        self.training_data.map(|data| &data.names)
     }
 
     /// Reads `source` without pairing its rows.
     pub(crate) fn read_rows(self, source: &str) -> Result<Loaded> {
-        let Reader { options, reference, .. } = self;
+        let Reader { options, training_data, .. } = self;
         if source.is_empty() {
             let expected = "a file, - for standard input, sample:NAME or synth:KIND";
             return Err(Error::Usage(format!("the data source is empty; expected {expected}")));
@@ -219,12 +232,12 @@ impl<'a> Reader<'a> {
             return self.read_stream("standard input", Box::new(std::io::stdin()));
         }
         if let Some(spec) = source.strip_prefix("synth:") {
-            return synth::read(spec, options, reference).map(Loaded::from);
+            return synth::read(spec, options, training_data).map(Loaded::from);
         }
         if let Some(name) = source.strip_prefix("sample:") {
             return sample::read(name, self);
         }
-        let (path, is_test) = (Path::new(source), reference.is_some());
+        let (path, is_test) = (Path::new(source), training_data.is_some());
         if let Some(images) = idx::find_images(path, is_test) {
             return self.parse(Replay::new(|_| Input::open(&images.to_string_lossy())));
         }
@@ -257,7 +270,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn read_stream(self, name: &str, stream: Box<dyn Read>) -> Result<Loaded> {
         let max_bytes =
-            if self.options.shelf.is_some() { MAX_REPLAY_BYTES_ON_DISK } else { MAX_REPLAY_BYTES };
+            if self.options.scratch().is_some() { MAX_REPLAY_BYTES_ON_DISK } else { MAX_REPLAY_BYTES };
         self.parse(Replay::from_stream(name, stream, max_bytes)?)
     }
 
@@ -267,7 +280,7 @@ impl<'a> Reader<'a> {
     }
 
     fn parse_splits(self, splits: &mut Splits) -> Result<Loaded> {
-        let (Reader { options, reference, .. }, input) = (self, &mut splits.head);
+        let (Reader { options, training_data, .. }, input) = (self, &mut splits.head);
         let format = match options.format {
             Some(format) => format,
             // New rows may be too few, or have too few numbers, to be recognized as a table.
@@ -275,15 +288,15 @@ impl<'a> Reader<'a> {
             None => detect(input, options)?,
         };
         if let Some(kind) = format.kind() {
-            check_kind(input.name(), format.name(), kind, options, reference)?;
+            check_kind(input.name(), format.name(), kind, options, training_data)?;
         }
-        if reference.is_none() {
+        if training_data.is_none() {
             check_options_apply(input.name(), format.name(), options)?;
         }
-        let has_origins = |reference: &Data| {
-            reference.names.origins.iter().take(reference.shape.columns).any(|origin| *origin != 0.0)
+        let has_origins = |training_data: &Data| {
+            training_data.names.origins.iter().take(training_data.shape.columns).any(|origin| *origin != 0.0)
         };
-        if matches!(format, Format::Idx | Format::MatrixMarket) && reference.is_some_and(has_origins) {
+        if matches!(format, Format::Idx | Format::MatrixMarket) && training_data.is_some_and(has_origins) {
             return Err(input.file_error(
                 "this model has features that need double precision; provide them as csv or svmlight",
             ));
@@ -291,9 +304,11 @@ impl<'a> Reader<'a> {
         let mut loaded: Loaded = match format {
             Format::Svmlight => svmlight::read(splits, self)?.into(),
             Format::Ratings => ratings::read(splits, self)?,
-            Format::Docword => docword::read(splits, options, reference)?.into(),
+            Format::Docword => docword::read(splits, options, training_data)?.into(),
             Format::Csv => csv::read(splits, self)?,
-            Format::Idx => splits.parse(|_, input| idx::read(input, options, reference))?.remove(0).into(),
+            Format::Idx => {
+                splits.parse(|_, input| idx::read(input, options, training_data))?.remove(0).into()
+            }
             Format::MatrixMarket => {
                 splits.parse(|_, input| matrix_market::read(input, self))?.remove(0).into()
             }
@@ -303,15 +318,19 @@ impl<'a> Reader<'a> {
             return Err(splits.head.file_error(message));
         }
         self.check_has_labels(&loaded, splits)?;
-        loaded.notes.understood.remarks.append(&mut splits.encoding.remarks);
-        loaded.notes.understood.encoding = splits.encoding.encoding.take();
-        loaded.schema.encoding.clone_from(&loaded.notes.understood.encoding);
+        let detected_format = &mut loaded.notes.understood;
+        detected_format.remarks.append(&mut splits.encoding.remarks);
+        detected_format.encoding = splits.encoding.encoding.take();
+        loaded.schema.encoding.clone_from(&detected_format.encoding);
         Ok(loaded)
     }
 
     /// Rejects evaluation data in which some rows have no label.
     fn check_has_labels(self, loaded: &Loaded, splits: &Splits) -> Result<()> {
-        if self.purpose == Purpose::Evaluation && !self.options.any_labels && loaded.notes.unlabelled > 0 {
+        if self.purpose == Purpose::Evaluation
+            && !self.options.ignores_labels()
+            && loaded.notes.unlabelled > 0
+        {
             return Err(Error::Data(format!(
                 "{}: {} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
                  selects the label column)",
@@ -335,12 +354,12 @@ fn read_table(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
         options.ignore.retain(|name| !table.fields.iter().any(|field| field.name == *name));
     }
     if let Some(kind) = table.format.kind() {
-        check_kind(&table.file, table.format.name(), kind, &options, reader.reference)?;
+        check_kind(&table.file, table.format.name(), kind, &options, reader.training_data)?;
     }
-    if reader.reference.is_none() {
+    if reader.is_training() {
         check_options_apply(&table.file, table.format.name(), &options)?;
     }
-    let reader = Reader { options: &options, is_frame: true, ..reader };
+    let reader = Reader { options: &options, is_dataframe: true, ..reader };
     match table.format {
         Format::Ratings => ratings::typed::read(splits, &table, reader),
         Format::Docword => docword::typed::read(splits, &table, reader).map(Loaded::from),
@@ -377,8 +396,8 @@ impl FileSet {
 ///
 /// # Errors
 /// Returns the errors of [`read_with_notes`].
-pub fn read(source: &str, options: &ReadOptions, reference: Option<&Data>) -> Result<Data> {
-    Ok(read_with_notes(source, options, reference)?.0)
+pub fn read(source: &str, options: &ReadOptions, training_data: Option<&Data>) -> Result<Data> {
+    Ok(read_with_notes(source, options, training_data)?.0)
 }
 
 /// Reads a dataset from `source` and returns it with notes on how it was interpreted.
@@ -386,7 +405,7 @@ pub fn read(source: &str, options: &ReadOptions, reference: Option<&Data>) -> Re
 /// The source is a path (`.gz` and `.zst` are decompressed), `-` for standard input, a directory of IDX
 /// files, `sample:NAME` for a built-in sample, or `synth:KIND?key=value&...` for synthetic data.
 ///
-/// To read test data, pass the training data as `reference`; IDs, words and classes are then mapped to those
+/// To read test data, pass `training_data`; IDs, words and classes are then mapped to those
 /// of the training data. Use a [`Reader`] to also apply its encoding and number format.
 ///
 /// # Errors
@@ -398,9 +417,9 @@ pub fn read(source: &str, options: &ReadOptions, reference: Option<&Data>) -> Re
 pub fn read_with_notes(
     source: &str,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    Reader::with_reference(options, reference).read(source).map(|loaded| (loaded.data, loaded.notes))
+    Reader::with_training_data(options, training_data).read(source).map(|loaded| (loaded.data, loaded.notes))
 }
 
 /// Reads a dataset from `reader`. `name` is used in messages and to detect the format.
@@ -411,9 +430,9 @@ pub fn read_from(
     reader: Box<dyn Read>,
     name: &str,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let (stream, reader) = (reader, Reader::with_reference(options, reference));
+    let (stream, reader) = (reader, Reader::with_training_data(options, training_data));
     reader.pair_rows(name, reader.read_stream(name, stream)?).map(|loaded| (loaded.data, loaded.notes))
 }
 
@@ -425,11 +444,11 @@ pub fn read_idx(
     images: Box<dyn Read>,
     labels: Box<dyn Read>,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (mut images, mut labels) = (Input::new("images", images)?, Input::new("labels", labels)?);
-    let (rows, notes) = idx::read_pair(&mut images, Some(&mut labels), options, reference)?;
-    Ok((pair_rows(rows, "images", &options.pairing, options.blocks, reference.is_some())?, notes))
+    let (rows, notes) = idx::read_pair(&mut images, Some(&mut labels), options, training_data)?;
+    Ok((pair_rows(rows, "images", &options.pairing, options.blocks, training_data.is_some())?, notes))
 }
 
 /// Rejects data whose kind differs from the kind that the model requires or that the training data have.
@@ -438,9 +457,9 @@ pub(crate) fn check_kind(
     format: &str,
     kind: Kind,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<()> {
-    let expected = options.kind.or(reference.map(|reference| reference.shape.kind));
+    let expected = options.kind.or(training_data.map(|data| data.shape.kind));
     match expected {
         Some(expected) if expected != kind => Err(Error::Data(format!(
             "{name}: contains {} ({format}), but {} are required (`dunlin models` lists the input of \

@@ -56,11 +56,11 @@ pub(crate) struct RowBuilder {
 }
 
 impl RowBuilder {
-    /// Creates an empty builder. If `reference` is given, columns that it lacks are dropped.
-    pub(crate) fn new(options: &ReadOptions, reference: Option<&Data>) -> RowBuilder {
+    /// Creates an empty builder. If `training_data` is given, columns that it lacks are dropped.
+    pub(crate) fn new(options: &ReadOptions, training_data: Option<&Data>) -> RowBuilder {
         let (columns, values) = (ChunkQueue::new(options.scratch()), ChunkQueue::new(options.scratch()));
-        let column_limit = reference.map_or(usize::MAX, |reference| reference.shape.columns);
-        let training_ids = reference.map_or(Vec::new(), |reference| reference.names.far_columns.clone());
+        let column_limit = training_data.map_or(usize::MAX, |data| data.shape.columns);
+        let training_ids = training_data.map_or(Vec::new(), |data| data.names.far_columns.clone());
         let one_hot = OneHot::new(options.scratch());
         RowBuilder { columns, values, one_hot, column_limit, training_ids, ..RowBuilder::default() }
     }
@@ -187,9 +187,9 @@ impl RowBuilder {
         labels: &LabelIndex,
         names: Names,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        finish_splits((vec![self], &Assignment::single()), source, labels, names, options, reference)
+        finish_splits((vec![self], &Assignment::single()), source, labels, names, options, training_data)
     }
 
     /// Returns the number of entries of each row.

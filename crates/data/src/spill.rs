@@ -67,10 +67,10 @@ impl ReadOptions {
 pub fn read_to_disk(
     source: &str,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
     scratch: &Scratch,
 ) -> Result<(Data, Notes, BlockStore)> {
-    let (loaded, store) = Reader::with_reference(options, reference).read_to_disk(source, scratch)?;
+    let (loaded, store) = Reader::with_training_data(options, training_data).read_to_disk(source, scratch)?;
     Ok((loaded.data, loaded.notes, store))
 }
 

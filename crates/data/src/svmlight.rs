@@ -25,9 +25,9 @@ use std::io::Write;
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input.
 pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<(Data, Notes)> {
-    let Reader { options, reference, .. } = reader;
+    let Reader { options, training_data, .. } = reader;
     let mut names = Names {
-        origins: reference.map_or(Vec::new(), |reference| reference.names.origins.clone()),
+        origins: training_data.map_or(Vec::new(), |data| data.names.origins.clone()),
         ..Names::default()
     };
     splits.divide(Boundary::Line)?;
@@ -40,11 +40,11 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<(Data, Notes)>
     let warning = precision
         .finish(&source, options, |column| (column + usize::from(!options.zero_based)).to_string())?;
     let (mut data, mut notes) =
-        finish_splits((rows, &splits.assignment), &source, &labels, names, options, reference)?;
-    if reference.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
+        finish_splits((rows, &splits.assignment), &source, &labels, names, options, training_data)?;
+    if training_data.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
         data.names.origins.resize(data.shape.columns, 0.0);
     }
-    notes.understood.remarks.extend(warning);
+    notes.add_remarks(warning);
     Ok((data, notes))
 }
 
@@ -79,10 +79,9 @@ fn parse(
     origins: &[f64],
     group: Group,
 ) -> Result<(RowBuilder, LabelIndex, PrecisionCheck)> {
-    let (Reader { options, reference, .. }, mut tick) = (reader, group.progress_ticker());
-    let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
-    let origins =
-        SparseOrigins::new(origins, reference.map_or(usize::MAX, |reference| reference.shape.columns));
+    let (Reader { options, training_data, .. }, mut tick) = (reader, group.progress_ticker());
+    let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
+    let origins = SparseOrigins::new(origins, training_data.map_or(usize::MAX, |data| data.shape.columns));
     let (mut precision, mut entries) = (PrecisionCheck::new([]), Vec::new());
     let first_index = u64::from(!options.zero_based);
     input.concatenate_files(None);
@@ -90,12 +89,12 @@ fn parse(
         tick();
         let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
         let Some(label) =
-            parse_row(line, first_index, &mut entries, (!options.targets).then_some(&mut labels))?
+            parse_row(line, first_index, &mut entries, (!options.is_regression()).then_some(&mut labels))?
         else {
             return Ok(());
         };
         origins.subtract(&mut entries);
-        if reference.is_none() && !reader.legacy_rules {
+        if training_data.is_none() && !reader.legacy_rules {
             precision.add_sparse(rows.len(), &entries);
         }
         entries.drain(..).for_each(|(column, value)| rows.entry(column, value as f32));

@@ -55,17 +55,17 @@ pub fn generators() -> Vec<(String, &'static str)> {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] for an unknown generator or key, or a value that is out of range.
-pub(crate) fn read(spec: &str, options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
+pub(crate) fn read(spec: &str, options: &ReadOptions, training_data: Option<&Data>) -> Result<(Data, Notes)> {
     let (name, query) = spec.split_once('?').unwrap_or((spec, ""));
     let names = GENERATORS.map(|generator| generator.name);
     let found = GENERATORS.iter().find(|generator| generator.name == name);
     let generator = found.ok_or_else(|| unknown_name_error("generator", name, &names))?;
     let source = format!("synth:{spec}");
-    check_kind(&source, "synthetic", generator.kind, options, reference)?;
-    if reference.is_none() {
+    check_kind(&source, "synthetic", generator.kind, options, training_data)?;
+    if training_data.is_none() {
         check_options_apply(&source, "synthetic", options)?;
     }
-    (generator.generate)(&Parameters::parse(source, generator, query)?, options, reference)
+    (generator.generate)(&Parameters::parse(source, generator, query)?, options, training_data)
 }
 
 /// The parameters from the query string, completed with defaults.

@@ -11,8 +11,8 @@ use dunlin_rng::{Stream, stream};
 use files::{gzip, idx, parse_idx};
 use std::io::Write;
 
-fn parse_with(name: &str, bytes: &[u8], options: &ReadOptions, reference: Option<&Data>) -> Result<Data> {
-    Ok(read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), name, options, reference)?.0)
+fn parse_with(name: &str, bytes: &[u8], options: &ReadOptions, training_data: Option<&Data>) -> Result<Data> {
+    Ok(read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), name, options, training_data)?.0)
 }
 
 fn parse(name: &str, text: &str) -> Result<Data> {

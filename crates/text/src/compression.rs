@@ -42,7 +42,7 @@ pub fn decompress(mut reader: Box<dyn Read>) -> Result<Decompressed> {
     reader.by_ref().take(MAX_MAGIC_BYTES).read_to_end(&mut head)?;
     let stream = Cursor::new(head.clone()).chain(reader);
     let buffered = |stream| BufReader::with_capacity(BUFFER_BYTES, stream);
-    let (packing, reader): (_, Box<dyn Read>) = match head[..] {
+    let (format, reader): (_, Box<dyn Read>) = match head[..] {
         [0x1f, 0x8b, ..] => {
             ("gzip", Box::new(GzipMembers { member: Some(GzDecoder::new(buffered(stream))) }))
         }
@@ -59,7 +59,7 @@ pub fn decompress(mut reader: Box<dyn Read>) -> Result<Decompressed> {
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ("xz", Box::new(XzReader::new(buffered(stream), true))),
         _ => ("", Box::new(stream)),
     };
-    Ok(Decompressed { reader, packing })
+    Ok(Decompressed { reader, packing: format })
 }
 
 /// Identifies an archive or a spreadsheet from its first bytes. Returns a message fragment that names the
@@ -179,17 +179,17 @@ mod tests {
             ("bzip2", vec![bzip2(&first), bzip2(second)]),
             ("xz", vec![xz(&first), xz(second)]),
         ];
-        for (at, (packing, parts)) in cases.into_iter().enumerate() {
+        for (at, (format, parts)) in cases.into_iter().enumerate() {
             let (found, text) = read(parts.concat());
-            assert_eq!((found, text.unwrap() == expected), (packing, true), "case {at}");
+            assert_eq!((found, text.unwrap() == expected), (format, true), "case {at}");
         }
     }
 
     #[test]
     fn uncompressed_input_passes_through() {
         for text in [&b""[..], b"1", b"BZh1,2,3,4,5\n", b"user,item\n"] {
-            let (packing, plain) = read(text.to_vec());
-            assert_eq!((packing, &plain.unwrap()[..]), ("", text));
+            let (format, plain) = read(text.to_vec());
+            assert_eq!((format, &plain.unwrap()[..]), ("", text));
         }
     }
 
@@ -197,10 +197,10 @@ mod tests {
     fn truncation_and_trailing_data_are_errors() {
         let text = b"1 2 3\n".repeat(100);
         for compressed in [gzip(&text), zstd::encode_all(&text[..], 1).unwrap(), bzip2(&text), xz(&text)] {
-            let (packing, truncated) = read(compressed[..compressed.len() - 5].to_vec());
-            assert_eq!(truncated.unwrap_err().kind(), ErrorKind::UnexpectedEof, "{packing}");
+            let (format, truncated) = read(compressed[..compressed.len() - 5].to_vec());
+            assert_eq!(truncated.unwrap_err().kind(), ErrorKind::UnexpectedEof, "{format}");
             let (_, followed) = read([&compressed[..], b"something else"].concat());
-            assert!(followed.is_err(), "{packing}");
+            assert!(followed.is_err(), "{format}");
         }
     }
 

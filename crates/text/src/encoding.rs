@@ -100,6 +100,7 @@ pub struct DetectedEncoding {
     /// The encoding; `None` for binary data.
     pub encoding: Option<Encoding>,
     /// How the encoding was determined.
+    #[doc(alias = "source")]
     pub how: EncodingSource,
     /// Whether lines end in a carriage return without a line feed.
     #[doc(alias = "cr_line_endings")]
@@ -127,7 +128,7 @@ pub(crate) fn detect_encoding(
     is_complete: bool,
 ) -> Result<(DetectedEncoding, usize), DecodeError> {
     let bom = encoding_rs::Encoding::for_bom(head);
-    let (encoding, how, bom_length) = match (requested, bom) {
+    let (encoding, source, bom_length) = match (requested, bom) {
         // A BOM is skipped only if it belongs to the requested encoding.
         (Some(requested), Some((bom, length))) if bom == requested.0 => {
             (Some(requested.0), EncodingSource::Asked, length)
@@ -135,15 +136,18 @@ pub(crate) fn detect_encoding(
         (Some(requested), _) => (Some(requested.0), EncodingSource::Asked, 0),
         (None, Some((bom, length))) => (Some(bom), EncodingSource::Told, length),
         (None, None) => {
-            let (encoding, how) = guess_encoding(head, is_complete)?;
-            (encoding, how, 0)
+            let (encoding, source) = guess_encoding(head, is_complete)?;
+            (encoding, source, 0)
         }
     };
     // Searching for single bytes also works for UTF-16, which encodes `\r` and `\n` as these bytes and a zero
     // byte.
     let contains = |byte| memchr::memchr(byte, head).is_some();
-    let returns = encoding.is_some() && contains(b'\r') && !contains(b'\n');
-    Ok((DetectedEncoding { encoding: encoding.map(Encoding), how, returns }, bom_length))
+    let has_cr_line_endings = encoding.is_some() && contains(b'\r') && !contains(b'\n');
+    Ok((
+        DetectedEncoding { encoding: encoding.map(Encoding), how: source, returns: has_cr_line_endings },
+        bom_length,
+    ))
 }
 
 /// Guesses the encoding of a text without a BOM. The encoding is `None` for binary data.

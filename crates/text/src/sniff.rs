@@ -39,6 +39,7 @@ pub struct AmbiguousDialect {
     /// The one-based number of the ambiguous line.
     pub line: usize,
     /// The two interpretations, as fragments of a question.
+    #[doc(alias = "interpretations")]
     pub readings: [String; 2],
     /// The flags that select the first and the second interpretation.
     pub flags: [&'static str; 2],
@@ -296,8 +297,12 @@ fn detect_decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, AmbiguousDia
         None => Ok(Decimals::Plain),
         Some(_) if has_point() => Ok(Decimals::Point),
         Some((line, field, point, comma)) => {
-            let readings = [format!("is {field} the number {comma}"), point.to_string()];
-            Err(AmbiguousDialect { line, readings, flags: ["--decimal comma", "--decimal point"] })
+            let interpretations = [format!("is {field} the number {comma}"), point.to_string()];
+            Err(AmbiguousDialect {
+                line,
+                readings: interpretations,
+                flags: ["--decimal comma", "--decimal point"],
+            })
         }
     }
 }
@@ -305,9 +310,10 @@ fn detect_decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, AmbiguousDia
 /// Returns whether the first row is a header.
 fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, AmbiguousDialect> {
     let [first, rest @ ..] = rows else { return Ok(false) };
+    let has_text_header = hints.worded;
     let value = |field: &str| parse_number(field, decimals);
     let numbers: Vec<f64> = first.fields.iter().filter_map(|field| value(field)).collect();
-    if rest.is_empty() || hints.worded && !numbers.is_empty() {
+    if rest.is_empty() || has_text_header && !numbers.is_empty() {
         return Ok(numbers.is_empty());
     }
     let column = |position: usize| {
@@ -327,15 +333,19 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, A
     let ambiguous = || {
         let shown: Vec<&str> = first.fields.iter().take(6).map(String::as_str).collect();
         let more = if first.fields.len() > 6 { ", …" } else { "" };
-        let readings = [format!("are {}{more} column names", shown.join(", ")), "a data row".into()];
-        AmbiguousDialect { line: first.line, readings, flags: ["--header yes", "--header no"] }
+        let interpretations = [format!("are {}{more} column names", shown.join(", ")), "a data row".into()];
+        AmbiguousDialect {
+            line: first.line,
+            readings: interpretations,
+            flags: ["--header yes", "--header no"],
+        }
     };
     let has_fractions = numbers.iter().any(|number| number.fract() != 0.0);
     // Text above a numeric column is a column name. But if the row also has fractional numbers, it is
     // ambiguous, because both explanations are unlikely: numbers with fractions as column names, or text in a
     // numeric column.
     if texts().any(|(position, _)| is_numeric(position)) {
-        return if has_fractions && !hints.worded { Err(ambiguous()) } else { Ok(true) };
+        return if has_fractions && !has_text_header { Err(ambiguous()) } else { Ok(true) };
     }
     if texts().any(|(position, field)| column(position).any(|other| other == field)) {
         return Ok(false);
@@ -343,7 +353,7 @@ fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, A
     if numbers.is_empty() {
         return Ok(texts().next().is_some());
     }
-    if hints.worded || has_fractions {
+    if has_text_header || has_fractions {
         return Ok(false);
     }
     if texts().any(|(_, field)| LABEL_NAMES.contains(&field.to_lowercase().as_str())) {

@@ -13,8 +13,7 @@ const MAX_SAMPLED_ROWS: usize = 1000;
 
 impl Data {
     /// Builds a dataset from row-major `values` with `columns` values per row, and [`Labels`](super::Labels)
-    /// that may be [`weighted`](super::Labels::weighted). For evaluation or prediction, pass the training
-    /// data as `reference`.
+    /// that may be [`weighted`](super::Labels::weighted). For evaluation or prediction, pass `training_data`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
@@ -33,17 +32,17 @@ impl Data {
         columns: usize,
         labels: impl Into<WeightedLabels<'a>>,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<Data> {
         let rows = values.len() / columns.max(1);
-        check_sizes(rows, columns, reference)?;
+        check_sizes(rows, columns, training_data)?;
         if rows * columns != values.len() {
             let count = values.len();
             return Err(Error::Data(format!(
                 "{count} values cannot be divided into rows of {columns} columns"
             )));
         }
-        let row_labels = RowLabels::new(labels.into(), rows, options, reference)?;
+        let row_labels = RowLabels::new(labels.into(), rows, options, training_data)?;
         let kept_rows: Vec<T>;
         let (values, rows) = match row_labels.kept_rows() {
             None => (values, rows),
@@ -53,8 +52,8 @@ impl Data {
                 (&kept_rows[..], rows.len())
             }
         };
-        let mut origins = origins(values, columns, options, reference);
-        if reference.is_none() && size_of::<T>() > size_of::<f32>() {
+        let mut origins = origins(values, columns, options, training_data);
+        if training_data.is_none() && size_of::<T>() > size_of::<f32>() {
             let mut precision = PrecisionCheck::new(
                 (0..columns as u32)
                     .filter(|column| origins.get(*column as usize).is_none_or(|origin| *origin == 0.0)),
@@ -69,8 +68,15 @@ impl Data {
         }
         let matrix = DenseMatrix { values, columns, origins };
         let names = Names { origins: matrix.origins.clone(), ..Names::default() };
-        let mut rows =
-            RowsMetadata { row_labels, count: rows, columns, lengths: Vec::new(), names, options, reference };
+        let mut rows = RowsMetadata {
+            row_labels,
+            count: rows,
+            columns,
+            lengths: Vec::new(),
+            names,
+            options,
+            training_data,
+        };
         // Stop counting once there are enough entries for the dense layout, since more rows can only add
         // entries.
         let mut entries = 0;
@@ -167,12 +173,12 @@ fn origins<T: Copy + Into<f64>>(
     values: &[T],
     columns: usize,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Vec<f64> {
-    if let Some(reference) = reference {
-        return reference.names.origins.clone();
+    if let Some(training_data) = training_data {
+        return training_data.names.origins.clone();
     }
-    if !options.from_origins || size_of::<T>() <= size_of::<f32>() {
+    if !options.is_shift_invariant() || size_of::<T>() <= size_of::<f32>() {
         return Vec::new();
     }
     let rows = values.len() / columns;

@@ -75,7 +75,7 @@ impl RowLabels {
         WeightedLabels { labels, weights }: WeightedLabels,
         rows: usize,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<RowLabels> {
         let given = match labels {
             Labels::None => rows,
@@ -86,7 +86,7 @@ impl RowLabels {
             return Err(Error::Data(format!("{rows} rows, but {given} labels; expected one label per row")));
         }
         let (weights, kept_rows) =
-            weights.map_or(Ok(Default::default()), |all| validate_weights(all, rows, reference))?;
+            weights.map_or(Ok(Default::default()), |all| validate_weights(all, rows, training_data))?;
         let count = kept_rows.as_ref().map_or(rows, Vec::len);
         let default_class = if options.needs_class_labels() { UNKNOWN } else { 0 };
         let unlabeled = RowLabels {
@@ -99,7 +99,9 @@ impl RowLabels {
             target_origin: 0.0,
         };
         match labels {
-            Labels::None if reference.is_none() && (options.needs_class_labels() || options.targets) => {
+            Labels::None
+                if training_data.is_none() && (options.needs_class_labels() || options.is_regression()) =>
+            {
                 Err(Error::Data("no labels were given, but this model requires them".into()))
             }
             Labels::None => Ok(unlabeled),
@@ -108,17 +110,18 @@ impl RowLabels {
                  regression, use lasso, or mlp with the setting task=regression)"
                     .into(),
             )),
-            Labels::Targets(targets) => unlabeled.with_targets(targets, options, reference),
-            Labels::Classes(classes) if options.targets => {
+            Labels::Targets(targets) => unlabeled.with_targets(targets, options, training_data),
+            Labels::Classes(classes) if options.is_regression() => {
                 let targets: Vec<f64> = classes.iter().map(|label| *label as f64).collect();
-                unlabeled.with_targets(&targets, options, reference)
+                unlabeled.with_targets(&targets, options, training_data)
             }
             Labels::Classes(classes) => {
                 let classes = unlabeled.select(classes);
                 let mut index = LabelIndex::default();
                 let label_positions: Vec<u32> = classes.iter().map(|label| index.position(*label)).collect();
-                let (labels, class_indices) = index_classes(&index.values, reference);
-                if let (true, None, [only]) = (options.needs_class_labels(), reference, labels.as_slice()) {
+                let (labels, class_indices) = index_classes(&index.values, training_data);
+                if let (true, None, [only]) = (options.needs_class_labels(), training_data, labels.as_slice())
+                {
                     return Err(Error::Data(format!(
                         "all {count} rows have the label {only}; there must be at least two classes"
                     )));
@@ -126,7 +129,7 @@ impl RowLabels {
                 let classes: Vec<u32> =
                     label_positions.into_iter().map(|position| class_indices[position as usize]).collect();
                 let mut weights = unlabeled.weights.clone();
-                if reference.is_none() {
+                if training_data.is_none() {
                     let names: Vec<String> = labels.iter().map(i64::to_string).collect();
                     options.class_weight.apply(&mut weights, &classes, &names)?;
                 }
@@ -140,7 +143,7 @@ impl RowLabels {
         self,
         targets: &[f64],
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<RowLabels> {
         if let Some(row) = targets.iter().position(|target| !(*target as f32).is_finite()) {
             return Err(Error::Data(format!(
@@ -148,7 +151,7 @@ impl RowLabels {
                 targets[row]
             )));
         }
-        let (target_origin, targets) = shift_targets(&self.select(targets), options, reference);
+        let (target_origin, targets) = shift_targets(&self.select(targets), options, training_data);
         Ok(RowLabels { target_stats: ValueStats::of(&targets), targets, target_origin, ..self })
     }
 
@@ -192,7 +195,7 @@ impl RowLabels {
 fn validate_weights(
     weights: &[f64],
     rows: usize,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Vec<f32>, Option<Vec<usize>>)> {
     if weights.len() != rows {
         let given = weights.len();
@@ -205,7 +208,7 @@ fn validate_weights(
             "row {row}: weight {weight}; expected a finite, non-negative number"
         )));
     }
-    if reference.is_some() || !rounded.contains(&0.0) {
+    if training_data.is_some() || !rounded.contains(&0.0) {
         return Ok((rounded, None));
     }
     let kept_rows: Vec<usize> = (0..rows).filter(|row| rounded[*row] > 0.0).collect();

@@ -7,7 +7,7 @@ use dunlin_error::{Error, Result};
 impl Data {
     /// Builds a dataset from ratings whose users and items are indices into the rows and columns of `names`.
     ///
-    /// For test data, pass the training data as `reference`. `names` is then ignored, and [`UNKNOWN`] marks a
+    /// For test data, pass `training_data`. `names` is then ignored, and [`UNKNOWN`] marks a
     /// user or item not seen in training.
     ///
     /// # Errors
@@ -27,7 +27,7 @@ impl Data {
         ratings: Ratings,
         names: Names,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<Data> {
         let Ratings { users, items, ratings: values } = &ratings;
         if users.len() != values.len() || items.len() != values.len() {
@@ -40,10 +40,10 @@ impl Data {
         if values.is_empty() {
             return Err(Error::Data("there are no ratings".into()));
         }
-        let known = reference.map_or(&names, |reference| &reference.names);
+        let known = training_data.map_or(&names, |data| &data.names);
         let (rows, columns) = (known.rows.len(), known.columns.len());
         let is_known =
-            |id: u32, count: usize| (id as usize) < count || (id == UNKNOWN && reference.is_some());
+            |id: u32, count: usize| (id as usize) < count || (id == UNKNOWN && training_data.is_some());
         for (index, value) in values.iter().enumerate() {
             let (user, item) = (users[index], items[index]);
             if !is_known(user, rows) || !is_known(item, columns) {
@@ -55,6 +55,6 @@ impl Data {
                 return Err(Error::Data(format!("rating {index}: {value}; expected a finite number")));
             }
         }
-        from_indexed(ratings, names, Reader::with_reference(options, reference))
+        from_indexed(ratings, names, Reader::with_training_data(options, training_data))
     }
 }

@@ -153,7 +153,7 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
 }
 
 impl Data {
-    /// Builds a dataset of feature rows from a CSR matrix. See [`Data::from_dense`] for `reference`.
+    /// Builds a dataset of feature rows from a CSR matrix. See [`Data::from_dense`] for `training_data`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
@@ -161,11 +161,11 @@ impl Data {
         matrix: Csr<T>,
         labels: impl Into<WeightedLabels<'a>>,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<Data> {
         let columns = matrix.columns;
-        check_sizes(matrix.rows(), columns, reference)?;
-        let row_labels = RowLabels::new(labels.into(), matrix.rows(), options, reference)?;
+        check_sizes(matrix.rows(), columns, training_data)?;
+        let row_labels = RowLabels::new(labels.into(), matrix.rows(), options, training_data)?;
         let (offsets, indices, values);
         let matrix = match row_labels.kept_rows() {
             None => matrix,
@@ -174,8 +174,8 @@ impl Data {
                 Csr { offsets: &offsets, indices: &indices, values: &values, columns }
             }
         };
-        let origins = match reference {
-            Some(reference) => reference.names.origins.clone(),
+        let origins = match training_data {
+            Some(training_data) => training_data.names.origins.clone(),
             None => matrix.origins(options)?,
         };
         let nonzero_origins = SparseOrigins::new(&origins, columns);
@@ -187,7 +187,7 @@ impl Data {
             lengths: Vec::new(),
             names,
             options,
-            reference,
+            training_data,
         };
         if nonzero_origins.is_empty() {
             return matrix.into_data(rows);
@@ -197,16 +197,16 @@ impl Data {
     }
 
     /// Builds documents from a matrix of word counts, with one row per document and one column per word. See
-    /// [`Data::from_dense`] for `reference`.
+    /// [`Data::from_dense`] for `training_data`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] with the row and column of an invalid count.
     pub fn from_counts<T: Copy + Into<f64>>(
         matrix: Csr<T>,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<Data> {
-        check_sizes(matrix.rows(), matrix.columns, reference)?;
+        check_sizes(matrix.rows(), matrix.columns, training_data)?;
         let mut builder = DocumentsBuilder::new(options);
         for row in 0..matrix.rows() {
             for at in matrix.entries(row..row + 1) {
@@ -224,8 +224,9 @@ impl Data {
             let duplicate = |word| Error::Data(format!("row {row}: word {word} occurs twice"));
             builder.end_document().map_err(duplicate)?;
         }
-        let mut data = builder.finish("the count matrix", matrix.columns, Vec::new(), options, reference)?;
-        if reference.is_none() {
+        let mut data =
+            builder.finish("the count matrix", matrix.columns, Vec::new(), options, training_data)?;
+        if training_data.is_none() {
             data.names.first_column = 0;
         }
         Ok(data)

@@ -110,7 +110,7 @@ impl<'a> Table<'a> {
         })?;
         let (file, (format, fields)) =
             found.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
-        let allows_more_columns = reader.reference.is_some() || reader.legacy_rules || format != Format::Csv;
+        let allows_more_columns = !reader.is_training() || reader.legacy_rules || format != Format::Csv;
         Ok(Table { file, format, fields, source, group: splits.group(), allows_more_columns })
     }
 

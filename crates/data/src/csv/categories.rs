@@ -54,9 +54,11 @@ fn can_hash_directly(value: &[u8]) -> bool {
 
 /// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
 fn hashed_features(plan: &Plan, reader: Reader) -> Option<usize> {
-    let count = match (reader.reference, reader.keeps_names_compact) {
-        // The reference has a name for every feature except the hashed ones.
-        (Some(reference), false) => reference.shape.columns.saturating_sub(reference.names.columns.len()),
+    let count = match (reader.training_data, reader.keeps_names_compact) {
+        // The training data has a name for every feature except the hashed ones.
+        (Some(training_data), false) => {
+            training_data.shape.columns.saturating_sub(training_data.names.columns.len())
+        }
         _ => 1 << reader.options.hash_bits()?,
     };
     (count > 0 && !plan.names.categories.is_empty()).then_some(count)
@@ -82,7 +84,7 @@ impl Encoder {
         let seeds =
             || categories.iter().map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect();
         Encoder {
-            occurrences: reader.reference.map(|_| vec![0; dictionary.len()]),
+            occurrences: reader.training_data.map(|_| vec![0; dictionary.len()]),
             dictionary,
             hashing: hashed_features(plan, reader).map(|count| Hashing {
                 seeds: seeds(),
@@ -90,7 +92,7 @@ impl Encoder {
                 first_feature: plan.numeric_count as u32,
             }),
             numeric_count: plan.numeric_count,
-            keeps_spelling: reader.reference.is_some() || reader.legacy_rules,
+            keeps_spelling: !reader.is_training() || reader.legacy_rules,
         }
     }
 
@@ -173,7 +175,7 @@ pub(super) fn resolve(
     let mut values = Entries::default();
     let features = splits.unify(local, Dictionary::new(columns), |lists| {
         let all = Entries::concat(lists, columns)?;
-        if reader.reference.is_some() {
+        if !reader.is_training() {
             return look_up(all, plan, reader);
         }
         let features = plan.numeric_count..plan.numeric_count + all.len();

@@ -201,7 +201,7 @@ impl<'a> Columns<'a> {
         for (position, name) in &self.renamed {
             let first = self.find_by_name(name).map_or(Role::Skip, |first| plan.roles[first]);
             let roles = [first, plan.roles[*position]];
-            let is_ambiguous = match self.reader.reference {
+            let is_ambiguous = match self.reader.training_data {
                 None => roles.contains(&Role::Label) && !roles.contains(&Role::Skip),
                 Some(_) => {
                     first != Role::Skip
@@ -218,7 +218,7 @@ impl<'a> Columns<'a> {
                 )));
             }
         }
-        if !self.renamed.is_empty() && self.reader.reference.is_none() {
+        if !self.renamed.is_empty() && self.reader.is_training() {
             let column_names = join_truncated(
                 self.renamed.iter().map(|(position, _)| format!("{:?}", self.column_names[*position])),
             );
@@ -293,8 +293,8 @@ impl<'a> Columns<'a> {
     /// Returns [`Error::Usage`] if an option names an unknown column, and [`Error::Data`] if features are
     /// absent.
     pub(super) fn plan(&self, profile: &Profile) -> Result<Plan> {
-        let mut plan = match self.reader.reference {
-            Some(reference) => self.plan_from_reference(reference, profile)?,
+        let mut plan = match self.reader.training_data {
+            Some(training_data) => self.plan_like_training(training_data, profile)?,
             None => self.plan_training(profile)?,
         };
         self.check_renamed(&mut plan)?;
@@ -380,7 +380,7 @@ impl<'a> Columns<'a> {
         self.choose_decimals(&mut plan, profile);
         let numeric: Vec<usize> =
             (0..width).filter(|position| matches!(plan.roles[*position], Role::Number(_))).collect();
-        if options.from_origins {
+        if options.is_shift_invariant() {
             plan.names.origins = vec![0.0; plan.numeric_count];
             for (position, role) in plan.roles.iter().enumerate() {
                 if let Role::Number(feature) = role {
@@ -438,7 +438,7 @@ impl<'a> Columns<'a> {
             } else if self.reader.options.infers_categorical() && !plan.formats[position].is_declared {
                 // Data frames must load without options, so numeric ID columns are skipped automatically. For
                 // a file, the error message suggests `--ignore` instead.
-                let is_id = self.reader.is_frame
+                let is_id = self.reader.is_dataframe
                     && self.fields.is_empty()
                     && !self.reader.legacy_rules
                     && self.is_numeric_id(position);
@@ -547,8 +547,8 @@ impl<'a> Columns<'a> {
             })
         };
         match (text_columns.as_slice(), last(true)) {
-            _ if options.targets => Ok(last(false).or(last(true))),
-            ([text], Some(last)) if options.any_labels || *text == last || has_fractions(last) => {
+            _ if options.is_regression() => Ok(last(false).or(last(true))),
+            ([text], Some(last)) if options.ignores_labels() || *text == last || has_fractions(last) => {
                 Ok(Some(*text))
             }
             ([text], Some(last)) if self.column_type(*text, &self.sample) == ColumnType::Categorical => {
@@ -558,7 +558,7 @@ impl<'a> Columns<'a> {
                 ));
                 Ok(Some(last))
             }
-            _ if options.any_labels => Ok(None),
+            _ if options.ignores_labels() => Ok(None),
             (_, last) => Ok(last),
         }
     }

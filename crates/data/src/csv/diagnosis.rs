@@ -3,7 +3,6 @@
 use super::columns::{Columns, Plan, Role};
 use super::profile::{ColumnType, Profile};
 use crate::messages::{join_truncated, with_separators};
-use crate::reader::Purpose;
 use crate::{Fix, Missing};
 
 /// The maximum number of categorical columns that a fix names; beyond that it uses `auto`.
@@ -40,7 +39,7 @@ pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, prof
     let has_no_numbers =
         |position: &usize| profile.columns[*position].values > 0 && !profile.columns[*position].has_numbers();
     if let Some(label) =
-        plan.label().filter(|position| columns.reader.options.targets && has_no_numbers(position))
+        plan.label().filter(|position| columns.reader.options.is_regression() && has_no_numbers(position))
     {
         problems.push(format!(
             "regression needs numbers in the label {}; to predict classes, use softmax",
@@ -56,7 +55,7 @@ pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, prof
 
 impl Findings {
     fn new(columns: &Columns, plan: &Plan, profile: &Profile) -> Findings {
-        let (options, is_training) = (columns.reader.options, columns.reader.purpose == Purpose::Training);
+        let (options, is_training) = (columns.reader.options, columns.reader.is_training());
         let mut findings = Findings::default();
         for (position, column) in profile.columns.iter().enumerate() {
             let format = &plan.formats[position];
@@ -78,8 +77,8 @@ impl Findings {
                     _ => (true, column.missing),
                 },
                 Role::Number(_) => (true, column.missing),
-                Role::Label if options.any_labels => continue,
-                Role::Label if options.targets => (column.has_numbers(), column.missing),
+                Role::Label if options.ignores_labels() => continue,
+                Role::Label if options.is_regression() => (column.has_numbers(), column.missing),
                 Role::Label if !plan.is_numeric_label => (false, column.missing_classes),
                 Role::Label | Role::Categorical(_) | Role::Weight => (false, column.missing),
                 Role::Vector(_) | Role::Skip | Role::Empty => continue,
@@ -132,8 +131,7 @@ impl Findings {
         let has_gaps = self.missing.len() + self.non_numeric.len() > 0
             || first_problem.ends_with(super::parser::EMPTY_ROW);
         if has_gaps && options.missing == Missing::Refuse {
-            let lacks_means =
-                columns.reader.reference.is_some() && plan.names.means.len() < plan.numeric_count;
+            let lacks_means = !columns.reader.is_training() && plan.names.means.len() < plan.numeric_count;
             fix.set("missing", [if lacks_means { "drop" } else { "mean" }]);
         }
         if plan.decimal_question.is_some() {

@@ -82,15 +82,15 @@ pub(super) fn resolve_classes(
 ) -> Parsed<(LabelIndex, Vec<String>, Vec<String>)> {
     let texts: Vec<String> =
         labels.list.iter().map(|label| String::from_utf8_lossy(label).into_owned()).collect();
-    let known = reader.reference.map(|reference| &reference.names.classes).filter(|known| !known.is_empty());
+    let known = reader.training_data.map(|data| &data.names.classes).filter(|known| !known.is_empty());
     let decimals = plan.label().map_or(plan.decimals(), |position| plan.column_decimals(position));
     // A boolean column of a Parquet file has the classes 0 and 1, which a CSV file spells `false` and `true`.
-    let number = if reader.reference.is_some() { parse_unitless } else { parse_number };
+    let number = if !reader.is_training() { parse_unitless } else { parse_number };
     let integer = |label: &String| match number(label, decimals).filter(|_| !reader.legacy_rules) {
         Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
         None => parse::parse_label(label.as_bytes()).ok(),
     };
-    let keeps_text = match reader.reference {
+    let keeps_text = match reader.training_data {
         Some(_) => known.is_some(),
         None => {
             plan.is_label_verbatim
@@ -98,10 +98,10 @@ pub(super) fn resolve_classes(
         }
     };
     if !keeps_text {
-        match (texts.iter().map(|label| integer(label).ok_or(label)).collect(), reader.reference) {
+        match (texts.iter().map(|label| integer(label).ok_or(label)).collect(), reader.training_data) {
             (Ok(integers), _) => return Ok((LabelIndex::from_values(integers), Vec::new(), Vec::new())),
-            (Err(bad), Some(reference)) => {
-                let classes = reference.shape.classes.len();
+            (Err(bad), Some(training_data)) => {
+                let classes = training_data.shape.classes.len();
                 return Err(format!(
                     "label {bad:?} is not an integer, but the {classes} classes of the training data are"
                 ));

@@ -33,9 +33,11 @@ impl Layout {
     pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, AmbiguousDialect> {
         let mut hints = reader.options.hints(false);
         let known =
-            if reader.is_frame { with_header(head, b',') } else { with_training_header(head, reader) };
+            if reader.is_dataframe { with_header(head, b',') } else { with_training_header(head, reader) };
         let mut dialect = match known {
-            Some(dialect) if !reader.is_frame && reader.schema.is_some_and(|schema| schema.has_subheader) => {
+            Some(dialect)
+                if !reader.is_dataframe && reader.schema.is_some_and(|schema| schema.has_subheader) =>
+            {
                 sniff_with_schema(head, hints, reader)
                     .ok()
                     .filter(|stacked| stacked.names == dialect.names)
@@ -44,7 +46,7 @@ impl Layout {
             Some(dialect) => dialect,
             None => sniff_with_schema(head, hints, reader)?,
         };
-        if reader.purpose == Purpose::Prediction && !reader.is_frame {
+        if reader.purpose == Purpose::Prediction && !reader.is_dataframe {
             include_leading_rows(head, &mut dialect);
         }
         hints.decimals.get_or_insert(if dialect.decimals == Decimals::Comma {
@@ -59,7 +61,7 @@ impl Layout {
             dialect,
             has_subheader,
             hints,
-            skips_extra_lines: !reader.is_frame && !reader.legacy_rules,
+            skips_extra_lines: !reader.is_dataframe && !reader.legacy_rules,
         })
     }
 
@@ -99,7 +101,7 @@ pub(crate) fn has_training_header(input: &mut Input, reader: Reader) -> Result<b
 }
 
 fn expects_header(reader: Reader) -> bool {
-    reader.reference.is_some_and(|reference| reference.shape.kind == Kind::Labelled)
+    reader.training_data.is_some_and(|data| data.shape.kind == Kind::Labelled)
         && reader.schema.is_some_and(|schema| schema.header == Some(true))
         && reader.options.header != Some(false)
 }
@@ -108,8 +110,8 @@ fn names_all_features(dialect: &Dialect, reader: Reader) -> bool {
     let names: HashSet<String> =
         unique_names(&dialect.names).iter().map(|name| name.to_lowercase()).collect();
     reader
-        .reference
-        .is_some_and(|reference| reference.feature_columns().all(|name| names.contains(&name.to_lowercase())))
+        .training_data
+        .is_some_and(|data| data.feature_columns().all(|name| names.contains(&name.to_lowercase())))
 }
 
 fn with_training_header(head: &str, reader: Reader) -> Option<Dialect> {
@@ -169,8 +171,7 @@ fn sniff_with_schema(
         // The training file had no header. A row of text above numbers is still detected as a header, but a
         // table without numeric features must follow the schema.
         Some(false)
-            if detected.is_err()
-                || reader.reference.is_some_and(|reference| reference.names.means.is_empty()) =>
+            if detected.is_err() || reader.training_data.is_some_and(|data| data.names.means.is_empty()) =>
         {
             sniff_with(Some(false))
         }

@@ -29,7 +29,7 @@ pub(super) fn finish(
     (mut plan, layout): (Plan, &Layout),
     reader: Reader,
 ) -> Result<Loaded> {
-    let (Reader { options, reference, .. }, source) = (reader, splits.name());
+    let (Reader { options, training_data, .. }, source) = (reader, splits.name());
     let data_error = |message: String| Error::Data(format!("{source}: {message}"));
     let (mut schema, has_header) = (schema(&plan, layout, reader), !layout.dialect.names.is_empty());
     let (mut builders, tally, label_set, values) =
@@ -39,39 +39,39 @@ pub(super) fn finish(
     }
     // Compute the means even if no training value is missing, because later input may need them for
     // imputation.
-    if reference.is_none() && plan.numeric_count > 0 {
+    if training_data.is_none() && plan.numeric_count > 0 {
         plan.names.means = means(&builders, &splits.assignment, plan.numeric_count, tally.rows)?;
         if options.missing == Missing::Mean {
             builders.iter_mut().for_each(|rows| rows.set_imputed_values(&plan.names.means));
         }
     }
     let needs_classes = options.needs_class_labels();
-    if reference.is_none() && plan.names.label.is_none() && (needs_classes || options.targets) {
+    if training_data.is_none() && plan.names.label.is_none() && (needs_classes || options.is_regression()) {
         return Err(data_error(
             "this model needs labels, but no label column is selected; use --label NAME".into(),
         ));
     }
     let (mut labels, mut classes, unknown_labels) =
         resolve_classes(&label_set, &plan, reader).map_err(data_error)?;
-    if let Some(targets) = regression_targets(&label_set, &plan).filter(|_| reference.is_none()) {
+    if let Some(targets) = regression_targets(&label_set, &plan).filter(|_| training_data.is_none()) {
         if needs_classes {
             return Err(data_error(fractional_label_error(
                 &label_set,
                 plan.names.label.as_deref().unwrap_or_default(),
             )));
         }
-        if !options.any_labels {
+        if !options.ignores_labels() {
             builders.iter_mut().for_each(|rows| rows.set_targets(&targets));
             (labels, classes) = (LabelIndex::default(), Vec::new());
         }
     }
     let is_unlabeled = tally.unlabelled == tally.rows;
-    if reference.is_none() && is_unlabeled {
+    if training_data.is_none() && is_unlabeled {
         labels = LabelIndex::from_values(vec![0]);
     }
     let mut remarks = remarks(&mut plan, &tally, &values, reader);
     remarks.extend(precision.finish(&source, options, |column| plan.names.column_name(column))?);
-    if let (Some([one, other]), None) = (find_similar(classes.iter().map(String::as_str)), reference) {
+    if let (Some([one, other]), None) = (find_similar(classes.iter().map(String::as_str)), training_data) {
         remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
     }
     let mut names = Names { classes, ..plan.names };
@@ -80,9 +80,9 @@ pub(super) fn finish(
         names = OneHotNames::new(&names, Some(&schema)).expand(None).into_owned();
         schema.one_hot_values = Arc::default();
     }
-    let label = names.label.clone().filter(|_| reference.is_none() || !is_unlabeled);
+    let label = names.label.clone().filter(|_| training_data.is_none() || !is_unlabeled);
     let (data, notes) =
-        finish_splits((builders, &splits.assignment), &source, &labels, names, options, reference)?;
+        finish_splits((builders, &splits.assignment), &source, &labels, names, options, training_data)?;
     remarks.extend(notes.understood.remarks);
     let notes = Notes {
         dropped_entries: notes.dropped_entries + plan.unknown_columns as u64 * tally.rows,
@@ -159,7 +159,7 @@ fn schema(plan: &Plan, layout: &Layout, reader: Reader) -> Schema {
         header: Some(!layout.dialect.names.is_empty()),
         // A data frame is always serialized with decimal points, which says nothing about the user's
         // files, so only a decimal comma is stored.
-        decimal_comma: plan.decimal_comma.filter(|comma| *comma || !reader.is_frame),
+        decimal_comma: plan.decimal_comma.filter(|comma| *comma || !reader.is_dataframe),
         column_decimal_comma: marks.collect(),
         columns: plan.column_names.clone(),
         units: formats.map(|(column_name, format)| (column_name.clone(), format.unit.clone())).collect(),

@@ -64,7 +64,7 @@ pub(super) struct RowParser<'a> {
     /// Whether the split ends the table, so that it may end in footnotes.
     is_last_split: bool,
     missing: Missing,
-    targets: bool,
+    is_regression: bool,
     pub(super) reader: Reader<'a>,
     rows: RowBuilder,
     labels: LabelSet,
@@ -101,7 +101,7 @@ impl<'a> RowParser<'a> {
         reader: Reader<'a>,
         is_last_split: bool,
     ) -> RowParser<'a> {
-        let Reader { options, reference, .. } = reader;
+        let Reader { options, training_data, .. } = reader;
         let fast_columns = plan.roles.iter().zip(&plan.formats).map(|(role, format)| match role {
             Role::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => {
                 FastColumn::Number(*column)
@@ -110,15 +110,15 @@ impl<'a> RowParser<'a> {
             _ => FastColumn::Other,
         });
         let checked_features =
-            if reference.is_none() && !reader.legacy_rules { plan.numeric_count } else { 0 };
+            if training_data.is_none() && !reader.legacy_rules { plan.numeric_count } else { 0 };
         RowParser {
             decimals: plan.decimals(),
             has_header: !layout.dialect.names.is_empty(),
             is_last_split,
             missing: options.missing,
-            targets: options.targets,
+            is_regression: options.is_regression(),
             reader,
-            rows: RowBuilder::new(options, reference),
+            rows: RowBuilder::new(options, training_data),
             labels: LabelSet::default(),
             values: vec![0.0; plan.numeric_count],
             listed_features: None,
@@ -208,7 +208,7 @@ impl<'a> RowParser<'a> {
             return Ok(());
         }
         self.pending_empty_rows.get_or_insert((self.lines, 0)).1 += 1;
-        let may_be_padding = !self.reader.is_frame && (is_blank_line || self.missing == Missing::Refuse);
+        let may_be_padding = !self.reader.is_dataframe && (is_blank_line || self.missing == Missing::Refuse);
         if may_be_padding { Ok(()) } else { self.add_pending_rows() }
     }
 
@@ -306,7 +306,7 @@ impl<'a> RowParser<'a> {
             self.one_hot.clear();
             return Ok(());
         }
-        if weight == Some(0.0) && self.reader.reference.is_none() {
+        if weight == Some(0.0) && self.reader.is_training() {
             self.tally.zero_weight_rows += 1;
             self.one_hot.clear();
             return Ok(());
@@ -330,7 +330,7 @@ impl<'a> RowParser<'a> {
             Label::Target(target) => self.rows.end_row_with_target(target),
             Label::None => {
                 self.tally.unlabelled += 1;
-                match (self.targets, self.reader.reference) {
+                match (self.is_regression, self.reader.training_data) {
                     (true, _) => self.rows.end_row_with_target(0.0),
                     (false, Some(_)) => self.rows.end_row(UNKNOWN),
                     (false, None) => self.rows.end_row(0), // unlabeled training rows form a single class
@@ -386,7 +386,7 @@ impl RowParser<'_> {
     /// Records text such as `none` that counts as missing in a training data frame, where imputation is the
     /// default.
     fn record_missing_marker(&mut self, position: usize, field: &str) {
-        if self.reader.is_frame && self.reader.reference.is_none() && !field.is_empty() {
+        if self.reader.is_dataframe && self.reader.is_training() && !field.is_empty() {
             self.tally.markers.entry(position).or_default().add(field);
         }
     }
@@ -430,7 +430,7 @@ impl RowParser<'_> {
     fn parse_feature(&mut self, position: usize, column: usize, field: &str) -> Parsed<()> {
         let value = self.parse_number(position, field)?;
         let column_name = &self.plan.column_names[position];
-        self.values[column] = match (value, self.missing, self.reader.reference) {
+        self.values[column] = match (value, self.missing, self.reader.training_data) {
             (Some(value), ..) => self.subtract_origin(column, value),
             (None, Missing::Drop, _) => {
                 self.is_dropped = true;
@@ -438,7 +438,7 @@ impl RowParser<'_> {
             }
             // NaN is a placeholder, which is replaced once the column's mean is known.
             (None, Missing::Mean, None) => f64::NAN,
-            (None, Missing::Mean, Some(reference)) => f64::from(*reference.names.means.get(column).ok_or_else(|| {
+            (None, Missing::Mean, Some(training_data)) => f64::from(*training_data.names.means.get(column).ok_or_else(|| {
                 format!("no value in column {column_name:?}, and the model stores no means; train it again or use --missing drop")
             })?),
             (None, Missing::Refuse, _) if field.is_empty() => return Err(format!("no value in column {column_name:?}")),
@@ -448,7 +448,7 @@ impl RowParser<'_> {
     }
 
     fn parse_label(&mut self, position: usize, field: &str) -> Parsed<()> {
-        if self.targets {
+        if self.is_regression {
             if let Some(target) = self.parse_number(position, field)? {
                 self.label = Label::Target(target);
                 return Ok(());
@@ -459,8 +459,8 @@ impl RowParser<'_> {
             self.label = Label::Class;
             return Ok(());
         }
-        if self.reader.purpose == Purpose::Either
-            || self.reader.options.any_labels && self.reader.reference.is_some()
+        if self.reader.purpose == Purpose::EvaluationOrPrediction
+            || self.reader.options.ignores_labels() && !self.reader.is_training()
         {
             return Ok(());
         }
@@ -471,9 +471,9 @@ impl RowParser<'_> {
         let column_name = &self.plan.column_names[position];
         Err(
             if field.is_empty()
-                || self.targets
+                || self.is_regression
                 || self.plan.is_numeric_label
-                || self.reader.reference.is_some()
+                || !self.reader.is_training()
             {
                 format!("no label in column {column_name:?}")
             } else {
@@ -485,9 +485,8 @@ impl RowParser<'_> {
     }
 
     fn is_missing_label(&self, field: &str) -> bool {
-        let ignores_labels = self.reader.options.any_labels;
-        if !is_missing(field)
-            || ignores_labels && self.reader.reference.is_none() && self.missing != Missing::Drop
+        let ignores_labels = self.reader.options.ignores_labels();
+        if !is_missing(field) || ignores_labels && self.reader.is_training() && self.missing != Missing::Drop
         {
             return false;
         }

@@ -7,8 +7,8 @@ use crate::{
 };
 use dunlin_error::Result;
 
-fn parse(bytes: &[u8], options: &ReadOptions, reference: Option<&Data>) -> Result<(Data, Notes)> {
-    read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), "x.csv", options, reference)
+fn parse(bytes: &[u8], options: &ReadOptions, training_data: Option<&Data>) -> Result<(Data, Notes)> {
+    read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), "x.csv", options, training_data)
 }
 
 #[track_caller]
@@ -433,10 +433,10 @@ fn arrays_use_the_origins_of_a_table() {
     let values = [1_700_000_001.0, 1.0, 1_700_000_004.0, 1.0];
     let (csr, labels) =
         (Csr::new(&[0, 2, 4], &[0, 1, 0, 1], &values, 2).unwrap(), || Labels::Classes(&[0, 1]));
-    for reference in [Some(&table), None] {
+    for training_data in [Some(&table), None] {
         for data in [
-            Data::from_dense(&values, 2, labels(), &options, reference),
-            Data::from_csr(csr, labels(), &options, reference),
+            Data::from_dense(&values, 2, labels(), &options, training_data),
+            Data::from_csr(csr, labels(), &options, training_data),
         ] {
             assert_eq!(rows(&data.unwrap()).0, [(0, vec![0.0, 1.0]), (1, vec![3.0, 1.0])]);
         }

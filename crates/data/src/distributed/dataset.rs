@@ -65,10 +65,10 @@ impl Dataset {
         };
         let test = test.map(|test| {
             let names = std::mem::take(&mut train.data.names);
-            let reference = Data { shape: train.data.shape.clone(), names, blocks: train.stubs() };
+            let training_data = Data { shape: train.data.shape.clone(), names, blocks: train.stubs() };
             let (Loaded { data, notes, .. }, store) =
-                reader.for_evaluation(&reference, &schema).read_part(test, scratch, group)?;
-            train.data.names = reference.names;
+                reader.for_evaluation(&training_data, &schema).read_part(test, scratch, group)?;
+            train.data.names = training_data.names;
             report.test_notes = notes;
             Result::Ok(Part { data: Data { names: Names::default(), ..data }, store })
         });

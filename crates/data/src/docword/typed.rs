@@ -10,11 +10,11 @@ use dunlin_error::{Error, Result};
 
 /// Reads `table`. All ranks must call this.
 pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<(Data, Notes)> {
-    let (Reader { options, reference, .. }, group, source) = (reader, splits.group(), splits.name());
+    let (Reader { options, training_data, .. }, group, source) = (reader, splits.group(), splits.name());
     let (position, words) = find_counts(table)?;
     let vocabulary = group
         .compute_on(splits.assignment.owners[0], || read_vocabulary(&table.file, options, words as u64))?;
-    let columns = word_map(words as u64, &vocabulary, reference);
+    let columns = word_map(words as u64, &vocabulary, training_data);
     let mut dropped = 0;
     let builders = splits.try_parse_ranges(|ranges| {
         let mut builder = DocumentsBuilder::new(options);
@@ -43,7 +43,7 @@ pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<(Da
         &source,
         (words, vocabulary),
         options,
-        reference,
+        training_data,
     )?;
     Ok((data, Notes { dropped_entries, ..Notes::default() }))
 }

@@ -90,9 +90,13 @@ impl RatingsBuilder {
         self,
         source: &str,
         options: &ReadOptions,
-        reference: Option<&Data>,
+        training_data: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        finish_splits((vec![self], &Assignment::single()), source, Reader::with_reference(options, reference))
+        finish_splits(
+            (vec![self], &Assignment::single()),
+            source,
+            Reader::with_training_data(options, training_data),
+        )
     }
 }
 
@@ -151,8 +155,7 @@ pub(super) fn finish_splits(
     build_dataset((local.collect(), splits), Names { rows, columns, ..Names::default() }, reader)
 }
 
-/// Works like [`finish_splits`] for `ratings` whose users and items are indices into `names`, or into the names of the
-/// reference.
+/// Works like [`finish_splits`] for `ratings` whose users and items are indices into `names`, or into the names of the training data.
 pub(crate) fn from_indexed(ratings: Ratings, names: Names, reader: Reader) -> Result<Data> {
     let mut records = ChunkQueue::default();
     for ((user, item), rating) in ratings.users.into_iter().zip(ratings.items).zip(ratings.ratings) {
@@ -170,7 +173,7 @@ fn build_dataset(
     reader: Reader,
 ) -> Result<(Data, Notes)> {
     let group = splits.group;
-    let Some(reference) = reader.reference else {
+    let Some(training_data) = reader.training_data else {
         let (users, items) = group.broadcast(0, Some((names.rows.len(), names.columns.len())))?;
         let stats = splits.fold(ValueStats::default(), |split, stats| {
             local[split].records.chunks().try_for_each(|chunk| {
@@ -191,19 +194,19 @@ fn build_dataset(
     let (unknown_rows, unknown_columns) =
         group.all_reduce(unknown, |all, more| *all = (all.0 + more.0, all.1 + more.1))?;
     let mut ranges: Vec<Range<usize>> =
-        reference.blocks.iter().map(|block| block.first_row..block.end_row).collect();
+        training_data.blocks.iter().map(|block| block.first_row..block.end_row).collect();
     let is_sorted = !ranges.is_empty();
-    ranges.extend((!is_sorted).then_some(0..reference.shape.rows));
+    ranges.extend((!is_sorted).then_some(0..training_data.shape.rows));
     let blocks = match reader.splits_ratings && !is_sorted {
-        true => blocks_in_file_order(local, reference.shape.rows, reader.options)?,
+        true => blocks_in_file_order(local, training_data.shape.rows, reader.options)?,
         false => build_blocks(local, splits, (ranges, is_sorted), reader.options)?,
     };
     let names = if reader.keeps_names_compact || reader.splits_ratings {
         Names::default()
     } else {
-        reference.names.clone()
+        training_data.names.clone()
     };
-    let data = Data { shape: reference.shape.clone(), names, blocks };
+    let data = Data { shape: training_data.shape.clone(), names, blocks };
     Ok((data, Notes { unknown_rows, unknown_columns, ..Notes::default() }))
 }
 

@@ -255,7 +255,7 @@ pub(super) fn detect_columns(
     if dialect.names.is_empty() {
         let (has_timestamps, is_default_triple) =
             (looks_like_timestamps(rows, 2, dialect), requested == [None; 4] && width == 3);
-        if options.deeds && has_timestamps && is_default_triple {
+        if options.is_implicit_feedback() && has_timestamps && is_default_triple {
             let (rating, remark) = (String::new(), None);
             return Ok(ColumnPositions { by_role: [0, 1, ABSENT], width: 3..=3, rating, remark });
         }
@@ -277,7 +277,7 @@ pub(super) fn detect_columns(
         });
     }
     // For implicit feedback, if several numeric columns remain and none is named like a count, none is used.
-    let is_absent = free.is_empty() || options.deeds && free.len() > 1;
+    let is_absent = free.is_empty() || options.is_implicit_feedback() && free.len() > 1;
     if unassigned == [2] && is_absent && may_lack_rating {
         found[2] = Some(ABSENT);
         unassigned.clear();

@@ -62,7 +62,7 @@ impl Layout {
         let mut warning = None;
         if is_rating_guessed(&dialect, &columns, reader, stored) {
             let name = &columns.rating;
-            if reader.options.deeds && is_identifier(name) && !reader.legacy_rules {
+            if reader.options.is_implicit_feedback() && is_identifier(name) && !reader.legacy_rules {
                 (columns.by_role[2], columns.remark) = (ABSENT, None);
             } else if reader.purpose != Purpose::Prediction {
                 warning = Some(format!(
@@ -157,11 +157,11 @@ fn detect_dialect(
     (reader, group): (Reader, Group),
     stored: &Schema,
 ) -> Result<std::result::Result<Dialect, AmbiguousDialect>> {
-    if let Some(dialect) = reader.is_frame.then(|| frame_dialect(head, hints)).flatten() {
+    if let Some(dialect) = reader.is_dataframe.then(|| frame_dialect(head, hints)).flatten() {
         return Ok(Ok(dialect));
     }
     let detected = sniff(head, &hints);
-    if hints.header.is_some() || (reader.reference.is_none() && stored.roles.is_empty()) {
+    if hints.header.is_some() || (reader.is_training() && stored.roles.is_empty()) {
         return Ok(detected);
     }
     let with_header = match sniff(head, &Hints { header: Some(true), ..hints }) {
@@ -194,7 +194,7 @@ fn find_columns(
     stored: &Schema,
 ) -> Result<ColumnPositions> {
     let options = reader.options;
-    let may_lack_rating = reader.reference.is_some() || options.deeds;
+    let may_lack_rating = !reader.is_training() || options.is_implicit_feedback();
     let infer = |roles: &[&str]| {
         let columns =
             options.columns.iter().filter(|(role, _)| roles.contains(&role.as_str())).cloned().collect();

@@ -174,7 +174,7 @@ fn pairs_to_predict_need_no_rating() {
 
 #[test]
 fn implicit_feedback_counts_default_to_one() {
-    let deeds = ReadOptions { kind: Some(Kind::Ratings), deeds: true, ..one_block() };
+    let implicit = ReadOptions { kind: Some(Kind::Ratings), deeds: true, ..one_block() };
     for (text, expected) in [
         ("1\t10\n1\t20\n2\t10\n", ["1 10 1", "1 20 1", "2 10 1"]),
         ("user,item\n1,10\n1,20\n2,10\n", ["1 10 1", "1 20 1", "2 10 1"]),
@@ -184,15 +184,15 @@ fn implicit_feedback_counts_default_to_one() {
         ("1\t10\t4\n1\t20\t2\n2\t10\t7\n", ["1 10 4", "1 20 2", "2 10 7"]),
         ("artist,plays,user\n10,4,1\n20,2,1\n10,7,2\n", ["1 10 4", "1 20 2", "2 10 7"]),
     ] {
-        let (data, notes) = parse("x", text.as_bytes(), &deeds).unwrap_or_else(|e| panic!("{text}: {e}"));
+        let (data, notes) = parse("x", text.as_bytes(), &implicit).unwrap_or_else(|e| panic!("{text}: {e}"));
         assert_eq!(
             (sorted_ratings(&data), notes.unlabelled),
             (expected.map(String::from).into(), 0),
             "{text}"
         );
     }
-    assert_rejected(parse("x", b"1\t10\n1\n2\t10\n", &deeds), &["x:2"]);
-    let explicit = ReadOptions { deeds: false, ..deeds };
+    assert_rejected(parse("x", b"1\t10\n1\n2\t10\n", &implicit), &["x:2"]);
+    let explicit = ReadOptions { deeds: false, ..implicit };
     for text in ["1\t10\n1\t20\n", "user,item\n1,10\n1,20\n"] {
         assert_rejected(
             parse("x", text.as_bytes(), &explicit),

@@ -75,8 +75,9 @@ impl BatchParser<'_> {
         let (users, items) = (columns[0], columns[1]);
         self.caches[0].start_batch(users);
         self.caches[1].start_batch(items);
-        let is_unrated =
-            columns.len() == 2 && self.reader.purpose != Purpose::Prediction && !self.reader.options.deeds;
+        let is_unrated = columns.len() == 2
+            && self.reader.purpose != Purpose::Prediction
+            && !self.reader.options.is_implicit_feedback();
         let ratings = match columns.get(2) {
             Some(ratings) => ratings.to_numbers(|cell| match cell {
                 Cell::Text(text) => parse_number(text, self.decimals).unwrap_or(f64::NAN),

@@ -54,18 +54,18 @@ pub(crate) fn finish_splits(
     labels: &LabelIndex,
     mut names: Names,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let class_labels = if options.targets { &[][..] } else { &labels.values };
-    let (classes, class_indices) = index_classes(class_labels, reference);
+    let class_labels = if options.is_regression() { &[][..] } else { &labels.values };
+    let (classes, class_indices) = index_classes(class_labels, training_data);
     builders.iter_mut().for_each(|builder| builder.resolve_labels(labels, &class_indices, options));
     let lengths: Vec<Vec<u32>> = builders.iter_mut().map(RowBuilder::row_lengths).collect::<Result<_>>()?;
     let sizes = splits
         .all_gather(builders.iter().zip(&lengths).map(|(rows, lengths)| rows.totals(lengths)).collect())?;
     let totals = sizes.iter().fold(Totals::default(), Totals::add);
-    validate(&totals, source, &names, &classes, options, reference)?;
-    let mut width = reference.map_or(totals.width, |reference| reference.shape.columns);
-    if reference.is_none() {
+    validate(&totals, source, &names, &classes, options, training_data)?;
+    let mut width = training_data.map_or(totals.width, |data| data.shape.columns);
+    if training_data.is_none() {
         if names.columns.is_empty() && names.categories.is_empty() {
             names.far_columns = ids_to_remap(&builders, width, splits.group)?;
         }
@@ -76,14 +76,14 @@ pub(crate) fn finish_splits(
     }
     // Number columns from 1 by default, as svmlight, MatrixMarket and the writers do.
     names.first_column = u32::from(!options.zero_based);
-    let is_dense = options.layout.is_dense((totals.rows, width), totals.entries, reference);
+    let is_dense = options.layout.is_dense((totals.rows, width), totals.entries, training_data);
     if is_dense && options.layout == Layout::Dense && totals.rows as f64 * width as f64 > MAX_DENSE_VALUES {
         let rows = with_separators(totals.rows as u64);
         return Err(Error::Data(format!(
             "{source}: {rows} rows of {width} columns are too large for the dense layout"
         )));
     }
-    let origin = target_origin::choose(totals.targets, options, reference);
+    let origin = target_origin::choose(totals.targets, options, training_data);
     names.set_target_origin(width, origin);
     let shift =
         |builder: &mut RowBuilder| target_origin::subtract(&std::mem::take(&mut builder.targets), origin);
@@ -97,7 +97,7 @@ pub(crate) fn finish_splits(
     let ranges = block_ranges(lengths, splits, (totals.rows, is_dense.then_some(width)), options.blocks)?;
     let mut finisher = BlockFinisher {
         source,
-        names: reference.map_or(&names, |reference| &reference.names),
+        names: training_data.map_or(&names, |data| &data.names),
         options,
         dense_width: is_dense.then_some(width),
         checked_width: (splits.group.size() > 1 && (is_dense || options.non_negative)).then_some(width),
@@ -123,7 +123,7 @@ pub(crate) fn finish_splits(
         unknown_labels: unknown.map(|(label, _)| label.to_string()).take(10).collect(),
         ..Notes::default()
     };
-    if let Some(Data { shape, names, .. }) = reference {
+    if let Some(Data { shape, names, .. }) = training_data {
         return Ok((Data { shape: shape.clone(), names: names.clone(), blocks }, notes));
     }
     let (min_target, max_target) = target_stats.range();
@@ -140,14 +140,14 @@ pub(crate) fn finish_splits(
         mean_square: squares / totals.rows as f64,
         total_weight,
     };
-    notes.understood.remarks = remarks(&shape, totals.width, options);
+    notes.add_remarks(remarks(&shape, totals.width, options));
     Ok((Data { shape, names, blocks }, notes))
 }
 
 impl RowBuilder {
     /// Replaces the label positions by class indices, or by targets if the model needs those.
     fn resolve_labels(&mut self, labels: &LabelIndex, class_indices: &[u32], options: &ReadOptions) {
-        if options.targets && self.targets.is_empty() {
+        if options.is_regression() && self.targets.is_empty() {
             // The format or generator provides only class labels, so their values serve as the targets.
             self.targets = self.labels.iter().map(|label| labels.values[*label as usize] as f64).collect();
         }
@@ -173,7 +173,7 @@ fn validate(
     names: &Names,
     classes: &[i64],
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<()> {
     let problem = if totals.rows == 0 {
         "no rows; the file is empty".into()
@@ -181,11 +181,11 @@ fn validate(
         "the rows have regression targets, but the model requires classes (for regression, use lasso, or mlp with \
          --set task=regression)"
             .into()
-    } else if reference.is_none() && options.needs_class_labels() && classes.len() < 2 {
+    } else if training_data.is_none() && options.needs_class_labels() && classes.len() < 2 {
         let label = names.classes.first().cloned().unwrap_or_else(|| classes[0].to_string());
         let rows = with_separators(totals.rows as u64);
         format!("all {rows} rows have the label {label}; there must be at least two classes")
-    } else if reference.is_none() && totals.width == 0 {
+    } else if training_data.is_none() && totals.width == 0 {
         "no row has a feature".into()
     } else {
         return Ok(());

@@ -80,10 +80,10 @@ pub(super) fn target_precision_warning(min: f32, max: f32) -> Option<String> {
     })
 }
 
-/// Returns the classes in ascending order and the class index of each of `values`. If `reference` is given,
+/// Returns the classes in ascending order and the class index of each of `values`. If `training_data` is given,
 /// its classes are used.
-pub(crate) fn index_classes(values: &[i64], reference: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
-    let classes = reference.map_or_else(
+pub(crate) fn index_classes(values: &[i64], training_data: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
+    let classes = training_data.map_or_else(
         || {
             let mut classes = values.to_vec();
             classes.sort_unstable();
@@ -91,7 +91,7 @@ pub(crate) fn index_classes(values: &[i64], reference: Option<&Data>) -> (Vec<i6
             classes.dedup();
             classes
         },
-        |reference| reference.shape.classes.clone(),
+        |data| data.shape.classes.clone(),
     );
     let class_index = |value: &i64| classes.binary_search(value).map_or(UNKNOWN, |class| class as u32);
     let class_indices = values.iter().map(class_index).collect();

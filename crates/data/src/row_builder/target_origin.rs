@@ -46,14 +46,13 @@ impl Names {
     }
 }
 
-/// Returns the origin and the single-precision targets relative to it. Test data use the origin of the
-/// training data `reference`.
+/// Returns the origin and the single-precision targets relative to it. Test data use the origin of `training_data`.
 pub(crate) fn shift_targets(
     targets: &[f64],
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> (f64, Vec<f32>) {
-    let origin = choose(TargetRange::of(targets), options, reference);
+    let origin = choose(TargetRange::of(targets), options, training_data);
     (origin, subtract(targets, origin))
 }
 
@@ -75,9 +74,9 @@ impl TargetRange {
 }
 
 /// Returns the origin for targets in `range`.
-pub(super) fn choose(range: Option<TargetRange>, options: &ReadOptions, reference: Option<&Data>) -> f64 {
-    match reference {
-        Some(reference) => reference.names.target_origin(&reference.shape),
+pub(super) fn choose(range: Option<TargetRange>, options: &ReadOptions, training_data: Option<&Data>) -> f64 {
+    match training_data {
+        Some(training_data) => training_data.names.target_origin(&training_data.shape),
         None => range.filter(|_| options.shifts_targets()).map_or(0.0, origin_of),
     }
 }

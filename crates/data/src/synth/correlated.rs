@@ -32,7 +32,7 @@ pub(super) const GENERATOR: Generator = Generator {
 fn generate(
     parameters: &Parameters,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (count, columns) = (parameters.count("n", 1, 1 << 31)?, parameters.count("columns", 1, 1 << 30)?);
     let nonzeros = parameters.count("nonzeros", 1, count)?;
@@ -62,13 +62,13 @@ fn generate(
     }
     let square: f64 = targets.iter().map(|target| target * target).sum();
     let noise = parameters.real("noise")? * (square / count as f64).sqrt();
-    let mut rows = RowBuilder::new(options, reference);
+    let mut rows = RowBuilder::new(options, training_data);
     rows.ensure_columns(columns);
     for (entries, target) in entries.into_iter().zip(targets) {
         entries.into_iter().for_each(|(column, value)| rows.entry(column, value));
         rows.end_row_with_target(rounded(target + noise * rng.normal()));
     }
-    rows.finish(&parameters.source, &LabelIndex::default(), Names::default(), options, reference)
+    rows.finish(&parameters.source, &LabelIndex::default(), Names::default(), options, training_data)
 }
 
 /// Samples `sample_size` distinct rows out of `count`.

@@ -19,7 +19,7 @@ pub(super) const GENERATOR: Generator = Generator {
 fn generate(
     parameters: &Parameters,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1024)?);
     let (classes, hidden) =
@@ -31,7 +31,7 @@ fn generate(
     let mut rng = stream(seed, "synth dml centres", &[]);
     let centers: Vec<f64> = (0..classes * hidden).map(|_| 2.0 * rng.normal()).collect();
     let mut rng = parameters.row_stream("synth dml rows")?;
-    let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
+    let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
     rows.ensure_columns(columns);
     for _ in 0..count {
         let class = rng.below(classes);
@@ -46,7 +46,7 @@ fn generate(
         row.iter().zip(0..).for_each(|(value, column)| rows.entry(column, rounded(*value)));
         rows.end_row(labels.position(class as i64 + 1));
     }
-    rows.finish(&parameters.source, &labels, Names::default(), options, reference)
+    rows.finish(&parameters.source, &labels, Names::default(), options, training_data)
 }
 
 /// Returns a random orthonormal basis, by Gram-Schmidt orthogonalization applied twice for accuracy.

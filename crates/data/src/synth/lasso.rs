@@ -25,7 +25,7 @@ pub(super) const GENERATOR: Generator = Generator {
 fn generate(
     parameters: &Parameters,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1 << 30)?);
     let support = parameters.count("support", 0, columns)?;
@@ -40,7 +40,7 @@ fn generate(
     let noise = parameters.real("noise")? * signal_deviation(&weights, correlation);
     let innovation_scale = (1.0 - correlation * correlation).sqrt();
     let mut rng = parameters.row_stream("synth lasso rows")?;
-    let mut rows = RowBuilder::new(options, reference);
+    let mut rows = RowBuilder::new(options, training_data);
     rows.ensure_columns(columns);
     for _ in 0..count {
         let (mut value, mut target, mut next) = (rng.normal(), 0.0, weights.iter().peekable());
@@ -55,7 +55,7 @@ fn generate(
         }
         rows.end_row_with_target(rounded(target + noise * rng.normal()));
     }
-    rows.finish(&parameters.source, &LabelIndex::default(), Names::default(), options, reference)
+    rows.finish(&parameters.source, &LabelIndex::default(), Names::default(), options, training_data)
 }
 
 /// Returns the `support` non-zero weights as (column, weight), sorted by column.

@@ -26,7 +26,7 @@ pub(super) const GENERATOR: Generator = Generator {
 fn generate(
     parameters: &Parameters,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (documents, words) = (parameters.count("docs", 1, 1 << 30)?, parameters.count("words", 1, 1 << 30)?);
     let (topics, length) = (parameters.count("topics", 1, 1 << 20)?, parameters.count("length", 1, 1 << 20)?);
@@ -36,7 +36,7 @@ fn generate(
     let mut rng = stream(seed, "synth lda topics", &[]);
     let topic_words: Vec<Vec<f32>> = (0..topics).map(|_| cumulative(&mut rng, beta, words)).collect();
     let mut rng = parameters.row_stream("synth lda rows")?;
-    let columns = reference.map_or(words, |reference| reference.shape.columns);
+    let columns = training_data.map_or(words, |data| data.shape.columns);
     let (mut builder, mut notes) = (DocumentsBuilder::new(options), Notes::default());
     let mut tokens: Vec<u32> = Vec::new();
     for _ in 0..documents {
@@ -58,7 +58,7 @@ fn generate(
             .end_document()
             .map_err(|word| Error::Data(format!("word {word} occurs twice in one document")))?;
     }
-    Ok((builder.finish(&parameters.source, words, Vec::new(), options, reference)?, notes))
+    Ok((builder.finish(&parameters.source, words, Vec::new(), options, training_data)?, notes))
 }
 
 /// Samples from the symmetric Dirichlet distribution and returns the cumulative sums, which end at 1.

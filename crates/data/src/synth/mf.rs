@@ -19,7 +19,7 @@ pub(super) const GENERATOR: Generator = Generator {
 fn generate(
     parameters: &Parameters,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (users, items) = (parameters.count("users", 1, 1 << 30)?, parameters.count("items", 1, 1 << 30)?);
     let (count, rank) = (parameters.count("n", 1, 1 << 32)?, parameters.count("rank", 1, 1024)?);
@@ -43,7 +43,7 @@ fn generate(
             .add(user.as_bytes(), item.as_bytes(), rating)
             .map_err(|message| parameters.usage_error(message))?;
     }
-    builder.finish(&parameters.source, options, reference)
+    builder.finish(&parameters.source, options, training_data)
 }
 
 /// Returns a (count, rank) matrix of normal numbers with variance 1/√rank.

@@ -19,7 +19,7 @@ pub(super) const GENERATOR: Generator = Generator {
 fn generate(
     parameters: &Parameters,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
     let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1 << 30)?);
     let (nonzeros, classes) =
@@ -30,7 +30,7 @@ fn generate(
     let mut rng = stream(seed, "synth softmax weights", &[]);
     let weights: Vec<f32> = (0..columns * classes).map(|_| rng.normal() as f32).collect();
     let mut rng = parameters.row_stream("synth softmax rows")?;
-    let (mut rows, mut labels) = (RowBuilder::new(options, reference), LabelIndex::default());
+    let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
     rows.ensure_columns(columns);
     let (mut chosen, mut scores) = (Vec::new(), vec![0.0; classes]);
     for _ in 0..count {
@@ -45,7 +45,7 @@ fn generate(
         }
         rows.end_row(labels.position(sample_class(&mut rng, &mut scores) as i64 + 1));
     }
-    rows.finish(&parameters.source, &labels, Names::default(), options, reference)
+    rows.finish(&parameters.source, &labels, Names::default(), options, training_data)
 }
 
 /// Samples `count` distinct columns in ascending order, favoring low indices.

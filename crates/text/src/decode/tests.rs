@@ -37,11 +37,11 @@ fn every_encoding_decodes_to_the_same_text() {
         (utf16(&russian, true, u16::to_be_bytes), "utf-16be", EncodingSource::Told),
         (WINDOWS_1251.encode(&russian).0.into_owned(), "windows-1251", EncodingSource::Guessed),
     ];
-    for (bytes, name, how) in &cases {
+    for (bytes, name, source) in &cases {
         for step in [7, 1000, 5000, 1 << 18] {
             let (text, found, failure) = read(bytes, None, step);
             assert!(text == russian && failure.is_none(), "{name}, {step} at a time: {failure:?}");
-            assert_eq!((found.encoding.unwrap().name().as_str(), found.how), (*name, *how));
+            assert_eq!((found.encoding.unwrap().name().as_str(), found.how), (*name, *source));
         }
     }
     for (text, encoding) in [

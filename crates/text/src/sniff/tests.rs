@@ -99,10 +99,10 @@ fn ambiguous_tables_require_a_hint() {
     let explicit = Hints { decimals: Some(Decimals::Point), ..Hints::default() };
     assert_eq!(sniff("a;b\n1,234;5\n", &explicit).unwrap().decimals, Decimals::Point);
     // Ratings files have no numeric column names, so 0, 1, 2 is a data row.
-    let worded = Hints { worded: true, ..Hints::default() };
-    assert!(sniff("0,1,2\n0.5,1.5,2\n", &worded).unwrap().names.is_empty());
+    let text_header = Hints { worded: true, ..Hints::default() };
+    assert!(sniff("0,1,2\n0.5,1.5,2\n", &text_header).unwrap().names.is_empty());
     assert!(
-        sniff("1,2,about 3\n1,3,4\n", &worded).unwrap().names.is_empty(),
+        sniff("1,2,about 3\n1,3,4\n", &text_header).unwrap().names.is_empty(),
         "a row with an invalid value is not a header"
     );
 }

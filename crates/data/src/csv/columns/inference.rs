@@ -75,7 +75,8 @@ impl Columns<'_> {
         let explicit = self.reader.options.decimal_comma;
         // For a data frame, the option only describes how its float columns were serialized. Its text columns
         // may still use another decimal mark.
-        let allows_column_marks = !self.reader.legacy_rules && (explicit.is_none() || self.reader.is_frame);
+        let allows_column_marks =
+            !self.reader.legacy_rules && (explicit.is_none() || self.reader.is_dataframe);
         for (position, format) in plan.formats.iter_mut().enumerate().filter(|_| allows_column_marks) {
             let stored = self
                 .reader
@@ -117,7 +118,8 @@ impl Columns<'_> {
         for &position in columns {
             // The schema of a data frame does not store a table-wide decimal point, so columns whose numbers
             // contain commas record their own mark.
-            if !others.is_empty() || self.reader.is_frame && !table_has_comma && evidence(position).has_commas
+            if !others.is_empty()
+                || self.reader.is_dataframe && !table_has_comma && evidence(position).has_commas
             {
                 plan.formats[position].decimal_comma =
                     evidence(position).is_decimal_comma().or(Some(table_has_comma));

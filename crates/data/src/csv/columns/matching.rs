@@ -11,15 +11,15 @@ use std::collections::{HashMap, HashSet};
 /// Returns the column names of a table without a header: all training columns, all but the label, or only the
 /// features, whichever has this `width`.
 pub(super) fn training_column_names(reader: Reader, width: usize) -> Option<Vec<String>> {
-    let (reference, schema) = (reader.reference?, reader.schema?);
-    let features: HashSet<&String> = reference.feature_columns().collect();
+    let (training_data, schema) = (reader.training_data?, reader.schema?);
+    let features: HashSet<&String> = training_data.feature_columns().collect();
     let select = |keep: &dyn Fn(&String) -> bool| {
         Some(schema.columns.iter().filter(|name| keep(name)).cloned().collect::<Vec<_>>())
             .filter(|column_names| column_names.len() == width)
     };
     select(&|name| features.contains(name))
         .or_else(|| select(&|_| true))
-        .or_else(|| select(&|name| reference.names.label.as_ref() != Some(name)))
+        .or_else(|| select(&|name| training_data.names.label.as_ref() != Some(name)))
 }
 
 impl Columns<'_> {
@@ -27,12 +27,12 @@ impl Columns<'_> {
     ///
     /// # Errors
     /// Returns [`Error::Data`], with their names, if feature columns are missing.
-    pub(super) fn plan_from_reference(&self, reference: &Data, profile: &Profile) -> Result<Plan> {
-        let (options, names, width) = (self.reader.options, &reference.names, self.column_names.len());
-        let numeric_count = names.numeric_features(&reference.shape);
+    pub(super) fn plan_like_training(&self, training_data: &Data, profile: &Profile) -> Result<Plan> {
+        let (options, names, width) = (self.reader.options, &training_data.names, self.column_names.len());
+        let numeric_count = names.numeric_features(&training_data.shape);
         let mut plan = Plan {
             numeric_count,
-            names: names.without_vocabulary(&reference.shape),
+            names: names.without_vocabulary(&training_data.shape),
             ..self.uniform_plan(Role::Skip)
         };
         let positions: HashMap<&str, usize> = self.column_names.iter().map(String::as_str).zip(0..).collect();
@@ -40,7 +40,7 @@ impl Columns<'_> {
         let is_other_column = |position: &usize| {
             let stored = self.reader.schema.iter().flat_map(|schema| &schema.columns);
             stored
-                .chain(reference.feature_columns())
+                .chain(training_data.feature_columns())
                 .chain(&names.label)
                 .any(|name| *name == self.column_names[*position])
         };
@@ -51,7 +51,7 @@ impl Columns<'_> {
                 .or_else(|| self.find_by_name(name).filter(|position| !is_other_column(position)))
         };
         let features = names.columns.get(..numeric_count).unwrap_or_default();
-        let (is_in_vector, mut absent) = (self.match_vectors(&mut plan, reference)?, Vec::new());
+        let (is_in_vector, mut absent) = (self.match_vectors(&mut plan, training_data)?, Vec::new());
         for (name, index) in features.iter().zip(0..).filter(|(_, index)| !is_in_vector[*index as usize]) {
             match find(name) {
                 Some(position) => plan.roles[position] = Role::Number(index),
@@ -87,7 +87,7 @@ impl Columns<'_> {
         }
         if is_positional && (!has_feature_names || !absent.is_empty()) {
             plan.roles = (0..width as u32).map(Role::Number).collect();
-        } else if let Some(position) = self.find_label_from_reference(options, reference, &plan) {
+        } else if let Some(position) = self.find_label_like_training(options, training_data, &plan) {
             plan.roles[position] = Role::Label;
             plan.is_numeric_label = names.classes.is_empty();
             if !has_feature_names {
@@ -160,29 +160,29 @@ impl Columns<'_> {
     }
 
     /// Returns the label column of a new table, or `None` if the table has no labels.
-    fn find_label_from_reference(
+    fn find_label_like_training(
         &self,
         options: &ReadOptions,
-        reference: &Data,
+        training_data: &Data,
         plan: &Plan,
     ) -> Option<usize> {
         let is_free = |position: &usize| plan.roles[*position] == Role::Skip;
         let requested = options.label.as_ref().filter(|label| *label != "none");
-        let candidates = [requested, reference.names.label.as_ref()].into_iter().flatten();
+        let candidates = [requested, training_data.names.label.as_ref()].into_iter().flatten();
         let named = candidates
             .clone()
             .filter_map(|name| self.find_by_name(name))
             .chain(candidates.filter_map(|name| self.find(name)))
             .find(is_free);
-        if reference.names.label.is_some() {
+        if training_data.names.label.is_some() {
             return named;
         }
         // Models from older releases do not store the label's name, and other formats have no column names.
         let last =
             || (0..self.column_names.len()).rfind(|position| is_free(position) && !self.is_empty(*position));
-        let has_more = self.column_names.len() > reference.shape.columns;
+        let has_more = self.column_names.len() > training_data.shape.columns;
         named
             .or_else(|| self.find_conventional_label().filter(is_free))
-            .or_else(|| last().filter(|_| has_more && !options.any_labels))
+            .or_else(|| last().filter(|_| has_more && !options.ignores_labels()))
     }
 }

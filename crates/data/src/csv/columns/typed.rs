@@ -23,9 +23,9 @@ impl<'a> Columns<'a> {
     pub(in crate::csv) fn empty_profile(&self) -> Profile {
         let options = self.reader.options;
         let mut numeric = options.numeric_columns();
-        numeric.extend(options.label.clone().filter(|_| options.targets));
+        numeric.extend(options.label.clone().filter(|_| options.is_regression()));
         let numeric: Vec<usize> = numeric.iter().filter_map(|name| self.find(name)).collect();
-        let uses_types = self.reader.reference.is_none() && !self.reader.legacy_rules;
+        let uses_types = self.reader.is_training() && !self.reader.legacy_rules;
         Profile::empty(self.fields.iter().enumerate().map(|(position, field)| {
             uses_types && field.value_type == Type::Text && !numeric.contains(&position)
         }))
@@ -51,8 +51,8 @@ impl<'a> Columns<'a> {
     /// Matches each vector column `name` with the training features `name[0]`, `name[1]` and so on. If the
     /// training features have no names, the column is matched with all of them. Returns whether each feature
     /// was assigned.
-    pub(super) fn match_vectors(&self, plan: &mut Plan, reference: &Data) -> Result<Vec<bool>> {
-        let (names, mut is_assigned) = (&reference.names, vec![false; plan.numeric_count]);
+    pub(super) fn match_vectors(&self, plan: &mut Plan, training_data: &Data) -> Result<Vec<bool>> {
+        let (names, mut is_assigned) = (&training_data.names, vec![false; plan.numeric_count]);
         let features = names.columns.get(..plan.numeric_count).unwrap_or_default();
         for (position, name) in self.column_names.iter().enumerate() {
             let Some(size) = self.vector_size(position) else { continue };

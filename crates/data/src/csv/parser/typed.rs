@@ -106,7 +106,7 @@ impl<'a> BatchParser<'a> {
         };
         match plan.roles[position] {
             Role::Categorical(_) => Prepared::Category(ids()),
-            Role::Label if !self.parser.targets => Prepared::Class(ids()),
+            Role::Label if !self.parser.is_regression => Prepared::Class(ids()),
             Role::Label => Prepared::Target(self.numbers(column, position, None)),
             Role::Number(feature) => {
                 let origin = plan.names.origins.get(feature as usize).copied().unwrap_or(0.0);
