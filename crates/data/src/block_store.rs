@@ -54,10 +54,7 @@ impl BlockStore {
 
     /// Concatenates ranges of blocks from several stores without copying their data. Returns `None` if all
     /// ranges are empty.
-    #[doc(alias = "concat")]
-    pub fn gathered<'a>(
-        parts: impl IntoIterator<Item = (&'a BlockStore, Range<usize>)>,
-    ) -> Option<BlockStore> {
+    pub fn concat<'a>(parts: impl IntoIterator<Item = (&'a BlockStore, Range<usize>)>) -> Option<BlockStore> {
         let parts = parts.into_iter();
         let entries: Vec<Entry> = parts.flat_map(|(store, range)| store.entries[range].to_vec()).collect();
         let file = entries.first()?.file.clone();
@@ -86,7 +83,7 @@ impl BlockStore {
 
     /// Returns the store with the bits of `mask` set in every block ID.
     #[must_use]
-    pub fn marked(mut self, mask: u32) -> BlockStore {
+    pub fn with_id_bits(mut self, mask: u32) -> BlockStore {
         self.entries.iter_mut().for_each(|entry| entry.stub.id |= mask);
         self
     }
@@ -234,7 +231,7 @@ mod tests {
 
     /// A file is closed exactly when the last block in it is dropped.
     #[test]
-    fn gathered_stores_keep_only_the_files_they_use() {
+    fn concatenated_stores_keep_only_the_files_they_use() {
         let options = ReadOptions { blocks: 6, ..ReadOptions::default() };
         let blocks = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap().blocks;
         let scratch = Scratch::new(&std::env::temp_dir());
@@ -244,12 +241,12 @@ mod tests {
             pair.iter().for_each(|block| store.push(block).unwrap());
         }
         let files: Vec<_> = [0, 2, 4].map(|index| Arc::downgrade(&store.entries[index].file)).into();
-        let subset = BlockStore::gathered([(&store, 4..6), (&store, 1..2), (&store, 3..3)]).unwrap();
+        let subset = BlockStore::concat([(&store, 4..6), (&store, 1..2), (&store, 3..3)]).unwrap();
         drop(store);
         let is_open: Vec<bool> = files.iter().map(|file| file.strong_count() > 0).collect();
         assert_eq!(is_open, [true, false, true]);
         let loaded: Vec<Block> = (0..subset.len()).map(|index| subset.load(index, None).unwrap()).collect();
         assert_eq!(loaded, [4, 5, 1].map(|index: usize| blocks[index].clone()));
-        assert!(BlockStore::gathered([(&subset, 0..0)]).is_none());
+        assert!(BlockStore::concat([(&subset, 0..0)]).is_none());
     }
 }

@@ -14,7 +14,7 @@ pub fn partition_columns<'a>(
 ) -> Vec<Range<usize>> {
     let mut counts = ColumnCounts::new(columns);
     blocks.for_each(|block| counts.add(block));
-    counts.cut(count)
+    counts.partition(count)
 }
 
 /// The number of entries in each column: an incremental form of [`partition_columns`].
@@ -50,8 +50,7 @@ impl ColumnCounts {
     }
 
     /// Partitions the columns into `count` ranges, as [`partition_columns`] does.
-    #[doc(alias = "partition")]
-    pub fn cut(&self, count: usize) -> Vec<Range<usize>> {
+    pub fn partition(&self, count: usize) -> Vec<Range<usize>> {
         // An empty column has a small weight too, because its table row must still be stored and sent.
         let weight = |entries: &u64| 8 * entries + 1;
         let (entries, columns) = (&self.entries, self.entries.len());

@@ -112,7 +112,7 @@ impl Input {
         let (name, compression) = (name.to_string(), decompressed.packing);
         Ok(Input {
             name,
-            detected: reader.found(),
+            detected: reader.detected_encoding(),
             piece: None,
             reader,
             compression,

@@ -390,7 +390,7 @@ pub struct Names {
     pub means: Vec<f32>,
     /// The offset that was subtracted from each numeric feature while reading, so that single precision
     /// preserves the variation of values such as Unix times. Empty if there are no offsets.
-    /// [`Names::in_file`] adds the offset back. An entry after the last feature is [`Names::target_origin`].
+    /// [`Names::format_original`] adds the offset back. An entry after the last feature is [`Names::target_origin`].
     #[serde(default)]
     pub origins: Vec<f64>,
     /// The one-hot encoded categorical columns.
@@ -463,7 +463,7 @@ impl Names {
     }
 
     /// Formats `value` of feature `column` as it appears in the file, with the feature's origin added back.
-    pub fn in_file(&self, column: usize, value: f32) -> String {
+    pub fn format_original(&self, column: usize, value: f32) -> String {
         match self.origins.get(column) {
             Some(origin) if *origin != 0.0 => (origin + f64::from(value)).to_string(),
             _ => value.to_string(),

@@ -21,7 +21,7 @@ pub enum Pairing {
     #[default]
     None,
     /// Training rows are not paired. Each test row is paired with a random test row of its own class and one
-    /// of another class ([`PairList::of_classes`]).
+    /// of another class ([`PairList::from_classes`]).
     Labels,
     /// Rows 2r and 2r + 1 form a pair, which is similar if their labels are equal. This applies to training
     /// and test data.
@@ -60,14 +60,15 @@ impl PairList {
     /// Pairs each row with a random row of its class and a random row of another class, where these exist.
     /// Rows of unknown class are skipped. Each row has its own random stream, so its pairs are reproducible
     /// and can be computed independently.
-    pub fn of_classes(classes: &[u32]) -> PairList {
+    pub fn from_classes(classes: &[u32]) -> PairList {
         let (by_class, mut list) = (ClassIndex::new(classes), PairList::default());
         for at in 0..by_class.len() {
             let row = by_class.row(at);
             let mut rng = stream(0, "test-pairs", &[row as u64]);
-            let (alike, unlike) = (by_class.alike(at, &mut rng), by_class.unlike(at, &mut rng));
-            alike.into_iter().for_each(|other| list.push(row, other, true));
-            unlike.into_iter().for_each(|other| list.push(row, other, false));
+            let (positive, negative) =
+                (by_class.sample_positive(at, &mut rng), by_class.sample_negative(at, &mut rng));
+            positive.into_iter().for_each(|other| list.push(row, other, true));
+            negative.into_iter().for_each(|other| list.push(row, other, false));
         }
         list
     }
@@ -133,23 +134,21 @@ impl ClassIndex {
         self.order[at]
     }
 
-    /// Returns whether another row has the same class as the row at `at`.
-    pub fn has_alike(&self, at: usize) -> bool {
+    /// Returns whether the row at `at` has a *positive*: another row with the same class.
+    pub fn has_positive(&self, at: usize) -> bool {
         let (start, end) = self.ranges[at];
         end - start > 1
     }
 
     /// Samples another row with the same class as the row at `at`. Returns `None` if there is none.
-    #[doc(alias = "sample_positive")]
-    pub fn alike(&self, at: usize, rng: &mut Stream) -> Option<usize> {
+    pub fn sample_positive(&self, at: usize, rng: &mut Stream) -> Option<usize> {
         let (start, end) = self.ranges[at];
-        let other = self.has_alike(at).then(|| start + rng.below(end - start - 1))?;
+        let other = self.has_positive(at).then(|| start + rng.below(end - start - 1))?;
         Some(self.order[other + usize::from(other >= at)])
     }
 
-    /// Samples a row with a different class than the row at `at`. Returns `None` if there is only one class.
-    #[doc(alias = "sample_negative")]
-    pub fn unlike(&self, at: usize, rng: &mut Stream) -> Option<usize> {
+    /// Samples a *negative*: a row with a different class than the row at `at`. Returns `None` if there is only one class.
+    pub fn sample_negative(&self, at: usize, rng: &mut Stream) -> Option<usize> {
         let (start, end) = self.ranges[at];
         let others = self.order.len() - (end - start);
         let other = (others > 0).then(|| rng.below(others))?;
@@ -177,7 +176,7 @@ pub fn pair_rows(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_
         }
         (Pairing::Adjacent, _) => PairList::adjacent(&classes),
         (Pairing::File(path), false) => pair_file::read(path, classes.len())?,
-        (Pairing::Labels | Pairing::File(_), true) => PairList::of_classes(&classes),
+        (Pairing::Labels | Pairing::File(_), true) => PairList::from_classes(&classes),
     };
     if list.pairs.is_empty() {
         return Err(Error::Data(format!(
@@ -296,7 +295,7 @@ mod tests {
     #[test]
     fn every_row_has_a_partner_of_its_class_and_one_of_another() {
         let classes = [2, 0, UNKNOWN, 1, 0, 2, 2, 5];
-        let list = PairList::of_classes(&classes);
+        let list = PairList::from_classes(&classes);
         for (row, class) in classes.iter().enumerate() {
             let partners = |similar: bool| {
                 let pairs = list.pairs.iter().zip(&list.similar);

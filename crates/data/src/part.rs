@@ -62,7 +62,7 @@ impl Part {
     /// Joins the parts of the ranks of one process, given with the blocks that each of them hosts.
     pub(crate) fn join(parts: Vec<(Part, Range<usize>)>) -> Option<Part> {
         let stores = parts.iter().filter_map(|(part, hosted)| Some((part.store.as_ref()?, hosted.clone())));
-        let store = BlockStore::gathered(stores);
+        let store = BlockStore::concat(stores);
         let mut parts = parts.into_iter();
         let mut data = parts.next()?.0.data;
         for (mut part, hosted) in parts {

@@ -49,7 +49,7 @@ impl<'a> Rows<'a> {
 
     /// Returns the number of stored values in `row`.
     #[inline(always)]
-    pub fn stored(&self, row: usize) -> usize {
+    pub fn entry_count(&self, row: usize) -> usize {
         match self {
             Rows::Dense { width, .. } => *width,
             Rows::Sparse { offsets, .. } => (offsets[row + 1] - offsets[row]) as usize,
@@ -58,8 +58,7 @@ impl<'a> Rows<'a> {
 
     /// Calls `visit` with the column and value of every stored entry of `row`.
     #[inline(always)]
-    #[doc(alias = "for_each_entry")]
-    pub fn each(&self, row: usize, mut visit: impl FnMut(usize, f32)) {
+    pub fn for_each_entry(&self, row: usize, mut visit: impl FnMut(usize, f32)) {
         match self {
             Rows::Dense { width, values, .. } => {
                 let row = &values[row * width..][..*width];
@@ -74,17 +73,15 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns the squared norm ‖x‖² of `row`.
-    #[doc(alias = "squared_norm")]
-    pub fn square(&self, row: usize) -> f64 {
+    pub fn squared_norm(&self, row: usize) -> f64 {
         let mut sum = 0.0;
-        self.each(row, |_, value| sum += f64::from(value) * f64::from(value));
+        self.for_each_entry(row, |_, value| sum += f64::from(value) * f64::from(value));
         sum
     }
 
     /// Returns the squared norm ‖x‖² of every row.
-    #[doc(alias = "squared_norms")]
-    pub fn squares(&self) -> Vec<f64> {
-        (0..self.count()).map(|row| self.square(row)).collect()
+    pub fn squared_norms(&self) -> Vec<f64> {
+        (0..self.count()).map(|row| self.squared_norm(row)).collect()
     }
 
     /// Adds `row` to `totals` elementwise. Columns beyond the end of `totals` are ignored.
@@ -95,7 +92,7 @@ impl<'a> Rows<'a> {
                 let row = &values[row * width..][..*width];
                 totals.iter_mut().zip(row).for_each(|(total, value)| *total += f64::from(*value));
             }
-            Rows::Sparse { .. } => self.each(row, |column, value| {
+            Rows::Sparse { .. } => self.for_each_entry(row, |column, value| {
                 if let Some(total) = totals.get_mut(column) {
                     *total += f64::from(value);
                 }

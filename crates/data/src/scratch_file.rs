@@ -77,8 +77,7 @@ pub struct ChunkLocation {
 
 impl ScratchFile {
     /// Returns the path that the file had before it was unlinked.
-    #[doc(alias = "path")]
-    pub fn place(&self) -> &str {
+    pub fn path(&self) -> &str {
         &self.path
     }
 
@@ -163,7 +162,7 @@ mod tests {
         let locations: Vec<ChunkLocation> =
             (0..9u8).map(|n| file.append(&[&[n; 3000], &[n + 1; 5]]).unwrap()).collect();
         assert_eq!(file.bytes(), 9 * 4096);
-        assert!(!Path::new(file.place()).exists(), "the file must be unlinked");
+        assert!(!Path::new(file.path()).exists(), "the file must be unlinked");
         for (n, location) in locations.into_iter().enumerate().rev() {
             let (mut first, mut second) = ([0; 3000], [0; 5]);
             file.read(location, &mut [&mut first, &mut second]).unwrap();
@@ -179,10 +178,10 @@ mod tests {
         file.file.write_all_at(&[8], 4321).unwrap();
         let error = file.read(location, &mut [&mut buffer]).unwrap_err();
         assert!(matches!(error, Error::Damaged(_)), "{error}");
-        assert!(error.to_string().contains(file.place()), "{error}");
+        assert!(error.to_string().contains(file.path()), "{error}");
         file.file.set_len(4999).unwrap();
         let error = file.read(location, &mut [&mut buffer]).unwrap_err().to_string();
-        assert!(error.contains(file.place()) && error.contains("truncated"), "{error}");
+        assert!(error.contains(file.path()) && error.contains("truncated"), "{error}");
     }
 
     #[test]

@@ -7,8 +7,7 @@ impl Block {
     /// Validates a block of a dataset with this `shape`, or a column range of one ([`Block::cells`]). Its
     /// entries must lie in `columns`. Returns a description of the problem, or `None` if the block is valid.
     /// Test blocks may contain rows, columns and classes not seen in training.
-    #[doc(alias = "validate")]
-    pub fn fault(&self, shape: &Shape, columns: &Range<usize>, is_test: bool) -> Option<String> {
+    pub fn validation_error(&self, shape: &Shape, columns: &Range<usize>, is_test: bool) -> Option<String> {
         let is_known = |id: u32, range: &Range<usize>| {
             ((id as usize).wrapping_sub(range.start) < range.len()) | (is_test & (id == UNKNOWN))
         };
@@ -16,8 +15,8 @@ impl Block {
         let are_valid_columns = |ids: &[u32]| ids.iter().fold(true, |all, id| all & is_known(*id, columns));
         let are_valid_classes =
             |ids: &[u32]| ids.iter().all(|id| is_known(*id, &(0..shape.classes.len().max(1))));
-        let last = if is_test { usize::MAX } else { shape.rows };
-        if self.first_row > self.end_row || self.end_row > last {
+        let max_end_row = if is_test { usize::MAX } else { shape.rows };
+        if self.first_row > self.end_row || self.end_row > max_end_row {
             return Some(format!("rows {} to {} of {}", self.first_row, self.end_row, shape.rows));
         }
         let rows = self.rows();
@@ -74,7 +73,7 @@ impl SparseRows {
 fn are_valid_offsets(offsets: &[u32], rows: usize, entries: usize) -> bool {
     offsets.len() == rows.saturating_add(1)
         && offsets.first() == Some(&0)
-        && offsets.last().is_some_and(|last| *last as usize == entries)
+        && offsets.last().is_some_and(|max_end_row| *max_end_row as usize == entries)
         && offsets.is_sorted()
 }
 
@@ -96,15 +95,18 @@ mod tests {
             let data = read(source, &ReadOptions { blocks: 7, ..ReadOptions::default() }, None).unwrap();
             let (shape, all) = (&data.shape, 0..data.shape.columns);
             for block in &data.blocks {
-                assert_eq!(block.fault(shape, &all, false), None, "{source}");
+                assert_eq!(block.validation_error(shape, &all, false), None, "{source}");
                 if block.contents.is_dense() {
                     continue;
                 }
                 let ranges = partition_columns(data.blocks.iter(), shape.columns, 6);
                 for (cell, range) in block.clone().cells(&ranges).unwrap().iter().zip(&ranges) {
-                    assert_eq!(cell.fault(shape, range, false), None, "{source}");
+                    assert_eq!(cell.validation_error(shape, range, false), None, "{source}");
                     let has_entries = cell.entries() > 0;
-                    assert_eq!(cell.fault(shape, &(range.end..range.end + 1), false).is_some(), has_entries);
+                    assert_eq!(
+                        cell.validation_error(shape, &(range.end..range.end + 1), false).is_some(),
+                        has_entries
+                    );
                 }
             }
         }
@@ -117,33 +119,33 @@ mod tests {
             for seed in 0..200 {
                 let mut rng = stream(seed, "sound", &[at as u64]);
                 let mut block = data.blocks[rng.below(7)].clone();
-                let bad = 70 + rng.below(1 << 20) as u32;
+                let out_of_range = 70 + rng.below(1 << 20) as u32;
                 match &mut block.contents {
                     Contents::Sparse(rows) => match rng.below(4) {
-                        0 => *rows.columns.last_mut().unwrap() = bad,
-                        1 => *rows.offsets.last_mut().unwrap() = bad + 1000,
+                        0 => *rows.columns.last_mut().unwrap() = out_of_range,
+                        1 => *rows.offsets.last_mut().unwrap() = out_of_range + 1000,
                         2 => drop(rows.values.pop()),
-                        _ => rows.classes[0] = bad,
+                        _ => rows.classes[0] = out_of_range,
                     },
                     Contents::Dense(rows) => match rng.below(3) {
                         0 => rows.width += 1,
                         1 => drop(rows.values.pop()),
-                        _ => rows.classes[0] = bad,
+                        _ => rows.classes[0] = out_of_range,
                     },
                     Contents::Ratings(ratings) => match rng.below(3) {
-                        0 => ratings.users[0] = bad,
-                        1 => ratings.items[0] = bad,
+                        0 => ratings.users[0] = out_of_range,
+                        1 => ratings.items[0] = out_of_range,
                         _ => drop(ratings.ratings.pop()),
                     },
                     Contents::Documents(documents) => match rng.below(3) {
-                        0 => documents.words[0] = bad,
+                        0 => documents.words[0] = out_of_range,
                         1 => documents.offsets[0] = 1,
                         _ => drop(documents.counts.pop()),
                     },
                     Contents::Pairs(_) => unreachable!("these sources have no pairs"),
                 }
-                let fault = block.fault(&data.shape, &(0..data.shape.columns), false);
-                assert!(fault.is_some(), "{source}, seed {seed}");
+                let error = block.validation_error(&data.shape, &(0..data.shape.columns), false);
+                assert!(error.is_some(), "{source}, seed {seed}");
             }
         }
     }

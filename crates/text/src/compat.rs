@@ -7,3 +7,10 @@ pub use crate::{
     EncodingSource as How, FieldSplitter as Cutter, decompress as unpack, identify_archive as archive,
     parse_number as number,
 };
+
+impl crate::DecodingReader {
+    #[doc(hidden)]
+    pub fn found(&self) -> crate::DetectedEncoding {
+        self.detected_encoding()
+    }
+}

@@ -56,7 +56,7 @@ impl DecodingReader {
     }
 
     /// Returns the detected encoding and line ending.
-    pub fn found(&self) -> DetectedEncoding {
+    pub fn detected_encoding(&self) -> DetectedEncoding {
         self.found
     }
 
@@ -172,7 +172,7 @@ pub fn decode(
     let decoding_reader = DecodingReader::new(Box::new(std::io::Cursor::new(bytes.to_vec())), requested);
     let outcome = decoding_reader.and_then(|mut decoding_reader| {
         decoding_reader.read_to_end(&mut text)?;
-        Ok(decoding_reader.found())
+        Ok(decoding_reader.detected_encoding())
     });
     let line = 1 + memchr::memchr_iter(b'\n', &text).count();
     let found = outcome.map_err(|error| format!("line {line}: {error}"))?;

@@ -235,7 +235,10 @@ fn large_offsets_are_subtracted_for_shift_invariant_models() {
     let values: Vec<Vec<f32>> = rows(&data).0.into_iter().map(|row| row.1).collect();
     assert_eq!(values, [[0.0, 0.1], [0.75, 0.3], [-10.5, 0.2]]);
     assert_eq!(data.names.origins, [1766188800.5, 0.0]);
-    assert_eq!([data.names.in_file(0, 0.75), data.names.in_file(1, 0.3)], ["1766188801.25", "0.3"]);
+    assert_eq!(
+        [data.names.format_original(0, 0.75), data.names.format_original(1, 0.3)],
+        ["1766188801.25", "0.3"]
+    );
     // New rows use the training origins, regardless of their own options.
     let (new, _) = parse(b"length,time\n1,1766188802.5\n", &options, Some(&data)).unwrap();
     assert_eq!(rows(&new).0[0].1, [2.0, 1.0]);

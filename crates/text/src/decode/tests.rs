@@ -17,7 +17,7 @@ fn read(bytes: &[u8], requested: Option<&str>, step: usize) -> (String, Detected
             Err(error) => break Some(error.to_string()),
         }
     };
-    (String::from_utf8(text).unwrap(), decoding_reader.found(), failure)
+    (String::from_utf8(text).unwrap(), decoding_reader.detected_encoding(), failure)
 }
 
 /// Encodes `text` as UTF-16, with or without a BOM.
@@ -128,5 +128,5 @@ fn binary_data_passes_through() {
     let mut decoding_reader = DecodingReader::new(Box::new(std::io::Cursor::new(bytes)), None).unwrap();
     let mut read = Vec::new();
     decoding_reader.read_to_end(&mut read).unwrap();
-    assert_eq!((&read[..], decoding_reader.found().encoding), (&bytes[..], None));
+    assert_eq!((&read[..], decoding_reader.detected_encoding().encoding), (&bytes[..], None));
 }
