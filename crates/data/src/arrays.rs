@@ -59,13 +59,13 @@ impl RowsMetadata<'_> {
             let sum = sum_of_squares(values);
             let is_invalid = |value: &f32| !value.is_finite() || (options.non_negative && *value < 0.0);
             if (!sum.is_finite() || options.non_negative)
-                && let Some(at) = values.iter().position(is_invalid)
+                && let Some(index) = values.iter().position(is_invalid)
             {
-                let (row, column) = locate(&contents, at);
+                let (row, column) = locate(&contents, index);
                 return Err(invalid_value(
                     self.row_labels.original_row(range.start + row),
                     column,
-                    values[at],
+                    values[index],
                 ));
             }
             squares += sum;
@@ -125,7 +125,8 @@ fn invalid_value(row: usize, column: usize, value: f32) -> Error {
 /// Validates the dimensions of an array.
 ///
 /// # Errors
-/// Returns [`Error::Data`] if it is empty, is too large, or has a different number of columns than `training_data`.
+/// Returns [`Error::Data`] if it is empty, is too large, or has a different number of columns than
+/// `training_data`.
 fn check_sizes(rows: usize, columns: usize, training_data: Option<&Data>) -> Result<()> {
     if rows == 0 || columns == 0 {
         return Err(Error::Data(format!(

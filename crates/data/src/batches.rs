@@ -1,7 +1,7 @@
 //! Input for prediction and evaluation with a saved model, in blocks that are small enough to be processed
 //! one at a time.
 
-use crate::block_arrays::End;
+use crate::block_arrays::BlockEnd;
 use crate::distributed::{FileSet, Group, Inputs, Part};
 use crate::{Block, Contents, Data, Names, Notes, Pairing, ReadOptions, Reader, Scratch};
 use dunlin_error::Result;
@@ -38,7 +38,7 @@ impl Reader<'_> {
         let bytes = files.as_ref().map_or(0, FileSet::bytes);
         let blocks = self.options.blocks.max((bytes / INPUT_BYTES_PER_BLOCK) as usize);
         let options = &ReadOptions { blocks, ..self.options.clone() };
-        let reader = Reader { options, splits_ratings: true, ..self };
+        let reader = Reader { options, chunks_ratings: true, ..self };
         // Reuse the listing for Parquet and Arrow files, which are always read from a file set.
         let inputs = match &files {
             Some(files) if files.is_columnar(Group::single())? => Inputs::Files(files),
@@ -99,7 +99,7 @@ impl Batches {
         let mut joined = self.load(blocks.start)?;
         for index in blocks.skip(1) {
             let (next, joined) = (self.load(index)?, joined.to_mut());
-            joined.contents.insert(End::Back, next.contents.arrays()?);
+            joined.contents.insert(BlockEnd::Back, next.contents.arrays()?);
             joined.end_row = next.end_row;
         }
         Ok(joined)

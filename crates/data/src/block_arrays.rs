@@ -92,14 +92,18 @@ impl Contents {
                 for (array, length) in arrays.iter_mut().zip(records.split_off(..6)?) {
                     *array = records.split_off(..*length as usize)?;
                 }
-                self.insert(End::Back, arrays);
+                self.insert(BlockEnd::Back, arrays);
             }
         }
         Some(())
     }
 
     /// Adds rows that are given as the [`arrays`](Contents::arrays) of contents with the same layout.
-    pub(crate) fn insert(&mut self, end: End, [first, second, third, fourth, fifth, sixth]: [&[u32]; 6]) {
+    pub(crate) fn insert(
+        &mut self,
+        end: BlockEnd,
+        [first, second, third, fourth, fifth, sixth]: [&[u32]; 6],
+    ) {
         match self {
             Contents::Sparse(rows) => {
                 end.insert_offsets(&mut rows.offsets, first);
@@ -132,27 +136,31 @@ impl Contents {
 
 /// The end of a block at which rows are added.
 #[derive(Clone, Copy)]
-pub(crate) enum End {
+pub(crate) enum BlockEnd {
     Front,
     Back,
 }
 
-impl End {
-    fn insert<T: bytemuck::Pod>(self, array: &mut Vec<T>, more: &[u32]) {
-        let (length, more) = (array.len(), cast_slice(more));
-        array.extend_from_slice(more);
-        if let End::Front = self {
-            array.copy_within(..length, more.len());
-            array[..more.len()].copy_from_slice(more);
+impl BlockEnd {
+    fn insert<T: bytemuck::Pod>(self, array: &mut Vec<T>, new_values: &[u32]) {
+        let (length, new_values) = (array.len(), cast_slice(new_values));
+        array.extend_from_slice(new_values);
+        if let BlockEnd::Front = self {
+            array.copy_within(..length, new_values.len());
+            array[..new_values.len()].copy_from_slice(new_values);
         }
     }
 
-    fn insert_offsets(self, offsets: &mut Vec<u32>, more: &[u32]) {
-        if more.is_empty() {
+    fn insert_offsets(self, offsets: &mut Vec<u32>, new_values: &[u32]) {
+        if new_values.is_empty() {
             return;
         }
-        let own = std::mem::take(offsets);
-        let (front, back) = if let End::Front = self { (more, &own[..]) } else { (&own[..], more) };
+        let existing = std::mem::take(offsets);
+        let (front, back) = if let BlockEnd::Front = self {
+            (new_values, &existing[..])
+        } else {
+            (&existing[..], new_values)
+        };
         let base = front.last().copied().unwrap_or(0);
         let shifted =
             back.iter().skip(usize::from(!front.is_empty())).map(|offset| base.wrapping_add(*offset));

@@ -100,16 +100,16 @@ impl BlockStore {
         Ok(())
     }
 
-    /// Reads the block at `index`, reusing the buffers of `spare` if it is of the same kind.
+    /// Reads the block at `index`, reusing the buffers of `reusable` if it is of the same kind.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] with the path if the data are corrupt, and [`Error::Io`] if reading fails.
-    pub fn load(&self, index: usize, spare: Option<Contents>) -> Result<Block> {
+    pub fn load(&self, index: usize, reusable: Option<Contents>) -> Result<Block> {
         let Entry { stub, lengths: [first, second, third, fourth, fifth, sixth], location, .. } =
             &self.entries[index];
         let contents = match &stub.contents {
             Contents::Sparse(_) => {
-                let mut rows = match spare {
+                let mut rows = match reusable {
                     Some(Contents::Sparse(rows)) => rows,
                     _ => SparseRows::default(),
                 };
@@ -126,7 +126,7 @@ impl BlockStore {
                 Contents::Sparse(rows)
             }
             Contents::Dense(empty) => {
-                let mut rows = match spare {
+                let mut rows = match reusable {
                     Some(Contents::Dense(rows)) => rows,
                     _ => DenseRows::default(),
                 };
@@ -142,7 +142,7 @@ impl BlockStore {
                 Contents::Dense(rows)
             }
             Contents::Ratings(_) => {
-                let mut ratings = match spare {
+                let mut ratings = match reusable {
                     Some(Contents::Ratings(ratings)) => ratings,
                     _ => Ratings::default(),
                 };
@@ -156,7 +156,7 @@ impl BlockStore {
                 Contents::Ratings(ratings)
             }
             Contents::Documents(_) => {
-                let mut documents = match spare {
+                let mut documents = match reusable {
                     Some(Contents::Documents(documents)) => documents,
                     _ => Documents::default(),
                 };
@@ -219,13 +219,13 @@ mod tests {
         }
         blocks.iter().for_each(|block| store.push(block).unwrap());
         assert_eq!((store.len(), store.is_empty()), (28, false));
-        let mut spare = None;
+        let mut reusable = None;
         for (index, block) in blocks.iter().enumerate().rev().chain(blocks.iter().enumerate()) {
-            let loaded = store.load(index, spare.take()).unwrap();
+            let loaded = store.load(index, reusable.take()).unwrap();
             assert_eq!(&loaded, block);
             let stub = store.stub(index);
             assert_eq!((stub.id, stub.rows(), stub.entries()), (block.id, block.rows(), 0));
-            spare = Some(loaded.contents);
+            reusable = Some(loaded.contents);
         }
     }
 

@@ -46,7 +46,7 @@ impl ColumnCounts {
 
     /// Adds the counts of other blocks of the same dataset.
     pub fn merge(&mut self, other: ColumnCounts) {
-        self.entries.iter_mut().zip(other.entries).for_each(|(entries, more)| *entries += more);
+        self.entries.iter_mut().zip(other.entries).for_each(|(entries, others)| *entries += others);
     }
 
     /// Partitions the columns into `count` ranges, as [`partition_columns`] does.
@@ -140,9 +140,9 @@ impl Block {
             Contents::Documents(documents) => {
                 let mut cells = vec![Documents { offsets: vec![0], ..Documents::default() }; ranges.len()];
                 for bounds in documents.offsets.windows(2) {
-                    distribute(&mut cells, ranges, bounds, &documents.words, |cell, at| {
-                        cell.words.push(documents.words[at]);
-                        cell.counts.push(documents.counts[at]);
+                    distribute(&mut cells, ranges, bounds, &documents.words, |cell, index| {
+                        cell.words.push(documents.words[index]);
+                        cell.counts.push(documents.counts[index]);
                     });
                     cells.iter_mut().for_each(|cell| cell.offsets.push(cell.words.len() as u32));
                 }
@@ -158,9 +158,9 @@ impl Block {
                 };
                 let mut cells = vec![empty; ranges.len()];
                 for bounds in rows.offsets.windows(2) {
-                    distribute(&mut cells, ranges, bounds, &rows.columns, |cell, at| {
-                        cell.columns.push(rows.columns[at]);
-                        cell.values.push(rows.values[at]);
+                    distribute(&mut cells, ranges, bounds, &rows.columns, |cell, index| {
+                        cell.columns.push(rows.columns[index]);
+                        cell.values.push(rows.values[index]);
                     });
                     cells.iter_mut().for_each(|cell| cell.offsets.push(cell.columns.len() as u32));
                 }
@@ -193,9 +193,9 @@ fn distribute<C>(
     mut append: impl FnMut(&mut C, usize),
 ) {
     let entries = bounds[0] as usize..bounds[1] as usize;
-    for (at, column) in entries.clone().zip(&columns[entries]) {
+    for (index, column) in entries.clone().zip(&columns[entries]) {
         if let Some(cell) = cells.get_mut(cell_index(ranges, *column)) {
-            append(cell, at);
+            append(cell, index);
         }
     }
 }

@@ -18,9 +18,9 @@ pub(crate) mod tests;
 mod values;
 mod vectors;
 
-pub(crate) use file::{BatchFile, Extent, locate, nearest_batch_start};
+pub(crate) use file::{BatchFile, ReadMode, add_location, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
-pub(crate) use schema::{Field, Origin, Type};
+pub(crate) use schema::{Field, FieldKind, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};
-pub(crate) use values::{Cell, Scalars, widen};
+pub(crate) use values::{Cell, Scalars, widen_via_decimal};
 pub(crate) use vectors::Vectors;

@@ -15,10 +15,10 @@ mod labels;
 mod layout;
 mod merge;
 pub(crate) mod numbers;
+mod parse_stats;
 mod parser;
 mod profile;
 mod scale_check;
-mod tally;
 #[cfg(test)]
 mod tests;
 pub(crate) mod typed;
@@ -27,8 +27,8 @@ mod vocabulary;
 use super::collective::Group;
 use super::input::Input;
 use super::precision::PrecisionCheck;
-use super::reader::{Loaded, Reader};
-use super::splits::{Attempt, Boundary, Splits};
+use super::reader::{LoadedData, Reader};
+use super::splits::{Boundary, ParseAttempt, Splits};
 use super::{Fix, ReadOptions};
 use columns::{Columns, Plan};
 use dunlin_error::{Error, Result};
@@ -43,7 +43,7 @@ use profile::{MAX_TRACKED_VALUES, Profile};
 const SAMPLE_ROWS: usize = 200;
 
 /// Returns whether the first lines of a file form a table that contains numbers.
-pub(crate) fn looks_like(lines: &[&[u8]]) -> bool {
+pub(crate) fn matches_format(lines: &[&[u8]]) -> bool {
     let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
     sniff(&text, &Hints::default()).map_or(true, |dialect| {
         let has_number =
@@ -57,7 +57,7 @@ pub(crate) fn looks_like(lines: &[&[u8]]) -> bool {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line if the table is invalid, and [`Error::Usage`] if an option
 /// names an unknown column.
-pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
+pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     let (head, file) = (splits.head.first_lines()?, splits.first_file().to_string());
     let layout = match Layout::detect(&head, reader) {
         Ok(layout) => layout,
@@ -84,7 +84,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
 /// A function that profiles up to a number of rows, or returns `None` if they cannot be read again.
 type ScanRows<'a> = &'a dyn Fn(&mut Splits, u64) -> Result<Option<Profile>>;
 /// A function that parses the local splits.
-type ParseRows<'a> = &'a dyn Fn(&mut Splits, &Plan) -> Result<Attempt<Vec<ParsedSplit>>>;
+type ParseRows<'a> = &'a dyn Fn(&mut Splits, &Plan) -> Result<ParseAttempt<Vec<ParsedSplit>>>;
 
 /// Parses the rows by `plan`, which was made from a sample, and revises the plan until it fits all rows.
 fn read_by_plan(
@@ -92,7 +92,7 @@ fn read_by_plan(
     (mut plan, columns, layout): (Plan, &Columns, &Layout),
     scan: ScanRows,
     parse: ParseRows,
-) -> Result<Loaded> {
+) -> Result<LoadedData> {
     let (reader, file) = (columns.reader, splits.first_file().to_string());
     let scan = |splits: &mut Splits, max_rows| {
         scan(splits, max_rows).map(|profile| profile.unwrap_or_else(|| columns.sample.clone()))
@@ -104,8 +104,8 @@ fn read_by_plan(
     let (mut full_profile, mut moved_origins) = (None, false);
     loop {
         columns.check_features(&plan)?;
-        let attempt = match plan.questions().next() {
-            Some(question) => Err(format!("{file}: {question}")),
+        let attempt = match plan.ambiguities().next() {
+            Some(ambiguity) => Err(format!("{file}: {ambiguity}")),
             None => parse(splits, &plan)?,
         };
         match attempt {
@@ -129,7 +129,7 @@ fn read_by_plan(
                     None => &*full_profile.insert(scan(splits, u64::MAX)?),
                 };
                 let revised = columns.plan(profile)?;
-                if !can_retry || revised.parses_like(&plan) {
+                if !can_retry || revised.accepts_same_values(&plan) {
                     return Err(Error::Data(diagnosis::describe(&problem, columns, &plan, profile)));
                 }
                 plan = revised;
@@ -141,17 +141,17 @@ fn read_by_plan(
 /// Returns the error for a first line that may be a header or a row. It includes the other options that are
 /// needed if the line is a header.
 fn ambiguous_header_error(ambiguity: &AmbiguousDialect, splits: &mut Splits, reader: Reader) -> Error {
-    let question = splits.head.file_error(ambiguity);
+    let ambiguity_error = splits.head.file_error(ambiguity);
     if reader.options.header.is_some() {
-        return question;
+        return ambiguity_error;
     }
     let options = &ReadOptions { header: Some(true), ..reader.options.clone() };
     let (problems, mut fix) = match read(splits, Reader { options, ..reader }) {
         Err(error @ Error::Comm(_)) => return error,
-        Ok(_) => (question.to_string(), Fix::default()),
+        Ok(_) => (ambiguity_error.to_string(), Fix::default()),
         Err(error) => match Fix::split(&error.to_string()) {
-            Some((problems, fix)) => (format!("{question}; with a header: {problems}"), fix),
-            None => return question,
+            Some((problems, fix)) => (format!("{ambiguity_error}; with a header: {problems}"), fix),
+            None => return ambiguity_error,
         },
     };
     fix.set("header", ["yes"]);
@@ -165,12 +165,12 @@ fn parse(
     mut parser: RowParser,
     group: Group,
 ) -> Result<std::result::Result<ParsedSplit, String>> {
-    let (separator, mut tick) = (layout.dialect.separator, group.progress_ticker());
+    let (separator, mut report_progress) = (layout.dialect.separator, group.progress_reporter());
     let mut splitter = FieldSplitter::new(separator);
     layout.skip_header(input)?;
     let mut ids = parser.reader.id_recorder(&layout.dialect)?;
     let parsed = input.for_each_row_line(|line| {
-        tick();
+        report_progress();
         parser.next_line();
         match separator {
             _ if !splitter.is_open() && line.iter().all(|byte| *byte == b' ') => parser.blank_line()?,

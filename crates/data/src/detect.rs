@@ -15,12 +15,12 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     if head.is_empty() {
         return Err(input.file_error("the file is empty"));
     }
-    if idx::looks_like(&head) {
+    if idx::matches_format(&head) {
         return Ok(Format::Idx);
     }
     let is_control = |byte: &u8| *byte < b' ' && !b"\t\n\r\x0c".contains(byte);
-    if let Some(at) = head.iter().take(4096).position(is_control) {
-        let line = 1 + memchr::memchr_iter(b'\n', &head[..at]).count() as u64;
+    if let Some(offset) = head.iter().take(4096).position(is_control) {
+        let line = 1 + memchr::memchr_iter(b'\n', &head[..offset]).count() as u64;
         return Err(if head.starts_with(b"PK\x03\x04") {
             input.file_error(
                 "this is a workbook (.xlsx) or zip archive; save the sheet as CSV, or extract the archive",
@@ -28,12 +28,13 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
         } else if [&b"PAR1"[..], b"ARROW1", b"\xff\xff\xff\xff"].iter().any(|magic| head.starts_with(magic)) {
             input.file_error("Parquet and Arrow files cannot be read from a pipe or a compressed file; pass the file itself")
         } else if line > 1 {
-            input.error_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[at]))
+            input
+                .error_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[offset]))
         } else {
             input.file_error("unsupported binary file; expected text, IDX, gzip or Zstandard")
         });
     }
-    if has_suffix(&[".mtx"]) || matrix_market::looks_like(&head) {
+    if has_suffix(&[".mtx"]) || matrix_market::matches_format(&head) {
         return Ok(Format::MatrixMarket);
     }
     if has_suffix(&[".svm", ".svmlight", ".libsvm"]) {
@@ -48,9 +49,9 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
     detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
-        let shown = lines.first().map(|line| excerpt(line)).unwrap_or_default();
+        let snippet = lines.first().map(|line| excerpt(line)).unwrap_or_default();
         input.file_error(format!(
-            "cannot detect the format from the first line {shown:?}; specify one of {names}"
+            "cannot detect the format from the first line {snippet:?}; specify one of {names}"
         ))
     })
 }
@@ -94,14 +95,14 @@ fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Optio
         return Some(Format::Svmlight);
     }
     let looks_like_ratings = match ratings::classify(lines) {
-        ratings::RatingsEvidence::Named => true,
-        ratings::RatingsEvidence::Plain => !is_csv || kind == Some(Kind::Ratings),
-        ratings::RatingsEvidence::Other => false,
+        ratings::RatingsEvidence::Strong => true,
+        ratings::RatingsEvidence::Weak => !is_csv || kind == Some(Kind::Ratings),
+        ratings::RatingsEvidence::Absent => false,
     };
     if looks_like_ratings && kind != Some(Kind::Labelled) || kind == Some(Kind::Ratings) {
         return Some(Format::Ratings);
     }
-    (is_csv || csv::looks_like(lines) || is_delimited(lines)).then_some(Format::Csv)
+    (is_csv || csv::matches_format(lines) || is_delimited(lines)).then_some(Format::Csv)
 }
 
 /// Returns true if the first line and most others are svmlight rows. A few may be malformed: the reader

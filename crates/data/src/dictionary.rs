@@ -177,7 +177,7 @@ impl Dictionary {
 impl Indexer for Dictionary {
     type Keys = Entries;
 
-    fn absorb(&mut self, keys: Entries) -> Result<Vec<u32>> {
+    fn insert_all(&mut self, keys: Entries) -> Result<Vec<u32>> {
         keys.check(self.tables.len())?;
         Ok(keys.iter().map(|(column, value)| self.get_or_insert(column, value)).collect())
     }

@@ -9,7 +9,7 @@ pub(crate) mod typed;
 use super::collective::{Assembler, Assignment, Group};
 use super::input::{Input, base_name, find_maybe_compressed};
 use super::messages::{excerpt, with_separators};
-use super::parse::{Parsed, is_blank, parse_digits, parse_integer, skip_blanks, tokens};
+use super::parse::{ParseResult, is_blank, parse_digits, parse_integer, skip_blanks, tokens};
 use super::partition::{ChunkQueue, partition_by_weight};
 use super::row_builder::offsets;
 use super::splits::{Boundary, Splits};
@@ -37,7 +37,7 @@ pub(crate) fn max_rows(entries: u64) -> u64 {
     BASE_ROW_LIMIT.saturating_add(entries.saturating_mul(ROWS_PER_ENTRY))
 }
 
-/// A builder for blocks of documents. Call [`DocumentsBuilder::word`] for each word, then
+/// A builder for blocks of documents. Call [`DocumentsBuilder::add_word`] for each word, then
 /// [`DocumentsBuilder::end_document`].
 #[derive(Debug, Default)]
 pub(crate) struct DocumentsBuilder {
@@ -58,7 +58,7 @@ impl DocumentsBuilder {
 
     /// Adds a word to the current document.
     #[inline(always)]
-    pub(crate) fn word(&mut self, word: u32, count: u32) {
+    pub(crate) fn add_word(&mut self, word: u32, count: u32) {
         self.document.push((word, count));
     }
 
@@ -186,10 +186,10 @@ pub(crate) fn read(
     let (group, owner) = (splits.group(), splits.assignment.owners[0]);
     let vocabulary =
         group.compute_on(owner, || read_vocabulary(splits.first_file(), options, header.words))?;
-    splits.divide(Boundary::Key)?;
+    splits.divide(Boundary::KeyChange)?;
     // The size of a stream is unknown.
     let size_on_disk = || Some(storage::metadata(splits.first_file()).ok()??.bytes);
-    let file = FirstFile {
+    let file = FileInfo {
         name: splits.first_file().into(),
         columns: word_map(header.words, &vocabulary, training_data),
         // The shortest entry has six bytes.
@@ -208,8 +208,10 @@ pub(crate) fn read(
         join_splits(&mut states, &splits.assignment, &file)?;
     }
     let dropped = states.iter().map(|state| state.dropped_entries).sum();
-    let notes =
-        Notes { dropped_entries: group.all_reduce(dropped, |all, more| *all += more)?, ..Notes::default() };
+    let notes = Notes {
+        dropped_entries: group.all_reduce(dropped, |total, other| *total += other)?,
+        ..Notes::default()
+    };
     let builders = states.into_iter().map(|state| state.builder).collect();
     let columns = (file.header.words as usize, file.vocabulary);
     Ok((
@@ -225,7 +227,7 @@ pub(crate) fn read(
 }
 
 /// The properties of the first file, which all splits and all further files share.
-struct FirstFile {
+struct FileInfo {
     name: String,
     header: Header,
     vocabulary: Vec<String>,
@@ -255,7 +257,7 @@ impl ReadState {
     /// Reads a split: either all files, or a part of the only file.
     fn read(
         input: &mut Input,
-        file: &FirstFile,
+        file: &FileInfo,
         is_first: bool,
         options: &ReadOptions,
         group: Group,
@@ -278,8 +280,8 @@ impl ReadState {
         state.read_file(input, &file.header, file, group)?;
         while input.next_file()? {
             let next = read_header(input)?;
-            let others = read_vocabulary(input.name(), options, next.words)?;
-            if next.words != file.header.words || !others.is_empty() && others != file.vocabulary {
+            let vocabulary = read_vocabulary(input.name(), options, next.words)?;
+            if next.words != file.header.words || !vocabulary.is_empty() && vocabulary != file.vocabulary {
                 return Err(input.file_error(format!(
                     "its vocabulary of {} words differs from that of {}; all files of a dataset must have the same \
                      vocabulary",
@@ -297,7 +299,7 @@ impl ReadState {
         &mut self,
         input: &mut Input,
         header: &Header,
-        first: &FirstFile,
+        first: &FileInfo,
         group: Group,
     ) -> Result<()> {
         let earlier_entries = self.entries;
@@ -312,21 +314,21 @@ impl ReadState {
         &mut self,
         input: &mut Input,
         header: &Header,
-        first: &FirstFile,
+        first: &FileInfo,
         group: Group,
     ) -> Result<()> {
-        let (earlier_entries, mut tick) = (self.entries, group.progress_ticker());
+        let (earlier_entries, mut report_progress) = (self.entries, group.progress_reporter());
         input.for_each_line(|line| {
-            tick();
+            report_progress();
             let Some((document, word, count)) = parse_entry(line, header)? else { return Ok(()) };
             self.entries += 1;
             self.tokens += u64::from(count);
             check_tokens(self.tokens, self.entries.max(first.min_entries))?;
             if self.document != Some(document) {
-                let found = self.entries - earlier_entries;
-                if document > max_rows(found.max(first.min_entries)) {
+                let entries_found = self.entries - earlier_entries;
+                if document > max_rows(entries_found.max(first.min_entries)) {
                     return Err(format!(
-                        "document {document} after only {found} entries; is this a docword file?"
+                        "document {document} after only {entries_found} entries; is this a docword file?"
                     ));
                 }
                 self.first_document.get_or_insert(document);
@@ -334,7 +336,7 @@ impl ReadState {
                 self.advance_to(document)?;
             }
             match first.columns.column(word) {
-                Some(column) => self.builder.word(column, count),
+                Some(column) => self.builder.add_word(column, count),
                 None => self.dropped_entries += 1,
             }
             Ok(())
@@ -342,7 +344,7 @@ impl ReadState {
     }
 
     /// Finishes the documents before the one with the ID `next`.
-    fn advance_to(&mut self, next: u64) -> Parsed<()> {
+    fn advance_to(&mut self, next: u64) -> ParseResult<()> {
         while let Some(document) = self.document.filter(|document| *document < next) {
             let duplicate_error =
                 |word| format!("word {} occurs twice in document {document}", u64::from(word) + 1);
@@ -353,7 +355,7 @@ impl ReadState {
     }
 }
 
-fn check_order(current: u64, next: u64) -> Parsed<()> {
+fn check_order(current: u64, next: u64) -> ParseResult<()> {
     match next < current {
         true => Err(format!("document {next} after {current}; documents must be in ascending order")),
         false => Ok(()),
@@ -361,7 +363,7 @@ fn check_order(current: u64, next: u64) -> Parsed<()> {
 }
 
 /// Checks the totals of a divided file, and adds the empty documents between its splits and after the last one.
-fn join_splits(states: &mut [ReadState], splits: &Assignment, file: &FirstFile) -> Result<()> {
+fn join_splits(states: &mut [ReadState], splits: &Assignment, file: &FileInfo) -> Result<()> {
     let summary = |state: &ReadState| (state.first_document.zip(state.document), state.entries, state.tokens);
     let summaries = splits.all_gather(states.iter().map(summary).collect())?;
     let (entries, tokens) =
@@ -382,7 +384,7 @@ fn join_splits(states: &mut [ReadState], splits: &Assignment, file: &FirstFile) 
 
 /// Rejects a token count that exceeds the limit for `entries` entries.
 #[inline(always)]
-pub(crate) fn check_tokens(tokens: u64, entries: u64) -> Parsed<()> {
+pub(crate) fn check_tokens(tokens: u64, entries: u64) -> ParseResult<()> {
     let max = BASE_TOKEN_LIMIT + TOKENS_PER_ENTRY * entries;
     if tokens > max { Err(too_many_tokens(tokens, entries)) } else { Ok(()) }
 }
@@ -402,18 +404,20 @@ fn too_many_tokens(tokens: u64, entries: u64) -> String {
 
 /// Rejects a header that does not declare the `entries` that were found, or that declares implausibly many
 /// documents, or words without a vocabulary, for that number.
-fn check_declared_sizes(header: &Header, entries: u64, lacks_vocabulary: bool) -> Parsed<()> {
+fn check_declared_sizes(header: &Header, entries: u64, lacks_vocabulary: bool) -> ParseResult<()> {
     if entries != header.entries {
-        let (declared, found) = (with_separators(header.entries), with_separators(entries));
-        return Err(format!("{found} entries, but line 3 declares {declared}; is the file complete?"));
+        let (declared, entries_found) = (with_separators(header.entries), with_separators(entries));
+        return Err(format!(
+            "{entries_found} entries, but line 3 declares {declared}; is the file complete?"
+        ));
     }
     let sizes = [(1, "documents", header.documents, true), (2, "words", header.words, lacks_vocabulary)];
-    for (line, what, declared, is_limited) in sizes {
+    for (line, noun, declared, is_limited) in sizes {
         if is_limited && declared > max_rows(entries) {
             let (declared, max, entries) =
                 (with_separators(declared), with_separators(max_rows(entries)), with_separators(entries));
             return Err(format!(
-                "line {line} declares {declared} {what}; the limit for {entries} entries is {max}"
+                "line {line} declares {declared} {noun}; the limit for {entries} entries is {max}"
             ));
         }
     }
@@ -422,16 +426,16 @@ fn check_declared_sizes(header: &Header, entries: u64, lacks_vocabulary: bool) -
 
 fn read_header(input: &mut Input) -> Result<Header> {
     let mut values = [0; 3];
-    for (value, what) in values.iter_mut().zip(["documents", "words", "entries"]) {
+    for (value, noun) in values.iter_mut().zip(["documents", "words", "entries"]) {
         let Some(line) = input.next_line()? else {
-            return Err(input.error(format!("unexpected end of file; expected the number of {what}")));
+            return Err(input.error(format!("unexpected end of file; expected the number of {noun}")));
         };
-        let (parsed, shown) = (parse_single_integer(line), excerpt(line));
+        let (parsed, snippet) = (parse_single_integer(line), excerpt(line));
         *value =
-            parsed.ok_or_else(|| input.error(format!("expected the number of {what}, found {shown:?}")))?;
-        let max = if what == "entries" { u64::MAX } else { MAX_DIMENSION };
+            parsed.ok_or_else(|| input.error(format!("expected the number of {noun}, found {snippet:?}")))?;
+        let max = if noun == "entries" { u64::MAX } else { MAX_DIMENSION };
         if *value > max {
-            return Err(input.error(format!("{value} {what}; the maximum is {max}")));
+            return Err(input.error(format!("{value} {noun}; the maximum is {max}")));
         }
     }
     let [documents, words, entries] = values;
@@ -454,19 +458,19 @@ fn parse_single_integer(line: &[u8]) -> Option<u64> {
 /// Parses a line of three non-negative integers separated by whitespace.
 #[inline(always)]
 fn parse_three_integers(line: &[u8]) -> Option<(u64, u64, u64)> {
-    let next = |at: usize| {
-        parse_digits(line, skip_blanks(line, at))
+    let next = |offset: usize| {
+        parse_digits(line, skip_blanks(line, offset))
             .filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
     };
-    let (first, at) = next(0)?;
-    let (second, at) = next(at)?;
-    let (third, at) = next(at)?;
-    (skip_blanks(line, at) == line.len()).then_some((first, second, third))
+    let (first, offset) = next(0)?;
+    let (second, offset) = next(offset)?;
+    let (third, offset) = next(offset)?;
+    (skip_blanks(line, offset) == line.len()).then_some((first, second, third))
 }
 
 /// Parses an entry into its one-based document and word IDs and its count. Returns `None` for a blank line.
 #[inline(always)]
-fn parse_entry(line: &[u8], header: &Header) -> Parsed<Option<(u64, u64, u32)>> {
+fn parse_entry(line: &[u8], header: &Header) -> ParseResult<Option<(u64, u64, u32)>> {
     if skip_blanks(line, 0) == line.len() {
         return Ok(None);
     }
@@ -511,11 +515,11 @@ impl WordMap {
 
 fn word_map(words: u64, vocabulary: &[String], training_data: Option<&Data>) -> WordMap {
     let Some(training_data) = training_data else { return WordMap::Identity(words) };
-    let known = &training_data.names.columns;
-    if vocabulary.is_empty() || known.is_empty() || vocabulary == known {
+    let training_vocabulary = &training_data.names.columns;
+    if vocabulary.is_empty() || training_vocabulary.is_empty() || vocabulary == training_vocabulary {
         return WordMap::Identity(training_data.shape.columns as u64);
     }
-    let positions: HashMap<&str, u32> = known.iter().map(String::as_str).zip(0..).collect();
+    let positions: HashMap<&str, u32> = training_vocabulary.iter().map(String::as_str).zip(0..).collect();
     WordMap::ByName(vocabulary.iter().map(|word| positions.get(word.as_str()).copied()).collect())
 }
 
@@ -538,10 +542,9 @@ pub(crate) fn read_vocabulary(source: &str, options: &ReadOptions, words: u64) -
         list.pop();
     }
     if list.len() as u64 != words {
-        let found = with_separators(list.len() as u64);
-        return Err(
-            input.file_error(format!("{found} words, but {source} declares {}", with_separators(words)))
-        );
+        let entries_found = with_separators(list.len() as u64);
+        return Err(input
+            .file_error(format!("{entries_found} words, but {source} declares {}", with_separators(words))));
     }
     Ok(list)
 }
@@ -551,10 +554,10 @@ pub(crate) fn read_vocabulary(source: &str, options: &ReadOptions, words: u64) -
 pub(crate) fn find_vocabulary(source: &str) -> Result<Option<PathBuf>> {
     let name = base_name(source).strip_prefix("docword.").and_then(|name| name.strip_suffix(".txt"));
     for name in std::iter::successors(name, |name| Some(name.rsplit_once('.')?.0)) {
-        if let Some(found) =
+        if let Some(entries_found) =
             find_maybe_compressed(&Path::new(source).with_file_name(format!("vocab.{name}.txt")))?
         {
-            return Ok(Some(found));
+            return Ok(Some(entries_found));
         }
     }
     Ok(None)
@@ -574,8 +577,8 @@ pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
             return Err(Error::Usage("only documents can be written as docword".into()));
         };
         for row in 0..block.rows() {
-            for at in documents.offsets[row] as usize..documents.offsets[row + 1] as usize {
-                let (word, count) = (u64::from(documents.words[at]) + 1, documents.counts[at]);
+            for index in documents.offsets[row] as usize..documents.offsets[row + 1] as usize {
+                let (word, count) = (u64::from(documents.words[index]) + 1, documents.counts[index]);
                 writeln!(out, "{} {word} {count}", block.first_row + row + 1).map_err(io_error)?;
             }
         }

@@ -1,16 +1,16 @@
 //! Compaction of large feature IDs, such as hashed words.
 //!
 //! If few of the large IDs occur, the unused ones are removed, because a model would otherwise store weights
-//! for all of them. IDs below [`FIRST_REMAPPED`] are their own column index. The larger IDs that occur follow
-//! in ascending order.
+//! for all of them. IDs below [`FIRST_REMAPPED_ID`] are their own column index. The larger IDs that occur
+//! follow in ascending order.
 
 /// The smallest feature ID that may be remapped.
-pub(crate) const FIRST_REMAPPED: u32 = 1 << 16;
+pub(crate) const FIRST_REMAPPED_ID: u32 = 1 << 16;
 
 /// IDs are remapped only if fewer than one in this many occur.
 const MIN_SPARSITY: usize = 8;
 
-/// The set of feature IDs from [`FIRST_REMAPPED`] on that occur in the data, as a paged bitmap.
+/// The set of feature IDs from [`FIRST_REMAPPED_ID`] on that occur in the data, as a paged bitmap.
 #[derive(Debug, Default)]
 pub(crate) struct UsedIds(Vec<Option<Box<[u64; 1024]>>>);
 
@@ -35,23 +35,23 @@ impl UsedIds {
     }
 }
 
-/// Returns whether to remap the IDs from [`FIRST_REMAPPED`] to `width`, given that `count` of them occur.
+/// Returns whether to remap the IDs from [`FIRST_REMAPPED_ID`] to `width`, given that `count` of them occur.
 pub(crate) fn is_sparse(count: usize, width: usize) -> bool {
-    MIN_SPARSITY * count < width.saturating_sub(FIRST_REMAPPED as usize)
+    MIN_SPARSITY * count < width.saturating_sub(FIRST_REMAPPED_ID as usize)
 }
 
-/// Returns the column index of a feature ID. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on that occur.
-/// Returns `None` for a large ID that is not listed.
+/// Returns the column index of a feature ID. `used_ids` holds the IDs from [`FIRST_REMAPPED_ID`] on that
+/// occur. Returns `None` for a large ID that is not listed.
 pub(crate) fn column_index(used_ids: &[u32], column: u32) -> Option<u32> {
-    if column < FIRST_REMAPPED {
+    if column < FIRST_REMAPPED_ID {
         return Some(column);
     }
-    used_ids.binary_search(&column).ok().map(|at| FIRST_REMAPPED + at as u32)
+    used_ids.binary_search(&column).ok().map(|index| FIRST_REMAPPED_ID + index as u32)
 }
 
-/// Returns the feature ID of a column index. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on, and is
+/// Returns the feature ID of a column index. `used_ids` holds the IDs from [`FIRST_REMAPPED_ID`] on, and is
 /// empty if IDs are not remapped.
 pub(crate) fn feature_id(used_ids: &[u32], index: usize) -> usize {
-    let at = index.checked_sub(FIRST_REMAPPED as usize).and_then(|at| used_ids.get(at));
-    at.map_or(index, |id| *id as usize)
+    let position = index.checked_sub(FIRST_REMAPPED_ID as usize).and_then(|position| used_ids.get(position));
+    position.map_or(index, |id| *id as usize)
 }

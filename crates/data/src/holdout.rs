@@ -69,10 +69,10 @@ pub(crate) fn split(
 ) -> Result<(Part, Part)> {
     let (stubs, shape) = (part.stubs(), part.data.shape.clone());
     let local = group.local_blocks(stubs.len());
-    let (is_held, Progress { targets, .. }) = select(&part, config, group)?;
-    let held_counts =
-        group.concat(is_held.iter().map(|flags| flags.iter().filter(|flag| **flag).count()).collect())?;
-    if held_counts.iter().all(|count| *count == 0) {
+    let (is_held_out, SelectionState { targets, .. }) = select(&part, config, group)?;
+    let held_out_counts =
+        group.concat(is_held_out.iter().map(|flags| flags.iter().filter(|flag| **flag).count()).collect())?;
+    if held_out_counts.iter().all(|count| *count == 0) {
         let (fraction, noun) = (config.share, sample_noun(shape.kind));
         return Err(Error::Usage(format!(
             "--validation {fraction}: none of the {noun} can be held out, because each is the only one of \
@@ -82,19 +82,19 @@ pub(crate) fn split(
     let (names, mut stats) = (std::mem::take(&mut part.data.names), Vec::new());
     // The training part is built last, so that it can free the original blocks.
     let mut build = |is_validation: bool, names: Names| {
-        let (ranges, ids) = renumber(&stubs, &held_counts, is_validation);
+        let (ranges, ids) = renumber(&stubs, &held_out_counts, is_validation);
         stats = vec![BlockStats::default(); ranges.len()];
         Part::build((shape.clone(), names), scratch, |store| {
-            let mut complete = |block: Block| {
+            let mut on_block = |block: Block| {
                 stats[block.id as usize] = BlockStats::of(&block);
                 store(block)
             };
             let mut assembler =
-                Assembler::for_ranges(group, (ranges, &stubs[0].contents), scratch, &mut complete)?;
-            for (index, flags) in local.clone().zip(&is_held) {
+                Assembler::for_ranges(group, (ranges, &stubs[0].contents), scratch, &mut on_block)?;
+            for (index, flags) in local.clone().zip(&is_held_out) {
                 let Some(id) = ids[index] else { continue };
                 let positions: Vec<usize> =
-                    (0..flags.len()).filter(|at| flags[*at] == is_validation).collect();
+                    (0..flags.len()).filter(|position| flags[*position] == is_validation).collect();
                 let contents = match is_validation {
                     true => select_samples(&*part.block(index)?, &positions),
                     false => select_samples(&part.take_block(index)?, &positions),
@@ -125,7 +125,7 @@ pub(crate) fn split(
 
 /// The state of the selection as it passes from block to block.
 #[derive(Serialize, Deserialize)]
-struct Progress {
+struct SelectionState {
     sampler: Sampler,
     /// The number of samples visited so far. Each has consumed one random number.
     visited: usize,
@@ -134,7 +134,7 @@ struct Progress {
 }
 
 /// Returns, for each sample of each local block, whether it is held out.
-fn select(part: &Part, config: HoldOut, group: Group) -> Result<(Vec<Vec<bool>>, Progress)> {
+fn select(part: &Part, config: HoldOut, group: Group) -> Result<(Vec<Vec<bool>>, SelectionState)> {
     let (shape, count) = (&part.data.shape, part.data.blocks.len());
     let (mut sampler, local) = (Sampler::new(shape, config)?, group.local_blocks(count));
     if part.data.blocks.iter().any(|block| matches!(block.contents, Contents::Pairs(_))) {
@@ -150,37 +150,40 @@ fn select(part: &Part, config: HoldOut, group: Group) -> Result<(Vec<Vec<bool>>,
     let mut sampler = group.all_reduce(sampler, Sampler::add_counts)?;
     sampler.apportion();
     let total = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
-    let (mut rng, mut drawn, mut is_held) =
+    let (mut rng, mut random_draws, mut is_held_out) =
         (stream(config.seed, "validation", &[total as u64]), 0, Vec::new());
-    let start = Progress { sampler, visited: 0, targets: ValueStats::default() };
-    let end = Assignment::of_blocks(group, count).fold(start, |position, progress| {
-        for _ in drawn..progress.visited {
+    let start = SelectionState { sampler, visited: 0, targets: ValueStats::default() };
+    let end = Assignment::of_blocks(group, count).fold(start, |position, state| {
+        for _ in random_draws..state.visited {
             rng.unit();
         }
         let block = part.block(local.start + position)?;
-        let flags = progress.sampler.select(&block, &mut rng);
-        let kept = targets(&block).iter().zip(&flags).filter(|(_, is_held)| !**is_held);
-        progress.targets.extend(kept.map(|(target, _)| *target));
-        progress.visited += flags.len();
-        drawn = progress.visited;
-        is_held.push(flags);
+        let flags = state.sampler.select(&block, &mut rng);
+        let training_targets = targets(&block).iter().zip(&flags).filter(|(_, is_held_out)| !**is_held_out);
+        state.targets.extend(training_targets.map(|(target, _)| *target));
+        state.visited += flags.len();
+        random_draws = state.visited;
+        is_held_out.push(flags);
         Ok(())
     })?;
-    Ok((is_held, end))
+    Ok((is_held_out, end))
 }
 
 /// Returns the row ranges of the validation or the training blocks, and the new index of each original block.
 /// Ratings stay in the block of their user. Other rows are renumbered, and an empty selection yields no block.
 fn renumber(
     stubs: &[Block],
-    held_counts: &[usize],
+    held_out_counts: &[usize],
     is_validation: bool,
 ) -> (Vec<Range<usize>>, Vec<Option<usize>>) {
     let mut ranges: Vec<Range<usize>> = Vec::new();
-    let ids = stubs.iter().zip(held_counts).map(|(block, held)| {
+    let ids = stubs.iter().zip(held_out_counts).map(|(block, held_out)| {
         let start = ranges.last().map_or(0, |rows| rows.end);
         ranges.push(
-            match (&block.contents, if is_validation { *held } else { block.rows().saturating_sub(*held) }) {
+            match (
+                &block.contents,
+                if is_validation { *held_out } else { block.rows().saturating_sub(*held_out) },
+            ) {
                 (Contents::Ratings(_), _) => block.first_row..block.end_row,
                 (_, 0) => return None,
                 (_, rows) => start..start + rows,
@@ -210,7 +213,7 @@ fn sample_noun(kind: Kind) -> &'static str {
 }
 
 /// Returns the number of rows, ratings or documents in a block.
-fn samples(block: &Block) -> usize {
+fn sample_count(block: &Block) -> usize {
     match &block.contents {
         Contents::Ratings(ratings) => ratings.ratings.len(),
         _ => block.rows(),
@@ -281,23 +284,23 @@ impl Sampler {
     }
 
     fn count(&mut self, block: &Block) {
-        for index in 0..samples(block) {
+        for index in 0..sample_count(block) {
             self.group_sizes(block, index).into_iter().flatten().for_each(|size| *size += 1);
-            let class = self.class(block, index);
-            self.strata[class][0] += 1;
+            let stratum = self.stratum(block, index);
+            self.strata[stratum][0] += 1;
         }
     }
 
     /// Adds the counts of another rank's blocks.
     fn add_counts(&mut self, other: Sampler) {
-        self.strata.iter_mut().zip(other.strata).for_each(|([count, _], [more, _])| *count += more);
-        for (sizes, more) in self.group_sizes.iter_mut().zip(other.group_sizes) {
-            sizes.iter_mut().zip(more).for_each(|(size, more)| *size += more);
+        self.strata.iter_mut().zip(other.strata).for_each(|([count, _], [others, _])| *count += others);
+        for (sizes, others) in self.group_sizes.iter_mut().zip(other.group_sizes) {
+            sizes.iter_mut().zip(others).for_each(|(size, others)| *size += others);
         }
     }
 
     /// Returns the index of a sample's stratum.
-    fn class(&self, block: &Block, index: usize) -> usize {
+    fn stratum(&self, block: &Block, index: usize) -> usize {
         block.classes().get(index).map_or(0, |class| (*class as usize).min(self.strata.len() - 1))
     }
 
@@ -318,19 +321,19 @@ impl Sampler {
 
     /// Returns, for each sample of a block, whether it is held out.
     fn select(&mut self, block: &Block, rng: &mut Stream) -> Vec<bool> {
-        let mut flags = Vec::with_capacity(samples(block));
-        for index in 0..samples(block) {
-            let class = self.class(block, index);
-            let [remaining, quota] = &mut self.strata[class];
+        let mut flags = Vec::with_capacity(sample_count(block));
+        for index in 0..sample_count(block) {
+            let stratum = self.stratum(block, index);
+            let [remaining, quota] = &mut self.strata[stratum];
             let is_drawn = rng.unit() * (*remaining as f64) < *quota as f64;
             *remaining -= 1;
             *quota -= usize::from(is_drawn);
             let mut group_sizes = self.group_sizes(block, index);
-            let is_held = is_drawn && group_sizes.iter().flatten().all(|size| **size > 1);
-            if is_held {
+            let is_held_out = is_drawn && group_sizes.iter().flatten().all(|size| **size > 1);
+            if is_held_out {
                 group_sizes.iter_mut().flatten().for_each(|size| **size -= 1);
             }
-            flags.push(is_held);
+            flags.push(is_held_out);
         }
         flags
     }

@@ -3,10 +3,10 @@
 //! Text tables are recorded while they are parsed, so standard input works too. Parquet and Arrow files are read a
 //! second time, which preserves the difference between integers and text.
 
-use crate::columnar::{BatchFile, Extent, locate};
+use crate::columnar::{BatchFile, ReadMode, add_location};
 use crate::container::is_columnar;
 use crate::messages::unknown_name_error;
-use crate::parse::Parsed;
+use crate::parse::ParseResult;
 use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage};
 use arrow_array::cast::AsArray;
 use arrow_array::{Array, downcast_integer_array};
@@ -74,7 +74,7 @@ impl IdColumns {
     /// # Errors
     /// Returns [`Error::Usage`] if a name is empty or repeated, and [`Error::Io`] if no scratch file can be created.
     pub fn new(names: &[String], scratch: Option<&Scratch>) -> Result<IdColumns> {
-        if names.iter().enumerate().any(|(at, name)| name.is_empty() || names[..at].contains(name)) {
+        if names.iter().enumerate().any(|(index, name)| name.is_empty() || names[..index].contains(name)) {
             return Err(Error::Usage(format!(
                 "--id-columns {}: expected distinct column names",
                 names.join(",")
@@ -86,8 +86,8 @@ impl IdColumns {
 
     fn positions(&self, header: &[&str], width: usize) -> Result<Vec<usize>> {
         let position = |name: &String| {
-            let found = header.iter().position(|known| known == name);
-            found.or_else(|| name.parse().ok().filter(|position| *position < width)).ok_or_else(|| match header {
+            let metadata = header.iter().position(|column| column == name);
+            metadata.or_else(|| name.parse().ok().filter(|position| *position < width)).ok_or_else(|| match header {
                 [] => Error::Usage(format!(
                     "--id-columns {name}: the table has no header; use a zero-based position below {width}"
                 )),
@@ -102,8 +102,8 @@ impl IdColumns {
     fn output_names(&self, header: &[&str], positions: &[usize]) -> Vec<String> {
         let mut names = self.names.clone();
         for (index, position) in positions.iter().enumerate() {
-            let is_free = |name: &&&str| !name.is_empty() && !names.iter().any(|taken| taken == **name);
-            if let Some(name) = header.get(*position).filter(is_free) {
+            let is_unassigned = |name: &&&str| !name.is_empty() && !names.iter().any(|taken| taken == **name);
+            if let Some(name) = header.get(*position).filter(is_unassigned) {
                 names[index] = name.to_string();
             }
         }
@@ -143,7 +143,7 @@ impl IdColumns {
             is_integer,
             spool,
             chunk: Vec::new(),
-            at: 0,
+            offset: 0,
             row: 0,
             dropped,
         })
@@ -153,7 +153,7 @@ impl IdColumns {
         let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
         let mut is_integer = vec![true; self.names.len()];
         for file in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
-            let size = storage::metadata(&file)?.map(|found| found.bytes);
+            let size = storage::metadata(&file)?.map(|metadata| metadata.bytes);
             if size == Some(0) {
                 continue;
             }
@@ -170,8 +170,8 @@ impl IdColumns {
             spool.names = self.output_names(&header, &positions);
             positions.sort_unstable();
             positions.dedup();
-            for batch in batches.batches(&(0..size), &positions, Extent::AllRows) {
-                let batch = batch.map_err(|error| locate(&file, error))?;
+            for batch in batches.batches(&(0..size), &positions, ReadMode::AllRows) {
+                let batch = batch.map_err(|error| add_location(&file, error))?;
                 let mut columns = Vec::new();
                 for (name, is_integer) in names.iter().zip(&mut is_integer) {
                     let column = batch.column_by_name(name);
@@ -194,7 +194,7 @@ impl IdColumns {
 
 /// Returns the values of an integer or text column, and whether its type fits in `i64`.
 fn to_text(column: &dyn Array) -> Option<(Vec<Option<String>>, bool)> {
-    let own = |value: Option<&str>| value.map(String::from);
+    let to_owned = |value: Option<&str>| value.map(String::from);
     if let Some(dictionary) = column.as_any_dictionary_opt() {
         let (values, is_integer) = to_text(dictionary.values())?;
         let keys = if values.is_empty() { vec![0; column.len()] } else { dictionary.normalized_keys() };
@@ -203,9 +203,9 @@ fn to_text(column: &dyn Array) -> Option<(Vec<Option<String>>, bool)> {
     }
     let values = downcast_integer_array! {
         column => column.iter().map(|value| value.map(|value| value.to_string())).collect(),
-        DataType::Utf8 => column.as_string::<i32>().iter().map(own).collect(),
-        DataType::LargeUtf8 => column.as_string::<i64>().iter().map(own).collect(),
-        DataType::Utf8View => column.as_string_view().iter().map(own).collect(),
+        DataType::Utf8 => column.as_string::<i32>().iter().map(to_owned).collect(),
+        DataType::LargeUtf8 => column.as_string::<i64>().iter().map(to_owned).collect(),
+        DataType::Utf8View => column.as_string_view().iter().map(to_owned).collect(),
         _ => return None,
     };
     Some((values, column.data_type().is_integer() && *column.data_type() != DataType::UInt64))
@@ -221,7 +221,7 @@ pub(crate) struct IdRecorder<'a> {
 impl IdRecorder<'_> {
     /// Handles a line after which the parser has `rows` rows, including dropped ones. The parser adds rows
     /// without values only once another row follows; they get empty IDs.
-    pub(crate) fn add_line(&mut self, line: &[u8], rows: usize) -> Parsed<()> {
+    pub(crate) fn add_line(&mut self, line: &[u8], rows: usize) -> ParseResult<()> {
         let (true, Some(spool)) = (self.splitter.add(line)?, &mut *self.spool) else { return Ok(()) };
         while spool.rows < rows {
             let is_current = spool.rows + 1 == rows;
@@ -247,7 +247,7 @@ pub struct IdRows {
     spool: Spool,
     chunk: Vec<u8>,
     /// The offset of the next value in `chunk`.
-    at: usize,
+    offset: usize,
     /// The index of the next input row.
     row: u64,
     dropped: VecDeque<u64>,
@@ -260,18 +260,18 @@ impl IdRows {
     /// Returns an error if the scratch file cannot be read or no row is left.
     pub fn next_row(&mut self, visit: &mut dyn FnMut(usize, Option<&str>)) -> Result<()> {
         loop {
-            if self.at == self.chunk.len() {
-                (self.chunk, self.at) = (self.spool.next_chunk()?, 0);
+            if self.offset == self.chunk.len() {
+                (self.chunk, self.offset) = (self.spool.next_chunk()?, 0);
             }
             let is_dropped = self.dropped.pop_front_if(|row| *row == self.row).is_some();
             self.row += 1;
             for column in 0..self.names.len() {
-                let Some((length, rest)) = self.chunk[self.at..].split_first_chunk() else {
+                let Some((length, rest)) = self.chunk[self.offset..].split_first_chunk() else {
                     return Err(Error::Data("--id-columns: there are more predictions than IDs".into()));
                 };
                 let length = u32::from_le_bytes(*length);
                 let value = (length != NULL).then(|| &rest[..length as usize]);
-                self.at += size_of::<u32>() + value.map_or(0, <[u8]>::len);
+                self.offset += size_of::<u32>() + value.map_or(0, <[u8]>::len);
                 if !is_dropped {
                     visit(column, value.map(String::from_utf8_lossy).as_deref());
                 }

@@ -90,7 +90,7 @@ struct Header {
 }
 
 /// Returns whether `head` is the start of an IDX file.
-pub(crate) fn looks_like(head: &[u8]) -> bool {
+pub(crate) fn matches_format(head: &[u8]) -> bool {
     matches!(head, [0, 0, element, 1..=MAX_DIMENSIONS, ..] if Element::from_code(*element).is_some())
 }
 
@@ -114,9 +114,9 @@ pub(crate) fn find_labels(images: &str) -> Result<Option<PathBuf>> {
     let name = base_name(images);
     let other = name.replace("images", "labels").replace("idx3", "idx1");
     if other != name
-        && let Some(found) = find_maybe_compressed(&Path::new(images).with_file_name(other))?
+        && let Some(path) = find_maybe_compressed(&Path::new(images).with_file_name(other))?
     {
-        return Ok(Some(found));
+        return Ok(Some(path));
     }
     Ok(find_labels_of_any_type(images))
 }
@@ -135,8 +135,8 @@ fn find_labels_of_any_type(images: &str) -> Option<PathBuf> {
     files.filter(is_labels_file).min()
 }
 
-/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `training_data`
-/// is given.
+/// Reads images and the labels file next to them. Labels are optional for new data, that is, if
+/// `training_data` is given.
 ///
 /// # Errors
 /// Returns [`Error::Data`] if the dimensions do not match, or if a file is missing or truncated.
@@ -221,8 +221,10 @@ pub(crate) fn read_pair(
     if let Some(training_data) = training_data
         && training_data.shape.columns as u64 != width
     {
-        let trained = training_data.shape.columns;
-        return Err(images.file_error(format!("images of {width} pixels; the training data have {trained}")));
+        let training_width = training_data.shape.columns;
+        return Err(
+            images.file_error(format!("images of {width} pixels; the training data have {training_width}"))
+        );
     }
     let (mut rows, mut label_index) = (RowBuilder::new(options, training_data), LabelIndex::default());
     rows.ensure_columns(width as usize);
@@ -236,7 +238,7 @@ pub(crate) fn read_pair(
             if !value.is_finite() {
                 invalid = Some((column, value));
             } else if value != 0.0 {
-                rows.entry(column as u32, value);
+                rows.add_entry(column as u32, value);
             }
         });
         if let Some((column, value)) = invalid {
@@ -262,15 +264,18 @@ pub(crate) fn read_pair(
         }
     }
     check_end(images, count)?;
-    let unlabelled = if labels.is_some() { 0 } else { count };
+    let unlabeled = if labels.is_some() { 0 } else { count };
     labels.map_or(Ok(()), |labels| check_end(labels.input, count))?;
     let (data, notes) = rows.finish(images.name(), &label_index, Names::default(), options, training_data)?;
-    Ok((data, Notes { unlabelled, unknown_rows: notes.unknown_rows.saturating_sub(unlabelled), ..notes }))
+    Ok((
+        data,
+        Notes { unlabelled: unlabeled, unknown_rows: notes.unknown_rows.saturating_sub(unlabeled), ..notes },
+    ))
 }
 
 fn read_header(input: &mut Input) -> Result<Header> {
     let mut magic = [0; 4];
-    let is_idx = input.read_exact(&mut magic)? && looks_like(&magic);
+    let is_idx = input.read_exact(&mut magic)? && matches_format(&magic);
     let Some(element) = Element::from_code(magic[2]).filter(|_| is_idx) else {
         return Err(input.file_error(format!(
             "starts with {magic:02x?}; IDX files start with 00 00, the element type (08, 09, 0b to 0e) \

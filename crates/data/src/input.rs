@@ -2,19 +2,19 @@
 //! The input is streamed and never held in memory as a whole.
 
 mod memory_guard;
-mod piece;
 mod replay;
+mod segment;
 
 use super::messages::similar_names;
 use super::multi_file::{RemainingFiles, skip_header};
-use super::parse::Parsed;
+use super::parse::ParseResult;
 use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 pub(crate) use memory_guard::MemoryGuard;
-pub(crate) use piece::Piece;
 pub(crate) use replay::{Replay, choose_encoding, decodes};
+pub(crate) use segment::FileSegment;
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
@@ -39,7 +39,8 @@ pub(crate) struct Input {
     /// The encoding and line endings of the current file.
     detected: DetectedEncoding,
     /// The part of the current file that is read, unless it is the whole file.
-    piece: Option<Piece>,
+    segment: Option<FileSegment>,
+    /// Decoded input, of which `start..end` has not been consumed yet.
     buffer: Vec<u8>,
     start: usize,
     end: usize,
@@ -83,7 +84,7 @@ impl Input {
                 Err(Error::Data(missing_file_message(path)))
             }
             Err(error) => Err(Error::io(source)(error)),
-            Ok(found) if found.is_dir() => {
+            Ok(metadata) if metadata.is_dir() => {
                 Err(Error::Data(format!("{source} is a directory; expected a file")))
             }
             Ok(_) => {
@@ -113,7 +114,7 @@ impl Input {
         Ok(Input {
             name,
             detected: reader.detected_encoding(),
-            piece: None,
+            segment: None,
             reader,
             compression,
             buffer: Vec::new(),
@@ -155,7 +156,7 @@ impl Input {
 
     /// Returns whether the input was read to its end, and that end is in the middle of a file.
     pub(crate) fn has_ended_within_file(&self) -> bool {
-        self.ended && self.piece.as_ref().is_some_and(Piece::ends_within_file)
+        self.ended && self.segment.as_ref().is_some_and(FileSegment::ends_within_file)
     }
 
     /// Returns the one-based number of the last line read.
@@ -194,20 +195,25 @@ impl Input {
     /// # Errors
     /// Returns the errors of [`Input::open_as`].
     pub(crate) fn open_all(title: &str, files: Vec<String>, encoding: Option<&str>) -> Result<Input> {
-        Input::open_pieces(title, files.iter().map(|name| Piece::whole(name)).collect(), None, encoding)
+        Input::open_segments(
+            title,
+            files.iter().map(|name| FileSegment::entire_file(name)).collect(),
+            None,
+            encoding,
+        )
     }
 
     /// Opens a sequence of files or parts of files. If a `placeholder` is given, an empty file of that name
     /// precedes them.
-    pub(crate) fn open_pieces(
+    pub(crate) fn open_segments(
         title: &str,
-        mut files: VecDeque<Piece>,
+        mut files: VecDeque<FileSegment>,
         placeholder: Option<&str>,
         encoding: Option<&str>,
     ) -> Result<Input> {
         let input = match placeholder {
             Some(name) => Input::from_head(name, Vec::new())?,
-            None => files.pop_front().unwrap_or_else(|| Piece::whole("")).open(encoding)?,
+            None => files.pop_front().unwrap_or_else(|| FileSegment::entire_file("")).open(encoding)?,
         };
         let (title, encoding) = (title.replace('\n', ", "), encoding.map(String::from));
         let remaining = RemainingFiles { title, files, encoding, is_concatenated: false, first: None };
@@ -299,8 +305,8 @@ impl Input {
         self.line += 1;
         let length = loop {
             let rest = &self.buffer[self.start + searched..self.end];
-            if let Some(at) = memchr::memchr(b'\n', rest) {
-                break searched + at;
+            if let Some(offset) = memchr::memchr(b'\n', rest) {
+                break searched + offset;
             }
             searched += rest.len();
             if searched > MAX_LINE_BYTES {
@@ -330,7 +336,7 @@ impl Input {
     ///
     /// # Errors
     /// Returns the errors of [`Input::next_line`] and those of `visit`, with the file and line added.
-    pub(crate) fn for_each_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<()>) -> Result<()> {
+    pub(crate) fn for_each_line(&mut self, mut visit: impl FnMut(&[u8]) -> ParseResult<()>) -> Result<()> {
         self.for_each_row_line(|line| visit(line).map(|()| false))
     }
 
@@ -340,7 +346,10 @@ impl Input {
     /// # Errors
     /// Returns the errors of [`Input::for_each_line`]. An unterminated quote is reported at the line where it
     /// opens.
-    pub(crate) fn for_each_row_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<bool>) -> Result<()> {
+    pub(crate) fn for_each_row_line(
+        &mut self,
+        mut visit: impl FnMut(&[u8]) -> ParseResult<bool>,
+    ) -> Result<()> {
         let mut opened_at = 0;
         while let Some(line) = self.read_line(opened_at == 0)? {
             match visit(line) {
@@ -438,7 +447,7 @@ impl Input {
 
     /// Formats the file name and the line number within the whole file.
     fn location(&self, line: u64) -> String {
-        format!("{}:{}", self.name, line + self.piece.as_ref().map_or(0, Piece::lines_before))
+        format!("{}:{}", self.name, line + self.segment.as_ref().map_or(0, FileSegment::lines_before))
     }
 
     #[cold]
@@ -486,17 +495,17 @@ pub(crate) fn base_name(source: &str) -> &str {
 
 /// Returns the message for a missing file, with similar names from its directory.
 fn missing_file_message(path: &Path) -> String {
-    let shown = path.display();
+    let display_path = path.display();
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if !directory.is_dir() {
-        return format!("{shown}: no such file; the directory {} does not exist", directory.display());
+        return format!("{display_path}: no such file; the directory {} does not exist", directory.display());
     }
     let query = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let names = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let names: Vec<String> = names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     match similar_names(&query, names.iter().map(String::as_str)).as_slice() {
-        [] => format!("{shown}: no such file"),
-        similar => format!("{shown}: no such file; did you mean {}?", similar.join(", ")),
+        [] => format!("{display_path}: no such file"),
+        similar => format!("{display_path}: no such file; did you mean {}?", similar.join(", ")),
     }
 }

@@ -8,9 +8,9 @@
 //! A *stub* is a block with its ID and row range but without contents. It stands for a block that is on disk
 //! or on another rank. A *split* is a part of the input that one rank parses; see [`distributed`].
 //!
-//! Test data are read together with the training data, which fixes the mapping of features,
-//! classes, users and items to indices. Class weights are multiplied into the row weights while reading, so
-//! models see only row weights.
+//! Test data are read together with the training data, which fixes the mapping of features, classes, users
+//! and items to indices. Class weights are multiplied into the row weights while reading, so models see only
+//! row weights.
 //!
 //! The *legacy rules* are those by which earlier releases inferred column types and classes. They apply only
 //! when a run of such a release is resumed ([`Reader::with_legacy_rules`]).
@@ -102,7 +102,7 @@ pub use one_hot_names::OneHotNames;
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
 pub use pairs::{ClassIndex, PairList, Pairing, RowPairs, pair_rows};
 pub use partition::partition_by_weight;
-pub use reader::{Loaded, Reader, read, read_from, read_idx, read_with_notes};
+pub use reader::{LoadedData, Reader, read, read_from, read_idx, read_with_notes};
 pub use row_builder::{ClassWeights, LabelKind};
 pub use row_view::Rows;
 pub use sample::SAMPLES;
@@ -390,7 +390,8 @@ pub struct Names {
     pub means: Vec<f32>,
     /// The offset that was subtracted from each numeric feature while reading, so that single precision
     /// preserves the variation of values such as Unix times. Empty if there are no offsets.
-    /// [`Names::format_original`] adds the offset back. An entry after the last feature is [`Names::target_origin`].
+    /// [`Names::format_original`] adds the offset back. An entry after the last feature is
+    /// [`Names::target_origin`].
     #[serde(default)]
     pub origins: Vec<f64>,
     /// The one-hot encoded categorical columns.
@@ -484,8 +485,8 @@ impl Names {
     }
 }
 
-fn name_or_index(names: &[String], at: usize) -> String {
-    names.get(at).map_or_else(|| at.to_string(), String::clone)
+fn name_or_index(names: &[String], index: usize) -> String {
+    names.get(index).map_or_else(|| index.to_string(), String::clone)
 }
 
 /// A dataset, partitioned into blocks.

@@ -16,7 +16,7 @@
 use super::docword::{self, DocumentsBuilder, max_rows};
 use super::input::Input;
 use super::messages::{excerpt, with_separators};
-use super::parse::{Parsed, is_blank, parse_digits, parse_integer, parse_real, skip_blanks, tokens};
+use super::parse::{ParseResult, is_blank, parse_digits, parse_integer, parse_real, skip_blanks, tokens};
 use super::precision::PrecisionCheck;
 use super::ratings::RatingsBuilder;
 use super::row_builder::{LabelIndex, RowBuilder};
@@ -26,7 +26,7 @@ use dunlin_error::{Error, Result};
 /// The case-insensitive prefix of a MatrixMarket file.
 const BANNER: &[u8] = b"%%MatrixMarket";
 /// Returns whether `head` is the start of a MatrixMarket file.
-pub(crate) fn looks_like(head: &[u8]) -> bool {
+pub(crate) fn matches_format(head: &[u8]) -> bool {
     head.get(..BANNER.len()).is_some_and(|start| start.eq_ignore_ascii_case(BANNER))
 }
 
@@ -66,32 +66,32 @@ struct Sizes {
 fn read_header(input: &mut Input) -> Result<(Banner, Sizes)> {
     let Some(line) = input.next_line()? else { return Err(input.file_error("the file is empty")) };
     let banner = parse_banner(line).map_err(|message| input.error(message))?;
-    let mut at = 1;
+    let mut line_number = 1;
     while let Some(line) = input.next_line()? {
-        at += 1;
+        line_number += 1;
         let start = skip_blanks(line, 0);
         if start < line.len() && line[start] != b'%' {
-            let sizes = parse_sizes(line, banner, at).map_err(|message| input.error(message))?;
+            let sizes = parse_sizes(line, banner, line_number).map_err(|message| input.error(message))?;
             return Ok((banner, sizes));
         }
-        if at as usize > MAX_COMMENT_LINES {
+        if line_number as usize > MAX_COMMENT_LINES {
             return Err(input.error(format!("no size line within the first {MAX_COMMENT_LINES} lines")));
         }
     }
     Err(input.error("unexpected end of file; expected the size line"))
 }
 
-fn parse_banner(line: &[u8]) -> Parsed<Banner> {
-    let lower = excerpt(line).to_ascii_lowercase();
+fn parse_banner(line: &[u8]) -> ParseResult<Banner> {
+    let snippet = excerpt(line).to_ascii_lowercase();
     let text = String::from_utf8_lossy(&line[..line.len().min(200)]).to_ascii_lowercase();
     let mut fields = text.split_ascii_whitespace();
     if fields.next() != Some("%%matrixmarket") {
-        return Err(format!("{lower:?}; a MatrixMarket file begins with %%MatrixMarket"));
+        return Err(format!("{snippet:?}; a MatrixMarket file begins with %%MatrixMarket"));
     }
-    let mut choice = |what: &str, allowed: &[&str]| {
-        let given = fields.next().unwrap_or("nothing").to_string();
-        let unsupported = || format!("unsupported {what} ({given}); expected one of: {}", allowed.join(", "));
-        allowed.iter().position(|word| *word == given).ok_or_else(unsupported)
+    let mut choice = |noun: &str, allowed: &[&str]| {
+        let value = fields.next().unwrap_or("nothing").to_string();
+        let unsupported = || format!("unsupported {noun} ({value}); expected one of: {}", allowed.join(", "));
+        allowed.iter().position(|word| *word == value).ok_or_else(unsupported)
     };
     choice("object", &["matrix"])?;
     let is_array = choice("layout", &["coordinate", "array"])? == 1;
@@ -116,7 +116,7 @@ fn parse_banner(line: &[u8]) -> Parsed<Banner> {
     Ok(Banner { is_array, is_pattern, is_integer, is_unsigned, symmetry })
 }
 
-fn parse_sizes(line: &[u8], banner: Banner, at: u64) -> Parsed<Sizes> {
+fn parse_sizes(line: &[u8], banner: Banner, line_number: u64) -> ParseResult<Sizes> {
     let (expected, syntax) = if banner.is_array {
         (2, "rows columns")
     } else {
@@ -128,9 +128,9 @@ fn parse_sizes(line: &[u8], banner: Banner, at: u64) -> Parsed<Sizes> {
         return Err(format!("invalid size line {:?}; expected {syntax}", excerpt(line)));
     };
     let (rows, columns) = (numbers[0], numbers[1]);
-    for (count, what) in [(rows, "rows"), (columns, "columns")] {
+    for (count, noun) in [(rows, "rows"), (columns, "columns")] {
         if count == 0 || count > MAX_DIMENSION {
-            return Err(format!("{count} {what}; expected 1 to {MAX_DIMENSION}"));
+            return Err(format!("{count} {noun}; expected 1 to {MAX_DIMENSION}"));
         }
     }
     if banner.symmetry != Symmetry::General && rows != columns {
@@ -147,7 +147,7 @@ fn parse_sizes(line: &[u8], banner: Banner, at: u64) -> Parsed<Sizes> {
             "{entries} entries; {rows} rows of {columns} columns can have at most {max_entries}"
         ));
     }
-    Ok(Sizes { rows, columns, entries, line: at })
+    Ok(Sizes { rows, columns, entries, line: line_number })
 }
 
 /// The entries in file order, with zero-based indices.
@@ -175,12 +175,12 @@ pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
         ));
     }
     let (banner, sizes) = read_header(input)?;
-    let listed = if banner.is_array {
+    let file_entries = if banner.is_array {
         read_array(input, banner, sizes)?
     } else {
         read_coordinates(input, banner, sizes)?
     };
-    let matrix = Matrix { source: input.name(), banner, sizes, listed };
+    let matrix = Matrix { source: input.name(), banner, sizes, file_entries };
     matrix.check_declared_sizes()?;
     let names = docword::read_vocabulary(input.name(), options, sizes.columns)?;
     match kind {
@@ -192,7 +192,7 @@ pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
 
 /// Parses a value and checks it against the field type in the banner.
 #[inline(always)]
-fn parse_value(token: &[u8], banner: Banner) -> Parsed<f64> {
+fn parse_value(token: &[u8], banner: Banner) -> ParseResult<f64> {
     let value = parse_real(token, "value")?;
     if banner.is_integer && value.fract() != 0.0 {
         return Err(format!("value {} is not an integer, but the banner declares integer", excerpt(token)));
@@ -210,51 +210,53 @@ fn parse_value(token: &[u8], banner: Banner) -> Parsed<f64> {
 fn read_entries(
     input: &mut Input,
     sizes: Sizes,
-    mut visit: impl FnMut(&[u8], &mut Entries) -> Parsed<()>,
+    mut visit: impl FnMut(&[u8], &mut Entries) -> ParseResult<()>,
 ) -> Result<Entries> {
-    let (mut listed, mut blanks) = (Entries::default(), 0);
+    let (mut file_entries, mut blanks) = (Entries::default(), 0);
     input.for_each_line(|line| {
-        let found = listed.values.len();
+        let entry_count = file_entries.values.len();
         if skip_blanks(line, 0) == line.len() {
             blanks += 1;
-            if listed.blanks.last().is_some_and(|(before, _)| *before == found) {
-                listed.blanks.pop();
+            if file_entries.blanks.last().is_some_and(|(before, _)| *before == entry_count) {
+                file_entries.blanks.pop();
             }
-            listed.blanks.push((found, blanks));
+            file_entries.blanks.push((entry_count, blanks));
             return Ok(());
         }
-        if found as u64 == sizes.entries {
+        if entry_count as u64 == sizes.entries {
             let (declared, line) = (with_separators(sizes.entries), sizes.line);
             return Err(format!("more entries than the {declared} declared on line {line}"));
         }
-        visit(line, &mut listed)
+        visit(line, &mut file_entries)
     })?;
-    let found = listed.values.len() as u64;
-    if found != sizes.entries {
-        let (found, declared, line) = (with_separators(found), with_separators(sizes.entries), sizes.line);
-        let message = format!("{found} entries, but line {line} declares {declared}; is the file complete?");
+    let entry_count = file_entries.values.len() as u64;
+    if entry_count != sizes.entries {
+        let (entry_count, declared, line) =
+            (with_separators(entry_count), with_separators(sizes.entries), sizes.line);
+        let message =
+            format!("{entry_count} entries, but line {line} declares {declared}; is the file complete?");
         return Err(input.file_error(message));
     }
-    Ok(listed)
+    Ok(file_entries)
 }
 
 fn read_coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries> {
-    let index = |line: &[u8], at: usize, max: u64, what: &str| -> Parsed<(u32, usize)> {
-        let Some((index, end)) = parse_digits(line, skip_blanks(line, at))
+    let index = |line: &[u8], offset: usize, max: u64, noun: &str| -> ParseResult<(u32, usize)> {
+        let Some((index, end)) = parse_digits(line, skip_blanks(line, offset))
             .filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
         else {
             let syntax = if banner.is_pattern { "row column" } else { "row column value" };
             return Err(format!("invalid line {:?}; expected {syntax}, with indices from 1", excerpt(line)));
         };
         if index == 0 || index > max {
-            return Err(format!("{what} {index} is out of range; expected 1 to {max} (line {})", sizes.line));
+            return Err(format!("{noun} {index} is out of range; expected 1 to {max} (line {})", sizes.line));
         }
         Ok((index as u32 - 1, end))
     };
-    read_entries(input, sizes, |line, listed| {
-        let (row, at) = index(line, 0, sizes.rows, "row")?;
-        let (column, at) = index(line, at, sizes.columns, "column")?;
-        let mut rest = tokens(&line[at..]);
+    read_entries(input, sizes, |line, file_entries| {
+        let (row, offset) = index(line, 0, sizes.rows, "row")?;
+        let (column, offset) = index(line, offset, sizes.columns, "column")?;
+        let mut rest = tokens(&line[offset..]);
         let value = match banner.is_pattern {
             true => 1.0,
             false => parse_value(rest.next().unwrap_or(b""), banner)?,
@@ -272,9 +274,9 @@ fn read_coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<E
                 row + 1
             ));
         }
-        listed.rows.push(row);
-        listed.columns.push(column);
-        listed.values.push(value);
+        file_entries.rows.push(row);
+        file_entries.columns.push(column);
+        file_entries.values.push(value);
         Ok(())
     })
 }
@@ -288,15 +290,15 @@ fn read_array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries
         Symmetry::Skew => column + 1,
     };
     let (mut row, mut column) = (first(0), 0);
-    read_entries(input, sizes, |line, listed| {
+    read_entries(input, sizes, |line, file_entries| {
         let mut fields = tokens(line);
         let value = parse_value(fields.next().unwrap_or(b""), banner)?;
         if fields.next().is_some() {
             return Err(format!("invalid line {:?}; an array has one value per line", excerpt(line)));
         }
-        listed.rows.push(row as u32);
-        listed.columns.push(column as u32);
-        listed.values.push(value);
+        file_entries.rows.push(row as u32);
+        file_entries.columns.push(column as u32);
+        file_entries.values.push(value);
         row += 1;
         if row == sizes.rows {
             column += 1;
@@ -311,7 +313,7 @@ struct Matrix<'a> {
     source: &'a str,
     banner: Banner,
     sizes: Sizes,
-    listed: Entries,
+    file_entries: Entries,
 }
 
 impl Matrix<'_> {
@@ -319,12 +321,12 @@ impl Matrix<'_> {
     /// they are empty.
     fn check_declared_sizes(&self) -> Result<()> {
         let (entries, line) = (self.sizes.entries, self.sizes.line);
-        for (declared, what) in [(self.sizes.rows, "rows"), (self.sizes.columns, "columns")] {
+        for (declared, noun) in [(self.sizes.rows, "rows"), (self.sizes.columns, "columns")] {
             if declared > max_rows(entries) {
                 let (declared, max, entries) =
                     (with_separators(declared), with_separators(max_rows(entries)), with_separators(entries));
                 return Err(Error::Data(format!(
-                    "{}:{line}: {declared} {what}; the limit for {entries} entries is {max}",
+                    "{}:{line}: {declared} {noun}; the limit for {entries} entries is {max}",
                     self.source
                 )));
             }
@@ -335,9 +337,9 @@ impl Matrix<'_> {
     /// Calls `visit` with the row, column and value of every entry, including the mirrored triangle of a
     /// symmetric matrix.
     fn for_each_entry(&self, mut visit: impl FnMut(u32, u32, f64)) {
-        let listed = &self.listed;
-        let positions = listed.rows.iter().zip(&listed.columns);
-        for ((row, column), value) in positions.zip(&listed.values) {
+        let file_entries = &self.file_entries;
+        let positions = file_entries.rows.iter().zip(&file_entries.columns);
+        for ((row, column), value) in positions.zip(&file_entries.values) {
             visit(*row, *column, *value);
             match self.banner.symmetry {
                 Symmetry::Symmetric if row != column => visit(*column, *row, *value),
@@ -380,9 +382,9 @@ impl Matrix<'_> {
         let mirrored = self.banner.symmetry != Symmetry::General;
         let is_duplicate =
             |(r, c): (&u32, &u32)| (*r, *c) == (row, column) || (mirrored && (*c, *r) == (row, column));
-        let positions = self.listed.rows.iter().zip(&self.listed.columns).enumerate();
+        let positions = self.file_entries.rows.iter().zip(&self.file_entries.columns).enumerate();
         let lines: Vec<u64> =
-            positions.filter(|(_, at)| is_duplicate(*at)).map(|(at, _)| self.line(at)).collect();
+            positions.filter(|(_, index)| is_duplicate(*index)).map(|(index, _)| self.line(index)).collect();
         let (first, second) = (lines.first().unwrap_or(&0), lines.get(1).unwrap_or(&0));
         Error::Data(format!(
             "{}:{second}: row {}, column {} duplicates the entry on line {first}; each entry may be \
@@ -393,10 +395,10 @@ impl Matrix<'_> {
         ))
     }
 
-    /// Returns the line number of the zero-based entry `at`.
-    fn line(&self, at: usize) -> u64 {
-        let blanks = self.listed.blanks.iter().rev().find(|(before, _)| *before <= at);
-        self.sizes.line + at as u64 + 1 + blanks.map_or(0, |(_, blanks)| *blanks)
+    /// Returns the line number of the entry at the zero-based `index`.
+    fn line(&self, index: usize) -> u64 {
+        let blanks = self.file_entries.blanks.iter().rev().find(|(before, _)| *before <= index);
+        self.sizes.line + index as u64 + 1 + blanks.map_or(0, |(_, blanks)| *blanks)
     }
 
     fn into_rows(self, names: Vec<String>, reader: Reader) -> Result<(Data, Notes)> {
@@ -409,12 +411,12 @@ impl Matrix<'_> {
             if training_data.is_none() && !reader.legacy_rules {
                 precision.add_sparse(row, entries);
             }
-            entries.iter().for_each(|(column, value)| rows.entry(*column, *value as f32));
+            entries.iter().for_each(|(column, value)| rows.add_entry(*column, *value as f32));
             rows.end_row(placeholder_label);
             Ok(())
         })?;
         let source = self.source;
-        drop(self.listed);
+        drop(self.file_entries);
         // Unnamed columns keep their one-based index from the file.
         let names = Names { columns: names, first_column: 1, ..Names::default() };
         let warning = precision.finish(source, options, |column| names.column_name(column))?;
@@ -435,7 +437,7 @@ impl Matrix<'_> {
             Ok(())
         })?;
         let source = self.source;
-        drop(self.listed);
+        drop(self.file_entries);
         builder.finish(source, options, training_data)
     }
 
@@ -446,7 +448,7 @@ impl Matrix<'_> {
         training_data: Option<&Data>,
     ) -> Result<(Data, Notes)> {
         let columns = training_data.map_or(self.sizes.columns as usize, |data| data.shape.columns);
-        let (mut builder, mut notes, mut found, mut tokens) =
+        let (mut builder, mut notes, mut entry_count, mut tokens) =
             (DocumentsBuilder::default(), Notes::default(), 0, 0);
         self.for_each_row(|row, entries| {
             let row_error =
@@ -462,17 +464,17 @@ impl Matrix<'_> {
                         "column {column}: count {value}; expected an integer from 0 to {max}"
                     )));
                 }
-                (found, tokens) = (found + 1, tokens + value as u64);
-                docword::check_tokens(tokens, found).map_err(row_error)?;
+                (entry_count, tokens) = (entry_count + 1, tokens + value as u64);
+                docword::check_tokens(tokens, entry_count).map_err(row_error)?;
                 match (*column as usize) < columns {
-                    true => builder.word(*column, value as u32),
+                    true => builder.add_word(*column, value as u32),
                     false => notes.dropped_entries += 1,
                 }
             }
             builder.end_document().map_err(|word| row_error(format!("word {word} occurs twice")))
         })?;
         let (source, width) = (self.source, self.sizes.columns as usize);
-        drop(self.listed);
+        drop(self.file_entries);
         Ok((builder.finish(source, width, names, options, training_data)?, notes))
     }
 }

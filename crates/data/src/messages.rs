@@ -6,11 +6,11 @@ use dunlin_error::Error;
 #[cold]
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(160)]);
-    let mut shown: String = text.chars().take(40).collect();
-    if shown.len() < text.len() || bytes.len() > 160 {
-        shown.push('…');
+    let mut snippet: String = text.chars().take(40).collect();
+    if snippet.len() < text.len() || bytes.len() > 160 {
+        snippet.push('…');
     }
-    shown
+    snippet
 }
 
 /// Returns the warning about `rows` that were dropped because of missing values, if there are any.
@@ -18,7 +18,7 @@ pub(crate) fn dropped_rows_warning(rows: &[u64]) -> Option<String> {
     match rows.len() {
         0 => None,
         1 => Some("1 row lacks a value and was left out".into()),
-        more => Some(format!("{} rows lack a value and were left out", with_separators(more as u64))),
+        count => Some(format!("{} rows lack a value and were left out", with_separators(count as u64))),
     }
 }
 
@@ -29,24 +29,24 @@ pub(crate) fn count_with_noun(count: u64, noun: &str) -> String {
 
 /// Joins the first ten items and counts the rest.
 pub(crate) fn join_truncated(mut items: impl Iterator<Item = String>) -> String {
-    let shown = items.by_ref().take(10).collect::<Vec<_>>().join(", ");
+    let snippet = items.by_ref().take(10).collect::<Vec<_>>().join(", ");
     match items.count() {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+        0 => snippet,
+        count => format!("{snippet} and {count} more"),
     }
 }
 
 /// Formats `count` with thousands separators.
 pub(crate) fn with_separators(count: u64) -> String {
-    let plain = count.to_string();
-    let mut shown = String::new();
-    for (at, digit) in plain.chars().enumerate() {
-        if at > 0 && (plain.len() - at).is_multiple_of(3) {
-            shown.push(',');
+    let digits = count.to_string();
+    let mut formatted = String::new();
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
+            formatted.push(',');
         }
-        shown.push(digit);
+        formatted.push(digit);
     }
-    shown
+    formatted
 }
 
 /// Returns up to three of `names` that resemble `query`, most similar first.
@@ -63,10 +63,10 @@ pub(crate) fn similar_names<'a>(query: &str, names: impl Iterator<Item = &'a str
 }
 
 /// Creates an error for an unknown name, with a suggestion and the list of valid names.
-pub(crate) fn unknown_name_error(what: &str, name: &str, known: &[&str]) -> Error {
-    let similar = similar_names(name, known.iter().copied());
+pub(crate) fn unknown_name_error(noun: &str, name: &str, valid_names: &[&str]) -> Error {
+    let similar = similar_names(name, valid_names.iter().copied());
     let hint = similar.first().map(|closest| format!("did you mean {closest}? ")).unwrap_or_default();
-    Error::Usage(format!("unknown {what} {name:?}; {hint}valid names: {}", known.join(", ")))
+    Error::Usage(format!("unknown {noun} {name:?}; {hint}valid names: {}", valid_names.join(", ")))
 }
 
 #[cfg(test)]

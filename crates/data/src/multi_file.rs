@@ -3,7 +3,7 @@
 //! The files are read as if concatenated. Matches of a pattern and files in a directory are in natural order,
 //! so `day-2` precedes `day-10`. Each file may have a header, which must match that of the first file.
 
-use super::input::{Input, Piece};
+use super::input::{FileSegment, Input};
 use crate::container::is_columnar;
 use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
@@ -20,7 +20,7 @@ pub(crate) struct RemainingFiles {
     /// The name of the whole dataset, for messages.
     pub(crate) title: String,
     /// The files that have not been opened yet.
-    pub(crate) files: VecDeque<Piece>,
+    pub(crate) files: VecDeque<FileSegment>,
     pub(crate) encoding: Option<String>,
     /// Whether reading lines continues into the next file automatically.
     pub(crate) is_concatenated: bool,
@@ -44,8 +44,8 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
         }
         return Ok(Some(all));
     }
-    let Some(mut found) = find(source)? else { return Ok(None) };
-    if found.is_empty() {
+    let Some(mut files) = find(source)? else { return Ok(None) };
+    if files.is_empty() {
         return Err(Error::Data(match Path::new(source).is_dir() {
             true => format!("{source} is a directory without data files"),
             false => format!("{source}: no files match this pattern"),
@@ -53,9 +53,9 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
     }
     // Spark and Hadoop write an empty file for an empty partition.
     let has_data =
-        |name: &String| !storage::metadata(name).is_ok_and(|found| found.is_some_and(|file| file.bytes == 0));
-    found.drain(..found.iter().position(has_data).unwrap_or(0));
-    Ok(Some(found))
+        |name: &String| !storage::metadata(name).is_ok_and(|files| files.is_some_and(|file| file.bytes == 0));
+    files.drain(..files.iter().position(has_data).unwrap_or(0));
+    Ok(Some(files))
 }
 
 /// Lists the files, if any, that one line of a source selects. A plain path selects itself, whether or not it
@@ -67,7 +67,7 @@ pub(crate) fn list(line: &str) -> Result<Vec<String>> {
 /// Lists the files, if any, in a directory or that match a pattern. Returns `None` if `source` is a plain path.
 fn find(source: &str) -> Result<Option<Vec<String>>> {
     let path = Path::new(source);
-    let mut found = if is_remote(source) {
+    let mut files = if is_remote(source) {
         let Some(objects) = storage::list_objects(source)? else { return Ok(None) };
         check_partitioned_objects(source, &objects)?;
         objects
@@ -79,11 +79,11 @@ fn find(source: &str) -> Result<Option<Vec<String>>> {
     } else {
         return Ok(None);
     };
-    if found.len() > MAX_FILES {
-        return Err(Error::Data(format!("{source}: {} files; the maximum is {MAX_FILES}", found.len())));
+    if files.len() > MAX_FILES {
+        return Err(Error::Data(format!("{source}: {} files; the maximum is {MAX_FILES}", files.len())));
     }
-    found.sort_by_cached_key(|name| sort_key(name));
-    Ok(Some(found))
+    files.sort_by_cached_key(|name| sort_key(name));
+    Ok(Some(files))
 }
 
 fn expand_glob(pattern: &str) -> Result<Vec<String>> {
@@ -145,14 +145,14 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
     paths.sort();
     let mut files = Vec::new();
     for path in paths {
-        let shown = path.display();
+        let display_path = path.display();
         if path.is_file() {
-            files.push(shown.to_string());
+            files.push(display_path.to_string());
         } else if is_metadata(&path) {
             continue;
         } else if !path.exists() {
             return Err(Error::Data(format!(
-                "{shown}: broken symbolic link in the dataset {source}; repair or remove it"
+                "{display_path}: broken symbolic link in the dataset {source}; repair or remove it"
             )));
         } else if is_partition(&path)
             && may_hold_data(&path)?
@@ -162,7 +162,7 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
         } else if path.is_dir() && may_hold_data(&path)? {
             let parent = path.parent().unwrap_or(&path);
             return Err(Error::Data(format!(
-                "{source}: subdirectories such as {shown} are not read; select the files with a pattern, such as '{}' for all \
+                "{source}: subdirectories such as {display_path} are not read; select the files with a pattern, such as '{}' for all \
                  levels or '{}' for the top level. Directory names such as region=1 become columns only for Parquet and Arrow files",
                 parent.join("**/*.csv").display(),
                 parent.join("*.csv").display()
@@ -253,8 +253,8 @@ pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Dialect, Hin
     }
     // Do not skip empty rows below the header, because they need predictions too.
     let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
-    let above: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
-    next.skip(above.len() - above.iter().rev().take_while(is_empty).count())
+    let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
+    next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())
 }
 
 #[cfg(test)]

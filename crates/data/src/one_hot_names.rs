@@ -90,14 +90,14 @@ impl<'a> OneHotNames<'a> {
         } = self.names;
         let (no_values, mut json) = (Entries::default(), JsonWriter::new(out));
         let values = self.compact.unwrap_or(&no_values);
-        let are_plain = !needs_escaping(values.text())
+        let needs_no_escaping = !needs_escaping(values.text())
             && !categories.iter().any(|category| needs_escaping(&category.column));
         json.raw("{\"rows\":").value(rows)?.raw(",\"columns\":[");
         for name in columns {
             json.value(name)?.raw(",");
         }
         for (column, value) in values.iter() {
-            json.string([&categories[column].column, "=", value], are_plain)?.raw(",");
+            json.string([&categories[column].column, "=", value], needs_no_escaping)?.raw(",");
         }
         json.end_list().raw(",\"classes\":").value(classes)?.raw(",\"first_column\":").value(first_column)?;
         json.raw(",\"far_columns\":").value(far_columns)?.raw(",\"label\":").value(label)?;
@@ -112,7 +112,7 @@ impl<'a> OneHotNames<'a> {
             }
             for index in indices.into_iter().map(|index| index as usize) {
                 json.raw("[")
-                    .string([values.value(index)], are_plain)?
+                    .string([values.value(index)], needs_no_escaping)?
                     .raw(",")
                     .value(&(columns.len() + index))?
                     .raw("],");
@@ -124,7 +124,8 @@ impl<'a> OneHotNames<'a> {
 }
 
 fn needs_escaping(text: &str) -> bool {
-    text.bytes().fold(false, |found, byte| found | (byte < b' ') | (byte == b'"') | (byte == b'\\'))
+    text.bytes()
+        .fold(false, |any_special, byte| any_special | (byte < b' ') | (byte == b'"') | (byte == b'\\'))
 }
 
 /// A buffered writer of JSON text. It flushes only before a value, so a trailing comma is still in the buffer
@@ -154,10 +155,10 @@ impl<'a> JsonWriter<'a> {
         Ok(self)
     }
 
-    /// Writes the concatenated `parts` as a string. `are_plain` guarantees that they need no escaping.
+    /// Writes the concatenated `parts` as a string. If `needs_no_escaping` is set, they are copied unchanged.
     #[inline(always)]
-    fn string<const N: usize>(&mut self, parts: [&str; N], are_plain: bool) -> io::Result<&mut Self> {
-        if !are_plain {
+    fn string<const N: usize>(&mut self, parts: [&str; N], needs_no_escaping: bool) -> io::Result<&mut Self> {
+        if !needs_no_escaping {
             return self.value(&parts.concat());
         }
         self.flush_if_full()?;
@@ -185,11 +186,11 @@ impl<'a> JsonWriter<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Loaded, ReadOptions, Reader};
+    use crate::{LoadedData, ReadOptions, Reader};
     use serde::Serialize;
 
     /// Returns a table that was read with complete names, and with compact ones.
-    fn read_both(table: &str) -> [Loaded; 2] {
+    fn read_both(table: &str) -> [LoadedData; 2] {
         let options =
             ReadOptions { categorical: vec!["city".into(), "shop".into()], ..ReadOptions::default() };
         [false, true].map(|keeps_names_compact| {
@@ -212,7 +213,7 @@ mod tests {
             assert_eq!(compact.data.names.columns, ["size"]);
             let expected =
                 serde_json::to_string(&File { names: &complete.data.names, schema: &complete.schema });
-            for Loaded { data, schema, .. } in [&complete, &compact] {
+            for LoadedData { data, schema, .. } in [&complete, &compact] {
                 let mut written = Vec::new();
                 OneHotNames::new(&data.names, Some(schema)).write_json(schema, &mut written).unwrap();
                 assert!(written == expected.as_ref().unwrap().as_bytes());
@@ -222,7 +223,7 @@ mod tests {
 
     #[test]
     fn expanding_names_all_features_or_only_the_requested_ones() {
-        let [_, Loaded { data, schema, .. }] =
+        let [_, LoadedData { data, schema, .. }] =
             read_both("label,size,city,shop\n0,1.5,Oslo,a\n1,2.5,Lima,a\n");
         let names = OneHotNames::new(&data.names, Some(&schema));
         let complete = names.expand(None);

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 /// The role in [`ReadOptions::columns`] of a column that is declared numeric.
-const NUMERIC: &str = "numeric";
+const NUMERIC_ROLE: &str = "numeric";
 /// The key under which [`ReadOptions::columns`] stores [`ReadOptions::hash_bits`]. `ReadOptions` is a released
 /// type and cannot gain a field.
-const HASH_BITS: &str = "hash_bits";
+const HASH_BITS_KEY: &str = "hash_bits";
 const MAX_HASH_BITS: u32 = 30;
 
 /// A file format.
@@ -47,8 +47,8 @@ impl Format {
     /// # Errors
     /// Returns [`Error::Usage`] with the valid names if there is none.
     pub fn from_name(name: &str) -> Result<Format> {
-        let found = Format::NAMES.iter().find(|(known, _)| *known == name);
-        found.map(|(_, format)| *format).ok_or_else(|| {
+        let entry = Format::NAMES.iter().find(|(candidate, _)| *candidate == name);
+        entry.map(|(_, format)| *format).ok_or_else(|| {
             let names = Format::NAMES.map(|(name, _)| name).join(", ");
             Error::Usage(format!("unknown format {name:?}; expected one of {names}"))
         })
@@ -234,19 +234,19 @@ impl ReadOptions {
             ("ignore", _) => self.ignore = values.to_vec(),
             ("categorical", _) => self.categorical = values.to_vec(),
             ("numeric", _) => {
-                self.columns.retain(|(role, _)| role != NUMERIC);
-                self.columns.extend(values.iter().map(|column| (NUMERIC.into(), column.clone())));
+                self.columns.retain(|(role, _)| role != NUMERIC_ROLE);
+                self.columns.extend(values.iter().map(|column| (NUMERIC_ROLE.into(), column.clone())));
             }
             ("columns", _) => {
                 let roles = values.iter().map(|text| parse_column_role(text)).collect::<Result<Vec<_>>>()?;
-                self.columns.retain(|(role, _)| role == NUMERIC || role == HASH_BITS);
+                self.columns.retain(|(role, _)| role == NUMERIC_ROLE || role == HASH_BITS_KEY);
                 self.columns.extend(roles);
             }
             ("hash-bits", [value]) => {
                 let bits = value.parse::<u32>().ok().filter(|bits| (1..=MAX_HASH_BITS).contains(bits));
                 let invalid = || Error::Usage(format!("--hash-bits {value}: expected 1 to {MAX_HASH_BITS}"));
-                self.columns.retain(|(role, _)| role != HASH_BITS);
-                self.columns.push((HASH_BITS.into(), bits.ok_or_else(invalid)?.to_string()));
+                self.columns.retain(|(role, _)| role != HASH_BITS_KEY);
+                self.columns.push((HASH_BITS_KEY.into(), bits.ok_or_else(invalid)?.to_string()));
             }
             _ => {
                 return Err(Error::Usage(format!(
@@ -260,18 +260,18 @@ impl ReadOptions {
 
     /// Returns the columns that are declared numeric.
     pub fn numeric_columns(&self) -> Vec<String> {
-        self.columns.iter().filter(|(role, _)| role == NUMERIC).map(|(_, name)| name.clone()).collect()
+        self.columns.iter().filter(|(role, _)| role == NUMERIC_ROLE).map(|(_, name)| name.clone()).collect()
     }
 
     /// Returns the pairs of a role and a column name that apply to ratings.
     pub fn rating_columns(&self) -> impl Iterator<Item = &(String, String)> {
-        self.columns.iter().filter(|(role, _)| role != NUMERIC && role != HASH_BITS)
+        self.columns.iter().filter(|(role, _)| role != NUMERIC_ROLE && role != HASH_BITS_KEY)
     }
 
     /// Returns `b` if categorical values are hashed into 2^b features instead of being one-hot encoded. Set it
     /// as the option `hash-bits`.
     pub fn hash_bits(&self) -> Option<u32> {
-        let (_, bits) = self.columns.iter().find(|(role, _)| role == HASH_BITS)?;
+        let (_, bits) = self.columns.iter().find(|(role, _)| role == HASH_BITS_KEY)?;
         bits.parse().ok().filter(|bits| *bits <= MAX_HASH_BITS)
     }
 
@@ -301,8 +301,8 @@ impl ReadOptions {
 
     /// Returns whether the model is a classifier that learns from the labels in the data.
     pub(crate) fn needs_class_labels(&self) -> bool {
-        let has_own_pairs = matches!(self.pairing, Pairing::File(_));
-        self.kind == Some(Kind::Labelled) && !self.ignores_labels() && !self.is_regression() && !has_own_pairs
+        let has_pair_file = matches!(self.pairing, Pairing::File(_));
+        self.kind == Some(Kind::Labelled) && !self.ignores_labels() && !self.is_regression() && !has_pair_file
     }
 
     /// Returns the hints that these options give for detecting a table's dialect. `has_text_header` means
@@ -324,8 +324,8 @@ fn parse_missing(value: &str) -> Result<Missing> {
 
 /// Parses a two-valued option. Returns true for the first choice.
 fn parse_choice(flag: &str, value: &str, choices: [&str; 2]) -> Result<bool> {
-    match choices.iter().position(|known| *known == value) {
-        Some(at) => Ok(at == 0),
+    match choices.iter().position(|candidate| *candidate == value) {
+        Some(index) => Ok(index == 0),
         None => Err(Error::Usage(format!("{flag} {value}: expected {} or {}", choices[0], choices[1]))),
     }
 }

@@ -8,7 +8,7 @@
 use super::input::Input;
 use super::messages::{excerpt, with_separators};
 use super::pairs::PairList;
-use super::parse::{Parsed, parse_integer};
+use super::parse::{ParseResult, parse_integer};
 use dunlin_error::{Error, Result};
 use dunlin_text::{FieldSplitter, Hints, Separator, sniff};
 use std::collections::HashMap;
@@ -40,7 +40,8 @@ fn from_input(input: &mut Input, rows: usize) -> Result<PairList> {
     };
     let header_lines = if dialect.names.is_empty() { 0 } else { dialect.first_line - 1 };
     input.skip(header_lines)?;
-    let (mut list, mut known, mut line_number) = (PairList::default(), HashMap::new(), header_lines as u64);
+    let (mut list, mut seen_pairs, mut line_number) =
+        (PairList::default(), HashMap::new(), header_lines as u64);
     let mut splitter = FieldSplitter::new(separator);
     input.for_each_line(|line| {
         line_number += 1;
@@ -51,7 +52,7 @@ fn from_input(input: &mut Input, rows: usize) -> Result<PairList> {
         let fields: Vec<&[u8]> = splitter.fields().collect();
         let Some(([first, second], similar)) = parse_pair(line, &fields, rows)? else { return Ok(()) };
         let key = (first.min(second), first.max(second));
-        let (was_similar, earlier_line) = *known.entry(key).or_insert((similar, line_number));
+        let (was_similar, earlier_line) = *seen_pairs.entry(key).or_insert((similar, line_number));
         if was_similar != similar {
             let relation = |similar| if similar { "similar" } else { "dissimilar" };
             let (current, previous) = (relation(similar), relation(was_similar));
@@ -74,9 +75,9 @@ fn without_comment(line: &str) -> String {
 }
 
 /// Parses the pair on a line. Returns `None` for an empty line.
-fn parse_pair(line: &[u8], fields: &[&[u8]], rows: usize) -> Parsed<Option<([usize; 2], bool)>> {
-    let used = fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1);
-    let (first, second, label) = match fields[..used] {
+fn parse_pair(line: &[u8], fields: &[&[u8]], rows: usize) -> ParseResult<Option<([usize; 2], bool)>> {
+    let field_count = fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1);
+    let (first, second, label) = match fields[..field_count] {
         [] => return Ok(None),
         [first, second, label] => (first, second, label),
         _ => return Err(format!("{:?} is not a pair; {EXPECTED_LINE}", excerpt(line.trim_ascii()))),
@@ -98,13 +99,13 @@ fn parse_pair(line: &[u8], fields: &[&[u8]], rows: usize) -> Parsed<Option<([usi
     Ok(Some(([first, second], similar)))
 }
 
-fn parse_row_index(token: &[u8], rows: usize) -> Parsed<usize> {
-    let shown = || excerpt(token);
+fn parse_row_index(token: &[u8], rows: usize) -> ParseResult<usize> {
+    let snippet = || excerpt(token);
     let row = parse_integer(token)
-        .ok_or_else(|| format!("invalid row {:?}; expected an integer from 0", shown()))?;
+        .ok_or_else(|| format!("invalid row {:?}; expected an integer from 0", snippet()))?;
     usize::try_from(row).ok().filter(|row| *row < rows).ok_or_else(|| {
         let (rows, last) = (with_separators(rows as u64), rows.saturating_sub(1));
-        format!("row {}; the training data have {rows} rows, numbered from 0 to {last}", shown())
+        format!("row {}; the training data have {rows} rows, numbered from 0 to {last}", snippet())
     })
 }
 

@@ -62,11 +62,11 @@ impl PairList {
     /// and can be computed independently.
     pub fn from_classes(classes: &[u32]) -> PairList {
         let (by_class, mut list) = (ClassIndex::new(classes), PairList::default());
-        for at in 0..by_class.len() {
-            let row = by_class.row(at);
+        for position in 0..by_class.len() {
+            let row = by_class.row(position);
             let mut rng = stream(0, "test-pairs", &[row as u64]);
             let (positive, negative) =
-                (by_class.sample_positive(at, &mut rng), by_class.sample_negative(at, &mut rng));
+                (by_class.sample_positive(position, &mut rng), by_class.sample_negative(position, &mut rng));
             positive.into_iter().for_each(|other| list.push(row, other, true));
             negative.into_iter().for_each(|other| list.push(row, other, false));
         }
@@ -91,8 +91,8 @@ impl PairList {
         let mut order: Vec<usize> = (0..self.pairs.len()).collect();
         stream(0, "mix", &[self.pairs.len() as u64]).shuffle(&mut order);
         PairList {
-            pairs: order.iter().map(|at| self.pairs[*at]).collect(),
-            similar: order.iter().map(|at| self.similar[*at]).collect(),
+            pairs: order.iter().map(|position| self.pairs[*position]).collect(),
+            similar: order.iter().map(|position| self.similar[*position]).collect(),
         }
     }
 }
@@ -129,27 +129,28 @@ impl ClassIndex {
         self.order.is_empty()
     }
 
-    /// Returns the row at position `at`, which must be below [`ClassIndex::len`].
-    pub fn row(&self, at: usize) -> usize {
-        self.order[at]
+    /// Returns the row at `position`, which must be below [`ClassIndex::len`].
+    pub fn row(&self, position: usize) -> usize {
+        self.order[position]
     }
 
-    /// Returns whether the row at `at` has a *positive*: another row with the same class.
-    pub fn has_positive(&self, at: usize) -> bool {
-        let (start, end) = self.ranges[at];
+    /// Returns whether the row at `position` has a *positive*: another row with the same class.
+    pub fn has_positive(&self, position: usize) -> bool {
+        let (start, end) = self.ranges[position];
         end - start > 1
     }
 
-    /// Samples another row with the same class as the row at `at`. Returns `None` if there is none.
-    pub fn sample_positive(&self, at: usize, rng: &mut Stream) -> Option<usize> {
-        let (start, end) = self.ranges[at];
-        let other = self.has_positive(at).then(|| start + rng.below(end - start - 1))?;
-        Some(self.order[other + usize::from(other >= at)])
+    /// Samples another row with the same class as the row at `position`. Returns `None` if there is none.
+    pub fn sample_positive(&self, position: usize, rng: &mut Stream) -> Option<usize> {
+        let (start, end) = self.ranges[position];
+        let other = self.has_positive(position).then(|| start + rng.below(end - start - 1))?;
+        Some(self.order[other + usize::from(other >= position)])
     }
 
-    /// Samples a *negative*: a row with a different class than the row at `at`. Returns `None` if there is only one class.
-    pub fn sample_negative(&self, at: usize, rng: &mut Stream) -> Option<usize> {
-        let (start, end) = self.ranges[at];
+    /// Samples a *negative*: a row with a different class than the row at `position`. Returns `None` if there
+    /// is only one class.
+    pub fn sample_negative(&self, position: usize, rng: &mut Stream) -> Option<usize> {
+        let (start, end) = self.ranges[position];
         let others = self.order.len() - (end - start);
         let other = (others > 0).then(|| rng.below(others))?;
         Some(self.order[if other < start { other } else { other + end - start }])
@@ -246,10 +247,13 @@ mod tests {
 
     /// Formats every pair as (first row, second row, similar).
     fn format_pairs(data: &Data) -> Vec<(String, String, bool)> {
-        let row = |rows: &Contents, at: u32| match rows {
-            Contents::Dense(rows) => format!("{:?}", &rows.values[at as usize * rows.width..][..rows.width]),
+        let row = |rows: &Contents, position: u32| match rows {
+            Contents::Dense(rows) => {
+                format!("{:?}", &rows.values[position as usize * rows.width..][..rows.width])
+            }
             Contents::Sparse(rows) => {
-                let range = rows.offsets[at as usize] as usize..rows.offsets[at as usize + 1] as usize;
+                let range =
+                    rows.offsets[position as usize] as usize..rows.offsets[position as usize + 1] as usize;
                 format!("{:?} {:?}", &rows.columns[range.clone()], &rows.values[range])
             }
             _ => unreachable!("labelled"),
@@ -307,11 +311,11 @@ mod tests {
             let is_singleton = [UNKNOWN, 1, 5].contains(class);
             match partners(true) {
                 (Some(other), None) => assert!(other != row && classes[other] == *class),
-                found => assert!(is_singleton && found == (None, None), "{row}: {found:?}"),
+                result => assert!(is_singleton && result == (None, None), "{row}: {result:?}"),
             }
             match partners(false) {
                 (Some(other), None) => assert!(classes[other] != *class && classes[other] != UNKNOWN),
-                found => assert!(*class == UNKNOWN && found == (None, None), "{row}: {found:?}"),
+                result => assert!(*class == UNKNOWN && result == (None, None), "{row}: {result:?}"),
             }
         }
         assert_eq!(

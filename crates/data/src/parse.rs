@@ -3,10 +3,10 @@
 use super::messages::excerpt;
 
 /// The result of parsing a line. The reader adds the file name and line number to an error.
-pub(crate) type Parsed<T> = std::result::Result<T, String>;
+pub(crate) type ParseResult<T> = std::result::Result<T, String>;
 
 /// The powers of ten that an `f64` represents exactly.
-const POWERS: [f64; 23] = [
+const POWERS_OF_TEN: [f64; 23] = [
     1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18,
     1e19, 1e20, 1e21, 1e22,
 ];
@@ -17,22 +17,22 @@ pub(crate) fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t' || byte == b'\r'
 }
 
-/// Returns the first position from `at` on that is not whitespace.
+/// Returns the first position from `offset` on that is not whitespace.
 #[inline(always)]
-pub(crate) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
-    while at < line.len() && is_blank(line[at]) {
-        at += 1;
+pub(crate) fn skip_blanks(line: &[u8], mut offset: usize) -> usize {
+    while offset < line.len() && is_blank(line[offset]) {
+        offset += 1;
     }
-    at
+    offset
 }
 
-/// Returns the end of the token that starts at `at`.
+/// Returns the end of the token that starts at `offset`.
 #[inline(always)]
-pub(crate) fn token_end(line: &[u8], mut at: usize) -> usize {
-    while at < line.len() && !is_blank(line[at]) {
-        at += 1;
+pub(crate) fn token_end(line: &[u8], mut offset: usize) -> usize {
+    while offset < line.len() && !is_blank(line[offset]) {
+        offset += 1;
     }
-    at
+    offset
 }
 
 /// Returns the whitespace-separated tokens of a line.
@@ -40,17 +40,17 @@ pub(crate) fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(|byte| is_blank(*byte)).filter(|token| !token.is_empty())
 }
 
-/// Parses the digits at `at` and returns their value and end position. Returns `None` if there are none or
-/// more than 18.
+/// Parses the digits at `offset` and returns their value and end position. Returns `None` if there are none
+/// or more than 18.
 #[inline(always)]
-pub(crate) fn parse_digits(line: &[u8], at: usize) -> Option<(u64, usize)> {
+pub(crate) fn parse_digits(line: &[u8], offset: usize) -> Option<(u64, usize)> {
     let mut value = 0u64;
-    let mut end = at;
+    let mut end = offset;
     while end < line.len() && line[end].is_ascii_digit() {
         value = value.wrapping_mul(10).wrapping_add(u64::from(line[end] - b'0'));
         end += 1;
     }
-    (end > at && end - at <= 18).then_some((value, end))
+    (end > offset && end - offset <= 18).then_some((value, end))
 }
 
 /// Parses a token that consists of 1 to 18 digits.
@@ -59,11 +59,11 @@ pub(crate) fn parse_integer(token: &[u8]) -> Option<u64> {
     parse_digits(token, 0).filter(|(_, end)| *end == token.len()).map(|(value, _)| value)
 }
 
-/// Parses the number from `at` up to the next whitespace, and returns the nearest `f64` and the end position.
-/// Returns `None` unless it is a finite number.
+/// Parses the number from `offset` up to the next whitespace, and returns the nearest `f64` and the end
+/// position. Returns `None` unless it is a finite number.
 #[inline(always)]
-pub(crate) fn parse_float(line: &[u8], at: usize) -> Option<(f64, usize)> {
-    parse_float_until::<b'.'>(line, at, b' ')
+pub(crate) fn parse_float(line: &[u8], offset: usize) -> Option<(f64, usize)> {
+    parse_float_until::<b'.'>(line, offset, b' ')
 }
 
 /// Parses a number as [`parse_float`] does, but also stops at `stop` and uses `POINT` as the decimal mark.
@@ -71,8 +71,12 @@ pub(crate) fn parse_float(line: &[u8], at: usize) -> Option<(f64, usize)> {
 /// A mantissa below 2^53 and a power of ten up to 10^22 are both exact as `f64`, so a single division rounds
 /// correctly. Other numbers fall back to the standard library, which supports only `.` as the decimal mark.
 #[inline(always)]
-pub(crate) fn parse_float_until<const POINT: u8>(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
-    let mut end = at;
+pub(crate) fn parse_float_until<const POINT: u8>(
+    line: &[u8],
+    offset: usize,
+    stop: u8,
+) -> Option<(f64, usize)> {
+    let mut end = offset;
     let negative = end < line.len() && line[end] == b'-';
     if end < line.len() && (line[end] == b'-' || line[end] == b'+') {
         end += 1;
@@ -94,19 +98,19 @@ pub(crate) fn parse_float_until<const POINT: u8>(line: &[u8], at: usize, stop: u
         decimals = end - start;
         count += decimals;
     }
-    let plain = end == line.len() || is_blank(line[end]) || line[end] == stop;
-    if plain && count > 0 && count <= 19 && mantissa < 1 << 53 && decimals <= 22 {
-        let value = mantissa as f64 / POWERS[decimals];
+    let is_simple = end == line.len() || is_blank(line[end]) || line[end] == stop;
+    if is_simple && count > 0 && count <= 19 && mantissa < 1 << 53 && decimals <= 22 {
+        let value = mantissa as f64 / POWERS_OF_TEN[decimals];
         return Some((if negative { -value } else { value }, end));
     }
-    if POINT == b'.' { parse_float_slow(line, at, stop) } else { None }
+    if POINT == b'.' { parse_float_slow(line, offset, stop) } else { None }
 }
 
 #[cold]
-fn parse_float_slow(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
+fn parse_float_slow(line: &[u8], offset: usize, stop: u8) -> Option<(f64, usize)> {
     let ends = |byte: &u8| is_blank(*byte) || *byte == stop;
-    let end = line[at..].iter().position(ends).map_or(line.len(), |length| at + length);
-    let token = std::str::from_utf8(&line[at..end]).ok()?;
+    let end = line[offset..].iter().position(ends).map_or(line.len(), |length| offset + length);
+    let token = std::str::from_utf8(&line[offset..end]).ok()?;
     // The standard library also accepts "inf" and "nan".
     token.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| (value, end))
 }
@@ -114,26 +118,26 @@ fn parse_float_slow(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
 /// Parses a number within the range of `f32`, without rounding it to single precision.
 ///
 /// # Errors
-/// Returns a message that starts with `what` if the token is not a finite number within that range.
+/// Returns a message that starts with `noun` if the token is not a finite number within that range.
 #[inline(always)]
-pub(crate) fn parse_real(token: &[u8], what: &str) -> Parsed<f64> {
+pub(crate) fn parse_real(token: &[u8], noun: &str) -> ParseResult<f64> {
     match parse_float(token, 0) {
         Some((value, end)) if end == token.len() && (value as f32).is_finite() => Ok(value),
-        _ => Err(bad_number(token, what)),
+        _ => Err(bad_number(token, noun)),
     }
 }
 
 /// Returns the message that explains why `token` is not a valid number.
 #[cold]
-pub(crate) fn bad_number(token: &[u8], what: &str) -> String {
-    let shown = excerpt(token);
-    let bare = shown.trim_start_matches(['+', '-']).to_ascii_lowercase();
-    if ["nan", "inf", "infinity"].contains(&bare.as_str()) {
-        return format!("{what} {shown}; it must be a finite number");
+pub(crate) fn bad_number(token: &[u8], noun: &str) -> String {
+    let snippet = excerpt(token);
+    let unsigned = snippet.trim_start_matches(['+', '-']).to_ascii_lowercase();
+    if ["nan", "inf", "infinity"].contains(&unsigned.as_str()) {
+        return format!("{noun} {snippet}; it must be a finite number");
     }
-    match shown.parse::<f64>() {
-        Ok(_) => format!("{what} {shown} is too large; the maximum magnitude is 3.4e38"),
-        Err(_) => format!("{what} {shown:?} is not a number"),
+    match snippet.parse::<f64>() {
+        Ok(_) => format!("{noun} {snippet} is too large; the maximum magnitude is 3.4e38"),
+        Err(_) => format!("{noun} {snippet:?} is not a number"),
     }
 }
 
@@ -141,7 +145,7 @@ pub(crate) fn bad_number(token: &[u8], what: &str) -> String {
 ///
 /// # Errors
 /// Returns a message for any other token, with specific hints for multiple labels and regression targets.
-pub(crate) fn parse_label(token: &[u8]) -> Parsed<i64> {
+pub(crate) fn parse_label(token: &[u8]) -> ParseResult<i64> {
     let limit = (1u64 << 53) as f64;
     match parse_float(token, 0) {
         Some((value, end)) if end == token.len() && value.fract() == 0.0 && value.abs() <= limit => {
@@ -154,37 +158,37 @@ pub(crate) fn parse_label(token: &[u8]) -> Parsed<i64> {
 /// Returns the message that explains why `token` is not a valid label.
 #[cold]
 pub(crate) fn bad_label(token: &[u8]) -> String {
-    let shown = excerpt(token);
+    let snippet = excerpt(token);
     if token.contains(&b',') {
-        format!("several labels ({shown}); each row must have one class")
+        format!("several labels ({snippet}); each row must have one class")
     } else if token.contains(&b':') {
-        format!("expected a label, found {shown:?}; the row format is label index:value index:value ...")
+        format!("expected a label, found {snippet:?}; the row format is label index:value index:value ...")
     } else if parse_float(token, 0).is_some_and(|(_, end)| end == token.len()) {
         format!(
-            "label {shown} is not an integer; labels are classes such as -1, 1, 7 (for regression, use \
+            "label {snippet} is not an integer; labels are classes such as -1, 1, 7 (for regression, use \
              lasso, mlp with --set task=regression, or `dunlin data --targets`)"
         )
     } else {
-        format!("label {shown:?} is not an integer; labels are classes such as -1, 1, 7")
+        format!("label {snippet:?} is not an integer; labels are classes such as -1, 1, 7")
     }
 }
 
-/// Returns the position of the first `separator` from `at` on, or the length of `line`.
+/// Returns the position of the first `separator` from `offset` on, or the length of `line`.
 ///
 /// It compares eight bytes at a time. Most fields are too short for a call to `memchr` to pay off.
 #[inline(always)]
-pub(crate) fn field_end(line: &[u8], mut at: usize, separator: u8) -> usize {
+pub(crate) fn field_end(line: &[u8], mut offset: usize, separator: u8) -> usize {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
-    while let Some(bytes) = line[at..].first_chunk() {
+    while let Some(bytes) = line[offset..].first_chunk() {
         let differences = u64::from_le_bytes(*bytes) ^ (ONES * u64::from(separator));
         // The lowest set bit is in the first byte that is zero.
         let zeros = differences.wrapping_sub(ONES) & !differences & (ONES << 7);
         if zeros != 0 {
-            return at + zeros.trailing_zeros() as usize / 8;
+            return offset + zeros.trailing_zeros() as usize / 8;
         }
-        at += 8;
+        offset += 8;
     }
-    at + line[at..].iter().take_while(|byte| **byte != separator).count()
+    offset + line[offset..].iter().take_while(|byte| **byte != separator).count()
 }
 
 #[cfg(test)]

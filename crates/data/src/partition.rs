@@ -38,10 +38,10 @@ pub(crate) fn partition_rows(
     let mut ranges = Vec::with_capacity(blocks);
     for block in 0..blocks {
         let later_blocks = blocks - block - 1;
-        let share = remaining / (later_blocks as u64 + 1);
+        let target_weight = remaining / (later_blocks as u64 + 1);
         let last = rows - later_blocks;
         let (mut end, mut taken) = (start + 1, weight(start));
-        while end < last && (later_blocks == 0 || taken + weight(end) / 2 < share) {
+        while end < last && (later_blocks == 0 || taken + weight(end) / 2 < target_weight) {
             taken += weight(end);
             end += 1;
         }
@@ -209,12 +209,12 @@ mod tests {
             let blocks = 1 + rng.below(40);
             let ranges = partition_by_weight(&weights, blocks);
             assert_eq!(ranges.len(), blocks.min(rows), "seed {seed}");
-            let mut at = 0;
+            let mut index = 0;
             for range in &ranges {
-                assert!(range.start == at && range.end > at, "seed {seed}: {ranges:?}");
-                at = range.end;
+                assert!(range.start == index && range.end > index, "seed {seed}: {ranges:?}");
+                index = range.end;
             }
-            assert_eq!(at, rows, "seed {seed}");
+            assert_eq!(index, rows, "seed {seed}");
             let total: u64 = weights.iter().sum();
             let max_weight = weights.iter().max().copied().unwrap_or(0);
             for range in ranges {
@@ -248,7 +248,7 @@ mod tests {
                 let requested = rng.below(2 * CHUNK_LEN);
                 let taken = queue.take(requested).unwrap();
                 assert_eq!(taken.len(), requested.min(count - next));
-                assert!(taken.iter().enumerate().all(|(at, value)| *value == next + at));
+                assert!(taken.iter().enumerate().all(|(index, value)| *value == next + index));
                 next += taken.len();
             }
             assert!(queue.take(5).unwrap().is_empty());

@@ -9,9 +9,9 @@ use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
-const NOTICEABLE_ERROR: f64 = 1e-3;
+const WARNING_THRESHOLD: f64 = 1e-3;
 /// The rounding error, as a fraction of a column's range, above which a column without an origin is rejected.
-const MAX_ERROR: f64 = 1e-2;
+const ERROR_THRESHOLD: f64 = 1e-2;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Column {
@@ -65,7 +65,7 @@ impl PrecisionCheck {
             *self = PrecisionCheck::new(entries.iter().map(|entry| entry.0));
         }
         self.add(|column| {
-            entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |at| entries[at].1)
+            entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |index| entries[index].1)
         });
     }
 
@@ -73,10 +73,10 @@ impl PrecisionCheck {
     pub(crate) fn merge(checks: impl IntoIterator<Item = PrecisionCheck>) -> PrecisionCheck {
         let intersect = |mut all: PrecisionCheck, other: PrecisionCheck| {
             all.columns.retain_mut(|column| {
-                let Ok(at) = other.columns.binary_search_by_key(&column.index, |other| other.index) else {
+                let Ok(index) = other.columns.binary_search_by_key(&column.index, |other| other.index) else {
                     return false;
                 };
-                let Column { min, max, max_error, .. } = other.columns[at];
+                let Column { min, max, max_error, .. } = other.columns[index];
                 (column.min, column.max) = (column.min.min(min), column.max.max(max));
                 column.max_error = column.max_error.max(max_error);
                 true
@@ -87,7 +87,7 @@ impl PrecisionCheck {
     }
 
     fn affected(&self) -> impl Iterator<Item = &Column> {
-        self.columns.iter().filter(|column| column.relative_error() > NOTICEABLE_ERROR)
+        self.columns.iter().filter(|column| column.relative_error() > WARNING_THRESHOLD)
     }
 
     /// Moves the origin of each affected column to its minimum, if the model allows it. Returns whether any origin moved.
@@ -95,7 +95,7 @@ impl PrecisionCheck {
         let mut moved = false;
         for column in self
             .affected()
-            .filter(|column| options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED)
+            .filter(|column| options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED_ID)
         {
             let index = column.index as usize;
             origins.resize(origins.len().max(index + 1), 0.0);
@@ -123,7 +123,7 @@ impl PrecisionCheck {
             )
         };
         let message = self.affected().take(5).map(describe).collect::<Vec<_>>().join("; ");
-        if options.kind.is_some() && self.affected().any(|column| column.relative_error() > MAX_ERROR) {
+        if options.kind.is_some() && self.affected().any(|column| column.relative_error() > ERROR_THRESHOLD) {
             return Err(Error::Data(format!("{source}: {message}")));
         }
         Ok((!message.is_empty()).then_some(message))
@@ -148,8 +148,8 @@ impl SparseOrigins {
     pub(crate) fn subtract(&self, row: &mut Vec<(u32, f64)>) {
         for (column, origin) in &self.0 {
             match row.binary_search_by_key(column, |entry| entry.0) {
-                Ok(at) => row[at].1 -= origin,
-                Err(at) => row.insert(at, (*column, -origin)),
+                Ok(index) => row[index].1 -= origin,
+                Err(index) => row.insert(index, (*column, -origin)),
             }
         }
     }

@@ -25,14 +25,14 @@ use super::collective::Group;
 use super::csv::is_missing_class;
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
-use super::parse::{Parsed, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
-use super::reader::{Loaded, Purpose, Reader};
+use super::parse::{ParseResult, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
+use super::reader::{LoadedData, Purpose, Reader};
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, from_indexed};
 pub(crate) use columns::RatingsEvidence;
 pub(crate) use columns::find_named_columns;
-use columns::{ABSENT, ColumnPositions};
+use columns::{ABSENT, ColumnPositions, ITEM, RATING, USER};
 use dunlin_error::{Error, Result};
 use dunlin_text::{
     Decimals, Dialect, FieldSplitter, Hints, Row, Separator, is_missing, parse_number, rows, sniff,
@@ -43,19 +43,19 @@ use std::io::Write;
 
 /// The role of a column that is not the user, the item or the rating. Roles index the fields in
 /// [`LineFormat::parse_fast`].
-const OTHER: u8 = 3;
+const OTHER_ROLE: u8 = 3;
 
 /// The hint for training data that has users and items but no ratings.
-const NO_RATINGS: &str = "; `dunlin train implicit` learns from users and items alone";
+const NO_RATINGS_HINT: &str = "; `dunlin train implicit` learns from users and items alone";
 
 /// The error for a row to predict that has no values and is followed by other rows.
-const EMPTY_ROW: &str = "the row has no user and no item; add --missing drop";
+const EMPTY_ROW_ERROR: &str = "the row has no user and no item; add --missing drop";
 
 /// The rules for parsing the lines of a file.
 struct LineFormat {
     separator: Separator,
     decimals: Decimals,
-    /// The role of each column: 0 for the user, 1 for the item, 2 for the rating, or [`OTHER`].
+    /// The role of each column: [`USER`], [`ITEM`], [`RATING`] or [`OTHER_ROLE`].
     roles: Vec<u8>,
     /// The rating that every row gets if ratings are not read: in prediction, and in implicit feedback
     /// without counts.
@@ -69,17 +69,17 @@ impl LineFormat {
     /// values. Returns `None` for any other line.
     #[inline(always)]
     fn parse_fast<'l>(&'l self, line: &'l [u8]) -> Option<(&'l [u8], &'l [u8], f32)> {
-        let mut found = [&line[..0]; 4];
+        let mut fields_by_role = [&line[..0]; 4];
         let (mut rest, mut count) = (Some(line), 0);
         while let Some(remaining) = rest {
             let (field, next) = split_field(self.separator, remaining);
             if field.first() == Some(&b'"') {
                 return None;
             }
-            found[usize::from(*self.roles.get(count)? & 3)] = field;
+            fields_by_role[usize::from(*self.roles.get(count)? & 3)] = field;
             (rest, count) = (next, count + 1);
         }
-        let [user, item, rating, _] = found;
+        let [user, item, rating, _] = fields_by_role;
         let item = self.current_item.as_deref().unwrap_or(item);
         if let Some(value) = self.constant_rating {
             let is_complete = count == self.roles.len() && !user.is_empty() && !item.is_empty();
@@ -125,7 +125,7 @@ fn split_field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
 
 /// Counts of the rows of one split or of consecutive splits.
 #[derive(Default, Serialize, Deserialize)]
-struct Tally {
+struct ParseStats {
     /// The number of rows, including dropped ones.
     rows: u64,
     /// The number of empty rows since the last complete row. They are an error unless they end the file.
@@ -136,8 +136,8 @@ struct Tally {
     unrated: u64,
 }
 
-impl Tally {
-    fn append(mut self, next: Tally) -> Tally {
+impl ParseStats {
+    fn append(mut self, next: ParseStats) -> ParseStats {
         self.dropped_rows.extend(next.dropped_rows.iter().map(|row| self.rows + row));
         self.rows += next.rows;
         self.trailing_empty_rows += next.trailing_empty_rows;
@@ -153,10 +153,10 @@ struct RatingsParser {
     missing: Missing,
     /// Whether a row of empty fields counts as a row, as it does for prediction.
     keeps_empty_rows: bool,
-    tally: Tally,
+    stats: ParseStats,
     splitter: FieldSplitter,
     /// Whether a quoted field continues on the next line.
-    is_open: bool,
+    is_in_quoted_field: bool,
     builder: RatingsBuilder,
 }
 
@@ -170,14 +170,15 @@ impl RatingsParser {
     ) -> RatingsParser {
         let (options, is_prediction) = (reader.options, reader.purpose == Purpose::Prediction);
         if is_prediction {
-            columns.by_role[2] = ABSENT;
+            columns.by_role[RATING] = ABSENT;
         }
-        let mut roles = vec![OTHER; dialect.width.min(*columns.width.end())];
+        let mut roles = vec![OTHER_ROLE; dialect.width.min(*columns.width.end())];
         for (role, position) in (0..).zip(columns.by_role) {
             roles.get_mut(position).into_iter().for_each(|slot| *slot = role);
         }
-        let constant_rating =
-            (is_prediction || options.is_implicit_feedback() && columns.by_role[2] == ABSENT).then_some(1.0);
+        let constant_rating = (is_prediction
+            || options.is_implicit_feedback() && columns.by_role[RATING] == ABSENT)
+            .then_some(1.0);
         let format = LineFormat {
             separator: dialect.separator,
             decimals: dialect.decimals,
@@ -191,9 +192,9 @@ impl RatingsParser {
             columns,
             missing,
             keeps_empty_rows: is_prediction,
-            tally: Tally::default(),
+            stats: ParseStats::default(),
             splitter,
-            is_open: false,
+            is_in_quoted_field: false,
             builder,
         }
     }
@@ -201,7 +202,7 @@ impl RatingsParser {
     /// Creates a parser for the Netflix Prize layout: `user,rating[,date]` lines below each item.
     fn netflix(missing: Missing, builder: RatingsBuilder) -> RatingsParser {
         let separator = Separator::Byte(b',');
-        let (roles, current_item) = (vec![0, 2, OTHER], Some(Vec::new()));
+        let (roles, current_item) = (vec![USER as u8, RATING as u8, OTHER_ROLE], Some(Vec::new()));
         let format =
             LineFormat { separator, decimals: Decimals::Plain, roles, constant_rating: None, current_item };
         let columns =
@@ -212,18 +213,20 @@ impl RatingsParser {
             columns,
             missing,
             keeps_empty_rows: false,
-            tally: Tally::default(),
+            stats: ParseStats::default(),
             splitter,
-            is_open: false,
+            is_in_quoted_field: false,
             builder,
         }
     }
 
     #[inline(always)]
-    fn parse_line(&mut self, line: &[u8]) -> Parsed<()> {
+    fn parse_line(&mut self, line: &[u8]) -> ParseResult<()> {
         match self.format.parse_fast(line) {
             Some((user, item, rating))
-                if !self.is_open && self.tally.trailing_empty_rows == 0 && !self.lacks_id(user, item) =>
+                if !self.is_in_quoted_field
+                    && self.stats.trailing_empty_rows == 0
+                    && !self.lacks_id(user, item) =>
             {
                 self.builder.add(user, item, rating)
             }
@@ -243,39 +246,39 @@ impl RatingsParser {
 
     /// Parses a line that is blank, starts an item's block, contains quotes or is invalid.
     #[cold]
-    fn parse_slow(&mut self, line: &[u8]) -> Parsed<()> {
+    fn parse_slow(&mut self, line: &[u8]) -> ParseResult<()> {
         if let Some(item) = parse_item_line(line).filter(|_| self.format.current_item.is_some()) {
             self.format.current_item = Some(item.to_vec());
             return Ok(());
         }
-        self.is_open = !self.splitter.add(line)?;
+        self.is_in_quoted_field = !self.splitter.add(line)?;
         let fields: Vec<&[u8]> = self.splitter.fields().collect();
         let is_empty = fields.iter().all(|field| field.is_empty());
-        if self.is_open || (is_empty && !(self.keeps_empty_rows && fields.len() > 1)) {
+        if self.is_in_quoted_field || (is_empty && !(self.keeps_empty_rows && fields.len() > 1)) {
             return Ok(());
         }
         if is_empty && self.missing != Missing::Drop {
-            self.tally.trailing_empty_rows += 1;
+            self.stats.trailing_empty_rows += 1;
             return Ok(());
         }
-        if self.tally.trailing_empty_rows > 0 {
-            return Err(EMPTY_ROW.into());
+        if self.stats.trailing_empty_rows > 0 {
+            return Err(EMPTY_ROW_ERROR.into());
         }
         let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
         let (user, item, rating) =
-            (field(0), self.format.current_item.as_deref().unwrap_or(field(1)), field(2));
+            (field(USER), self.format.current_item.as_deref().unwrap_or(field(ITEM)), field(RATING));
         let has_valid_width = self.columns.width.contains(&fields.len())
             || fields
                 .get(*self.columns.width.end()..)
-                .is_some_and(|more| more.iter().all(|field| field.is_empty()));
-        if self.columns.by_role[2] == ABSENT && has_valid_width && !self.lacks_id(user, item) {
-            self.tally.unrated += u64::from(self.format.constant_rating.is_none());
+                .is_some_and(|extra_fields| extra_fields.iter().all(|field| field.is_empty()));
+        if self.columns.by_role[RATING] == ABSENT && has_valid_width && !self.lacks_id(user, item) {
+            self.stats.unrated += u64::from(self.format.constant_rating.is_none());
             return self.builder.add(user, item, self.format.constant_rating.unwrap_or(0.0));
         }
         let rating_text = std::str::from_utf8(rating).unwrap_or("?");
         let is_incomplete = self.lacks_id(user, item) || is_missing(rating_text);
         if has_valid_width && is_incomplete && self.missing == Missing::Drop {
-            self.tally.dropped_rows.push((self.builder.len() + self.tally.dropped_rows.len()) as u64);
+            self.stats.dropped_rows.push((self.builder.len() + self.stats.dropped_rows.len()) as u64);
             return Ok(());
         }
         if !has_valid_width || user.is_empty() || item.is_empty() || rating.is_empty() {
@@ -288,24 +291,24 @@ impl RatingsParser {
     }
 
     fn line_error(&self, line: &[u8], count: usize) -> String {
-        let (shown, separator) = (excerpt(line), self.format.separator);
+        let (snippet, separator) = (excerpt(line), self.format.separator);
         if self.format.current_item.is_some() {
             return format!(
-                "{shown:?} is invalid; expected user,rating[,date] below a line that names the item, \
+                "{snippet:?} is invalid; expected user,rating[,date] below a line that names the item, \
                  such as 17:"
             );
         }
         if self.columns.rating.is_empty() && !self.columns.width.contains(&count) {
-            let pairs = if count == 2 { NO_RATINGS } else { "" };
+            let hint = if count == 2 { NO_RATINGS_HINT } else { "" };
             return format!(
-                "{shown:?} is invalid; expected user item rating [time], separated by {separator} as on \
-                 the first line{pairs}"
+                "{snippet:?} is invalid; expected user item rating [time], separated by {separator} as on \
+                 the first line{hint}"
             );
         }
         match self.columns.width.contains(&count) {
-            true => format!("{shown:?} lacks the user, the item or the rating; add --missing drop"),
+            true => format!("{snippet:?} lacks the user, the item or the rating; add --missing drop"),
             false => format!(
-                "{shown:?} has {count} fields, separated by {separator}; expected {}",
+                "{snippet:?} has {count} fields, separated by {separator}; expected {}",
                 self.columns.width.end()
             ),
         }
@@ -340,7 +343,7 @@ fn parse_item_line(line: &[u8]) -> Option<&[u8]> {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line if the input is invalid, and [`Error::Usage`] if an option
 /// names an unknown column.
-pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
+pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     check_missing(reader.options)?;
     let (head, group) = (splits.head.first_lines()?, splits.group());
     let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
@@ -361,22 +364,26 @@ fn check_missing(options: &ReadOptions) -> Result<()> {
 
 /// Builds the dataset from the local splits. All ranks must call this.
 fn finish(
-    parsed: Vec<(RatingsBuilder, Tally)>,
+    parsed: Vec<(RatingsBuilder, ParseStats)>,
     splits: &Splits,
     layout: Option<Layout>,
     reader: Reader,
-) -> Result<Loaded> {
-    let (builders, tallies): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
-    let tally = splits.assignment.all_gather(tallies)?.into_iter().fold(Tally::default(), Tally::append);
+) -> Result<LoadedData> {
+    let (builders, split_stats): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
+    let stats = splits
+        .assignment
+        .all_gather(split_stats)?
+        .into_iter()
+        .fold(ParseStats::default(), ParseStats::append);
     let (schema, mut remarks): (Schema, Vec<String>) = match layout {
         Some(Layout { schema, columns, warning, .. }) => {
             (schema, columns.remark.into_iter().chain(warning).collect())
         }
         None => (Schema { header: Some(false), ..Schema::default() }, Vec::new()),
     };
-    remarks.extend(dropped_rows_warning(&tally.dropped_rows));
-    if tally.trailing_empty_rows > 0 {
-        let rows = count_with_noun(tally.trailing_empty_rows, "empty row");
+    remarks.extend(dropped_rows_warning(&stats.dropped_rows));
+    if stats.trailing_empty_rows > 0 {
+        let rows = count_with_noun(stats.trailing_empty_rows, "empty row");
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
     let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
@@ -388,11 +395,11 @@ fn finish(
         }
     }
     let detected_format = DetectedFormat { header: schema.header, remarks, ..DetectedFormat::default() };
-    Ok(Loaded {
+    Ok(LoadedData {
         data,
         notes: Notes {
-            unlabelled: tally.unrated,
-            left_out: tally.dropped_rows,
+            unlabelled: stats.unrated,
+            left_out: stats.dropped_rows,
             understood: detected_format,
             ..notes
         },
@@ -406,7 +413,7 @@ fn parse_split(
     layout: Option<&Layout>,
     reader: Reader,
     group: Group,
-) -> Result<(RatingsBuilder, Tally)> {
+) -> Result<(RatingsBuilder, ParseStats)> {
     let builder = RatingsBuilder::new(reader.options);
     let mut parser = match layout {
         Some(Layout { dialect, columns, .. }) => {
@@ -417,34 +424,34 @@ fn parse_split(
     };
     input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints)));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;
-    let (mut lines_since_empty_row, mut tick) = (0, group.progress_ticker());
+    let (mut lines_since_empty_row, mut report_progress) = (0, group.progress_reporter());
     let parsed = input.for_each_row_line(|line| {
-        tick();
+        report_progress();
         parser.parse_line(line)?;
         if let Some(ids) = &mut ids {
-            ids.add_line(line, parser.builder.len() + parser.tally.dropped_rows.len())?;
+            ids.add_line(line, parser.builder.len() + parser.stats.dropped_rows.len())?;
         }
-        lines_since_empty_row += u64::from(parser.tally.trailing_empty_rows > 0);
-        Ok(parser.is_open)
+        lines_since_empty_row += u64::from(parser.stats.trailing_empty_rows > 0);
+        Ok(parser.is_in_quoted_field)
     });
     parsed.map_err(|error| match lines_since_empty_row {
         0 => error,
-        lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
+        lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW_ERROR),
     })?;
-    let rows = (parser.builder.len() + parser.tally.dropped_rows.len()) as u64;
-    Ok((parser.builder, Tally { rows, ..parser.tally }))
+    let rows = (parser.builder.len() + parser.stats.dropped_rows.len()) as u64;
+    Ok((parser.builder, ParseStats { rows, ..parser.stats }))
 }
 
 /// Returns how strongly the first lines of a file suggest that it contains ratings.
 pub(crate) fn classify(lines: &[&[u8]]) -> RatingsEvidence {
     let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
     if text.lines().next().is_some_and(is_item_line) {
-        return RatingsEvidence::Named;
+        return RatingsEvidence::Strong;
     }
     // An ambiguous decimal mark is reported later, when the file is read.
     let hints = ReadOptions::default().hints(true);
     let with_commas = Hints { decimals: Some(Decimals::Comma), ..hints };
-    sniff(&text, &hints).or_else(|_| sniff(&text, &with_commas)).map_or(RatingsEvidence::Other, |dialect| {
+    sniff(&text, &hints).or_else(|_| sniff(&text, &with_commas)).map_or(RatingsEvidence::Absent, |dialect| {
         let rows: Vec<Row> = rows(&text, &dialect).map_while(std::result::Result::ok).collect();
         columns::classify(&dialect, &rows)
     })
@@ -466,15 +473,16 @@ pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
                 "cannot write this dataset in the ratings format: it does not contain ratings".into(),
             ));
         };
-        for at in 0..ratings.ratings.len() {
-            let (user, item) = (ratings.users[at], ratings.items[at]);
+        for index in 0..ratings.ratings.len() {
+            let (user, item) = (ratings.users[index], ratings.items[index]);
             if user == UNKNOWN || item == UNKNOWN {
                 return Err(Error::Usage(
                     "cannot write a rating whose user or item is not in the training data".into(),
                 ));
             }
             let (user, item) = (data.names.row(user as usize), data.names.column(item as usize));
-            writeln!(out, "{user}\t{item}\t{}", ratings.ratings[at]).map_err(Error::io("writing ratings"))?;
+            writeln!(out, "{user}\t{item}\t{}", ratings.ratings[index])
+                .map_err(Error::io("writing ratings"))?;
         }
     }
     Ok(())

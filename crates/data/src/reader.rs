@@ -28,14 +28,15 @@ pub(crate) enum Purpose {
     Training,
     Evaluation,
     Prediction,
-    /// The caller has not said which of the two, so labels are read where they are present.
+    /// Evaluation or prediction, if the caller does not specify which. Labels are read where they are
+    /// present.
     EvaluationOrPrediction,
 }
 
 /// A dataset with everything that was inferred while reading it.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Loaded {
+pub struct LoadedData {
     /// The rows.
     pub data: Data,
     /// Warnings and counts.
@@ -44,9 +45,9 @@ pub struct Loaded {
     pub schema: Schema,
 }
 
-impl From<(Data, Notes)> for Loaded {
-    fn from((data, notes): (Data, Notes)) -> Loaded {
-        Loaded { data, notes, schema: Schema::default() }
+impl From<(Data, Notes)> for LoadedData {
+    fn from((data, notes): (Data, Notes)) -> LoadedData {
+        LoadedData { data, notes, schema: Schema::default() }
     }
 }
 
@@ -75,7 +76,7 @@ pub struct Reader<'a> {
     pub(crate) legacy_rules: bool,
     /// Whether ratings that are read for a saved model are divided into several blocks in file order, instead
     /// of one.
-    pub(crate) splits_ratings: bool,
+    pub(crate) chunks_ratings: bool,
     /// Whether the names take as little memory as possible: the values of one-hot features stay in the schema (see
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
@@ -101,7 +102,7 @@ impl<'a> Reader<'a> {
             purpose,
             is_dataframe: false,
             legacy_rules: false,
-            splits_ratings: false,
+            chunks_ratings: false,
             keeps_names_compact: false,
             id_columns: None,
         }
@@ -116,8 +117,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads rows with the features and categories of `training_data`. A table's labels are ignored and its empty
-    /// rows are kept.
+    /// Reads rows with the features and categories of `training_data`. A table's labels are ignored and its
+    /// empty rows are kept.
     pub fn for_prediction(self, training_data: &'a Data, schema: &'a Schema) -> Reader<'a> {
         Reader {
             training_data: Some(training_data),
@@ -156,7 +157,7 @@ impl<'a> Reader<'a> {
     /// Returns [`Error::Data`] with the file and line of invalid input, ending in a [`Fix`](super::Fix) if
     /// options can resolve it. Returns [`Error::Usage`] for an invalid source or option, and [`Error::Io`] if
     /// reading fails.
-    pub fn read(self, source: &str) -> Result<Loaded> {
+    pub fn read(self, source: &str) -> Result<LoadedData> {
         self.pair_rows(source, self.read_rows(source)?)
     }
 
@@ -165,7 +166,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Returns the errors of [`Reader::read`].
-    pub fn read_frame(self, name: &str, csv: Vec<u8>) -> Result<Loaded> {
+    pub fn read_frame(self, name: &str, csv: Vec<u8>) -> Result<LoadedData> {
         let options = &ReadOptions {
             format: Some(if self.options.kind == Some(Kind::Ratings) {
                 Format::Ratings
@@ -182,14 +183,14 @@ impl<'a> Reader<'a> {
         )
     }
 
-    pub(crate) fn pair_rows(self, name: &str, loaded: Loaded) -> Result<Loaded> {
+    pub(crate) fn pair_rows(self, name: &str, loaded: LoadedData) -> Result<LoadedData> {
         let data =
             pair_rows(loaded.data, name, &self.options.pairing, self.options.blocks, !self.is_training())?;
-        Ok(Loaded { data, ..loaded })
+        Ok(LoadedData { data, ..loaded })
     }
 
     /// Reads this rank's part of `inputs`.
-    pub(crate) fn read_inputs(self, inputs: Inputs, group: Group) -> Result<Loaded> {
+    pub(crate) fn read_inputs(self, inputs: Inputs, group: Group) -> Result<LoadedData> {
         match inputs {
             Inputs::Source(source) => self.read(source),
             Inputs::Files(files) if files.is_columnar(group)? => self.read_columnar(files, group),
@@ -200,7 +201,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn read_columnar(self, files: &FileSet, group: Group) -> Result<Loaded> {
+    fn read_columnar(self, files: &FileSet, group: Group) -> Result<LoadedData> {
         let splits = &mut Splits::open_columnar(files, group)?;
         splits.divide(Boundary::Batch(columnar::nearest_batch_start))?;
         let loaded = read_table(splits, self)?;
@@ -222,7 +223,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads `source` without pairing its rows.
-    pub(crate) fn read_rows(self, source: &str) -> Result<Loaded> {
+    pub(crate) fn read_rows(self, source: &str) -> Result<LoadedData> {
         let Reader { options, training_data, .. } = self;
         if source.is_empty() {
             let expected = "a file, - for standard input, sample:NAME or synth:KIND";
@@ -232,7 +233,7 @@ impl<'a> Reader<'a> {
             return self.read_stream("standard input", Box::new(std::io::stdin()));
         }
         if let Some(spec) = source.strip_prefix("synth:") {
-            return synth::read(spec, options, training_data).map(Loaded::from);
+            return synth::read(spec, options, training_data).map(LoadedData::from);
         }
         if let Some(name) = source.strip_prefix("sample:") {
             return sample::read(name, self);
@@ -249,13 +250,16 @@ impl<'a> Reader<'a> {
             return self.read_stream(source, Box::new(std::fs::File::open(path).map_err(Error::io(source))?));
         }
         let files = multi_file::expand(source)?;
-        let all = files.clone().unwrap_or_else(|| vec![source.to_string()]);
+        let all_files = files.clone().unwrap_or_else(|| vec![source.to_string()]);
         let is_empty = |name: &&String| matches!(storage::metadata(name), Ok(Some(file)) if file.bytes == 0);
-        if all.iter().find(|name| !is_empty(name)).map_or(Ok(false), |first| is_columnar(first))? {
+        if all_files.iter().find(|name| !is_empty(name)).map_or(Ok(false), |first| is_columnar(first))? {
             if let Some(files) = FileSet::list(source, None, Group::single())? {
                 return self.read_columnar(&files, Group::single());
             }
-            all.iter().filter(|name| !is_stream(name)).try_for_each(|name| Input::open(name).map(drop))?;
+            all_files
+                .iter()
+                .filter(|name| !is_stream(name))
+                .try_for_each(|name| Input::open(name).map(drop))?;
             let name = source.replace('\n', ", ");
             return Err(Error::Data(format!(
                 "{name}: Parquet and Arrow input must consist of non-empty regular files"
@@ -265,21 +269,21 @@ impl<'a> Reader<'a> {
             Some(files) => Input::open_all(source, files.clone(), encoding),
             None => Input::open_as(source, encoding),
         });
-        self.parse(if all.iter().any(|file| is_stream(file)) { replay.only_once() } else { replay })
+        self.parse(if all_files.iter().any(|file| is_stream(file)) { replay.only_once() } else { replay })
     }
 
-    pub(crate) fn read_stream(self, name: &str, stream: Box<dyn Read>) -> Result<Loaded> {
+    pub(crate) fn read_stream(self, name: &str, stream: Box<dyn Read>) -> Result<LoadedData> {
         let max_bytes =
             if self.options.scratch().is_some() { MAX_REPLAY_BYTES_ON_DISK } else { MAX_REPLAY_BYTES };
         self.parse(Replay::from_stream(name, stream, max_bytes)?)
     }
 
-    fn parse(self, mut replay: Replay) -> Result<Loaded> {
+    fn parse(self, mut replay: Replay) -> Result<LoadedData> {
         let input = replay.open(self.options.encoding.as_deref(), self.training_encoding())?;
-        self.parse_splits(&mut Splits::whole(input, replay))
+        self.parse_splits(&mut Splits::undivided(input, replay))
     }
 
-    fn parse_splits(self, splits: &mut Splits) -> Result<Loaded> {
+    fn parse_splits(self, splits: &mut Splits) -> Result<LoadedData> {
         let (Reader { options, training_data, .. }, input) = (self, &mut splits.head);
         let format = match options.format {
             Some(format) => format,
@@ -301,7 +305,7 @@ impl<'a> Reader<'a> {
                 "this model has features that need double precision; provide them as csv or svmlight",
             ));
         }
-        let mut loaded: Loaded = match format {
+        let mut loaded: LoadedData = match format {
             Format::Svmlight => svmlight::read(splits, self)?.into(),
             Format::Ratings => ratings::read(splits, self)?,
             Format::Docword => docword::read(splits, options, training_data)?.into(),
@@ -326,7 +330,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Rejects evaluation data in which some rows have no label.
-    fn check_has_labels(self, loaded: &Loaded, splits: &Splits) -> Result<()> {
+    fn check_has_labels(self, loaded: &LoadedData, splits: &Splits) -> Result<()> {
         if self.purpose == Purpose::Evaluation
             && !self.options.ignores_labels()
             && loaded.notes.unlabelled > 0
@@ -347,7 +351,7 @@ impl<'a> Reader<'a> {
 /// # Errors
 /// Returns [`Error::Data`] with the file and row if a file is damaged, has other columns than
 /// the first or has an invalid value.
-fn read_table(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
+fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     let table = columnar::Table::open(splits, reader, detect_from_columns)?;
     let mut options = ReadOptions { encoding: None, header: None, ..reader.options.clone() };
     if table.format != Format::Csv {
@@ -362,7 +366,7 @@ fn read_table(splits: &mut Splits, reader: Reader) -> Result<Loaded> {
     let reader = Reader { options: &options, is_dataframe: true, ..reader };
     match table.format {
         Format::Ratings => ratings::typed::read(splits, &table, reader),
-        Format::Docword => docword::typed::read(splits, &table, reader).map(Loaded::from),
+        Format::Docword => docword::typed::read(splits, &table, reader).map(LoadedData::from),
         _ => csv::typed::read(splits, &table, reader),
     }
 }
@@ -380,7 +384,7 @@ impl FileSet {
             None => detect(&mut Input::open_as(first, options.encoding.as_deref())?, options).map(Some),
         };
         let format = self.inspect_first(group, |first| match detect_format(first) {
-            Err(_) if !self.is_spread() => Ok(None),
+            Err(_) if !self.is_spread_across_hosts() => Ok(None),
             result => result,
         })?;
         Ok(options.pairing == Pairing::None
@@ -405,8 +409,8 @@ pub fn read(source: &str, options: &ReadOptions, training_data: Option<&Data>) -
 /// The source is a path (`.gz` and `.zst` are decompressed), `-` for standard input, a directory of IDX
 /// files, `sample:NAME` for a built-in sample, or `synth:KIND?key=value&...` for synthetic data.
 ///
-/// To read test data, pass `training_data`; IDs, words and classes are then mapped to those
-/// of the training data. Use a [`Reader`] to also apply its encoding and number format.
+/// To read test data, pass `training_data`; IDs, words and classes are then mapped to those of the training
+/// data. Use a [`Reader`] to also apply its encoding and number format.
 ///
 /// # Errors
 /// Returns [`Error::Data`] with the file and line of invalid input, [`Error::Usage`] for an invalid source,
@@ -477,7 +481,7 @@ pub(crate) fn check_kind(
 /// # Errors
 /// Returns [`Error::Usage`] with the option and the formats that it applies to.
 pub(crate) fn check_options_apply(name: &str, format: &str, options: &ReadOptions) -> Result<()> {
-    let given = [
+    let format_options = [
         ("--zero-based", options.zero_based, &[Format::Svmlight][..]),
         ("--vocabulary", options.vocabulary.is_some(), &[Format::Docword, Format::MatrixMarket]),
         ("--label", options.label.is_some(), &[Format::Csv]),
@@ -491,7 +495,7 @@ pub(crate) fn check_options_apply(name: &str, format: &str, options: &ReadOption
         ("--header", options.header.is_some(), &[Format::Csv, Format::Ratings]),
         ("--decimal", options.decimal_comma.is_some(), &[Format::Csv, Format::Ratings]),
     ];
-    for (flag, is_given, expected) in given {
+    for (flag, is_given, expected) in format_options {
         let expected: Vec<&str> = expected.iter().map(|expected| expected.name()).collect();
         if is_given && !expected.contains(&format) {
             let expected = expected.join(" and ");

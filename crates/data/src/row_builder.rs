@@ -21,15 +21,16 @@ use std::ops::Range;
 pub(crate) use target_origin::shift_targets;
 
 /// The largest supported zero-based feature index. Other libraries use signed 32-bit indices.
-pub(crate) const LAST_COLUMN: u64 = i32::MAX as u64 - 1;
+pub(crate) const MAX_COLUMN_INDEX: u64 = i32::MAX as u64 - 1;
 
 /// The number of rows whose numeric and one-hot features are joined at a time, so that the buffers stay in the cache.
 const ROWS_PER_BATCH: usize = 512;
 
-/// A builder for blocks of feature rows. Call [`RowBuilder::entry`] for each entry, then
+/// A builder for blocks of feature rows. Call [`RowBuilder::add_entry`] for each entry, then
 /// [`RowBuilder::end_row`].
 #[derive(Debug, Default)]
 pub(crate) struct RowBuilder {
+    /// The number of entries in each finished row.
     lengths: Vec<u32>,
     columns: ChunkQueue<u32>,
     values: ChunkQueue<f32>,
@@ -41,13 +42,14 @@ pub(crate) struct RowBuilder {
     targets: Vec<f64>,
     /// The weight of each row, if the rows are weighted.
     weights: Vec<f32>,
+    /// The number of entries in the current row.
     length: u32,
     /// The number of columns: the largest index seen, plus one.
     width: usize,
-    /// The feature IDs from [`feature_remap::FIRST_REMAPPED`] on that occur in these rows. `training_ids`
-    /// lists those of the training data.
+    /// The feature IDs from [`feature_remap::FIRST_REMAPPED_ID`] on that occur in these rows.
+    /// `training_large_ids` lists those of the training data.
     large_ids: feature_remap::UsedIds,
-    training_ids: Vec<u32>,
+    training_large_ids: Vec<u32>,
     /// Entries in this and later columns are dropped, and counted in `dropped`.
     column_limit: usize,
     dropped: u64,
@@ -60,24 +62,24 @@ impl RowBuilder {
     pub(crate) fn new(options: &ReadOptions, training_data: Option<&Data>) -> RowBuilder {
         let (columns, values) = (ChunkQueue::new(options.scratch()), ChunkQueue::new(options.scratch()));
         let column_limit = training_data.map_or(usize::MAX, |data| data.shape.columns);
-        let training_ids = training_data.map_or(Vec::new(), |data| data.names.far_columns.clone());
+        let training_large_ids = training_data.map_or(Vec::new(), |data| data.names.far_columns.clone());
         let one_hot = OneHot::new(options.scratch());
-        RowBuilder { columns, values, one_hot, column_limit, training_ids, ..RowBuilder::default() }
+        RowBuilder { columns, values, one_hot, column_limit, training_large_ids, ..RowBuilder::default() }
     }
 
     /// Adds an entry to the current row. Columns must ascend. A zero is not stored but still extends the
     /// width.
     #[inline(always)]
-    pub(crate) fn entry(&mut self, column: u32, value: f32) {
-        match column < feature_remap::FIRST_REMAPPED {
+    pub(crate) fn add_entry(&mut self, column: u32, value: f32) {
+        match column < feature_remap::FIRST_REMAPPED_ID {
             true => self.push_entry(column, value),
-            false => self.large_id_entry(column, value),
+            false => self.add_large_id_entry(column, value),
         }
     }
 
-    fn large_id_entry(&mut self, column: u32, value: f32) {
-        if !self.training_ids.is_empty() {
-            match feature_remap::column_index(&self.training_ids, column) {
+    fn add_large_id_entry(&mut self, column: u32, value: f32) {
+        if !self.training_large_ids.is_empty() {
+            match feature_remap::column_index(&self.training_large_ids, column) {
                 Some(index) => self.push_entry(index, value),
                 None => self.dropped += 1,
             }
@@ -228,7 +230,7 @@ impl RowBuilder {
         let offsets = offsets(self.lengths[rows].iter().map(|length| u64::from(*length)));
         let count = offsets.last().copied().unwrap_or(0) as usize;
         let (mut columns, mut values) = (self.columns.take(count)?, self.values.take(count)?);
-        if self.training_ids.is_empty() && !used_ids.is_empty() {
+        if self.training_large_ids.is_empty() && !used_ids.is_empty() {
             for column in &mut columns {
                 *column = feature_remap::column_index(used_ids, *column).unwrap_or(*column);
             }
@@ -253,12 +255,12 @@ pub(crate) fn sum_of_squares(values: &[f32]) -> f64 {
 
 /// Converts row lengths to CSR offsets. [`partition_rows`](super::partition::partition_rows) ensures that a block's offsets fit in a `u32`.
 pub(crate) fn offsets(lengths: impl ExactSizeIterator<Item = u64>) -> Vec<u32> {
-    let mut at = 0u64;
+    let mut offset = 0u64;
     let mut offsets = Vec::with_capacity(lengths.len() + 1);
     offsets.push(0);
     for length in lengths {
-        at += length;
-        offsets.push(at as u32);
+        offset += length;
+        offsets.push(offset as u32);
     }
     offsets
 }

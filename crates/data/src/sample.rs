@@ -1,7 +1,7 @@
 //! The built-in sample datasets: a small set of real handwritten digits, and synthetic ratings and documents.
 
 use super::messages::unknown_name_error;
-use super::{Loaded, Reader};
+use super::{LoadedData, Reader};
 use dunlin_error::Result;
 
 const DIGITS: &[u8] = include_bytes!("../samples/optdigits.train.svm.gz");
@@ -22,7 +22,7 @@ pub const SAMPLES: [(&str, &str); 6] = [
 /// # Errors
 /// Returns [`dunlin_error::Error::Usage`] if there is no such sample, or [`dunlin_error::Error::Data`] if it
 /// is not of the required kind.
-pub(crate) fn read(name: &str, reader: Reader) -> Result<Loaded> {
+pub(crate) fn read(name: &str, reader: Reader) -> Result<LoadedData> {
     let digits = |bytes: &'static [u8]| reader.read_stream(&format!("sample:{name}.svm"), Box::new(bytes));
     match name {
         "digits" => digits(DIGITS),

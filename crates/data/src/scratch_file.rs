@@ -93,11 +93,11 @@ impl ScratchFile {
     pub fn append(&self, parts: &[&[u8]]) -> Result<ChunkLocation> {
         let length: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let offset = self.end.fetch_add(length.next_multiple_of(self.alignment), Ordering::Relaxed);
-        let mut at = offset;
+        let mut position = offset;
         for part in parts {
-            let failed = |error| self.write_error(at, error);
-            self.file.write_all_at(part, at).map_err(failed)?;
-            at += part.len() as u64;
+            let failed = |error| self.write_error(position, error);
+            self.file.write_all_at(part, position).map_err(failed)?;
+            position += part.len() as u64;
         }
         Ok(ChunkLocation { offset, checksum: checksum(parts.iter().copied()) })
     }
@@ -108,37 +108,37 @@ impl ScratchFile {
     /// Returns [`Error::Damaged`] with the path if the file is truncated or the checksum does not match, and
     /// [`Error::Io`] if reading fails.
     pub fn read(&self, location: ChunkLocation, parts: &mut [&mut [u8]]) -> Result<()> {
-        let mut at = location.offset;
+        let mut offset = location.offset;
         for part in parts.iter_mut() {
             let length = part.len() as u64;
-            self.file.read_exact_at(part, at).map_err(|error| self.read_error(at, length, error))?;
-            at += length;
+            self.file.read_exact_at(part, offset).map_err(|error| self.read_error(offset, length, error))?;
+            offset += length;
         }
         if checksum(parts.iter().map(|part| &**part)) == location.checksum {
             return Ok(());
         }
         Err(Error::Damaged(format!(
-            "{}: checksum mismatch in bytes {} to {at}; the disk or another process corrupted the \
+            "{}: checksum mismatch in bytes {} to {offset}; the disk or another process corrupted the \
              scratch file; restart the run",
             self.path, location.offset
         )))
     }
 
     #[cold]
-    fn write_error(&self, at: u64, source: std::io::Error) -> Error {
-        let what = format!("spilling data that exceed --memory to {}, at byte {at}", self.path);
+    fn write_error(&self, offset: u64, source: std::io::Error) -> Error {
+        let what = format!("spilling data that exceed --memory to {}, at byte {offset}", self.path);
         Error::Io { what, source }
     }
 
     #[cold]
-    fn read_error(&self, at: u64, length: u64, source: std::io::Error) -> Error {
+    fn read_error(&self, offset: u64, length: u64, source: std::io::Error) -> Error {
         match source.kind() {
             ErrorKind::UnexpectedEof => Error::Damaged(format!(
-                "{}: cannot read {length} bytes at offset {at}; the scratch file was truncated during \
+                "{}: cannot read {length} bytes at offset {offset}; the scratch file was truncated during \
                  the run; restart the run",
                 self.path
             )),
-            _ => Error::Io { what: format!("reading {} at byte {at}", self.path), source },
+            _ => Error::Io { what: format!("reading {} at byte {offset}", self.path), source },
         }
     }
 }

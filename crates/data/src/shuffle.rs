@@ -143,7 +143,7 @@ pub(crate) fn shuffle(mut part: Part, scratch: Option<&Scratch>, group: Group) -
     let mut destinations = destinations(shape.rows, local_rows)?.into_iter();
     let ends: Vec<u32> = stubs.iter().map(|block| block.end_row as u32).collect();
     let mut exchange = Exchange::new(group, group.block_owners(stubs.len()), scratch)?;
-    let (mut fields, mut spare) = (OptionalFields::default(), None);
+    let (mut fields, mut reusable) = (OptionalFields::default(), None);
     for index in local {
         let block = part.take_block(index)?;
         fields = fields.or((!block.targets().is_empty(), !block.weights().is_empty()));
@@ -165,17 +165,18 @@ pub(crate) fn shuffle(mut part: Part, scratch: Option<&Scratch>, group: Group) -
             ];
             exchange.push(bucket, [&header, columns, cast_slice(values)])?;
         }
-        spare = Some(block.contents);
+        reusable = Some(block.contents);
     }
     let names = part.data.names;
     drop((part.store, destinations));
     let mut buckets = exchange.finish()?;
-    let fields = group.all_reduce(fields, |all, more| *all = all.or((more.has_targets, more.has_weights)))?;
+    let fields =
+        group.all_reduce(fields, |all, other| *all = all.or((other.has_targets, other.has_weights)))?;
     let local = group.local_blocks(stubs.len());
     Part::build((shape, names), scratch, |store| {
         let build = |(index, stub): (usize, Block)| match local.contains(&index) {
             true => {
-                let block = from_records(stub, &buckets.take(index)?, fields, spare.take());
+                let block = from_records(stub, &buckets.take(index)?, fields, reusable.take());
                 store(block.ok_or_else(malformed_message)?)
             }
             false => store(stub),
@@ -231,13 +232,13 @@ fn destinations(rows: usize, local: Range<usize>) -> Result<Vec<u32>> {
     Ok(destinations)
 }
 
-/// Fills `stub` with the rows whose records are in `chunks`, reusing the memory of `spare`. Returns `None`
+/// Fills `stub` with the rows whose records are in `chunks`, reusing the memory of `reusable`. Returns `None`
 /// unless there is exactly one record for each row.
 fn from_records(
     stub: Block,
     chunks: &[Vec<u32>],
     fields: OptionalFields,
-    spare: Option<Contents>,
+    reusable: Option<Contents>,
 ) -> Option<Block> {
     let (mut ordered, mut column_count, mut value_count) = (vec![None; stub.rows()], 0, 0);
     for mut records in chunks.iter().map(Vec::as_slice) {
@@ -250,7 +251,7 @@ fn from_records(
             (column_count, value_count) = (column_count + columns, value_count + values.max(columns));
         }
     }
-    let (columns, values) = match spare {
+    let (columns, values) = match reusable {
         Some(Contents::Sparse(rows)) => (rows.columns, rows.values),
         Some(Contents::Dense(rows)) => (Vec::new(), rows.values),
         _ => Default::default(),
@@ -306,20 +307,22 @@ mod tests {
             assert_eq!(after, shuffle_rows(before.clone()));
             assert_eq!((&before.shape, before.blocks.len()), (&after.shape, after.blocks.len()));
             let rows = |data: &Data| {
-                let row = |contents: &Contents, at: usize| match contents {
+                let row = |contents: &Contents, index: usize| match contents {
                     Contents::Sparse(rows) => {
-                        let range = rows.offsets[at] as usize..rows.offsets[at + 1] as usize;
+                        let range = rows.offsets[index] as usize..rows.offsets[index + 1] as usize;
                         let bits: Vec<u32> = rows.values[range.clone()].iter().map(|v| v.to_bits()).collect();
-                        (rows.classes[at], rows.columns[range].to_vec(), bits)
+                        (rows.classes[index], rows.columns[range].to_vec(), bits)
                     }
                     Contents::Dense(rows) => {
-                        let values = &rows.values[at * rows.width..][..rows.width];
-                        (rows.classes[at], Vec::new(), values.iter().map(|v| v.to_bits()).collect())
+                        let values = &rows.values[index * rows.width..][..rows.width];
+                        (rows.classes[index], Vec::new(), values.iter().map(|v| v.to_bits()).collect())
                     }
                     _ => unreachable!("labelled"),
                 };
-                let all =
-                    data.blocks.iter().flat_map(|block| (0..block.rows()).map(|at| row(&block.contents, at)));
+                let all = data
+                    .blocks
+                    .iter()
+                    .flat_map(|block| (0..block.rows()).map(|index| row(&block.contents, index)));
                 all.collect::<Vec<_>>()
             };
             let (mut old, mut new) = (rows(&before), rows(&after));

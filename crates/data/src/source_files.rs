@@ -15,23 +15,23 @@ use std::path::{Component, Path, PathBuf};
 /// # Errors
 /// Returns [`dunlin_error::Error::Data`] if a file is missing or cannot be opened.
 pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
-    let mut named = Vec::new();
+    let mut names = Vec::new();
     // A generator's query string may look like a glob pattern.
     for line in source.lines().filter(|line| !is_stdin_or_builtin(line) && !is_remote(line)) {
-        named.extend(multi_file::expand(line)?.unwrap_or_else(|| vec![line.to_string()]));
+        names.extend(multi_file::expand(line)?.unwrap_or_else(|| vec![line.to_string()]));
     }
     if source.is_empty() {
-        named.push(String::new()); // Opening it reports the error.
+        names.push(String::new()); // Opening it reports the error.
     }
     let mut files = Vec::new();
-    for name in &named {
+    for name in &names {
         drop(Input::open(name)?); // Report unreadable files early.
         files.push(PathBuf::from(name));
         files.extend(docword::find_vocabulary(name)?.into_iter().chain(idx::find_labels(name)?));
     }
     files.extend(options.vocabulary.clone());
-    if let Pairing::File(list) = &options.pairing {
-        files.push(list.into());
+    if let Pairing::File(pair_file) = &options.pairing {
+        files.push(pair_file.into());
     }
     files.retain(|file| !is_remote(&file.to_string_lossy()));
     files.sort();
@@ -71,7 +71,7 @@ pub fn object_versions(source: &str) -> Result<BTreeMap<String, String>> {
 pub fn to_relative_path(path: &Path) -> PathBuf {
     let parts: Vec<Component> = path.components().collect();
     let start = parts.iter().rposition(|part| !matches!(part, Component::Normal(_) | Component::CurDir));
-    parts[start.map_or(0, |at| at + 1)..].iter().collect()
+    parts[start.map_or(0, |index| index + 1)..].iter().collect()
 }
 
 #[cfg(test)]
@@ -85,14 +85,14 @@ mod tests {
         let names =
             ["a.csv", "b.csv", "docword.x.txt", "vocab.x.txt", "t-images-idx3-ubyte", "t-labels-idx1-ubyte"];
         names.iter().for_each(|name| std::fs::write(directory.join(name), "1\n").unwrap());
-        let found = |source: &str| -> Vec<String> {
+        let file_names = |source: &str| -> Vec<String> {
             let files =
                 source_files(&directory.join(source).to_string_lossy(), &ReadOptions::default()).unwrap();
             files.iter().map(|file| file.file_name().unwrap().to_string_lossy().into_owned()).collect()
         };
-        assert_eq!(found("*.csv"), ["a.csv", "b.csv"]);
-        assert_eq!(found("docword.x.txt"), ["docword.x.txt", "vocab.x.txt"]);
-        assert_eq!(found("t-images-idx3-ubyte"), ["t-images-idx3-ubyte", "t-labels-idx1-ubyte"]);
+        assert_eq!(file_names("*.csv"), ["a.csv", "b.csv"]);
+        assert_eq!(file_names("docword.x.txt"), ["docword.x.txt", "vocab.x.txt"]);
+        assert_eq!(file_names("t-images-idx3-ubyte"), ["t-images-idx3-ubyte", "t-labels-idx1-ubyte"]);
         for builtin in ["sample:digits", "synth:mf?n=30&users=5"] {
             assert!(source_files(builtin, &ReadOptions::default()).unwrap().is_empty());
         }

@@ -8,7 +8,7 @@ use super::block_store::BlockStore;
 use super::collective::Group;
 use super::scratch_file::Scratch;
 use super::splits::Inputs;
-use super::{Block, Data, Loaded, Notes, Pairing, ReadOptions, Reader};
+use super::{Block, Data, LoadedData, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -80,11 +80,11 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Returns the errors of [`read_to_disk`].
-    pub fn read_to_disk(self, source: &str, scratch: &Scratch) -> Result<(Loaded, BlockStore)> {
+    pub fn read_to_disk(self, source: &str, scratch: &Scratch) -> Result<(LoadedData, BlockStore)> {
         self.spill(Inputs::Source(source), scratch, Group::single())
     }
 
-    fn spill(self, inputs: Inputs, scratch: &Scratch, group: Group) -> Result<(Loaded, BlockStore)> {
+    fn spill(self, inputs: Inputs, scratch: &Scratch, group: Group) -> Result<(LoadedData, BlockStore)> {
         if self.options.pairing != Pairing::None {
             return Err(Error::Usage(
                 "--memory: pairs may join any two rows, so all data must fit in memory; omit --memory".into(),
@@ -101,7 +101,7 @@ impl Reader<'_> {
         inputs: Inputs,
         scratch: Option<&Scratch>,
         group: Group,
-    ) -> Result<(Loaded, Option<BlockStore>)> {
+    ) -> Result<(LoadedData, Option<BlockStore>)> {
         match scratch {
             None => Ok((self.read_inputs(inputs, group)?, None)),
             Some(scratch) => self.spill(inputs, scratch, group).map(|(loaded, store)| (loaded, Some(store))),

@@ -10,7 +10,7 @@ mod file_set;
 
 use crate::DetectedFormat;
 use crate::collective::{Assignment, Group, SharedError, malformed_message};
-use crate::input::{Input, Piece, Replay, choose_encoding, decodes};
+use crate::input::{FileSegment, Input, Replay, choose_encoding, decodes};
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
 pub use file_set::{FileSet, Manifest, input_bytes};
@@ -41,12 +41,12 @@ pub(crate) struct Splits<'a> {
     first_file: String,
     /// The encoding of the last file that was parsed, and any remark about it.
     pub(crate) encoding: DetectedFormat,
-    origin: Origin<'a>,
+    split_source: SplitSource<'a>,
 }
 
-enum Origin<'a> {
+enum SplitSource<'a> {
     /// One split that consists of the whole input, which may be a stream. The first pass consumes `head`.
-    Whole {
+    Undivided {
         replay: Replay<'a>,
         is_head_consumed: bool,
     },
@@ -73,36 +73,36 @@ pub(crate) struct FileRange<'a> {
 
 /// The result of parsing a split, in the form in which it is sent to the other ranks.
 #[derive(Serialize, Deserialize)]
-enum Outcome {
+enum SplitOutcome {
     Parsed(DetectedFormat),
     /// The split ended inside a row.
     Misaligned,
     Failed(SharedError),
     /// See [`Splits::try_parse`].
-    Problem(String),
+    Retryable(String),
 }
 
 /// The combined result of all splits, if none of them returned an error.
-enum Verdict {
+enum CombinedOutcome {
     /// All splits were parsed, and this is the encoding of the last one.
     Parsed(DetectedFormat),
     /// The split with this index ended inside a row.
     Misaligned(usize),
-    Problem(String),
+    Retryable(String),
 }
 
 /// A value, or a problem with the data that other parsing rules may resolve.
-pub(crate) type Attempt<T> = std::result::Result<T, String>;
+pub(crate) type ParseAttempt<T> = std::result::Result<T, String>;
 
 impl<'a> Splits<'a> {
     /// Creates one split from `input`, which `replay` can reopen.
-    pub(crate) fn whole(input: Input, replay: Replay<'a>) -> Splits<'a> {
+    pub(crate) fn undivided(input: Input, replay: Replay<'a>) -> Splits<'a> {
         Splits {
             first_file: input.name().into(),
             head: input,
             assignment: Assignment::single(),
             encoding: DetectedFormat::default(),
-            origin: Origin::Whole { replay, is_head_consumed: false },
+            split_source: SplitSource::Undivided { replay, is_head_consumed: false },
         }
     }
 
@@ -116,7 +116,7 @@ impl<'a> Splits<'a> {
         let all_decode = |encoding: Option<&str>| {
             let mut local = set.files.iter().filter(|file| set.first_rank_with(file) == group.rank());
             let decodes = local.all(|file| decodes(Input::open_as(&file.name, encoding)));
-            group.all_reduce(decodes, |all, more| *all &= more)
+            group.all_reduce(decodes, |all, other| *all &= other)
         };
         let encoding = choose_encoding(encodings, all_decode)?;
         let first = &set.files[0];
@@ -145,7 +145,7 @@ impl<'a> Splits<'a> {
             assignment: Assignment { group, owners: vec![owner] },
             first_file: first.name.clone(),
             encoding: DetectedFormat::default(),
-            origin: Origin::Files(Files {
+            split_source: SplitSource::Files(Files {
                 set,
                 encoding: encoding.map(String::from),
                 offsets,
@@ -164,9 +164,9 @@ impl<'a> Splits<'a> {
 
     /// Returns the paths or patterns that select the input, one per line.
     pub(crate) fn source(&self) -> &str {
-        match &self.origin {
-            Origin::Whole { .. } => self.head.name(),
-            Origin::Files(files) => &files.set.source,
+        match &self.split_source {
+            SplitSource::Undivided { .. } => self.head.name(),
+            SplitSource::Files(files) => &files.set.source,
         }
     }
 
@@ -177,35 +177,35 @@ impl<'a> Splits<'a> {
 
     /// Returns whether the whole input can be parsed more than once.
     pub(crate) fn is_repeatable(&self) -> bool {
-        match &self.origin {
-            Origin::Whole { replay, .. } => replay.is_complete(),
-            Origin::Files(_) => true,
+        match &self.split_source {
+            SplitSource::Undivided { replay, .. } => replay.is_complete(),
+            SplitSource::Files(_) => true,
         }
     }
 
     /// Returns the total size of the files, or `None` if the input is not divided.
     pub(crate) fn divided_bytes(&self) -> Option<u64> {
-        match &self.origin {
-            Origin::Whole { .. } => None,
-            Origin::Files(files) => Some(files.set.bytes()),
+        match &self.split_source {
+            SplitSource::Undivided { .. } => None,
+            SplitSource::Files(files) => Some(files.set.bytes()),
         }
     }
 
     /// Divides the files among the ranks that have them, at positions where `boundary` allows it.
     pub(crate) fn divide(&mut self, boundary: Boundary) -> Result<()> {
-        let Origin::Files(files) = &mut self.origin else { return Ok(()) };
+        let SplitSource::Files(files) = &mut self.split_source else { return Ok(()) };
         let group = self.assignment.group;
-        let (starts, owners) = plan(files.set, group.size());
+        let (starts, owners) = assign_splits(files.set, group.size());
         self.assignment.owners = owners;
         let aligned = self.assignment.local().map(|split| files.align(starts[split], boundary)).collect();
-        files.bounds = self.assignment.all_gather(group.agree(aligned)?)?;
+        files.bounds = self.assignment.all_gather(group.share_error(aligned)?)?;
         files.bounds.push(files.set.bytes());
         self.remove_empty_splits();
         Ok(())
     }
 
     fn remove_empty_splits(&mut self) {
-        let Origin::Files(Files { bounds, .. }) = &mut self.origin else { return };
+        let SplitSource::Files(Files { bounds, .. }) = &mut self.split_source else { return };
         let (mut starts, mut owners) = (vec![0], Vec::new());
         for (end, owner) in bounds[1..].iter().zip(&self.assignment.owners) {
             if *end > starts[starts.len() - 1] {
@@ -218,7 +218,7 @@ impl<'a> Splits<'a> {
 
     /// Extends `split`, which ends inside a row, to the end of its last file.
     pub(crate) fn extend_to_end_of_file(&mut self, split: usize) {
-        if let Origin::Files(files) = &mut self.origin {
+        if let SplitSource::Files(files) = &mut self.split_source {
             files.bounds[split + 1] = files.offsets[files.file_at(files.bounds[split + 1] - 1) + 1];
         }
         self.remove_empty_splits();
@@ -229,15 +229,15 @@ impl<'a> Splits<'a> {
     /// Splits other than the first start with an empty file that has the name of the first file. A reader can
     /// therefore skip the header and concatenate the remaining files in the same way for every split.
     pub(crate) fn reopen(&self, split: usize) -> Result<Input> {
-        match &self.origin {
-            Origin::Whole { replay, .. } => replay.reopen(),
-            Origin::Files(files) => {
-                let pieces = files
+        match &self.split_source {
+            SplitSource::Undivided { replay, .. } => replay.reopen(),
+            SplitSource::Files(files) => {
+                let segments = files
                     .ranges(split)
-                    .map(|range| Piece::new(range.name, range.bytes, range.size))
+                    .map(|range| FileSegment::new(range.name, range.bytes, range.size))
                     .collect();
                 let placeholder = (split > 0).then_some(self.first_file.as_str());
-                Input::open_pieces(&files.set.source, pieces, placeholder, files.encoding.as_deref())
+                Input::open_segments(&files.set.source, segments, placeholder, files.encoding.as_deref())
             }
         }
     }
@@ -255,9 +255,9 @@ impl<'a> Splits<'a> {
     /// second argument is true for the last split.
     pub(crate) fn try_parse<T>(
         &mut self,
-        mut parse: impl FnMut(usize, bool, &mut Input) -> Result<Attempt<T>>,
-    ) -> Result<Attempt<Vec<T>>> {
-        if let Origin::Whole { replay, is_head_consumed } = &mut self.origin {
+        mut parse: impl FnMut(usize, bool, &mut Input) -> Result<ParseAttempt<T>>,
+    ) -> Result<ParseAttempt<Vec<T>>> {
+        if let SplitSource::Undivided { replay, is_head_consumed } = &mut self.split_source {
             if std::mem::replace(is_head_consumed, true) {
                 self.head = replay.reopen()?;
             }
@@ -267,16 +267,16 @@ impl<'a> Splits<'a> {
         }
         loop {
             let (mut values, last) = (Vec::new(), self.assignment.owners.len() - 1);
-            let verdict = self.parse_text(&mut |split, input| {
+            let combined = self.parse_text(&mut |split, input| {
                 Ok(parse(split, split == last, input)?.map(|value| values.push(value)))
             })?;
-            match verdict {
-                Verdict::Parsed(encoding) => {
+            match combined {
+                CombinedOutcome::Parsed(encoding) => {
                     self.encoding = encoding;
                     return Ok(Ok(values));
                 }
-                Verdict::Misaligned(split) => self.extend_to_end_of_file(split),
-                Verdict::Problem(problem) => return Ok(Err(problem)),
+                CombinedOutcome::Misaligned(split) => self.extend_to_end_of_file(split),
+                CombinedOutcome::Retryable(problem) => return Ok(Err(problem)),
             }
         }
     }
@@ -284,20 +284,20 @@ impl<'a> Splits<'a> {
     /// Works like [`Splits::try_parse`] for [columnar](Splits::open_columnar) files.
     pub(crate) fn try_parse_ranges<T>(
         &self,
-        mut parse: impl FnMut(&[FileRange]) -> Result<Attempt<T>>,
-    ) -> Result<Attempt<Vec<T>>> {
+        mut parse: impl FnMut(&[FileRange]) -> Result<ParseAttempt<T>>,
+    ) -> Result<ParseAttempt<Vec<T>>> {
         let (files, mut values) = (self.files()?, Vec::new());
-        let verdict = self.parse_local(&mut |split| {
+        let combined = self.parse_local(&mut |split| {
             let parsed = parse(&files.ranges(split).collect::<Vec<_>>());
             files.check_unchanged(split)?;
             Ok(parsed?
                 .map(|value| values.push(value))
-                .map_or_else(Outcome::Problem, |()| Outcome::Parsed(DetectedFormat::default())))
+                .map_or_else(SplitOutcome::Retryable, |()| SplitOutcome::Parsed(DetectedFormat::default())))
         })?;
-        match verdict {
-            Verdict::Parsed(_) => Ok(Ok(values)),
-            Verdict::Problem(problem) => Ok(Err(problem)),
-            Verdict::Misaligned(_) => Err(malformed_message()),
+        match combined {
+            CombinedOutcome::Parsed(_) => Ok(Ok(values)),
+            CombinedOutcome::Retryable(problem) => Ok(Err(problem)),
+            CombinedOutcome::Misaligned(_) => Err(malformed_message()),
         }
     }
 
@@ -325,45 +325,51 @@ impl<'a> Splits<'a> {
     }
 
     fn files(&self) -> Result<&Files<'a>> {
-        match &self.origin {
-            Origin::Files(files) => Ok(files),
-            Origin::Whole { .. } => Err(self.head.file_error("a stream cannot be read in ranges")),
+        match &self.split_source {
+            SplitSource::Files(files) => Ok(files),
+            SplitSource::Undivided { .. } => Err(self.head.file_error("a stream cannot be read in ranges")),
         }
     }
 
     /// Parses the local splits until one fails. If splits fail on several ranks, all ranks return the failure
     /// of the earliest split.
-    fn parse_local(&self, parse_split: &mut dyn FnMut(usize) -> Result<Outcome>) -> Result<Verdict> {
+    fn parse_local(
+        &self,
+        parse_split: &mut dyn FnMut(usize) -> Result<SplitOutcome>,
+    ) -> Result<CombinedOutcome> {
         let (mut outcomes, mut has_failed) = (Vec::new(), false);
         for split in self.assignment.local() {
             let outcome = (!has_failed)
-                .then(|| parse_split(split).unwrap_or_else(|error| Outcome::Failed((&error).into())));
-            has_failed = !matches!(outcome, Some(Outcome::Parsed(_)));
+                .then(|| parse_split(split).unwrap_or_else(|error| SplitOutcome::Failed((&error).into())));
+            has_failed = !matches!(outcome, Some(SplitOutcome::Parsed(_)));
             outcomes.push(outcome);
         }
         let mut encoding = DetectedFormat::default();
         for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
             match outcome.ok_or_else(malformed_message)? {
-                Outcome::Parsed(detected) => encoding = detected,
-                Outcome::Misaligned => return Ok(Verdict::Misaligned(split)),
-                Outcome::Problem(problem) => return Ok(Verdict::Problem(problem)),
-                Outcome::Failed(error) => return Err(error.into()),
+                SplitOutcome::Parsed(detected) => encoding = detected,
+                SplitOutcome::Misaligned => return Ok(CombinedOutcome::Misaligned(split)),
+                SplitOutcome::Retryable(problem) => return Ok(CombinedOutcome::Retryable(problem)),
+                SplitOutcome::Failed(error) => return Err(error.into()),
             }
         }
-        Ok(Verdict::Parsed(encoding))
+        Ok(CombinedOutcome::Parsed(encoding))
     }
 
     /// Runs [`Splits::parse_local`] for text files.
-    fn parse_text(&self, parse: &mut dyn FnMut(usize, &mut Input) -> Result<Attempt<()>>) -> Result<Verdict> {
+    fn parse_text(
+        &self,
+        parse: &mut dyn FnMut(usize, &mut Input) -> Result<ParseAttempt<()>>,
+    ) -> Result<CombinedOutcome> {
         let files = self.files()?;
         self.parse_local(&mut |split| {
             let mut input = self.reopen(split)?;
             let parsed = parse(split, &mut input);
             files.check_unchanged(split)?;
             Ok(match parsed {
-                Ok(Ok(())) => Outcome::Parsed(encoding_of(&input)),
-                _ if input.has_ended_within_file() => Outcome::Misaligned,
-                Ok(Err(problem)) => Outcome::Problem(problem),
+                Ok(Ok(())) => SplitOutcome::Parsed(encoding_of(&input)),
+                _ if input.has_ended_within_file() => SplitOutcome::Misaligned,
+                Ok(Err(problem)) => SplitOutcome::Retryable(problem),
                 Err(error) => return Err(error),
             })
         })
@@ -379,15 +385,16 @@ fn encoding_of(input: &Input) -> DetectedFormat {
 /// Returns the unaligned start and the owner of each split. Consecutive files that are on the same ranks are
 /// divided evenly among those ranks. If the files are small, only the least loaded of those ranks get a
 /// split.
-fn plan(set: &FileSet, ranks: usize) -> (Vec<u64>, Vec<usize>) {
+fn assign_splits(set: &FileSet, ranks: usize) -> (Vec<u64>, Vec<usize>) {
     let (mut starts, mut owners, mut loads, mut position) = (Vec::new(), Vec::new(), vec![0; ranks], 0);
-    for run in set.runs() {
-        let (mut holders, bytes) = (set.ranks_with(&run[0]), run.iter().map(|file| file.bytes).sum::<u64>());
-        holders.sort_by_key(|rank| loads[*rank]);
-        holders.truncate((bytes / MIN_SPLIT_BYTES).max(1) as usize);
-        holders.sort_unstable();
-        let count = holders.len() as u64;
-        for (rank, part) in holders.into_iter().zip(0..) {
+    for run in set.colocated_runs() {
+        let (mut candidates, bytes) =
+            (set.ranks_with(&run[0]), run.iter().map(|file| file.bytes).sum::<u64>());
+        candidates.sort_by_key(|rank| loads[*rank]);
+        candidates.truncate((bytes / MIN_SPLIT_BYTES).max(1) as usize);
+        candidates.sort_unstable();
+        let count = candidates.len() as u64;
+        for (rank, part) in candidates.into_iter().zip(0..) {
             starts.push(position + bytes * part / count);
             owners.push(rank);
             loads[rank] += bytes / count;

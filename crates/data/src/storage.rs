@@ -64,13 +64,14 @@ pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
     if is_remote(name) {
         return bucket::pinned(name).map_or_else(|| refresh(name), |pinned| Ok(Some(pinned)));
     }
-    let found = match std::fs::metadata(name) {
-        Ok(found) if found.is_file() => found,
+    let metadata = match std::fs::metadata(name) {
+        Ok(metadata) if metadata.is_file() => metadata,
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(Error::io(name)(error)),
         _ => return Ok(None),
     };
-    let modified = found.modified().map_err(Error::io(name))?.duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(Some(Metadata { bytes: found.len(), version: modified.as_nanos().to_string() }))
+    let modified =
+        metadata.modified().map_err(Error::io(name))?.duration_since(UNIX_EPOCH).unwrap_or_default();
+    Ok(Some(Metadata { bytes: metadata.len(), version: modified.as_nanos().to_string() }))
 }
 
 /// Works like [`metadata`], but ignores and replaces the pinned version of an object.
@@ -79,7 +80,7 @@ pub(crate) fn refresh(name: &str) -> Result<Option<Metadata>> {
         return metadata(name);
     }
     let (bucket, key) = Bucket::open(name)?;
-    bucket.head(key).map_err(|failure| failure.at(name))
+    bucket.head(key).map_err(|failure| failure.into_error(name))
 }
 
 /// Returns whether the optional file `name`, such as a vocabulary, exists.
@@ -92,7 +93,7 @@ pub(crate) fn exists(name: &str) -> Result<bool> {
 
 /// Returns the error for the object `name`, which no longer has the version with which the run started.
 pub(crate) fn changed(name: &str) -> Error {
-    Failure::Changed.at(name)
+    Failure::Changed.into_error(name)
 }
 
 /// Opens the `bytes` of the file `name`.

@@ -6,7 +6,7 @@ use std::fmt;
 const OPTIONS: [&str; 7] = ["header", "label", "ignore", "categorical", "numeric", "missing", "decimal"];
 
 /// The text between an error message and its fix.
-const MARKER: &str = "; add";
+const FIX_SEPARATOR: &str = "; add";
 
 /// The reading options that resolve an error.
 ///
@@ -21,7 +21,7 @@ pub struct Fix {
 impl Fix {
     /// Splits an error message into the description of the problems and the fix, if it has one.
     pub fn split(message: &str) -> Option<(&str, Fix)> {
-        let (problems, mut rest) = message.rsplit_once(MARKER)?;
+        let (problems, mut rest) = message.rsplit_once(FIX_SEPARATOR)?;
         let mut fix = Fix::default();
         while !rest.is_empty() {
             let (name, tail) = rest.strip_prefix(" --")?.split_once(' ')?;
@@ -69,7 +69,7 @@ impl Fix {
 
     /// Returns the message that [`Fix::split`] parses.
     pub(crate) fn append_to(&self, problems: &str) -> String {
-        if self.options.is_empty() { problems.into() } else { format!("{problems}{MARKER} {self}") }
+        if self.options.is_empty() { problems.into() } else { format!("{problems}{FIX_SEPARATOR} {self}") }
     }
 }
 
@@ -82,8 +82,8 @@ impl fmt::Display for Fix {
 }
 
 fn shell_quote(argument: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "-_.,/:=+@%".contains(c);
-    if !argument.is_empty() && argument.chars().all(is_plain) {
+    let is_shell_safe = |c: char| c.is_alphanumeric() || "-_.,/:=+@%".contains(c);
+    if !argument.is_empty() && argument.chars().all(is_shell_safe) {
         argument.into()
     } else {
         format!("'{}'", argument.replace('\'', "'\\''"))

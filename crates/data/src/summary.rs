@@ -58,10 +58,10 @@ pub struct DetectedFormat {
 
 impl DetectedFormat {
     /// Records the detected encoding, with a remark if it was guessed.
-    pub(crate) fn record_encoding(&mut self, found: DetectedEncoding) {
-        let encoding = found.encoding.map(|encoding| encoding.name()).filter(|name| name != "utf-8");
+    pub(crate) fn record_encoding(&mut self, detected: DetectedEncoding) {
+        let encoding = detected.encoding.map(|encoding| encoding.name()).filter(|name| name != "utf-8");
         if let Some(name) = &encoding
-            && found.how == EncodingSource::Guessed
+            && detected.how == EncodingSource::Guessed
         {
             self.remarks.push(format!("the text looks like {name} (to override: --encoding NAME)"));
         }
@@ -107,8 +107,9 @@ pub fn summary(data: &Data) -> Summary {
     let rows = data.blocks.iter().map(|block| block.rows()).sum();
     let cells = rows as f64 * data.shape.columns as f64;
     let entries = || data.blocks.iter().map(|block| block.entries());
-    let name =
-        |(at, label): (usize, &i64)| data.names.classes.get(at).cloned().unwrap_or_else(|| label.to_string());
+    let name = |(index, label): (usize, &i64)| {
+        data.names.classes.get(index).cloned().unwrap_or_else(|| label.to_string())
+    };
     Summary {
         kind: data.shape.kind,
         rows,
@@ -146,28 +147,28 @@ impl Accumulator {
     fn add(&mut self, contents: &Contents) {
         match contents {
             Contents::Sparse(rows) => {
-                self.labels(&rows.classes, &rows.targets);
-                rows.values.iter().for_each(|value| self.value(f64::from(*value)));
+                self.add_labels(&rows.classes, &rows.targets);
+                rows.values.iter().for_each(|value| self.add_value(f64::from(*value)));
             }
             Contents::Dense(rows) => {
-                self.labels(&rows.classes, &rows.targets);
+                self.add_labels(&rows.classes, &rows.targets);
                 let stored = rows.values.iter().filter(|value| **value != 0.0);
-                stored.for_each(|value| self.value(f64::from(*value)));
+                stored.for_each(|value| self.add_value(f64::from(*value)));
             }
             Contents::Pairs(pairs) => self.add(&pairs.rows),
             Contents::Ratings(ratings) => {
                 let pairs = ratings.users.iter().zip(&ratings.items);
                 self.unknown += pairs.filter(|(user, item)| **user == UNKNOWN || **item == UNKNOWN).count();
-                ratings.ratings.iter().for_each(|rating| self.value(f64::from(*rating)));
+                ratings.ratings.iter().for_each(|rating| self.add_value(f64::from(*rating)));
             }
             Contents::Documents(documents) => {
-                documents.counts.iter().for_each(|count| self.value(f64::from(*count)));
+                documents.counts.iter().for_each(|count| self.add_value(f64::from(*count)));
             }
         }
     }
 
     /// Counts the rows of each class. Rows with targets have no classes.
-    fn labels(&mut self, classes: &[u32], targets: &[f32]) {
+    fn add_labels(&mut self, classes: &[u32], targets: &[f32]) {
         self.has_targets |= !targets.is_empty();
         for class in classes.iter().filter(|_| targets.is_empty()) {
             match self.counts.get_mut(*class as usize) {
@@ -177,7 +178,7 @@ impl Accumulator {
         }
     }
 
-    fn value(&mut self, value: f64) {
+    fn add_value(&mut self, value: f64) {
         self.nonzeros += 1;
         self.sum += value;
         self.smallest = Some(self.smallest.map_or(value, |smallest| smallest.min(value)));

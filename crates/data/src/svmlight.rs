@@ -9,12 +9,12 @@ use super::feature_remap;
 use super::input::Input;
 use super::messages::excerpt;
 use super::parse::{
-    Parsed, bad_label, bad_number, is_blank, parse_digits, parse_float, parse_label, parse_real, skip_blanks,
-    token_end,
+    ParseResult, bad_label, bad_number, is_blank, parse_digits, parse_float, parse_label, parse_real,
+    skip_blanks, token_end,
 };
 use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::Reader;
-use super::row_builder::{LAST_COLUMN, LabelIndex, RowBuilder, finish_splits};
+use super::row_builder::{LabelIndex, MAX_COLUMN_INDEX, RowBuilder, finish_splits};
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, Names, Notes};
 use dunlin_error::{Error, Result};
@@ -79,14 +79,14 @@ fn parse(
     origins: &[f64],
     group: Group,
 ) -> Result<(RowBuilder, LabelIndex, PrecisionCheck)> {
-    let (Reader { options, training_data, .. }, mut tick) = (reader, group.progress_ticker());
+    let (Reader { options, training_data, .. }, mut report_progress) = (reader, group.progress_reporter());
     let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
     let origins = SparseOrigins::new(origins, training_data.map_or(usize::MAX, |data| data.shape.columns));
     let (mut precision, mut entries) = (PrecisionCheck::new([]), Vec::new());
     let first_index = u64::from(!options.zero_based);
     input.concatenate_files(None);
     input.for_each_line(|line| {
-        tick();
+        report_progress();
         let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
         let Some(label) =
             parse_row(line, first_index, &mut entries, (!options.is_regression()).then_some(&mut labels))?
@@ -97,7 +97,7 @@ fn parse(
         if training_data.is_none() && !reader.legacy_rules {
             precision.add_sparse(rows.len(), &entries);
         }
-        entries.drain(..).for_each(|(column, value)| rows.entry(column, value as f32));
+        entries.drain(..).for_each(|(column, value)| rows.add_entry(column, value as f32));
         match label {
             Label::Class(position) => rows.end_row(position),
             Label::Target(target) => rows.end_row_with_target(target),
@@ -119,28 +119,29 @@ fn parse_row(
     first_index: u64,
     entries: &mut Vec<(u32, f64)>,
     labels: Option<&mut LabelIndex>,
-) -> Parsed<Option<Label>> {
-    let mut at = skip_blanks(line, 0);
-    if at == line.len() {
+) -> ParseResult<Option<Label>> {
+    let mut offset = skip_blanks(line, 0);
+    if offset == line.len() {
         return Ok(None);
     }
-    let end = token_end(line, at);
-    let token = &line[at..end];
+    let end = token_end(line, offset);
+    let token = &line[offset..end];
     let label = match labels {
         Some(labels) => Label::Class(labels.position(parse_label(token)?)),
         None => Label::Target(parse_target(token)?),
     };
-    at = skip_blanks(line, end);
-    if line[at..].starts_with(b"qid:") {
-        at = skip_blanks(line, token_end(line, at));
+    offset = skip_blanks(line, end);
+    if line[offset..].starts_with(b"qid:") {
+        offset = skip_blanks(line, token_end(line, offset));
     }
     let mut min_index = first_index;
-    while at < line.len() {
-        let Some((index, colon)) = parse_digits(line, at).filter(|(_, end)| line.get(*end) == Some(&b':'))
+    while offset < line.len() {
+        let Some((index, colon)) =
+            parse_digits(line, offset).filter(|(_, end)| line.get(*end) == Some(&b':'))
         else {
-            return Err(bad_pair(line, at));
+            return Err(bad_pair(line, offset));
         };
-        if index < min_index || index - first_index > LAST_COLUMN {
+        if index < min_index || index - first_index > MAX_COLUMN_INDEX {
             return Err(bad_index(index, first_index, min_index));
         }
         min_index = index + 1;
@@ -148,7 +149,7 @@ fn parse_row(
             Some((value, end))
                 if (value as f32).is_finite() && (end == line.len() || is_blank(line[end])) =>
             {
-                at = skip_blanks(line, end);
+                offset = skip_blanks(line, end);
                 value
             }
             _ => return Err(bad_number(&line[colon + 1..token_end(line, colon + 1)], "value")),
@@ -158,13 +159,13 @@ fn parse_row(
     Ok(Some(label))
 }
 
-fn parse_target(token: &[u8]) -> Parsed<f64> {
+fn parse_target(token: &[u8]) -> ParseResult<f64> {
     if token.contains(&b':') { Err(bad_label(token)) } else { parse_real(token, "target") }
 }
 
 #[cold]
-fn bad_pair(line: &[u8], at: usize) -> String {
-    let token = excerpt(&line[at..token_end(line, at)]);
+fn bad_pair(line: &[u8], offset: usize) -> String {
+    let token = excerpt(&line[offset..token_end(line, offset)]);
     if token.starts_with('-') && token.contains(':') {
         return format!("{token:?}: a feature index cannot be negative");
     }
@@ -175,8 +176,8 @@ fn bad_pair(line: &[u8], at: usize) -> String {
 fn bad_index(index: u64, first_index: u64, min_index: u64) -> String {
     if index < first_index {
         "feature index 0; indices start at 1 (for files that start at 0: --zero-based)".into()
-    } else if index - first_index > LAST_COLUMN {
-        format!("feature index {index}; the maximum is {}", LAST_COLUMN + first_index)
+    } else if index - first_index > MAX_COLUMN_INDEX {
+        format!("feature index {index}; the maximum is {}", MAX_COLUMN_INDEX + first_index)
     } else if index + 1 == min_index {
         format!("feature index {index} occurs twice in one row")
     } else {

@@ -39,13 +39,13 @@ const GENERATORS: [&Generator; 6] = [
 ];
 
 /// The keys that every generator accepts.
-const COMMON: [(&str, &str); 2] = [("seed", "1"), ("part", "train")];
+const COMMON_KEYS: [(&str, &str); 2] = [("seed", "1"), ("part", "train")];
 
 /// Returns, for each generator, a source string with all keys at their defaults and a one-line description.
 pub fn generators() -> Vec<(String, &'static str)> {
     let source = |generator: &&Generator| {
         let keys: Vec<String> =
-            generator.keys.iter().chain(&COMMON).map(|(key, value)| format!("{key}={value}")).collect();
+            generator.keys.iter().chain(&COMMON_KEYS).map(|(key, value)| format!("{key}={value}")).collect();
         (format!("synth:{}?{}", generator.name, keys.join("&")), generator.description)
     };
     GENERATORS.iter().map(source).collect()
@@ -58,8 +58,8 @@ pub fn generators() -> Vec<(String, &'static str)> {
 pub(crate) fn read(spec: &str, options: &ReadOptions, training_data: Option<&Data>) -> Result<(Data, Notes)> {
     let (name, query) = spec.split_once('?').unwrap_or((spec, ""));
     let names = GENERATORS.map(|generator| generator.name);
-    let found = GENERATORS.iter().find(|generator| generator.name == name);
-    let generator = found.ok_or_else(|| unknown_name_error("generator", name, &names))?;
+    let entry = GENERATORS.iter().find(|generator| generator.name == name);
+    let generator = entry.ok_or_else(|| unknown_name_error("generator", name, &names))?;
     let source = format!("synth:{spec}");
     check_kind(&source, "synthetic", generator.kind, options, training_data)?;
     if training_data.is_none() {
@@ -76,23 +76,23 @@ struct Parameters {
 
 impl Parameters {
     fn parse(source: String, generator: &Generator, query: &str) -> Result<Parameters> {
-        let defaults = generator.keys.iter().chain(&COMMON);
+        let defaults = generator.keys.iter().chain(&COMMON_KEYS);
         let mut values: Vec<(&str, String)> =
             defaults.map(|(key, value)| (*key, value.to_string())).collect();
-        let mut given: Vec<&str> = Vec::new();
+        let mut seen_keys: Vec<&str> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').ok_or_else(|| {
                 Error::Usage(format!("{source}: invalid parameter {pair:?}; expected key=value&key=value"))
             })?;
             let names: Vec<&str> = values.iter().map(|(name, _)| *name).collect();
-            let at = names.iter().position(|name| *name == key);
-            let at =
-                at.ok_or_else(|| unknown_name_error(&format!("synth:{} key", generator.name), key, &names))?;
-            if given.contains(&key) {
+            let index = names.iter().position(|name| *name == key);
+            let index = index
+                .ok_or_else(|| unknown_name_error(&format!("synth:{} key", generator.name), key, &names))?;
+            if seen_keys.contains(&key) {
                 return Err(Error::Usage(format!("{source}: {key} is given twice")));
             }
-            given.push(key);
-            values[at].1 = value.to_string();
+            seen_keys.push(key);
+            values[index].1 = value.to_string();
         }
         Ok(Parameters { source, values })
     }
@@ -106,24 +106,25 @@ impl Parameters {
     }
 
     /// Parses an integer from `min` to `max`. Scientific notation such as `1e6` is accepted.
-    fn count(&self, key: &str, min: usize, max: usize) -> Result<usize> {
+    fn integer(&self, key: &str, min: usize, max: usize) -> Result<usize> {
         let text = self.text(key);
-        let round = || text.parse::<f64>().ok().filter(|v| v.fract() == 0.0 && (0.0..9e15).contains(v));
-        let value = text.parse::<usize>().ok().or_else(|| round().map(|value| value as usize));
+        let from_scientific =
+            || text.parse::<f64>().ok().filter(|v| v.fract() == 0.0 && (0.0..9e15).contains(v));
+        let value = text.parse::<usize>().ok().or_else(|| from_scientific().map(|value| value as usize));
         value
             .filter(|value| (min..=max).contains(value))
             .ok_or_else(|| self.usage_error(format!("{key}={text}; expected an integer from {min} to {max}")))
     }
 
     /// Parses a number from 0 to one million.
-    fn real(&self, key: &str) -> Result<f64> {
+    fn float(&self, key: &str) -> Result<f64> {
         let text = self.text(key);
         let value = text.parse::<f64>().ok().filter(|value| (0.0..=1e6).contains(value));
         value.ok_or_else(|| self.usage_error(format!("{key}={text}; expected a number from 0 to 1e6")))
     }
 
     fn seed(&self) -> Result<u64> {
-        Ok(self.count("seed", 0, 9_000_000_000_000_000)? as u64)
+        Ok(self.integer("seed", 0, 9_000_000_000_000_000)? as u64)
     }
 
     /// Returns the random stream for the rows, which differs between the training and test parts.

@@ -158,7 +158,7 @@ fn large_sparse_feature_ids_are_compacted() {
     assert_eq!((&rows.columns[..], &rows.values[..]), (&[2, 65_537][..], &[5.0, 7.0][..]));
     assert_eq!(notes.dropped_entries, 1);
     // If many of the IDs occur, none is remapped.
-    let row: String = (1..20_000).map(|at| format!(" {}:1", 4 * at)).collect();
+    let row: String = (1..20_000).map(|index| format!(" {}:1", 4 * index)).collect();
     let many = parse("c.svm", &format!("1{row}\n0 1:1\n")).unwrap();
     assert_eq!((many.shape.columns, many.names.column(79_995).as_str()), (79_996, "79996"));
 }
@@ -357,14 +357,17 @@ fn invalid_csv_is_reported_with_its_line() {
 fn summary_reports_counts_and_statistics() {
     let options = ReadOptions { blocks: 2, ..ReadOptions::default() };
     let data = parse_with("a.svm", b"1 1:1 5:3\n2 2:-1\n2\n", &options, None).unwrap();
-    let sum = summary(&data);
-    assert_eq!((sum.rows, sum.columns, sum.nonzeros, sum.blocks, sum.dense), (3, 5, 3, 2, false));
-    assert_eq!((sum.min, sum.mean, sum.max, sum.density), (-1.0, 1.0, 3.0, 0.2));
-    assert_eq!(sum.classes, [("1".to_string(), 1), ("2".to_string(), 2)]);
-    let shown = sum.to_string();
-    assert!(shown.contains("non-zeros        3 (20.000 %, stored sparse)"), "{shown}");
-    assert!(shown.ends_with("blocks           2 (1 to 2 entries each)"), "{shown}");
-    assert!(serde_json::to_string(&sum).unwrap().contains("\"nonzeros\":3"));
+    let statistics = summary(&data);
+    assert_eq!(
+        (statistics.rows, statistics.columns, statistics.nonzeros, statistics.blocks, statistics.dense),
+        (3, 5, 3, 2, false)
+    );
+    assert_eq!((statistics.min, statistics.mean, statistics.max, statistics.density), (-1.0, 1.0, 3.0, 0.2));
+    assert_eq!(statistics.classes, [("1".to_string(), 1), ("2".to_string(), 2)]);
+    let text = statistics.to_string();
+    assert!(text.contains("non-zeros        3 (20.000 %, stored sparse)"), "{text}");
+    assert!(text.ends_with("blocks           2 (1 to 2 entries each)"), "{text}");
+    assert!(serde_json::to_string(&statistics).unwrap().contains("\"nonzeros\":3"));
 }
 
 #[test]

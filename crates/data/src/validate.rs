@@ -114,10 +114,10 @@ mod tests {
 
     #[test]
     fn corrupted_blocks_are_detected() {
-        for (at, source) in SOURCES.into_iter().enumerate() {
+        for (index, source) in SOURCES.into_iter().enumerate() {
             let data = read(source, &ReadOptions { blocks: 7, ..ReadOptions::default() }, None).unwrap();
             for seed in 0..200 {
-                let mut rng = stream(seed, "sound", &[at as u64]);
+                let mut rng = stream(seed, "sound", &[index as u64]);
                 let mut block = data.blocks[rng.below(7)].clone();
                 let out_of_range = 70 + rng.below(1 << 20) as u32;
                 match &mut block.contents {

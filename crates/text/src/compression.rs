@@ -179,17 +179,17 @@ mod tests {
             ("bzip2", vec![bzip2(&first), bzip2(second)]),
             ("xz", vec![xz(&first), xz(second)]),
         ];
-        for (at, (format, parts)) in cases.into_iter().enumerate() {
-            let (found, text) = read(parts.concat());
-            assert_eq!((found, text.unwrap() == expected), (format, true), "case {at}");
+        for (index, (format, parts)) in cases.into_iter().enumerate() {
+            let (detected, text) = read(parts.concat());
+            assert_eq!((detected, text.unwrap() == expected), (format, true), "case {index}");
         }
     }
 
     #[test]
     fn uncompressed_input_passes_through() {
         for text in [&b""[..], b"1", b"BZh1,2,3,4,5\n", b"user,item\n"] {
-            let (format, plain) = read(text.to_vec());
-            assert_eq!((format, &plain.unwrap()[..]), ("", text));
+            let (format, output) = read(text.to_vec());
+            assert_eq!((format, &output.unwrap()[..]), ("", text));
         }
     }
 

@@ -17,15 +17,15 @@ const MIN_DIRECT_READ: usize = 1 << 10;
 /// [`DecodeError`], so a caller that counts lines knows where the error is.
 pub struct DecodingReader {
     reader: Box<dyn Read>,
-    found: DetectedEncoding,
+    detected: DetectedEncoding,
     /// Bytes that were read but not yet processed: the detection sample, or an incomplete character.
-    raw: Vec<u8>,
+    input: Vec<u8>,
     /// Output that waits to be read, starting at `position`.
-    ready: Vec<u8>,
+    output: Vec<u8>,
     position: usize,
     /// The decoder; `None` for UTF-8 and binary data.
     decoder: Option<encoding_rs::Decoder>,
-    invalid: Option<DecodeError>,
+    decode_error: Option<DecodeError>,
     ended: bool,
 }
 
@@ -36,44 +36,45 @@ impl DecodingReader {
     /// # Errors
     /// Returns any error from `reader`, or an error that wraps [`DecodeError`] if the encoding is ambiguous.
     pub fn new(mut reader: Box<dyn Read>, requested: Option<Encoding>) -> Result<DecodingReader> {
-        let mut raw = Vec::new();
-        reader.by_ref().take(SAMPLE_BYTES as u64).read_to_end(&mut raw)?;
-        let found = detect_encoding(&raw, requested, raw.len() < SAMPLE_BYTES);
-        let (found, bom_length) = found.map_err(|invalid| Error::new(ErrorKind::InvalidData, invalid))?;
-        raw.drain(..bom_length);
-        let non_utf8 = found.encoding.filter(|encoding| *encoding != Encoding::UTF_8);
+        let mut input = Vec::new();
+        reader.by_ref().take(SAMPLE_BYTES as u64).read_to_end(&mut input)?;
+        let detected = detect_encoding(&input, requested, input.len() < SAMPLE_BYTES);
+        let (detected, bom_length) =
+            detected.map_err(|decode_error| Error::new(ErrorKind::InvalidData, decode_error))?;
+        input.drain(..bom_length);
+        let non_utf8 = detected.encoding.filter(|encoding| *encoding != Encoding::UTF_8);
         let decoder = non_utf8.map(|encoding| encoding.0.new_decoder_without_bom_handling());
         Ok(DecodingReader {
             reader,
-            found,
-            raw,
-            ready: Vec::new(),
+            detected,
+            input,
+            output: Vec::new(),
             position: 0,
             decoder,
-            invalid: None,
+            decode_error: None,
             ended: false,
         })
     }
 
     /// Returns the detected encoding and line ending.
     pub fn detected_encoding(&self) -> DetectedEncoding {
-        self.found
+        self.detected
     }
 
     /// Fills `out` with pending and new bytes and validates them as UTF-8. Returns the number of bytes that
     /// are ready.
     fn read_utf8(&mut self, out: &mut [u8]) -> Result<usize> {
-        let copied = self.raw.len().min(out.len());
-        out[..copied].copy_from_slice(&self.raw[..copied]);
-        self.raw.drain(..copied);
-        let read = if self.raw.is_empty() && copied < MIN_DIRECT_READ {
+        let copied = self.input.len().min(out.len());
+        out[..copied].copy_from_slice(&self.input[..copied]);
+        self.input.drain(..copied);
+        let read = if self.input.is_empty() && copied < MIN_DIRECT_READ {
             self.reader.read(&mut out[copied..])?
         } else {
             0
         };
-        self.ended = self.raw.is_empty() && copied < MIN_DIRECT_READ && read == 0;
+        self.ended = self.input.is_empty() && copied < MIN_DIRECT_READ && read == 0;
         let bytes = &mut out[..copied + read];
-        if self.found.encoding.is_none() {
+        if self.detected.encoding.is_none() {
             return Ok(bytes.len());
         }
         let valid = encoding_rs::Encoding::utf8_valid_up_to(bytes);
@@ -82,41 +83,41 @@ impl DecodingReader {
             let ends_mid_character =
                 rest.len() < 4 && std::str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());
             if ends_mid_character && !self.ended {
-                self.raw.splice(..0, rest.iter().copied());
+                self.input.splice(..0, rest.iter().copied());
             } else {
-                self.invalid = Some(DecodeError::at(rest, self.found));
+                self.decode_error = Some(DecodeError::invalid_byte(rest, self.detected));
             }
         }
-        if self.found.returns {
+        if self.detected.returns {
             replace_carriage_returns(&mut bytes[..valid]);
         }
         Ok(valid)
     }
 
-    /// Decodes the next chunk into `ready`.
+    /// Decodes the next chunk into `output`.
     fn decode_chunk(&mut self) -> Result<()> {
-        if self.raw.is_empty() {
-            self.raw.resize(SAMPLE_BYTES, 0);
-            let read = self.reader.read(&mut self.raw);
-            self.raw.truncate(*read.as_ref().unwrap_or(&0));
+        if self.input.is_empty() {
+            self.input.resize(SAMPLE_BYTES, 0);
+            let read = self.reader.read(&mut self.input);
+            self.input.truncate(*read.as_ref().unwrap_or(&0));
             read?;
-            self.ended = self.raw.is_empty();
+            self.ended = self.input.is_empty();
         }
         let Some(mut decoder) = self.decoder.take() else { return Ok(()) };
         let capacity =
-            decoder.max_utf8_buffer_length_without_replacement(self.raw.len()).unwrap_or(4 * SAMPLE_BYTES);
-        self.ready.resize(capacity, 0);
+            decoder.max_utf8_buffer_length_without_replacement(self.input.len()).unwrap_or(4 * SAMPLE_BYTES);
+        self.output.resize(capacity, 0);
         let (result, read, written) =
-            decoder.decode_to_utf8_without_replacement(&self.raw, &mut self.ready, self.ended);
+            decoder.decode_to_utf8_without_replacement(&self.input, &mut self.output, self.ended);
         (self.position, self.decoder) = (0, Some(decoder));
-        self.ready.truncate(written);
+        self.output.truncate(written);
         if let DecoderResult::Malformed(length, consumed_after) = result {
             let from = read.saturating_sub(usize::from(length) + usize::from(consumed_after));
-            self.invalid = Some(DecodeError::at(&self.raw[from..], self.found));
+            self.decode_error = Some(DecodeError::invalid_byte(&self.input[from..], self.detected));
         }
-        self.raw.drain(..read);
-        if self.found.returns {
-            replace_carriage_returns(&mut self.ready);
+        self.input.drain(..read);
+        if self.detected.returns {
+            replace_carriage_returns(&mut self.output);
         }
         Ok(())
     }
@@ -129,15 +130,15 @@ fn replace_carriage_returns(bytes: &mut [u8]) {
 impl Read for DecodingReader {
     fn read(&mut self, out: &mut [u8]) -> Result<usize> {
         loop {
-            let ready = &self.ready[self.position..];
-            if !ready.is_empty() || out.is_empty() {
-                let count = ready.len().min(out.len());
-                out[..count].copy_from_slice(&ready[..count]);
+            let output = &self.output[self.position..];
+            if !output.is_empty() || out.is_empty() {
+                let count = output.len().min(out.len());
+                out[..count].copy_from_slice(&output[..count]);
                 self.position += count;
                 return Ok(count);
             }
-            if let Some(invalid) = &self.invalid {
-                return Err(Error::new(ErrorKind::InvalidData, invalid.clone()));
+            if let Some(decode_error) = &self.decode_error {
+                return Err(Error::new(ErrorKind::InvalidData, decode_error.clone()));
             }
             if self.ended {
                 return Ok(0);
@@ -153,7 +154,7 @@ impl Read for DecodingReader {
                 let mut chunk = vec![0; 8 * MIN_DIRECT_READ];
                 let count = self.read_utf8(&mut chunk)?;
                 chunk.truncate(count);
-                (self.ready, self.position) = (chunk, 0);
+                (self.output, self.position) = (chunk, 0);
             }
         }
     }
@@ -175,9 +176,9 @@ pub fn decode(
         Ok(decoding_reader.detected_encoding())
     });
     let line = 1 + memchr::memchr_iter(b'\n', &text).count();
-    let found = outcome.map_err(|error| format!("line {line}: {error}"))?;
+    let detected = outcome.map_err(|error| format!("line {line}: {error}"))?;
     let text = String::from_utf8(text).map_err(|_| "the input is binary data, not text".to_string())?;
-    Ok((text, found))
+    Ok((text, detected))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::fmt;
 
 /// The encodings that error messages list, named as in the Encoding Standard
 /// (<https://encoding.spec.whatwg.org>). The standard's other encodings and aliases are accepted too.
-const NAMES: [&str; 22] = [
+const COMMON_ENCODINGS: [&str; 22] = [
     "utf-8",
     "utf-16le",
     "utf-16be",
@@ -64,14 +64,17 @@ impl Encoding {
         let lowercase = name.trim().to_ascii_lowercase();
         let alias = ALIASES.iter().find(|(alias, _)| *alias == lowercase.replace('_', "-"));
         let label = alias.map_or(lowercase.as_str(), |(_, label)| label);
-        let found = [label.to_string(), label.replace('_', "-"), label.replace(' ', "-")];
-        let found =
-            found.iter().find_map(|label| encoding_rs::Encoding::for_label_no_replacement(label.as_bytes()));
-        found.map(Encoding).ok_or_else(|| {
-            let closest = NAMES.iter().map(|known| (strsim::jaro_winkler(&lowercase, known), *known));
+        let detected = [label.to_string(), label.replace('_', "-"), label.replace(' ', "-")];
+        let detected = detected
+            .iter()
+            .find_map(|label| encoding_rs::Encoding::for_label_no_replacement(label.as_bytes()));
+        detected.map(Encoding).ok_or_else(|| {
+            let closest = COMMON_ENCODINGS
+                .iter()
+                .map(|candidate| (strsim::jaro_winkler(&lowercase, candidate), *candidate));
             let closest = closest.filter(|(score, _)| *score > 0.85).max_by(|a, b| a.0.total_cmp(&b.0));
             let hint = closest.map(|(_, closest)| format!("did you mean {closest}? ")).unwrap_or_default();
-            format!("unknown encoding {name:?}; {hint}expected one of: {}", NAMES.join(", "))
+            format!("unknown encoding {name:?}; {hint}expected one of: {}", COMMON_ENCODINGS.join(", "))
         })
     }
 
@@ -171,10 +174,10 @@ fn guess_encoding(
     if invalid == 0 || ends_mid_character && invalid <= 3 || valid > 2 * invalid {
         return Ok((Some(UTF_8), EncodingSource::Told));
     }
-    let (found, alternative) = likely_encoding(head, is_complete);
+    let (detected, alternative) = likely_encoding(head, is_complete);
     match alternative.filter(|_| invalid < MIN_RELIABLE_BYTES) {
-        Some(alternative) => Err(DecodeError::ambiguous(head, [found, alternative])),
-        None => Ok((Some(found), EncodingSource::Guessed)),
+        Some(alternative) => Err(DecodeError::ambiguous(head, [detected, alternative])),
+        None => Ok((Some(detected), EncodingSource::Guessed)),
     }
 }
 
@@ -201,18 +204,18 @@ pub(crate) fn likely_encoding(
     detector.feed(bytes, is_complete);
     let guess = |country: Option<&[u8]>| match detector.guess(country, Utf8Detection::Deny) {
         // GB18030 is a superset of GBK.
-        found if found == GBK => GB18030,
-        found => found,
+        detected if detected == GBK => GB18030,
+        detected => detected,
     };
-    let found = guess(None);
+    let detected = guess(None);
     // The guess is doubtful if some word consists only of non-ASCII letters, which does not happen in the
     // Latin script. A guess of Windows-1251 or of a double-byte encoding is reliable even then.
     let mut words = bytes.split(|byte| !is_letter(byte));
     let non_ascii = words.find(|word| word.len() > 1 && word.iter().all(|byte| !byte.is_ascii()));
-    let is_reliable = [WINDOWS_1251, GB18030, BIG5, SHIFT_JIS, EUC_JP, EUC_KR].contains(&found);
-    let Some(non_ascii) = non_ascii.filter(|_| !is_reliable) else { return (found, None) };
-    let is_latin = found.decode_without_bom_handling(non_ascii).0.chars().all(|letter| letter < '\u{250}');
-    (found, (is_latin || guess(Some(b"ru")) == WINDOWS_1251).then_some(WINDOWS_1251))
+    let is_reliable = [WINDOWS_1251, GB18030, BIG5, SHIFT_JIS, EUC_JP, EUC_KR].contains(&detected);
+    let Some(non_ascii) = non_ascii.filter(|_| !is_reliable) else { return (detected, None) };
+    let is_latin = detected.decode_without_bom_handling(non_ascii).0.chars().all(|letter| letter < '\u{250}');
+    (detected, (is_latin || guess(Some(b"ru")) == WINDOWS_1251).then_some(WINDOWS_1251))
 }
 
 /// The error for bytes that are invalid in a text's encoding, or whose encoding is ambiguous. Readers wrap it
@@ -229,14 +232,14 @@ impl fmt::Display for DecodeError {
 impl std::error::Error for DecodeError {}
 
 impl DecodeError {
-    /// Creates the error for `bytes`, whose start is invalid in the encoding `found`.
+    /// Creates the error for `bytes`, whose start is invalid in the `detected` encoding.
     #[cold]
-    pub(crate) fn at(bytes: &[u8], found: DetectedEncoding) -> DecodeError {
+    pub(crate) fn invalid_byte(bytes: &[u8], detected: DetectedEncoding) -> DecodeError {
         let line = &bytes[..memchr::memchr(b'\n', bytes).unwrap_or(bytes.len())];
         let likely_encoding = Encoding(likely_encoding(line, true).0);
         let likely_encoding =
-            if Some(likely_encoding) == found.encoding { Encoding::UTF_8 } else { likely_encoding };
-        let origin = match found.how {
+            if Some(likely_encoding) == detected.encoding { Encoding::UTF_8 } else { likely_encoding };
+        let origin = match detected.how {
             EncodingSource::Asked => "the encoding set with --encoding",
             EncodingSource::Told => "the encoding of the preceding text",
             EncodingSource::Guessed => "the guessed encoding of the preceding text",
@@ -245,7 +248,7 @@ impl DecodeError {
             "byte 0x{:02x} is not valid {}, {origin}; fix this line or specify the file's encoding, for \
              example --encoding {}",
             bytes.first().copied().unwrap_or(0),
-            found.encoding.unwrap_or(Encoding::UTF_8).name(),
+            detected.encoding.unwrap_or(Encoding::UTF_8).name(),
             likely_encoding.name()
         ))
     }

@@ -15,11 +15,11 @@ const UNITS: [(&str, f64); 9] = [
     ("B", 1.0),
 ];
 
-/// Returns "; did you mean X?" if one of `known` is close to `given`, and otherwise an empty string.
-pub fn did_you_mean<S: AsRef<str>>(given: &str, known: &[S]) -> String {
-    let given = given.to_lowercase();
-    let distance = |name: &str| strsim::damerau_levenshtein(&given, &name.to_lowercase());
-    let scored = known.iter().map(S::as_ref).map(|name| (distance(name), name));
+/// Returns "; did you mean X?" if one of `candidates` is close to `query`, and otherwise an empty string.
+pub fn did_you_mean<S: AsRef<str>>(query: &str, candidates: &[S]) -> String {
+    let query = query.to_lowercase();
+    let distance = |name: &str| strsim::damerau_levenshtein(&query, &name.to_lowercase());
+    let scored = candidates.iter().map(S::as_ref).map(|name| (distance(name), name));
     let closest = scored.min().filter(|(distance, name)| *distance <= 1 + name.len() / 3);
     closest.map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()
 }
@@ -66,9 +66,9 @@ mod tests {
     #[test]
     fn sizes_are_parsed_or_rejected() {
         let read = |text: &str| parse_bytes("--memory", text);
-        let known =
+        let candidates =
             [("2GB", 2_000_000_000), ("512 MiB", 536_870_912), ("1.5kb", 1500), ("7B", 7), ("1TiB", 1 << 40)];
-        for (text, bytes) in known {
+        for (text, bytes) in candidates {
             assert_eq!(read(text).unwrap(), bytes, "{text}");
         }
         for text in ["", "2", "GB", "-1GB", "0MB", "nanGB", "infGB", "1e30TB", "2 GBs", "two GB"] {

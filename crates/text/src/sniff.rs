@@ -169,7 +169,7 @@ fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
         rows.remove(0);
         return (declared, rows);
     }
-    let mut best: (f64, Separator, Option<Vec<Row>>) = (0.0, SEPARATORS[0], None);
+    let (mut best_score, mut best_separator, mut best_rows) = (0.0, SEPARATORS[0], None::<Vec<Row>>);
     let is_present = |separator: &Separator| match separator {
         Separator::Byte(byte) => {
             *separator == SEPARATORS[0] || memchr::memchr(*byte, head.as_bytes()).is_some()
@@ -182,7 +182,7 @@ fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
         let score = split_score(&rows);
         // Prefer another separator to the comma if the first line has no comma. Splitting `ann;Heat;3,5` at
         // its decimal comma gives a higher score, but is wrong.
-        let has_decimal_commas = best.1 == SEPARATORS[0]
+        let has_decimal_commas = best_separator == SEPARATORS[0]
             && !first.contains(',')
             && matches!(separator, Separator::Byte(_))
             && score > 0.0
@@ -191,14 +191,14 @@ fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
         // not. Splitting `950 €;a` at its space gives a higher score, but leaves the header with too few
         // fields.
         let splits_values = separator == Separator::Blanks
-            && best.0 > 0.0
-            && best.2.as_deref().is_some_and(is_uniform)
+            && best_score > 0.0
+            && best_rows.as_deref().is_some_and(is_uniform)
             && !is_uniform(&rows);
-        if best.2.is_none() || score > best.0 + 1e-9 && !splits_values || has_decimal_commas {
-            best = (score, separator, Some(rows));
+        if best_rows.is_none() || score > best_score + 1e-9 && !splits_values || has_decimal_commas {
+            (best_score, best_separator, best_rows) = (score, separator, Some(rows));
         }
     }
-    (best.1, best.2.unwrap_or_default())
+    (best_separator, best_rows.unwrap_or_default())
 }
 
 fn is_uniform(rows: &[Row]) -> bool {

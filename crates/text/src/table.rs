@@ -76,9 +76,12 @@ pub struct Dialect {
 pub struct FieldSplitter {
     separator: Separator,
     parser: Reader,
+    /// Whether a quoted field continues on the next line.
     is_open: bool,
+    /// The concatenated fields of the current row, in the first `length` bytes.
     fields: Vec<u8>,
     length: usize,
+    /// The end of each field in `fields`, in the first `count` elements.
     ends: Vec<usize>,
     count: usize,
 }
@@ -118,9 +121,9 @@ impl FieldSplitter {
         match self.separator {
             Separator::Colons => {
                 let mut from = 0;
-                for at in memchr::memmem::find_iter(line, b"::") {
-                    self.push(&line[from..at]);
-                    from = at + 2;
+                for offset in memchr::memmem::find_iter(line, b"::") {
+                    self.push(&line[from..offset]);
+                    from = offset + 2;
                 }
                 self.push(&line[from..]);
             }
@@ -180,22 +183,22 @@ impl FieldSplitter {
 /// Removes whitespace before the opening quote of a field, which would keep the parser from recognizing the
 /// quote.
 fn trim_before_quotes(line: &[u8], separator: u8, mut is_quoted: bool) -> Cow<'_, [u8]> {
-    let has_blank = |at: usize| at > 0 && is_blank(line[at - 1], separator);
+    let has_blank = |offset: usize| offset > 0 && is_blank(line[offset - 1], separator);
     if !memchr::memchr_iter(b'"', line).any(has_blank) {
         return Cow::Borrowed(line);
     }
-    let (mut out, mut at, mut at_field_start) = (Vec::with_capacity(line.len()), 0, !is_quoted);
-    while at < line.len() {
+    let (mut out, mut offset, mut at_field_start) = (Vec::with_capacity(line.len()), 0, !is_quoted);
+    while offset < line.len() {
         if at_field_start && !is_quoted {
-            let blanks = line[at..].iter().take_while(|byte| is_blank(**byte, separator)).count();
-            if line.get(at + blanks) == Some(&b'"') {
-                at += blanks;
+            let blanks = line[offset..].iter().take_while(|byte| is_blank(**byte, separator)).count();
+            if line.get(offset + blanks) == Some(&b'"') {
+                offset += blanks;
             }
         }
-        is_quoted ^= line[at] == b'"';
-        at_field_start = !is_quoted && line[at] == separator;
-        out.push(line[at]);
-        at += 1;
+        is_quoted ^= line[offset] == b'"';
+        at_field_start = !is_quoted && line[offset] == separator;
+        out.push(line[offset]);
+        offset += 1;
     }
     Cow::Owned(out)
 }
@@ -289,9 +292,9 @@ mod tests {
     #[test]
     fn multiline_rows_report_their_first_line() {
         let text = "a,b\n\n,\n\"x\n\ny\",2\r\n3,4\n5,\"6\n";
-        let found: Vec<_> = split_rows(text, Separator::Byte(b',')).collect();
+        let actual: Vec<_> = split_rows(text, Separator::Byte(b',')).collect();
         let row = |line, fields: [&str; 2]| Ok(Row { line, fields: fields.map(String::from).into() });
-        assert_eq!(found[..3], [row(1, ["a", "b"]), row(4, ["x\n\ny", "2"]), row(7, ["3", "4"])]);
-        assert_eq!(found[3..], [Err("line 8: unterminated quote".into())]);
+        assert_eq!(actual[..3], [row(1, ["a", "b"]), row(4, ["x\n\ny", "2"]), row(7, ["3", "4"])]);
+        assert_eq!(actual[3..], [Err("line 8: unterminated quote".into())]);
     }
 }

@@ -26,11 +26,12 @@ impl TrainFlags {
     /// Returns [`Error::Usage`] if an option is missing, invalid or inconsistent with another.
     pub(crate) fn check(self) -> Result<ValidatedRun> {
         let flags = self.merged()?;
-        let missing =
-            |what: &str| Error::Usage(format!("{what} is missing; see `dunlin train --help` for examples"));
-        let model = dunlin_models::find(flags.model.as_deref().ok_or_else(|| missing("the model"))?)?;
+        let missing_error = |argument: &str| {
+            Error::Usage(format!("{argument} is missing; see `dunlin train --help` for examples"))
+        };
+        let model = dunlin_models::find(flags.model.as_deref().ok_or_else(|| missing_error("the model"))?)?;
         if flags.train.is_empty() {
-            return Err(missing("--train"));
+            return Err(missing_error("--train"));
         }
         flags.reject_empty()?;
         flags.out.as_deref().map_or(Ok(()), dunlin::util::location::require_local)?;
@@ -39,7 +40,7 @@ impl TrainFlags {
         flags.reject_irrelevant(&backend, &cluster, model.data)?;
         let servers = flags.servers.unwrap_or(0);
         let workers = flags.worker_count(&backend, &cluster)?;
-        let (train, test) = flags.files(&backend, &cluster)?;
+        let (train, test) = flags.sources(&backend, &cluster)?;
         let strategy = flags.strategy_for(model)?;
         let settings = model.settings(run_file::split(&flags.set)?)?;
         let reads_stdin = train == "-" || test.as_deref() == Some("-");
@@ -68,17 +69,17 @@ impl TrainFlags {
             servers,
             lanes,
             cluster,
-            stop: flags.stop(model.epochs)?,
+            stop: flags.stopping_criteria(model.epochs)?,
             patience: flags.patience.as_deref().map(str::parse).transpose()?,
             keep: flags.keep.as_deref().map(str::parse).transpose()?,
             clocks_per_epoch: flags.clocks_per_epoch,
             eval_every: flags.eval_every.unwrap_or(default_eval_every(&strategy)),
             strategy,
             seed,
-            checkpoint: flags.checkpoints()?,
+            checkpoint: flags.checkpoint_policy()?,
             slow: flags.slow.iter().map(|text| text.parse::<Slow>()).collect::<Result<_>>()?,
-            compute_ns: positive("--compute-ns", flags.compute_ns)?.unwrap_or(1000.0),
-            stall_timeout: positive("--stall-timeout", flags.stall_timeout)?
+            compute_ns: require_positive("--compute-ns", flags.compute_ns)?.unwrap_or(1000.0),
+            stall_timeout: require_positive("--stall-timeout", flags.stall_timeout)?
                 .unwrap_or(comm::comm::DEFAULT_STALL_TIMEOUT.as_secs_f64()),
             out: flags.out.clone(),
             spare: None,
@@ -113,19 +114,19 @@ impl TrainFlags {
     }
 
     /// Returns the stopping criteria, with `epochs` as the default epoch limit.
-    fn stop(&self, epochs: usize) -> Result<Stop> {
+    fn stopping_criteria(&self, epochs: usize) -> Result<Stop> {
         Ok(Stop {
             epochs: self.epochs.unwrap_or(epochs),
             until: self.until.as_deref().map(str::parse::<Until>).transpose()?,
-            seconds: positive("--seconds", self.seconds)?,
+            seconds: require_positive("--seconds", self.seconds)?,
         })
     }
 
-    fn checkpoints(&self) -> Result<CheckpointPolicy> {
+    fn checkpoint_policy(&self) -> Result<CheckpointPolicy> {
         let seconds = match self.checkpoint_seconds {
             Some(0.0) => None,
             None => self.out.as_ref().map(|_| CHECKPOINT_SECONDS),
-            given => positive("--checkpoint-seconds", given)?,
+            requested => require_positive("--checkpoint-seconds", requested)?,
         };
         Ok(CheckpointPolicy { epochs: self.checkpoint_epochs.unwrap_or(0), seconds })
     }
@@ -139,12 +140,12 @@ impl TrainFlags {
         options.network = self.net;
         options.stragglers = self.stragglers;
         options.rank = self.rank;
-        options.token = token(self.token, self.token_file.as_deref())?;
+        options.token = read_token(self.token, self.token_file.as_deref())?;
         options.insecure = self.insecure;
         options.rendezvous_timeout = self.stall_timeout;
         options.coordinator = coordinator.transpose()?;
         options.min_ranks = self.min_workers.map(|workers| workers + self.servers.unwrap_or(0));
-        options.heartbeat_timeout = positive("--lost-after", self.lost_after)?;
+        options.heartbeat_timeout = require_positive("--lost-after", self.lost_after)?;
         options.seed = seed;
         options.accepts_joins = is_elastic && self.out.is_some() && self.log_order.is_none();
         options.is_elastic = is_elastic;
@@ -164,11 +165,11 @@ impl TrainFlags {
         let cluster = flags.cluster.or_else(|| std::env::var("DUNLIN_CLUSTER").ok());
         let flags = TrainFlags { cluster, ..flags };
         if let (true, None, Some(out)) = (flags.resume, &flags.model, &flags.out) {
-            let text = format!(
+            let message = format!(
                 "--resume: {} contains no run to resume; specify a model and data to start a new one",
                 out.display()
             );
-            return Err(Error::Usage(text));
+            return Err(Error::Usage(message));
         }
         Ok(flags)
     }
@@ -177,17 +178,17 @@ impl TrainFlags {
     fn worker_count(&self, backend: &ClusterSpec, cluster: &str) -> Result<usize> {
         let servers = self.servers.unwrap_or(0);
         let workers = match (backend.workers(servers)?, self.workers) {
-            (Some(implied), Some(given)) if implied != given => {
+            (Some(implied), Some(requested)) if implied != requested => {
                 return Err(Error::Usage(format!(
-                    "--workers is {given}, but --cluster {cluster} has {implied}"
+                    "--workers is {requested}, but --cluster {cluster} has {implied}"
                 )));
             }
             (None, None) if matches!(backend, ClusterSpec::Join(_)) => {
-                let text =
+                let message =
                     "set the number of workers with --workers N; add --min-workers M to start with fewer";
-                return Err(Error::Usage(format!("--cluster {cluster}: {text}")));
+                return Err(Error::Usage(format!("--cluster {cluster}: {message}")));
             }
-            (implied, given) => implied.or(given).unwrap_or(1),
+            (implied, requested) => implied.or(requested).unwrap_or(1),
         };
         if let Some(minimum) = self.min_workers.filter(|minimum| !(1..=workers).contains(minimum)) {
             return Err(Error::Usage(format!(
@@ -205,17 +206,17 @@ impl TrainFlags {
     }
 
     /// Returns the training and test sources, each as a newline-separated list of files.
-    fn files(&self, backend: &ClusterSpec, cluster: &str) -> Result<(String, Option<String>)> {
+    fn sources(&self, backend: &ClusterSpec, cluster: &str) -> Result<(String, Option<String>)> {
         let train = self.train.join("\n");
         let test = (!self.test.is_empty()).then(|| self.test.join("\n"));
         if (train == "-" || test.as_deref() == Some("-"))
             && !matches!(backend, ClusterSpec::Threads | ClusterSpec::Sim(_))
         {
-            let text = format!(
+            let message = format!(
                 "standard input (-) can be read by only one process, so it cannot be used with --cluster \
              {cluster}"
             );
-            return Err(Error::Usage(text));
+            return Err(Error::Usage(message));
         }
         Ok((train, test))
     }
@@ -255,15 +256,15 @@ fn default_cluster() -> String {
 }
 
 /// Returns the shared secret from `--token`, `--token-file` or `DUNLIN_TOKEN`.
-fn token(secret: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
+fn read_token(secret: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
     let Some(file) = file else { return Ok(secret.or_else(|| std::env::var("DUNLIN_TOKEN").ok())) };
     let invalid = |reason: String| Error::Usage(format!("--token-file {}: {reason}", file.display()));
     if secret.is_some() {
         return Err(invalid("cannot be combined with --token; use only one of them".into()));
     }
-    let text =
+    let contents =
         std::fs::read_to_string(file).map_err(|error| invalid(format!("cannot read the file: {error}")))?;
-    match text.trim() {
+    match contents.trim() {
         "" => Err(invalid(
             "the file is empty; it must contain the secret that all processes of the run share".into(),
         )),
@@ -280,10 +281,10 @@ fn parse_auto_or_off(flag: &str, value: Option<&str>) -> Result<bool> {
     }
 }
 
-fn positive(flag: &str, value: Option<f64>) -> Result<Option<f64>> {
+fn require_positive(flag: &str, value: Option<f64>) -> Result<Option<f64>> {
     match value {
-        Some(given) if !(given > 0.0 && given < 1e9) => Err(Error::Usage(format!(
-            "invalid value '{given}' for {flag}: expected a number above 0 and below 1e9"
+        Some(number) if !(number > 0.0 && number < 1e9) => Err(Error::Usage(format!(
+            "invalid value '{number}' for {flag}: expected a number above 0 and below 1e9"
         ))),
         value => Ok(value),
     }

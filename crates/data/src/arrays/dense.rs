@@ -13,7 +13,8 @@ const MAX_SAMPLED_ROWS: usize = 1000;
 
 impl Data {
     /// Builds a dataset from row-major `values` with `columns` values per row, and [`Labels`](super::Labels)
-    /// that may be [`weighted`](super::Labels::weighted). For evaluation or prediction, pass `training_data`.
+    /// that may be [`weighted`](super::Labels::weighted). For evaluation or prediction, pass the
+    /// `training_data`, whose columns and classes are then used.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
@@ -90,9 +91,9 @@ impl Data {
                 None => matrix.dense(range),
                 Some(entries) => matrix.sparse(range, entries),
             },
-            |contents, at| match contents {
-                Contents::Sparse(rows) => rows.locate(at),
-                _ => (at / columns, at % columns),
+            |contents, entry| match contents {
+                Contents::Sparse(rows) => rows.locate_entry(entry),
+                _ => (entry / columns, entry % columns),
             },
         )
     }
@@ -142,15 +143,15 @@ impl<T: Copy + Into<f64>> DenseMatrix<'_, T> {
         // Every value is written, and a zero is overwritten by the next value. This avoids an unpredictable
         // branch.
         let (mut columns, mut values) = (vec![0; entries + 1], vec![0.0; entries + 1]);
-        let (mut offsets, mut at) = (vec![0], 0);
+        let (mut offsets, mut entry) = (vec![0], 0);
         for row in rows {
             let mut column = 0;
             self.for_each_value(row, |value| {
-                (columns[at], values[at]) = (column, value);
-                at += usize::from(value != 0.0);
+                (columns[entry], values[entry]) = (column, value);
+                entry += usize::from(value != 0.0);
                 column += 1;
             });
-            offsets.push(at as u32);
+            offsets.push(entry as u32);
         }
         columns.truncate(entries);
         values.truncate(entries);
@@ -159,10 +160,10 @@ impl<T: Copy + Into<f64>> DenseMatrix<'_, T> {
 }
 
 impl SparseRows {
-    /// Returns the row and column of entry `at`.
-    pub(super) fn locate(&self, at: usize) -> (usize, usize) {
-        let row = self.offsets.partition_point(|offset| *offset as usize <= at) - 1;
-        (row, self.columns[at] as usize)
+    /// Returns the row and column of the stored value with the index `entry`.
+    pub(super) fn locate_entry(&self, entry: usize) -> (usize, usize) {
+        let row = self.offsets.partition_point(|offset| *offset as usize <= entry) - 1;
+        (row, self.columns[entry] as usize)
     }
 }
 
@@ -185,12 +186,14 @@ fn origins<T: Copy + Into<f64>>(
     let (mut min, mut max) = (vec![f64::INFINITY; columns], vec![f64::NEG_INFINITY; columns]);
     // The largest rounding error in each column.
     let mut max_error = vec![0.0f64; columns];
-    for (seen, row) in values.chunks_exact(columns).step_by(rows.div_ceil(MAX_SAMPLED_ROWS)).enumerate() {
+    for (sample_index, row) in
+        values.chunks_exact(columns).step_by(rows.div_ceil(MAX_SAMPLED_ROWS)).enumerate()
+    {
         // The relative rounding error is at most 6e-8, and no magnitude exceeds that of the first value plus
         // the range. A column whose range is at least a tenth of its first value therefore needs no origin,
         // whatever values follow.
-        let is_wide = |column: usize| max[column] - min[column] >= 0.1 * values[column].into().abs();
-        if seen.is_power_of_two() && (0..columns).all(is_wide) {
+        let has_wide_range = |column: usize| max[column] - min[column] >= 0.1 * values[column].into().abs();
+        if sample_index.is_power_of_two() && (0..columns).all(has_wide_range) {
             return Vec::new();
         }
         for (((value, min), max), max_error) in row.iter().zip(&mut min).zip(&mut max).zip(&mut max_error) {

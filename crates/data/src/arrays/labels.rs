@@ -165,11 +165,11 @@ impl RowLabels {
         self.kept_rows.as_ref().map_or(row, |kept_rows| kept_rows[row])
     }
 
-    /// Selects the elements of `all` that belong to the remaining rows.
-    fn select<'a, T: Copy>(&self, all: &'a [T]) -> Cow<'a, [T]> {
-        self.kept_rows
-            .as_ref()
-            .map_or(Cow::Borrowed(all), |kept_rows| kept_rows.iter().map(|row| all[*row]).collect())
+    /// Selects the elements of `all_values` that belong to the remaining rows.
+    fn select<'a, T: Copy>(&self, all_values: &'a [T]) -> Cow<'a, [T]> {
+        self.kept_rows.as_ref().map_or(Cow::Borrowed(all_values), |kept_rows| {
+            kept_rows.iter().map(|row| all_values[*row]).collect()
+        })
     }
 
     /// Returns the sum of the weights, or 0 if the rows are unweighted.
@@ -198,8 +198,10 @@ fn validate_weights(
     training_data: Option<&Data>,
 ) -> Result<(Vec<f32>, Option<Vec<usize>>)> {
     if weights.len() != rows {
-        let given = weights.len();
-        return Err(Error::Data(format!("{rows} rows, but {given} weights; expected one weight per row")));
+        let label_count = weights.len();
+        return Err(Error::Data(format!(
+            "{rows} rows, but {label_count} weights; expected one weight per row"
+        )));
     }
     let rounded: Vec<f32> = weights.iter().map(|weight| *weight as f32).collect();
     if let Some(row) = rounded.iter().position(|weight| !weight.is_finite() || *weight < 0.0) {

@@ -7,8 +7,8 @@ use dunlin_error::{Error, Result};
 impl Data {
     /// Builds a dataset from ratings whose users and items are indices into the rows and columns of `names`.
     ///
-    /// For test data, pass `training_data`. `names` is then ignored, and [`UNKNOWN`] marks a
-    /// user or item not seen in training.
+    /// For test data, pass `training_data`. `names` is then ignored, and [`UNKNOWN`] marks a user or item not
+    /// seen in training.
     ///
     /// # Errors
     /// Returns [`Error::Data`] with the index of an invalid rating.
@@ -40,8 +40,8 @@ impl Data {
         if values.is_empty() {
             return Err(Error::Data("there are no ratings".into()));
         }
-        let known = training_data.map_or(&names, |data| &data.names);
-        let (rows, columns) = (known.rows.len(), known.columns.len());
+        let indexed_names = training_data.map_or(&names, |data| &data.names);
+        let (rows, columns) = (indexed_names.rows.len(), indexed_names.columns.len());
         let is_known =
             |id: u32, count: usize| (id as usize) < count || (id == UNKNOWN && training_data.is_some());
         for (index, value) in values.iter().enumerate() {

@@ -82,8 +82,9 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         let mut precision = PrecisionCheck::new(first_row.iter().map(|column| *column as u32));
         for entries in (0..self.rows()).map(|row| self.entries(row..row + 1)) {
             let (indices, values) = (&self.indices[entries.clone()], &self.values[entries]);
-            precision
-                .add(|column| indices.binary_search(&(column as i32)).map_or(0.0, |at| values[at].into()));
+            precision.add(|column| {
+                indices.binary_search(&(column as i32)).map_or(0.0, |entry| values[entry].into())
+            });
         }
         let mut origins = Vec::new();
         if precision.move_origins(&mut origins, options) {
@@ -101,7 +102,8 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
             (vec![0], Vec::new(), Vec::new(), Vec::new());
         for row in 0..self.rows() {
             entries.extend(
-                self.entries(row..row + 1).map(|at| (self.indices[at] as u32, self.values[at].into())),
+                self.entries(row..row + 1)
+                    .map(|entry| (self.indices[entry] as u32, self.values[entry].into())),
             );
             origins.subtract(&mut entries);
             for (column, value) in entries.drain(..) {
@@ -120,9 +122,9 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
                 None => Contents::Dense(self.dense(range)),
                 Some(_) => Contents::Sparse(self.sparse(range)),
             },
-            |contents, at| match contents {
-                Contents::Sparse(rows) => rows.locate(at),
-                _ => (at / self.columns, at % self.columns),
+            |contents, entry| match contents {
+                Contents::Sparse(rows) => rows.locate_entry(entry),
+                _ => (entry / self.columns, entry % self.columns),
             },
         )
     }
@@ -144,8 +146,9 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         let (width, first) = (self.columns, rows.start);
         let mut values = vec![0.0; rows.len() * width];
         for row in rows {
-            for at in self.entries(row..row + 1) {
-                values[(row - first) * width + self.indices[at] as usize] = self.values[at].into() as f32;
+            for entry in self.entries(row..row + 1) {
+                values[(row - first) * width + self.indices[entry] as usize] =
+                    self.values[entry].into() as f32;
             }
         }
         DenseRows { width, values, ..DenseRows::default() }
@@ -209,8 +212,8 @@ impl Data {
         check_sizes(matrix.rows(), matrix.columns, training_data)?;
         let mut builder = DocumentsBuilder::new(options);
         for row in 0..matrix.rows() {
-            for at in matrix.entries(row..row + 1) {
-                let (word, count): (i32, f64) = (matrix.indices[at], matrix.values[at].into());
+            for entry in matrix.entries(row..row + 1) {
+                let (word, count): (i32, f64) = (matrix.indices[entry], matrix.values[entry].into());
                 if count.fract() != 0.0 || !(0.0..=MAX_WORD_COUNT as f64).contains(&count) {
                     return Err(Error::Data(format!(
                         "row {row}, column {word}: count {count}; expected an integer from 0 to \
@@ -218,7 +221,7 @@ impl Data {
                     )));
                 }
                 if count > 0.0 {
-                    builder.word(word as u32, count as u32);
+                    builder.add_word(word as u32, count as u32);
                 }
             }
             let duplicate = |word| Error::Data(format!("row {row}: word {word} occurs twice"));

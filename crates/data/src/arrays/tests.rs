@@ -55,8 +55,8 @@ fn dense_input_matches_file_input_in_both_layouts_and_precisions() {
         let labels = Labels::Classes(&labels);
         let data = Data::from_dense(&values, file.shape.columns, labels, &options, None).unwrap();
         assert_eq!((&data.shape, &data.blocks), (&file.shape, &file.blocks), "{layout:?}");
-        let wide: Vec<f64> = values.iter().copied().map(f64::from).collect();
-        assert_eq!(Data::from_dense(&wide, file.shape.columns, labels, &options, None).unwrap(), data);
+        let doubles: Vec<f64> = values.iter().copied().map(f64::from).collect();
+        assert_eq!(Data::from_dense(&doubles, file.shape.columns, labels, &options, None).unwrap(), data);
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::exchange::Exchange;
 use super::group::{Group, malformed_message};
-use crate::block_arrays::End;
+use crate::block_arrays::BlockEnd;
 use crate::{Block, Contents, Scratch};
 use dunlin_error::Result;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use std::ops::Range;
 /// A function that receives each finished block, including the stubs of other ranks, and returns the block,
 /// or its stub if it has written the block to disk. When data is kept on disk, the function receives the
 /// blocks in order.
-pub(crate) type Complete<'a> = &'a mut dyn FnMut(Block) -> Result<Block>;
+pub(crate) type BlockCallback<'a> = &'a mut dyn FnMut(Block) -> Result<Block>;
 
 /// A builder for a list of blocks. All ranks must create one and [finish](Assembler::finish) it.
 pub(crate) struct Assembler<'a> {
@@ -21,13 +21,13 @@ pub(crate) struct Assembler<'a> {
     /// For each local block, the first run of rows that this rank has added, with the index of the run's
     /// split. To save a copy, this run bypasses the exchange, and the other runs are inserted before and
     /// after it.
-    kept: Vec<Option<(usize, Contents)>>,
+    local_runs: Vec<Option<(usize, Contents)>>,
     owners: Vec<usize>,
     rank: usize,
     /// Whether local rows may bypass the exchange.
     keeps_local_rows: bool,
     exchange: Exchange<'a>,
-    complete: Complete<'a>,
+    on_block: BlockCallback<'a>,
 }
 
 impl<'a> Assembler<'a> {
@@ -37,19 +37,19 @@ impl<'a> Assembler<'a> {
         group: Group<'a>,
         (stubs, owners): (Vec<Block>, Vec<usize>),
         scratch: Option<&Scratch>,
-        complete: Complete<'a>,
+        on_block: BlockCallback<'a>,
     ) -> Result<Assembler<'a>> {
         // A single rank adds whole blocks in order, so its exchange needs no scratch file.
         let scratch = scratch.filter(|_| group.size() > 1);
         Ok(Assembler {
             is_finished: vec![false; stubs.len()],
-            kept: vec![None; stubs.len()],
+            local_runs: vec![None; stubs.len()],
             blocks: stubs,
             exchange: Exchange::new(group, owners.clone(), scratch)?,
             owners,
             rank: group.rank(),
             keeps_local_rows: scratch.is_none(),
-            complete,
+            on_block,
         })
     }
 
@@ -59,7 +59,7 @@ impl<'a> Assembler<'a> {
         group: Group<'a>,
         (ranges, empty): (Vec<Range<usize>>, &Contents),
         scratch: Option<&Scratch>,
-        complete: Complete<'a>,
+        on_block: BlockCallback<'a>,
     ) -> Result<Assembler<'a>> {
         let owners = group.block_owners(ranges.len());
         let stub = |(rows, id): (Range<usize>, u32)| Block {
@@ -68,7 +68,7 @@ impl<'a> Assembler<'a> {
             end_row: rows.end,
             contents: empty.to_empty(),
         };
-        Assembler::new(group, (ranges.into_iter().zip(0..).map(stub).collect(), owners), scratch, complete)
+        Assembler::new(group, (ranges.into_iter().zip(0..).map(stub).collect(), owners), scratch, on_block)
     }
 
     /// Adds the whole contents of the block at `index`.
@@ -87,7 +87,7 @@ impl<'a> Assembler<'a> {
         rows: Range<usize>,
         mut take: impl FnMut(Range<usize>) -> Result<Contents>,
     ) -> Result<()> {
-        self.exchange.set_order(split)?;
+        self.exchange.set_sort_key(split)?;
         let (mut index, mut start) =
             (self.blocks.partition_point(|block| block.end_row <= rows.start), rows.start);
         while start < rows.end {
@@ -97,8 +97,11 @@ impl<'a> Assembler<'a> {
                 (end - start == block.rows(), take(start - rows.start..end - rows.start)?);
             if is_whole {
                 self.add_block(index, contents)?;
-            } else if self.keeps_local_rows && self.owners[index] == self.rank && self.kept[index].is_none() {
-                self.kept[index] = Some((split, contents));
+            } else if self.keeps_local_rows
+                && self.owners[index] == self.rank
+                && self.local_runs[index].is_none()
+            {
+                self.local_runs[index] = Some((split, contents));
             } else {
                 self.send(index, &contents)?;
             }
@@ -112,22 +115,23 @@ impl<'a> Assembler<'a> {
     }
 
     fn finish_block(&mut self, index: usize, contents: Contents) -> Result<()> {
-        self.blocks[index] = (self.complete)(Block { contents, ..self.blocks[index] })?;
+        self.blocks[index] = (self.on_block)(Block { contents, ..self.blocks[index] })?;
         self.is_finished[index] = true;
         Ok(())
     }
 
     /// Waits for the rows of all ranks and returns the blocks.
     pub(crate) fn finish(self) -> Result<Vec<Block>> {
-        let Assembler { mut blocks, is_finished, mut kept, exchange, complete, .. } = self;
+        let Assembler { mut blocks, is_finished, mut local_runs, exchange, on_block, .. } = self;
         let mut buckets = exchange.finish()?;
         for (index, block) in blocks.iter_mut().enumerate().filter(|(index, _)| !is_finished[*index]) {
-            let (split, mut contents) = kept[index].take().unwrap_or_else(|| (0, block.contents.to_empty()));
+            let (split, mut contents) =
+                local_runs[index].take().unwrap_or_else(|| (0, block.contents.to_empty()));
             let earlier =
                 contents.with_records(buckets.take_before(index, split)?).ok_or_else(malformed_message)?;
-            contents.insert(End::Front, earlier.arrays()?);
+            contents.insert(BlockEnd::Front, earlier.arrays()?);
             contents.append_records(buckets.take(index)?).ok_or_else(malformed_message)?;
-            *block = complete(Block { contents, ..*block })?;
+            *block = on_block(Block { contents, ..*block })?;
         }
         Ok(blocks)
     }

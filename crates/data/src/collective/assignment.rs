@@ -18,7 +18,7 @@ pub(crate) struct Assignment<'a> {
 
 /// The message that passes from owner to owner in [`Assignment::fold_until`].
 #[derive(Serialize, Deserialize)]
-enum Relay<S> {
+enum FoldMessage<S> {
     Running(S),
     /// The fold has ended, and the rank with this index has its result.
     Done(usize),
@@ -87,24 +87,24 @@ impl<'a> Assignment<'a> {
         step: &mut dyn FnMut(usize, &mut S) -> Result<ControlFlow<()>>,
     ) -> Result<S> {
         let (rank, last) = (self.group.rank(), self.owners.len() - 1);
-        let (mut relay, mut result) = (Relay::Running(state), None);
+        let (mut message, mut result) = (FoldMessage::Running(state), None);
         for (position, item) in self.local().enumerate() {
             if item > 0 && self.owners[item - 1] != rank {
-                relay = self.group.receive(self.owners[item - 1])?;
+                message = self.group.receive(self.owners[item - 1])?;
             }
-            if let Relay::Running(state) = &mut relay
+            if let FoldMessage::Running(state) = &mut message
                 && (step(position, state)?.is_break() || item == last)
-                && let Relay::Running(state) = std::mem::replace(&mut relay, Relay::Done(rank))
+                && let FoldMessage::Running(state) = std::mem::replace(&mut message, FoldMessage::Done(rank))
             {
                 result = Some(state);
             }
             self.group.report_progress();
             if item < last && self.owners[item + 1] != rank {
-                self.group.send(self.owners[item + 1], &relay)?;
+                self.group.send(self.owners[item + 1], &message)?;
             }
         }
-        let holder = if let Relay::Done(holder) = relay { Some(holder) } else { None };
-        self.group.broadcast(self.group.broadcast(self.owners[last], holder)?, result)
+        let result_rank = if let FoldMessage::Done(result_rank) = message { Some(result_rank) } else { None };
+        self.group.broadcast(self.group.broadcast(self.owners[last], result_rank)?, result)
     }
 
     /// Distributes one value per item from rank 0, which passes `all` of them. Returns the values of this
@@ -112,9 +112,9 @@ impl<'a> Assignment<'a> {
     pub(super) fn scatter<T: Serialize + DeserializeOwned>(&self, all: Option<Vec<T>>) -> Result<Vec<T>> {
         let Some(all) = all else { return self.group.receive(0) };
         let mut by_rank = self.by_rank(all).into_iter();
-        let own = by_rank.next().unwrap_or_default();
+        let local_values = by_rank.next().unwrap_or_default();
         by_rank.zip(1..).try_for_each(|(values, rank)| self.group.send(rank, &values))?;
-        Ok(own)
+        Ok(local_values)
     }
 
     /// Groups the values of all items by rank.

@@ -22,12 +22,12 @@ pub(crate) struct Exchange<'a> {
     buffers: Vec<Vec<u32>>,
     buffer_len: usize,
     /// The sort key of the records that are being pushed.
-    order: u32,
+    sort_key: u32,
     /// The next message to each rank: a flag that is 1 if this rank has no more records, then chunks of the
-    /// form `bucket, order, length, values...`.
+    /// form `bucket, sort_key, length, values...`.
     messages: Vec<Vec<u32>>,
     /// The number of values flushed since the last round.
-    pending: usize,
+    pending_values: usize,
     buckets: Buckets,
 }
 
@@ -55,9 +55,9 @@ impl<'a> Exchange<'a> {
             group,
             buffers: vec![Vec::new(); owners.len()],
             buffer_len: (TOTAL_BUFFER_LEN / owners.len().max(1)).clamp(64, 16 << 10),
-            order: 0,
+            sort_key: 0,
             messages: vec![vec![0]; group.size()],
-            pending: 0,
+            pending_values: 0,
             buckets: Buckets { file, chunks: owners.iter().map(|_| Vec::new()).collect() },
             owners,
         })
@@ -65,10 +65,10 @@ impl<'a> Exchange<'a> {
 
     /// Sets the sort key of the following records. A bucket returns its records in ascending order of their
     /// keys. Records with the same key from the same rank stay in the order in which they were pushed.
-    pub(crate) fn set_order(&mut self, order: usize) -> Result<()> {
-        if order as u32 != self.order {
+    pub(crate) fn set_sort_key(&mut self, sort_key: usize) -> Result<()> {
+        if sort_key as u32 != self.sort_key {
             self.flush_all()?;
-            self.order = order as u32;
+            self.sort_key = sort_key as u32;
         }
         Ok(())
     }
@@ -96,17 +96,17 @@ impl<'a> Exchange<'a> {
             return Ok(());
         }
         if owner == self.group.rank() {
-            self.buckets.append(bucket, self.order, buffer)?;
+            self.buckets.append(bucket, self.sort_key, buffer)?;
         } else {
             let length =
                 u32::try_from(buffer.len()).map_err(|_| Error::Data("a row is larger than 16 GiB".into()))?;
-            self.messages[owner].extend([bucket as u32, self.order, length]);
+            self.messages[owner].extend([bucket as u32, self.sort_key, length]);
             self.messages[owner].extend_from_slice(buffer);
         }
-        self.pending += buffer.len();
+        self.pending_values += buffer.len();
         buffer.clear();
-        if self.pending >= ROUND_LEN {
-            self.round(false)?;
+        if self.pending_values >= ROUND_LEN {
+            self.exchange_round(false)?;
         }
         Ok(())
     }
@@ -116,25 +116,25 @@ impl<'a> Exchange<'a> {
     }
 
     /// Sends one message to every other rank and receives one from each. Returns whether all ranks are done.
-    fn round(&mut self, is_done: bool) -> Result<bool> {
+    fn exchange_round(&mut self, is_done: bool) -> Result<bool> {
         let (transport, rank, size) = (self.group.transport(), self.group.rank(), self.group.size());
         for to in (1..size).map(|distance| (rank + distance) % size) {
             self.messages[to][0] = u32::from(is_done);
             transport.send(to, cast_slice(&self.messages[to]))?;
             self.messages[to].truncate(1);
         }
-        self.pending = 0;
+        self.pending_values = 0;
         let mut are_all_done = is_done;
         for from in (1..size).map(|distance| (rank + size - distance) % size) {
             transport.receive(from, &mut |bytes| {
                 let values: &[u32] = try_cast_slice(bytes).map_err(|_| malformed_message())?;
                 let (is_last, mut rest) = values.split_first().ok_or_else(malformed_message)?;
                 are_all_done &= *is_last == 1;
-                while let [bucket, order, length, tail @ ..] = rest {
+                while let [bucket, sort_key, length, tail @ ..] = rest {
                     let is_local = self.owners.get(*bucket as usize) == Some(&rank);
                     let chunk = tail.split_at_checked(*length as usize).filter(|_| is_local);
                     let (chunk, tail) = chunk.ok_or_else(malformed_message)?;
-                    self.buckets.append(*bucket as usize, *order, chunk)?;
+                    self.buckets.append(*bucket as usize, *sort_key, chunk)?;
                     rest = tail;
                 }
                 if rest.is_empty() { Ok(()) } else { Err(malformed_message()) }
@@ -146,20 +146,20 @@ impl<'a> Exchange<'a> {
     /// Waits until all ranks have sent their records, and returns those of this rank's buckets.
     pub(crate) fn finish(mut self) -> Result<Buckets> {
         self.flush_all()?;
-        while !self.round(true)? {}
+        while !self.exchange_round(true)? {}
         Ok(self.buckets)
     }
 }
 
 impl Buckets {
-    fn append(&mut self, bucket: usize, order: u32, values: &[u32]) -> Result<()> {
+    fn append(&mut self, bucket: usize, sort_key: u32, values: &[u32]) -> Result<()> {
         // Each chunk gets its own allocation. Small allocations can reuse memory that this rank has freed by
         // sending rows, whereas one large buffer per bucket would need new pages.
         let chunk = match &self.file {
             Some(file) => Chunk::Disk(file.append(&[cast_slice(values)])?, values.len()),
             None => Chunk::Memory(values.to_vec()),
         };
-        self.chunks[bucket].push((order, chunk));
+        self.chunks[bucket].push((sort_key, chunk));
         Ok(())
     }
 
@@ -168,11 +168,11 @@ impl Buckets {
         self.take_before(bucket, usize::MAX)
     }
 
-    /// Works like [`Buckets::take`] for the records whose sort keys are less than `order`.
-    pub(crate) fn take_before(&mut self, bucket: usize, order: usize) -> Result<Vec<Vec<u32>>> {
+    /// Works like [`Buckets::take`] for the records whose sort keys are less than `sort_key`.
+    pub(crate) fn take_before(&mut self, bucket: usize, sort_key: usize) -> Result<Vec<Vec<u32>>> {
         let chunks = &mut self.chunks[bucket];
-        chunks.sort_by_key(|(order, _)| *order);
-        let count = chunks.partition_point(|(key, _)| (*key as usize) < order);
+        chunks.sort_by_key(|(sort_key, _)| *sort_key);
+        let count = chunks.partition_point(|(key, _)| (*key as usize) < sort_key);
         let load = |(_, chunk): (u32, Chunk)| match (chunk, &self.file) {
             (Chunk::Memory(values), _) => Ok(values),
             (Chunk::Disk(location, length), Some(file)) => {

@@ -37,9 +37,9 @@ pub trait Transport {
 pub struct Group<'a>(&'a dyn Transport);
 
 /// The transport of a group of one rank, which never sends anything.
-struct Single;
+struct SingleRankTransport;
 
-impl Transport for Single {
+impl Transport for SingleRankTransport {
     fn rank(&self) -> usize {
         0
     }
@@ -114,7 +114,7 @@ impl<'a> Group<'a> {
 
     /// Returns a group that consists of the caller only.
     pub fn single() -> Group<'static> {
-        Group(&Single)
+        Group(&SingleRankTransport)
     }
 
     /// Returns the index of this rank.
@@ -146,7 +146,7 @@ impl<'a> Group<'a> {
     }
 
     /// Returns a function that is cheap enough for inner loops, and reports progress once in 65,536 calls.
-    pub(crate) fn progress_ticker(self) -> impl FnMut() {
+    pub(crate) fn progress_reporter(self) -> impl FnMut() {
         let mut calls = 0u16;
         move || {
             calls = calls.wrapping_add(1);
@@ -208,7 +208,7 @@ impl<'a> Group<'a> {
             return Err(malformed_message());
         }
         let position = (self.rank() + size - root) % size;
-        for distance in doubling(size) {
+        for distance in powers_of_two_below(size) {
             if position < distance && position + distance < size {
                 self.0.send((position + distance + root) % size, &bytes)?;
             } else if (distance..2 * distance).contains(&position) {
@@ -241,7 +241,7 @@ impl<'a> Group<'a> {
         merge: impl Fn(&mut T, T),
     ) -> Result<Option<T>> {
         let rank = self.rank();
-        for distance in doubling(self.size()) {
+        for distance in powers_of_two_below(self.size()) {
             if rank & distance > 0 {
                 return self.send(rank - distance, &value).map(|()| None);
             }
@@ -269,22 +269,23 @@ impl<'a> Group<'a> {
     /// # Errors
     /// Returns an error if a rank fails.
     pub fn concat<T: Serialize + DeserializeOwned>(self, items: Vec<T>) -> Result<Vec<T>> {
-        self.all_reduce(items, |all, more| all.extend(more))
+        self.all_reduce(items, |all, other| all.extend(other))
     }
 
     /// Sends `messages[rank]` to each rank, and returns the message from each rank.
     pub(super) fn all_to_all<T: Serialize + DeserializeOwned>(self, messages: Vec<T>) -> Result<Vec<T>> {
-        let mut own = None;
+        let mut local_message = None;
         for (to, message) in messages.into_iter().enumerate() {
-            if to == self.rank() { own = Some(message) } else { self.send(to, &message)? }
+            if to == self.rank() { local_message = Some(message) } else { self.send(to, &message)? }
         }
-        let receive = |from| own.take_if(|_| from == self.rank()).map_or_else(|| self.receive(from), Ok);
+        let receive =
+            |from| local_message.take_if(|_| from == self.rank()).map_or_else(|| self.receive(from), Ok);
         (0..self.size()).map(receive).collect()
     }
 
     /// Returns the local `result` if no rank has an error. Otherwise all ranks return the error of the lowest
     /// rank that has one.
-    pub(crate) fn agree<T>(self, result: Result<T>) -> Result<T> {
+    pub(crate) fn share_error<T>(self, result: Result<T>) -> Result<T> {
         if self.size() == 1 {
             return result;
         }
@@ -294,6 +295,6 @@ impl<'a> Group<'a> {
 }
 
 /// Returns the powers of two below `limit`.
-fn doubling(limit: usize) -> impl Iterator<Item = usize> {
+fn powers_of_two_below(limit: usize) -> impl Iterator<Item = usize> {
     (0..limit.next_power_of_two().ilog2()).map(|level| 1 << level)
 }

@@ -29,7 +29,7 @@ pub(crate) trait Indexer {
     type Keys: Keys;
 
     /// Adds `keys` and returns the index of each. Existing keys keep their indices.
-    fn absorb(&mut self, keys: Self::Keys) -> Result<Vec<u32>>;
+    fn insert_all(&mut self, keys: Self::Keys) -> Result<Vec<u32>>;
 }
 
 impl Assignment<'_> {
@@ -53,19 +53,23 @@ impl Assignment<'_> {
         let shards: Vec<Vec<u32>> =
             local.iter().map(|keys| keys.hashes().into_iter().map(shard_of).collect()).collect();
         let parts = local.iter().zip(&shards).map(|(keys, shards)| keys.partition(shards, size));
-        let in_shard: Vec<Vec<u32>> =
-            self.send_to_shards(parts)?.into_iter().map(|keys| shard.absorb(keys)).collect::<Result<_>>()?;
+        let shard_indices: Vec<Vec<u32>> = self
+            .send_to_shards(parts)?
+            .into_iter()
+            .map(|keys| shard.insert_all(keys))
+            .collect::<Result<_>>()?;
         drop(shard);
 
         // The shard numbers its keys in order, so a key appears for the first time exactly if its index is
         // the next unused one.
-        let mut unused = 0;
+        let mut next_index = 0;
         let mut flag_if_new = |index: &u32| {
-            let is_new = u32::from(*index == unused);
-            unused += is_new;
+            let is_new = u32::from(*index == next_index);
+            next_index += is_new;
             is_new
         };
-        let is_new = in_shard.iter().map(|indices| indices.iter().map(&mut flag_if_new).collect()).collect();
+        let is_new =
+            shard_indices.iter().map(|indices| indices.iter().map(&mut flag_if_new).collect()).collect();
         let is_new = self.reply_to_items(is_new, &shards)?;
         if is_new.iter().flatten().any(|flag| *flag > 1) {
             return Err(malformed_message());
@@ -81,7 +85,7 @@ impl Assignment<'_> {
         let final_indices: Vec<u32> = self.send_to_shards(parts)?.concat();
         let to_final = |index: &u32| final_indices.get(*index as usize).copied();
         let replies: Option<_> =
-            in_shard.iter().map(|indices| indices.iter().map(to_final).collect()).collect();
+            shard_indices.iter().map(|indices| indices.iter().map(to_final).collect()).collect();
         self.reply_to_items(replies.ok_or_else(malformed_message)?, &shards)
     }
 
@@ -122,7 +126,7 @@ impl Assignment<'_> {
             let mut indices = resolve(all)?.into_iter();
             Ok(lengths.into_iter().map(|length| indices.by_ref().take(length).collect()).collect())
         });
-        self.scatter(self.group.agree(resolved.transpose())?)
+        self.scatter(self.group.share_error(resolved.transpose())?)
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>
 
 /// Whether the caller expects to use all selected rows or only the first ones, which need smaller reads.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Extent {
+pub(crate) enum ReadMode {
     FirstRows,
     AllRows,
 }
@@ -50,7 +50,7 @@ enum Contents {
 
 impl<'a> BatchFile<'a> {
     pub(crate) fn open(name: &'a str, size: u64) -> Result<BatchFile<'a>> {
-        let contents = guard(|| match detect(name, size)? {
+        let contents = catch_panic(|| match detect(name, size)? {
             Some(Container::Parquet) => ParquetFile::open(name, size).map(Contents::Parquet),
             Some(Container::IpcFile) => IpcFile::open(name, size).map(Contents::IpcFile),
             Some(Container::IpcStream) => ipc::stream_schema(name, size).map(Contents::IpcStream),
@@ -59,7 +59,7 @@ impl<'a> BatchFile<'a> {
                  the files with a pattern such as '*.parquet'"
             ))),
         });
-        Ok(BatchFile { name, size, contents: contents.map_err(|error| locate(name, error))? })
+        Ok(BatchFile { name, size, contents: contents.map_err(|error| add_location(name, error))? })
     }
 
     pub(crate) fn schema(&self) -> &SchemaRef {
@@ -89,41 +89,42 @@ impl<'a> BatchFile<'a> {
         &'b self,
         bytes: &Range<u64>,
         columns: &'b [usize],
-        extent: Extent,
+        read_mode: ReadMode,
     ) -> Batches<'b> {
         let parts = self.parts_in(bytes);
-        let opened = guard(|| match &self.contents {
+        let result = catch_panic(|| match &self.contents {
             _ if parts.is_empty() => Ok(Box::new(std::iter::empty()) as Batches),
-            Contents::Parquet(file) => Ok(file.batches(self.name, parts, columns, extent)),
+            Contents::Parquet(file) => Ok(file.batches(self.name, parts, columns, read_mode)),
             Contents::IpcFile(file) => file.batches(self.name, parts, columns),
             Contents::IpcStream(_) => ipc::stream_batches(self.name, self.size, columns),
         });
-        let mut batches = opened.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))));
-        let guarded = std::iter::from_fn(move || guard(|| batches.next().transpose()).transpose());
-        Box::new(guarded.filter(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0)))
+        let mut batches = result.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))));
+        let checked_batches =
+            std::iter::from_fn(move || catch_panic(|| batches.next().transpose()).transpose());
+        Box::new(checked_batches.filter(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0)))
     }
 
     /// Formats the file name and row number for a message. `row` is zero-based, and counts from the first
     /// batch at or after the byte position `start`.
     pub(super) fn location(&self, start: u64, row: usize) -> String {
-        let before = match &self.contents {
+        let earlier_rows = match &self.contents {
             Contents::Parquet(file) => file.rows_before(self.parts_in(&(0..start)).end),
             _ => {
-                let batches = self.batches(&(0..start), &[], Extent::AllRows);
+                let batches = self.batches(&(0..start), &[], ReadMode::AllRows);
                 batches.map_while(Result::ok).map(|batch| batch.num_rows() as u64).sum()
             }
         };
-        format!("{}: row {}", self.name, before.saturating_add(row as u64 + 1))
+        format!("{}: row {}", self.name, earlier_rows.saturating_add(row as u64 + 1))
     }
 }
 
-/// Creates a decoding error, to which [`locate`] adds the location.
-pub(super) fn damaged(cause: impl std::fmt::Display) -> Error {
+/// Creates a decoding error, to which [`add_location`] adds the location.
+pub(super) fn decode_error(cause: impl std::fmt::Display) -> Error {
     Error::Damaged(cause.to_string())
 }
 
 /// Turns a decoding error into a message for the user, and returns any other error unchanged.
-pub(crate) fn locate(location: &str, error: Error) -> Error {
+pub(crate) fn add_location(location: &str, error: Error) -> Error {
     match error {
         Error::Damaged(cause) => {
             let cause: String = cause.lines().next().unwrap_or_default().chars().take(200).collect();
@@ -136,14 +137,14 @@ pub(crate) fn locate(location: &str, error: Error) -> Error {
 }
 
 /// Runs `decode` and turns a panic into a decoding error. The decoders panic on some kinds of damage.
-pub(super) fn guard<T>(decode: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(super) fn catch_panic<T>(decode: impl FnOnce() -> Result<T>) -> Result<T> {
     thread_local!(static IS_GUARDED: Cell<bool> = const { Cell::new(false) });
-    static SILENCE: Once = Once::new();
-    SILENCE.call_once(|| {
-        let report = panic::take_hook();
+    static INSTALL_HOOK: Once = Once::new();
+    INSTALL_HOOK.call_once(|| {
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if !IS_GUARDED.get() {
-                report(info);
+                previous_hook(info);
             }
         }));
     });
@@ -152,16 +153,16 @@ pub(super) fn guard<T>(decode: impl FnOnce() -> Result<T>) -> Result<T> {
     IS_GUARDED.set(was_guarded);
     outcome.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-        Err(damaged(text.unwrap_or("invalid data")))
+        Err(decode_error(text.unwrap_or("invalid data")))
     })
 }
 
 /// Appends the next `count` bytes of `reader`, which reads the file `name`, to `buffer`.
 pub(super) fn read_more(name: &str, reader: impl Read, count: u64, buffer: &mut Vec<u8>) -> Result<()> {
-    buffer.try_reserve_exact(count as usize).map_err(damaged)?;
+    buffer.try_reserve_exact(count as usize).map_err(decode_error)?;
     match reader.take(count).read_to_end(buffer).map_err(Error::io(name))? as u64 == count {
         true => Ok(()),
-        false => Err(damaged("unexpected end of file")),
+        false => Err(decode_error("unexpected end of file")),
     }
 }
 
@@ -175,7 +176,7 @@ pub(super) fn read_range(name: &str, bytes: Range<u64>) -> Result<Vec<u8>> {
 pub(super) fn read_footer(name: &str, size: u64, magic: &[u8]) -> Result<Vec<u8>> {
     let mut tail = read_range(name, size.saturating_sub(TAIL_BYTES)..size)?;
     let split = tail.strip_suffix(magic).and_then(|rest| rest.split_last_chunk());
-    let (rest, length) = split.ok_or_else(|| damaged("it has no footer"))?;
+    let (rest, length) = split.ok_or_else(|| decode_error("it has no footer"))?;
     let (available, length) = (rest.len(), u32::from_le_bytes(*length) as usize);
     let tail_start = size - tail.len() as u64;
     tail.truncate(available);
@@ -183,7 +184,8 @@ pub(super) fn read_footer(name: &str, size: u64, magic: &[u8]) -> Result<Vec<u8>
         return Ok(tail.split_off(available - length));
     }
     let start = tail_start.checked_sub((length - available) as u64);
-    let mut footer = read_range(name, start.ok_or_else(|| damaged("invalid footer length"))?..tail_start)?;
+    let mut footer =
+        read_range(name, start.ok_or_else(|| decode_error("invalid footer length"))?..tail_start)?;
     footer.append(&mut tail);
     Ok(footer)
 }

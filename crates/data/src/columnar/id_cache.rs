@@ -21,7 +21,7 @@ impl IdCache {
     /// Prepares for the rows of the next batch.
     pub(crate) fn start_batch(&mut self, column: &Scalars) {
         if column.is_dictionary
-            && !self.dictionary.as_ref().is_some_and(|known| Rc::ptr_eq(known, &column.values))
+            && !self.dictionary.as_ref().is_some_and(|cached| Rc::ptr_eq(cached, &column.values))
         {
             (self.dictionary, self.entries) = (Some(column.values.clone()), vec![UNKNOWN; column.values.len]);
         }

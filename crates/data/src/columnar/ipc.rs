@@ -1,6 +1,6 @@
 //! Record batches from the Arrow IPC file and stream formats.
 
-use super::file::{Batches, damaged, read_footer, read_more, read_range};
+use super::file::{Batches, decode_error, read_footer, read_more, read_range};
 use crate::storage;
 use arrow_buffer::Buffer;
 use arrow_ipc::reader::{FileDecoder, StreamReader};
@@ -23,29 +23,34 @@ pub(super) struct IpcFile {
 impl IpcFile {
     pub(super) fn open(name: &str, size: u64) -> Result<IpcFile> {
         let bytes = read_footer(name, size, b"ARROW1")?;
-        let footer = arrow_ipc::root_as_footer(&bytes).map_err(damaged)?;
-        let schema = footer.schema().ok_or_else(|| damaged("it has no schema"))?;
+        let footer = arrow_ipc::root_as_footer(&bytes).map_err(decode_error)?;
+        let schema = footer.schema().ok_or_else(|| decode_error("it has no schema"))?;
         if !schema.endianness().equals_to_target_endianness() {
             return Err(Error::Data(format!("{name}: big-endian Arrow files are not supported")));
         }
-        let locate = |block: &Block| {
+        let with_byte_range = |block: &Block| {
             let [start, header, body] = [block.offset(), block.metaDataLength().into(), block.bodyLength()]
                 .map(|value| u64::try_from(value).unwrap_or(u64::MAX));
             match start.saturating_add(header).saturating_add(body) {
                 end if end < size => Ok((*block, start..end)),
-                _ => Err(damaged("a batch lies outside the file")),
+                _ => Err(decode_error("a batch lies outside the file")),
             }
         };
-        let listed = footer.recordBatches().ok_or_else(|| damaged("it has no list of batches"))?;
-        let batches: Vec<_> = listed.iter().map(locate).collect::<Result<_>>()?;
+        let blocks = footer.recordBatches().ok_or_else(|| decode_error("it has no list of batches"))?;
+        let batches: Vec<_> = blocks.iter().map(with_byte_range).collect::<Result<_>>()?;
         if !batches.is_sorted_by(|(_, a), (_, b)| a.end <= b.start) {
-            return Err(damaged("its batches overlap"));
+            return Err(decode_error("its batches overlap"));
         }
         Ok(IpcFile {
-            schema: arrow_ipc::convert::try_fb_to_schema(schema).map_err(damaged)?.into(),
+            schema: arrow_ipc::convert::try_fb_to_schema(schema).map_err(decode_error)?.into(),
             starts: batches.iter().map(|(_, bytes)| bytes.start).collect(),
             version: footer.version(),
-            dictionaries: footer.dictionaries().into_iter().flatten().map(locate).collect::<Result<_>>()?,
+            dictionaries: footer
+                .dictionaries()
+                .into_iter()
+                .flatten()
+                .map(with_byte_range)
+                .collect::<Result<_>>()?,
             batches,
         })
     }
@@ -62,7 +67,7 @@ impl IpcFile {
         for (block, bytes) in &self.dictionaries {
             decoder
                 .read_dictionary(block, &Buffer::from_vec(read_range(name, bytes.clone())?))
-                .map_err(damaged)?;
+                .map_err(decode_error)?;
         }
         let mut position = self.starts[range.start];
         let mut reader = storage::open_range(name, position..self.batches[range.end - 1].1.end)?;
@@ -71,8 +76,8 @@ impl IpcFile {
             std::io::copy(&mut gap, &mut std::io::sink()).map_err(Error::io(name))?;
             let mut buffer = Vec::new();
             read_more(name, &mut reader, bytes.end - bytes.start, &mut buffer)?;
-            let batch = decoder.read_record_batch(block, &Buffer::from_vec(buffer)).map_err(damaged)?;
-            batch.ok_or_else(|| damaged("a batch has no header"))
+            let batch = decoder.read_record_batch(block, &Buffer::from_vec(buffer)).map_err(decode_error)?;
+            batch.ok_or_else(|| decode_error("a batch has no header"))
         })))
     }
 }
@@ -93,7 +98,7 @@ fn stream_error(name: &str, error: ArrowError) -> Error {
         {
             Error::io(name)(cause)
         }
-        other => damaged(other),
+        other => decode_error(other),
     }
 }
 

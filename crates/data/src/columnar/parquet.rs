@@ -2,7 +2,7 @@
 
 mod chunks;
 
-use super::file::{Batches, Extent, damaged, read_footer};
+use super::file::{Batches, ReadMode, decode_error, read_footer};
 use arrow_schema::{DataType, Schema, SchemaRef};
 use chunks::Chunks;
 use dunlin_error::Result;
@@ -37,11 +37,11 @@ impl ParquetFile {
             .with_encoding_stats_as_mask(true)
             .with_column_stats_policy(ParquetStatisticsPolicy::SkipAll);
         let footer = read_footer(name, size, b"PAR1")?;
-        let metadata =
-            ParquetMetaDataReader::decode_metadata_with_options(&footer, Some(&options)).map_err(damaged)?;
+        let metadata = ParquetMetaDataReader::decode_metadata_with_options(&footer, Some(&options))
+            .map_err(decode_error)?;
         let rows: i128 = metadata.row_groups().iter().map(|group| i128::from(group.num_rows())).sum();
         if rows != metadata.file_metadata().num_rows().into() {
-            return Err(damaged("its row counts disagree"));
+            return Err(decode_error("its row counts disagree"));
         }
         let mut start = 0;
         let starts = metadata.row_groups().iter().map(|group| {
@@ -50,8 +50,8 @@ impl ParquetFile {
             start
         });
         let starts = starts.collect();
-        let metadata =
-            ArrowReaderMetadata::try_new(Arc::new(metadata), ArrowReaderOptions::new()).map_err(damaged)?;
+        let metadata = ArrowReaderMetadata::try_new(Arc::new(metadata), ArrowReaderOptions::new())
+            .map_err(decode_error)?;
         Ok(ParquetFile { metadata, size, starts })
     }
 
@@ -70,10 +70,10 @@ impl ParquetFile {
         name: &'a str,
         groups: Range<usize>,
         columns: &'a [usize],
-        extent: Extent,
+        read_mode: ReadMode,
     ) -> Batches<'a> {
         Box::new(groups.flat_map(move |group| {
-            self.read_group(name, group, columns, extent)
+            self.read_group(name, group, columns, read_mode)
                 .unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
         }))
     }
@@ -83,10 +83,10 @@ impl ParquetFile {
         name: &str,
         index: usize,
         columns: &[usize],
-        extent: Extent,
+        read_mode: ReadMode,
     ) -> Result<Batches<'static>> {
         let (group, leaves) = (self.metadata.metadata().row_group(index), self.metadata.parquet_schema());
-        let mut remaining = u64::try_from(group.num_rows()).map_err(damaged)?;
+        let mut remaining = u64::try_from(group.num_rows()).map_err(decode_error)?;
         if remaining == 0 {
             return Ok(Box::new(std::iter::empty()));
         }
@@ -98,38 +98,38 @@ impl ParquetFile {
         let values =
             selected.iter().fold(0u64, |sum, (_, chunk)| sum.saturating_add(chunk.num_values() as u64));
         let rows = (BATCH_VALUES / (values / remaining).max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS);
-        let chunks = Chunks::new(name, self.size, selected.iter().map(|(_, chunk)| *chunk), extent)?;
+        let chunks = Chunks::new(name, self.size, selected.iter().map(|(_, chunk)| *chunk), read_mode)?;
         let mut reader = ParquetRecordBatchReaderBuilder::new_with_metadata(
             chunks.clone(),
-            self.with_fast_types(&selected),
+            self.with_stored_text_types(&selected),
         )
         .with_row_groups(vec![index])
         .with_projection(mask)
         .with_batch_size(rows as usize)
         .build()
-        .map_err(damaged)?;
+        .map_err(decode_error)?;
         Ok(Box::new(std::iter::from_fn(move || match reader.next() {
-            Some(Err(error)) => Some(Err(chunks.take_error().unwrap_or_else(|| damaged(error)))),
+            Some(Err(error)) => Some(Err(chunks.take_error().unwrap_or_else(|| decode_error(error)))),
             Some(Ok(batch)) if batch.num_rows() as u64 <= remaining => {
                 remaining -= batch.num_rows() as u64;
                 Some(Ok(batch))
             }
             None if remaining == 0 => None,
-            _ => Some(Err(damaged("a row group does not have the declared number of rows"))),
+            _ => Some(Err(decode_error("a row group does not have the declared number of rows"))),
         })))
     }
 
     /// Returns metadata that makes the decoder return a text column as a dictionary exactly if its entry in
     /// `chunks` is stored as one. The decoder would otherwise build or expand a dictionary, at the cost of a
     /// hash or a copy per row.
-    fn with_fast_types(&self, chunks: &[(usize, &ColumnChunkMetaData)]) -> ArrowReaderMetadata {
+    fn with_stored_text_types(&self, chunks: &[(usize, &ColumnChunkMetaData)]) -> ArrowReaderMetadata {
         let mut fields = self.schema().fields().to_vec();
         for (root, chunk) in chunks {
-            let stored = match fields[*root].data_type() {
+            let value_type = match fields[*root].data_type() {
                 DataType::Dictionary(_, values) => values,
                 other => other,
             };
-            let data_type = match stored {
+            let data_type = match value_type {
                 DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View if is_dictionary(chunk) => {
                     DataType::Dictionary(DataType::Int32.into(), DataType::Utf8.into())
                 }

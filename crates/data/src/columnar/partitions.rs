@@ -19,18 +19,21 @@ pub(super) fn parse(path: &str) -> Vec<(String, String)> {
 /// Returns the part of `path` below the directory that `source` names, or in which its pattern starts.
 pub(super) fn relative_path<'a>(path: &'a str, source: &str) -> &'a str {
     let path = path.trim_start_matches("./");
-    let below = |line: &str| {
+    let strip_source = |line: &str| {
         let line = line.trim_start_matches("./");
-        let fixed = line.split(['*', '?', '[']).next().unwrap_or_default();
-        let directory =
-            if fixed == line { line } else { &fixed[..fixed.rfind('/').map_or(0, |end| end + 1)] };
+        let literal_prefix = line.split(['*', '?', '[']).next().unwrap_or_default();
+        let directory = if literal_prefix == line {
+            line
+        } else {
+            &literal_prefix[..literal_prefix.rfind('/').map_or(0, |end| end + 1)]
+        };
         let is_in_directory = |rest: &&str| rest.is_empty() || rest.starts_with('/') || line.ends_with('/');
         path.strip_prefix(line).filter(is_in_directory).or_else(|| match line {
             "." => Some(path),
-            _ => path.strip_prefix(directory).filter(|_| fixed != line),
+            _ => path.strip_prefix(directory).filter(|_| literal_prefix != line),
         })
     };
-    source.lines().find_map(below).unwrap_or(path)
+    source.lines().find_map(strip_source).unwrap_or(path)
 }
 
 /// Decodes escapes such as `%2F`.

@@ -1,6 +1,6 @@
 //! The columns of a dataset, as derived from the Arrow schema and the path of its first file.
 
-use super::file::{BatchFile, Extent, guard, locate};
+use super::file::{BatchFile, ReadMode, add_location, catch_panic};
 use super::partitions;
 use super::vectors::{SPARK_FIELDS, Vectors};
 use crate::splits::FileRange;
@@ -28,9 +28,9 @@ pub(crate) enum Type {
     Unsupported(String),
 }
 
-/// The place where a column is stored.
+/// The way in which a column is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Origin {
+pub(crate) enum FieldKind {
     Column,
     /// A column that holds a named pandas index.
     Index,
@@ -48,7 +48,7 @@ pub(crate) enum Origin {
 pub(crate) struct Field {
     pub(crate) name: String,
     pub(crate) value_type: Type,
-    pub(crate) origin: Origin,
+    pub(crate) kind: FieldKind,
     /// Whether `--ignore` names the column.
     pub(crate) is_ignored: bool,
     pub(super) key: Key,
@@ -65,11 +65,11 @@ impl Field {
 
     /// Returns whether another file may store this column as `data_type`.
     pub(super) fn accepts(&self, data_type: &DataType) -> bool {
-        match (&self.value_type, self.origin, scalar_type(data_type)) {
-            (_, Origin::Element { .. }, _) => is_list(data_type),
+        match (&self.value_type, self.kind, scalar_type(data_type)) {
+            (_, FieldKind::Element { .. }, _) => is_list(data_type),
             (Type::Vector(_), ..) => is_list(data_type) || is_spark_vector(data_type),
             (Type::Unknown, _, Some(_)) | (_, _, Some(Type::Unknown)) => true,
-            (expected, _, found) => found.as_ref() == Some(expected),
+            (expected, _, actual) => actual.as_ref() == Some(expected),
         }
     }
 }
@@ -102,8 +102,8 @@ fn is_spark_vector(data_type: &DataType) -> bool {
     let DataType::Struct(fields) = data_type else { return false };
     let [kind, size, indices, values] =
         SPARK_FIELDS.map(|name| fields.find(name).map(|(_, field)| field.data_type()));
-    [kind, size].iter().all(|found| found.is_some_and(DataType::is_integer))
-        && [indices, values].iter().all(|found| found.is_some_and(is_list))
+    [kind, size].iter().all(|field_type| field_type.is_some_and(DataType::is_integer))
+        && [indices, values].iter().all(|field_type| field_type.is_some_and(is_list))
 }
 
 /// Returns the key and the position of each column, except for the unnamed index that pandas writes.
@@ -130,14 +130,16 @@ pub(crate) type ChooseFormat = fn(&[String], Reader) -> Format;
 /// Returns the keys of the `key=value` directories in `path` that become columns: the directories below
 /// `source`, and any others whose key is a column of the training data.
 fn directory_keys(path: &str, source: &str, reader: Reader) -> Vec<String> {
-    let below = partitions::parse(partitions::relative_path(path, source));
+    let nested_partitions = partitions::parse(partitions::relative_path(path, source));
     let is_needed = |key: &String| {
         reader.schema.is_some_and(|schema| schema.columns.contains(key))
             || reader.training_data.is_some_and(|data| data.feature_columns().any(|name| name == key))
     };
     let mut keys = Vec::new();
     for (key, _) in partitions::parse(path) {
-        if !keys.contains(&key) && (below.iter().any(|(other, _)| *other == key) || is_needed(&key)) {
+        if !keys.contains(&key)
+            && (nested_partitions.iter().any(|(other, _)| *other == key) || is_needed(&key))
+        {
             keys.push(key);
         }
     }
@@ -146,10 +148,10 @@ fn directory_keys(path: &str, source: &str, reader: Reader) -> Vec<String> {
 
 /// Returns the length of the first list or vector in a column that is not null.
 fn first_length(file: &BatchFile, range: &FileRange, position: usize) -> Result<Option<usize>> {
-    for batch in file.batches(&(0..range.size), &[position], Extent::FirstRows) {
-        let vectors = batch.and_then(|batch| guard(|| Vectors::decode(batch.column(0))));
+    for batch in file.batches(&(0..range.size), &[position], ReadMode::FirstRows) {
+        let vectors = batch.and_then(|batch| catch_panic(|| Vectors::decode(batch.column(0))));
         if let Some(length) =
-            vectors.map_err(|error| locate(range.name, error))?.sizes.into_iter().flatten().next()
+            vectors.map_err(|error| add_location(range.name, error))?.sizes.into_iter().flatten().next()
         {
             return Ok(Some(length));
         }
@@ -174,18 +176,18 @@ pub(super) fn describe(
     directories.retain(|key| !is_legacy && !names.contains(key));
     names.extend(directories.iter().cloned());
     let format = choose_format(&names, reader);
-    let new_field = |key: Key, value_type, origin| {
+    let new_field = |key: Key, value_type, kind| {
         let is_ignored = reader.options.ignore.iter().any(|name| {
             *name == key.0 || !names.contains(name) && name.trim().to_lowercase() == key.0.to_lowercase()
         });
-        Field { name: key.0.clone(), value_type, origin, is_ignored, key }
+        Field { name: key.0.clone(), value_type, kind, is_ignored, key }
     };
     let mut fields = Vec::new();
     for (key, position) in keys {
         let data_type = schema.field(position).data_type();
-        let origin = if index.contains(&key.0) && !is_legacy { Origin::Index } else { Origin::Column };
+        let kind = if index.contains(&key.0) && !is_legacy { FieldKind::Index } else { FieldKind::Column };
         let unsupported = || Type::Unsupported(format!("has type {data_type}"));
-        let mut field = new_field(key, scalar_type(data_type).unwrap_or_else(unsupported), origin);
+        let mut field = new_field(key, scalar_type(data_type).unwrap_or_else(unsupported), kind);
         if is_legacy && format == Format::Ratings && (data_type.is_temporal() || !field.is_scalar())
             || is_legacy && format == Format::Csv && reader.options.ignore.contains(&field.name)
         {
@@ -206,7 +208,7 @@ pub(super) fn describe(
                     fields.extend((0..length).map(|index| Field {
                         name: format!("{}[{index}]", field.name),
                         value_type: Type::Number,
-                        origin: Origin::Element { index, length },
+                        kind: FieldKind::Element { index, length },
                         ..field.clone()
                     }));
                     continue;
@@ -216,7 +218,8 @@ pub(super) fn describe(
         }
         fields.push(field);
     }
-    fields.extend(directories.into_iter().map(|key| new_field((key, 0), Type::Unknown, Origin::Directory)));
+    fields
+        .extend(directories.into_iter().map(|key| new_field((key, 0), Type::Unknown, FieldKind::Directory)));
     match fields.is_empty() {
         true => Err(Error::Data(format!("{}: no columns to read", range.name))),
         false => Ok((format, fields)),

@@ -1,13 +1,13 @@
 //! The files of a dataset as one table, whose columns are matched by name.
 
-use super::file::{BatchFile, Extent, guard, locate};
+use super::file::{BatchFile, ReadMode, add_location, catch_panic};
 use super::partitions;
-use super::schema::{self, Field, Key, Origin, Type};
+use super::schema::{self, Field, FieldKind, Key, Type};
 use super::values::{Scalars, Values};
 use super::vectors::{Lists, Vectors, check_lengths};
 use crate::collective::Group;
 use crate::input::MemoryGuard;
-use crate::splits::{Attempt, FileRange, Splits};
+use crate::splits::{FileRange, ParseAttempt, Splits};
 use crate::{Format, Reader};
 use arrow_array::{ArrayRef, RecordBatch};
 use dunlin_error::{Error, Result};
@@ -97,19 +97,19 @@ impl<'a> Table<'a> {
         choose_format: schema::ChooseFormat,
     ) -> Result<Table<'a>> {
         let source = splits.source().to_string();
-        let found = splits.scan_ranges(None, |found, range| {
+        let first_file = splits.scan_ranges(None, |first_file, range| {
             let file = BatchFile::open(range.name, range.size)?;
             if !has_rows(&file, range)? {
                 return Ok(ControlFlow::Continue(()));
             }
-            *found = Some((
+            *first_file = Some((
                 range.name.to_string(),
                 schema::describe(&file, range, &source, reader, choose_format)?,
             ));
             Ok(ControlFlow::Break(()))
         })?;
         let (file, (format, fields)) =
-            found.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
+            first_file.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
         let allows_more_columns = !reader.is_training() || reader.legacy_rules || format != Format::Csv;
         Ok(Table { file, format, fields, source, group: splits.group(), allows_more_columns })
     }
@@ -166,7 +166,7 @@ impl<'a> Table<'a> {
         positions: &[usize],
         mut visit: impl FnMut(&Batch) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>> {
-        self.read_range(range, positions, Extent::FirstRows, &mut |batch| Ok(visit(batch)))?
+        self.read_range(range, positions, ReadMode::FirstRows, &mut |batch| Ok(visit(batch)))?
             .map_err(Error::Data)
     }
 
@@ -177,11 +177,11 @@ impl<'a> Table<'a> {
         ranges: &[FileRange],
         positions: &[usize],
         mut visit: impl FnMut(&Batch) -> std::result::Result<(), RowError>,
-    ) -> Result<Attempt<()>> {
+    ) -> Result<ParseAttempt<()>> {
         let (memory, mut batches) = (MemoryGuard::new(), 0);
         for range in ranges {
             let mut out_of_memory = false;
-            let outcome = self.read_range(range, positions, Extent::AllRows, &mut |batch| {
+            let outcome = self.read_range(range, positions, ReadMode::AllRows, &mut |batch| {
                 batches += 1;
                 if batches % MEMORY_CHECK_INTERVAL == 0
                     && let Err(message) = memory.check(0, 0)
@@ -202,11 +202,11 @@ impl<'a> Table<'a> {
         &self,
         range: &FileRange,
         positions: &[usize],
-        extent: Extent,
+        read_mode: ReadMode,
         visit: Visit,
-    ) -> Result<Attempt<ControlFlow<()>>> {
+    ) -> Result<ParseAttempt<ControlFlow<()>>> {
         let file = BatchFile::open(range.name, range.size)?;
-        let mut decoder = match self.match_columns(&file, range.name, positions, extent) {
+        let mut decoder = match self.match_columns(&file, range.name, positions, read_mode) {
             Ok(decoder) => decoder,
             // A file without rows may have other column types, because its writer could not infer them.
             Err(_) if !has_rows(&file, range)? => return Ok(Ok(ControlFlow::Continue(()))),
@@ -220,14 +220,14 @@ impl<'a> Table<'a> {
         let step = (BATCH_VALUES / positions.len().max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS);
         let (projection, mut first_row) = (decoder.projection.clone(), 0);
         let location = |row: usize| file.location(range.bytes.start, row);
-        for batch in file.batches(&range.bytes, &projection, extent) {
-            let batch = batch.map_err(|error| locate(&location(first_row), error))?;
+        for batch in file.batches(&range.bytes, &projection, read_mode) {
+            let batch = batch.map_err(|error| add_location(&location(first_row), error))?;
             for offset in (0..batch.num_rows()).step_by(step) {
                 let rows = step.min(batch.num_rows() - offset);
                 let describe =
                     |RowError { row, message }| format!("{}: {message}", location(first_row + row));
-                let decoded = guard(|| decoder.decode(&batch.slice(offset, rows)));
-                let decoded = decoded.map_err(|error| locate(&location(first_row), error))?;
+                let decoded = catch_panic(|| decoder.decode(&batch.slice(offset, rows)));
+                let decoded = decoded.map_err(|error| add_location(&location(first_row), error))?;
                 match visit(&decoded.map_err(|error| Error::Data(describe(error)))?) {
                     Ok(ControlFlow::Continue(())) => first_row += rows,
                     outcome => return Ok(outcome.map_err(describe)),
@@ -244,17 +244,17 @@ impl<'a> Table<'a> {
         file: &BatchFile,
         path: &str,
         positions: &[usize],
-        extent: Extent,
+        read_mode: ReadMode,
     ) -> std::result::Result<Decoder<'_>, String> {
         let (keys, first) = (schema::keys(file.schema()), &self.file);
         if !self.allows_more_columns {
-            let known: HashSet<&Key> = self.fields.iter().map(|field| &field.key).collect();
+            let expected_keys: HashSet<&Key> = self.fields.iter().map(|field| &field.key).collect();
             let directories = partitions::parse(partitions::relative_path(path, &self.source));
-            let mut all = keys
+            let mut file_keys = keys
                 .iter()
                 .map(|(key, _)| key.clone())
                 .chain(directories.into_iter().map(|(key, _)| (key, 0)));
-            if let Some((name, _)) = all.find(|key| !known.contains(key)) {
+            if let Some((name, _)) = file_keys.find(|key| !expected_keys.contains(key)) {
                 return Err(format!("it has a column {name:?}, which {first} lacks"));
             }
         }
@@ -264,7 +264,7 @@ impl<'a> Table<'a> {
         for field in positions.iter().map(|position| &self.fields[*position]) {
             let name = &field.key.0;
             let directory =
-                directories.iter().rfind(|(key, _)| key == name && field.origin == Origin::Directory);
+                directories.iter().rfind(|(key, _)| key == name && field.kind == FieldKind::Directory);
             let source = match (columns.get(&field.key), directory) {
                 (Some(column), _) => {
                     let data_type = file.schema().field(*column).data_type();
@@ -287,14 +287,14 @@ impl<'a> Table<'a> {
             dictionaries: vec![None; fields.len()],
             fields,
             projection,
-            checks_lengths: extent == Extent::AllRows,
+            checks_lengths: read_mode == ReadMode::AllRows,
         })
     }
 }
 
 fn has_rows(file: &BatchFile, range: &FileRange) -> Result<bool> {
-    let first = file.batches(&(0..range.size), &[], Extent::FirstRows).next().transpose();
-    first.map(|batch| batch.is_some()).map_err(|error| locate(range.name, error))
+    let first = file.batches(&(0..range.size), &[], ReadMode::FirstRows).next().transpose();
+    first.map(|batch| batch.is_some()).map_err(|error| add_location(range.name, error))
 }
 
 impl Decoder<'_> {
@@ -310,19 +310,19 @@ impl Decoder<'_> {
                 }
             };
             let array = batch.column(self.projection.partition_point(|other| *other < position));
-            let mut checked = Ok(());
-            columns.push(match (&field.value_type, field.origin) {
+            let mut length_check = Ok(());
+            columns.push(match (&field.value_type, field.kind) {
                 (Type::Vector(size), _) => {
                     let vectors = Vectors::decode(array)?;
-                    checked = check_lengths(&field.name, vectors.sizes.iter().copied(), *size);
+                    length_check = check_lengths(&field.name, vectors.sizes.iter().copied(), *size);
                     Column::Vectors(vectors)
                 }
-                (_, Origin::Element { index, length }) => {
+                (_, FieldKind::Element { index, length }) => {
                     let lists = match last_lists.take() {
-                        Some((known, lists)) if known == position => lists,
+                        Some((cached_position, lists)) if cached_position == position => lists,
                         _ => {
                             let lists = Lists::decode(array)?;
-                            checked = check_lengths(&field.key.0, lists.lengths(), length);
+                            length_check = check_lengths(&field.key.0, lists.lengths(), length);
                             lists
                         }
                     };
@@ -330,7 +330,7 @@ impl Decoder<'_> {
                 }
                 _ => Column::Scalars(Scalars::decode(array, dictionary)?),
             });
-            if let (Err(error), true) = (checked, self.checks_lengths) {
+            if let (Err(error), true) = (length_check, self.checks_lengths) {
                 return Ok(Err(error));
             }
         }

@@ -186,9 +186,9 @@ fn invalid_lists_and_vectors_are_rejected_with_their_row() {
 #[test]
 fn parts_are_matched_by_name_and_directories_become_columns() {
     let directory = TestDir::new();
-    let write = |folder: &str, columns| {
-        std::fs::create_dir_all(directory.path(folder)).unwrap();
-        directory.write(&format!("{folder}/part"), &encode(columns, 3, 9));
+    let write = |subdirectory: &str, columns| {
+        std::fs::create_dir_all(directory.path(subdirectory)).unwrap();
+        directory.write(&format!("{subdirectory}/part"), &encode(columns, 3, 9));
     };
     write("n=1/city=0", vec![("other", texts(&[]))]);
     write("n=1/city=a%2Fb", vec![("x", integers(&[5])), ("y", integers(&[0]))]);
@@ -201,10 +201,10 @@ fn parts_are_matched_by_name_and_directories_become_columns() {
         assert_eq!(data.names.columns, ["x", "n", "city=a/b"]);
         assert_eq!(values(&data), [5.0, 1.0, 1.0, 0.5, 2.0, 0.0]);
     }
-    let (one, word) = (|| integers(&[1]), texts(&["1"]));
+    let (one, text) = (|| integers(&[1]), texts(&["1"]));
     for (columns, problem) in [
         (vec![("y", one())], "no column \"x\""),
-        (vec![("x", word), ("y", one())], "column \"x\" has type"),
+        (vec![("x", text), ("y", one())], "column \"x\" has type"),
         (vec![("x", one()), ("y", one()), ("z", one())], "it has a column \"z\""),
     ] {
         write("n=3/city=c", columns);

@@ -1,6 +1,6 @@
 //! Decoding of Arrow arrays of numbers, text and dates.
 
-use super::file::damaged;
+use super::file::decode_error;
 use arrow_array::cast::AsArray;
 use arrow_array::types::*;
 use arrow_array::{Array, ArrayRef};
@@ -94,14 +94,14 @@ impl<'a> Cell<'a> {
 /// Returns the `f64` that the shortest decimal form of `value` denotes, as a CSV file would have it. The
 /// difference from a cast matters only if an origin is subtracted before the result is rounded to `f32`
 /// again.
-pub(crate) fn widen(value: f32, buffer: &mut String) -> f64 {
+pub(crate) fn widen_via_decimal(value: f32, buffer: &mut String) -> f64 {
     match Cell::Single(value).integer() {
         Some(_) => value.into(),
         None => Cell::Single(value).text(buffer).parse().unwrap_or(f64::NAN),
     }
 }
 
-enum Data {
+enum TypedValues {
     Integers(Vec<i64>),
     Singles(Vec<f32>),
     Doubles(Vec<f64>),
@@ -112,7 +112,7 @@ enum Data {
 
 /// A decoded array.
 pub(super) struct Values {
-    data: Data,
+    data: TypedValues,
     pub(super) len: usize,
     /// Whether each value is null; empty if none is.
     nulls: Vec<bool>,
@@ -125,15 +125,17 @@ impl Values {
             return Cell::Null;
         }
         let cell = match &self.data {
-            Data::Integers(values) => values.get(index).map(|value| Cell::Integer(*value)),
-            Data::Singles(values) => {
+            TypedValues::Integers(values) => values.get(index).map(|value| Cell::Integer(*value)),
+            TypedValues::Singles(values) => {
                 values.get(index).filter(|value| !value.is_nan()).map(|value| Cell::Single(*value))
             }
-            Data::Doubles(values) => {
+            TypedValues::Doubles(values) => {
                 values.get(index).filter(|value| !value.is_nan()).map(|value| Cell::Double(*value))
             }
-            Data::Decimals(values, scale) => values.get(index).map(|digits| Cell::Decimal(digits, *scale)),
-            Data::Text(text, starts) => match starts.get(index..index + 2) {
+            TypedValues::Decimals(values, scale) => {
+                values.get(index).map(|digits| Cell::Decimal(digits, *scale))
+            }
+            TypedValues::Text(text, starts) => match starts.get(index..index + 2) {
                 Some(&[start, end]) if start < end => Some(Cell::Text(&text[start..end])),
                 _ => None,
             },
@@ -142,62 +144,63 @@ impl Values {
     }
 
     pub(super) fn from_text(text: &str) -> Values {
-        Values { data: texts([Some(text)].into_iter(), push_text), len: 1, nulls: Vec::new() }
+        Values { data: collect_text([Some(text)].into_iter(), push_text), len: 1, nulls: Vec::new() }
     }
 
     pub(super) fn decode(array: &dyn Array) -> Result<Values> {
         use DataType::*;
         let data = match array.data_type() {
-            Null => Data::Integers(Vec::new()),
-            Boolean => Data::Integers(array.as_boolean().values().iter().map(i64::from).collect()),
-            Int8 => Data::Integers(convert::<Int8Type, _>(array)),
-            Int16 => Data::Integers(convert::<Int16Type, _>(array)),
-            Int32 => Data::Integers(convert::<Int32Type, _>(array)),
-            Int64 => Data::Integers(convert::<Int64Type, _>(array)),
-            UInt8 => Data::Integers(convert::<UInt8Type, _>(array)),
-            UInt16 => Data::Integers(convert::<UInt16Type, _>(array)),
-            UInt32 => Data::Integers(convert::<UInt32Type, _>(array)),
-            UInt64 => Data::Decimals(convert::<UInt64Type, _>(array), 0),
-            Float16 => Data::Singles(convert::<Float16Type, _>(array)),
-            Float32 => Data::Singles(convert::<Float32Type, _>(array)),
-            Float64 => Data::Doubles(convert::<Float64Type, _>(array)),
-            Decimal32(_, scale) => Data::Decimals(convert::<Decimal32Type, _>(array), *scale),
-            Decimal64(_, scale) => Data::Decimals(convert::<Decimal64Type, _>(array), *scale),
-            Decimal128(_, scale) => Data::Decimals(convert::<Decimal128Type, _>(array), *scale),
+            Null => TypedValues::Integers(Vec::new()),
+            Boolean => TypedValues::Integers(array.as_boolean().values().iter().map(i64::from).collect()),
+            Int8 => TypedValues::Integers(convert::<Int8Type, _>(array)),
+            Int16 => TypedValues::Integers(convert::<Int16Type, _>(array)),
+            Int32 => TypedValues::Integers(convert::<Int32Type, _>(array)),
+            Int64 => TypedValues::Integers(convert::<Int64Type, _>(array)),
+            UInt8 => TypedValues::Integers(convert::<UInt8Type, _>(array)),
+            UInt16 => TypedValues::Integers(convert::<UInt16Type, _>(array)),
+            UInt32 => TypedValues::Integers(convert::<UInt32Type, _>(array)),
+            UInt64 => TypedValues::Decimals(convert::<UInt64Type, _>(array), 0),
+            Float16 => TypedValues::Singles(convert::<Float16Type, _>(array)),
+            Float32 => TypedValues::Singles(convert::<Float32Type, _>(array)),
+            Float64 => TypedValues::Doubles(convert::<Float64Type, _>(array)),
+            Decimal32(_, scale) => TypedValues::Decimals(convert::<Decimal32Type, _>(array), *scale),
+            Decimal64(_, scale) => TypedValues::Decimals(convert::<Decimal64Type, _>(array), *scale),
+            Decimal128(_, scale) => TypedValues::Decimals(convert::<Decimal128Type, _>(array), *scale),
             Decimal256(_, scale) => {
                 let array = array.as_primitive::<Decimal256Type>();
                 match array.values().iter().map(|digits| digits.to_i128()).collect() {
-                    Some(digits) => Data::Decimals(digits, *scale),
-                    None => {
-                        texts((0..array.len()).map(|row| Some(array.value_as_string(row))), |text, value| {
-                            *text += &value
-                        })
-                    }
+                    Some(digits) => TypedValues::Decimals(digits, *scale),
+                    None => collect_text(
+                        (0..array.len()).map(|row| Some(array.value_as_string(row))),
+                        |text, value| *text += &value,
+                    ),
                 }
             }
-            Duration(unit) => Data::Doubles(
-                ticks(array).into_iter().map(|ticks| ticks as f64 / per_second(unit) as f64).collect(),
+            Duration(unit) => TypedValues::Doubles(
+                ticks(array).into_iter().map(|ticks| ticks as f64 / ticks_per_second(unit) as f64).collect(),
             ),
-            Utf8 => texts(array.as_string::<i32>().iter(), push_text),
-            LargeUtf8 => texts(array.as_string::<i64>().iter(), push_text),
-            Utf8View => texts(array.as_string_view().iter(), push_text),
-            Binary => texts(array.as_binary::<i32>().iter(), push_bytes),
-            LargeBinary => texts(array.as_binary::<i64>().iter(), push_bytes),
-            BinaryView => texts(array.as_binary_view().iter(), push_bytes),
-            FixedSizeBinary(16) => texts(array.as_fixed_size_binary().iter(), push_uuid),
-            FixedSizeBinary(_) => texts(array.as_fixed_size_binary().iter(), push_bytes),
-            Date32 => times(array, |text, days| push_timestamp(text, days * SECONDS_PER_DAY, 1, false)),
-            Date64 => times(array, |text, ticks| push_timestamp(text, ticks, 1000, false)),
-            Timestamp(unit, zone) => {
-                times(array, |text, ticks| push_timestamp(text, ticks, per_second(unit), zone.is_some()))
+            Utf8 => collect_text(array.as_string::<i32>().iter(), push_text),
+            LargeUtf8 => collect_text(array.as_string::<i64>().iter(), push_text),
+            Utf8View => collect_text(array.as_string_view().iter(), push_text),
+            Binary => collect_text(array.as_binary::<i32>().iter(), push_bytes),
+            LargeBinary => collect_text(array.as_binary::<i64>().iter(), push_bytes),
+            BinaryView => collect_text(array.as_binary_view().iter(), push_bytes),
+            FixedSizeBinary(16) => collect_text(array.as_fixed_size_binary().iter(), push_uuid),
+            FixedSizeBinary(_) => collect_text(array.as_fixed_size_binary().iter(), push_bytes),
+            Date32 => {
+                format_times(array, |text, days| push_timestamp(text, days * SECONDS_PER_DAY, 1, false))
             }
+            Date64 => format_times(array, |text, ticks| push_timestamp(text, ticks, 1000, false)),
+            Timestamp(unit, zone) => format_times(array, |text, ticks| {
+                push_timestamp(text, ticks, ticks_per_second(unit), zone.is_some())
+            }),
             Time32(unit) | Time64(unit) => {
-                times(array, |text, ticks| match to_date_time(ticks, per_second(unit)) {
+                format_times(array, |text, ticks| match to_date_time(ticks, ticks_per_second(unit)) {
                     Some(time) => push_time(text, time.time()),
                     None => *text += &ticks.to_string(),
                 })
             }
-            other => return Err(damaged(format!("unexpected values of type {other}"))),
+            other => return Err(decode_error(format!("unexpected values of type {other}"))),
         };
         let nulls = array.nulls().filter(|nulls| nulls.null_count() > 0);
         let nulls = nulls.map(|nulls| nulls.iter().map(|is_valid| !is_valid).collect()).unwrap_or_default();
@@ -209,14 +212,14 @@ fn convert<T: ArrowPrimitiveType, U: From<T::Native>>(array: &dyn Array) -> Vec<
     array.as_primitive::<T>().values().iter().map(|value| U::from(*value)).collect()
 }
 
-fn texts<T>(values: impl Iterator<Item = Option<T>>, push: impl Fn(&mut String, T)) -> Data {
+fn collect_text<T>(values: impl Iterator<Item = Option<T>>, push: impl Fn(&mut String, T)) -> TypedValues {
     let (mut text, mut starts) = (String::new(), Vec::with_capacity(values.size_hint().0 + 1));
     starts.push(0);
     for value in values {
         value.into_iter().for_each(|value| push(&mut text, value));
         starts.push(text.len());
     }
-    Data::Text(text, starts)
+    TypedValues::Text(text, starts)
 }
 
 fn push_text(text: &mut String, value: &str) {
@@ -248,11 +251,11 @@ fn ticks(array: &dyn Array) -> Vec<i64> {
     }
 }
 
-fn times(array: &dyn Array, push: impl Fn(&mut String, i64)) -> Data {
-    texts(ticks(array).into_iter().map(Some), push)
+fn format_times(array: &dyn Array, push: impl Fn(&mut String, i64)) -> TypedValues {
+    collect_text(ticks(array).into_iter().map(Some), push)
 }
 
-fn per_second(unit: &TimeUnit) -> i64 {
+fn ticks_per_second(unit: &TimeUnit) -> i64 {
     match unit {
         TimeUnit::Second => 1,
         TimeUnit::Millisecond => 1_000,
@@ -261,14 +264,15 @@ fn per_second(unit: &TimeUnit) -> i64 {
     }
 }
 
-fn to_date_time(ticks: i64, per_second: i64) -> Option<chrono::NaiveDateTime> {
-    let nanoseconds = ticks.rem_euclid(per_second) * (1_000_000_000 / per_second);
-    DateTime::from_timestamp(ticks.div_euclid(per_second), nanoseconds as u32).map(|time| time.naive_utc())
+fn to_date_time(ticks: i64, ticks_per_second: i64) -> Option<chrono::NaiveDateTime> {
+    let nanoseconds = ticks.rem_euclid(ticks_per_second) * (1_000_000_000 / ticks_per_second);
+    DateTime::from_timestamp(ticks.div_euclid(ticks_per_second), nanoseconds as u32)
+        .map(|time| time.naive_utc())
 }
 
 /// Appends a timestamp in the form that the Python package uses for DataFrames.
-fn push_timestamp(text: &mut String, ticks: i64, per_second: i64, is_utc: bool) {
-    let Some(time) = to_date_time(ticks, per_second) else { return text.push_str(&ticks.to_string()) };
+fn push_timestamp(text: &mut String, ticks: i64, ticks_per_second: i64, is_utc: bool) {
+    let Some(time) = to_date_time(ticks, ticks_per_second) else { return text.push_str(&ticks.to_string()) };
     let _ = write!(text, "{}", time.date());
     if is_utc || time.time() != NaiveTime::MIN {
         text.push(' ');
@@ -309,7 +313,7 @@ impl Scalars {
             });
         };
         let values = match dictionary {
-            Some((known, values)) if known.to_data().ptr_eq(&encoded.values().to_data()) => values.clone(),
+            Some((cached, values)) if cached.to_data().ptr_eq(&encoded.values().to_data()) => values.clone(),
             _ => dictionary
                 .insert((encoded.values().clone(), Values::decode(encoded.values())?.into()))
                 .1

@@ -1,6 +1,6 @@
 //! Decoding of lists of numbers and of Spark ML vectors.
 
-use super::file::damaged;
+use super::file::decode_error;
 use super::table::RowError;
 use super::values::{NULL, Scalars, Values};
 use arrow_array::Array;
@@ -39,7 +39,7 @@ impl Lists {
                 array.as_fixed_size_list().values(),
                 (0..=array.len()).map(|row| row * *length as usize).collect(),
             ),
-            other => return Err(damaged(format!("unexpected values of type {other}"))),
+            other => return Err(decode_error(format!("unexpected values of type {other}"))),
         };
         let (first, nulls) = (offsets[0], array.nulls());
         let range = |row: usize| {
@@ -82,7 +82,7 @@ impl Vectors {
             return Ok(Vectors { sizes: values.lengths().collect(), values, indices: None });
         };
         let [kinds, sizes, indices, values] = SPARK_FIELDS
-            .map(|name| fields.column_by_name(name).ok_or_else(|| damaged("a vector lacks a field")));
+            .map(|name| fields.column_by_name(name).ok_or_else(|| decode_error("a vector lacks a field")));
         let (kinds, sizes) = (Values::decode(kinds?)?, Values::decode(sizes?)?);
         let (mut indices, values) = (Lists::decode(indices?)?, Lists::decode(values?)?);
         let size = |row: usize| match kinds.get(row).integer() {
@@ -113,7 +113,10 @@ impl Vectors {
         let sparse =
             self.indices.as_ref().and_then(|indices| Some((&indices.values, indices.rows[row].clone()?)));
         let Some((indices, range)) = sparse else {
-            return positions.enumerate().try_for_each(|(index, at)| visit(index, value(at))).map(|()| true);
+            return positions
+                .enumerate()
+                .try_for_each(|(index, entry)| visit(index, value(entry)))
+                .map(|()| true);
         };
         if range.len() != positions.len() {
             return Err(format!(

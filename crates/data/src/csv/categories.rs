@@ -5,7 +5,7 @@
 //! appearance. In other data, a value gets the feature that it has in the training data.
 
 use super::columns::{Plan, Role};
-use super::tally::SkippedValues;
+use super::parse_stats::SkippedValues;
 use super::vocabulary::{Vocabulary, canonical, has_variants};
 use crate::collective::{Assignment, Indexer, Keys};
 use crate::dictionary::{Dictionary, Entries};
@@ -27,7 +27,7 @@ pub(super) struct Encoder {
     occurrences: Option<Vec<u64>>,
     hashing: Option<Hashing>,
     numeric_count: usize,
-    keeps_spelling: bool,
+    skips_normalization: bool,
 }
 
 /// The hashing trick (Weinberger et al. 2009): a value's feature is its XXH3 hash, seeded with the hash of the
@@ -92,7 +92,7 @@ impl Encoder {
                 first_feature: plan.numeric_count as u32,
             }),
             numeric_count: plan.numeric_count,
-            keeps_spelling: !reader.is_training() || reader.legacy_rules,
+            skips_normalization: !reader.is_training() || reader.legacy_rules,
         }
     }
 
@@ -120,7 +120,7 @@ impl Encoder {
         if let Some(hashing) = &self.hashing {
             return Ok(hashing.feature(column, canonical(value).as_bytes()));
         }
-        let id = match self.keeps_spelling {
+        let id = match self.skips_normalization {
             true => self.dictionary.get_or_insert(column, value),
             false => self.dictionary.get_or_insert(column, &canonical(value)),
         };
@@ -136,7 +136,7 @@ impl Encoder {
 }
 
 /// The result of [`resolve`].
-pub(super) struct Resolved {
+pub(super) struct ResolvedCategories {
     /// The total number of features.
     pub(super) width: usize,
     /// For each local split, the feature of each ID. Empty if the IDs are the features.
@@ -157,19 +157,19 @@ pub(super) fn resolve(
     plan: &Plan,
     reader: Reader,
     source: &str,
-) -> Result<Resolved> {
+) -> Result<ResolvedCategories> {
     let (hashed, columns) = (hashed_features(plan, reader), plan.names.categories.len());
     if hashed.is_some() || columns == 0 {
-        return Ok(Resolved {
+        return Ok(ResolvedCategories {
             width: plan.numeric_count + hashed.unwrap_or(0),
             features: Vec::new(),
             unseen: Vec::new(),
             values: Entries::default(),
         });
     }
-    let (mut local, mut counted) = (Vec::new(), Vec::new());
+    let (mut local, mut entry_counts) = (Vec::new(), Vec::new());
     for Encoder { dictionary, occurrences, .. } in encoders {
-        counted.extend(occurrences.map(|counts| (dictionary.entries().clone(), counts)));
+        entry_counts.extend(occurrences.map(|counts| (dictionary.entries().clone(), counts)));
         local.push(dictionary.into_entries());
     }
     let mut values = Entries::default();
@@ -188,7 +188,7 @@ pub(super) fn resolve(
     let position =
         |column| plan.roles.iter().position(|role| *role == Role::Categorical(column)).unwrap_or(0);
     let positions: Vec<usize> = (0..columns).map(position).collect();
-    let unseen = counted.iter().zip(&features).map(|((entries, counts), features)| {
+    let unseen = entry_counts.iter().zip(&features).map(|((entries, counts), features)| {
         let mut unseen = BTreeMap::<usize, SkippedValues>::new();
         for (((column, value), rows), _) in
             entries.iter().zip(counts).zip(features).filter(|(_, feature)| **feature == UNKNOWN)
@@ -199,39 +199,42 @@ pub(super) fn resolve(
     });
     let unseen = unseen.collect();
     let width = splits.group.broadcast(0, Some(plan.numeric_count + values.len()))?;
-    Ok(Resolved { width, features, unseen, values })
+    Ok(ResolvedCategories { width, features, unseen, values })
 }
 
 /// Returns the feature of each of the distinct `values` in the training data, or [`UNKNOWN`].
 fn look_up(values: Entries, plan: &Plan, reader: Reader) -> Result<Vec<u32>> {
     let (columns, mut features) = (plan.names.categories.len(), vec![UNKNOWN; values.len()]);
     let mut dictionary = Dictionary::new(columns);
-    dictionary.absorb(values)?;
-    let Some(training) = reader.training_names().map(|names| OneHotNames::new(names, reader.schema)) else {
+    dictionary.insert_all(values)?;
+    let Some(training_names) = reader.training_names().map(|names| OneHotNames::new(names, reader.schema))
+    else {
         return Ok(features);
     };
-    training.for_each(|column, value, feature| {
+    training_names.for_each(|column, value, feature| {
         dictionary.get(column, value.as_bytes()).into_iter().for_each(|id| features[id as usize] = feature);
     });
     // Match the remaining values by their normalized spelling. That is slow, so it is limited to columns with
     // an unmatched value that can be spelled in several ways.
     let is_unseen_variant = |value: &str, feature: u32| feature == UNKNOWN && has_variants(value);
-    let mut known: Vec<Option<Vec<(&str, u32)>>> = vec![None; columns];
+    let mut training_values: Vec<Option<Vec<(&str, u32)>>> = vec![None; columns];
     for ((column, value), feature) in dictionary.entries().iter().zip(&features) {
         if is_unseen_variant(value, *feature) {
-            known[column] = Some(Vec::new());
+            training_values[column] = Some(Vec::new());
         }
     }
-    if known.iter().any(Option::is_some) {
-        training.for_each(|column, value, feature| {
-            known[column]
+    if training_values.iter().any(Option::is_some) {
+        training_names.for_each(|column, value, feature| {
+            training_values[column]
                 .iter_mut()
                 .filter(|_| has_variants(value))
-                .for_each(|known| known.push((value, feature)));
+                .for_each(|training_values| training_values.push((value, feature)));
         });
     }
-    let variants: Vec<Vocabulary> =
-        known.into_iter().map(|known| Vocabulary::from_entries(known.into_iter().flatten())).collect();
+    let variants: Vec<Vocabulary> = training_values
+        .into_iter()
+        .map(|training_values| Vocabulary::from_entries(training_values.into_iter().flatten()))
+        .collect();
     for ((column, value), feature) in dictionary.entries().iter().zip(&mut features) {
         if is_unseen_variant(value, *feature) {
             *feature = variants[column].find(value).unwrap_or(UNKNOWN);

@@ -46,7 +46,7 @@ pub(super) struct NumberFormat {
     pub(super) decimal_comma: Option<bool>,
 }
 
-/// The roles and parsing rules of all columns.
+/// The parse plan of a table: the roles and parsing rules of all columns.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
     /// The role of each column, by position.
@@ -76,11 +76,11 @@ pub(super) struct Plan {
     /// Whether the user declared the label categorical, so that every non-empty value is a class.
     pub(super) is_label_verbatim: bool,
     /// A message that describes an ambiguous label column, which the user must resolve with `--label`.
-    pub(super) label_question: Option<String>,
-    /// Whether the suggested fix for `decimal_question` is `--decimal comma` rather than `--decimal point`.
+    pub(super) label_ambiguity: Option<String>,
+    /// Whether the suggested fix for `decimal_ambiguity` is `--decimal comma` rather than `--decimal point`.
     pub(super) suggests_comma: bool,
     /// A message that describes an ambiguous decimal mark, which the user must resolve with `--decimal`.
-    pub(super) decimal_question: Option<String>,
+    pub(super) decimal_ambiguity: Option<String>,
     /// Whether more rows should be profiled, because they could change an inferred column type without
     /// causing a parse error.
     pub(super) needs_larger_sample: bool,
@@ -102,15 +102,15 @@ impl Plan {
         self.roles.iter().position(|role| *role == Role::Label)
     }
 
-    pub(super) fn questions(&self) -> impl Iterator<Item = &String> {
-        self.label_question.iter().chain(&self.decimal_question)
+    pub(super) fn ambiguities(&self) -> impl Iterator<Item = &String> {
+        self.label_ambiguity.iter().chain(&self.decimal_ambiguity)
     }
 
     /// Returns whether both plans accept the same values.
-    pub(super) fn parses_like(&self, other: &Plan) -> bool {
+    pub(super) fn accepts_same_values(&self, other: &Plan) -> bool {
         (&self.roles, &self.formats, self.decimal_comma)
             == (&other.roles, &other.formats, other.decimal_comma)
-            && self.questions().eq(other.questions())
+            && self.ambiguities().eq(other.ambiguities())
     }
 
     /// Parses a field of the numeric column at `position`.
@@ -243,12 +243,14 @@ impl<'a> Columns<'a> {
     /// pandas and R write it.
     fn is_row_index(&self, position: usize) -> bool {
         let mut seen = HashSet::new();
-        let is_name =
+        let is_row_name =
             |value: &str| parse_number(value, self.dialect.decimals).is_none_or(|value| value.fract() == 0.0);
         position == 0
             && self.is_unnamed(position)
             && !self.rows.is_empty()
-            && self.values(position).all(|value| !value.is_empty() && is_name(value) && seen.insert(value))
+            && self
+                .values(position)
+                .all(|value| !value.is_empty() && is_row_name(value) && seen.insert(value))
     }
 
     /// Finds a column by exact name, then by case-insensitive name, then by zero-based position.
@@ -521,16 +523,16 @@ impl<'a> Columns<'a> {
                 _ => self.require("label column", name).map(Some),
             };
         }
-        let is_free = |position: &usize| {
+        let is_unassigned = |position: &usize| {
             matches!(plan.roles[*position], Role::Number(_)) && !categorical.contains(position)
         };
-        if let Some(named) = self.find_conventional_label().filter(is_free) {
-            return Ok(Some(named));
+        if let Some(named_label) = self.find_conventional_label().filter(is_unassigned) {
+            return Ok(Some(named_label));
         }
-        let is_free = |position: &usize| is_free(position) && self.may_guess_label(*position);
+        let is_unassigned = |position: &usize| is_unassigned(position) && self.may_guess_label(*position);
         plan.is_label_guessed = true;
         let text_columns: Vec<usize> = (0..self.column_names.len())
-            .filter(is_free)
+            .filter(is_unassigned)
             .filter(|position| self.is_text(*position) && !plan.formats[*position].is_declared)
             .collect();
         // In a table without a header, a separator at the end of every row creates an empty last column.
@@ -538,7 +540,7 @@ impl<'a> Columns<'a> {
             |position: usize| self.dialect.names.is_empty() && self.values(position).all(str::is_empty);
         let last = |allows_text: bool| {
             (0..self.column_names.len())
-                .filter(is_free)
+                .filter(is_unassigned)
                 .rfind(|position| !is_padding(*position) && (allows_text || !self.is_text(*position)))
         };
         let has_fractions = |position: usize| {
@@ -552,7 +554,7 @@ impl<'a> Columns<'a> {
                 Ok(Some(*text))
             }
             ([text], Some(last)) if self.column_type(*text, &self.sample) == ColumnType::Categorical => {
-                plan.label_question = Some(format!(
+                plan.label_ambiguity = Some(format!(
                     "the label could be the only text column (--label {:?}) or the last column (--label {:?})",
                     self.column_names[*text], self.column_names[last]
                 ));

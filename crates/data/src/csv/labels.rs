@@ -5,7 +5,7 @@ use super::numbers::parse_unitless;
 use super::vocabulary::{Vocabulary, composed};
 use crate::Reader;
 use crate::messages::excerpt;
-use crate::parse::{self, Parsed};
+use crate::parse::{self, ParseResult};
 use crate::row_builder::LabelIndex;
 use dunlin_text::{Decimals, is_missing, parse_number};
 use std::collections::HashMap;
@@ -36,7 +36,7 @@ impl LabelSet {
 /// Finds two names that differ only in case, full-width characters or trailing periods.
 pub(super) fn find_similar<'a>(mut classes: impl Iterator<Item = &'a str>) -> Option<[&'a str; 2]> {
     let to_half_width = |character: char| match character as u32 {
-        wide @ 0xff01..=0xff5e => char::from_u32(wide - 0xfee0).unwrap_or(character),
+        code_point @ 0xff01..=0xff5e => char::from_u32(code_point - 0xfee0).unwrap_or(character),
         _ => character,
     };
     let normalize = |name: &str| {
@@ -79,10 +79,13 @@ pub(super) fn resolve_classes(
     labels: &LabelSet,
     plan: &Plan,
     reader: Reader,
-) -> Parsed<(LabelIndex, Vec<String>, Vec<String>)> {
+) -> ParseResult<(LabelIndex, Vec<String>, Vec<String>)> {
     let texts: Vec<String> =
         labels.list.iter().map(|label| String::from_utf8_lossy(label).into_owned()).collect();
-    let known = reader.training_data.map(|data| &data.names.classes).filter(|known| !known.is_empty());
+    let training_classes = reader
+        .training_data
+        .map(|data| &data.names.classes)
+        .filter(|training_classes| !training_classes.is_empty());
     let decimals = plan.label().map_or(plan.decimals(), |position| plan.column_decimals(position));
     // A boolean column of a Parquet file has the classes 0 and 1, which a CSV file spells `false` and `true`.
     let number = if !reader.is_training() { parse_unitless } else { parse_number };
@@ -90,27 +93,27 @@ pub(super) fn resolve_classes(
         Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
         None => parse::parse_label(label.as_bytes()).ok(),
     };
-    let keeps_text = match reader.training_data {
-        Some(_) => known.is_some(),
+    let has_text_classes = match reader.training_data {
+        Some(_) => training_classes.is_some(),
         None => {
             plan.is_label_verbatim
                 || !reader.legacy_rules && texts.iter().any(|label| has_leading_zero(label))
         }
     };
-    if !keeps_text {
+    if !has_text_classes {
         match (texts.iter().map(|label| integer(label).ok_or(label)).collect(), reader.training_data) {
             (Ok(integers), _) => return Ok((LabelIndex::from_values(integers), Vec::new(), Vec::new())),
-            (Err(bad), Some(training_data)) => {
+            (Err(invalid_label), Some(training_data)) => {
                 let classes = training_data.shape.classes.len();
                 return Err(format!(
-                    "label {bad:?} is not an integer, but the {classes} classes of the training data are"
+                    "label {invalid_label:?} is not an integer, but the {classes} classes of the training data are"
                 ));
             }
             (Err(_), None) => {}
         }
     }
-    let mut sorted = known.unwrap_or(&texts).clone();
-    if known.is_none() {
+    let mut sorted = training_classes.unwrap_or(&texts).clone();
+    if training_classes.is_none() {
         sorted.sort_unstable();
     }
     let vocabulary = Vocabulary::from_entries(sorted.iter().map(String::as_str).zip(0..));
@@ -127,15 +130,15 @@ pub(super) fn resolve_classes(
 /// Returns the error message for a fractional label given to a classifier.
 pub(super) fn fractional_label_error(labels: &LabelSet, column_name: &str) -> String {
     let label = labels.list.iter().find(|label| parse::parse_label(label).is_err());
-    let shown = excerpt(label.map_or(b"", Vec::as_slice));
+    let snippet = excerpt(label.map_or(b"", Vec::as_slice));
     format!(
-        "label {shown} in column {column_name:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
+        "label {snippet} in column {column_name:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
          --label NAME selects another column"
     )
 }
 
 /// Parses `field` of the weight column named `column_name`.
-pub(super) fn parse_weight(field: &[u8], decimals: Decimals, column_name: &str) -> Parsed<f32> {
+pub(super) fn parse_weight(field: &[u8], decimals: Decimals, column_name: &str) -> ParseResult<f32> {
     let weight =
         parse_number(std::str::from_utf8(field).unwrap_or("?"), decimals).map(|weight| weight as f32);
     weight.filter(|weight| weight.is_finite() && *weight >= 0.0).ok_or_else(|| {

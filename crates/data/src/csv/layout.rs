@@ -32,9 +32,9 @@ impl Layout {
     /// Detects the layout from `head`, the first lines of the table.
     pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, AmbiguousDialect> {
         let mut hints = reader.options.hints(false);
-        let known =
+        let known_dialect =
             if reader.is_dataframe { with_header(head, b',') } else { with_training_header(head, reader) };
-        let mut dialect = match known {
+        let mut dialect = match known_dialect {
             Some(dialect)
                 if !reader.is_dataframe && reader.schema.is_some_and(|schema| schema.has_subheader) =>
             {
@@ -54,8 +54,8 @@ impl Layout {
         } else {
             Decimals::Point
         });
-        let from_top = Dialect { first_line: 1, ..dialect.clone() };
-        let header = rows(head, &from_top).flatten().take_while(|row| row.line < dialect.first_line);
+        let from_first_line = Dialect { first_line: 1, ..dialect.clone() };
+        let header = rows(head, &from_first_line).flatten().take_while(|row| row.line < dialect.first_line);
         let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
         Ok(Layout {
             dialect,
@@ -182,7 +182,7 @@ fn sniff_with_schema(
 /// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for
 /// titles.
 pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
-    let above: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
+    let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     let is_row = |line: &&&str| {
         let mut splitter = dunlin_text::FieldSplitter::new(dialect.separator);
         let may_be_data = dialect.names.is_empty() && !line.starts_with("# ") && !line.starts_with("sep=");
@@ -190,5 +190,5 @@ pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
             && (splitter.fields().all(<[u8]>::is_empty)
                 || may_be_data && splitter.fields().count() == dialect.width)
     };
-    dialect.first_line -= above.iter().rev().take_while(is_row).count();
+    dialect.first_line -= preceding_lines.iter().rev().take_while(is_row).count();
 }

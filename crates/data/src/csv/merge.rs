@@ -4,14 +4,14 @@ use super::categories;
 use super::columns::Plan;
 use super::labels::{LabelSet, find_similar, fractional_label_error, regression_targets, resolve_classes};
 use super::layout::Layout;
+use super::parse_stats::ParseStats;
 use super::parser::ParsedSplit;
 use super::scale_check;
-use super::tally::Tally;
 use crate::collective::Assignment;
 use crate::dictionary::Entries;
 use crate::one_hot_names::OneHotNames;
 use crate::precision::PrecisionCheck;
-use crate::reader::{Loaded, Reader};
+use crate::reader::{LoadedData, Reader};
 use crate::row_builder::{LabelIndex, RowBuilder, finish_splits};
 use crate::splits::Splits;
 use crate::{Category, DetectedFormat, Missing, Names, Notes, Schema};
@@ -28,19 +28,19 @@ pub(super) fn finish(
     splits: &Splits,
     (mut plan, layout): (Plan, &Layout),
     reader: Reader,
-) -> Result<Loaded> {
+) -> Result<LoadedData> {
     let (Reader { options, training_data, .. }, source) = (reader, splits.name());
     let data_error = |message: String| Error::Data(format!("{source}: {message}"));
     let (mut schema, has_header) = (schema(&plan, layout, reader), !layout.dialect.names.is_empty());
-    let (mut builders, tally, label_set, values) =
+    let (mut builders, stats, label_set, values) =
         merge_splits(parsed, &splits.assignment, &plan, reader, &source)?;
-    if tally.rows == 0 && has_header {
-        return Err(data_error(format!("no rows; {}", tally.reason_for_no_rows(options.missing))));
+    if stats.rows == 0 && has_header {
+        return Err(data_error(format!("no rows; {}", stats.reason_for_no_rows(options.missing))));
     }
     // Compute the means even if no training value is missing, because later input may need them for
     // imputation.
     if training_data.is_none() && plan.numeric_count > 0 {
-        plan.names.means = means(&builders, &splits.assignment, plan.numeric_count, tally.rows)?;
+        plan.names.means = means(&builders, &splits.assignment, plan.numeric_count, stats.rows)?;
         if options.missing == Missing::Mean {
             builders.iter_mut().for_each(|rows| rows.set_imputed_values(&plan.names.means));
         }
@@ -65,11 +65,11 @@ pub(super) fn finish(
             (labels, classes) = (LabelIndex::default(), Vec::new());
         }
     }
-    let is_unlabeled = tally.unlabelled == tally.rows;
+    let is_unlabeled = stats.unlabeled_rows == stats.rows;
     if training_data.is_none() && is_unlabeled {
         labels = LabelIndex::from_values(vec![0]);
     }
-    let mut remarks = remarks(&mut plan, &tally, &values, reader);
+    let mut remarks = remarks(&mut plan, &stats, &values, reader);
     remarks.extend(precision.finish(&source, options, |column| plan.names.column_name(column))?);
     if let (Some([one, other]), None) = (find_similar(classes.iter().map(String::as_str)), training_data) {
         remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
@@ -85,15 +85,15 @@ pub(super) fn finish(
         finish_splits((builders, &splits.assignment), &source, &labels, names, options, training_data)?;
     remarks.extend(notes.understood.remarks);
     let notes = Notes {
-        dropped_entries: notes.dropped_entries + plan.unknown_columns as u64 * tally.rows,
-        unknown_rows: notes.unknown_rows.saturating_sub(tally.unlabelled),
+        dropped_entries: notes.dropped_entries + plan.unknown_columns as u64 * stats.rows,
+        unknown_rows: notes.unknown_rows.saturating_sub(stats.unlabeled_rows),
         unknown_labels: if unknown_labels.is_empty() { notes.unknown_labels } else { unknown_labels },
-        unlabelled: tally.unlabelled,
-        left_out: tally.dropped_rows,
+        unlabelled: stats.unlabeled_rows,
+        left_out: stats.dropped_rows,
         understood: DetectedFormat { header: Some(has_header), label, remarks, ..DetectedFormat::default() },
         ..notes
     };
-    Ok(Loaded { data, notes, schema })
+    Ok(LoadedData { data, notes, schema })
 }
 
 /// Maps the categories and labels of the local splits to those of the whole table. Returns the local rows, the counts
@@ -104,18 +104,26 @@ fn merge_splits(
     plan: &Plan,
     reader: Reader,
     source: &str,
-) -> Result<(Vec<RowBuilder>, Tally, LabelSet, Entries)> {
-    let (mut builders, encoders, mut tallies): (Vec<_>, Vec<_>, Vec<_>) =
-        parsed.into_iter().map(|split| (split.rows, split.categories, split.tally)).collect();
+) -> Result<(Vec<RowBuilder>, ParseStats, LabelSet, Entries)> {
+    let (mut builders, encoders, mut split_stats): (Vec<_>, Vec<_>, Vec<_>) =
+        parsed.into_iter().map(|split| (split.rows, split.categories, split.stats)).collect();
     let resolved = categories::resolve(encoders, splits, plan, reader, source)?;
     builders.iter_mut().for_each(|rows| rows.ensure_columns(resolved.width));
     builders.iter_mut().zip(resolved.features).for_each(|(rows, features)| rows.map_one_hot(features));
-    tallies.iter_mut().zip(resolved.unseen).for_each(|(tally, unseen)| tally.unusable.extend(unseen));
-    let (tallies, mut labels) = (splits.all_gather(tallies)?, LabelSet::default());
-    let positions = |tally: &Tally| tally.labels.iter().map(|label| labels.position(label)).collect();
-    let positions: Vec<Vec<u32>> = tallies.iter().map(positions).collect();
+    split_stats
+        .iter_mut()
+        .zip(resolved.unseen)
+        .for_each(|(stats, unseen)| stats.unusable_values.extend(unseen));
+    let (split_stats, mut labels) = (splits.all_gather(split_stats)?, LabelSet::default());
+    let positions = |stats: &ParseStats| stats.labels.iter().map(|label| labels.position(label)).collect();
+    let positions: Vec<Vec<u32>> = split_stats.iter().map(positions).collect();
     builders.iter_mut().zip(splits.local()).for_each(|(rows, split)| rows.map_labels(&positions[split]));
-    Ok((builders, tallies.into_iter().fold(Tally::default(), Tally::append), labels, resolved.values))
+    Ok((
+        builders,
+        split_stats.into_iter().fold(ParseStats::default(), ParseStats::append),
+        labels,
+        resolved.values,
+    ))
 }
 
 /// Returns the mean of each of the numeric `columns` over the `rows` of all splits, ignoring missing values.
@@ -128,23 +136,23 @@ fn means(builders: &[RowBuilder], splits: &Assignment, columns: usize, rows: u64
 }
 
 /// Returns the warnings and notes about the parsed rows.
-fn remarks(plan: &mut Plan, tally: &Tally, values: &Entries, reader: Reader) -> Vec<String> {
+fn remarks(plan: &mut Plan, stats: &ParseStats, values: &Entries, reader: Reader) -> Vec<String> {
     let mut remarks = std::mem::take(&mut plan.remarks);
-    remarks.extend(tally.row_warnings(plan, reader.options.missing));
-    let mut compared = vec![Vec::new(); plan.names.categories.len()];
+    remarks.extend(stats.row_warnings(plan, reader.options.missing));
+    let mut values_to_compare = vec![Vec::new(); plan.names.categories.len()];
     for (index, column) in values.columns().iter().enumerate() {
-        if compared[*column as usize].len() < MAX_COMPARED_CATEGORIES {
-            compared[*column as usize].push(values.value(index));
+        if values_to_compare[*column as usize].len() < MAX_COMPARED_CATEGORIES {
+            values_to_compare[*column as usize].push(values.value(index));
         }
     }
-    for (Category { column, .. }, values) in plan.names.categories.iter().zip(compared) {
+    for (Category { column, .. }, values) in plan.names.categories.iter().zip(values_to_compare) {
         if let Some([one, other]) = find_similar(values.into_iter()) {
             remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
         }
     }
     let variances = std::mem::take(&mut plan.variances);
-    remarks.extend(scale_check::warning(variances, reader.options.units, tally.rows as f64));
-    remarks.extend(tally.value_warnings(plan));
+    remarks.extend(scale_check::warning(variances, reader.options.units, stats.rows as f64));
+    remarks.extend(stats.value_warnings(plan));
     remarks
 }
 

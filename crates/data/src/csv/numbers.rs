@@ -135,7 +135,7 @@ impl DecimalEvidence {
     }
 
     fn add_ambiguous(&mut self, field: &str) {
-        if self.ambiguous.as_ref().is_none_or(|known| !known.contains(',') && field.contains(',')) {
+        if self.ambiguous.as_ref().is_none_or(|example| !example.contains(',') && field.contains(',')) {
             self.ambiguous = Some(field.into());
         }
     }

@@ -7,9 +7,9 @@ use super::columns::{Plan, Role};
 use super::labels::{LabelSet, is_missing_class, parse_weight};
 use super::layout::{ExtraLine, Layout};
 use super::numbers::{self, FormattedNumber};
-use super::tally::{TOTALS, Tally};
+use super::parse_stats::{ParseStats, TOTAL_ROW_LABELS};
 use crate::messages::excerpt;
-use crate::parse::{Parsed, bad_number, field_end, is_blank, parse_float_until};
+use crate::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until};
 use crate::precision::PrecisionCheck;
 use crate::reader::{Purpose, Reader};
 use crate::row_builder::RowBuilder;
@@ -18,7 +18,7 @@ use dunlin_text::{Decimals, is_missing};
 pub(super) use typed::BatchParser;
 
 /// The error for a row to predict that has no values.
-pub(super) const EMPTY_ROW: &str = "all values of the row are missing";
+pub(super) const EMPTY_ROW_ERROR: &str = "all values of the row are missing";
 
 /// A value that the plan does not accept.
 pub(super) struct BadValue {
@@ -31,9 +31,9 @@ pub(super) struct BadValue {
 #[derive(Clone, Copy)]
 enum Label {
     /// A class, whose text is in [`RowParser::class`].
-    Class,
+    ClassText,
     /// A class, with its position in [`RowParser::labels`].
-    Known(u32),
+    ClassPosition(u32),
     Target(f64),
     None,
 }
@@ -52,7 +52,7 @@ enum FastColumn {
 pub(super) struct ParsedSplit {
     pub(super) rows: RowBuilder,
     pub(super) categories: Encoder,
-    pub(super) tally: Tally,
+    pub(super) stats: ParseStats,
     pub(super) precision: PrecisionCheck,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct RowParser<'a> {
     /// The numeric features of the current row.
     values: Vec<f64>,
     /// The ascending features of the current row that may be non-zero; `None` for all of them.
-    listed_features: Option<Vec<u32>>,
+    nonzero_features: Option<Vec<u32>>,
     /// The IDs of the categorical values of the current row.
     one_hot: Vec<u32>,
     label: Label,
@@ -89,7 +89,7 @@ pub(super) struct RowParser<'a> {
     pending_empty_rows: Option<(u64, u64)>,
     /// The first line and the count of the footnotes. No row of data may follow them.
     footnotes: Option<(u64, u64)>,
-    tally: Tally,
+    stats: ParseStats,
     precision: PrecisionCheck,
     pub(super) bad_value: Option<BadValue>,
 }
@@ -121,7 +121,7 @@ impl<'a> RowParser<'a> {
             rows: RowBuilder::new(options, training_data),
             labels: LabelSet::default(),
             values: vec![0.0; plan.numeric_count],
-            listed_features: None,
+            nonzero_features: None,
             one_hot: Vec::new(),
             label: Label::None,
             class: Vec::new(),
@@ -132,7 +132,7 @@ impl<'a> RowParser<'a> {
             lines: 0,
             pending_empty_rows: None,
             footnotes: None,
-            tally: Tally::default(),
+            stats: ParseStats::default(),
             precision: PrecisionCheck::new(0..checked_features as u32),
             bad_value: None,
             plan,
@@ -141,7 +141,7 @@ impl<'a> RowParser<'a> {
 
     /// Returns the number of rows so far, including those dropped for a missing value.
     pub(super) fn row_count(&self) -> usize {
-        self.rows.len() + self.tally.dropped_rows.len()
+        self.rows.len() + self.stats.dropped_rows.len()
     }
 
     pub(super) fn next_line(&mut self) {
@@ -153,10 +153,10 @@ impl<'a> RowParser<'a> {
         &mut self,
         layout: &Layout,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
-        parse: impl FnOnce(&mut Self) -> Parsed<()>,
-    ) -> Parsed<()> {
+        parse: impl FnOnce(&mut Self) -> ParseResult<()>,
+    ) -> ParseResult<()> {
         match layout.extra_line(fields.clone()) {
-            Some(ExtraLine::Header) => self.tally.repeated_headers += 1,
+            Some(ExtraLine::Header) => self.stats.repeated_headers += 1,
             Some(ExtraLine::Footnote) if !self.is_last_split => {
                 return Err(self.misplaced_footnote(self.lines));
             }
@@ -166,14 +166,15 @@ impl<'a> RowParser<'a> {
                     if let Some((line, _)) = self.footnotes {
                         return Err(self.misplaced_footnote(line));
                     }
-                    self.tally.last_row_total =
-                        TOTALS.iter().position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
-                    self.tally.total_rows += u64::from(self.tally.last_row_total.is_some());
+                    self.stats.last_row_totals_label = TOTAL_ROW_LABELS
+                        .iter()
+                        .position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
+                    self.stats.totals_row_count += u64::from(self.stats.last_row_totals_label.is_some());
                 }
                 return parse(self).map_err(|message| {
                     // A wrong number of fields moves values into other columns, so it is the real problem.
                     let count = fields.count();
-                    if count == self.plan.roles.len() || message == EMPTY_ROW {
+                    if count == self.plan.roles.len() || message == EMPTY_ROW_ERROR {
                         return message;
                     }
                     self.bad_value = None;
@@ -197,13 +198,13 @@ impl<'a> RowParser<'a> {
     }
 
     /// Handles a line without fields, which is a row only in a table of one column.
-    pub(super) fn blank_line(&mut self) -> Parsed<()> {
+    pub(super) fn blank_line(&mut self) -> ParseResult<()> {
         if self.plan.roles.len() == 1 { self.empty_row(true) } else { Ok(()) }
     }
 
     /// Handles a row without values. When reading for prediction, such a row needs a prediction like any
     /// other. Files often end in empty rows, however, and those must not cause an error.
-    fn empty_row(&mut self, is_blank_line: bool) -> Parsed<()> {
+    fn empty_row(&mut self, is_blank_line: bool) -> ParseResult<()> {
         if self.reader.purpose != Purpose::Prediction {
             return Ok(());
         }
@@ -212,12 +213,12 @@ impl<'a> RowParser<'a> {
         if may_be_padding { Ok(()) } else { self.add_pending_rows() }
     }
 
-    fn add_pending_rows(&mut self) -> Parsed<()> {
+    fn add_pending_rows(&mut self) -> ParseResult<()> {
         let Some((first_line, rows)) = self.pending_empty_rows.take() else { return Ok(()) };
         if self.missing == Missing::Refuse {
             self.bad_value =
-                Some(BadValue { message: EMPTY_ROW.into(), lines_back: self.lines - first_line });
-            return Err(EMPTY_ROW.into());
+                Some(BadValue { message: EMPTY_ROW_ERROR.into(), lines_back: self.lines - first_line });
+            return Err(EMPTY_ROW_ERROR.into());
         }
         let width = self.plan.roles.len();
         for _ in 0..rows {
@@ -228,24 +229,24 @@ impl<'a> RowParser<'a> {
     }
 
     /// Parses a row without quotes. This is the fast path, which parses numbers in place.
-    pub(super) fn parse_unquoted_row(&mut self, line: &[u8], separator: u8) -> Parsed<()> {
+    pub(super) fn parse_unquoted_row(&mut self, line: &[u8], separator: u8) -> ParseResult<()> {
         if line.iter().all(|byte| *byte == separator || is_blank(*byte)) {
             return if line.contains(&separator) { self.empty_row(false) } else { self.blank_line() };
         }
         self.add_pending_rows()?;
-        let (mut at, mut position) = (0, 0);
-        while at <= line.len() {
-            while at < line.len() && line[at] == b' ' {
-                at += 1;
+        let (mut offset, mut position) = (0, 0);
+        while offset <= line.len() {
+            while offset < line.len() && line[offset] == b' ' {
+                offset += 1;
             }
             let ends = |end: usize| end == line.len() || line[end] == separator;
             let column = self.fast_columns.get(position).copied().unwrap_or(FastColumn::Other);
             let number = match column {
                 // In a comma-separated table, a number with a decimal comma must be quoted.
                 FastColumn::Number(_) if self.decimals == Decimals::Comma => {
-                    (separator != b',').then(|| parse_float_until::<b','>(line, at, separator)).flatten()
+                    (separator != b',').then(|| parse_float_until::<b','>(line, offset, separator)).flatten()
                 }
-                FastColumn::Number(_) => parse_float_until::<b'.'>(line, at, separator),
+                FastColumn::Number(_) => parse_float_until::<b'.'>(line, offset, separator),
                 FastColumn::Category(_) | FastColumn::Other => None,
             };
             match (column, number) {
@@ -253,11 +254,11 @@ impl<'a> RowParser<'a> {
                     if ends(end) && (value as f32).is_finite() =>
                 {
                     self.values[column as usize] = self.subtract_origin(column as usize, value);
-                    at = end + 1;
+                    offset = end + 1;
                 }
                 _ => {
-                    let end = field_end(line, at, separator);
-                    let field = line[at..end].trim_ascii();
+                    let end = field_end(line, offset, separator);
+                    let field = line[offset..end].trim_ascii();
                     if let FastColumn::Category(category) = column
                         && let Some(id) = self.categories.get(category, field)
                     {
@@ -265,7 +266,7 @@ impl<'a> RowParser<'a> {
                     } else {
                         self.parse_field(position, field)?;
                     }
-                    at = end + 1;
+                    offset = end + 1;
                 }
             }
             position += 1;
@@ -274,7 +275,10 @@ impl<'a> RowParser<'a> {
     }
 
     /// Parses a row that is already split into fields.
-    pub(super) fn parse_row<'f>(&mut self, fields: impl Iterator<Item = &'f [u8]> + Clone) -> Parsed<()> {
+    pub(super) fn parse_row<'f>(
+        &mut self,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+    ) -> ParseResult<()> {
         if fields.clone().all(<[u8]>::is_empty) {
             return self.empty_row(false);
         }
@@ -294,30 +298,32 @@ impl<'a> RowParser<'a> {
     }
 
     /// Ends a row of `count` fields.
-    fn end_row(&mut self, count: usize) -> Parsed<()> {
+    fn end_row(&mut self, count: usize) -> ParseResult<()> {
         if count != self.plan.roles.len() {
             return Err(self.field_count_error(count));
         }
         let (label, weight) = (std::mem::replace(&mut self.label, Label::None), self.weight.take());
         if std::mem::take(&mut self.is_dropped) {
-            self.tally
+            self.stats
                 .dropped_rows
-                .push((self.rows.len() + self.tally.dropped_rows.len()) as u64 + self.tally.zero_weight_rows);
+                .push((self.rows.len() + self.stats.dropped_rows.len()) as u64 + self.stats.zero_weight_rows);
             self.one_hot.clear();
             return Ok(());
         }
         if weight == Some(0.0) && self.reader.is_training() {
-            self.tally.zero_weight_rows += 1;
+            self.stats.zero_weight_rows += 1;
             self.one_hot.clear();
             return Ok(());
         }
-        match &self.listed_features {
-            None => {
-                self.values.iter().zip(0..).for_each(|(value, column)| self.rows.entry(column, *value as f32))
-            }
-            Some(listed) => listed
+        match &self.nonzero_features {
+            None => self
+                .values
                 .iter()
-                .for_each(|column| self.rows.entry(*column, self.values[*column as usize] as f32)),
+                .zip(0..)
+                .for_each(|(value, column)| self.rows.add_entry(column, *value as f32)),
+            Some(features) => features
+                .iter()
+                .for_each(|column| self.rows.add_entry(*column, self.values[*column as usize] as f32)),
         }
         self.precision.add(|column| self.values[column as usize]);
         if !self.plan.names.categories.is_empty() {
@@ -325,11 +331,11 @@ impl<'a> RowParser<'a> {
             self.one_hot.clear();
         }
         match label {
-            Label::Class => self.rows.end_row(self.labels.position(&self.class)),
-            Label::Known(position) => self.rows.end_row(position),
+            Label::ClassText => self.rows.end_row(self.labels.position(&self.class)),
+            Label::ClassPosition(position) => self.rows.end_row(position),
             Label::Target(target) => self.rows.end_row_with_target(target),
             Label::None => {
-                self.tally.unlabelled += 1;
+                self.stats.unlabeled_rows += 1;
                 match (self.is_regression, self.reader.training_data) {
                     (true, _) => self.rows.end_row_with_target(0.0),
                     (false, Some(_)) => self.rows.end_row(UNKNOWN),
@@ -342,14 +348,14 @@ impl<'a> RowParser<'a> {
     }
 
     pub(super) fn finish(mut self) -> ParsedSplit {
-        self.tally.rows = self.rows.len() as u64;
-        self.tally.labels = self.labels.list;
-        self.tally.footnotes = self.footnotes.map_or(0, |(_, count)| count);
-        self.tally.trailing_empty_rows = self.pending_empty_rows.map_or(0, |(_, count)| count);
+        self.stats.rows = self.rows.len() as u64;
+        self.stats.labels = self.labels.list;
+        self.stats.footnotes = self.footnotes.map_or(0, |(_, count)| count);
+        self.stats.trailing_empty_rows = self.pending_empty_rows.map_or(0, |(_, count)| count);
         ParsedSplit {
             rows: self.rows,
             categories: self.categories,
-            tally: self.tally,
+            stats: self.stats,
             precision: self.precision,
         }
     }
@@ -363,7 +369,7 @@ fn is_legacy_marker(field: &str) -> bool {
 
 impl RowParser<'_> {
     /// Parses the field at position `position` of the current row.
-    fn parse_field(&mut self, position: usize, field: &[u8]) -> Parsed<()> {
+    fn parse_field(&mut self, position: usize, field: &[u8]) -> ParseResult<()> {
         let text = || std::str::from_utf8(field).unwrap_or("?");
         let parsed = match self.plan.roles.get(position).copied() {
             Some(Role::Number(column)) => self.parse_feature(position, column as usize, text()),
@@ -387,12 +393,12 @@ impl RowParser<'_> {
     /// default.
     fn record_missing_marker(&mut self, position: usize, field: &str) {
         if self.reader.is_dataframe && self.reader.is_training() && !field.is_empty() {
-            self.tally.markers.entry(position).or_default().add(field);
+            self.stats.missing_markers.entry(position).or_default().add(field);
         }
     }
 
     /// Parses a number, or returns `None` if it is missing.
-    fn parse_number(&mut self, position: usize, field: &str) -> Parsed<Option<f64>> {
+    fn parse_number(&mut self, position: usize, field: &str) -> ParseResult<Option<f64>> {
         let value = self.plan.number(position, field);
         if value.is_some() {
             return Ok(value);
@@ -405,29 +411,29 @@ impl RowParser<'_> {
         let parses_with = |decimals| {
             numbers::parse(field, decimals, &format.unit).is_some_and(|value| (value as f32).is_finite())
         };
-        let shown = excerpt(field.as_bytes());
+        let snippet = excerpt(field.as_bytes());
         if let Some((_, mark)) = [(Decimals::Point, "point"), (Decimals::Comma, "comma")]
             .into_iter()
             .find(|(decimals, _)| parses_with(*decimals))
         {
             return Err(format!(
-                "value {shown:?} (column {column_name:?}) is a number only with --decimal {mark}; other numbers use a different decimal mark"
+                "value {snippet:?} (column {column_name:?}) is a number only with --decimal {mark}; other numbers use a different decimal mark"
             ));
         }
         if format.is_declared {
-            self.tally.unusable.entry(position).or_default().add(field);
+            self.stats.unusable_values.entry(position).or_default().add(field);
             return Ok(None);
         }
         if !format.unit.is_empty() && FormattedNumber::split(field).is_some() {
             return Err(format!(
-                "value {shown:?} is not in {}, the unit of column {column_name:?}",
+                "value {snippet:?} is not in {}, the unit of column {column_name:?}",
                 format.unit
             ));
         }
         Err(format!("{} (column {column_name:?})", bad_number(field.as_bytes(), "value")))
     }
 
-    fn parse_feature(&mut self, position: usize, column: usize, field: &str) -> Parsed<()> {
+    fn parse_feature(&mut self, position: usize, column: usize, field: &str) -> ParseResult<()> {
         let value = self.parse_number(position, field)?;
         let column_name = &self.plan.column_names[position];
         self.values[column] = match (value, self.missing, self.reader.training_data) {
@@ -447,7 +453,7 @@ impl RowParser<'_> {
         Ok(())
     }
 
-    fn parse_label(&mut self, position: usize, field: &str) -> Parsed<()> {
+    fn parse_label(&mut self, position: usize, field: &str) -> ParseResult<()> {
         if self.is_regression {
             if let Some(target) = self.parse_number(position, field)? {
                 self.label = Label::Target(target);
@@ -456,7 +462,7 @@ impl RowParser<'_> {
         } else if !self.is_missing_label(field) {
             self.class.clear();
             self.class.extend_from_slice(field.as_bytes());
-            self.label = Label::Class;
+            self.label = Label::ClassText;
             return Ok(());
         }
         if self.reader.purpose == Purpose::EvaluationOrPrediction
@@ -499,7 +505,7 @@ impl RowParser<'_> {
         self.plan.is_numeric_label || is_missing_class(field) && !is_class
     }
 
-    fn parse_row_weight(&mut self, position: usize, field: &str) -> Parsed<()> {
+    fn parse_row_weight(&mut self, position: usize, field: &str) -> ParseResult<()> {
         self.is_dropped |= is_missing(field) && self.missing != Missing::Refuse;
         if !self.is_dropped {
             self.weight = Some(parse_weight(
@@ -512,7 +518,7 @@ impl RowParser<'_> {
     }
 
     /// One-hot encodes a categorical value. A missing or unseen value sets none of the column's features.
-    fn parse_category(&mut self, position: usize, category: usize, field: &str) -> Parsed<()> {
+    fn parse_category(&mut self, position: usize, category: usize, field: &str) -> ParseResult<()> {
         if let Some(id) = self.categories.get(category, field.as_bytes()) {
             self.one_hot.push(id);
         } else if is_missing(field) || self.reader.legacy_rules && is_legacy_marker(field) {

@@ -76,8 +76,8 @@ impl ColumnProfile {
                 if unit.is_empty() {
                     return self.add_unitless(value);
                 }
-                match self.units.iter().position(|(known, _)| *known == unit) {
-                    Some(at) => self.units[at].1 += 1,
+                match self.units.iter().position(|(other_unit, _)| *other_unit == unit) {
+                    Some(index) => self.units[index].1 += 1,
                     None if self.units.len() < MAX_UNITS => self.units.push((unit, 1)),
                     None => {}
                 }
@@ -110,18 +110,23 @@ impl ColumnProfile {
     }
 
     /// Returns the unit of the column's numbers, or an empty string. A suffix such as `kg` could also be part
-    /// of a category's name, so it counts only if there are many distinct values or the user `declared` the
-    /// column numeric.
-    pub(super) fn unit(&self, declared: bool) -> &str {
+    /// of a category's name, so it counts only if there are many distinct values or the user declared the
+    /// column numeric (`is_declared`).
+    pub(super) fn unit(&self, is_declared: bool) -> &str {
         let Some((unit, count)) = self.units.iter().rev().max_by_key(|(_, count)| *count) else { return "" };
         let is_majority = 2 * count > self.values;
-        let is_measured = self.distinct_text.len() > MAX_LEVELS && 10 * count >= 9 * self.values;
-        if is_currency(unit) || is_measured || is_majority && (declared || unit == "%") { unit } else { "" }
+        let is_measurement = self.distinct_text.len() > MAX_LEVELS && 10 * count >= 9 * self.values;
+        if is_currency(unit) || is_measurement || is_majority && (is_declared || unit == "%") {
+            unit
+        } else {
+            ""
+        }
     }
 
     /// Returns the number of values that are neither missing nor numbers in `unit`.
     pub(super) fn non_numeric(&self, unit: &str) -> u64 {
-        let in_unit = self.units.iter().find(|(known, _)| known == unit).map_or(0, |(_, count)| *count);
+        let in_unit =
+            self.units.iter().find(|(other_unit, _)| other_unit == unit).map_or(0, |(_, count)| *count);
         let accepts_unitless = unit != "%" || self.distinct_unitless == [0.0];
         self.values - in_unit - if accepts_unitless { self.unitless } else { 0 }
     }
@@ -229,16 +234,21 @@ impl Profile {
     pub(super) fn scan(splits: &mut Splits, layout: &Layout, max_rows: u64) -> Result<Option<Profile>> {
         loop {
             let columns = vec![ColumnProfile::default(); layout.width()];
-            let start =
-                Scan { profile: Some(Profile { columns }), remaining_rows: max_rows, misaligned_split: None };
-            let (local, mut tick): (Vec<usize>, _) =
-                (splits.assignment.local().collect(), splits.group().progress_ticker());
+            let start = ScanState {
+                profile: Some(Profile { columns }),
+                remaining_rows: max_rows,
+                misaligned_split: None,
+            };
+            let (local, mut report_progress): (Vec<usize>, _) =
+                (splits.assignment.local().collect(), splits.group().progress_reporter());
             let scan = splits.assignment.fold_until(start, &mut |position, scan| {
                 let opened = splits
                     .reopen(local[position])
                     .and_then(|mut input| layout.skip_header(&mut input).map(|()| input));
                 Ok(match opened {
-                    Ok(mut input) => scan.add_split(local[position], &mut input, layout, &mut tick),
+                    Ok(mut input) => {
+                        scan.add_split(local[position], &mut input, layout, &mut report_progress)
+                    }
                     Err(_) => {
                         scan.profile.take_if(|_| local[position] == 0);
                         ControlFlow::Break(())
@@ -255,26 +265,26 @@ impl Profile {
 
 /// The state of [`Profile::scan`].
 #[derive(Serialize, Deserialize)]
-struct Scan {
+struct ScanState {
     profile: Option<Profile>,
     remaining_rows: u64,
     /// A split that ends inside a quoted field.
     misaligned_split: Option<usize>,
 }
 
-impl Scan {
+impl ScanState {
     /// Adds the rows of a split. Breaks unless the scan should continue with the next split.
     fn add_split(
         &mut self,
         split: usize,
         input: &mut Input,
         layout: &Layout,
-        tick: &mut impl FnMut(),
+        report_progress: &mut impl FnMut(),
     ) -> ControlFlow<()> {
         let Some(Profile { columns }) = &mut self.profile else { return ControlFlow::Break(()) };
         let mut splitter = FieldSplitter::new(layout.dialect.separator);
         while self.remaining_rows > 0 {
-            tick();
+            report_progress();
             match input.next_line().map(|line| line.map(|line| splitter.add(line))) {
                 Ok(Some(Ok(false))) => continue,
                 Ok(Some(Ok(true))) => {}

@@ -25,14 +25,18 @@ pub(super) fn variance(values: impl Iterator<Item = f64>) -> f64 {
 
 /// Returns a warning if the scales of `columns`, given as (variance, name), are likely to harm a model
 /// trained on `rows` rows.
-pub(super) fn warning(mut columns: Vec<(f64, String)>, units: ScaleSensitivity, rows: f64) -> Option<String> {
+pub(super) fn warning(
+    mut columns: Vec<(f64, String)>,
+    sensitivity: ScaleSensitivity,
+    rows: f64,
+) -> Option<String> {
     columns.retain(|(variance, _)| *variance > 0.0);
     columns.sort_by(|a, b| b.0.total_cmp(&a.0));
     let describe = |columns: &[(f64, String)]| {
         let names: Vec<String> = columns.iter().map(|(_, name)| format!("{name:?}")).collect();
         format!("column{} {}", if names.len() > 1 { "s" } else { "" }, names.join(" and "))
     };
-    match units {
+    match sensitivity {
         ScaleSensitivity::NoMatter => None,
         ScaleSensitivity::Distances => {
             let total: f64 = columns.iter().map(|(variance, _)| variance).sum();
@@ -54,14 +58,14 @@ pub(super) fn warning(mut columns: Vec<(f64, String)>, units: ScaleSensitivity, 
         ScaleSensitivity::Weights => {
             let low_variance = columns.partition_point(|(variance, _)| rows * variance >= MIN_SUM_OF_SQUARES);
             let low_variance = &columns[low_variance..];
-            let shown = &low_variance[..low_variance.len().min(MAX_NAMED_COLUMNS)];
-            let (variance, _) = shown.first()?;
+            let named_columns = &low_variance[..low_variance.len().min(MAX_NAMED_COLUMNS)];
+            let (variance, _) = named_columns.first()?;
             let factor = 10f64.powi(-(variance.sqrt().log10().floor() as i32));
             Some(format!(
                 "the values of {}{} vary so little that regularization may suppress their weights; \
                  multiply them, for example by {factor}",
-                describe(shown),
-                if shown.len() < low_variance.len() { " and others" } else { "" }
+                describe(named_columns),
+                if named_columns.len() < low_variance.len() { " and others" } else { "" }
             ))
         }
     }

@@ -27,8 +27,8 @@ fn rows(data: &Data) -> (Vec<(u32, Vec<f32>)>, Vec<f32>) {
         Contents::Sparse(rows) => {
             let densify = |row: usize| {
                 let mut values = vec![0.0; width];
-                for at in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
-                    values[rows.columns[at] as usize] = rows.values[at];
+                for index in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
+                    values[rows.columns[index] as usize] = rows.values[index];
                 }
                 values
             };
@@ -39,29 +39,32 @@ fn rows(data: &Data) -> (Vec<(u32, Vec<f32>)>, Vec<f32>) {
     }
 }
 
-const PLAIN: &str = "height,weight,label\n1.62,58.5,0\n1.8,81.25,1\n1.75,70,0\n";
+const BASE_TABLE: &str = "height,weight,label\n1.62,58.5,0\n1.8,81.25,1\n1.75,70,0\n";
 
 #[test]
 fn all_dialects_parse_to_the_same_table() {
-    let (plain, notes) = read(PLAIN);
-    assert_eq!(describe_data(&plain, &notes), "3 rows, 2 features, label \"label\": 2 classes, header read");
+    let (expected, notes) = read(BASE_TABLE);
+    assert_eq!(
+        describe_data(&expected, &notes),
+        "3 rows, 2 features, label \"label\": 2 classes, header read"
+    );
     let utf16 = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
     let semicolons = "height;weight;label\n1,62;58,5;0\n1,80;81,25;1\n1,75;70;0\n";
-    let with_end = |end: &str| PLAIN.replace('\n', end).into_bytes();
-    let above = |title: &str| format!("{title}{PLAIN}").into_bytes();
+    let with_end = |end: &str| BASE_TABLE.replace('\n', end).into_bytes();
+    let with_title = |title: &str| format!("{title}{BASE_TABLE}").into_bytes();
     for (variant, bytes) in [
-        ("mark", above("\u{feff}")),
-        ("UTF-16", utf16(&format!("\u{feff}{PLAIN}"))),
-        ("UTF-16 without a BOM", utf16(PLAIN)),
-        ("UTF-16 with tabs", utf16(&format!("\u{feff}{}", PLAIN.replace(',', "\t")))),
+        ("mark", with_title("\u{feff}")),
+        ("UTF-16", utf16(&format!("\u{feff}{BASE_TABLE}"))),
+        ("UTF-16 without a BOM", utf16(BASE_TABLE)),
+        ("UTF-16 with tabs", utf16(&format!("\u{feff}{}", BASE_TABLE.replace(',', "\t")))),
         ("CR LF", with_end("\r\n")),
         ("CR", with_end("\r")),
         ("blank lines", with_end("\n\n  \n")),
-        ("no final newline", PLAIN.trim_end().into()),
-        ("semicolons", PLAIN.replace(',', ";").into()),
-        ("tabs", PLAIN.replace(',', "\t").into()),
-        ("bars", PLAIN.replace(',', "|").into()),
-        ("blanks", PLAIN.replace(',', "  ").into()),
+        ("no final newline", BASE_TABLE.trim_end().into()),
+        ("semicolons", BASE_TABLE.replace(',', ";").into()),
+        ("tabs", BASE_TABLE.replace(',', "\t").into()),
+        ("bars", BASE_TABLE.replace(',', "|").into()),
+        ("blanks", BASE_TABLE.replace(',', "  ").into()),
         ("decimal commas", semicolons.into()),
         (
             "decimal commas in quotes",
@@ -69,22 +72,22 @@ fn all_dialects_parse_to_the_same_table() {
         ),
         (
             "quotes",
-            PLAIN
+            BASE_TABLE
                 .lines()
                 .map(|line| format!("\"{}\"\n", line.replace(',', "\",\"")))
                 .collect::<String>()
                 .into(),
         ),
-        ("spaces around fields", PLAIN.replace(',', " , ").into()),
-        ("exponents", PLAIN.replace("1.62", "1.62e0").into()),
-        ("rows of separators", format!("{PLAIN},,\n,,\n").into()),
-        ("a separator at the end", PLAIN.replace('\n', ",\n").into()),
-        ("a separator at the end of rows", PLAIN.replace("0\n", "0,\n").replace("1\n", "1,\n").into()),
-        ("sep=", above("sep=,\n")),
-        ("a title", above("Report of May,,\n,,\n")),
-        ("a title alone", above("Report of May\n\n")),
-        ("comments", above("# Exported: 2024-05-01\n# by me\n")),
-        ("names in a comment", above("# ")),
+        ("spaces around fields", BASE_TABLE.replace(',', " , ").into()),
+        ("exponents", BASE_TABLE.replace("1.62", "1.62e0").into()),
+        ("rows of separators", format!("{BASE_TABLE},,\n,,\n").into()),
+        ("a separator at the end", BASE_TABLE.replace('\n', ",\n").into()),
+        ("a separator at the end of rows", BASE_TABLE.replace("0\n", "0,\n").replace("1\n", "1,\n").into()),
+        ("sep=", with_title("sep=,\n")),
+        ("a title", with_title("Report of May,,\n,,\n")),
+        ("a title alone", with_title("Report of May\n\n")),
+        ("comments", with_title("# Exported: 2024-05-01\n# by me\n")),
+        ("names in a comment", with_title("# ")),
         ("row numbers", ",height,weight,label\n0,1.62,58.5,0\n1,1.8,81.25,1\n2,1.75,70,0\n".into()),
         (
             "row numbers of pandas",
@@ -98,7 +101,7 @@ fn all_dialects_parse_to_the_same_table() {
     ] {
         let (data, _) =
             parse(&bytes, &one_block(), None).unwrap_or_else(|error| panic!("{variant}: {error}"));
-        assert_eq!(data, plain, "{variant}");
+        assert_eq!(data, expected, "{variant}");
     }
 }
 
@@ -140,8 +143,8 @@ fn encoding_is_detected_or_reported_as_ambiguous() {
     let explicit = ReadOptions { encoding: Some("cp1251".into()), ..one_block() };
     assert_eq!(parse(&bytes, &explicit, None).unwrap().0.names.classes, ["да", "может", "нет"]);
     // One invalid byte in a UTF-8 file.
-    let late = [table.as_bytes(), b"1,1,caf\xe9\n"].concat();
-    assert_rejected(parse(&late, &one_block(), None), &["x.csv:7", "0xe9", "--encoding"]);
+    let with_invalid_byte = [table.as_bytes(), b"1,1,caf\xe9\n"].concat();
+    assert_rejected(parse(&with_invalid_byte, &one_block(), None), &["x.csv:7", "0xe9", "--encoding"]);
 }
 
 /// Encodes ASCII and lowercase Russian letters as Windows-1251, which has them in Unicode order.
@@ -180,10 +183,10 @@ fn label_is_detected_by_name_or_text_values() {
     assert_eq!(parse(b"a,b,c\n1,2,3\n", &with_label("0"), None).unwrap().0.names.columns, ["b", "c"]);
     assert_rejected(parse(b"a,label\n1,2\n", &with_label("lable"), None), &["did you mean label?"]);
     // Unsupervised models do not take a numeric column as the label by position.
-    let any = ReadOptions { any_labels: true, kind: Some(Kind::Labelled), ..one_block() };
-    assert_eq!(parse(b"x,y\n1,2\n1,3\n", &any, None).unwrap().0.names.columns, ["x", "y"]);
-    assert_eq!(parse(b"x,y,class\n1,2,0\n1,3,1\n", &any, None).unwrap().0.names.columns, ["x", "y"]);
-    assert_eq!(parse(b"x,y,kind\n1,2,a\n1,3,b\n", &any, None).unwrap().0.names.columns, ["x", "y"]);
+    let unsupervised = ReadOptions { any_labels: true, kind: Some(Kind::Labelled), ..one_block() };
+    assert_eq!(parse(b"x,y\n1,2\n1,3\n", &unsupervised, None).unwrap().0.names.columns, ["x", "y"]);
+    assert_eq!(parse(b"x,y,class\n1,2,0\n1,3,1\n", &unsupervised, None).unwrap().0.names.columns, ["x", "y"]);
+    assert_eq!(parse(b"x,y,kind\n1,2,a\n1,3,b\n", &unsupervised, None).unwrap().0.names.columns, ["x", "y"]);
 }
 
 #[test]

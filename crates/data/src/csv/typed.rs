@@ -5,14 +5,14 @@ use super::layout::Layout;
 use super::parser::{BatchParser, ParsedSplit};
 use super::profile::Profile;
 use crate::columnar::Table;
-use crate::splits::{Attempt, Splits};
-use crate::{Loaded, ReadOptions, Reader};
+use crate::splits::{ParseAttempt, Splits};
+use crate::{LoadedData, ReadOptions, Reader};
 use dunlin_error::Result;
 use dunlin_text::Decimals;
 use std::ops::ControlFlow;
 
 /// Reads `table`. All ranks must call this.
-pub(crate) fn read(splits: &mut Splits, table: &Table, reader: Reader) -> Result<Loaded> {
+pub(crate) fn read(splits: &mut Splits, table: &Table, reader: Reader) -> Result<LoadedData> {
     // Values of numeric columns are always formatted with a decimal point, so `--decimal` applies only to the
     // text columns.
     let mut options = ReadOptions { decimal_comma: Some(false), ..reader.options.clone() };
@@ -58,7 +58,7 @@ fn parse(
     splits: &Splits,
     table: &Table,
     (plan, columns, layout): (&Plan, &Columns, &Layout),
-) -> Result<Attempt<Vec<ParsedSplit>>> {
+) -> Result<ParseAttempt<Vec<ParsedSplit>>> {
     let is_used = |position: &usize| !matches!(plan.roles[*position], Role::Skip | Role::Empty);
     let positions: Vec<usize> = (0..plan.roles.len()).filter(is_used).collect();
     splits.try_parse_ranges(|ranges| {

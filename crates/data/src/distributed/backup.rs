@@ -5,26 +5,26 @@
 //! has a copy of a block sends it to the block's new owner.
 
 use super::{Dataset, Part};
-use crate::block_arrays::End;
+use crate::block_arrays::BlockEnd;
 use crate::collective::{Assembler, Group, malformed_message};
 use crate::{Block, BlockStore, Contents, DetectedFormat, Names, Schema, Scratch, Shape};
 use bytemuck::{cast_slice, try_cast_slice};
 use dunlin_error::Result;
 use std::ops::Range;
 
-/// The indices of the two [stores](Copies::stores).
-const OWN: usize = 0;
-const PARTNER: usize = 1;
+/// The indices of the two [stores](BlockCopies::stores).
+const LOCAL_STORE: usize = 0;
+const PARTNER_STORE: usize = 1;
 
-/// The number of records in a *piece*, the part of a block that is sent in one message. A piece has up to 512
+/// The number of records in a chunk, the part of a block that is sent in one message. A chunk has up to 512
 /// kB, plus any row offsets.
-const RECORDS_PER_PIECE: usize = 16;
+const RECORDS_PER_CHUNK: usize = 16;
 
 /// The blocks that one rank keeps for recovery. The files are deleted when it is dropped.
 #[derive(Debug)]
 pub struct Backup {
     /// The training, test and validation blocks.
-    lists: [Option<Copies>; 3],
+    lists: [Option<BlockCopies>; 3],
     shape: Shape,
     schema: Schema,
     format: DetectedFormat,
@@ -34,49 +34,49 @@ pub struct Backup {
 
 /// One rank's copies of the training, the test or the validation blocks.
 #[derive(Debug)]
-struct Copies {
+struct BlockCopies {
     stubs: Vec<Block>,
     /// This rank's own blocks and those of its partner; `None` if they could not be written.
     stores: [Option<BlockStore>; 2],
-    /// For each block, the store that it was written to and the indices of its pieces there.
+    /// For each block, the store that it was written to and the indices of its chunks there.
     locations: Vec<Option<(usize, Range<usize>)>>,
 }
 
-impl Copies {
+impl BlockCopies {
     /// Writes the copies. A full disk is not an error, because the input can still be read again.
-    fn create(part: &Part, scratch: &Scratch, group: Group) -> Result<Copies> {
+    fn create(part: &Part, scratch: &Scratch, group: Group) -> Result<BlockCopies> {
         let stubs = part.stubs();
         let stores =
             [part.store.clone().or_else(|| BlockStore::new(scratch).ok()), BlockStore::new(scratch).ok()];
-        let mut copies = Copies { locations: vec![None; stubs.len()], stubs, stores };
+        let mut copies = BlockCopies { locations: vec![None; stubs.len()], stubs, stores };
         for index in group.local_blocks(copies.stubs.len()) {
             let block = part.block(index)?;
             match part.store {
-                Some(_) => copies.locations[index] = Some((OWN, index..index + 1)),
-                None => copies.write(OWN, index, &block),
+                Some(_) => copies.locations[index] = Some((LOCAL_STORE, index..index + 1)),
+                None => copies.write(LOCAL_STORE, index, &block),
             }
-            let (mut records, mut piece) = (block.contents.records()?.peekable(), Vec::new());
-            while piece.is_empty() || records.peek().is_some() {
-                piece.clear();
-                piece.push(index as u32);
-                for (lengths, values) in records.by_ref().take(RECORDS_PER_PIECE) {
-                    piece.extend_from_slice(&lengths);
-                    piece.extend_from_slice(values);
+            let (mut records, mut chunk) = (block.contents.records()?.peekable(), Vec::new());
+            while chunk.is_empty() || records.peek().is_some() {
+                chunk.clear();
+                chunk.push(index as u32);
+                for (lengths, values) in records.by_ref().take(RECORDS_PER_CHUNK) {
+                    chunk.extend_from_slice(&lengths);
+                    chunk.extend_from_slice(values);
                 }
-                copies.swap_pieces(&piece, group)?;
+                copies.exchange_chunks(&chunk, group)?;
             }
         }
-        while copies.swap_pieces(&[], group)? {}
+        while copies.exchange_chunks(&[], group)? {}
         Ok(copies)
     }
 
-    /// Sends a `piece` to the rank that keeps this rank's copies, and stores one from the partner. A piece is the index
-    /// of a block followed by some of its records, or is empty. Returns whether any rank has sent a non-empty one. All
-    /// ranks call this in step, so that each has only one piece in flight.
-    fn swap_pieces(&mut self, piece: &[u32], group: Group) -> Result<bool> {
+    /// Sends a `chunk` to the rank that keeps this rank's copies, and stores one from the partner. A chunk is
+    /// the index of a block followed by some of its records, or is empty. Returns whether any rank has sent a
+    /// non-empty one. All ranks call this in lockstep, so that each has only one chunk in flight.
+    fn exchange_chunks(&mut self, chunk: &[u32], group: Group) -> Result<bool> {
         let (rank, size, transport) = (group.rank(), group.size(), group.transport());
         let partner = (rank + size - size / 2) % size;
-        transport.send((rank + size / 2) % size, cast_slice(piece))?;
+        transport.send((rank + size / 2) % size, cast_slice(chunk))?;
         transport.receive(partner, &mut |bytes| {
             if bytes.is_empty() {
                 return Ok(());
@@ -88,31 +88,31 @@ impl Copies {
                 let stub = &self.stubs[index];
                 Some((index, Block { contents: stub.contents.with_records([records])?, ..*stub }))
             };
-            let (index, piece) = parse().ok_or_else(malformed_message)?;
-            self.write(PARTNER, index, &piece);
+            let (index, chunk) = parse().ok_or_else(malformed_message)?;
+            self.write(PARTNER_STORE, index, &chunk);
             Ok(())
         })?;
-        group.all_reduce(!piece.is_empty(), |any, more| *any |= more)
+        group.all_reduce(!chunk.is_empty(), |any, other| *any |= other)
     }
 
-    /// Appends a `piece` of the block at `index` to a store.
-    fn write(&mut self, store: usize, index: usize, piece: &Block) {
-        self.stores[store].take_if(|store| store.push(piece).is_err());
+    /// Appends a `chunk` of the block at `index` to a store.
+    fn write(&mut self, store: usize, index: usize, chunk: &Block) {
+        self.stores[store].take_if(|store| store.push(chunk).is_err());
         let Some(end) = self.stores[store].as_ref().map(BlockStore::len) else { return };
         self.locations[index].get_or_insert((store, end - 1..end)).1.end = end;
     }
 
-    /// Returns the store that has the block at `index`, and the indices of its pieces there.
+    /// Returns the store that has the block at `index`, and the indices of its chunks there.
     fn find(&self, index: usize) -> Option<(&BlockStore, Range<usize>)> {
-        let (store, pieces) = self.locations.get(index)?.clone()?;
-        Some((self.stores[store].as_ref()?, pieces))
+        let (store, chunks) = self.locations.get(index)?.clone()?;
+        Some((self.stores[store].as_ref()?, chunks))
     }
 
     fn load(&self, index: usize) -> Result<Contents> {
-        let (store, mut pieces) = self.find(index).ok_or_else(malformed_message)?;
-        let mut contents = store.load(pieces.next().unwrap_or_default(), None)?.contents;
-        for piece in pieces {
-            contents.insert(End::Back, store.load(piece, None)?.contents.arrays()?);
+        let (store, mut chunks) = self.find(index).ok_or_else(malformed_message)?;
+        let mut contents = store.load(chunks.next().unwrap_or_default(), None)?.contents;
+        for chunk in chunks {
+            contents.insert(BlockEnd::Back, store.load(chunk, None)?.contents.arrays()?);
         }
         Ok(contents)
     }
@@ -126,7 +126,7 @@ impl Backup {
     pub fn create(dataset: &Dataset, scratch: &Scratch, group: Group) -> Result<Backup> {
         let mut lists = [None, None, None];
         for (list, part) in lists.iter_mut().zip(dataset.parts()) {
-            *list = part.map(|part| Copies::create(part, scratch, group)).transpose()?;
+            *list = part.map(|part| BlockCopies::create(part, scratch, group)).transpose()?;
         }
         let (schema, format) = (dataset.schema.clone(), dataset.format.clone());
         Ok(Backup {
@@ -187,7 +187,11 @@ impl Backup {
 
 /// Returns the rank that supplies each block: its owner if that rank has a copy, and otherwise the lowest rank
 /// with one. Returns `None` if some block has no copy.
-fn choose_senders(copies: Option<&Copies>, owners: &[usize], group: Group) -> Result<Option<Vec<usize>>> {
+fn choose_senders(
+    copies: Option<&BlockCopies>,
+    owners: &[usize],
+    group: Group,
+) -> Result<Option<Vec<usize>>> {
     let has_copy = |index: usize| copies.is_some_and(|copies| copies.find(index).is_some());
     let local: Vec<Option<usize>> =
         (0..owners.len()).map(|index| has_copy(index).then_some(group.rank())).collect();

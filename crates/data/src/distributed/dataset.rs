@@ -2,7 +2,7 @@
 
 use super::{Group, Inputs, Part};
 use crate::{
-    Data, DetectedFormat, HoldOut, Loaded, Names, Notes, Reader, Schema, Scratch, Shape, describe_data,
+    Data, DetectedFormat, HoldOut, LoadedData, Names, Notes, Reader, Schema, Scratch, Shape, describe_data,
     holdout, shuffle,
 };
 use dunlin_error::Result;
@@ -52,7 +52,7 @@ impl Dataset {
         group: Group,
     ) -> Result<(Dataset, Report)> {
         let reader = Reader { keeps_names_compact: true, ..reader };
-        let (Loaded { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
+        let (LoadedData { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
         let (description, full_shape) = (describe_data(&data, &notes), data.shape.clone());
         let mut report = Report { description, full_shape, test_notes: Notes::default() };
         let (mut train, validation) = match validation {
@@ -66,7 +66,7 @@ impl Dataset {
         let test = test.map(|test| {
             let names = std::mem::take(&mut train.data.names);
             let training_data = Data { shape: train.data.shape.clone(), names, blocks: train.stubs() };
-            let (Loaded { data, notes, .. }, store) =
+            let (LoadedData { data, notes, .. }, store) =
                 reader.for_evaluation(&training_data, &schema).read_part(test, scratch, group)?;
             train.data.names = training_data.names;
             report.test_notes = notes;

@@ -25,7 +25,7 @@ struct Channels {
     receivers: Vec<Receiver<Vec<u8>>>,
 }
 
-fn share(rank: usize, ranks: usize, count: usize) -> Range<usize> {
+fn block_range(rank: usize, ranks: usize, count: usize) -> Range<usize> {
     count * rank / ranks..count * (rank + 1) / ranks
 }
 
@@ -39,7 +39,7 @@ impl Transport for Channels {
     }
 
     fn blocks_of(&self, rank: usize, count: usize) -> Range<usize> {
-        share(rank, self.size(), count)
+        block_range(rank, self.size(), count)
     }
 
     fn send(&self, to: usize, message: &[u8]) -> Result<()> {
@@ -98,7 +98,7 @@ impl Case {
         let description = crate::describe_data(&loaded.data, &loaded.notes);
         let (train, validation) = match self.validation {
             Some(config) => hold_out(loaded.data, config, &self.options)
-                .map(|(train, held)| (train, Some(held.blocks)))?,
+                .map(|(train, held_out)| (train, Some(held_out.blocks)))?,
             None => (loaded.data, None),
         };
         let test = reader.for_evaluation(&train, &loaded.schema).read(&test)?;
@@ -153,15 +153,15 @@ impl Case {
         datasets.iter().for_each(|dataset| assert_eq!(dataset.train.data.shape, train.shape, "seed {seed}"));
         let names = OneHotNames::new(&datasets[0].train.data.names, Some(&datasets[0].schema));
         assert!(*names.expand(None) == train.names, "seed {seed}");
-        let [found_train, found_held_out @ ..] = all_blocks(datasets);
-        assert!(found_train == Some(train.blocks) && found_held_out == held_out, "seed {seed}");
+        let [actual_train, actual_held_out @ ..] = all_blocks(datasets);
+        assert!(actual_train == Some(train.blocks) && actual_held_out == held_out, "seed {seed}");
     }
 }
 
 /// Returns the training, test and validation blocks of all ranks.
 fn all_blocks(datasets: Vec<Dataset>) -> [Option<Vec<Block>>; 3] {
     let ranks = datasets.len();
-    let dataset = Dataset::join(datasets, |rank, count| share(rank, ranks, count)).unwrap();
+    let dataset = Dataset::join(datasets, |rank, count| block_range(rank, ranks, count)).unwrap();
     let blocks = |part: &Part| {
         (0..part.data.blocks.len()).map(|index| part.block(index).unwrap().into_owned()).collect()
     };
@@ -207,7 +207,7 @@ fn table(seed: u64) -> Case {
     if rng.below(4) == 0 {
         options.set("hash-bits", &["3".into()]).unwrap();
     }
-    let (cities, line_end, late_text) =
+    let (cities, line_end, has_late_text) =
         ([2, 3000][rng.below(2)], ["\n", "\r\n"][rng.below(2)], rng.below(2) == 0);
     // Some notes have lines that look exactly like rows, so that no guess of a row's start can be right.
     let notes =
@@ -217,8 +217,11 @@ fn table(seed: u64) -> Case {
         rows += 1;
         let x = if rng.below(50) == 0 { String::new() } else { format!("{:.4}", rng.normal()) };
         let time = 1_700_000_000.0 + rng.below(if rows < 300 { 1 } else { 5000 }) as f64;
-        let level =
-            if late_text && rows > 400 && rng.below(9) == 0 { "3+".into() } else { rng.below(3).to_string() };
+        let level = if has_late_text && rows > 400 && rng.below(9) == 0 {
+            "3+".into()
+        } else {
+            rng.below(3).to_string()
+        };
         let (city, weight, note) = (
             rng.below(cities).min(rng.below(cities)),
             rng.below(20) as f32 / 7.0,
@@ -265,11 +268,11 @@ fn svmlight_matches_the_serial_reader() {
 
 fn ratings(seed: u64) -> Case {
     let mut rng = stream(seed, "ratings", &[]);
-    let text_odds = [20_000, usize::MAX][rng.below(2)];
+    let text_id_period = [20_000, usize::MAX][rng.below(2)];
     let row = |rng: &mut Stream| {
         // One user has half of the ratings.
         let user = if rng.below(2) == 0 { 77 } else { rng.below(9000) << (30 * rng.below(2)) };
-        let item = if rng.below(text_odds) == 0 { "new".into() } else { rng.below(500).to_string() };
+        let item = if rng.below(text_id_period) == 0 { "new".into() } else { rng.below(500).to_string() };
         format!(
             "{user},{item},{}\n",
             if rng.below(99) == 0 { String::new() } else { format!("{:.3}", rng.normal()) }
@@ -293,7 +296,7 @@ fn ratings_match_the_serial_reader() {
 #[test]
 fn all_ranks_agree_on_the_columns_of_a_headerless_test_file() {
     let rows = |row: &dyn Fn(usize, usize) -> String| {
-        (0..30_000).map(|at| row(at % 700, 9000 + at % 53)).collect::<String>()
+        (0..30_000).map(|index| row(index % 700, 9000 + index % 53)).collect::<String>()
     };
     let files = [
         (
@@ -377,9 +380,9 @@ fn columnar_files_match_csv_and_the_serial_reader() {
     for seed in 0..12 {
         let text = if seed < 8 { table(seed) } else { ratings(seed) };
         let case = to_columnar(&text, seed);
-        let ((expected, expected_held_out, _), (found, held_out, _)) =
+        let ((expected, expected_held_out, _), (actual, held_out, _)) =
             (text.serial().unwrap(), case.serial().unwrap());
-        assert!(found == expected && held_out == expected_held_out, "seed {seed}");
+        assert!(actual == expected && held_out == expected_held_out, "seed {seed}");
         case.assert_matches_serial(seed);
     }
 }
@@ -497,8 +500,9 @@ fn a_file_that_changes_after_it_was_listed_is_rejected() {
 #[test]
 fn backups_restore_all_blocks_unless_both_copies_are_lost() {
     let scratch = Scratch::new(&std::env::temp_dir());
-    // These blocks are sent in several pieces, and some ranks have none.
-    let rows: String = (0..250_000).map(|at| format!("{},{},{}\n", at % 1009, at % 97, at % 5)).collect();
+    // These blocks are sent in several chunks, and some ranks have none.
+    let rows: String =
+        (0..250_000).map(|index| format!("{},{},{}\n", index % 1009, index % 97, index % 5)).collect();
     let files = [("train.csv".into(), rows), ("test.csv".into(), "1,2,3\n".into())];
     let large =
         Case::new(&files, ReadOptions { kind: Some(Kind::Ratings), blocks: 2, ..ReadOptions::default() });

@@ -3,7 +3,7 @@
 use super::{DocumentsBuilder, MAX_WORD_COUNT, WordMap, check_tokens, read_vocabulary, word_map};
 use crate::columnar::{Column, RowError, Table, Type, Vectors};
 use crate::messages::join_truncated;
-use crate::parse::Parsed;
+use crate::parse::ParseResult;
 use crate::splits::Splits;
 use crate::{Data, Notes, Reader};
 use dunlin_error::{Error, Result};
@@ -34,8 +34,8 @@ pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<(Da
     let tokens = builders.iter().flat_map(|builder| &builder.tokens).sum();
     let entries = builders.iter().flat_map(|builder| &builder.lengths).sum();
     let [tokens, entries, dropped_entries] =
-        group.all_reduce([tokens, entries, dropped], |all: &mut [u64; 3], more| {
-            all.iter_mut().zip(more).for_each(|(all, more)| *all += more);
+        group.all_reduce([tokens, entries, dropped], |total: &mut [u64; 3], other| {
+            total.iter_mut().zip(other).for_each(|(total, other)| *total += other);
         })?;
     check_tokens(tokens, entries).map_err(|message| Error::Data(format!("{source}: {message}")))?;
     let data = DocumentsBuilder::finish_splits(
@@ -55,8 +55,8 @@ fn find_counts(table: &Table) -> Result<(usize, usize)> {
         _ => None,
     });
     let candidates: Vec<(usize, usize)> = sizes.collect();
-    let named = candidates.iter().find(|(position, _)| table.fields[*position].name == "features");
-    let problem = match (&candidates[..], named) {
+    let features_column = candidates.iter().find(|(position, _)| table.fields[*position].name == "features");
+    let problem = match (&candidates[..], features_column) {
         ([only], _) | (_, Some(only)) => return Ok(*only),
         ([], _) => {
             "no column has word counts; expected Spark vectors or lists with one count per word".into()
@@ -76,7 +76,7 @@ fn add_document(
     (vectors, row): (&Vectors, usize),
     columns: &WordMap,
     dropped: &mut u64,
-) -> Parsed<()> {
+) -> ParseResult<()> {
     let is_present = vectors.for_each(row, |word, value| {
         let count = value as u32;
         if f64::from(count) != value || u64::from(count) > MAX_WORD_COUNT {
@@ -86,7 +86,7 @@ fn add_document(
         }
         match columns.column(word as u64 + 1) {
             _ if count == 0 => {}
-            Some(column) => builder.word(column, count),
+            Some(column) => builder.add_word(column, count),
             None => *dropped += 1,
         }
         Ok(())

@@ -20,12 +20,12 @@ fn options(source: &str, blocks: usize) -> ReadOptions {
 fn format_samples(data: &Data) -> Vec<String> {
     let mut all = Vec::new();
     for block in &data.blocks {
-        for at in 0..samples(block) {
+        for index in 0..sample_count(block) {
             all.push(match &block.contents {
                 Contents::Ratings(ratings) => {
-                    format!("{} {} {}", ratings.users[at], ratings.items[at], ratings.ratings[at])
+                    format!("{} {} {}", ratings.users[index], ratings.items[index], ratings.ratings[index])
                 }
-                _ => format!("{:?}", select_samples(block, &[at])),
+                _ => format!("{:?}", select_samples(block, &[index])),
             });
         }
     }
@@ -80,7 +80,7 @@ fn split_is_a_partition_independent_of_blocks() {
             let ((metadata, store), validation_on_disk) =
                 hold_out_on_disk((metadata, store), config, &scratch).unwrap();
             let loaded =
-                |store: &BlockStore| (0..store.len()).map(|at| store.load(at, None).unwrap()).collect();
+                |store: &BlockStore| (0..store.len()).map(|index| store.load(index, None).unwrap()).collect();
             assert_eq!(Data { blocks: loaded(&store), ..metadata }, training, "{source} on disk");
             assert_eq!(loaded(&validation_on_disk), validation.blocks, "{source} on disk");
         }
@@ -91,18 +91,20 @@ fn split_is_a_partition_independent_of_blocks() {
 #[test]
 fn training_shape_excludes_held_out_rows() {
     let rows = |keep: &dyn Fn(usize) -> bool| -> Data {
-        let kept = (0..200).filter(|row| keep(*row));
-        let text: String = kept.map(|row| format!("{} 1:{row}.5 2:{}\n", row % 3, (row * 7) % 11)).collect();
+        let indices = (0..200).filter(|row| keep(*row));
+        let text: String =
+            indices.map(|row| format!("{} 1:{row}.5 2:{}\n", row % 3, (row * 7) % 11)).collect();
         let reader = Box::new(std::io::Cursor::new(text));
         super::super::read_from(reader, "a.svm", &options("", 8), None).unwrap().0
     };
     let all = rows(&|_| true);
     let first_values = |data: &Data| -> BTreeSet<usize> {
-        let value = |block: &Block, at: usize| match &block.contents {
-            Contents::Dense(rows) => rows.values[at * rows.width],
+        let value = |block: &Block, index: usize| match &block.contents {
+            Contents::Dense(rows) => rows.values[index * rows.width],
             _ => unreachable!("dense"),
         };
-        let rows = data.blocks.iter().flat_map(|block| (0..block.rows()).map(move |at| value(block, at)));
+        let rows =
+            data.blocks.iter().flat_map(|block| (0..block.rows()).map(move |index| value(block, index)));
         rows.map(|value| value as usize).collect()
     };
     let (training, validation) = hold_out(all, HoldOut { share: 0.25, seed: 1 }, &options("", 8)).unwrap();
@@ -143,7 +145,7 @@ fn every_class_user_and_item_keeps_a_training_sample() {
 /// Each sample is as likely to be held out as any other.
 #[test]
 fn samples_are_selected_uniformly() {
-    let mut drawn = [0u32; 30];
+    let mut held_out_counts = [0u32; 30];
     let text: String = (0..30).map(|row| format!("{} 1:{}\n", row % 2, row + 1)).collect();
     for seed in 0..2000 {
         let reader = Box::new(std::io::Cursor::new(text.clone()));
@@ -151,12 +153,12 @@ fn samples_are_selected_uniformly() {
         let (_, validation) = hold_out(data, HoldOut { share: 0.2, seed }, &options("", 3)).unwrap();
         for block in &validation.blocks {
             let Contents::Dense(rows) = &block.contents else { unreachable!("dense") };
-            rows.values.iter().for_each(|value| drawn[*value as usize - 1] += 1);
+            rows.values.iter().for_each(|value| held_out_counts[*value as usize - 1] += 1);
         }
     }
-    assert_eq!(drawn.iter().sum::<u32>(), 2000 * 6);
+    assert_eq!(held_out_counts.iter().sum::<u32>(), 2000 * 6);
     // The expected count is 400, with a standard deviation of 18.
-    assert!(drawn.iter().all(|count| (325..475).contains(count)), "{drawn:?}");
+    assert!(held_out_counts.iter().all(|count| (325..475).contains(count)), "{held_out_counts:?}");
 }
 
 #[test]

@@ -14,14 +14,14 @@ type OpenOnce<'a> = Box<dyn FnOnce(Option<&str>) -> Result<Input> + 'a>;
 pub(crate) struct Replay<'a> {
     open: Open<'a>,
     /// The full contents of an input that can be read only once, until [`Replay::open`] takes them.
-    once: Option<OpenOnce<'a>>,
+    one_shot: Option<OpenOnce<'a>>,
     is_complete: bool,
     encoding: Option<String>,
 }
 
 impl<'a> Replay<'a> {
     pub(crate) fn new(open: impl Fn(Option<&str>) -> Result<Input> + 'a) -> Replay<'a> {
-        Replay { open: Box::new(open), once: None, is_complete: true, encoding: None }
+        Replay { open: Box::new(open), one_shot: None, is_complete: true, encoding: None }
     }
 
     pub(crate) fn from_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {
@@ -42,21 +42,23 @@ impl<'a> Replay<'a> {
         let partial_line = start.split_off(memchr::memrchr(b'\n', &start).map_or(0, |end| end + 1));
         let start: Rc<[u8]> = start.into();
         let full_stream = Cursor::new(start.clone()).chain(Cursor::new(partial_line)).chain(stream);
-        let once: OpenOnce = Box::new(move |encoding| Input::new_as(name, Box::new(full_stream), encoding));
-        Ok(Replay { once: Some(once), is_complete: false, ..Replay::from_bytes(name, start) })
+        let one_shot: OpenOnce =
+            Box::new(move |encoding| Input::new_as(name, Box::new(full_stream), encoding));
+        Ok(Replay { one_shot: Some(one_shot), is_complete: false, ..Replay::from_bytes(name, start) })
     }
 
     /// Prevents a second pass, for a list of files that includes a pipe.
     pub(crate) fn only_once(self) -> Replay<'a> {
-        let closed = Replay::new(|_| Err(Error::Data("a pipe cannot be read twice".into())));
-        Replay { once: Some(Box::new(self.open)), is_complete: false, ..closed }
+        let unopenable = Replay::new(|_| Err(Error::Data("a pipe cannot be read twice".into())));
+        Replay { one_shot: Some(Box::new(self.open)), is_complete: false, ..unopenable }
     }
 
     /// Opens the input for the first pass, with the result of [`choose_encoding`].
-    pub(crate) fn open(&mut self, explicit: Option<&str>, training: Option<&str>) -> Result<Input> {
-        self.encoding = choose_encoding((explicit, training), |encoding| Ok(decodes((self.open)(encoding))))?
-            .map(String::from);
-        match self.once.take() {
+    pub(crate) fn open(&mut self, explicit: Option<&str>, training_encoding: Option<&str>) -> Result<Input> {
+        self.encoding =
+            choose_encoding((explicit, training_encoding), |encoding| Ok(decodes((self.open)(encoding))))?
+                .map(String::from);
+        match self.one_shot.take() {
             Some(open) => open(self.encoding.as_deref()),
             None => self.reopen(),
         }
@@ -73,16 +75,15 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Returns the encoding to use instead of a detected one. An `explicit` encoding always applies. The encoding
-/// of the `training` data applies if the input is not valid Unicode but is valid in that encoding.
-/// `all_decode` returns whether all input files decode with a given encoding, or with the detected one for
-/// `None`.
+/// Returns the encoding to use instead of a detected one. An `explicit` encoding always applies. The
+/// `training_encoding` applies if the input is not valid Unicode but is valid in that encoding. `all_decode`
+/// returns whether all input files decode with a given encoding, or with the detected one for `None`.
 pub(crate) fn choose_encoding<'e>(
-    (explicit, training): (Option<&'e str>, Option<&'e str>),
+    (explicit, training_encoding): (Option<&'e str>, Option<&'e str>),
     all_decode: impl Fn(Option<&str>) -> Result<bool>,
 ) -> Result<Option<&'e str>> {
-    Ok(match training.filter(|name| explicit.is_none() && !is_utf16(name)) {
-        Some(name) if !all_decode(None)? && all_decode(Some(name))? => training,
+    Ok(match training_encoding.filter(|name| explicit.is_none() && !is_utf16(name)) {
+        Some(name) if !all_decode(None)? && all_decode(Some(name))? => training_encoding,
         _ => explicit,
     })
 }
@@ -92,9 +93,9 @@ pub(crate) fn decodes(input: Result<Input>) -> bool {
     let Ok(mut input) = input else { return false };
     input.concatenate_files(None);
     loop {
-        let found = input.detected_encoding();
-        if found.how == EncodingSource::Guessed {
-            return found.encoding.is_none_or(|encoding| is_utf16(&encoding.name()));
+        let detected = input.detected_encoding();
+        if detected.how == EncodingSource::Guessed {
+            return detected.encoding.is_none_or(|encoding| is_utf16(&encoding.name()));
         }
         match input.next_line() {
             Ok(Some(_)) => {}

@@ -3,7 +3,7 @@
 use super::ids::{IdList, Ids};
 use super::lookup::KnownIds;
 use crate::collective::{Assignment, Exchange};
-use crate::parse::Parsed;
+use crate::parse::ParseResult;
 use crate::partition::{ChunkQueue, partition_by_weight};
 use crate::stats::ValueStats;
 use crate::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Reader, Shape, UNKNOWN};
@@ -39,7 +39,7 @@ impl RatingsBuilder {
 
     /// Adds a rating.
     #[inline(always)]
-    pub(crate) fn add(&mut self, user: &[u8], item: &[u8], rating: f32) -> Parsed<()> {
+    pub(crate) fn add(&mut self, user: &[u8], item: &[u8], rating: f32) -> ParseResult<()> {
         if self.users.are_integers()
             && self.items.are_integers()
             && let (Some(user), Some(item)) = (Ids::as_integer(user), Ids::as_integer(item))
@@ -53,12 +53,12 @@ impl RatingsBuilder {
     }
 
     #[inline(always)]
-    fn add_integers(&mut self, ids: [u64; 2], rating: f32) -> Parsed<()> {
+    fn add_integers(&mut self, ids: [u64; 2], rating: f32) -> ParseResult<()> {
         self.pending.push((ids, rating));
         if self.pending.len() < BATCH_LEN { Ok(()) } else { self.index_pending() }
     }
 
-    fn index_pending(&mut self) -> Parsed<()> {
+    fn index_pending(&mut self) -> ParseResult<()> {
         for ([user, item], rating) in self.pending.drain(..) {
             self.records.push([self.users.add_parsed(user)?, self.items.add_parsed(item)?, rating.to_bits()]);
         }
@@ -67,7 +67,7 @@ impl RatingsBuilder {
 
     /// Returns the sets of users and of items.
     #[inline(always)]
-    pub(super) fn ids(&mut self) -> Parsed<[&mut Ids; 2]> {
+    pub(super) fn ids(&mut self) -> ParseResult<[&mut Ids; 2]> {
         if !self.pending.is_empty() {
             self.index_pending()?;
         }
@@ -101,13 +101,13 @@ impl RatingsBuilder {
 }
 
 /// The ratings of one split, and the final index of each of its users and items.
-struct Split {
+struct ResolvedSplit {
     records: ChunkQueue<Record>,
     users: Vec<u32>,
     items: Vec<u32>,
 }
 
-impl Split {
+impl ResolvedSplit {
     #[inline(always)]
     fn resolve(&self, [user, item, rating]: Record) -> Record {
         let index = |indices: &[u32], id: u32| indices.get(id as usize).copied().unwrap_or(UNKNOWN);
@@ -135,8 +135,9 @@ pub(super) fn finish_splits(
     source: &str,
     reader: Reader,
 ) -> Result<(Data, Notes)> {
-    let (group, training) = (splits.group, reader.training_names());
-    if group.all_reduce(builders.iter().map(RatingsBuilder::len).sum::<usize>(), |all, more| *all += more)?
+    let (group, training_names) = (splits.group, reader.training_names());
+    if group
+        .all_reduce(builders.iter().map(RatingsBuilder::len).sum::<usize>(), |total, other| *total += other)?
         == 0
     {
         return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
@@ -145,9 +146,9 @@ pub(super) fn finish_splits(
     let (users, items, mut records): (Vec<_>, Vec<_>, Vec<_>) =
         builders.into_iter().map(|builder| (builder.users, builder.items, builder.records)).collect();
     records.iter_mut().try_for_each(ChunkQueue::check)?;
-    let (users, rows) = index_ids(users, splits, training.map(|names| &names.rows))?;
-    let (items, columns) = index_ids(items, splits, training.map(|names| &names.columns))?;
-    let local = records.into_iter().zip(users).zip(items).map(|((records, users), items)| Split {
+    let (users, rows) = index_ids(users, splits, training_names.map(|names| &names.rows))?;
+    let (items, columns) = index_ids(items, splits, training_names.map(|names| &names.columns))?;
+    let local = records.into_iter().zip(users).zip(items).map(|((records, users), items)| ResolvedSplit {
         records,
         users,
         items,
@@ -155,20 +156,23 @@ pub(super) fn finish_splits(
     build_dataset((local.collect(), splits), Names { rows, columns, ..Names::default() }, reader)
 }
 
-/// Works like [`finish_splits`] for `ratings` whose users and items are indices into `names`, or into the names of the training data.
+/// Works like [`finish_splits`] for `ratings` whose users and items are indices into `names`, or into the
+/// names of the training data.
 pub(crate) fn from_indexed(ratings: Ratings, names: Names, reader: Reader) -> Result<Data> {
     let mut records = ChunkQueue::default();
     for ((user, item), rating) in ratings.users.into_iter().zip(ratings.items).zip(ratings.ratings) {
         records.push([user, item, rating.to_bits()]);
     }
-    let known = reader.training_names().unwrap_or(&names);
-    let [users, items] = [&known.rows, &known.columns].map(|ids| (0..ids.len() as u32).collect());
-    Ok(build_dataset((vec![Split { records, users, items }], &Assignment::single()), names, reader)?.0)
+    let indexed_names = reader.training_names().unwrap_or(&names);
+    let [users, items] =
+        [&indexed_names.rows, &indexed_names.columns].map(|ids| (0..ids.len() as u32).collect());
+    Ok(build_dataset((vec![ResolvedSplit { records, users, items }], &Assignment::single()), names, reader)?
+        .0)
 }
 
 /// Partitions the ratings of all splits into blocks. For training data, rank 0 has the `names`.
 fn build_dataset(
-    (local, splits): (Vec<Split>, &Assignment),
+    (local, splits): (Vec<ResolvedSplit>, &Assignment),
     names: Names,
     reader: Reader,
 ) -> Result<(Data, Notes)> {
@@ -192,16 +196,16 @@ fn build_dataset(
         })?;
     }
     let (unknown_rows, unknown_columns) =
-        group.all_reduce(unknown, |all, more| *all = (all.0 + more.0, all.1 + more.1))?;
+        group.all_reduce(unknown, |total, other| *total = (total.0 + other.0, total.1 + other.1))?;
     let mut ranges: Vec<Range<usize>> =
         training_data.blocks.iter().map(|block| block.first_row..block.end_row).collect();
     let is_sorted = !ranges.is_empty();
     ranges.extend((!is_sorted).then_some(0..training_data.shape.rows));
-    let blocks = match reader.splits_ratings && !is_sorted {
+    let blocks = match reader.chunks_ratings && !is_sorted {
         true => blocks_in_file_order(local, training_data.shape.rows, reader.options)?,
         false => build_blocks(local, splits, (ranges, is_sorted), reader.options)?,
     };
-    let names = if reader.keeps_names_compact || reader.splits_ratings {
+    let names = if reader.keeps_names_compact || reader.chunks_ratings {
         Names::default()
     } else {
         training_data.names.clone()
@@ -211,7 +215,11 @@ fn build_dataset(
 }
 
 /// Divides the ratings of a single rank into consecutive blocks, each of which may refer to any of the `users`.
-fn blocks_in_file_order(local: Vec<Split>, users: usize, options: &ReadOptions) -> Result<Vec<Block>> {
+fn blocks_in_file_order(
+    local: Vec<ResolvedSplit>,
+    users: usize,
+    options: &ReadOptions,
+) -> Result<Vec<Block>> {
     let mut blocks = Vec::new();
     for mut split in local {
         while split.records.len() > 0 {
@@ -235,25 +243,24 @@ fn to_ratings(records: impl Iterator<Item = Record>) -> Ratings {
     Ratings { users, items, ratings }
 }
 
-/// Returns the final index of each ID in each local split. If the `known` IDs of the training data are given,
-/// the indices refer to them. Otherwise new indices are assigned, and rank 0 also returns the IDs in index
-/// order.
+/// Returns the final index of each ID in each local split. If `training_ids` are given, the indices refer to
+/// them. Otherwise new indices are assigned, and rank 0 also returns the IDs in index order.
 fn index_ids(
     local: Vec<Ids>,
     splits: &Assignment,
-    known: Option<&Vec<String>>,
+    training_ids: Option<&Vec<String>>,
 ) -> Result<(Vec<Vec<u32>>, Vec<String>)> {
     let mut names = Vec::new();
     let indices = splits.unify(local.into_iter().map(Ids::into_list).collect(), Ids::default(), |lists| {
-        let Some(known) = known.map(|known| KnownIds::new(known)) else {
+        let Some(training_ids) = training_ids.map(|ids| KnownIds::new(ids)) else {
             let indices;
             (indices, names) = IdList::index(&lists)?;
             return Ok(indices);
         };
         let mut indices = Vec::new();
-        lists
-            .iter()
-            .for_each(|list| list.for_each(|id| indices.push(known.find(id.as_bytes()).unwrap_or(UNKNOWN))));
+        lists.iter().for_each(|list| {
+            list.for_each(|id| indices.push(training_ids.find(id.as_bytes()).unwrap_or(UNKNOWN)))
+        });
         Ok(indices)
     })?;
     Ok((indices, names))
@@ -261,7 +268,7 @@ fn index_ids(
 
 /// Returns ranges of users with about equal numbers of ratings.
 fn partition_users(
-    local: &[Split],
+    local: &[ResolvedSplit],
     splits: &Assignment,
     users: usize,
     blocks: usize,
@@ -272,16 +279,16 @@ fn partition_users(
             counts.get_mut(user as usize).into_iter().for_each(|count| *count += 1)
         })?;
     }
-    let counts = splits
-        .group
-        .reduce(counts, |all, more| all.iter_mut().zip(more).for_each(|(all, more)| *all += more))?;
+    let counts = splits.group.reduce(counts, |total, other| {
+        total.iter_mut().zip(other).for_each(|(total, other)| *total += other)
+    })?;
     splits.group.broadcast(0, counts.map(|counts| partition_by_weight(&counts, blocks)))
 }
 
 /// Sends each rating to the block whose range has its user. Within a block, ratings are in file order, or, if
 /// `is_sorted`, by user and then in file order.
 fn build_blocks(
-    local: Vec<Split>,
+    local: Vec<ResolvedSplit>,
     splits: &Assignment,
     (ranges, is_sorted): (Vec<Range<usize>>, bool),
     options: &ReadOptions,
@@ -293,7 +300,7 @@ fn build_blocks(
             ranges.partition_point(|users| users.end <= *user as usize).min(ranges.len() - 1) as u32
         };
         let blocks: Vec<u32> = split.users.iter().map(block_of).collect();
-        exchange.set_order(index)?;
+        exchange.set_sort_key(index)?;
         while split.records.len() > 0 {
             // The lookups have a loop of their own, in which their cache misses overlap.
             let records = split.records.take(BATCH_LEN.min(split.records.len()))?;

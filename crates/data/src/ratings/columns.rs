@@ -8,6 +8,10 @@ use std::ops::RangeInclusive;
 
 /// The role names that `--columns` accepts. The time column is recognized but not used.
 pub(super) const ROLES: [&str; 4] = ["user", "item", "rating", "time"];
+/// The indices of the roles in [`ROLES`] and in other arrays that have one element per role.
+pub(super) const USER: usize = 0;
+pub(super) const ITEM: usize = 1;
+pub(super) const RATING: usize = 2;
 const TIME: usize = 3;
 
 /// The conventional column names of each role, normalized, in order of precedence.
@@ -162,19 +166,20 @@ pub(super) fn is_identifier(name: &str) -> bool {
 /// Assigns columns by name to the roles that are still unassigned in `assigned`.
 pub(super) fn assign_roles_by_name(names: &[String], mut assigned: [Option<usize>; 4]) -> [Option<usize>; 4] {
     let names: Vec<String> = names.iter().map(|name| normalize(name)).collect();
-    for role in [TIME, 2, 0, 1] {
-        let is_free = |position: &usize| !assigned.contains(&Some(*position));
+    for role in [TIME, RATING, USER, ITEM] {
+        let is_unassigned = |position: &usize| !assigned.contains(&Some(*position));
         let find = |matches: &dyn Fn(&str) -> bool| {
-            (0..names.len()).filter(is_free).find(|position| matches(names[*position].as_str()))
+            (0..names.len()).filter(is_unassigned).find(|position| matches(names[*position].as_str()))
         };
-        let known = || KNOWN_NAMES[role].iter().find_map(|known| find(&|name| name == *known));
+        let by_known_name =
+            || KNOWN_NAMES[role].iter().find_map(|candidate| find(&|name| name == *candidate));
         let by_affix = || match role {
-            0 => find(&|name| name.starts_with("user") && name.ends_with("id")),
-            2 => find(&|name| ["rating", "score", "stars"].iter().any(|end| name.ends_with(end))),
+            USER => find(&|name| name.starts_with("user") && name.ends_with("id")),
+            RATING => find(&|name| ["rating", "score", "stars"].iter().any(|end| name.ends_with(end))),
             TIME => find(&|name| ["time", "date", "timestamp"].iter().any(|end| name.ends_with(end))),
             _ => None,
         };
-        assigned[role] = assigned[role].or_else(known).or_else(by_affix);
+        assigned[role] = assigned[role].or_else(by_known_name).or_else(by_affix);
     }
     assigned
 }
@@ -183,11 +188,11 @@ pub(super) fn assign_roles_by_name(names: &[String], mut assigned: [Option<usize
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum RatingsEvidence {
     /// The column names or the Netflix Prize layout identify it as ratings.
-    Named,
+    Strong,
     /// It has three or four columns, and the third is numeric.
-    Plain,
+    Weak,
     /// It does not look like ratings.
-    Other,
+    Absent,
 }
 
 /// Classifies a table by its header and first rows.
@@ -199,15 +204,15 @@ pub(super) fn classify(dialect: &Dialect, rows: &[Row]) -> RatingsEvidence {
     let has_numbers = |position: usize| rows.iter().any(|row| is_number(row, position));
     let names = || dialect.names.iter().map(|name| name.to_lowercase());
     if width < 3 || names().any(|name| LABEL_NAMES.contains(&name.as_str())) {
-        return RatingsEvidence::Other;
+        return RatingsEvidence::Absent;
     }
     let [user, item, rating, _] = assign_roles_by_name(&dialect.names, [None; 4]);
-    let found = [user, item, rating].iter().flatten().count();
+    let named_roles = [user, item, rating].iter().flatten().count();
     let has_keyword = width <= 4 && names().any(|name| name.contains("user") || name.contains("rating"));
-    if (found == 3 || found == 2 && width <= 4 || has_keyword) && rating.is_none_or(has_numbers) {
-        return RatingsEvidence::Named;
+    if (named_roles == 3 || named_roles == 2 && width <= 4 || has_keyword) && rating.is_none_or(has_numbers) {
+        return RatingsEvidence::Strong;
     }
-    if width <= 4 && has_numbers(2) { RatingsEvidence::Plain } else { RatingsEvidence::Other }
+    if width <= 4 && has_numbers(2) { RatingsEvidence::Weak } else { RatingsEvidence::Absent }
 }
 
 /// Returns the positions of the user, the item and the rating if `options` or the column names identify all
@@ -261,48 +266,49 @@ pub(super) fn detect_columns(
         }
         return assign_roles_by_order(dialect, rows, (requested, width), may_lack_rating).map_err(ambiguous);
     }
-    let mut found = assign_roles_by_name(&dialect.names, requested);
+    let mut positions = assign_roles_by_name(&dialect.names, requested);
     let is_unnamed = |position: usize| {
         dialect.names[position].is_empty() || dialect.names[position].starts_with("Unnamed: ")
     };
-    let is_free = |position: &usize| !found.contains(&Some(*position)) && !is_unnamed(*position);
-    let mut free: Vec<usize> = (0..dialect.names.len()).filter(is_free).collect();
-    let mut unassigned: Vec<usize> = (0..3).filter(|role| found[*role].is_none()).collect();
-    if unassigned == [2] {
+    let is_unassigned = |position: &usize| !positions.contains(&Some(*position)) && !is_unnamed(*position);
+    let mut free_positions: Vec<usize> = (0..dialect.names.len()).filter(is_unassigned).collect();
+    let mut unassigned: Vec<usize> = (0..3).filter(|role| positions[*role].is_none()).collect();
+    if unassigned == [RATING] {
         // Only a numeric column can be the rating.
-        free.retain(|position| {
+        free_positions.retain(|position| {
             rows.iter().any(|row| {
                 row.fields.get(*position).is_some_and(|field| parse_number(field, dialect.decimals).is_some())
             })
         });
     }
     // For implicit feedback, if several numeric columns remain and none is named like a count, none is used.
-    let is_absent = free.is_empty() || options.is_implicit_feedback() && free.len() > 1;
-    if unassigned == [2] && is_absent && may_lack_rating {
-        found[2] = Some(ABSENT);
+    let is_absent = free_positions.is_empty() || options.is_implicit_feedback() && free_positions.len() > 1;
+    if unassigned == [RATING] && is_absent && may_lack_rating {
+        positions[RATING] = Some(ABSENT);
         unassigned.clear();
     }
-    if may_lack_rating && unassigned.len() == 3 && free.len() == 2 {
-        found[2] = Some(ABSENT); // the user and the item, in that order
+    if may_lack_rating && unassigned.len() == 3 && free_positions.len() == 2 {
+        positions[RATING] = Some(ABSENT); // the user and the item, in that order
         unassigned.pop();
     }
     // Unrecognized names, for example in another language, fall back to the order of a file without a header.
-    let by_order = free.len() == unassigned.len() || unassigned.len() == 3 && free.len() == 4;
+    let by_order =
+        free_positions.len() == unassigned.len() || unassigned.len() == 3 && free_positions.len() == 4;
     if !unassigned.is_empty() && !by_order {
         let roles: Vec<&str> = unassigned.iter().map(|role| ROLES[*role]).collect();
-        let pairs = if unassigned == [2] { super::NO_RATINGS } else { "" };
-        return Err(ambiguous(&format!("cannot find a column for the {}{pairs}", roles.join(" or the "))));
+        let hint = if unassigned == [RATING] { super::NO_RATINGS_HINT } else { "" };
+        return Err(ambiguous(&format!("cannot find a column for the {}{hint}", roles.join(" or the "))));
     }
-    unassigned.iter().zip(free).for_each(|(role, position)| found[*role] = Some(position));
-    if requested[2].is_none()
-        && found[2].is_some_and(|position| looks_like_timestamps(rows, position, dialect))
+    unassigned.iter().zip(free_positions).for_each(|(role, position)| positions[*role] = Some(position));
+    if requested[RATING].is_none()
+        && positions[RATING].is_some_and(|position| looks_like_timestamps(rows, position, dialect))
     {
         return Err(ambiguous("the presumed rating column looks like timestamps"));
     }
-    let by_role = [0, 1, 2].map(|role| found[role].unwrap_or(role));
+    let by_role = [USER, ITEM, RATING].map(|role| positions[role].unwrap_or(role));
     let [user, item, rating] =
         by_role.map(|position| column_names.get(position).cloned().unwrap_or_default());
-    let remark = (by_role[2] != ABSENT)
+    let remark = (by_role[RATING] != ABSENT)
         .then(|| format!("user, item and rating: columns {user:?}, {item:?} and {rating:?}"));
     Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark })
 }
@@ -316,13 +322,16 @@ fn assign_roles_by_order(
     may_lack_rating: bool,
 ) -> std::result::Result<ColumnPositions, &'static str> {
     let (rating, remark) = (String::new(), None);
-    if may_lack_rating && width == 2 && requested[2].is_none() {
-        let user = requested[0].or(requested[1].map(|item| 1 - item)).unwrap_or(0);
+    if may_lack_rating && width == 2 && requested[RATING].is_none() {
+        let user = requested[USER].or(requested[ITEM].map(|item| 1 - item)).unwrap_or(0);
         return Ok(ColumnPositions { by_role: [user, 1 - user, ABSENT], width: 2..=2, rating, remark });
     }
-    let mut found = requested;
-    let mut free = (0..width.max(3)).filter(|column| !requested.contains(&Some(*column)));
-    found[..3].iter_mut().filter(|position| position.is_none()).for_each(|position| *position = free.next());
+    let mut positions = requested;
+    let mut free_positions = (0..width.max(3)).filter(|column| !requested.contains(&Some(*column)));
+    positions[..3]
+        .iter_mut()
+        .filter(|position| position.is_none())
+        .for_each(|position| *position = free_positions.next());
     if requested == [None; 4]
         && looks_like_timestamps(rows, 2, dialect)
         && !looks_like_timestamps(rows, 3, dialect)
@@ -331,7 +340,12 @@ fn assign_roles_by_order(
     }
     // Without a header, the time column is optional.
     let width = if requested == [None; 4] { 3..=4 } else { width..=width };
-    Ok(ColumnPositions { by_role: [0, 1, 2].map(|role| found[role].unwrap_or(role)), width, rating, remark })
+    Ok(ColumnPositions {
+        by_role: [USER, ITEM, RATING].map(|role| positions[role].unwrap_or(role)),
+        width,
+        rating,
+        remark,
+    })
 }
 
 /// Returns the position of the column that `--columns` selects for each role.
@@ -342,7 +356,7 @@ pub(super) fn requested_columns(
 ) -> Result<[Option<usize>; 4]> {
     let mut requested = [None; 4];
     for (role, name) in options.rating_columns() {
-        let Some(role) = ROLES.iter().position(|known| known == role) else {
+        let Some(role) = ROLES.iter().position(|candidate| candidate == role) else {
             return Err(unknown_name_error("--columns: role", role, &ROLES));
         };
         let exact = column_names.iter().position(|column_name| column_name == name);

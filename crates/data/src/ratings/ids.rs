@@ -4,7 +4,7 @@ use crate::UNKNOWN;
 use crate::collective::{Indexer, Keys, partition};
 use crate::dictionary::{Dictionary, Entries};
 use crate::messages::excerpt;
-use crate::parse::{Parsed, parse_integer};
+use crate::parse::{ParseResult, parse_integer};
 use dunlin_error::{Error, Result};
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
@@ -22,9 +22,12 @@ const INTEGER_LIMIT: u64 = 10u64.pow(18);
 /// all IDs are plain integers.
 #[derive(Debug, Default)]
 pub(super) struct Ids {
-    small: Vec<u32>,
-    large: HashMap<u64, u32>,
+    /// The index of each integer ID below [`DENSE_LIMIT`], or [`UNKNOWN`] if it has not occurred.
+    small_id_indices: Vec<u32>,
+    large_id_indices: HashMap<u64, u32>,
+    /// The integer IDs in index order.
     integers: Vec<u64>,
+    /// All IDs as text, once one of them is not an integer.
     texts: Option<Dictionary>,
 }
 
@@ -63,15 +66,15 @@ impl Ids {
     #[inline(always)]
     fn get_integer(&self, integer: u64) -> Option<u32> {
         match integer < DENSE_LIMIT {
-            true => self.small.get(integer as usize).copied().filter(|found| *found != UNKNOWN),
-            false => self.large.get(&integer).copied(),
+            true => self.small_id_indices.get(integer as usize).copied().filter(|index| *index != UNKNOWN),
+            false => self.large_id_indices.get(&integer).copied(),
         }
     }
 
     #[inline(always)]
-    pub(super) fn add(&mut self, id: &[u8]) -> Parsed<u32> {
+    pub(super) fn add(&mut self, id: &[u8]) -> ParseResult<u32> {
         match self.get(id) {
-            Some(found) => Ok(found),
+            Some(index) => Ok(index),
             None => self.insert(id),
         }
     }
@@ -79,7 +82,7 @@ impl Ids {
     /// Works like [`Ids::add`] without formatting `id` as text. Returns `None` if the ID must be stored as
     /// text, in which case the caller must use [`Ids::add`].
     #[inline(always)]
-    pub(super) fn add_integer(&mut self, id: i64) -> Option<Parsed<u32>> {
+    pub(super) fn add_integer(&mut self, id: i64) -> Option<ParseResult<u32>> {
         let id = u64::try_from(id).ok().filter(|id| *id < INTEGER_LIMIT && self.texts.is_none())?;
         Some(self.add_parsed(id))
     }
@@ -92,12 +95,12 @@ impl Ids {
 
     /// Adds a result of [`Ids::as_integer`] to a set of integers.
     #[inline(always)]
-    pub(super) fn add_parsed(&mut self, id: u64) -> Parsed<u32> {
+    pub(super) fn add_parsed(&mut self, id: u64) -> ParseResult<u32> {
         self.get_integer(id).map_or_else(|| self.insert_integer(id), Ok)
     }
 
     #[cold]
-    fn insert(&mut self, id: &[u8]) -> Parsed<u32> {
+    fn insert(&mut self, id: &[u8]) -> ParseResult<u32> {
         let text = std::str::from_utf8(id).map_err(|_| format!("ID {:?} is not UTF-8 text", excerpt(id)))?;
         match Ids::as_integer(id) {
             Some(integer) if self.texts.is_none() => self.insert_integer(integer),
@@ -115,15 +118,15 @@ impl Ids {
         }
     }
 
-    fn insert_integer(&mut self, integer: u64) -> Parsed<u32> {
+    fn insert_integer(&mut self, integer: u64) -> ParseResult<u32> {
         let next = self.next_index()?;
         self.integers.push(integer);
         if integer < DENSE_LIMIT {
-            let length = self.small.len().max(integer as usize + 1);
-            self.small.resize(length, UNKNOWN);
-            self.small[integer as usize] = next;
+            let length = self.small_id_indices.len().max(integer as usize + 1);
+            self.small_id_indices.resize(length, UNKNOWN);
+            self.small_id_indices[integer as usize] = next;
         } else {
-            self.large.insert(integer, next);
+            self.large_id_indices.insert(integer, next);
         }
         Ok(next)
     }
@@ -132,7 +135,7 @@ impl Ids {
         self.texts.as_ref().map_or(self.integers.len(), Dictionary::len)
     }
 
-    fn next_index(&self) -> Parsed<u32> {
+    fn next_index(&self) -> ParseResult<u32> {
         match self.len() {
             MAX_IDS => Err(too_many_ids()),
             next => Ok(next as u32),
@@ -167,7 +170,7 @@ impl IdList {
         let mut sorted: Vec<(u64, u32)> = integers.into_iter().flatten().copied().zip(0..).collect();
         sorted.sort_unstable_by_key(|(id, _)| *id);
         let mut indices = vec![0; count];
-        sorted.iter().zip(0..).for_each(|((_, at), index)| indices[*at as usize] = index);
+        sorted.iter().zip(0..).for_each(|((_, position), index)| indices[*position as usize] = index);
         Ok((indices, sorted.iter().map(|(id, _)| id.to_string()).collect()))
     }
 
@@ -190,11 +193,11 @@ impl Keys for IdList {
 
     /// Hashes an integer ID by its value even if it is stored as text, so that all splits agree on its shard.
     fn hashes(&self) -> Vec<u64> {
-        let of_integer = |id: u64| XxHash3_64::oneshot(&id.to_le_bytes());
-        let of_text = |id: &[u8]| Ids::as_integer(id).map_or_else(|| XxHash3_64::oneshot(id), of_integer);
+        let hash_integer = |id: u64| XxHash3_64::oneshot(&id.to_le_bytes());
+        let hash_text = |id: &[u8]| Ids::as_integer(id).map_or_else(|| XxHash3_64::oneshot(id), hash_integer);
         match self {
-            IdList::Integers(ids) => ids.iter().copied().map(of_integer).collect(),
-            IdList::Texts(ids) => ids.iter().map(|(_, id)| of_text(id.as_bytes())).collect(),
+            IdList::Integers(ids) => ids.iter().copied().map(hash_integer).collect(),
+            IdList::Texts(ids) => ids.iter().map(|(_, id)| hash_text(id.as_bytes())).collect(),
         }
     }
 
@@ -212,8 +215,8 @@ impl Keys for IdList {
 impl Indexer for Ids {
     type Keys = IdList;
 
-    fn absorb(&mut self, keys: IdList) -> Result<Vec<u32>> {
-        let indices: Parsed<Vec<u32>> = match keys {
+    fn insert_all(&mut self, keys: IdList) -> Result<Vec<u32>> {
+        let indices: ParseResult<Vec<u32>> = match keys {
             IdList::Integers(ids) if self.texts.is_none() => {
                 ids.into_iter().map(|id| self.add_parsed(id)).collect()
             }

@@ -2,8 +2,8 @@
 //! detection, so the training schema resolves any ambiguity.
 
 use super::columns::{
-    ABSENT, ColumnPositions, ROLES, assign_roles_by_name, column_names, detect_columns, is_identifier,
-    requested_columns,
+    ABSENT, ColumnPositions, ITEM, RATING, ROLES, USER, assign_roles_by_name, column_names, detect_columns,
+    is_identifier, requested_columns,
 };
 use crate::collective::Group;
 use crate::csv::include_leading_rows;
@@ -30,13 +30,13 @@ impl Layout {
     /// Detects the layout from `head`, the first lines of `input`. All ranks must call this.
     pub(super) fn detect(input: &Input, head: &str, reader: Reader, group: Group) -> Result<Layout> {
         let empty = Schema::default();
-        let stored = reader.schema.unwrap_or(&empty);
+        let training_schema = reader.schema.unwrap_or(&empty);
         let mut hints = reader.options.hints(true);
-        let stored_decimals = stored.decimal_comma.filter(|_| hints.decimals.is_none());
-        let mut dialect = detect_dialect(head, hints, (reader, group), stored)?;
+        let training_decimals = training_schema.decimal_comma.filter(|_| hints.decimals.is_none());
+        let mut dialect = detect_dialect(head, hints, (reader, group), training_schema)?;
         if dialect.is_err() {
-            hints.decimals = hints.decimals.or(stored_decimals.map(decimals));
-            dialect = detect_dialect(head, hints, (reader, group), stored)?;
+            hints.decimals = hints.decimals.or(training_decimals.map(decimals));
+            dialect = detect_dialect(head, hints, (reader, group), training_schema)?;
         }
         let mut dialect = dialect.map_err(|ambiguity| input.file_error(ambiguity))?;
         if reader.purpose == Purpose::Prediction {
@@ -56,14 +56,15 @@ impl Layout {
         (reader, group): (Reader, Group),
     ) -> Result<Layout> {
         let empty = Schema::default();
-        let stored = reader.schema.unwrap_or(&empty);
-        let stored_decimals = stored.decimal_comma.filter(|_| reader.options.decimal_comma.is_none());
-        let mut columns = find_columns(file, &dialect, sample, (reader, group), stored)?;
+        let training_schema = reader.schema.unwrap_or(&empty);
+        let training_decimals =
+            training_schema.decimal_comma.filter(|_| reader.options.decimal_comma.is_none());
+        let mut columns = find_columns(file, &dialect, sample, (reader, group), training_schema)?;
         let mut warning = None;
-        if is_rating_guessed(&dialect, &columns, reader, stored) {
+        if is_rating_guessed(&dialect, &columns, reader, training_schema) {
             let name = &columns.rating;
             if reader.options.is_implicit_feedback() && is_identifier(name) && !reader.legacy_rules {
-                (columns.by_role[2], columns.remark) = (ABSENT, None);
+                (columns.by_role[RATING], columns.remark) = (ABSENT, None);
             } else if reader.purpose != Purpose::Prediction {
                 warning = Some(format!(
                     "column {name:?} is used as the rating because it is the only other numeric column"
@@ -73,16 +74,16 @@ impl Layout {
         let mut evidence = DecimalEvidence::default();
         sample
             .iter()
-            .filter_map(|row| row.fields.get(columns.by_role[2]))
+            .filter_map(|row| row.fields.get(columns.by_role[RATING]))
             .for_each(|field| evidence.add(field));
         if dialect.separator == Separator::Byte(b';')
             && dialect.decimals == Decimals::Plain
-            && stored_decimals.is_none()
+            && training_decimals.is_none()
         {
             warning = warning.or_else(|| evidence.thousands_warning());
         }
-        if let Some(stored) = stored_decimals {
-            dialect.decimals = decimals(evidence.is_decimal_comma().unwrap_or(stored));
+        if let Some(training_schema) = training_decimals {
+            dialect.decimals = decimals(evidence.is_decimal_comma().unwrap_or(training_schema));
         }
         let schema = Schema {
             header: Some(!dialect.names.is_empty()),
@@ -105,12 +106,17 @@ impl Layout {
 
 /// Returns whether the user and item columns were identified by name, but the rating column only by
 /// elimination.
-fn is_rating_guessed(dialect: &Dialect, columns: &ColumnPositions, reader: Reader, stored: &Schema) -> bool {
+fn is_rating_guessed(
+    dialect: &Dialect,
+    columns: &ColumnPositions,
+    reader: Reader,
+    training_schema: &Schema,
+) -> bool {
     let named = requested_columns("", &dialect.names, reader.options)
         .map(|requested| assign_roles_by_name(&dialect.names, requested));
-    columns.by_role[2] != ABSENT
+    columns.by_role[RATING] != ABSENT
         && matches!(named, Ok([Some(_), Some(_), None, _]))
-        && find_stored_names(&dialect.names, stored)[2].is_none()
+        && find_training_columns(&dialect.names, training_schema)[RATING].is_none()
 }
 
 /// Returns the dialect of a serialized data frame, which is comma-separated and has a header.
@@ -128,17 +134,19 @@ fn decimals(is_comma: bool) -> Decimals {
 }
 
 /// Returns the positions of the user, the item and the rating in the training file.
-fn stored_positions(stored: &Schema) -> [Option<usize>; 3] {
-    [0, 1, 2]
-        .map(|role| stored.roles.iter().find(|(name, _)| name == ROLES[role]).map(|(_, position)| *position))
+fn training_positions(training_schema: &Schema) -> [Option<usize>; 3] {
+    [USER, ITEM, RATING].map(|role| {
+        training_schema.roles.iter().find(|(name, _)| name == ROLES[role]).map(|(_, position)| *position)
+    })
 }
 
 /// Returns the positions in `names` of the training file's user, item and rating columns.
-fn find_stored_names(names: &[String], stored: &Schema) -> [Option<usize>; 3] {
-    stored_positions(stored).map(|position| {
-        let stored_name = stored.columns.get(position?).filter(|_| stored.header == Some(true))?;
-        let exact = names.iter().position(|name| name == stored_name);
-        exact.or_else(|| names.iter().position(|name| name.to_lowercase() == stored_name.to_lowercase()))
+fn find_training_columns(names: &[String], training_schema: &Schema) -> [Option<usize>; 3] {
+    training_positions(training_schema).map(|position| {
+        let training_name =
+            training_schema.columns.get(position?).filter(|_| training_schema.header == Some(true))?;
+        let exact = names.iter().position(|name| name == training_name);
+        exact.or_else(|| names.iter().position(|name| name.to_lowercase() == training_name.to_lowercase()))
     })
 }
 
@@ -155,13 +163,13 @@ fn detect_dialect(
     head: &str,
     hints: Hints,
     (reader, group): (Reader, Group),
-    stored: &Schema,
+    training_schema: &Schema,
 ) -> Result<std::result::Result<Dialect, AmbiguousDialect>> {
     if let Some(dialect) = reader.is_dataframe.then(|| frame_dialect(head, hints)).flatten() {
         return Ok(Ok(dialect));
     }
     let detected = sniff(head, &hints);
-    if hints.header.is_some() || (reader.is_training() && stored.roles.is_empty()) {
+    if hints.header.is_some() || (reader.is_training() && training_schema.roles.is_empty()) {
         return Ok(detected);
     }
     let with_header = match sniff(head, &Hints { header: Some(true), ..hints }) {
@@ -169,7 +177,7 @@ fn detect_dialect(
         ambiguous => return Ok(ambiguous),
     };
     let first = &with_header.names;
-    if let [Some(_), Some(_), _] = find_stored_names(first, stored) {
+    if let [Some(_), Some(_), _] = find_training_columns(first, training_schema) {
         return Ok(Ok(with_header));
     }
     if detected.as_ref().is_ok_and(|dialect| dialect.names.is_empty()) {
@@ -179,7 +187,7 @@ fn detect_dialect(
         return Ok(Ok(with_header));
     }
     let fields = || first.iter().map(String::as_str).collect();
-    let is_row = (stored.header == Some(false) && first.len() == 2)
+    let is_row = (training_schema.header == Some(false) && first.len() == 2)
         || count_known((reader, group), [fields(), fields()])? > 0;
     Ok(if is_row { sniff(head, &Hints { header: Some(false), ..hints }) } else { detected })
 }
@@ -191,7 +199,7 @@ fn find_columns(
     dialect: &Dialect,
     sample: &[Row],
     (reader, group): (Reader, Group),
-    stored: &Schema,
+    training_schema: &Schema,
 ) -> Result<ColumnPositions> {
     let options = reader.options;
     let may_lack_rating = !reader.is_training() || options.is_implicit_feedback();
@@ -204,28 +212,32 @@ fn find_columns(
     if reader.purpose == Purpose::Prediction {
         inferred = inferred.or_else(|error| infer(&ROLES[..2]).map_err(|_| error));
     }
-    let positions @ [Some(user), Some(item), rating] = stored_positions(stored) else { return inferred };
-    let agrees = |requested: [Option<usize>; 4]| {
+    let positions @ [Some(user), Some(item), rating] = training_positions(training_schema) else {
+        return inferred;
+    };
+    let matches_training = |requested: [Option<usize>; 4]| {
         requested
             .iter()
             .zip(positions)
             .all(|(requested, position)| requested.is_none() || *requested == position)
     };
-    if !requested_columns(file, &stored.columns, options).is_ok_and(agrees) {
+    if !requested_columns(file, &training_schema.columns, options).is_ok_and(matches_training) {
         return inferred;
     }
     // The options describe the training file, whose column names this file may lack.
     let inferred = inferred.or_else(|error| infer(&[]).map_err(|_| error));
-    let by_role = match (find_stored_names(&dialect.names, stored), rating) {
-        ([Some(user), Some(item), found], _) => {
-            let renamed =
-                || rating.and(assign_roles_by_name(&dialect.names, [Some(user), Some(item), None, None])[2]);
-            [user, item, found.or_else(renamed).unwrap_or(ABSENT)]
+    let by_role = match (find_training_columns(&dialect.names, training_schema), rating) {
+        ([Some(user), Some(item), named_rating], _) => {
+            let renamed = || {
+                rating.and(assign_roles_by_name(&dialect.names, [Some(user), Some(item), None, None])[RATING])
+            };
+            [user, item, named_rating.or_else(renamed).unwrap_or(ABSENT)]
         }
         _ if !dialect.names.is_empty() => return inferred,
-        _ if dialect.width == stored.columns.len() => [user, item, rating.unwrap_or(ABSENT)],
+        _ if dialect.width == training_schema.columns.len() => [user, item, rating.unwrap_or(ABSENT)],
         (_, Some(rating))
-            if dialect.width + 1 == stored.columns.len() && reader.purpose == Purpose::Prediction =>
+            if dialect.width + 1 == training_schema.columns.len()
+                && reader.purpose == Purpose::Prediction =>
         {
             [user - usize::from(user > rating), item - usize::from(item > rating), ABSENT]
         }
@@ -234,18 +246,20 @@ fn find_columns(
     let column = |position: usize| {
         sample.iter().filter_map(|row| row.fields.get(position)).map(String::as_str).collect()
     };
-    let known = |by_role: [usize; 3]| count_known((reader, group), [column(by_role[0]), column(by_role[1])]);
+    let known_id_count =
+        |by_role: [usize; 3]| count_known((reader, group), [column(by_role[USER]), column(by_role[ITEM])]);
     // A file without a header may use the standard column order instead of that of the training file. The
     // order under which more of its IDs are known wins.
-    let fits = match &inferred {
+    let prefers_inferred = match &inferred {
         Ok(other) => {
-            other.by_role == by_role || (dialect.names.is_empty() && known(other.by_role)? > known(by_role)?)
+            other.by_role == by_role
+                || (dialect.names.is_empty() && known_id_count(other.by_role)? > known_id_count(by_role)?)
         }
         Err(_) => false,
     };
-    if fits || (by_role[2] == ABSENT && !may_lack_rating) {
+    if prefers_inferred || (by_role[RATING] == ABSENT && !may_lack_rating) {
         return inferred;
     }
-    let rating = dialect.names.get(by_role[2]).cloned().unwrap_or_default();
+    let rating = dialect.names.get(by_role[RATING]).cloned().unwrap_or_default();
     Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark: None })
 }

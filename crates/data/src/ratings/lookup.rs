@@ -25,7 +25,7 @@ impl KnownIds {
         for (name, index) in names.iter().zip(0..) {
             let key = canonical(name);
             if key != name.as_str() {
-                aliases.entry(key.into_owned()).and_modify(|found| *found = None).or_insert(Some(index));
+                aliases.entry(key.into_owned()).and_modify(|other| *other = None).or_insert(Some(index));
             }
         }
         KnownIds { exact: Ids::from_names(names), aliases }
@@ -39,7 +39,7 @@ impl KnownIds {
     fn find_equivalent(&self, id: &[u8]) -> Option<u32> {
         let key = canonical(std::str::from_utf8(id).ok()?);
         match (self.exact.get(key.as_bytes()), self.aliases.get(&*key)) {
-            (found, None) | (None, Some(&found)) => found,
+            (index, None) | (None, Some(&index)) => index,
             (Some(_), Some(_)) => None,
         }
     }
@@ -88,6 +88,6 @@ impl Names {
 }
 
 fn find_all<'a>(names: &[String], ids: impl IntoIterator<Item = &'a str>) -> Vec<Option<u32>> {
-    let known = KnownIds::new(names);
-    ids.into_iter().map(|id| known.find(id.as_bytes())).collect()
+    let known_ids = KnownIds::new(names);
+    ids.into_iter().map(|id| known_ids.find(id.as_bytes())).collect()
 }

@@ -15,9 +15,12 @@ fn sorted_ratings(data: &Data) -> Vec<String> {
     let mut list = Vec::new();
     for block in &data.blocks {
         let Contents::Ratings(part) = &block.contents else { panic!("ratings") };
-        for at in 0..part.ratings.len() {
-            let (user, item) = (part.users[at] as usize, part.items[at] as usize);
-            list.push(format!("{} {} {}", data.names.rows[user], data.names.columns[item], part.ratings[at]));
+        for index in 0..part.ratings.len() {
+            let (user, item) = (part.users[index] as usize, part.items[index] as usize);
+            list.push(format!(
+                "{} {} {}",
+                data.names.rows[user], data.names.columns[item], part.ratings[index]
+            ));
         }
     }
     list.sort();

@@ -1,30 +1,30 @@
 //! Reading of ratings from Parquet or Arrow files.
 
-use super::columns::ABSENT;
+use super::columns::{ABSENT, ITEM, RATING, USER};
 use super::ids::Ids;
 use super::layout::Layout;
-use super::{RatingsBuilder, Tally, find_named_columns};
+use super::{ParseStats, RatingsBuilder, find_named_columns};
 use crate::columnar::{Batch, Cell, IdCache, RowError, Scalars, Table};
 use crate::csv::is_missing_class;
-use crate::parse::{Parsed, bad_number};
+use crate::parse::{ParseResult, bad_number};
 use crate::reader::Purpose;
 use crate::splits::Splits;
-use crate::{Loaded, Missing, Reader, UNKNOWN};
+use crate::{LoadedData, Missing, Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, is_missing, parse_number};
 
 /// Reads `table`. All ranks must call this.
-pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<Loaded> {
+pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<LoadedData> {
     super::check_missing(reader.options)?;
     let hints = reader.options.hints(true);
     let dialect = table.dialect(hints.decimals.unwrap_or_default());
-    let named = find_named_columns(&dialect.names, reader.options);
-    let mut sampled = named.map_or_else(|| (0..table.fields.len()).collect(), Vec::from);
-    sampled.retain(|position| table.fields[*position].is_scalar());
+    let named_columns = find_named_columns(&dialect.names, reader.options);
+    let mut sampled_positions = named_columns.map_or_else(|| (0..table.fields.len()).collect(), Vec::from);
+    sampled_positions.retain(|position| table.fields[*position].is_scalar());
     let layout = Layout::from_sample(
         &table.file,
         dialect,
-        &table.sample(splits, &sampled)?,
+        &table.sample(splits, &sampled_positions)?,
         hints,
         (reader, splits.group()),
     )?;
@@ -46,13 +46,13 @@ pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<Loa
             names: positions.iter().map(|position| table.fields[*position].name.as_str()).collect(),
             decimals: layout.dialect.decimals,
             builder: RatingsBuilder::new(reader.options),
-            tally: Tally::default(),
+            stats: ParseStats::default(),
             caches: Default::default(),
             buffer: String::new(),
         };
         Ok(table
             .read(ranges, &positions, |batch| parser.add(batch))?
-            .map(|()| (parser.builder, parser.tally)))
+            .map(|()| (parser.builder, parser.stats)))
     })?;
     super::finish(parsed.map_err(Error::Data)?, splits, Some(layout), reader)
 }
@@ -64,7 +64,7 @@ struct BatchParser<'a> {
     /// The decimal mark of ratings that are stored as text.
     decimals: Decimals,
     builder: RatingsBuilder,
-    tally: Tally,
+    stats: ParseStats,
     caches: [IdCache; 2],
     buffer: String,
 }
@@ -72,13 +72,13 @@ struct BatchParser<'a> {
 impl BatchParser<'_> {
     fn add(&mut self, batch: &Batch) -> std::result::Result<(), RowError> {
         let columns: Vec<&Scalars> = batch.scalars().collect();
-        let (users, items) = (columns[0], columns[1]);
-        self.caches[0].start_batch(users);
-        self.caches[1].start_batch(items);
+        let (users, items) = (columns[USER], columns[ITEM]);
+        self.caches[USER].start_batch(users);
+        self.caches[ITEM].start_batch(items);
         let is_unrated = columns.len() == 2
             && self.reader.purpose != Purpose::Prediction
             && !self.reader.options.is_implicit_feedback();
-        let ratings = match columns.get(2) {
+        let ratings = match columns.get(RATING) {
             Some(ratings) => ratings.to_numbers(|cell| match cell {
                 Cell::Text(text) => parse_number(text, self.decimals).unwrap_or(f64::NAN),
                 other => other.number(),
@@ -94,8 +94,8 @@ impl BatchParser<'_> {
                 };
             added.map_err(|message| RowError { row, message })?;
         }
-        self.tally.rows = (self.builder.len() + self.tally.dropped_rows.len()) as u64;
-        self.tally.unrated = if is_unrated { self.builder.len() as u64 } else { 0 };
+        self.stats.rows = (self.builder.len() + self.stats.dropped_rows.len()) as u64;
+        self.stats.unrated = if is_unrated { self.builder.len() as u64 } else { 0 };
         Ok(())
     }
 
@@ -110,30 +110,33 @@ impl BatchParser<'_> {
     }
 
     #[inline(always)]
-    fn add_rating(&mut self, [users, items]: [&Scalars; 2], row: usize, rating: f32) -> Parsed<()> {
+    fn add_rating(&mut self, [users, items]: [&Scalars; 2], row: usize, rating: f32) -> ParseResult<()> {
         let [user_ids, item_ids] = self.builder.ids()?;
-        let user = index(user_ids, &mut self.caches[0], (users, row), &mut self.buffer)?;
-        let item = index(item_ids, &mut self.caches[1], (items, row), &mut self.buffer)?;
+        let user = index(user_ids, &mut self.caches[USER], (users, row), &mut self.buffer)?;
+        let item = index(item_ids, &mut self.caches[ITEM], (items, row), &mut self.buffer)?;
         self.builder.add_indexed(user, item, rating);
         Ok(())
     }
 
     /// Drops a row that lacks a value or has an invalid rating, or returns the error for it.
     #[cold]
-    fn reject(&mut self, columns: &[&Scalars], row: usize) -> Parsed<()> {
+    fn reject(&mut self, columns: &[&Scalars], row: usize) -> ParseResult<()> {
         // Earlier releases skipped rows without values.
         if self.reader.legacy_rules && columns.iter().all(|column| column.get(row) == Cell::Null) {
             return Ok(());
         }
-        let lacking = (0..2).find(|role| self.lacks_id(columns[*role], row));
-        let rating = columns.get(2).map_or(Cell::Null, |ratings| ratings.get(row)).text(&mut self.buffer);
-        match lacking.or(is_missing(rating).then_some(2)) {
+        let missing_role = (USER..=ITEM).find(|role| self.lacks_id(columns[*role], row));
+        let rating =
+            columns.get(RATING).map_or(Cell::Null, |ratings| ratings.get(row)).text(&mut self.buffer);
+        match missing_role.or(is_missing(rating).then_some(RATING)) {
             Some(_) if self.reader.options.missing == Missing::Drop => {
-                self.tally.dropped_rows.push((self.builder.len() + self.tally.dropped_rows.len()) as u64);
+                self.stats.dropped_rows.push((self.builder.len() + self.stats.dropped_rows.len()) as u64);
                 Ok(())
             }
             Some(role) => Err(format!("no value in column {:?}; add --missing drop", self.names[role])),
-            None => Err(format!("{} (column {:?})", bad_number(rating.as_bytes(), "rating"), self.names[2])),
+            None => {
+                Err(format!("{} (column {:?})", bad_number(rating.as_bytes(), "rating"), self.names[RATING]))
+            }
         }
     }
 }
@@ -145,7 +148,7 @@ fn index(
     cache: &mut IdCache,
     (column, row): (&Scalars, usize),
     buffer: &mut String,
-) -> Parsed<u32> {
+) -> ParseResult<u32> {
     let cell = column.get(row);
     if let Some(index) = cell.integer().and_then(|integer| ids.add_integer(integer)) {
         return index;

@@ -97,11 +97,11 @@ impl ClassWeights {
 fn named_factors(pairs: &[(String, f64)], names: &[String]) -> Result<Vec<f64>> {
     let mut factors = vec![1.0; names.len()];
     for (name, weight) in pairs {
-        let Some(class) = names.iter().position(|known| known == name) else {
+        let Some(class) = names.iter().position(|class_names| class_names == name) else {
             let suggestion = did_you_mean(name, names);
-            let known = names.iter().take(100).cloned().collect::<Vec<_>>().join(", ");
+            let class_names = names.iter().take(100).cloned().collect::<Vec<_>>().join(", ");
             return Err(Error::Usage(format!(
-                "class_weight: there is no class {name}{suggestion} (classes: {known})"
+                "class_weight: there is no class {name}{suggestion} (classes: {class_names})"
             )));
         };
         factors[class] = *weight;

@@ -70,7 +70,7 @@ pub(crate) fn finish_splits(
             names.far_columns = ids_to_remap(&builders, width, splits.group)?;
         }
         if !names.far_columns.is_empty() {
-            width = feature_remap::FIRST_REMAPPED as usize + names.far_columns.len();
+            width = feature_remap::FIRST_REMAPPED_ID as usize + names.far_columns.len();
         }
         apply_class_weights(&mut builders, splits, &options.class_weight, &names, &classes)?;
     }
@@ -105,9 +105,9 @@ pub(crate) fn finish_splits(
         negative_value: None,
     };
     let used_ids = &finisher.names.far_columns;
-    let (mut complete, empty) = (|block| finisher.finish(block), Contents::Sparse(SparseRows::default()));
+    let (mut on_block, empty) = (|block| finisher.finish(block), Contents::Sparse(SparseRows::default()));
     let mut assembler =
-        Assembler::for_ranges(splits.group, (ranges, &empty), options.scratch(), &mut complete)?;
+        Assembler::for_ranges(splits.group, (ranges, &empty), options.scratch(), &mut on_block)?;
     for ((split, mut builder), targets) in splits.local().zip(builders).zip(targets) {
         let start = sizes[..split].iter().map(|size| size.rows).sum();
         assembler.add_rows(split, start..start + builder.len(), |rows| {
@@ -223,8 +223,8 @@ fn ids_to_remap(builders: &[RowBuilder], width: usize, group: Group) -> Result<V
         feature_remap::is_sparse(set.iter().count(), width).then(|| set.iter().collect::<Vec<u32>>())
     };
     let local = union(&mut builders.iter().flat_map(|builder| builder.large_ids.iter()));
-    let all = group.all_reduce(local, |all, more| {
-        *all = all.take().zip(more).and_then(|(all, more)| union(&mut all.into_iter().chain(more)));
+    let all = group.all_reduce(local, |all, other| {
+        *all = all.take().zip(other).and_then(|(all, other)| union(&mut all.into_iter().chain(other)));
     })?;
     Ok(all.unwrap_or_default())
 }
@@ -276,7 +276,8 @@ struct BlockFinisher<'a> {
     options: &'a ReadOptions,
     /// The number of columns, if the layout is dense.
     dense_width: Option<usize>,
-    /// The number of columns, if this step follows offsets and indices that may come from other ranks.
+    /// The number of columns, if blocks must be validated against it. That is the case if their offsets and
+    /// column indices may come from other ranks and are used for indexing here.
     checked_width: Option<usize>,
     /// The number of entries and the sum of squared values in each block.
     stats: Vec<(usize, f64)>,
@@ -292,10 +293,10 @@ impl BlockFinisher<'_> {
             return Err(malformed_message());
         }
         if self.options.non_negative
-            && let Some(at) = rows.values.iter().position(|value| *value < 0.0)
+            && let Some(index) = rows.values.iter().position(|value| *value < 0.0)
         {
-            let row = block.first_row + rows.offsets.partition_point(|offset| *offset as usize <= at) - 1;
-            let (column, value) = (self.names.column(rows.columns[at] as usize), rows.values[at]);
+            let row = block.first_row + rows.offsets.partition_point(|offset| *offset as usize <= index) - 1;
+            let (column, value) = (self.names.column(rows.columns[index] as usize), rows.values[index]);
             let message = format!(
                 "{}: row {row} (from 0), column {column:?}: value {value}; this model requires non-negative values",
                 self.source
@@ -314,7 +315,7 @@ impl BlockFinisher<'_> {
 
     /// Returns the number of entries and the sum of squared values over the blocks of all ranks.
     fn into_totals(self, group: Group) -> Result<(usize, f64)> {
-        group.agree(self.negative_value.map_or(Ok(()), |(_, message)| Err(Error::Data(message))))?;
+        group.share_error(self.negative_value.map_or(Ok(()), |(_, message)| Err(Error::Data(message))))?;
         let stats = group.concat(self.stats[group.local_blocks(self.stats.len())].to_vec())?;
         Ok(stats.into_iter().fold((0, 0.0), |sum, (entries, squares)| (sum.0 + entries, sum.1 + squares)))
     }
@@ -323,8 +324,8 @@ impl BlockFinisher<'_> {
 fn to_dense(rows: SparseRows, width: usize) -> DenseRows {
     let mut values = vec![0.0; rows.classes.len() * width];
     for row in 0..rows.classes.len() {
-        for at in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
-            values[row * width + rows.columns[at] as usize] = rows.values[at];
+        for index in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
+            values[row * width + rows.columns[index] as usize] = rows.values[index];
         }
     }
     DenseRows { width, values, classes: rows.classes, targets: rows.targets, weights: rows.weights }

@@ -80,8 +80,8 @@ pub(super) fn target_precision_warning(min: f32, max: f32) -> Option<String> {
     })
 }
 
-/// Returns the classes in ascending order and the class index of each of `values`. If `training_data` is given,
-/// its classes are used.
+/// Returns the classes in ascending order and the class index of each of `values`. If `training_data` is
+/// given, its classes are used.
 pub(crate) fn index_classes(values: &[i64], training_data: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
     let classes = training_data.map_or_else(
         || {

@@ -46,7 +46,8 @@ impl Names {
     }
 }
 
-/// Returns the origin and the single-precision targets relative to it. Test data use the origin of `training_data`.
+/// Returns the origin and the single-precision targets relative to it. Test data use the origin of
+/// `training_data`.
 pub(crate) fn shift_targets(
     targets: &[f64],
     options: &ReadOptions,

@@ -24,7 +24,7 @@ pub(crate) enum Boundary {
     /// Before any row of a table with this separator and number of columns.
     Row(Separator, usize),
     /// Before any line whose first integer differs from that of the previous line.
-    Key,
+    KeyChange,
     /// Before any row group or record batch of a Parquet or Arrow file.
     /// The function finds the batch nearest to an offset, given the name and size of a file and that offset.
     Batch(fn(&str, u64, u64) -> u64),
@@ -47,9 +47,9 @@ impl Boundary {
             return Ok(nearest_end);
         }
         let mut reader = BufReader::new(storage::open_range(&file.name, offset - 1..file.bytes)?);
-        let found = reader.skip_until(b'\n').and_then(|partial_line| {
+        let position = reader.skip_until(b'\n').and_then(|partial_line| {
             let skipped = match self {
-                Boundary::Key => skip_key(&mut reader)?,
+                Boundary::KeyChange => skip_key(&mut reader)?,
                 _ => {
                     let mut window = Vec::new();
                     reader.by_ref().take(WINDOW_BYTES).read_to_end(&mut window)?;
@@ -58,7 +58,7 @@ impl Boundary {
             };
             Ok(skipped.map_or(file.bytes, |skipped| offset - 1 + (partial_line + skipped) as u64))
         });
-        found.map_err(Error::io(&file.name))
+        position.map_err(Error::io(&file.name))
     }
 
     /// Returns the position of the most plausible start of a row in `window`, which starts at a line.
@@ -93,8 +93,8 @@ fn has_rows(text: &[u8], separator: Separator, width: usize) -> bool {
 fn skip_key(reader: &mut impl BufRead) -> std::io::Result<Option<usize>> {
     let (mut key, mut line, mut skipped) = (None, Vec::new(), 0);
     while reader.read_until(b'\n', &mut line)? > 0 {
-        if let Some(found) = tokens(line.trim_ascii()).next().and_then(parse_integer)
-            && *key.get_or_insert(found) != found
+        if let Some(line_key) = tokens(line.trim_ascii()).next().and_then(parse_integer)
+            && *key.get_or_insert(line_key) != line_key
         {
             return Ok(Some(skipped));
         }

@@ -20,7 +20,7 @@ use twox_hash::XxHash3_64;
 
 /// A file, as one rank sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Listed {
+struct ListedFile {
     /// The line of the source that selects the file. Lines are concatenated in order.
     line: usize,
     name: String,
@@ -28,7 +28,7 @@ struct Listed {
 }
 
 /// The files on one host; `None` if the source does not consist of regular files there.
-type Listing = Option<Vec<Listed>>;
+type Listing = Option<Vec<ListedFile>>;
 
 /// A file of the dataset.
 #[derive(Debug)]
@@ -36,13 +36,13 @@ pub(super) struct File {
     pub(super) name: String,
     pub(super) bytes: u64,
     /// The ranks that have the file, as ascending indices into [`FileSet::hosts`].
-    holders: Vec<usize>,
+    host_indices: Vec<usize>,
     /// The metadata of this rank's copy.
     local: Option<Metadata>,
     /// The version of an object; `None` for a local file, whose modification time may differ between hosts.
     object_version: Option<String>,
     /// Whether the copies differ in their metadata, so that their contents must be compared.
-    has_variants: bool,
+    has_differing_metadata: bool,
 }
 
 /// The non-empty files of a dataset in reading order, on which all ranks agree.
@@ -72,7 +72,7 @@ fn try_list_local(source: &str) -> Result<Listing> {
         }
         for name in multi_file::list(pattern)? {
             match storage::metadata(&name)? {
-                Some(metadata) if metadata.bytes > 0 => listing.push(Listed { line, name, metadata }),
+                Some(metadata) if metadata.bytes > 0 => listing.push(ListedFile { line, name, metadata }),
                 None if Path::new(&name).exists() => return Ok(None),
                 _ => {}
             }
@@ -96,7 +96,7 @@ impl Manifest {
     /// be listed.
     pub fn check_complete(manifests: &[&Manifest], source: &str) -> Result<()> {
         let key = |name: &str, bytes: u64| (name.rsplit('/').next().unwrap_or(name).to_string(), bytes);
-        let known: HashSet<_> = manifests
+        let manifest_files: HashSet<_> = manifests
             .iter()
             .flat_map(|manifest| &manifest.0)
             .map(|(name, bytes, _)| key(name, *bytes))
@@ -104,7 +104,7 @@ impl Manifest {
         match try_list_local(source)?
             .iter()
             .flatten()
-            .find(|file| !known.contains(&key(&file.name, file.metadata.bytes)))
+            .find(|file| !manifest_files.contains(&key(&file.name, file.metadata.bytes)))
         {
             None => Ok(()),
             Some(file) => Err(Error::Data(format!(
@@ -126,7 +126,7 @@ impl FileSet {
     /// cannot list an object store.
     pub fn list(source: &str, manifest: Option<&Manifest>, group: Group) -> Result<Option<FileSet>> {
         let mut local = match manifest.is_none() && source.lines().any(is_remote) {
-            true => group.agree(try_list_local(source))?,
+            true => group.share_error(try_list_local(source))?,
             false => list_local(source),
         };
         if let Some(Manifest(expected)) = manifest {
@@ -139,7 +139,8 @@ impl FileSet {
         FileSet::merge(source, local, manifest, group)
     }
 
-    /// Runs [`FileSet::list`] for a single rank. Returns `None` on any error, which reading the source reports.
+    /// Runs [`FileSet::list`] for a single rank. Returns `None` on any error, which reading the source
+    /// reports.
     pub(crate) fn list_on_this_host(source: &str) -> Option<FileSet> {
         FileSet::list(source, None, Group::single()).ok().flatten()
     }
@@ -170,10 +171,10 @@ impl FileSet {
         manifest: Option<&Manifest>,
         group: Group,
     ) -> Result<Option<FileSet>> {
-        let hosts = group.all_reduce(vec![(local, vec![group.rank()])], |hosts, more| {
-            for (listing, ranks) in more {
-                match hosts.iter_mut().find(|(known, _)| *known == listing) {
-                    Some((_, known)) => known.extend(ranks),
+        let hosts = group.all_reduce(vec![(local, vec![group.rank()])], |hosts, other_hosts| {
+            for (listing, ranks) in other_hosts {
+                match hosts.iter_mut().find(|(existing, _)| *existing == listing) {
+                    Some((_, existing)) => existing.extend(ranks),
                     None => hosts.push((listing, ranks)),
                 }
             }
@@ -181,21 +182,21 @@ impl FileSet {
         if hosts.iter().any(|(listing, _)| listing.is_none()) {
             return Ok(None);
         }
-        let mut copies: Vec<(usize, &Listed)> = Vec::new();
+        let mut copies: Vec<(usize, &ListedFile)> = Vec::new();
         for (host, (listing, _)) in hosts.iter().enumerate() {
             copies.extend(listing.iter().flatten().map(|file| (host, file)));
         }
         copies.sort_by_cached_key(|(_, file)| (file.line, multi_file::sort_key(&file.name)));
-        let to_file = |copies: &[(usize, &Listed)]| {
+        let to_file = |copies: &[(usize, &ListedFile)]| {
             let first = copies[0].1;
             let local = copies.iter().find(|(host, _)| hosts[*host].1.contains(&group.rank()));
             File {
                 name: first.name.clone(),
                 bytes: first.metadata.bytes,
-                holders: copies.iter().map(|(host, _)| *host).collect(),
+                host_indices: copies.iter().map(|(host, _)| *host).collect(),
                 local: local.map(|(_, copy)| copy.metadata.clone()),
                 object_version: is_remote(&first.name).then(|| first.metadata.version.clone()),
-                has_variants: copies.iter().any(|(_, copy)| copy.metadata != first.metadata),
+                has_differing_metadata: copies.iter().any(|(_, copy)| copy.metadata != first.metadata),
             }
         };
         let files =
@@ -218,7 +219,7 @@ impl FileSet {
         let entries = manifest.iter().flat_map(|manifest| &manifest.0);
         let expected: HashMap<_, _> = entries.map(|(name, _, version)| (name, version)).collect();
         let has_changed = |file: &&File| {
-            file.has_variants
+            file.has_differing_metadata
                 || expected.get(&file.name).is_some_and(|version| **version != file.object_version)
         };
         let changed = self.files.iter().filter(|file| file.object_version.is_some()).find(has_changed);
@@ -226,8 +227,8 @@ impl FileSet {
     }
 
     fn check_has_all(&self, manifest: &Manifest) -> Result<()> {
-        let found: HashSet<&String> = self.files.iter().map(|file| &file.name).collect();
-        let missing = manifest.0.iter().map(|(name, ..)| name).filter(|name| !found.contains(name));
+        let available_names: HashSet<&String> = self.files.iter().map(|file| &file.name).collect();
+        let missing = manifest.0.iter().map(|(name, ..)| name).filter(|name| !available_names.contains(name));
         match join_truncated(missing.cloned()) {
             names if names.is_empty() => Ok(()),
             names => Err(Error::Data(format!(
@@ -253,26 +254,26 @@ impl FileSet {
     }
 
     /// Returns whether rank 0 lacks any of the files.
-    pub fn is_spread(&self) -> bool {
-        self.files.iter().any(|file| file.holders[0] != 0)
+    pub fn is_spread_across_hosts(&self) -> bool {
+        self.files.iter().any(|file| file.host_indices[0] != 0)
     }
 
     /// Returns the ranks that have `file`, in ascending order.
     pub(super) fn ranks_with(&self, file: &File) -> Vec<usize> {
         let mut ranks: Vec<usize> =
-            file.holders.iter().flat_map(|host| &self.hosts[*host]).copied().collect();
+            file.host_indices.iter().flat_map(|host| &self.hosts[*host]).copied().collect();
         ranks.sort_unstable();
         ranks
     }
 
     /// Returns the lowest rank that has `file`.
     pub(super) fn first_rank_with(&self, file: &File) -> usize {
-        self.hosts[file.holders[0]][0]
+        self.hosts[file.host_indices[0]][0]
     }
 
     /// Returns the maximal runs of consecutive files that the same ranks have.
-    pub(super) fn runs(&self) -> impl Iterator<Item = &[File]> {
-        self.files.chunk_by(|a, b| a.holders == b.holders)
+    pub(super) fn colocated_runs(&self) -> impl Iterator<Item = &[File]> {
+        self.files.chunk_by(|a, b| a.host_indices == b.host_indices)
     }
 
     /// Returns whether the first file is a Parquet or Arrow file. All ranks must call this.
@@ -299,8 +300,8 @@ impl FileSet {
     /// # Errors
     /// Returns an error if a file cannot be read or a rank fails.
     pub fn find_differing_copy(&self, group: Group) -> Result<Option<&str>> {
-        let suspects: Vec<&File> = self.files.iter().filter(|file| file.has_variants).collect();
-        if suspects.is_empty() {
+        let candidates: Vec<&File> = self.files.iter().filter(|file| file.has_differing_metadata).collect();
+        if candidates.is_empty() {
             return Ok(None);
         }
         let checksum = |file: &&File| {
@@ -312,13 +313,13 @@ impl FileSet {
             })?;
             Ok(Some(hasher.finish()))
         };
-        let local: Vec<Option<u64>> = suspects.iter().map(checksum).collect::<Result<_>>()?;
+        let local: Vec<Option<u64>> = candidates.iter().map(checksum).collect::<Result<_>>()?;
         let expected = group.all_reduce(local.clone(), |first, later| {
             first.iter_mut().zip(later).for_each(|(first, later)| *first = first.or(later));
         })?;
         let differing =
             local.iter().zip(&expected).position(|(local, expected)| local.is_some() && local != expected);
-        Ok(differing.map(|index| suspects[index].name.as_str()))
+        Ok(differing.map(|index| candidates[index].name.as_str()))
     }
 }
 

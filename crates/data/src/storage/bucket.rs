@@ -1,9 +1,9 @@
 //! Requests to a bucket, and the clients and object versions that a process remembers.
 
 use super::Metadata;
-use super::failure::{Failure, Reply};
+use super::failure::{Failure, RequestResult};
 use super::provider::{Client, Provider, Settings};
-use super::transport::Trace;
+use super::transport::RequestTrace;
 use bytes::Bytes;
 use dunlin_error::{Error, Result};
 use futures_util::StreamExt;
@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 /// The maximum number of objects that one listing may return, before they are filtered.
 const MAX_LISTED_OBJECTS: usize = 5_000_000;
 /// The prefix of the version string of an object that has no strong ETag. Its modification time follows.
-const MODIFIED: &str = "modified at ";
+const MODIFIED_TIME_PREFIX: &str = "modified at ";
 
 #[derive(Default)]
 struct Cache {
@@ -67,7 +67,7 @@ pub(super) struct Listing {
 /// The body of a response.
 pub(super) struct Download {
     frames: BoxStream<'static, object_store::Result<Bytes>>,
-    trace: Trace,
+    trace: RequestTrace,
 }
 
 /// A blocking client for a bucket.
@@ -113,9 +113,9 @@ impl Bucket {
         }
         let url = format!("{scheme}://{bucket}");
         let settings = provider.settings(&url);
-        let known =
-            cache().clients.get(&url).filter(|known| known.0 == settings).map(|known| known.1.clone());
-        let client = match known {
+        let cached =
+            cache().clients.get(&url).filter(|cached| cached.0 == settings).map(|cached| cached.1.clone());
+        let client = match cached {
             Some(client) => client,
             None => {
                 let client = provider.connect(&url, &settings).map_err(|problem| invalid(&problem))?;
@@ -140,15 +140,15 @@ impl Bucket {
     }
 
     /// Looks up `key` and pins its current version. Returns `None` if the object or the bucket does not exist.
-    pub(super) fn head(&self, key: &str) -> Reply<Option<Metadata>> {
+    pub(super) fn head(&self, key: &str) -> RequestResult<Option<Metadata>> {
         if key.is_empty() || key.ends_with('/') {
             return Ok(None);
         }
-        let (path, trace) = (self.path(key)?, Trace::default());
+        let (path, trace) = (self.path(key)?, RequestTrace::default());
         let options = GetOptions { head: true, extensions: trace.extensions(), ..GetOptions::default() };
         match self.wait(&trace, self.client.get_opts(&path, options)) {
-            Ok(found) => {
-                let metadata = to_metadata(&found.meta);
+            Ok(response) => {
+                let metadata = to_metadata(&response.meta);
                 self.pin(key, metadata.clone());
                 Ok(Some(metadata))
             }
@@ -162,10 +162,10 @@ impl Bucket {
 
     /// Lists the non-empty objects whose keys start with `prefix`. Empty objects have no rows, and many tools create
     /// them to mark directories.
-    pub(super) fn list(&self, prefix: &str, is_recursive: bool) -> Reply<Listing> {
+    pub(super) fn list(&self, prefix: &str, is_recursive: bool) -> RequestResult<Listing> {
         let (mut listing, mut page_token) = (Listing::default(), None);
         loop {
-            let trace = Trace::default();
+            let trace = RequestTrace::default();
             let options = PaginatedListOptions {
                 delimiter: (!is_recursive).then(|| "/".into()),
                 page_token,
@@ -188,36 +188,41 @@ impl Bucket {
     }
 
     /// Requests the `bytes` of `key`, provided that the object still has the `expected` version.
-    pub(super) fn get(&self, key: &str, expected: &Metadata, bytes: Range<u64>) -> Reply<Download> {
-        let (path, trace) = (self.path(key)?, Trace::default());
-        let has_etag = !expected.version.starts_with(MODIFIED);
+    pub(super) fn get(&self, key: &str, expected: &Metadata, bytes: Range<u64>) -> RequestResult<Download> {
+        let (path, trace) = (self.path(key)?, RequestTrace::default());
+        let has_etag = !expected.version.starts_with(MODIFIED_TIME_PREFIX);
         let options = GetOptions {
             if_match: has_etag.then(|| format!("\"{}\"", expected.version)),
             range: Some(bytes.into()),
             extensions: trace.extensions(),
             ..GetOptions::default()
         };
-        let found = self.wait(&trace, self.client.get_opts(&path, options)).map_err(Failure::of_pinned)?;
+        let response =
+            self.wait(&trace, self.client.get_opts(&path, options)).map_err(Failure::for_pinned_object)?;
         // Some servers ignore If-Match.
-        let actual = to_metadata(&found.meta);
-        let is_comparable = has_etag != actual.version.starts_with(MODIFIED);
+        let actual = to_metadata(&response.meta);
+        let is_comparable = has_etag != actual.version.starts_with(MODIFIED_TIME_PREFIX);
         if actual.bytes != expected.bytes || is_comparable && actual.version != expected.version {
             return Err(Failure::Changed);
         }
-        Ok(Download { frames: found.into_stream(), trace })
+        Ok(Download { frames: response.into_stream(), trace })
     }
 
     /// Returns the next part of `download`, or `None` at its end.
-    pub(super) fn receive(&self, download: &mut Download) -> Reply<Option<Bytes>> {
+    pub(super) fn receive(&self, download: &mut Download) -> RequestResult<Option<Bytes>> {
         let Download { frames, trace } = download;
-        self.wait(trace, async { frames.next().await.transpose() }).map_err(Failure::of_pinned)
+        self.wait(trace, async { frames.next().await.transpose() }).map_err(Failure::for_pinned_object)
     }
 
-    fn path(&self, key: &str) -> Reply<Path> {
-        Path::parse(key).map_err(|error| Failure::new(self.provider, &error.into(), &Trace::default()))
+    fn path(&self, key: &str) -> RequestResult<Path> {
+        Path::parse(key).map_err(|error| Failure::new(self.provider, &error.into(), &RequestTrace::default()))
     }
 
-    fn wait<T>(&self, trace: &Trace, request: impl Future<Output = object_store::Result<T>>) -> Reply<T> {
+    fn wait<T>(
+        &self,
+        trace: &RequestTrace,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> RequestResult<T> {
         self.runtime.block_on(request).map_err(|error| Failure::new(self.provider, &error, trace))
     }
 }
@@ -226,7 +231,7 @@ fn to_metadata(object: &ObjectMeta) -> Metadata {
     // Azure quotes an ETag in a header, but not in a listing.
     let version = match object.e_tag.as_deref().filter(|tag| !tag.starts_with("W/")) {
         Some(tag) => tag.trim_matches('"').into(),
-        None => format!("{MODIFIED}{}", object.last_modified.timestamp()),
+        None => format!("{MODIFIED_TIME_PREFIX}{}", object.last_modified.timestamp()),
     };
     Metadata { bytes: object.size, version }
 }

@@ -1,13 +1,13 @@
 //! Explanations of failed requests to an object store.
 
 use super::provider::Provider;
-use super::transport::{Outcome, Trace};
+use super::transport::{Outcome, RequestTrace};
 use dunlin_error::Error;
 use object_store::client::HttpError;
 use std::fmt;
 use std::io::ErrorKind;
 
-pub(super) type Reply<T> = Result<T, Failure>;
+pub(super) type RequestResult<T> = Result<T, Failure>;
 
 /// The reason why a request failed, after all retries. Its text never contains a credential.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    pub(super) fn new(provider: Provider, error: &object_store::Error, trace: &Trace) -> Failure {
+    pub(super) fn new(provider: Provider, error: &object_store::Error, trace: &RequestTrace) -> Failure {
         let first: &(dyn std::error::Error + 'static) = error;
         let mut causes = std::iter::successors(Some(first), |error| error.source());
         match trace.outcome() {
@@ -41,7 +41,7 @@ impl Failure {
     }
 
     /// Interprets the failure of a request for an object that is known to have existed.
-    pub(super) fn of_pinned(self) -> Failure {
+    pub(super) fn for_pinned_object(self) -> Failure {
         if matches!(self.status(), Some(404 | 412 | 416)) { Failure::Changed } else { self }
     }
 
@@ -54,7 +54,7 @@ impl Failure {
     }
 
     /// Converts the failure into an error about the URL `name`.
-    pub(super) fn at(self, name: &str) -> Error {
+    pub(super) fn into_error(self, name: &str) -> Error {
         match self {
             Failure::Request(_, Outcome::Failed(_) | Outcome::Response { status: 408 | 429 | 500.., .. })
             | Failure::InvalidResponse(..) => Error::io(name)(self.into()),

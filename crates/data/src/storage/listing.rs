@@ -21,7 +21,7 @@ pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
         Ok(Some(object)) if object.bytes > 0 => return Ok(None),
         // After a 3xx or 4xx status, try the listing anyway: the credentials may cover only the keys below
         // this prefix. If the listing fails too, its error is more specific.
-        Err(failure) if !matches!(failure.status(), Some(300..500)) => return Err(failure.at(source)),
+        Err(failure) if !matches!(failure.status(), Some(300..500)) => return Err(failure.into_error(source)),
         object => object,
     };
     let (key, is_pattern) = (key.trim_end_matches('/'), key.contains(WILDCARDS));
@@ -33,7 +33,7 @@ pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
     if is_pattern {
         return Err(Error::Data(format!("{source}: no objects match this pattern")));
     }
-    match object.map_err(|failure| failure.at(source))? {
+    match object.map_err(|failure| failure.into_error(source))? {
         Some(_) => Ok(None),
         None => Err(Error::Data(format!(
             "{source}: no such object, and no data files under this prefix; check the key, which is case-sensitive"
@@ -44,7 +44,7 @@ pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
 fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects> {
     let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
     let mut objects = Vec::new();
-    for (key, metadata) in bucket.list(&prefix, true).map_err(|failure| failure.at(source))?.objects {
+    for (key, metadata) in bucket.list(&prefix, true).map_err(|failure| failure.into_error(source))?.objects {
         if key.starts_with(&prefix) && is_data(source, bucket, &key, prefix.len())? {
             objects.push((key, metadata));
         }
@@ -59,8 +59,9 @@ fn match_pattern(source: &str, bucket: &Bucket, pattern: &str) -> Result<Objects
     let pattern = Pattern::new(pattern).map_err(|error| Error::Usage(format!("{source}: {error}")))?;
     let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
     let matches = |key: &str| pattern.matches_with(key, options);
-    let list =
-        |prefix: &str, is_recursive| bucket.list(prefix, is_recursive).map_err(|failure| failure.at(source));
+    let list = |prefix: &str, is_recursive| {
+        bucket.list(prefix, is_recursive).map_err(|failure| failure.into_error(source))
+    };
     let mut listing = list(prefix, is_recursive)?;
     for directory in listing.directories.iter().filter(|directory| matches(directory)) {
         listing.objects.extend(list(&format!("{directory}/"), true)?.objects);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 pub(super) const SECRET: &str = "c2VjcmV0LWtleS0x";
 const DATE: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
 /// The number of entries in a page of a listing.
-const PAGE: usize = 3;
+const PAGE_SIZE: usize = 3;
 
 static SETTINGS: Mutex<BTreeMap<String, Settings>> = Mutex::new(BTreeMap::new());
 
@@ -85,7 +85,7 @@ impl MockStore {
     pub(super) fn set(&self, name: &str, value: &str) {
         let mut all = SETTINGS.lock().unwrap();
         let settings = all.entry(self.bucket.clone()).or_default();
-        settings.retain(|(known, _)| known != name);
+        settings.retain(|(existing, _)| existing != name);
         settings.push((name.into(), value.into()));
     }
 
@@ -186,7 +186,7 @@ impl State {
         let start = parameter("continuation-token").map_or(0, |token| token.parse().unwrap());
         let is_azure = parameter("comp").is_some();
         let (mut objects, mut directories) = (String::new(), String::new());
-        for key in entries.iter().skip(start).take(if is_azure { usize::MAX } else { PAGE }) {
+        for key in entries.iter().skip(start).take(if is_azure { usize::MAX } else { PAGE_SIZE }) {
             match self.objects.get(key).map(|(contents, version)| (contents.len(), version)) {
                 Some((size, version)) if is_azure => {
                     objects += &format!(
@@ -206,7 +206,7 @@ impl State {
         if is_azure {
             return format!("<EnumerationResults><Blobs>{objects}</Blobs></EnumerationResults>");
         }
-        let next = match start + PAGE {
+        let next = match start + PAGE_SIZE {
             next if next < entries.len() => format!("<NextContinuationToken>{next}</NextContinuationToken>"),
             _ => String::new(),
         };

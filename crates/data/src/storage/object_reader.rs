@@ -2,7 +2,7 @@
 
 use super::Metadata;
 use super::bucket::{Bucket, Download};
-use super::failure::{Failure, Reply};
+use super::failure::{Failure, RequestResult};
 use bytes::{Buf, Bytes};
 use dunlin_error::Result;
 use std::io::Read;
@@ -42,12 +42,12 @@ impl ObjectReader {
             download: None,
             buffer: Bytes::new(),
         };
-        reader.fill().map_err(|failure| failure.at(name))?;
+        reader.fill().map_err(|failure| failure.into_error(name))?;
         Ok(reader)
     }
 
     /// Receives more bytes if the buffer is empty and the range has not ended.
-    fn fill(&mut self) -> Reply<()> {
+    fn fill(&mut self) -> RequestResult<()> {
         while self.buffer.is_empty() && !self.remaining.is_empty() {
             let (mut download, requested) = match self.download.take() {
                 Some(current) => current,
@@ -70,7 +70,7 @@ impl ObjectReader {
         Ok(())
     }
 
-    fn request(&mut self) -> Reply<(Download, Range<u64>)> {
+    fn request(&mut self) -> RequestResult<(Download, Range<u64>)> {
         let bytes = self.remaining.start..self.remaining.end.min(self.remaining.start + self.request_bytes);
         self.request_bytes = (self.request_bytes * REQUEST_GROWTH).min(MAX_REQUEST_BYTES);
         Ok((self.bucket.get(&self.key, &self.expected, bytes.clone())?, bytes))

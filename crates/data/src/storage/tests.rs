@@ -170,8 +170,11 @@ fn errors_give_a_fix_and_no_secret() {
 #[test]
 fn a_failure_before_any_request_is_reported_as_missing_credentials() {
     let error = object_store::Error::Generic { store: "S3", source: SECRET.into() };
-    let failure = Failure::new(Provider::S3, &error, &transport::Trace::default());
-    assert_error::<()>(Err(failure.at("s3://b/k")), &["s3://b/k", "AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"]);
+    let failure = Failure::new(Provider::S3, &error, &transport::RequestTrace::default());
+    assert_error::<()>(
+        Err(failure.into_error("s3://b/k")),
+        &["s3://b/k", "AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"],
+    );
 }
 
 /// Lists a prefix and reads a range, and returns the query of the listing and the authorization of the read.

@@ -43,9 +43,9 @@ pub(super) enum Outcome {
 
 /// A request extension that receives the outcome of the latest attempt. Requests for credentials do not carry it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Trace(Arc<Mutex<Option<Outcome>>>);
+pub(super) struct RequestTrace(Arc<Mutex<Option<Outcome>>>);
 
-impl Trace {
+impl RequestTrace {
     pub(super) fn extensions(&self) -> http::Extensions {
         let mut extensions = http::Extensions::new();
         extensions.insert(self.clone());
@@ -136,7 +136,7 @@ impl HttpService for Service {
 impl Service {
     fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
-        let trace = head.extensions.remove::<Trace>().unwrap_or_default();
+        let trace = head.extensions.remove::<RequestTrace>().unwrap_or_default();
         if head.uri.scheme_str() != Some("https") && !self.allows_http {
             trace.record(Outcome::Unencrypted);
             return Err(HttpError::new_boxed(HttpErrorKind::Unknown, "HTTP is not allowed".into()));
@@ -171,7 +171,7 @@ impl Service {
     }
 
     /// Converts the error of a request, and decides whether the request is retried.
-    fn explain(&self, error: &ureq::Error, server: &str, trace: &Trace) -> HttpError {
+    fn explain(&self, error: &ureq::Error, server: &str, trace: &RequestTrace) -> HttpError {
         let (is_transient, reason) = match error {
             // TLS errors, such as an untrusted certificate, are reported as invalid data.
             ureq::Error::Io(error) => (error.kind() != ErrorKind::InvalidData, error.to_string()),
@@ -213,7 +213,7 @@ struct Body {
     /// A read error, which is reported once the data that preceded it has been returned.
     error: Option<std::io::Error>,
     server: String,
-    trace: Trace,
+    trace: RequestTrace,
 }
 
 impl http_body::Body for Body {

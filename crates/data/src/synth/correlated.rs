@@ -34,11 +34,11 @@ fn generate(
     options: &ReadOptions,
     training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let (count, columns) = (parameters.count("n", 1, 1 << 31)?, parameters.count("columns", 1, 1 << 30)?);
-    let nonzeros = parameters.count("nonzeros", 1, count)?;
+    let (count, columns) = (parameters.integer("n", 1, 1 << 31)?, parameters.integer("columns", 1, 1 << 30)?);
+    let nonzeros = parameters.integer("nonzeros", 1, count)?;
     parameters.check_product("columns x nonzeros", &[columns, nonzeros], 1 << 31)?;
     let (keep, jitter, support) =
-        (parameters.real("keep")?, parameters.real("jitter")?, parameters.count("support", 0, columns)?);
+        (parameters.float("keep")?, parameters.float("jitter")?, parameters.integer("support", 0, columns)?);
     if keep > 1.0 {
         return Err(parameters.usage_error(format!("keep={keep}; expected a probability from 0 to 1")));
     }
@@ -60,12 +60,12 @@ fn generate(
             targets[*row] += weight * f64::from(value);
         }
     }
-    let square: f64 = targets.iter().map(|target| target * target).sum();
-    let noise = parameters.real("noise")? * (square / count as f64).sqrt();
+    let sum_of_squares: f64 = targets.iter().map(|target| target * target).sum();
+    let noise = parameters.float("noise")? * (sum_of_squares / count as f64).sqrt();
     let mut rows = RowBuilder::new(options, training_data);
     rows.ensure_columns(columns);
     for (entries, target) in entries.into_iter().zip(targets) {
-        entries.into_iter().for_each(|(column, value)| rows.entry(column, value));
+        entries.into_iter().for_each(|(column, value)| rows.add_entry(column, value));
         rows.end_row_with_target(rounded(target + noise * rng.normal()));
     }
     rows.finish(&parameters.source, &LabelIndex::default(), Names::default(), options, training_data)

@@ -21,12 +21,12 @@ fn generate(
     options: &ReadOptions,
     training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1024)?);
+    let (count, columns) = (parameters.integer("n", 1, 1 << 32)?, parameters.integer("columns", 1, 1024)?);
     let (classes, hidden) =
-        (parameters.count("classes", 2, 1 << 20)?, parameters.count("hidden", 1, columns)?);
+        (parameters.integer("classes", 2, 1 << 20)?, parameters.integer("hidden", 1, columns)?);
     parameters.check_product("n x columns", &[count, columns], 1 << 33)?;
     parameters.check_product("classes x hidden", &[classes, hidden], 1 << 28)?;
-    let (spread, seed) = (parameters.real("spread")?, parameters.seed()?);
+    let (spread, seed) = (parameters.float("spread")?, parameters.seed()?);
     let rotation = rotation(&mut stream(seed, "synth dml rotation", &[]), columns);
     let mut rng = stream(seed, "synth dml centres", &[]);
     let centers: Vec<f64> = (0..classes * hidden).map(|_| 2.0 * rng.normal()).collect();
@@ -36,14 +36,14 @@ fn generate(
     for _ in 0..count {
         let class = rng.below(classes);
         let mut row = vec![0.0; columns];
-        for (at, axis) in rotation.iter().enumerate() {
-            let coordinate = match centers[class * hidden..][..hidden].get(at) {
+        for (dimension, axis) in rotation.iter().enumerate() {
+            let coordinate = match centers[class * hidden..][..hidden].get(dimension) {
                 Some(center) => center + 0.5 * rng.normal(),
                 None => spread * rng.normal(),
             };
             row.iter_mut().zip(axis).for_each(|(value, direction)| *value += coordinate * direction);
         }
-        row.iter().zip(0..).for_each(|(value, column)| rows.entry(column, rounded(*value)));
+        row.iter().zip(0..).for_each(|(value, column)| rows.add_entry(column, rounded(*value)));
         rows.end_row(labels.position(class as i64 + 1));
     }
     rows.finish(&parameters.source, &labels, Names::default(), options, training_data)

@@ -27,17 +27,17 @@ fn generate(
     options: &ReadOptions,
     training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1 << 30)?);
-    let support = parameters.count("support", 0, columns)?;
+    let (count, columns) = (parameters.integer("n", 1, 1 << 32)?, parameters.integer("columns", 1, 1 << 30)?);
+    let support = parameters.integer("support", 0, columns)?;
     parameters.check_product("n x columns", &[count, columns], 1 << 33)?;
-    let correlation = parameters.real("correlation")?;
+    let correlation = parameters.float("correlation")?;
     if correlation > 1.0 {
         return Err(
             parameters.usage_error(format!("correlation={correlation}; expected a number from 0 to 1"))
         );
     }
     let weights = weights(parameters.seed()?, columns, support);
-    let noise = parameters.real("noise")? * signal_deviation(&weights, correlation);
+    let noise = parameters.float("noise")? * signal_deviation(&weights, correlation);
     let innovation_scale = (1.0 - correlation * correlation).sqrt();
     let mut rng = parameters.row_stream("synth lasso rows")?;
     let mut rows = RowBuilder::new(options, training_data);
@@ -48,8 +48,8 @@ fn generate(
             if column > 0 {
                 value = correlation * value + innovation_scale * rng.normal();
             }
-            rows.entry(column as u32, rounded(value));
-            if let Some((_, weight)) = next.next_if(|(at, _)| *at == column) {
+            rows.add_entry(column as u32, rounded(value));
+            if let Some((_, weight)) = next.next_if(|(support_column, _)| *support_column == column) {
                 target += weight * value;
             }
         }
@@ -63,8 +63,9 @@ fn weights(seed: u64, columns: usize, support: usize) -> Vec<(usize, f64)> {
     let mut rng = stream(seed, "synth lasso weights", &[]);
     let mut order: Vec<usize> = (0..columns).collect();
     rng.shuffle(&mut order);
-    let mut weights: Vec<(usize, f64)> = order[..support].iter().map(|at| (*at, rng.normal())).collect();
-    weights.sort_unstable_by_key(|(at, _)| *at);
+    let mut weights: Vec<(usize, f64)> =
+        order[..support].iter().map(|column| (*column, rng.normal())).collect();
+    weights.sort_unstable_by_key(|(column, _)| *column);
     weights
 }
 
@@ -72,11 +73,11 @@ fn weights(seed: u64, columns: usize, support: usize) -> Vec<(usize, f64)> {
 /// correlation `correlation` to the power d.
 fn signal_deviation(weights: &[(usize, f64)], correlation: f64) -> f64 {
     let (mut variance, mut cross_terms, mut last) = (0.0, 0.0, 0);
-    for (at, weight) in weights {
-        cross_terms *= correlation.powf((at - last) as f64);
+    for (column, weight) in weights {
+        cross_terms *= correlation.powf((column - last) as f64);
         variance += weight * (weight + 2.0 * cross_terms);
         cross_terms += weight;
-        last = *at;
+        last = *column;
     }
     variance.max(0.0).sqrt()
 }

@@ -21,10 +21,10 @@ fn generate(
     options: &ReadOptions,
     training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let (users, items) = (parameters.count("users", 1, 1 << 30)?, parameters.count("items", 1, 1 << 30)?);
-    let (count, rank) = (parameters.count("n", 1, 1 << 32)?, parameters.count("rank", 1, 1024)?);
+    let (users, items) = (parameters.integer("users", 1, 1 << 30)?, parameters.integer("items", 1, 1 << 30)?);
+    let (count, rank) = (parameters.integer("n", 1, 1 << 32)?, parameters.integer("rank", 1, 1024)?);
     parameters.check_product("(users + items) x rank", &[users + items, rank], 1 << 31)?;
-    let (noise, seed) = (parameters.real("noise")?, parameters.seed()?);
+    let (noise, seed) = (parameters.float("noise")?, parameters.seed()?);
     let user_factors = factors(seed, "synth mf users", users, rank);
     let item_factors = factors(seed, "synth mf items", items, rank);
     let mut rng = parameters.row_stream("synth mf rows")?;

@@ -21,12 +21,12 @@ fn generate(
     options: &ReadOptions,
     training_data: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let (count, columns) = (parameters.count("n", 1, 1 << 32)?, parameters.count("columns", 1, 1 << 30)?);
+    let (count, columns) = (parameters.integer("n", 1, 1 << 32)?, parameters.integer("columns", 1, 1 << 30)?);
     let (nonzeros, classes) =
-        (parameters.count("nonzeros", 1, columns)?, parameters.count("classes", 2, 1 << 20)?);
+        (parameters.integer("nonzeros", 1, columns)?, parameters.integer("classes", 2, 1 << 20)?);
     parameters.check_product("columns x classes", &[columns, classes], 1 << 28)?;
     parameters.check_product("n x nonzeros", &[count, nonzeros], 1 << 33)?;
-    let (scale, seed) = (parameters.real("scale")?, parameters.seed()?);
+    let (scale, seed) = (parameters.float("scale")?, parameters.seed()?);
     let mut rng = stream(seed, "synth softmax weights", &[]);
     let weights: Vec<f32> = (0..columns * classes).map(|_| rng.normal() as f32).collect();
     let mut rng = parameters.row_stream("synth softmax rows")?;
@@ -38,7 +38,7 @@ fn generate(
         let values = unit_row(&mut rng, nonzeros);
         scores.fill(0.0);
         for (column, value) in chosen.iter().zip(values) {
-            rows.entry(*column, value);
+            rows.add_entry(*column, value);
             let weights = &weights[*column as usize * classes..][..classes];
             let factor = scale * f64::from(value);
             scores.iter_mut().zip(weights).for_each(|(score, weight)| *score += factor * f64::from(*weight));

@@ -11,19 +11,19 @@ pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
 #[test]
 fn compressed_files_are_read_and_corrupt_ones_rejected() {
     let text: String = (0..3000).map(|row| format!("{} {}:{}\n", row % 2, row % 7 + 1, row)).collect();
-    let plain = parse("a.svm", &text).unwrap();
+    let uncompressed = parse("a.svm", &text).unwrap();
     let compressed = gzip(text.as_bytes());
     let (first, second) = text.as_bytes().split_at(700);
     let members = [gzip(first), gzip(second)].concat();
     let zstandard = zstd::encode_all(text.as_bytes(), 3).unwrap();
     for bytes in [&compressed, &members, &zstandard] {
-        assert_eq!(parse_with("a.svm", bytes, &ReadOptions::default(), None).unwrap(), plain);
+        assert_eq!(parse_with("a.svm", bytes, &ReadOptions::default(), None).unwrap(), uncompressed);
     }
-    for (bytes, what) in [(&compressed, "gzip"), (&zstandard, "Zstandard")] {
+    for (bytes, format_name) in [(&compressed, "gzip"), (&zstandard, "Zstandard")] {
         let truncated = &bytes[..bytes.len() - bytes.len() / 3];
         assert_rejected(
             parse_with("a.svm", truncated, &ReadOptions::default(), None),
-            &format!("the {what} file is truncated, or is followed by data that is not {what}"),
+            &format!("the {format_name} file is truncated, or is followed by data that is not {format_name}"),
         );
         let mut damaged = bytes.to_vec();
         let middle = damaged.len() / 2;

@@ -43,16 +43,16 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
         b" 2147483647 ",
     ];
     for _ in 0..1 + rng.below(4) {
-        let at = rng.below(bytes.len() + 1);
+        let index = rng.below(bytes.len() + 1);
         match rng.below(6) {
-            0 if at < bytes.len() => bytes[at] = rng.next() as u8,
-            1 if at < bytes.len() => bytes[at] ^= 1 << rng.below(8),
-            2 => bytes.truncate(at),
-            3 => drop(bytes.splice(at..at, FRAGMENTS[rng.below(FRAGMENTS.len())].iter().copied())),
-            4 => drop(bytes.drain(at..(at + 1 + rng.below(9)).min(bytes.len()))),
+            0 if index < bytes.len() => bytes[index] = rng.next() as u8,
+            1 if index < bytes.len() => bytes[index] ^= 1 << rng.below(8),
+            2 => bytes.truncate(index),
+            3 => drop(bytes.splice(index..index, FRAGMENTS[rng.below(FRAGMENTS.len())].iter().copied())),
+            4 => drop(bytes.drain(index..(index + 1 + rng.below(9)).min(bytes.len()))),
             _ => {
-                let fragment = bytes[rng.below(at + 1)..at].to_vec();
-                drop(bytes.splice(at..at, fragment));
+                let fragment = bytes[rng.below(index + 1)..index].to_vec();
+                drop(bytes.splice(index..index, fragment));
             }
         }
     }
@@ -90,14 +90,16 @@ fn mutated_files_do_not_panic() {
 
 #[test]
 fn mutated_compressed_files_do_not_panic() {
-    let plain = &valid_files()[0].1;
-    for (what, compressed) in [("gzip", gzip(plain)), ("zstd", zstd::encode_all(&plain[..], 3).unwrap())] {
+    let uncompressed = &valid_files()[0].1;
+    for (format_name, compressed) in
+        [("gzip", gzip(uncompressed)), ("zstd", zstd::encode_all(&uncompressed[..], 3).unwrap())]
+    {
         for seed in 0..2_000u64 {
             let mut rng = stream(seed, "packed mutations", &[]);
             let mut bytes = compressed.clone();
             mutate(&mut rng, &mut bytes);
             let outcome = std::panic::catch_unwind(|| parse_with("x", &bytes, &ReadOptions::default(), None));
-            assert!(outcome.is_ok(), "{what}, seed {seed}");
+            assert!(outcome.is_ok(), "{format_name}, seed {seed}");
         }
     }
 }
@@ -106,8 +108,8 @@ fn mutated_compressed_files_do_not_panic() {
 fn assert_invariants(data: &Data) {
     let mut row = 0;
     let (mut entries, mut samples) = (0, 0);
-    for (at, block) in data.blocks.iter().enumerate() {
-        assert_eq!((block.id as usize, block.first_row), (at, row));
+    for (index, block) in data.blocks.iter().enumerate() {
+        assert_eq!((block.id as usize, block.first_row), (index, row));
         assert!(block.rows() > 0);
         (row, entries, samples) = (block.end_row, entries + block.entries(), samples + block.samples());
         let are_in_range =

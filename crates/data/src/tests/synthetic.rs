@@ -35,8 +35,8 @@ fn test_part_shares_the_ground_truth_but_not_the_rows() {
         let mut cells = std::collections::BTreeMap::new();
         for block in &data.blocks {
             let Contents::Ratings(part) = &block.contents else { panic!("ratings") };
-            for at in 0..part.ratings.len() {
-                cells.insert((part.users[at], part.items[at]), part.ratings[at]);
+            for index in 0..part.ratings.len() {
+                cells.insert((part.users[index], part.items[index]), part.ratings[index]);
             }
         }
         cells

@@ -60,7 +60,7 @@ pub fn stage_inputs(
     let Some(position) = chain.iter().position(|other| *other == rank).filter(|_| chain.len() > 1) else {
         return Ok(None);
     };
-    let mut next = Downstream { rank: chain.get(position + 1).copied(), in_flight: 0 };
+    let mut downstream = Downstream { rank: chain.get(position + 1).copied(), in_flight: 0 };
     if position == 0 {
         let bytes =
             paths.iter().map(|path| std::fs::metadata(path).map_or(0, |file| file.len())).sum::<u64>();
@@ -69,19 +69,19 @@ pub fn stage_inputs(
             ranks => format!("{ranks} ranks that lack the files"),
         };
         log(&format!("copying {} of data to {ranks}", format_bytes(bytes as f64)));
-        paths.iter().try_for_each(|path| next.send_file(comm, path))?;
-        return next.wait(comm, 0).map(|()| None);
+        paths.iter().try_for_each(|path| downstream.send_file(comm, path))?;
+        return downstream.wait(comm, 0).map(|()| None);
     }
     let dir = TempDir::new("data")?;
     let staged = StagedInputs { run: with_staged_paths(run, dir.path()), dir };
     for name in &names {
-        next.receive_file(
+        downstream.receive_file(
             comm,
             chain[position - 1],
             &staged.dir.path().join(to_relative_path(Path::new(name))),
         )?;
     }
-    next.wait(comm, 0).map(|()| Some(staged))
+    downstream.wait(comm, 0).map(|()| Some(staged))
 }
 
 /// Returns all local files that `run` reads.
@@ -112,8 +112,8 @@ fn with_staged_paths(run: &Run, dir: &Path) -> Run {
     let mut run =
         Run { train: staged_source(&run.train), test: run.test.as_ref().map(staged_source), ..run.clone() };
     run.read.vocabulary = run.read.vocabulary.as_deref().map(staged_path);
-    if let Pairing::File(list) = &run.read.pairing {
-        run.read.pairing = Pairing::File(staged_path(list));
+    if let Pairing::File(pair_file) = &run.read.pairing {
+        run.read.pairing = Pairing::File(staged_path(pair_file));
     }
     run
 }

@@ -33,25 +33,28 @@ pub fn load_source(run: &Run, log_warnings: bool, log_format: bool) -> Result<So
 /// release that stored it only in checkpoints.
 pub(super) fn resumed_fingerprint(run: &Run) -> Option<String> {
     let out = run.out.as_deref().filter(|_| run.resume)?;
-    let stored =
+    let stored_fingerprint =
         RunMetadata::read(out, dunlin_models::MODELS).ok().flatten().and_then(|metadata| metadata.data);
-    stored.or_else(|| checkpoint::any(out).then(String::new))
+    stored_fingerprint.or_else(|| checkpoint::any(out).then(String::new))
 }
 
 /// The options for loading the data of a run.
 #[derive(Clone, Copy)]
 pub(super) struct Loader<'a> {
     pub(super) run: &'a Run,
-    /// The result of [`resumed_fingerprint`] on rank 0.
+    /// The data fingerprint of the run that is being resumed, as [`resumed_fingerprint`] returns it on rank
+    /// 0.
     pub(super) resumed: Option<&'a str>,
+    /// Whether to log warnings about unusable data.
     pub(super) log_warnings: bool,
+    /// Whether to log the detected format of the training data.
     pub(super) log_format: bool,
     /// Whether to keep copies of the blocks for recovery.
     pub(super) keeps_backup: bool,
 }
 
 /// A function that reads a dataset with the given reader, into the given directory or into memory.
-type Read<'a> = &'a dyn Fn(Reader, Option<&Scratch>) -> Result<(Dataset, Report)>;
+type ReadDataset<'a> = &'a dyn Fn(Reader, Option<&Scratch>) -> Result<(Dataset, Report)>;
 
 impl Loader<'_> {
     /// Loads all data into this process, on up to `threads` threads.
@@ -62,15 +65,15 @@ impl Loader<'_> {
             return match conflicts.iter().find(|(_, is_given)| *is_given) {
                 None => Ok(packed),
                 Some((flag, _)) => {
-                    let text = "this file is already split into blocks for a run; remove the flag";
-                    Err(Error::Usage(format!("{flag} with {}: {text}", run.train)))
+                    let message = "this file is already split into blocks for a run; remove the flag";
+                    Err(Error::Usage(format!("{flag} with {}: {message}", run.train)))
                 }
             };
         }
-        let whole = (Inputs::Source(&run.train), run.test.as_deref().map(Inputs::Source));
+        let unsplit_inputs = (Inputs::Source(&run.train), run.test.as_deref().map(Inputs::Source));
         let files = if threads > 1 { InputFiles::list_for_threads(run, threads)? } else { None };
         self.load(Group::single(), &|reader, scratch| match &files {
-            None => Dataset::load(reader, whole, run.held_out(), scratch, Group::single()),
+            None => Dataset::load(reader, unsplit_inputs, run.held_out(), scratch, Group::single()),
             Some(files) => load_on_threads(threads, &|group| {
                 Dataset::load(reader, files.inputs(), run.held_out(), scratch, group)
             }),
@@ -95,7 +98,7 @@ impl Loader<'_> {
     }
 
     /// Loads the data. If it differs from that of the resumed run, tries the inference rules of earlier releases.
-    fn load(self, group: Group, read: Read) -> Result<Source> {
+    fn load(self, group: Group, read: ReadDataset) -> Result<Source> {
         let (run, scratch) = (self.run, self.scratch()?);
         let reader = Reader::new(&run.read);
         let source = read(reader, scratch.as_ref()).and_then(|(dataset, report)| {
@@ -134,8 +137,8 @@ impl Loader<'_> {
             .transpose()?;
         // Order logs store the fingerprint in the format that all releases use.
         let has_order_log = self.run.log_order.is_some() || self.run.replay.is_some();
-        let earlier = self.resumed.or(has_order_log.then_some(""));
-        Ok(Source::from_dataset(dataset, earlier, scratch, group)?.with_backup(backup))
+        let earlier_fingerprint = self.resumed.or(has_order_log.then_some(""));
+        Ok(Source::from_dataset(dataset, earlier_fingerprint, scratch, group)?.with_backup(backup))
     }
 
     /// Returns the directory for data that stays on disk, which is the run directory if there is one.

@@ -11,22 +11,22 @@ use std::path::{Path, PathBuf};
 
 /// The leader's input files with their checksums, and its objects with their versions.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Inputs(pub(super) BTreeMap<String, String>);
+pub(super) struct InputChecksums(pub(super) BTreeMap<String, String>);
 
-impl Inputs {
+impl InputChecksums {
     /// Checksums the files of `run`, calling `progress` before each.
-    pub(super) fn scan(run: &Run, mut progress: impl FnMut()) -> Result<Inputs> {
-        let mut inputs = objects_of(run)?;
+    pub(super) fn scan(run: &Run, mut progress: impl FnMut()) -> Result<InputChecksums> {
+        let mut inputs = input_object_versions(run)?;
         for file in dunlin::train::staging::files(run)? {
             progress();
             inputs.insert(file.to_string_lossy().into_owned(), checksum_of_input(&file)?);
         }
-        Ok(Inputs(inputs))
+        Ok(InputChecksums(inputs))
     }
 
     /// Fails if this worker sees other objects, or other versions of them, than the leader did.
     pub(super) fn check_objects(&self, run: &Run) -> Result<()> {
-        let objects = objects_of(run)?;
+        let objects = input_object_versions(run)?;
         let mut names = objects.keys().chain(self.0.keys().filter(|name| is_remote(name)));
         match names.find(|name| objects.get(*name) != self.0.get(*name)) {
             None => Ok(()),
@@ -39,18 +39,18 @@ impl Inputs {
     /// Fails if the leader's or the worker's flags select local data that training would skip.
     pub(super) fn check_nothing_skipped(&self, runs: [&Run; 2]) -> Result<()> {
         let sources = runs.into_iter().flat_map(|run| std::iter::once(&run.train).chain(&run.test));
-        let local: BTreeSet<PathBuf> = sources
+        let local_paths: BTreeSet<PathBuf> = sources
             .map(|source| local_files(source))
             .collect::<Result<Vec<_>>>()?
             .into_iter()
             .flatten()
             .collect();
-        let known: BTreeSet<&String> = self.0.values().collect();
+        let leader_checksums: BTreeSet<&String> = self.0.values().collect();
         // A worker that lacks any file reads staged copies of all of them instead of its own.
-        let reads_own_copy = self.0.keys().all(|name| is_remote(name) || Path::new(name).exists());
-        for file in local {
-            let is_read = reads_own_copy && self.0.contains_key(&*file.to_string_lossy());
-            if !is_read && !known.contains(&checksum_of_input(&file)?) {
+        let reads_local_copy = self.0.keys().all(|name| is_remote(name) || Path::new(name).exists());
+        for file in local_paths {
+            let is_read = reads_local_copy && self.0.contains_key(&*file.to_string_lossy());
+            if !is_read && !leader_checksums.contains(&checksum_of_input(&file)?) {
                 return Err(Error::Data(format!(
                     "{} holds data that rank 0 does not have, which training would skip; hosts can hold different parts only \
                      of a table, svmlight or ratings dataset, at the same path and from the start of the run",
@@ -74,7 +74,7 @@ impl Inputs {
 }
 
 /// Returns the version of each object that `run` reads from an object store.
-fn objects_of(run: &Run) -> Result<BTreeMap<String, String>> {
+fn input_object_versions(run: &Run) -> Result<BTreeMap<String, String>> {
     let mut objects = object_versions(&run.train)?;
     objects.extend(object_versions(run.test.as_deref().unwrap_or_default())?);
     Ok(objects)

@@ -18,7 +18,7 @@ impl Signature {
     pub(super) fn from_flags(run: &Run) -> Signature {
         let mut signature = Signature(BTreeMap::new());
         // Files are compared by content, since their paths may differ between hosts. URLs do not.
-        let generated = |source: &String| {
+        let host_independent_name = |source: &String| {
             if is_stdin_or_builtin(source) || source.lines().all(is_remote) {
                 source.clone()
             } else {
@@ -27,8 +27,8 @@ impl Signature {
         };
         for (name, value) in [
             ("the model", json!(run.model)),
-            ("--train", json!(generated(&run.train))),
-            ("--test", json!(run.test.as_ref().map(generated))),
+            ("--train", json!(host_independent_name(&run.train))),
+            ("--test", json!(run.test.as_ref().map(host_independent_name))),
             ("the data options", json!(run.read)),
             ("--validation", json!(run.validation)),
             ("--lanes", json!(run.lanes)),

@@ -39,9 +39,9 @@ fn every_encoding_decodes_to_the_same_text() {
     ];
     for (bytes, name, source) in &cases {
         for step in [7, 1000, 5000, 1 << 18] {
-            let (text, found, failure) = read(bytes, None, step);
+            let (text, detected, failure) = read(bytes, None, step);
             assert!(text == russian && failure.is_none(), "{name}, {step} at a time: {failure:?}");
-            assert_eq!((found.encoding.unwrap().name().as_str(), found.how), (*name, *source));
+            assert_eq!((detected.encoding.unwrap().name().as_str(), detected.how), (*name, *source));
         }
     }
     for (text, encoding) in [
@@ -52,9 +52,9 @@ fn every_encoding_decodes_to_the_same_text() {
         ("name,größe,maß\nJürgen,1.8,schön\nRenée,1.6,déjà vu\n", WINDOWS_1252),
     ] {
         let bytes = encoding.encode(text).0;
-        let (read, found, failure) = read(&bytes, None, 1 << 16);
+        let (read, detected, failure) = read(&bytes, None, 1 << 16);
         assert_eq!((read.as_str(), failure), (text, None));
-        assert_eq!((found.encoding, found.how), (Some(Encoding(encoding)), EncodingSource::Guessed));
+        assert_eq!((detected.encoding, detected.how), (Some(Encoding(encoding)), EncodingSource::Guessed));
     }
     let table = "1\t1\t4\n1\t2\t3\n";
     for bytes in [utf16(table, false, u16::to_le_bytes), utf16(table, false, u16::to_be_bytes)] {
@@ -64,8 +64,8 @@ fn every_encoding_decodes_to_the_same_text() {
 
 #[test]
 fn explicit_encoding_overrides_detection() {
-    let (text, found, failure) = read(b"caf\xe9\n", Some("cp1251"), 100);
-    assert_eq!((text.as_str(), found.how, failure), ("cafй\n", EncodingSource::Asked, None));
+    let (text, detected, failure) = read(b"caf\xe9\n", Some("cp1251"), 100);
+    assert_eq!((text.as_str(), detected.how, failure), ("cafй\n", EncodingSource::Asked, None));
     for (name, expected) in [
         ("latin1", "windows-1252"),
         ("cp932", "shift_jis"),
@@ -89,8 +89,8 @@ fn short_ambiguous_text_requires_an_encoding() {
 #[test]
 fn carriage_returns_alone_end_lines() {
     for step in [3, 4096] {
-        let (text, found, _) = read(b"a,b\r1,2\r", None, step);
-        assert_eq!((text.as_str(), found.returns), ("a,b\n1,2\n", true));
+        let (text, detected, _) = read(b"a,b\r1,2\r", None, step);
+        assert_eq!((text.as_str(), detected.returns), ("a,b\n1,2\n", true));
         assert_eq!(read(&utf16("a,b\r1,2", true, u16::to_le_bytes), None, step).0, "a,b\n1,2");
     }
     assert_eq!(read(b"a,\"b\rc\"\n1,2\r\n", None, 100).0, "a,\"b\rc\"\n1,2\r\n");

@@ -34,8 +34,8 @@ fn separators_and_decimal_marks_are_detected() {
         ("sep=;\na;b\n1;2\n", "semicolons", Plain),
         ("one\ntwo\n", "commas", Plain),
     ] {
-        let (found, detected_decimals, ..) = detect(text);
-        assert_eq!((found.as_str(), detected_decimals), (separator, decimals), "{text}");
+        let (actual, detected_decimals, ..) = detect(text);
+        assert_eq!((actual.as_str(), detected_decimals), (separator, decimals), "{text}");
     }
 }
 
@@ -78,8 +78,8 @@ fn headers_are_detected() {
         ("bill,mass,kind\nunknown,unknown,c\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
         ("bill,mass,kind\nlong,heavy,a\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
     ] {
-        let (_, _, found, line) = detect(text);
-        assert_eq!((found.as_str(), line), (names, first), "{text}");
+        let (_, _, actual, line) = detect(text);
+        assert_eq!((actual.as_str(), line), (names, first), "{text}");
     }
 }
 
@@ -122,8 +122,8 @@ fn numbers_parse_according_to_their_format() {
         ("", None, None, None),
         ("1,,2", None, None, None),
     ] {
-        let found =
+        let actual =
             [Decimals::Plain, Decimals::Point, Decimals::Comma].map(|decimals| parse_number(text, decimals));
-        assert_eq!(found, [plain, point, comma], "{text}");
+        assert_eq!(actual, [plain, point, comma], "{text}");
     }
 }

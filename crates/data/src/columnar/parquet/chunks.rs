@@ -1,6 +1,6 @@
 //! The bytes of a row group's selected column chunks, fetched with few, large reads and checked page by page.
 
-use crate::columnar::file::{Extent, damaged, read_more};
+use crate::columnar::file::{ReadMode, decode_error, read_more};
 use crate::storage;
 use bytes::{Buf, Bytes};
 use dunlin_error::{Error, Result};
@@ -20,7 +20,7 @@ const MAX_GAP_BYTES: u64 = 256;
 /// The number of bytes at the start of a page header that include all fields of [`PageSizes`].
 const PAGE_SIZES_BYTES: u64 = 40;
 /// A page with at most this many bytes and values is accepted, even if the footer declares a smaller chunk.
-const SMALL_PAGE: i64 = 1 << 22;
+const MIN_PAGE_LIMIT: i64 = 1 << 22;
 
 /// The source from which the Parquet decoder reads one row group.
 #[derive(Clone)]
@@ -59,9 +59,9 @@ impl Chunks {
         name: &str,
         size: u64,
         selected: impl Iterator<Item = &'a ColumnChunkMetaData>,
-        extent: Extent,
+        read_mode: ReadMode,
     ) -> Result<Chunks> {
-        let read_bytes = if extent == Extent::FirstRows { SAMPLE_READ_BYTES } else { READ_BYTES };
+        let read_bytes = if read_mode == ReadMode::FirstRows { SAMPLE_READ_BYTES } else { READ_BYTES };
         let mut selected: Vec<_> = selected.collect();
         selected.sort_by_key(|chunk| chunk.byte_range());
         let (mut chunks, mut spans) = (Vec::new(), Vec::<Span>::new());
@@ -69,7 +69,7 @@ impl Chunks {
             let (start, length) = chunk.byte_range();
             let bytes = start..start + length;
             if bytes.end > size || spans.last().is_some_and(|last| start < last.bytes.end) {
-                return Err(damaged("a column overlaps another or lies outside the file"));
+                return Err(decode_error("a column overlaps another or lies outside the file"));
             }
             match spans.last_mut() {
                 Some(last)
@@ -117,7 +117,7 @@ impl State {
         let index = self.chunks.partition_point(|chunk| chunk.bytes.end <= position);
         match self.chunks.get(index).is_some_and(|chunk| chunk.bytes.contains(&position)) {
             true => Ok(index),
-            false => Err(damaged("a page lies outside its column")),
+            false => Err(decode_error("a page lies outside its column")),
         }
     }
 
@@ -131,9 +131,9 @@ impl State {
         if start < span.buffer_start || end > buffer_end {
             let is_small = span.bytes.end - span.bytes.start <= self.read_bytes;
             let from = if is_small { span.bytes.start } else { start };
-            let kept =
+            let buffered =
                 from.checked_sub(span.buffer_start).and_then(|offset| span.buffer.get(offset as usize..));
-            let mut buffer = kept.unwrap_or_default().to_vec();
+            let mut buffer = buffered.unwrap_or_default().to_vec();
             let first = from + buffer.len() as u64;
             let last = (first + self.read_bytes).clamp(end, span.bytes.end);
             read_more(&self.name, storage::open_range(&self.name, first..last)?, last - first, &mut buffer)?;
@@ -149,10 +149,10 @@ impl State {
         let (chunk, page) = (&mut self.chunks[index], PageSizes::parse(&bytes));
         chunk.checksum = page.checksum;
         let max_values = if page.is_dictionary { page.uncompressed_bytes } else { chunk.values };
-        if page.uncompressed_bytes > chunk.uncompressed_bytes.max(SMALL_PAGE)
-            || page.values > max_values.max(SMALL_PAGE)
+        if page.uncompressed_bytes > chunk.uncompressed_bytes.max(MIN_PAGE_LIMIT)
+            || page.values > max_values.max(MIN_PAGE_LIMIT)
         {
-            return Err(damaged("a page is larger than its column"));
+            return Err(decode_error("a page is larger than its column"));
         }
         Ok(bytes)
     }
@@ -164,14 +164,14 @@ impl State {
         }
         let (mut bytes, index) = (self.bytes_from(start, length as u64)?, self.chunk_at(start)?);
         if bytes.len() < length {
-            return Err(damaged("a page lies outside its column"));
+            return Err(decode_error("a page lies outside its column"));
         }
         bytes.truncate(length);
         if let Some(expected) = self.chunks[index].checksum.take() {
             let mut checksum = flate2::Crc::new();
             checksum.update(&bytes);
             if checksum.sum() != expected {
-                return Err(damaged("a page has the wrong checksum"));
+                return Err(decode_error("a page has the wrong checksum"));
             }
         }
         Ok(bytes)

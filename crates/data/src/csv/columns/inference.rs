@@ -78,23 +78,27 @@ impl Columns<'_> {
         let allows_column_marks =
             !self.reader.legacy_rules && (explicit.is_none() || self.reader.is_dataframe);
         for (position, format) in plan.formats.iter_mut().enumerate().filter(|_| allows_column_marks) {
-            let stored = self
+            let training_mark = self
                 .reader
                 .schema
                 .and_then(|schema| schema.column_decimal_comma(&self.column_names[position]));
-            format.decimal_comma =
-                stored.map(|stored| profile.columns[position].decimals.is_decimal_comma().unwrap_or(stored));
+            format.decimal_comma = training_mark.map(|training_mark| {
+                profile.columns[position].decimals.is_decimal_comma().unwrap_or(training_mark)
+            });
         }
         let undecided: Vec<usize> =
             numeric.into_iter().filter(|position| plan.formats[*position].decimal_comma.is_none()).collect();
         let mut evidence = DecimalEvidence::default();
         undecided.iter().for_each(|position| evidence.merge(&profile.columns[*position].decimals));
-        let training = self.reader.schema.and_then(|schema| schema.decimal_comma);
+        let training_has_comma = self.reader.schema.and_then(|schema| schema.decimal_comma);
         let detected =
             (self.dialect.decimals != Decimals::Plain).then_some(self.dialect.decimals == Decimals::Comma);
-        let proven = evidence.is_decimal_comma().filter(|_| !self.reader.legacy_rules);
-        plan.decimal_comma =
-            explicit.or(proven).or(training).or(detected).or(evidence.point.then_some(false));
+        let from_evidence = evidence.is_decimal_comma().filter(|_| !self.reader.legacy_rules);
+        plan.decimal_comma = explicit
+            .or(from_evidence)
+            .or(training_has_comma)
+            .or(detected)
+            .or(evidence.point.then_some(false));
         self.check_ambiguous_number(plan, &evidence);
         if let Some(table_has_comma) = plan.decimal_comma.filter(|_| allows_column_marks) {
             self.choose_column_decimals(plan, table_has_comma, &undecided, profile);
@@ -110,7 +114,7 @@ impl Columns<'_> {
         profile: &Profile,
     ) {
         let evidence = |position: usize| &profile.columns[position].decimals;
-        let others: Vec<usize> = columns
+        let conflicting_columns: Vec<usize> = columns
             .iter()
             .copied()
             .filter(|position| evidence(*position).is_decimal_comma() == Some(!table_has_comma))
@@ -118,24 +122,25 @@ impl Columns<'_> {
         for &position in columns {
             // The schema of a data frame does not store a table-wide decimal point, so columns whose numbers
             // contain commas record their own mark.
-            if !others.is_empty()
+            if !conflicting_columns.is_empty()
                 || self.reader.is_dataframe && !table_has_comma && evidence(position).has_commas
             {
                 plan.formats[position].decimal_comma =
                     evidence(position).is_decimal_comma().or(Some(table_has_comma));
             }
         }
-        if !others.is_empty() {
+        if !conflicting_columns.is_empty() {
             let (column_mark, table_mark) =
                 if table_has_comma { ("point", "comma") } else { ("comma", "point") };
-            let column_names =
-                join_truncated(others.iter().map(|position| format!("{:?}", self.column_names[*position])));
+            let column_names = join_truncated(
+                conflicting_columns.iter().map(|position| format!("{:?}", self.column_names[*position])),
+            );
             let mut remark = format!(
                 "numbers are read with a decimal {column_mark} in {column_names}, and with a decimal {table_mark} in other columns"
             );
-            let mut guessed =
+            let mut undecided_columns =
                 columns.iter().filter(|position| evidence(**position).is_decimal_comma().is_none());
-            let example = guessed.find_map(|position| {
+            let example = undecided_columns.find_map(|position| {
                 let field = evidence(*position).ambiguous.as_ref()?;
                 Some(format!(", where {field} is {}", plan.number(*position, field)?))
             });
@@ -144,7 +149,7 @@ impl Columns<'_> {
         }
     }
 
-    /// Records a question or a warning for a number such as `1,234` or `1.234` whose value is ambiguous.
+    /// Records an ambiguity or a warning for a number such as `1,234` or `1.234` whose value is ambiguous.
     fn check_ambiguous_number(&self, plan: &mut Plan, evidence: &DecimalEvidence) {
         let Some(field) = &evidence.ambiguous else { return };
         let value = |decimals| {
@@ -154,11 +159,11 @@ impl Columns<'_> {
         let (has_semicolons, is_euros) =
             (self.dialect.separator == Separator::Byte(b';'), field.contains('€'));
         let is_dollars = field.trim_start_matches(['-', '(']).starts_with(['$', '£', '¥']);
-        let training = self.reader.schema.and_then(|schema| schema.decimal_comma);
+        let training_has_comma = self.reader.schema.and_then(|schema| schema.decimal_comma);
         match plan.decimal_comma {
             None if field.contains(',') && !is_dollars || is_euros => {
                 plan.suggests_comma = if is_euros { !field.contains(',') } else { has_semicolons };
-                plan.decimal_question =
+                plan.decimal_ambiguity =
                     Some(format!("{field} is {comma} with --decimal comma and {point} with --decimal point"));
             }
             None => {
@@ -172,7 +177,9 @@ impl Columns<'_> {
             {
                 plan.remarks.extend(evidence.thousands_warning());
             }
-            Some(is_comma) if self.reader.options.decimal_comma.is_none() && training == Some(!is_comma) => {
+            Some(is_comma)
+                if self.reader.options.decimal_comma.is_none() && training_has_comma == Some(!is_comma) =>
+            {
                 plan.remarks.push(format!(
                     "the decimal mark differs from that of the training data, so {field} is read as {}",
                     value(plan.decimals())

@@ -38,8 +38,8 @@ impl Columns<'_> {
         let positions: HashMap<&str, usize> = self.column_names.iter().map(String::as_str).zip(0..).collect();
         // Case is ignored, except between training columns such as `x` and `X`.
         let is_other_column = |position: &usize| {
-            let stored = self.reader.schema.iter().flat_map(|schema| &schema.columns);
-            stored
+            let training_columns = self.reader.schema.iter().flat_map(|schema| &schema.columns);
+            training_columns
                 .chain(training_data.feature_columns())
                 .chain(&names.label)
                 .any(|name| *name == self.column_names[*position])
@@ -51,17 +51,17 @@ impl Columns<'_> {
                 .or_else(|| self.find_by_name(name).filter(|position| !is_other_column(position)))
         };
         let features = names.columns.get(..numeric_count).unwrap_or_default();
-        let (is_in_vector, mut absent) = (self.match_vectors(&mut plan, training_data)?, Vec::new());
+        let (is_in_vector, mut absent_columns) = (self.match_vectors(&mut plan, training_data)?, Vec::new());
         for (name, index) in features.iter().zip(0..).filter(|(_, index)| !is_in_vector[*index as usize]) {
             match find(name) {
                 Some(position) => plan.roles[position] = Role::Number(index),
-                None => absent.push(name.as_str()),
+                None => absent_columns.push(name.as_str()),
             }
         }
         for (category, index) in names.categories.iter().zip(0..) {
             match find(&category.column) {
                 Some(position) => plan.roles[position] = Role::Categorical(index),
-                None => absent.push(&category.column),
+                None => absent_columns.push(&category.column),
             }
         }
         // The weight column is optional here. In a table with a header, it is not looked up by position,
@@ -78,14 +78,14 @@ impl Columns<'_> {
         // Columns without names are assumed to be in the order of the training data.
         let is_positional =
             self.dialect.names.is_empty() && width == numeric_count && names.categories.is_empty();
-        if has_feature_names && !absent.is_empty() && !is_positional {
-            let missing = join_truncated(absent.iter().map(|name| format!("{name:?}")));
+        if has_feature_names && !absent_columns.is_empty() && !is_positional {
+            let missing = join_truncated(absent_columns.iter().map(|name| format!("{name:?}")));
             return Err(Error::Data(format!(
                 "{}: no column {missing}, which the training data has",
                 self.location
             )));
         }
-        if is_positional && (!has_feature_names || !absent.is_empty()) {
+        if is_positional && (!has_feature_names || !absent_columns.is_empty()) {
             plan.roles = (0..width as u32).map(Role::Number).collect();
         } else if let Some(position) = self.find_label_like_training(options, training_data, &plan) {
             plan.roles[position] = Role::Label;
@@ -116,7 +116,7 @@ impl Columns<'_> {
     /// data did not have.
     fn apply_schema(&self, plan: &mut Plan) {
         let Reader { options, schema, .. } = self.reader;
-        let training = schema.map_or(&[][..], |schema| &schema.columns);
+        let training_columns = schema.map_or(&[][..], |schema| &schema.columns);
         for (name, unit) in schema.iter().flat_map(|schema| &schema.units) {
             if let Some(position) = self.find_by_name(name) {
                 plan.formats[position].unit.clone_from(unit);
@@ -126,8 +126,12 @@ impl Columns<'_> {
             plan.formats[position].is_declared = true;
         }
         let ids = self.reader.id_columns.iter().flat_map(|columns| &columns.names);
-        let expected: HashSet<String> =
-            training.iter().chain(&options.ignore).chain(ids).map(|name| name.to_lowercase()).collect();
+        let expected: HashSet<String> = training_columns
+            .iter()
+            .chain(&options.ignore)
+            .chain(ids)
+            .map(|name| name.to_lowercase())
+            .collect();
         let skipped = || {
             (0..self.column_names.len())
                 .filter(|position| plan.roles[*position] == Role::Skip && !self.is_unnamed(*position))
@@ -136,7 +140,7 @@ impl Columns<'_> {
             .filter(|position| !expected.contains(&self.column_names[*position].to_lowercase()))
             .count();
         if self.dialect.names.is_empty()
-            && self.column_names.len() < training.len()
+            && self.column_names.len() < training_columns.len()
             && skipped().next().is_some()
         {
             let column_names =
@@ -166,23 +170,25 @@ impl Columns<'_> {
         training_data: &Data,
         plan: &Plan,
     ) -> Option<usize> {
-        let is_free = |position: &usize| plan.roles[*position] == Role::Skip;
+        let is_unassigned = |position: &usize| plan.roles[*position] == Role::Skip;
         let requested = options.label.as_ref().filter(|label| *label != "none");
         let candidates = [requested, training_data.names.label.as_ref()].into_iter().flatten();
         let named = candidates
             .clone()
             .filter_map(|name| self.find_by_name(name))
             .chain(candidates.filter_map(|name| self.find(name)))
-            .find(is_free);
+            .find(is_unassigned);
         if training_data.names.label.is_some() {
             return named;
         }
         // Models from older releases do not store the label's name, and other formats have no column names.
-        let last =
-            || (0..self.column_names.len()).rfind(|position| is_free(position) && !self.is_empty(*position));
-        let has_more = self.column_names.len() > training_data.shape.columns;
+        let last = || {
+            (0..self.column_names.len())
+                .rfind(|position| is_unassigned(position) && !self.is_empty(*position))
+        };
+        let has_extra_columns = self.column_names.len() > training_data.shape.columns;
         named
-            .or_else(|| self.find_conventional_label().filter(is_free))
-            .or_else(|| last().filter(|_| has_more && !options.ignores_labels()))
+            .or_else(|| self.find_conventional_label().filter(is_unassigned))
+            .or_else(|| last().filter(|_| has_extra_columns && !options.ignores_labels()))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Columns, Plan, Role};
 use crate::Data;
-use crate::columnar::{Origin, Table, Type};
+use crate::columnar::{FieldKind, Table, Type};
 use crate::csv::profile::Profile;
 use dunlin_error::{Error, Result};
 
@@ -40,12 +40,12 @@ impl<'a> Columns<'a> {
     }
 
     pub(super) fn is_pandas_index(&self, position: usize) -> bool {
-        self.fields.get(position).is_some_and(|field| field.origin == Origin::Index)
+        self.fields.get(position).is_some_and(|field| field.kind == FieldKind::Index)
     }
 
     /// Returns whether a column may be taken for the label because of its position or contents.
     pub(super) fn may_guess_label(&self, position: usize) -> bool {
-        self.fields.get(position).is_none_or(|field| field.origin == Origin::Column && field.is_scalar())
+        self.fields.get(position).is_none_or(|field| field.kind == FieldKind::Column && field.is_scalar())
     }
 
     /// Matches each vector column `name` with the training features `name[0]`, `name[1]` and so on. If the

@@ -5,16 +5,16 @@
 
 use super::{Label, ParsedSplit, RowParser};
 use crate::UNKNOWN;
-use crate::columnar::{Batch, Cell, Column, IdCache, RowError, Scalars, Vectors, widen};
+use crate::columnar::{Batch, Cell, Column, IdCache, RowError, Scalars, Vectors, widen_via_decimal};
 use crate::csv::columns::{Columns, Plan, Role};
 use crate::csv::layout::Layout;
 use crate::messages::excerpt;
-use crate::parse::Parsed;
+use crate::parse::ParseResult;
 use crate::reader::Purpose;
 use dunlin_text::is_missing;
 
 /// A column of a batch, prepared for its role. NaN and [`UNKNOWN`] mark the values that remain to be parsed.
-enum Prepared<'b> {
+enum PreparedColumn<'b> {
     Feature(usize, Vec<f64>),
     Target(Vec<f64>),
     Weight(Vec<f64>),
@@ -47,7 +47,7 @@ impl<'a> BatchParser<'a> {
         let (mut parser, mut dense_features) =
             (RowParser::new(plan, layout, columns.reader, true), Vec::new());
         if plan.roles.iter().any(|role| matches!(role, Role::Vector(_))) {
-            parser.listed_features = Some(Vec::new());
+            parser.nonzero_features = Some(Vec::new());
             parser.values =
                 (0..plan.numeric_count).map(|feature| parser.subtract_origin(feature, 0.0)).collect();
             dense_features.extend(
@@ -75,7 +75,7 @@ impl<'a> BatchParser<'a> {
     }
 
     pub(in crate::csv) fn add(&mut self, batch: &Batch) -> Result<(), RowError> {
-        let prepared: Vec<Prepared> =
+        let prepared: Vec<PreparedColumn> =
             (0..batch.columns.len()).map(|index| self.prepare(batch, index)).collect();
         // Earlier releases skipped rows without values.
         let skips_empty_rows =
@@ -88,12 +88,12 @@ impl<'a> BatchParser<'a> {
         Ok(())
     }
 
-    fn prepare<'b>(&mut self, batch: &'b Batch, index: usize) -> Prepared<'b> {
+    fn prepare<'b>(&mut self, batch: &'b Batch, index: usize) -> PreparedColumn<'b> {
         let (plan, position) = (self.parser.plan, self.positions[index]);
         let column = match (&batch.columns[index], plan.roles[position]) {
             (Column::Scalars(column), _) => column,
             (Column::Vectors(vectors), Role::Vector(first)) => {
-                return Prepared::Vector(first as usize, vectors);
+                return PreparedColumn::Vector(first as usize, vectors);
             }
             (Column::Vectors(_), role) => {
                 unreachable!("the plan has given a vector column the role {role:?}")
@@ -105,14 +105,14 @@ impl<'a> BatchParser<'a> {
             (0..batch.rows).map(|row| cache.get(column, row)).collect()
         };
         match plan.roles[position] {
-            Role::Categorical(_) => Prepared::Category(ids()),
-            Role::Label if !self.parser.is_regression => Prepared::Class(ids()),
-            Role::Label => Prepared::Target(self.numbers(column, position, None)),
+            Role::Categorical(_) => PreparedColumn::Category(ids()),
+            Role::Label if !self.parser.is_regression => PreparedColumn::Class(ids()),
+            Role::Label => PreparedColumn::Target(self.numbers(column, position, None)),
             Role::Number(feature) => {
                 let origin = plan.names.origins.get(feature as usize).copied().unwrap_or(0.0);
-                Prepared::Feature(feature as usize, self.numbers(column, position, Some(origin)))
+                PreparedColumn::Feature(feature as usize, self.numbers(column, position, Some(origin)))
             }
-            _ => Prepared::Weight(column.to_numbers(|cell| match cell.number() {
+            _ => PreparedColumn::Weight(column.to_numbers(|cell| match cell.number() {
                 weight if weight >= 0.0 && (weight as f32).is_finite() => weight,
                 _ => f64::NAN,
             })),
@@ -129,7 +129,7 @@ impl<'a> BatchParser<'a> {
             let value = match cell {
                 Cell::Text(text) if !rejects_text => plan.number(position, text).unwrap_or(f64::NAN),
                 _ if has_unit => f64::NAN,
-                Cell::Single(value) if is_shifted => widen(value, buffer),
+                Cell::Single(value) if is_shifted => widen_via_decimal(value, buffer),
                 other => other.number(),
             };
             if (value as f32).is_finite() { value - origin } else { f64::NAN }
@@ -144,20 +144,24 @@ impl<'a> BatchParser<'a> {
     }
 
     #[inline(always)]
-    fn add_row(&mut self, batch: &Batch, prepared: &[Prepared], row: usize) -> Parsed<()> {
+    fn add_row(&mut self, batch: &Batch, prepared: &[PreparedColumn], row: usize) -> ParseResult<()> {
         for (index, column) in prepared.iter().enumerate() {
             let parser = &mut self.parser;
             match column {
-                Prepared::Feature(feature, values) if !values[row].is_nan() => {
+                PreparedColumn::Feature(feature, values) if !values[row].is_nan() => {
                     parser.values[*feature] = values[row]
                 }
-                Prepared::Category(ids) if ids[row] != UNKNOWN => parser.add_category(ids[row]),
-                Prepared::Class(ids) if ids[row] != UNKNOWN => parser.label = Label::Known(ids[row]),
-                Prepared::Target(values) if !values[row].is_nan() => {
+                PreparedColumn::Category(ids) if ids[row] != UNKNOWN => parser.add_category(ids[row]),
+                PreparedColumn::Class(ids) if ids[row] != UNKNOWN => {
+                    parser.label = Label::ClassPosition(ids[row])
+                }
+                PreparedColumn::Target(values) if !values[row].is_nan() => {
                     parser.label = Label::Target(values[row])
                 }
-                Prepared::Weight(values) if !values[row].is_nan() => parser.weight = Some(values[row] as f32),
-                Prepared::Vector(first, vectors) => {
+                PreparedColumn::Weight(values) if !values[row].is_nan() => {
+                    parser.weight = Some(values[row] as f32)
+                }
+                PreparedColumn::Vector(first, vectors) => {
                     self.add_vector(self.positions[index], *first, vectors, row)?
                 }
                 _ => {
@@ -167,7 +171,7 @@ impl<'a> BatchParser<'a> {
                 }
             }
         }
-        if let Some(features) = &mut self.parser.listed_features {
+        if let Some(features) = &mut self.parser.nonzero_features {
             features.clone_from(&self.dense_features);
             features.extend_from_slice(&self.vector_features);
             if !features.is_sorted_by(|a, b| a < b) {
@@ -183,7 +187,7 @@ impl<'a> BatchParser<'a> {
     }
 
     /// Parses a value as text, and caches its ID if it is a category or a class.
-    fn parse_cell(&mut self, index: usize, column: &Scalars, row: usize) -> Parsed<()> {
+    fn parse_cell(&mut self, index: usize, column: &Scalars, row: usize) -> ParseResult<()> {
         let position = self.positions[index];
         let rejects_text = self.rejects_text(position);
         let (parser, cache) = (&mut self.parser, &mut self.caches[index]);
@@ -202,16 +206,16 @@ impl<'a> BatchParser<'a> {
             role => {
                 let text = column.get(row).text(&mut self.buffer);
                 if rejects_text && !is_missing(text) {
-                    let (shown, name) = (excerpt(text.as_bytes()), &parser.plan.column_names[position]);
+                    let (snippet, name) = (excerpt(text.as_bytes()), &parser.plan.column_names[position]);
                     let hint = if text.parse::<f64>().is_ok() {
                         format!("; --numeric {name:?} reads it as one")
                     } else {
                         String::new()
                     };
-                    return Err(format!("value {shown:?} (column {name:?}) is text, not a number{hint}"));
+                    return Err(format!("value {snippet:?} (column {name:?}) is text, not a number{hint}"));
                 }
                 parser.parse_field(position, text.as_bytes())?;
-                if let (Role::Label, Label::Class) = (role, parser.label) {
+                if let (Role::Label, Label::ClassText) = (role, parser.label) {
                     parser.labels.get(&parser.class).into_iter().for_each(|id| cache.insert(column, row, id));
                 }
             }
@@ -220,7 +224,13 @@ impl<'a> BatchParser<'a> {
     }
 
     /// Copies the vector in `row` to the features that start at index `first`.
-    fn add_vector(&mut self, position: usize, first: usize, vectors: &Vectors, row: usize) -> Parsed<()> {
+    fn add_vector(
+        &mut self,
+        position: usize,
+        first: usize,
+        vectors: &Vectors,
+        row: usize,
+    ) -> ParseResult<()> {
         let BatchParser { parser, vector_features, buffer, .. } = self;
         let is_present = vectors.for_each(row, |index, value| {
             let feature = first + index;

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// The words that start a row of totals.
-pub(super) const TOTALS: [&str; 9] =
+pub(super) const TOTAL_ROW_LABELS: [&str; 9] =
     ["total", "totals", "grand total", "sum", "summe", "gesamt", "totale", "合計", "合计"];
 /// The number of skipped values per column that a warning quotes.
 const MAX_EXAMPLES: usize = 5;
 
 /// The counts of one split or of consecutive splits.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Tally {
+pub(super) struct ParseStats {
     /// The number of rows that were kept.
     pub(super) rows: u64,
     /// The distinct labels of a split, in order of first appearance.
@@ -24,42 +24,42 @@ pub(super) struct Tally {
     pub(super) zero_weight_rows: u64,
     /// The zero-based positions of the rows that were dropped because of missing values.
     pub(super) dropped_rows: Vec<u64>,
-    pub(super) unlabelled: u64,
+    pub(super) unlabeled_rows: u64,
     /// Unseen categories, and text in columns that were declared numeric, by column position.
-    pub(super) unusable: BTreeMap<usize, SkippedValues>,
+    pub(super) unusable_values: BTreeMap<usize, SkippedValues>,
     /// Text in a data frame that counts as missing, by column position.
-    pub(super) markers: BTreeMap<usize, SkippedValues>,
+    pub(super) missing_markers: BTreeMap<usize, SkippedValues>,
     pub(super) repeated_headers: u64,
     /// The number of lines of text below the table.
     pub(super) footnotes: u64,
     pub(super) trailing_empty_rows: u64,
-    /// The number of rows that start with one of [`TOTALS`].
-    pub(super) total_rows: u64,
-    /// The index in [`TOTALS`] of the word that the last row starts with.
-    pub(super) last_row_total: Option<usize>,
+    /// The number of rows that start with one of [`TOTAL_ROW_LABELS`].
+    pub(super) totals_row_count: u64,
+    /// The index in [`TOTAL_ROW_LABELS`] of the word that the last row starts with.
+    pub(super) last_row_totals_label: Option<usize>,
 }
 
-impl Tally {
+impl ParseStats {
     fn parsed_rows(&self) -> u64 {
         self.rows + self.zero_weight_rows + self.dropped_rows.len() as u64
     }
 
     /// Adds the counts of the `next` split. Its labels are ignored.
-    pub(super) fn append(mut self, next: Tally) -> Tally {
+    pub(super) fn append(mut self, next: ParseStats) -> ParseStats {
         let offset = self.parsed_rows();
         if next.parsed_rows() > 0 {
-            self.last_row_total = next.last_row_total;
+            self.last_row_totals_label = next.last_row_totals_label;
         }
         self.dropped_rows.extend(next.dropped_rows.iter().map(|row| offset + row));
         self.rows += next.rows;
         self.zero_weight_rows += next.zero_weight_rows;
-        self.unlabelled += next.unlabelled;
-        merge_skipped(&mut self.unusable, next.unusable);
-        merge_skipped(&mut self.markers, next.markers);
+        self.unlabeled_rows += next.unlabeled_rows;
+        merge_skipped(&mut self.unusable_values, next.unusable_values);
+        merge_skipped(&mut self.missing_markers, next.missing_markers);
         self.repeated_headers += next.repeated_headers;
         self.footnotes += next.footnotes;
         self.trailing_empty_rows += next.trailing_empty_rows;
-        self.total_rows += next.total_rows;
+        self.totals_row_count += next.totals_row_count;
         self
     }
 
@@ -78,9 +78,9 @@ impl Tally {
     pub(super) fn row_warnings(&self, plan: &Plan, missing: Missing) -> Vec<String> {
         let mut warnings = Vec::new();
         if missing == Missing::Mean && !self.dropped_rows.is_empty() {
-            let needed = if plan.roles.contains(&Role::Weight) { "label or weight" } else { "label" };
+            let missing_field = if plan.roles.contains(&Role::Weight) { "label or weight" } else { "label" };
             let rows = count_with_noun(self.dropped_rows.len() as u64, "row");
-            warnings.push(format!("dropped {rows} without a {needed}"));
+            warnings.push(format!("dropped {rows} without a {missing_field}"));
         } else {
             warnings.extend(dropped_rows_warning(&self.dropped_rows));
         }
@@ -94,7 +94,7 @@ impl Tally {
     pub(super) fn value_warnings(&self, plan: &Plan) -> Vec<String> {
         let mut warnings = Vec::new();
         let column = |position: &usize| plan.column_names.get(*position).map_or("", String::as_str);
-        for (position, values) in &self.unusable {
+        for (position, values) in &self.unusable_values {
             let problem = match plan.roles.get(*position) {
                 Some(Role::Categorical(_)) => "categories not seen in training",
                 _ => "non-numeric values",
@@ -102,7 +102,7 @@ impl Tally {
             warnings
                 .push(format!("column {:?}: {problem} are treated as missing in {values}", column(position)));
         }
-        for (position, values) in &self.markers {
+        for (position, values) in &self.missing_markers {
             warnings.push(format!("column {:?}: text counts as missing in {values}", column(position)));
         }
         if self.repeated_headers > 0 {
@@ -112,7 +112,9 @@ impl Tally {
             warnings
                 .push(format!("skipped {} of text below the table", count_with_noun(self.footnotes, "line")));
         }
-        if let (Some(total), 1) = (self.last_row_total.and_then(|index| TOTALS.get(index)), self.total_rows) {
+        if let (Some(total), 1) =
+            (self.last_row_totals_label.and_then(|index| TOTAL_ROW_LABELS.get(index)), self.totals_row_count)
+        {
             warnings.push(format!(
                 "the last row starts with {total:?} but is read as data; remove it if it sums up the others"
             ));
@@ -151,8 +153,8 @@ impl SkippedValues {
     }
 }
 
-fn merge_skipped(all: &mut BTreeMap<usize, SkippedValues>, more: BTreeMap<usize, SkippedValues>) {
-    for (position, SkippedValues { rows, examples }) in more {
+fn merge_skipped(all: &mut BTreeMap<usize, SkippedValues>, other: BTreeMap<usize, SkippedValues>) {
+    for (position, SkippedValues { rows, examples }) in other {
         let values = all.entry(position).or_default();
         values.rows += rows;
         examples.into_iter().for_each(|example| values.add_example(example));
