@@ -1,7 +1,7 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
 use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
-use dunlin::data::{Loaded, ReadOptions, Reader};
+use dunlin::data::{LoadedData, ReadOptions, Reader};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
@@ -125,7 +125,8 @@ impl Recommend {
     /// Reads the ratings of each user in `file`, skipping unknown items.
     fn read_new_users(&self, saved: &SavedModel, file: &str) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
         let options = ReadOptions { blocks: 1, ..self.reading.apply_to(saved.evaluation_options())? };
-        let Loaded { data, mut notes, .. } = Reader::new(&options).with_schema(saved.schema()).read(file)?;
+        let LoadedData { data, mut notes, .. } =
+            Reader::new(&options).with_schema(saved.schema()).read(file)?;
         let (by_user, unknown_items) = ratings_by_user(saved, &data, options.deeds);
         notes.unknown_columns += unknown_items;
         notes.understood.remarks.clear();

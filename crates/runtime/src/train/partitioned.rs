@@ -50,7 +50,7 @@ impl InputFiles {
 
     fn should_split(&self, run: &Run, group: Group) -> Result<bool> {
         let is_large = self.sets().map(FileSet::bytes).sum::<u64>() > MAX_REPLICATED_BYTES;
-        let mut should_split = is_large || self.sets().any(FileSet::is_spread);
+        let mut should_split = is_large || self.sets().any(FileSet::is_spread_across_hosts);
         for set in self.sets() {
             should_split = should_split && set.is_splittable(&run.read, group)?;
         }

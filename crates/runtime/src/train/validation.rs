@@ -5,7 +5,7 @@
 //! exit with the worker's error.
 
 use super::Signature;
-use super::input_files::{Inputs, mismatch};
+use super::input_files::{InputChecksums, mismatch};
 use crate::console::log_line;
 use crate::control::RunControl;
 use crate::loading::Manifests;
@@ -56,14 +56,14 @@ impl Validation {
     /// All ranks must call this.
     pub(super) fn check_configuration(&self, comm: &mut Comm, run: &Run) -> Result<()> {
         if comm.rank() == 0 {
-            let cached = self.control.validation().input_checksums.clone().map(Inputs);
+            let cached = self.control.validation().input_checksums.clone().map(InputChecksums);
             let progress = || comm.describe("loading the data");
-            let inputs = cached.map_or_else(|| Inputs::scan(run, progress), Ok)?;
+            let inputs = cached.map_or_else(|| InputChecksums::scan(run, progress), Ok)?;
             comm.broadcast(0, Message::new(&inputs, Buffer::new()))?;
             self.control.validation().input_checksums = Some(inputs.0);
             return Ok(());
         }
-        let inputs: Inputs = comm.broadcast(0, Message::default())?.head()?;
+        let inputs: InputChecksums = comm.broadcast(0, Message::default())?.head()?;
         let Some(local) = self.control.validation().unchecked.clone() else { return Ok(()) };
         inputs.check_nothing_skipped([run, &local]).map_err(|error| self.reject_extra_data(comm, error))?;
         let checked = inputs.check_test_files(run).and_then(|()| inputs.check_objects(run));
