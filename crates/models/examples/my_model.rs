@@ -43,7 +43,7 @@ pub struct LeastSquares {
 /// Returns x·w for `row`.
 fn score(rows: &Rows, row: usize, weights: &[f32]) -> f32 {
     let mut sum = 0.0;
-    rows.each(row, |column, value| sum += value * weights[column]);
+    rows.for_each_entry(row, |column, value| sum += value * weights[column]);
     sum
 }
 
@@ -78,7 +78,7 @@ impl Algorithm for LeastSquares {
         let weights = table.row_mut(0);
         for (row, target) in unit.block.targets().iter().enumerate() {
             let error = score(&rows, row, weights) - target;
-            rows.each(row, |column, value| weights[column] -= self.rate * error * value);
+            rows.for_each_entry(row, |column, value| weights[column] -= self.rate * error * value);
         }
         Ok(())
     }

@@ -44,7 +44,7 @@ pub(crate) fn check_rows(
     };
     for row in 0..rows.count() {
         let mut invalid = None;
-        rows.each(row, |column, value| {
+        rows.for_each_entry(row, |column, value| {
             if invalid.is_none() && (column >= features || !is_valid(value)) {
                 invalid = Some((column, value));
             }
@@ -110,7 +110,7 @@ pub(crate) fn sparsify(block: &mut Block) {
     block.contents = Contents::Sparse(sparse);
 }
 
-/// Runs a body for every (column, value) of row `$row`. Unlike [`Rows::each`] or `for_each`, this expands to
+/// Runs a body for every (column, value) of row `$row`. Unlike [`Rows::for_each_entry`] or `for_each`, this expands to
 /// a plain loop, because a closure would be compiled outside the vectorized function.
 macro_rules! for_each_entry {
     ($rows:expr, $row:expr, |$column:ident, $value:ident| $body:block) => {

@@ -350,7 +350,7 @@ impl Algorithm for Kmeans {
             Some(local) => local,
             None => {
                 check_rows(unit.block, "kmeans", self.features, f32::is_finite, "finite numbers")?;
-                let squares = Rows::of(unit.block).map(|rows| rows.squares()).unwrap_or_default();
+                let squares = Rows::of(unit.block).map(|rows| rows.squared_norms()).unwrap_or_default();
                 let clusters = vec![self.config.clusters as u32; squares.len()];
                 Assigned { squares, clusters, ..Assigned::default() }
             }
@@ -450,7 +450,7 @@ impl Algorithm for Kmeans {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Assigned>, sums: &mut Sums) {
         let Some(rows) = Rows::of(unit.block) else { return };
-        let test_norms = if local.is_none() { rows.squares() } else { Vec::new() };
+        let test_norms = if local.is_none() { rows.squared_norms() } else { Vec::new() };
         let squares = local.map_or(&test_norms[..], |local| &local.squares);
         let centers = Kmeans::prepare_centers(params);
         let assignments = nearest(self.isa, rows, squares, &centers);
@@ -480,7 +480,7 @@ impl Algorithm for Kmeans {
         let Some(rows) = Rows::of(block) else {
             return Err(Error::Data(format!("kmeans: block {} contains no feature rows", block.id)));
         };
-        let (squared_norms, centers) = (rows.squares(), Kmeans::prepare_centers(params));
+        let (squared_norms, centers) = (rows.squared_norms(), Kmeans::prepare_centers(params));
         for (row, assignment) in nearest(self.isa, rows, &squared_norms, &centers).iter().enumerate() {
             out(
                 row,
@@ -504,7 +504,7 @@ impl Algorithm for Kmeans {
         for cluster in 0..self.config.clusters {
             text += &format!("\n{cluster}\t{}", params.table::<f64>(SIZES).row(0)[cluster]);
             for (feature, value) in Kmeans::center(params, cluster).into_iter().enumerate() {
-                text += &format!("\t{}", names.in_file(feature, value));
+                text += &format!("\t{}", names.format_original(feature, value));
             }
         }
         out("centres.tsv", text + "\n");

@@ -145,7 +145,7 @@ impl Nmf {
         let stride = linear.len() / rows.count().max(1);
         (0..rows.count()).map(move |row| {
             let (row_weights, linear) = (&weights[row * width..][..width], &linear[row * stride..]);
-            let mut error = rows.square(row);
+            let mut error = rows.squared_norm(row);
             for ((weight, linear), gram) in row_weights.iter().zip(linear).zip(gram.chunks_exact(width)) {
                 let weight = f64::from(*weight);
                 if weight != 0.0 {
@@ -335,8 +335,8 @@ impl Algorithm for Nmf {
         if let Some(rows) = Rows::of(unit.block) {
             let (mut total, mut square) = (0.0, 0.0);
             for row in 0..rows.count() {
-                rows.each(row, |_, value| total += f64::from(value));
-                square += rows.square(row);
+                rows.for_each_entry(row, |_, value| total += f64::from(value));
+                square += rows.squared_norm(row);
             }
             let mut state = params.table_mut::<f64>(STATE);
             state.row_mut(0)[TOTAL] += total;
@@ -363,7 +363,7 @@ impl Algorithm for Nmf {
             let min_error = RESEED.error(params);
             let candidate = worst_row(self.errors(rows, &local.0, &linear, &gram_f64), min_error);
             if let Some((row, error)) =
-                candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
+                candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.squared_norm(*row))
             {
                 RESEED.store(params, rows, row, error);
             }

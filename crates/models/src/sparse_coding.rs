@@ -145,7 +145,7 @@ impl SparseCoding {
         let (mut objective, mut nonzeros) = (0.0, 0usize);
         for (row, code) in codes.values.chunks_exact(width).enumerate() {
             let l1_norm: f64 = code.iter().map(|value| f64::from(value.abs())).sum();
-            objective += 0.5 * codes.error(row, rows.square(row)) + self.config.lambda * l1_norm;
+            objective += 0.5 * codes.error(row, rows.squared_norm(row)) + self.config.lambda * l1_norm;
             nonzeros += code.iter().filter(|value| **value != 0.0).count();
         }
         sums.add("objective", objective);
@@ -279,8 +279,8 @@ impl Algorithm for SparseCoding {
             if !(first..unit.block.end_row).contains(&row) {
                 continue;
             }
-            let length = rows.square(row - first).sqrt();
-            rows.each(row - first, |feature, value| {
+            let length = rows.squared_norm(row - first).sqrt();
+            rows.for_each_entry(row - first, |feature, value| {
                 if value != 0.0 {
                     atoms.row_mut(feature)[atom] = (f64::from(value) / length) as f32;
                 }
@@ -297,10 +297,10 @@ impl Algorithm for SparseCoding {
             return Err(Error::Diverged(format!("sparse-coding: the codes of block {id} are not finite")));
         }
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
-            let errors = (0..rows.count()).map(|row| codes.error(row, rows.square(row)));
+            let errors = (0..rows.count()).map(|row| codes.error(row, rows.squared_norm(row)));
             let candidate = worst_row(errors, RESEED.error(params));
             if let Some((row, error)) =
-                candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
+                candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.squared_norm(*row))
             {
                 RESEED.store(params, rows, row, error);
             }

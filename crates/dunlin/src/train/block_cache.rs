@@ -112,7 +112,7 @@ pub(super) fn merge_caches(blocks: &mut [&mut Blocks]) {
         Blocks::Memory(_) => None,
         Blocks::Disk(cache, range) => Some((&*cache.store, range.clone())),
     });
-    let Some(store) = BlockStore::gathered(parts) else { return };
+    let Some(store) = BlockStore::concat(parts) else { return };
     let (merged, mut start) = (Rc::new(BlockCache::new(store)), 0);
     for blocks in blocks {
         if let Blocks::Disk(cache, range) = &mut **blocks {

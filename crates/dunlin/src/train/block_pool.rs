@@ -146,7 +146,7 @@ impl BlockPool {
     pub(super) fn with_validation_on_disk(mut self, store: BlockStore) -> Result<BlockPool> {
         match &mut self.backing {
             Backing::Memory(_) => return Err(mixed_storage_error()),
-            Backing::Disk(disk) => disk.set_validation(store.marked(VALIDATION)),
+            Backing::Disk(disk) => disk.set_validation(store.with_id_bits(VALIDATION)),
         }
         Ok(self)
     }
@@ -240,7 +240,7 @@ impl BlockPool {
                     ControlFlow::Continue(())
                 })?;
                 let counts = group.all_reduce(counts, ColumnCounts::merge)?;
-                Ok(cached.insert(counts.cut(count)).clone())
+                Ok(cached.insert(counts.partition(count)).clone())
             }
         }
     }

@@ -406,7 +406,7 @@ fn check_blocks(dataset: &Dataset, group: Group) -> Result<()> {
     for (list, part) in dataset.parts().into_iter().enumerate().filter_map(|(list, part)| Some((list, part?)))
     {
         for index in group.local_blocks(part.data.blocks.len()) {
-            if let Some(problem) = part.block(index)?.fault(shape, &(0..shape.columns), list > 0) {
+            if let Some(problem) = part.block(index)?.validation_error(shape, &(0..shape.columns), list > 0) {
                 return Err(Error::Damaged(format!(
                     "received an invalid block while loading the data: {problem}"
                 )));

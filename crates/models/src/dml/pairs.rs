@@ -66,7 +66,7 @@ impl Pairs {
         if let Contents::Pairs(list) = &block.contents {
             return Pairs { rows: list.pairs.clone(), similar: list.similar.clone(), held_out: 0 };
         }
-        let list = PairList::of_classes(Rows::of(block).map_or(&[], |rows| rows.classes()));
+        let list = PairList::from_classes(Rows::of(block).map_or(&[], |rows| rows.classes()));
         let rows = list.pairs.iter().map(|pair| pair.map(|row| row as u32)).collect();
         Pairs { rows, similar: list.similar, held_out: 0 }
     }
@@ -75,7 +75,7 @@ impl Pairs {
     /// draws, which occur if there is only one class or no class has two rows.
     pub(super) fn sample(rows: &Rows, count: usize, rng: &mut Stream) -> Pairs {
         let by_class = ClassIndex::new(rows.classes());
-        let paired: Vec<usize> = (0..by_class.len()).filter(|at| by_class.has_alike(*at)).collect();
+        let paired: Vec<usize> = (0..by_class.len()).filter(|at| by_class.has_positive(*at)).collect();
         let mut pairs = Pairs::default();
         for draw in 0..count {
             let similar = draw % 2 == 0;
@@ -84,7 +84,8 @@ impl Pairs {
                 choices if similar => paired[rng.below(choices)],
                 choices => rng.below(choices),
             };
-            let other = if similar { by_class.alike(at, rng) } else { by_class.unlike(at, rng) };
+            let other =
+                if similar { by_class.sample_positive(at, rng) } else { by_class.sample_negative(at, rng) };
             if let Some(other) = other {
                 pairs.push(by_class.row(at), other, similar);
             }

@@ -35,7 +35,7 @@ impl ReseedSlot {
     pub(crate) fn store(self, params: &mut Params, rows: Rows, row: usize, error: f64) {
         let mut table = params.table_mut::<f32>(self.table);
         (0..table.rows()).for_each(|feature| table.row_mut(feature)[0] = 0.0);
-        rows.each(row, |feature, value| table.row_mut(feature)[0] = value);
+        rows.for_each_entry(row, |feature, value| table.row_mut(feature)[0] = value);
         params.table_mut::<f64>(self.state_table).row_mut(0)[self.error_column] = error;
     }
 

@@ -77,8 +77,9 @@ impl Bounds {
     ) {
         self.0.resize(squared_norms.len(), [f64::INFINITY, 0.0]);
         for (row, result) in selected.iter().map(|row| *row as usize).zip(results) {
-            let margin =
-                |score: f32| f64::from(centers.margin(squared_norms[row] as f32, score, rows.stored(row)));
+            let margin = |score: f32| {
+                f64::from(centers.margin(squared_norms[row] as f32, score, rows.entry_count(row)))
+            };
             let distance = |score: f64| (squared_norms[row] + 2.0 * score).max(0.0).sqrt();
             let (score, cluster) = (result.score, result.cluster as usize);
             let nearest = distance(score + margin(score as f32));

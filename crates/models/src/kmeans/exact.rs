@@ -51,14 +51,15 @@ impl isa::Kernel for ResolveTies<'_> {
         let (mut scores, mut nearest) = (Vec::new(), Vec::with_capacity(self.approximate.len()));
         for (row, approximate) in self.selected.iter().map(|row| *row as usize).zip(self.approximate) {
             let ApproximateNearest { cluster, score, next } = *approximate;
-            let margin = self.centers.margin(self.squared_norms[row] as f32, score, self.rows.stored(row));
+            let margin =
+                self.centers.margin(self.squared_norms[row] as f32, score, self.rows.entry_count(row));
             if next > score + margin || !score.is_finite() {
                 nearest.push(Nearest { cluster, score: f64::from(score), next });
                 continue;
             }
             scores.clear();
             scores.extend_from_slice(self.centers.exact_half_norms());
-            self.rows.each(row, |column, value| {
+            self.rows.for_each_entry(row, |column, value| {
                 for (score, center) in scores.iter_mut().zip(self.centers.feature_row(column)) {
                     *score -= f64::from(value) * f64::from(*center);
                 }
@@ -86,7 +87,7 @@ impl Centers<'_> {
         }
         let cluster = nearest.cluster as usize;
         let mut score = self.exact_half_norms()[cluster];
-        rows.each(row, |column, value| {
+        rows.for_each_entry(row, |column, value| {
             let center = self.feature_row(column).get(cluster).copied().unwrap_or(0.0);
             score -= f64::from(value) * f64::from(center);
         });

@@ -29,7 +29,7 @@ pub(super) fn share(block: &Block, rows: Rows, params: &mut Params, local: &Assi
     for (trial, row) in candidate_rows.into_iter().map(|row| row as usize).enumerate() {
         if (block.first_row..block.end_row).contains(&row) {
             let (row, mut candidates) = (row - block.first_row, params.table_mut::<f32>(CANDIDATES));
-            rows.each(row, |column, value| candidates.row_mut(column)[trial] += value);
+            rows.for_each_entry(row, |column, value| candidates.row_mut(column)[trial] += value);
             params.table_mut::<f64>(TRIALS).row_mut(SQUARED_NORM)[trial] = local.squares[row];
         }
     }
@@ -49,7 +49,7 @@ pub(super) fn score(block: &Block, rows: Rows, params: &mut Params, local: &Assi
             let error = precision * (row_norm + square);
             if error > MAX_ERROR * min_distance && distance - error < min_distance {
                 distance = row_norm + square;
-                rows.each(row, |column, value| {
+                rows.for_each_entry(row, |column, value| {
                     distance -= 2.0 * f64::from(value) * f64::from(candidates.row(column)[trial]);
                 });
             }

@@ -122,7 +122,7 @@ fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newe
 /// Sets a center to a row of the block, with size 1.
 fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
     let mut centers = params.table_mut::<f32>(CENTRES);
-    rows.each(row, |column, value| {
+    rows.for_each_entry(row, |column, value| {
         if value != 0.0 {
             centers.row_mut(column)[cluster] = value;
         }

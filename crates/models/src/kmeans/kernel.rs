@@ -29,7 +29,7 @@ pub(super) fn accumulate(
         for (row, (cluster, weight)) in clusters.iter().zip(weights).enumerate() {
             let (totals, count) = totals.row_mut(*cluster as usize).split_at_mut(features);
             let weight = f64::from(*weight);
-            rows.each(row, |column, value| {
+            rows.for_each_entry(row, |column, value| {
                 if let Some(total) = totals.get_mut(column) {
                     *total += weight * f64::from(value);
                 }
@@ -63,7 +63,7 @@ pub(super) fn move_rows(
     for (row, from, to) in changed {
         for (cluster, sign) in [(from, -1.0), (to, 1.0)] {
             let (totals, count) = totals.row_mut(*cluster as usize).split_at_mut(features);
-            rows.each(*row, |column, value| {
+            rows.for_each_entry(*row, |column, value| {
                 if let Some(total) = totals.get_mut(column) {
                     *total += sign * f64::from(value);
                 }

@@ -81,7 +81,7 @@ fn instruction_levels_and_layouts_are_bitwise_identical() {
         let prepared = Centers::new(params.table(CENTRES), &sizes);
         let find = |level: Isa, data: &Data| {
             let rows = Rows::of(&data.blocks[0]).expect("rows");
-            nearest(level, rows, &rows.squares(), &prepared)
+            nearest(level, rows, &rows.squared_norms(), &prepared)
         };
         let first = find(Isa::Portable, &dense);
         let center_rows: Vec<Vec<f32>> = (0..clusters).map(|k| Kmeans::center(&params, k)).collect();

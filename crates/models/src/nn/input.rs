@@ -33,7 +33,7 @@ impl Scale {
         for row in 0..rows.count() {
             let weight = block.weight(row);
             self.rows += weight;
-            rows.each(row, |column, value| {
+            rows.for_each_entry(row, |column, value| {
                 let Some([count, sum, squares]) = self.moments.get_mut(column).filter(|_| value != 0.0)
                 else {
                     return;
@@ -101,7 +101,7 @@ impl<'a> Input<'a> {
             let start = batch.len();
             batch.extend_from_slice(&self.scaled_zeros);
             let inputs = &mut batch[start..];
-            block.each(row, |column, value| {
+            block.for_each_entry(row, |column, value| {
                 if let Some(input) = inputs.get_mut(column) {
                     *input = (value - self.offsets[column]) * self.factors[column];
                 }

@@ -170,7 +170,7 @@ impl BlockRef {
 /// Returns a description of the problem if the block is invalid.
 fn validation_error(block: &Block, shape: &Shape, is_held_out: bool) -> Option<String> {
     let Contents::Pairs(RowPairs { rows, pairs, similar }) = &block.contents else {
-        return block.fault(shape, &(0..shape.columns), is_held_out);
+        return block.validation_error(shape, &(0..shape.columns), is_held_out);
     };
     let count = match &**rows {
         Contents::Sparse(rows) => rows.classes.len(),

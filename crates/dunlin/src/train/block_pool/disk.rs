@@ -134,7 +134,7 @@ impl OnDisk {
             }
             written.push((number, [train_start..train_end, train_end..count], range.len(), rows));
         }
-        let private_store = BlockStore::gathered(reused).unwrap_or(private_store);
+        let private_store = BlockStore::concat(reused).unwrap_or(private_store);
         drop((train, held_out));
         self.count_claimed(hosted.len(), options.lanes);
         let cache = Rc::new(BlockCache::new(private_store));

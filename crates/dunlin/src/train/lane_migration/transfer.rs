@@ -293,7 +293,7 @@ fn decode_block(
         .map_err(|e| message.bad(format!("an invalid data block: {e}")))?;
     let shape = &state.source.shape;
     let columns = if cells > 1 { state.plan.row_blocks[cell].clone() } else { 0..shape.columns };
-    match block.fault(shape, &columns, is_held_out) {
+    match block.validation_error(shape, &columns, is_held_out) {
         None => Ok(block),
         Some(fault) => Err(message.bad(fault).into()),
     }

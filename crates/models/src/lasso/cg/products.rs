@@ -80,7 +80,7 @@ impl Row {
             Some(rows) => {
                 self.columns.clone_from(&self.shifted);
                 self.values.extend(self.shifted.iter().map(|column| -shifts[*column]));
-                rows.each(row, |column, value| {
+                rows.for_each_entry(row, |column, value| {
                     if shifts[column] == 0.0 {
                         self.columns.push(column);
                         self.values.push(f64::from(value));

@@ -36,7 +36,7 @@ pub(crate) fn read_text(reader: impl Read, name: &str) -> Result<(String, Vec<St
     if text.len() as u64 > MAX_BYTES {
         return Err(Error::data(format!("{name}: more than {MAX_BYTES} bytes")));
     }
-    let found = decoded.found();
+    let found = decoded.detected_encoding();
     let text = String::from_utf8(text).ok().filter(|_| found.encoding.is_some());
     let text = text.ok_or_else(|| Error::data(format!("{name}: not a text file")))?;
     let non_utf8 = found.encoding.filter(|encoding| *encoding != Encoding::UTF_8);
