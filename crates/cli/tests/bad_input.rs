@@ -420,8 +420,7 @@ fn run_files_are_validated() {
 #[test]
 fn rendezvous_times_out_after_the_stall_timeout() {
     let dir = TestDir::new();
-    let ports = [0, 1].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
-    dir.write("hosts", format!("{}\n{}\n", ports[0], ports[1]));
+    dir.write("hosts", crate::common::addresses(2).join("\n"));
     let line = "train mf --train synth:mf --cluster hosts:hosts --rank 0 --stall-timeout 0.5";
     dir.run_line(line)
         .assert_exit(1)

@@ -5,6 +5,7 @@
 
 mod large_messages;
 
+use crate::ports::addresses;
 use dunlin_comm::Job;
 use dunlin_comm::collective::Op;
 use dunlin_comm::time::sleep;
@@ -29,12 +30,6 @@ impl Job for SumJob {
         comm.all_reduce(&mut sum, Op::Sum)?;
         Ok(sum[0])
     }
-}
-
-/// Returns addresses whose ports were free a moment ago.
-fn addresses(count: usize) -> Vec<String> {
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect()
 }
 
 fn start(hosts: Hosts) -> JoinHandle<Result<Vec<u64>>> {

@@ -2,6 +2,7 @@
 
 mod hosts;
 mod many_ranks;
+mod ports;
 mod processes;
 mod services;
 mod sim;

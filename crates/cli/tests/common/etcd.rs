@@ -1,10 +1,9 @@
 //! A three-node etcd cluster on loopback.
 
-use super::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses};
+use super::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, ports};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// An etcd cluster, killed on drop.
@@ -12,15 +11,9 @@ pub struct Etcd {
     nodes: Vec<Child>,
     /// The client address of each node.
     endpoints: Vec<String>,
-    /// The workers of this cluster's runs listen on the 100 ports above this one.
-    base_port: u32,
-}
-
-/// Returns the start of a new range of 100 ports. In a shared range, a worker could answer in place of
-/// another test's failed worker. The ranges lie below the ephemeral ports, and vary with the process ID.
-fn next_base_port() -> u32 {
-    static CLUSTERS: AtomicU32 = AtomicU32::new(0);
-    10_000 + 1000 * (std::process::id() % 20) + 100 * CLUSTERS.fetch_add(1, Ordering::Relaxed)
+    /// The workers of this cluster's runs listen on the 100 ports above this one. If tests shared the range, a
+    /// worker could answer in place of another test's failed worker.
+    base_port: u16,
 }
 
 impl Etcd {
@@ -51,7 +44,7 @@ impl Etcd {
                 .spawn()
         };
         let nodes: Vec<Child> = (0..3).map_while(|node| start(node).ok()).collect();
-        (nodes.len() == 3).then(|| Etcd { nodes, endpoints: clients.to_vec(), base_port: next_base_port() })
+        (nodes.len() == 3).then(|| Etcd { nodes, endpoints: clients.to_vec(), base_port: ports::reserve(1) })
     }
 
     /// Returns the value for `--coordinator`, without a run name.

@@ -8,18 +8,23 @@
 )]
 
 pub mod etcd;
+#[path = "../../../comm/tests/ports.rs"]
+mod ports;
 pub mod processes;
+pub mod retry;
+
+pub(crate) use ports::addresses;
 
 use dunlin::comm::time::{Clock, sleep};
 use dunlin_os::temp_dir::TempDir;
+use retry::MissedWindow;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_default;
 use std::fs::File;
-use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -31,7 +36,7 @@ pub const TIMEOUT_SECONDS: f64 = 120.0;
 pub const TIMEOUTS_VARIABLE: &str = "DUNLIN_TEST_TIMEOUTS";
 
 /// The number of processes started so far, which names their output files.
-static COUNT: AtomicUsize = AtomicUsize::new(0);
+static PROCESS_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// A temporary working directory for one test, removed on drop.
 pub struct TestDir(TempDir);
@@ -64,6 +69,13 @@ impl TestDir {
     pub fn logged_metrics(&self, out: &str) -> Vec<String> {
         let metrics = |line: &str| Some(line.split_once("\"metrics\":{")?.1.split('}').next()?.to_string());
         self.text(&format!("{out}/events.jsonl")).lines().filter_map(metrics).collect()
+    }
+
+    /// Removes the directory `name` if it exists.
+    pub fn remove_dir(&self, name: &str) {
+        if self.path(name).exists() {
+            std::fs::remove_dir_all(self.path(name)).unwrap();
+        }
     }
 
     /// Writes a file.
@@ -102,7 +114,7 @@ impl TestDir {
     /// Starts the CLI with additional environment `variables`.
     pub fn start_with_env(&self, arguments: &[&str], variables: &[(&str, &str)]) -> RunningProcess {
         reset_inherited_signals();
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        let number = PROCESS_COUNT.fetch_add(1, Ordering::Relaxed);
         let (out, err) = (self.path(&format!(".{number}.out")), self.path(&format!(".{number}.err")));
         let child = Command::new(env!("CARGO_BIN_EXE_dunlin"))
             .args(arguments)
@@ -114,7 +126,7 @@ impl TestDir {
             .process_group(0)
             .spawn()
             .unwrap();
-        RunningProcess { child, out, err, command: arguments.join(" ") }
+        RunningProcess { child, exit_status: None, out, err, command: arguments.join(" ") }
     }
 }
 
@@ -133,6 +145,8 @@ fn reset_inherited_signals() {
 /// A running CLI process, killed on drop.
 pub struct RunningProcess {
     child: Child,
+    /// Set once the process has been reaped, after which its ID must not be signaled.
+    exit_status: Option<ExitStatus>,
     out: PathBuf,
     err: PathBuf,
     command: String,
@@ -158,10 +172,12 @@ impl RunningProcess {
     pub fn wait_for<T>(&mut self, what: &str, mut poll: impl FnMut(&RunningProcess) -> Option<T>) -> T {
         let clock = Clock::start();
         loop {
+            // Check for an exit first, so that `poll` sees everything that the process wrote before it.
+            let status = self.child.try_wait().unwrap();
+            self.exit_status = status;
             if let Some(found) = poll(self) {
                 return found;
             }
-            let status = self.child.try_wait().unwrap();
             let timed_out = clock.now().seconds() > TIMEOUT_SECONDS;
             assert!(
                 status.is_none() && !timed_out,
@@ -186,13 +202,40 @@ impl RunningProcess {
         })
     }
 
-    pub fn signal(&self, signal: Signal) {
-        kill_process(self.pid(), signal).unwrap();
+    /// Like [`RunningProcess::wait_for_children`], but returns only the child at `index`, or [`MissedWindow`]
+    /// if the run has already finished.
+    pub fn find_child(&mut self, index: usize, count: usize) -> Result<Pid, MissedWindow> {
+        self.wait_for("its children", |running| {
+            if running.exit_status.is_some_and(|status| status.success()) {
+                return Some(Err(MissedWindow));
+            }
+            let children = processes::children_of(running.pid());
+            (children.len() == count).then(|| Ok(children[index]))
+        })
     }
 
-    /// Signals the whole process group, as a terminal does.
+    /// Kills the child at `index` of `count` children, or returns [`MissedWindow`] if it has already exited.
+    pub fn kill_child(&mut self, index: usize, count: usize) -> Result<(), MissedWindow> {
+        kill_process(self.find_child(index, count)?, Signal::KILL).map_err(|_| MissedWindow)
+    }
+
+    /// Returns whether standard error contains the evaluation after `epoch`.
+    pub fn has_logged_epoch(&self, epoch: usize) -> bool {
+        self.stderr().contains(&format!("epoch {epoch:>4} "))
+    }
+
+    /// Signals the process, unless it has exited.
+    pub fn signal(&self, signal: Signal) {
+        if self.exit_status.is_none() {
+            kill_process(self.pid(), signal).unwrap();
+        }
+    }
+
+    /// Signals the whole process group, as a terminal does, unless the process has exited.
     pub fn signal_group(&self, signal: Signal) {
-        kill_process_group(self.pid(), signal).unwrap();
+        if self.exit_status.is_none() {
+            let _ = kill_process_group(self.pid(), signal); // on macOS, this fails if all members have exited
+        }
     }
 
     /// Waits for the process to exit.
@@ -220,17 +263,11 @@ impl Drop for RunningProcess {
     }
 }
 
-/// Returns `count` loopback addresses whose ports were just free.
-pub fn addresses(count: usize) -> Vec<String> {
-    let listeners: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect()
-}
-
-/// Asserts that all `pids` exit within 20 seconds.
+/// Asserts that all `pids` exit.
 pub fn assert_exited(pids: &[Pid]) {
     let clock = Clock::start();
     while let Some(pid) = processes::find_running(pids) {
-        assert!(clock.now().seconds() < 20.0, "process {pid:?} is still running");
+        assert!(clock.now().seconds() < TIMEOUT_SECONDS, "process {pid:?} is still running");
         sleep(Duration::from_millis(10));
     }
 }

@@ -57,11 +57,12 @@ pub fn all() -> Vec<Process> {
     std::fs::read_dir("/proc").unwrap().flatten().filter_map(read).collect()
 }
 
-/// Returns the children of `parent`, sorted by process ID.
+/// Returns the children of `parent`, in start order.
 pub fn children_of(parent: Pid) -> Vec<Pid> {
     let children = all().into_iter().filter(|process| process.parent == parent.as_raw_nonzero().get());
     let mut pids: Vec<Pid> = children.map(|process| process.pid).collect();
-    pids.sort_unstable_by_key(|pid| pid.as_raw_nonzero());
+    // Process IDs wrap around, so those below the parent's are the newest.
+    pids.sort_unstable_by_key(|pid| (pid.as_raw_nonzero() < parent.as_raw_nonzero(), pid.as_raw_nonzero()));
     pids
 }
 
