@@ -3,6 +3,7 @@
 //! When recovery is disabled (`--elastic off`) or impossible, the run must exit with the right code and a
 //! last line that names the cause, and earlier checkpoints must stay valid.
 
+use crate::common::retry::{ended_before_first_clock, missed_if, retry_if_missed};
 use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses, assert_exited};
 use dunlin::comm::time::sleep;
 use rustix::process::{Pid, Signal, kill_process};
@@ -56,8 +57,8 @@ fn a_killed_rank_is_named() {
             wait_for_heartbeats(running);
             kill_process(children[rank - 1], Signal::KILL).unwrap();
         });
-        let named = format!("rank {rank} failed: its connection closed");
-        let output = output.assert_exit(4).assert_error(&[&named, "last status: lane"]);
+        let failure = format!("rank {rank} failed: its connection closed");
+        let output = output.assert_exit(4).assert_error(&[&failure, "last status: lane"]);
         assert!(!output.err.contains("aborted") && output.out.is_empty(), "{output}");
         assert_eq!(output.err.matches(" failed: ").count(), 1, "the failure must be logged once: {output}");
     }
@@ -148,14 +149,23 @@ fn ctrl_c_once_checkpoints_and_exits() {
 fn ctrl_c_twice_aborts() {
     let dir = TestDir::new();
     // Make each training step long, so that the second signal arrives before the run has stopped.
-    let line = endless_command("processes", "--eval-every 1000000 --slow random:1:60000");
-    let mut running = dir.start_with_timeouts(&line, "abort_delay=0.000001");
-    running.wait_for_stderr("training mf");
-    let children = running.wait_for_children(2);
-    running.signal_group(Signal::INT);
-    running.wait_for_stderr("again to abort");
-    running.signal_group(Signal::INT);
-    let output = running.wait().assert_exit(1);
+    let line = endless_command("processes", "--eval-every 1000000 --slow random:1:60000 --events");
+    // No output marks the start of a step, so wait longer whenever the first signal arrived before it.
+    let mut delay = Duration::from_millis(100);
+    let (output, children) = retry_if_missed(|| {
+        let mut running = dir.start_with_timeouts(&line, "abort_delay=0.000001,stop_grace=30");
+        running.wait_for_stderr("training mf");
+        let children = running.wait_for_children(2);
+        sleep(delay);
+        delay += Duration::from_millis(500);
+        running.signal_group(Signal::INT);
+        running.wait_for_stderr("again to abort");
+        running.signal_group(Signal::INT);
+        let output = running.wait();
+        missed_if(ended_before_first_clock(&output.out))?;
+        Ok((output, children))
+    });
+    let output = output.assert_exit(1);
     assert!(output.err.contains("dunlin: aborted"), "{output}");
     assert_exited(&children);
 }
@@ -217,16 +227,16 @@ fn diverged_run_keeps_its_last_checkpoint() {
 }
 
 /// A tmpfs mount, unmounted on drop.
-struct Disk(PathBuf);
+struct Tmpfs(PathBuf);
 
-impl Disk {
+impl Tmpfs {
     /// Mounts a tmpfs of the given size. Returns `None` if the tests lack the permission.
-    fn mount(path: &Path, size: &str) -> Option<Disk> {
+    fn mount(path: &Path, size: &str) -> Option<Tmpfs> {
         std::fs::create_dir_all(path).unwrap();
         let options = format!("size={size}");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(path).output();
         match mounted {
-            Ok(output) if output.status.success() => Some(Disk(path.into())),
+            Ok(output) if output.status.success() => Some(Tmpfs(path.into())),
             _ => {
                 eprintln!("SKIPPED: the tests of full and read-only disks need root, to mount a tmpfs");
                 None
@@ -240,7 +250,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).status(); // removing the directory reveals a failure
     }
@@ -249,7 +259,7 @@ impl Drop for Disk {
 #[test]
 fn full_disk_preserves_earlier_checkpoints() {
     let dir = TestDir::new();
-    let Some(disk) = Disk::mount(&dir.path("disk"), "1m") else { return };
+    let Some(disk) = Tmpfs::mount(&dir.path("disk"), "1m") else { return };
     let line =
         "train mf --train synth:mf?n=2000&users=200&items=50 --lanes 2 --out disk/o --checkpoint-epochs 1";
     dir.run_line(&format!("{line} --epochs 2")).assert_exit(0);
@@ -273,7 +283,7 @@ fn full_disk_preserves_earlier_checkpoints() {
 #[test]
 fn read_only_disk_is_rejected() {
     let dir = TestDir::new();
-    let Some(disk) = Disk::mount(&dir.path("disk"), "1m") else { return };
+    let Some(disk) = Tmpfs::mount(&dir.path("disk"), "1m") else { return };
     disk.remount("ro");
     for extra_flags in ["", "--workers 2 --cluster processes"] {
         let output = dir

@@ -1,6 +1,7 @@
 //! Tests of runs in which each rank parses only a part of the input. The model must be bitwise identical to
 //! that of one worker.
 
+use crate::common::retry::{missed_if, retry_if_missed};
 use crate::common::{RunningProcess, TestDir, addresses, assert_contains};
 use rustix::process::Signal;
 
@@ -27,9 +28,10 @@ fn host(parts: &[u64], rows: usize) -> TestDir {
 
 /// Starts one rank of `line` on each host.
 fn start(hosts: &[TestDir], line: &str) -> Vec<RunningProcess> {
-    let list = addresses(hosts.len()).join("\n");
+    let host_list = addresses(hosts.len()).join("\n");
     let start = |(rank, host): (usize, &TestDir)| {
-        host.write("hosts.txt", &list).start_line(&format!("{line} --cluster hosts:hosts.txt --rank {rank}"))
+        host.write("hosts.txt", &host_list)
+            .start_line(&format!("{line} --cluster hosts:hosts.txt --rank {rank}"))
     };
     hosts.iter().enumerate().map(start).collect()
 }
@@ -105,12 +107,17 @@ fn recovery_uses_copies_of_the_blocks_and_names_files_that_are_lost() {
     all.run_line(&format!("{line} --out run")).assert_exit(0);
     // Ranks 1 and 3 keep copies for each other.
     for failed in [&[1][..], &[1, 3]] {
-        let hosts = [0, 1, 2, 3].map(|part| host(&[part], 500));
-        let mut ranks = start(&hosts, &slow);
-        ranks[0].wait_for_stderr("epoch    3 ");
-        let copies = scratch_files(&ranks[0]);
+        let (hosts, mut ranks, copies) = retry_if_missed(|| {
+            let hosts = [0, 1, 2, 3].map(|part| host(&[part], 500));
+            let mut ranks = start(&hosts, &slow);
+            ranks[0].wait_for_stderr("epoch    3 ");
+            let copies = scratch_files(&ranks[0]);
+            // Stop the ranks first, so that they fail at the same point of the run.
+            failed.iter().for_each(|rank| ranks[*rank].signal(Signal::STOP));
+            missed_if(ranks[0].has_logged_epoch(19))?;
+            Ok((hosts, ranks, copies))
+        });
         assert!(copies > 0 || !cfg!(target_os = "linux"));
-        failed.iter().for_each(|rank| ranks[*rank].signal(Signal::STOP));
         failed.iter().for_each(|rank| ranks[*rank].signal(Signal::KILL));
         if failed.len() == 1 {
             ranks[0].wait_for_stderr("epoch   20 ");

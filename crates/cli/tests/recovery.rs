@@ -3,7 +3,8 @@
 
 mod large_models;
 
-use crate::common::{RunningProcess, TestDir, addresses};
+use crate::common::retry::{MissedWindow, missed_if, retry_if_missed};
+use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses};
 use rustix::process::{Signal, kill_process};
 
 const RUN: &str =
@@ -16,11 +17,9 @@ fn reference_model(dir: &TestDir, strategy: &str) -> Vec<u8> {
     dir.model(strategy)
 }
 
-/// Kills the process of `rank` once the run has logged `epoch`.
-fn kill(running: &mut RunningProcess, epoch: usize, rank: usize) {
-    running.wait_for_stderr(&format!("epoch {epoch:>4} "));
-    let children = running.wait_for_children(2);
-    kill_process(children[rank - 1], Signal::KILL).unwrap();
+/// Returns the event log of the run directory `out` so far.
+fn read_events(dir: &TestDir, out: &str) -> String {
+    std::fs::read_to_string(dir.path(out).join("events.jsonl")).unwrap_or_default()
 }
 
 /// Returns the part of an event log that belongs to the given `attempt`, counting from 1, once it has
@@ -29,9 +28,40 @@ fn events_of_attempt(events: &str, attempt: usize) -> Option<&str> {
     events.split("\"event\":\"started\"").nth(attempt)
 }
 
-/// Returns whether the given `attempt` has evaluated the model.
-fn has_evaluated(events: &str, attempt: usize) -> bool {
-    events_of_attempt(events, attempt).is_some_and(|events| events.contains("\"event\":\"evaluated\""))
+/// Returns whether `events` contain an evaluation after at least `epoch` epochs.
+fn has_evaluated(events: &str, epoch: u64) -> bool {
+    let mut events = events.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    events.any(|event| event["event"] == "evaluated" && event["epochs"].as_u64().unwrap() >= epoch)
+}
+
+/// Kills one of the two children of a run of `epochs` epochs for each `(epoch, child index)` in `kills`. Before
+/// each kill, waits until the run has recovered from the previous one and has reached the epoch. `events`
+/// returns the event log so far.
+fn kill_workers(
+    running: &mut RunningProcess,
+    kills: &[(u64, usize)],
+    epochs: u64,
+    events: impl Fn(&RunningProcess) -> String,
+) -> Result<(), MissedWindow> {
+    for (attempt, &(epoch, child)) in (1..).zip(kills) {
+        running.wait_for("an evaluation", |running| {
+            has_evaluated(events_of_attempt(&events(running), attempt)?, epoch).then_some(())
+        });
+        running.kill_child(child, 2)?;
+        missed_if(has_evaluated(&events(running), epochs - 1))?;
+    }
+    Ok(())
+}
+
+/// Runs `line` with `--out killed`, calls [`kill_workers`] on it and waits for it to succeed.
+fn train_with_kills(dir: &TestDir, line: &str, kills: &[(u64, usize)], epochs: u64) -> ProcessOutput {
+    retry_if_missed(|| {
+        dir.remove_dir("killed");
+        let mut running = dir.start_line(&format!("{line} --out killed"));
+        let timing = kill_workers(&mut running, kills, epochs, |_| read_events(dir, "killed"));
+        let output = running.wait();
+        timing.map(|()| output.assert_exit(0))
+    })
 }
 
 #[test]
@@ -39,16 +69,13 @@ fn killed_worker_is_replaced() {
     let dir = TestDir::new();
     for strategy in ["bsp", "allreduce", "rotation"] {
         let model = reference_model(&dir, strategy);
-        let line = format!("{RUN} {SLOW} --strategy {strategy} --workers 3 --cluster processes --out killed");
-        let mut running = dir.start_line(&line);
-        [(4, 1), (11, 2), (18, 1)].into_iter().for_each(|(epoch, rank)| kill(&mut running, epoch, rank));
-        let output = running.wait().assert_exit(0);
+        let line = format!("{RUN} {SLOW} --strategy {strategy} --workers 3 --cluster processes");
+        let output = train_with_kills(&dir, &line, &[(4, 0), (10, 1), (16, 0)], 24);
         let message = "recovering with a replacement process, from checkpoint epochs-0000";
         assert_eq!(output.err.matches(message).count(), 3, "{output}");
         assert_eq!(dir.model("killed"), model, "{output}");
         let shown = dir.run_line("show killed").assert_exit(0);
         assert_eq!(shown.out.matches("recovered from").count(), 3, "{shown}");
-        std::fs::remove_dir_all(dir.path("killed")).unwrap();
     }
 }
 
@@ -59,9 +86,7 @@ fn nondeterministic_strategies_recover() {
         let run = RUN.replace("--epochs 24", "--epochs 12");
         let line =
             format!("{run} {SLOW} --strategy {strategy} --eval-every 1 --workers 3 --cluster processes");
-        let mut running = dir.start_line(&format!("{line} --out {}", strategy.replace(':', "-")));
-        kill(&mut running, 6, 2);
-        let output = running.wait().assert_exit(0);
+        let output = train_with_kills(&dir, &line, &[(4, 1)], 12);
         assert!(output.err.contains("recovering with a replacement process"), "{output}");
         assert!(output.out.contains("train_rmse"), "{output}");
     }
@@ -77,19 +102,7 @@ fn neural_network_lanes_recover_from_their_current_state() {
         let reference =
             dir.run_line(&format!("{run} --strategy {strategy} --out alone --json")).assert_exit(0).json();
         let line = format!("{run} --slow random:1:6 --strategy {strategy} --workers 3 --cluster processes");
-        let mut running = dir.start_line(&format!("{line} --eval-every 1 --out killed --json"));
-        for count in 1..=2 {
-            running.wait_for("an evaluation", |_| {
-                let events = std::fs::read_to_string(dir.path("killed/events.jsonl")).ok()?;
-                has_evaluated(&events, count).then_some(())
-            });
-            let children = running.wait_for_children(2);
-            kill_process(children[count - 1], Signal::KILL).unwrap();
-            running.wait_for("the recovery message", |running| {
-                (running.stderr().matches("; recovering ").count() == count).then_some(())
-            });
-        }
-        let output = running.wait().assert_exit(0);
+        let output = train_with_kills(&dir, &format!("{line} --eval-every 1 --json"), &[(0, 0), (0, 1)], 12);
         assert_eq!(
             output.err.matches("with a replacement process, from the current state").count(),
             2,
@@ -99,7 +112,7 @@ fn neural_network_lanes_recover_from_their_current_state() {
         let accuracy = |run: &serde_json::Value| run["metrics"]["train_accuracy"].as_f64().unwrap();
         let accuracies = (accuracy(&output.json()), accuracy(&reference));
         assert!(accuracies.0 > accuracies.1 - 0.05, "{strategy}: {accuracies:?}");
-        ["alone", "killed"].into_iter().for_each(|name| std::fs::remove_dir_all(dir.path(name)).unwrap());
+        dir.remove_dir("alone");
     }
 }
 
@@ -107,11 +120,11 @@ fn neural_network_lanes_recover_from_their_current_state() {
 fn recovery_works_without_a_run_directory() {
     let dir = TestDir::new();
     let line = format!("{RUN} --slow random:1:10 --strategy bsp --workers 3 --cluster processes --events");
-    let mut running = dir.start_line(&line);
-    running.wait_for("an evaluation", |running| has_evaluated(&running.stdout(), 1).then_some(()));
-    let children = running.wait_for_children(2);
-    kill_process(children[1], Signal::KILL).unwrap();
-    let output = running.wait().assert_exit(0);
+    let output = retry_if_missed(|| {
+        let mut running = dir.start_line(&line);
+        kill_workers(&mut running, &[(0, 1)], 24, RunningProcess::stdout)?;
+        Ok(running.wait().assert_exit(0))
+    });
     assert!(output.err.contains("from the start, because there is no checkpoint yet"), "{output}");
     let reference = dir.run_line(&format!("{RUN} --strategy bsp --json")).assert_exit(0).json();
     let ended = output.out.lines().find(|line| line.contains("\"event\":\"ended\"")).unwrap();
@@ -126,7 +139,7 @@ fn hosts_fail_and_rejoin() {
     let model = reference_model(&dir, "rotation");
     dir.write("hosts.txt", addresses(4).join("\n"));
     let slow = "--slow random:1:40 --checkpoint-epochs 1";
-    let line = format!("{RUN} {slow} --strategy rotation --cluster hosts:hosts.txt --out left");
+    let line = format!("{RUN} {slow} --strategy rotation --cluster hosts:hosts.txt --out run");
     let start_rank = |rank: usize| dir.start_line(&format!("{line} --rank {rank}"));
     let [mut first, failed, other, also_failed] = [0, 1, 2, 3].map(start_rank);
     first.wait_for_stderr("epoch    5 ");
@@ -142,14 +155,16 @@ fn hosts_fail_and_rejoin() {
         "{other}"
     );
     assert!(first.err.contains("cluster membership changed"), "{first}");
-    assert_eq!(dir.model("left"), model, "{first}");
+    assert_eq!(dir.model("run"), model, "{first}");
 }
 
 #[test]
 fn repeated_worker_failures_abort_the_run() {
     let dir = TestDir::new();
-    let line =
-        format!("{RUN} --slow random:1:50 --strategy bsp --workers 3 --cluster processes --quiet --events");
+    let endless = RUN.replace("--epochs 24", "--epochs 1000000");
+    let line = format!(
+        "{endless} --slow random:1:50 --strategy bsp --workers 3 --cluster processes --quiet --events"
+    );
     let mut running = dir.start_line(&line);
     for count in 1..=6 {
         running

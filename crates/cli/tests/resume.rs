@@ -1,8 +1,11 @@
 //! Tests of resuming from a checkpoint. Under synchronous strategies, the result must be bitwise identical to
 //! an uninterrupted run, on any number of workers.
 
-use crate::common::{ProcessOutput, TestDir};
+use crate::common::retry::{MissedWindow, missed_if, retry_if_missed};
+use crate::common::{ProcessOutput, RunningProcess, TestDir, assert_exited, processes};
 use rustix::process::Signal;
+use std::ops::Range;
+use std::time::Duration;
 
 const MF: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --clocks-per-epoch 2 --set rate=0.01";
 const LDA: &str = "train lda --train synth:lda?docs=150&words=200&length=30 --set topics=8";
@@ -16,14 +19,34 @@ fn result(dir: &TestDir, out: &str, output: &ProcessOutput) -> (String, Vec<u8>)
     (metrics, dir.model(out))
 }
 
-/// Starts `line` and kills it once the checkpoint of `epoch` exists.
-fn kill_after(dir: &TestDir, line: &str, out: &str, epoch: usize) {
-    let mut running = dir.start_line(&format!("{line} --out {out}"));
-    let checkpoint = dir.path(out).join(format!("checkpoints/epochs-{epoch:06}"));
-    running.wait_for("a checkpoint", |_| checkpoint.exists().then_some(()));
+/// Returns whether the run in `out` has a checkpoint of `epoch` or later. Older checkpoints are deleted, so a
+/// test cannot wait for a specific one.
+fn has_checkpoint(dir: &TestDir, out: &str, epoch: usize) -> bool {
+    dunlin::checkpoint::last(&dir.path(out)).is_some_and(|name| name >= format!("epochs-{epoch:06}"))
+}
+
+/// Kills a run and waits for all of its processes to exit. Returns [`MissedWindow`] if it had finished.
+fn kill_run(running: RunningProcess) -> Result<(), MissedWindow> {
+    let children = processes::children_of(running.pid());
     running.signal(Signal::KILL);
     let output = running.wait();
-    assert_eq!(output.code, None, "the run must still be running when killed: {output}");
+    assert_exited(&children);
+    missed_if(output.code == Some(0))?;
+    assert_eq!(output.code, None, "the run must not fail by itself: {output}");
+    Ok(())
+}
+
+/// Leaves in `out` a run of `line` that was killed while its latest checkpoint was within `epochs`. The kill
+/// follows the first such checkpoint by at least `delay`.
+fn kill_within(dir: &TestDir, line: &str, out: &str, epochs: Range<usize>, delay: Duration) {
+    retry_if_missed(|| {
+        dir.remove_dir(out);
+        let mut running = dir.start_line(&format!("{line} --out {out}"));
+        running.wait_for("a checkpoint", |_| has_checkpoint(dir, out, epochs.start).then_some(()));
+        dunlin::comm::time::sleep(delay);
+        kill_run(running)?;
+        missed_if(has_checkpoint(dir, out, epochs.end))
+    });
 }
 
 fn copy(dir: &TestDir, from: &str, to: &str) {
@@ -31,15 +54,15 @@ fn copy(dir: &TestDir, from: &str, to: &str) {
     assert!(copied.unwrap().success());
 }
 
-/// Kills a three-lane run of `line` after two of six epochs, resumes it with each of the `resumed` cluster
-/// flags, and compares the results with an uninterrupted run.
-fn assert_resume_is_identical(line: &str, killed: &str, resumed: &[&str]) {
+/// Runs `line` on three lanes with the cluster flags `killed_flags`, and kills it after at least two of six
+/// epochs. Resumes it with each of `resumed_flags`, and compares the results with an uninterrupted run.
+fn assert_resume_is_identical(line: &str, killed_flags: &str, resumed_flags: &[&str]) {
     let dir = TestDir::new();
     let line = format!("{line} --lanes 3 --epochs 6 --json");
     let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
     let expected = result(&dir, "reference", &uninterrupted);
-    kill_after(&dir, &format!("{line} {SLOW} {killed}"), "killed", 2);
-    for (number, cluster_flags) in resumed.iter().enumerate() {
+    kill_within(&dir, &format!("{line} {SLOW} {killed_flags}"), "killed", 2..6, Duration::ZERO);
+    for (number, cluster_flags) in resumed_flags.iter().enumerate() {
         let out = format!("resumed-{number}");
         copy(&dir, "killed", &out);
         let output = dir.run_line(&format!("{line} {cluster_flags} --out {out} --resume")).assert_exit(0);
@@ -106,7 +129,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     let mf = format!("{} --blocks 24", MF.replace("--clocks-per-epoch 2 ", ""));
     let softmax = "train ds-softmax --train synth:softmax?n=900&columns=40&nonzeros=8&classes=24";
     let strategies = ["rotation", "rotation:async"];
-    for (name, model, metric, floor, epochs) in [
+    for (name, model, metric, min_value, epochs) in [
         ("mf", &mf[..], "train_rmse", 0.0, 30),
         ("dual", &format!("{softmax} --set solver=dual"), "train_objective", 1.0, 100),
         ("pcg", &format!("{softmax} --set solver=pcg"), "train_objective", 1.0, 30),
@@ -134,7 +157,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
                 "{out}: {json_before} and {json_after}"
             );
             let (_, continued) = run(&out, epochs, second, "--workers 3 --cluster processes --resume");
-            let worst = uninterrupted.iter().map(&value).fold(floor, f64::max);
+            let worst = uninterrupted.iter().map(&value).fold(min_value, f64::max);
             assert!(value(&continued) < 1.02 * worst, "{out}: {} and {worst}", value(&continued));
             assert!(value(&continued) < value(&json_after), "{out}: {continued}");
             if (name, second) == ("dual", "rotation:async") {
@@ -161,8 +184,7 @@ fn rank_failure_under_rotation_loses_at_most_one_lap() {
     let mut running =
         dir.start_line(&format!("{line} {SLOW} --workers 2 --cluster processes --elastic off --out lost"));
     let children = running.wait_for_children(1);
-    let checkpoint = dir.path("lost/checkpoints/epochs-000002");
-    running.wait_for("a checkpoint", |_| checkpoint.exists().then_some(()));
+    running.wait_for("a checkpoint", |_| has_checkpoint(&dir, "lost", 2).then_some(()));
     rustix::process::kill_process(children[0], Signal::KILL).unwrap();
     running.wait().assert_exit(4).assert_error(&["rank 1 failed", "last status: lane", " with row block "]);
     let output = dir.run_line(&format!("{line} --workers 3 --out lost --resume")).assert_exit(0);
@@ -198,7 +220,13 @@ fn stale_strategies_resume() {
     let dir = TestDir::new();
     for (out, strategy) in [("a", "ssp:2"), ("b", "asp"), ("c", "essp:1")] {
         let line = format!("{MF} --strategy {strategy} --lanes 3 --epochs 8 --eval-every 1");
-        kill_after(&dir, &format!("{line} {SLOW} --workers 3 --cluster processes"), out, 2);
+        kill_within(
+            &dir,
+            &format!("{line} {SLOW} --workers 3 --cluster processes"),
+            out,
+            2..8,
+            Duration::ZERO,
+        );
         let output = dir
             .run_line(&format!("{line} --workers 2 --cluster processes --out {out} --resume"))
             .assert_exit(0);
@@ -209,6 +237,7 @@ fn stale_strategies_resume() {
     }
 }
 
+/// Flips one bit in the middle of `file`.
 fn damage(dir: &TestDir, file: &str) {
     let path = dir.path(file);
     let mut bytes = std::fs::read(&path).unwrap();
@@ -352,16 +381,18 @@ fn resume_without_a_checkpoint_starts_from_scratch() {
     let dir = TestDir::new();
     let line = format!("{MF} --lanes 2 --epochs 2 --json --resume");
     let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
-    let mut killed = dir.start_line(&format!("{line} --slow random:1:200 --workers 2 --out o"));
-    let events = dir.path("o/events.jsonl");
-    killed
-        .wait_for("its start", |_| std::fs::read_to_string(&events).ok()?.contains("started").then_some(()));
-    let metadata = dir.path("o/run.json");
-    killed.wait_for("its run.json", |_| metadata.exists().then_some(()));
-    killed.signal(Signal::KILL);
-    assert_eq!(killed.wait().code, None, "the run must still be running when killed");
-    let has_model = dir.path("o/model.safetensors").exists();
-    assert!(!has_model, "the killed run must not have saved a model");
+    retry_if_missed(|| {
+        dir.remove_dir("o");
+        let mut running = dir.start_line(&format!("{line} --slow random:1:200 --workers 2 --out o"));
+        let events = dir.path("o/events.jsonl");
+        running.wait_for("its start", |_| {
+            std::fs::read_to_string(&events).ok()?.contains("started").then_some(())
+        });
+        running.wait_for("its run.json", |_| dir.path("o/run.json").exists().then_some(()));
+        kill_run(running)?;
+        missed_if(epochs_trained(&dir.text("o/events.jsonl")) >= 2.0)
+    });
+    assert!(!dir.path("o/model.safetensors").exists(), "the killed run must not have saved a model");
     for (change, parts) in [
         (line.replace("--lanes 2", "--lanes 3"), ["--lanes", "3", "o/run.json has 2"]),
         (format!("{line} --set rank=8"), ["the settings", "\"rank\":8", "o/run.json has"]),
@@ -425,6 +456,12 @@ fn rotation_stops_at_the_end_of_a_lap() {
     }
 }
 
+/// Returns the highest epoch count in an event log, including fractions from progress events.
+fn epochs_trained(events: &str) -> f64 {
+    let events = events.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    events.filter_map(|event| event["epochs"].as_f64()).fold(0.0, f64::max)
+}
+
 #[test]
 fn run_stopped_within_an_epoch_resumes_identically() {
     let dir = TestDir::new();
@@ -442,16 +479,22 @@ fn run_stopped_within_an_epoch_resumes_identically() {
         let (uninterrupted, stopped) = (format!("reference-{number}"), format!("stopped-{number}"));
         let output = dir.run_line(&format!("{line} --out {uninterrupted}")).assert_exit(0);
         let expected = result(&dir, &uninterrupted, &output);
-        // An epoch takes over a second here and the signal arrives at its start, so the run stops within the
-        // epoch.
-        let mut running =
-            dir.start_line(&format!("{line} --slow random:1:40 {cluster_flags} --out {stopped}"));
         let events = dir.path(&stopped).join("events.jsonl");
-        running.wait_for("progress", |_| {
-            std::fs::read_to_string(&events).ok()?.contains("\"progress\"").then_some(())
+        let output = retry_if_missed(|| {
+            dir.remove_dir(&stopped);
+            let mut running =
+                dir.start_line(&format!("{line} --slow random:1:40 {cluster_flags} --out {stopped}"));
+            running.wait_for("progress", |_| {
+                std::fs::read_to_string(&events).ok()?.contains("\"progress\"").then_some(())
+            });
+            running.signal_group(Signal::INT);
+            // An epoch takes over a second. If the signal was sent in its first half, the run has 32 more
+            // clocks in which to stop.
+            let is_late = epochs_trained(&std::fs::read_to_string(&events).unwrap()) > 0.5;
+            let output = running.wait();
+            missed_if(is_late).map(|()| output)
         });
-        running.signal_group(Signal::INT);
-        running.wait().assert_exit(3).assert_error(&["interrupted after epoch 0"]);
+        output.assert_exit(3).assert_error(&["interrupted after epoch 0"]);
         let name = only_checkpoint(&dir, &stopped);
         assert!(name.starts_with("epochs-000000+"), "{strategy} {cluster_flags}: {name}");
         let other = line.replace("--clocks-per-epoch 64", "--clocks-per-epoch 32");
@@ -473,13 +516,19 @@ fn time_limit_stops_every_strategy_within_an_epoch() {
                 "train mf --train synth:mf?n=3000&users=200&items=50 --set rate=0.01 --workers 3 --blocks 96 \
                  --clocks-per-epoch 32 --epochs 9 --eval-every 9 --strategy {strategy} --cluster {cluster} {slow}"
             );
-            let output = dir
-                .run_line(&format!("{line} --seconds 0.2 --checkpoint-epochs 1 --out {out} --json"))
-                .assert_exit(0);
+            let (output, clocks) = retry_if_missed(|| {
+                dir.remove_dir(&out);
+                let output = dir
+                    .run_line(&format!("{line} --seconds 0.2 --checkpoint-epochs 1 --out {out} --json"))
+                    .assert_exit(0);
+                let object = output.json();
+                let clocks = object["epochs"].as_u64().unwrap() * 32 + object["clock"].as_u64().unwrap();
+                // On a loaded machine, the time limit can expire before the first clock.
+                missed_if(clocks == 0).map(|()| (output, clocks))
+            });
             let object = output.json();
             assert_eq!(object["reason"], "seconds", "{output}");
-            let done = object["epochs"].as_u64().unwrap() * 32 + object["clock"].as_u64().unwrap();
-            assert!(done > 0 && done < 9 * 32, "{output}");
+            assert!(clocks < 9 * 32, "{output}");
             assert!(object["metrics"]["train_objective"].as_f64().unwrap().is_finite(), "{output}");
             let output = dir.run_line(&format!("{line} --out {out} --resume --json")).assert_exit(0);
             assert_eq!(
@@ -501,16 +550,16 @@ fn kill_at_any_moment_leaves_a_valid_checkpoint() {
     let output = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
     let expected = result(&dir, "reference", &output);
     let mut unfinished = 0;
-    for (number, milliseconds) in [0, 7, 19, 31, 53, 80].into_iter().enumerate() {
+    let delays_ms = [0, 7, 19, 31, 53, 80];
+    // Try every delay, and then continue until a kill has interrupted a write.
+    for (number, milliseconds) in delays_ms.into_iter().cycle().take(30).enumerate() {
+        if number >= delays_ms.len() && unfinished > 0 {
+            break;
+        }
         let out = format!("killed-{number}");
         let cluster_flags = ["--workers 2", "--workers 2 --cluster processes"][number % 2];
-        let mut running =
-            dir.start_line(&format!("{line} {cluster_flags} --checkpoint-epochs 1 --out {out}"));
-        let first = dir.path(&out).join("checkpoints/epochs-000001");
-        running.wait_for("a checkpoint", |_| first.exists().then_some(()));
-        dunlin::comm::time::sleep(std::time::Duration::from_millis(milliseconds)); // varies the moment of the kill
-        running.signal(Signal::KILL);
-        assert_eq!(running.wait().code, None, "the run must still be running when killed");
+        let killed_line = format!("{line} {cluster_flags} --checkpoint-epochs 1");
+        kill_within(&dir, &killed_line, &out, 1..60, Duration::from_millis(milliseconds));
         let entries = std::fs::read_dir(dir.path(&out).join("checkpoints")).unwrap().flatten();
         unfinished += entries.filter(|entry| entry.file_name().to_string_lossy().starts_with('.')).count();
         let output = dir.run_line(&format!("{line} --workers 2 --out {out} --resume")).assert_exit(0);

@@ -1,5 +1,6 @@
 //! Tests that a run can be resumed after any kind of stop request.
 
+use crate::common::retry::{ended_before_first_clock, missed_if, retry_if_missed};
 use crate::common::{RunningProcess, TestDir};
 use dunlin::comm::time::{Clock, sleep};
 use rustix::process::Signal;
@@ -11,7 +12,9 @@ const RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --set rat
 
 /// Starts a run in `out` and waits for its second epoch.
 fn start_training(dir: &TestDir, out: &str, extra_flags: &str) -> RunningProcess {
-    let mut running = dir.start_line(&format!("{RUN} --slow random:1:20 --out {out} {extra_flags}"));
+    // However long the test is delayed between two signals, they must count as back to back.
+    let line = format!("{RUN} --slow random:1:20 --out {out} {extra_flags}");
+    let mut running = dir.start_with_timeouts(&line, "abort_delay=600");
     running.wait_for_stderr("epoch    2 ");
     running
 }
@@ -103,13 +106,21 @@ fn long_clock_is_abandoned_on_interrupt() {
     for extra_flags in ["", "--workers 2 --cluster processes"] {
         let out = format!("o{}", extra_flags.len());
         let line = "train mf --train synth:mf?n=3000 --set rate=0.01 --lanes 2 --epochs 2";
-        let mut running = dir.start_with_timeouts(
-            &format!("{line} --slow random:1:60000 --seed 5 --out {out} {extra_flags}"),
-            "stop_grace=3",
-        );
-        running.wait_for_stderr("training mf");
-        running.signal(Signal::TERM);
-        running.wait().assert_exit(3).assert_error(&[
+        let slow_line = format!("{line} --slow random:1:60000 --seed 5 --out {out} {extra_flags}");
+        // No output marks the start of a clock, so wait longer whenever the signal arrived before it.
+        let mut delay = Duration::from_millis(100);
+        let interrupted = retry_if_missed(|| {
+            dir.remove_dir(&out);
+            let mut running = dir.start_with_timeouts(&slow_line, "stop_grace=3");
+            running.wait_for_stderr("training mf");
+            sleep(delay);
+            delay += Duration::from_millis(500);
+            running.signal(Signal::TERM);
+            let output = running.wait().assert_exit(3);
+            missed_if(ended_before_first_clock(&dir.text(&format!("{out}/events.jsonl"))))?;
+            Ok(output)
+        });
+        interrupted.assert_error(&[
             "interrupted after epoch 0",
             "abandoned a long-running clock",
             "--resume",

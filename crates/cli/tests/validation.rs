@@ -1,8 +1,8 @@
 //! Tests of validation splits, early stopping and the best model, including after a resume or a worker
 //! failure.
 
+use crate::common::retry::{missed_if, retry_if_missed};
 use crate::common::{ProcessOutput, TestDir};
-use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 /// The command of a run that overfits, so that the validation error falls and then rises.
@@ -100,11 +100,16 @@ fn best_model_survives_a_worker_failure() {
     let best = reference.0[2]["epochs"].as_u64().unwrap();
     assert!(best < 10, "the best epoch must precede the failure: {}", reference.0);
     let line = line.replace(" --json", "");
-    let mut running =
-        dir.start_line(&format!("{line} --workers 2 --cluster processes --slow random:1:10 --out killed"));
-    running.wait_for_stderr(&format!("epoch {:>4} ", best + 3));
-    kill_process(running.wait_for_children(1)[0], Signal::KILL).unwrap();
-    let output = running.wait().assert_exit(0);
+    let output = retry_if_missed(|| {
+        dir.remove_dir("killed");
+        let mut running = dir
+            .start_line(&format!("{line} --workers 2 --cluster processes --slow random:1:10 --out killed"));
+        running.wait_for_stderr(&format!("epoch {:>4} ", best + 3));
+        running.kill_child(0, 1)?;
+        let is_late = running.has_logged_epoch(19);
+        let output = running.wait();
+        missed_if(is_late).map(|()| output.assert_exit(0))
+    });
     assert!(output.err.contains("with a replacement process, from the current state"), "{output}");
     assert!(output.out.contains(&format!("from epoch {best}, the best by validation_log_loss")), "{output}");
     assert!(dir.model("killed") == reference.1, "{output}");

@@ -1,6 +1,7 @@
 //! Tests of models that exceed the size limit of a message header, trained on processes. The reference is a
 //! single process, which sends no messages.
 
+use crate::common::retry::{MissedWindow, missed_if, retry_if_missed};
 use crate::common::{TestDir, assert_contains};
 use dunlin::comm::Cluster;
 use dunlin::comm::wire::MAX_HEAD;
@@ -34,6 +35,7 @@ fn assert_checkpoints_resumes_and_saves(arguments: &str) {
     assert!(take_model(&dir) == expected, "{arguments}: the models differ");
 }
 
+// Datasets that make one dimension of the model large.
 const USERS: &str = "synth:mf?users=80000&items=50&n=240000";
 const WORDS: &str = "synth:lda?docs=200&words=12000&length=50 --blocks 4";
 const CLASSES: &str = "synth:softmax?n=400&columns=30000&nonzeros=100&classes=40 --blocks 4";
@@ -83,13 +85,18 @@ fn epinions_survives_a_killed_worker() {
         dir.run_line(&train).assert_exit(0);
         let expected = result();
         for workers in [2, 4] {
-            let mut running = dir.start_line(&format!(
-                "{train} --cluster processes --workers {workers} --checkpoint-epochs 1"
-            ));
-            let victim = running.wait_for_children(workers - 1)[0];
-            running.wait_for("a checkpoint", |_| dunlin::checkpoint::last(&dir.path("run")));
-            kill_process(victim, Signal::KILL).unwrap();
-            assert_contains(&running.wait().assert_exit(0).err, "from checkpoint epochs-");
+            let output = retry_if_missed(|| {
+                dir.remove_dir("run");
+                let mut running = dir.start_line(&format!(
+                    "{train} --cluster processes --workers {workers} --checkpoint-epochs 1"
+                ));
+                running.wait_for("a checkpoint", |_| dunlin::checkpoint::last(&dir.path("run")));
+                running.kill_child(0, workers - 1)?;
+                let is_late = running.has_logged_epoch(3);
+                let output = running.wait();
+                missed_if(is_late).map(|()| output.assert_exit(0))
+            });
+            assert_contains(&output.err, "from checkpoint epochs-");
             assert!(result() == expected, "{model} differs on {workers} processes");
         }
     }
@@ -101,14 +108,18 @@ fn a_worker_may_fail_while_the_model_is_saved() {
     let train = format!("train mf --train {USERS} --lanes 2 --epochs 1 --checkpoint-seconds 0 --out run");
     dir.run_line(&train).assert_exit(0);
     let expected = take_model(&dir);
-    let mut running = dir.start_line(&format!("{train} --workers 2 --cluster processes"));
-    let victim = running.wait_for_children(1)[0];
-    running.wait_for("the first output file", |_| {
-        let mut files = std::fs::read_dir(dir.path("run")).ok()?.flatten();
-        files.find(|file| file.file_name().to_string_lossy().contains(".tsv"))
+    retry_if_missed(|| {
+        dir.remove_dir("run");
+        let mut running = dir.start_line(&format!("{train} --workers 2 --cluster processes"));
+        let victim = running.find_child(0, 1)?;
+        running.wait_for("the first output file", |_| {
+            let mut files = std::fs::read_dir(dir.path("run")).ok()?.flatten();
+            files.find(|file| file.file_name().to_string_lossy().contains(".tsv"))
+        });
+        let timing = kill_process(victim, Signal::KILL).map_err(|_| MissedWindow);
+        running.wait().assert_exit(0);
+        timing
     });
-    kill_process(victim, Signal::KILL).unwrap();
-    running.wait().assert_exit(0);
     assert!(take_model(&dir) == expected, "the models differ");
 }
 
@@ -119,12 +130,12 @@ fn saving_may_take_longer_than_the_stall_timeout() {
         fn event(&mut self, _: &dunlin::run::event::Event) {}
 
         fn finished(&mut self, _: Option<&dunlin::Params>, _: &Source) -> dunlin::Result<()> {
-            dunlin::comm::time::sleep(Duration::from_secs(3));
+            dunlin::comm::time::sleep(Duration::from_secs(5));
             Ok(())
         }
     }
     let model = dunlin_models::find("mf").unwrap();
-    let run = Run { workers: 2, lanes: 2, stall_timeout: 2.0, ..model.run("synth:mf?n=3000").unwrap() };
+    let run = Run { workers: 2, lanes: 2, stall_timeout: 4.0, ..model.run("synth:mf?n=3000").unwrap() };
     let source = Source::new(dunlin::data::read(&run.train, &run.read, None).unwrap(), None);
     Cluster::Threads(2).run_closure(|comm| Ok(model.train(&run, &source, comm, &mut SlowDisk)?)).unwrap();
 }
