@@ -3,17 +3,17 @@
 import errno
 import os
 import signal
-import socket
 import tempfile
 import time
 import traceback
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from multiprocessing.connection import wait
 from pathlib import Path
 
 import fork_server
 import pytest
 import torch
+from ports import reserve_ports
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
@@ -29,16 +29,17 @@ class Failure(str):
 
 def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fail=False):
     """Return the result of `function(*args)` on each rank. A killed rank gives ``None``, unless `replace` is set."""
-    ports = _free_ports(address)
-    environment = {
-        "MASTER_ADDR": address,
-        "MASTER_PORT": str(ports[0]),
-        "DUNLIN_PORT": str(ports[1]),
-        "WORLD_SIZE": str(ranks),
-        "DUNLIN_TOKEN": "a token of 16 characters",
-        "GLOO_SOCKET_IFNAME": fork_server.LOOPBACK,
-    }
-    with tempfile.TemporaryDirectory() as directory:
+    with ExitStack() as stack:
+        master_port, dunlin_port = _reserve_ports_or_skip(stack, address)
+        environment = {
+            "MASTER_ADDR": address,
+            "MASTER_PORT": str(master_port),
+            "DUNLIN_PORT": str(dunlin_port),
+            "WORLD_SIZE": str(ranks),
+            "DUNLIN_TOKEN": "a token of 16 characters",
+            "GLOO_SOCKET_IFNAME": fork_server.LOOPBACK,
+        }
+        directory = stack.enter_context(tempfile.TemporaryDirectory())
         paths = [Path(directory, str(rank)) for rank in range(ranks)]
         running = {}
 
@@ -64,10 +65,9 @@ def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fai
         return [_result(path) for path in paths]
 
 
-def _free_ports(address):
+def _reserve_ports_or_skip(stack, address):
     try:
-        with socket.create_server((address, 0)) as first, socket.create_server((address, 0)) as second:
-            return sorted(server.getsockname()[1] for server in (first, second))
+        return stack.enter_context(reserve_ports(2, address))
     except OSError as error:
         if address == REMOTE and error.errno == errno.EADDRNOTAVAIL:
             pytest.skip(f"{address} is not a loopback address (macOS: sudo ifconfig lo0 alias {address})")

@@ -10,6 +10,7 @@ import dunlin
 import numpy as np
 import pytest
 from minio_server import client_variables, put, serve
+from ports import reserve_ports
 
 pytestmark = pytest.mark.skipif(
     not shutil.which("minio"), reason="minio is not on the PATH; `./check integrations` installs it with micromamba"
@@ -21,7 +22,7 @@ TRAIN = ["train", "logistic", *COLUMNS, "--lanes", "4", "--epochs", "3"]
 
 @pytest.fixture(scope="module")
 def minio(tmp_path_factory):
-    with serve(shutil.which("minio"), tmp_path_factory.mktemp("minio")) as address:
+    with reserve_ports() as (port,), serve(shutil.which("minio"), tmp_path_factory.mktemp("minio"), port) as address:
         yield address
 
 

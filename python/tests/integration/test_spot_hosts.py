@@ -5,7 +5,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 from fork_server import forking_python
+from ports import reserve_ports
 from spot_support import SCRIPT, fault_free_result
 
 
@@ -23,7 +23,13 @@ class Hosts:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.processes: dict[str, subprocess.Popen[str]] = {}
+        self.port_reservations = contextlib.ExitStack()
         (directory / "slow").touch()
+
+    def free_address(self) -> str:
+        """Returns a loopback address that is reserved until the test ends."""
+        (port,) = self.port_reservations.enter_context(reserve_ports())
+        return f"127.0.0.1:{port}"
 
     def start(self, name: str, *command: str | Path) -> None:
         """Starts a program."""
@@ -94,6 +100,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
+    started.port_reservations.close()
 
 
 @pytest.fixture(scope="module")
@@ -101,19 +108,14 @@ def expected() -> list[str]:
     return fault_free_result()[:3]
 
 
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return f"127.0.0.1:{server.getsockname()[1]}"
-
-
 @pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed (Debian: etcd-server)")
 def test_the_leader_fails_over_after_a_kill_and_after_a_notice(hosts: Hosts, expected: list[str]) -> None:
-    etcd = free_address()
+    etcd = hosts.free_address()
     urls = [f"--{flag}-client-urls=http://{etcd}" for flag in ("listen", "advertise")]
-    hosts.start("etcd", "etcd", *urls, f"--listen-peer-urls=http://{free_address()}")
+    hosts.start("etcd", "etcd", *urls, f"--listen-peer-urls=http://{hosts.free_address()}")
     survivors = ["a", "b", "c", "d"]
     for name in survivors:
-        hosts.launch(name, "--coordinator", f"etcd://{etcd}/test", "--listen", free_address())
+        hosts.launch(name, "--coordinator", f"etcd://{etcd}/test", "--listen", hosts.free_address())
 
     def leader() -> str:
         """Returns the leader once all surviving workers have joined it and it has completed a step."""
@@ -141,7 +143,7 @@ def test_the_leader_fails_over_after_a_kill_and_after_a_notice(hosts: Hosts, exp
 def test_an_expensive_worker_is_released_and_billed(hosts: Hosts, expected: list[str]) -> None:
     (hosts.directory / "prices.csv").write_text("seconds;dollars_per_hour\r\n0;0,36\r\n")
     leader_address, prices = (
-        free_address(),
+        hosts.free_address(),
         ["--deadline", "4m", "--price-file", "prices.csv", "--on-demand-price", "36"],
     )
     hosts.launch("cheap", "--listen", leader_address, *prices, "--on-event", "cat >> events")
@@ -168,7 +170,7 @@ def test_an_expensive_worker_is_released_and_billed(hosts: Hosts, expected: list
 
 
 def test_a_leader_without_workers_waits_for_them(hosts: Hosts, expected: list[str]) -> None:
-    leader_address, script = free_address(), ["--", forking_python(), str(SCRIPT), str(hosts.directory)]
+    leader_address, script = hosts.free_address(), ["--", forking_python(), str(SCRIPT), str(hosts.directory)]
     hosts.start("leader", "dunlin", "spot", "run", "--workers", "0", "--listen", leader_address, *script)
     hosts.launch("first", "--join", leader_address)
     hosts.wait_for("step", lambda: hosts.events("step"))
