@@ -89,11 +89,11 @@ def _find_cli() -> str:
     return find_cli()
 
 
-def _run_rank(arguments: list[str], variables: dict[str, str]) -> int:
+def _run_rank(arguments: list[str], environment: dict[str, str]) -> int:
     """Runs a rank other than 0 as a Ray task and returns its exit code."""
     import subprocess
 
-    return subprocess.run([_find_cli(), *arguments], env={**os.environ, **variables}, capture_output=True).returncode
+    return subprocess.run([_find_cli(), *arguments], env={**os.environ, **environment}, capture_output=True).returncode
 
 
 class _Processes(Cluster):

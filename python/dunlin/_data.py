@@ -96,7 +96,7 @@ class Reader:
         """Converts training data. Also returns `flags` with the defaults for in-memory tables added."""
         if (converted := self._convert_without_parsing(data, flags, needs_labels)) is not None:
             if self.kind != "ratings":
-                rows, labels, _ = _split(data)
+                rows, labels, _ = _split_labels_and_weights(data)
                 self.columns = column_names(rows)
                 self.label_name = name if isinstance(name := getattr(labels, "name", None), str) else None
             if self.kind == "features" and self.columns:
@@ -105,7 +105,7 @@ class Reader:
         columns, roles = self._columns(data, flags)
         flags = {**flags, **roles}
         if self.kind == "features":
-            flags = self._table_defaults(columns, flags)
+            flags = self._add_table_defaults(columns, flags)
         return (_table("train", columns, {}), None, None), flags
 
     def test_data(self, data: Any, flags: _core.Flags, needs_labels: bool, name: str) -> _core.LabeledInput:
@@ -146,12 +146,12 @@ class Reader:
             if not isinstance(data, tuple | list) or len(data) not in (2, 3):
                 raise ValueError("ratings must be a table or three sequences: (users, items, ratings)")
             return None if options or len(data) == 2 else (self.ratings(*data), None, None)
-        rows, labels, weights = _split(data)
+        rows, labels, weights = _split_labels_and_weights(data)
         features: _core.Input | None
         if self.kind == "documents" or hasattr(type(rows), "tocsr"):
             if options:
                 raise ValueError(f"`{options[0]}` applies to tables, not to sparse matrices or word counts")
-            features = counts(self._word_columns(rows))
+            features = counts(self._reorder_word_columns(rows))
         else:
             contains_labels = needs_labels and labels is None and column_names(rows)
             needs_reader = options or self.table_columns or contains_labels
@@ -161,7 +161,7 @@ class Reader:
         weights = None if weights is None else np.ascontiguousarray(weights, dtype=np.float64).ravel()
         return features, None if labels is None else self.labels(labels), weights
 
-    def _word_columns(self, rows: Any) -> Any:
+    def _reorder_word_columns(self, rows: Any) -> Any:
         """Puts the columns of a table of word counts in the order of the training data."""
         if not column_names(rows):
             return rows
@@ -174,7 +174,7 @@ class Reader:
         if self.kind == "ratings" and not column_names(data):
             names = ["user", "item", "rating"][: len(data)]
             return list(map(Column.convert, names, data)), {"columns": [f"{name}={name}" for name in names]}
-        rows, labels, weights = _split(data)
+        rows, labels, weights = _split_labels_and_weights(data)
         columns, roles = _tables.columns(rows, list(self.table_columns) or self.columns), {}
         if isinstance(data, tuple) and "label" not in flags:
             roles["label"] = ["none"]
@@ -191,41 +191,41 @@ class Reader:
             roles[role] = [name]
         return columns, roles
 
-    def _table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
+    def _add_table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
         """Adds the defaults for an in-memory table: text columns are categorical, and missing values are imputed."""
 
-        def named(*options: str) -> list[Column]:
+        def columns_named_by(*options: str) -> list[Column]:
             found = (_tables.find(columns, name) for option in options for name in flags.get(option, []))
             return [column for column in found if column is not None]
 
-        def without(*options: str) -> list[Column]:
-            excluded = {column.name for column in named(*options)}
+        def columns_not_named_by(*options: str) -> list[Column]:
+            excluded = {column.name for column in columns_named_by(*options)}
             return [column for column in columns if column.name not in excluded]
 
-        self.table_columns = tuple(column.name for column in without("label", "weight"))
-        for label in named("label"):
+        self.table_columns = tuple(column.name for column in columns_not_named_by("label", "weight"))
+        for label in columns_named_by("label"):
             self.label_values = tuple(label.distinct or ())
             if "missing" not in flags:
                 _check_labels(label, columns)
-        for column in without("ignore", "numeric", "categorical"):
+        for column in columns_not_named_by("ignore", "numeric", "categorical"):
             # Reject infinite values, because the Rust reader would treat `inf` as a category.
             if len(rows := np.flatnonzero(np.isinf(column.values))):
                 name = literal(column.name)
                 raise ValueError(f"row {rows[0]}: column {name} is infinite; numeric=[{name}] treats this as missing")
         # Without `label`, the last column must remain available as the label.
-        declared = [
+        declared_categorical = [
             column.name
-            for column in without("label", "weight", "ignore", "numeric", "categorical")
+            for column in columns_not_named_by("label", "weight", "ignore", "numeric", "categorical")
             if column.is_categorical and ("label" in flags or column is not columns[-1])
         ]
-        incomplete = [column.name for column in without("ignore") if len(column.missing_rows())]
+        incomplete = [column.name for column in columns_not_named_by("ignore") if len(column.missing_rows())]
         if incomplete and "missing" not in flags:
-            more = f" and {len(incomplete) - 10} more" if len(incomplete) > 10 else ""
+            overflow_note = f" and {len(incomplete) - 10} more" if len(incomplete) > 10 else ""
             warn(
-                f"train: missing values in {', '.join(map(literal, incomplete[:10]))}{more} are imputed; "
+                f"train: missing values in {', '.join(map(literal, incomplete[:10]))}{overflow_note} are imputed; "
                 'missing="mean" confirms this, and missing="drop" skips such rows'
             )
-        categorical = list(dict.fromkeys(["auto", *flags.get("categorical", []), *declared]))
+        categorical = list(dict.fromkeys(["auto", *flags.get("categorical", []), *declared_categorical]))
         return {"missing": ["mean"], **flags, "categorical": categorical}
 
     def labels(self, data: Any) -> _core.Labels:
@@ -252,11 +252,11 @@ class Reader:
         """Converts ratings, replacing IDs by their indices."""
         scores = np.ascontiguousarray(values, dtype=np.float32).ravel()
         if self.ids is not None:
-            rows, columns = self.ids
-            return rows.indices_or_warn(users, "user"), columns.indices_or_warn(items, "item"), scores, [], []
-        (rows, user), (columns, item) = Ids.factorize(users, "user"), Ids.factorize(items, "item")
-        self.ids = rows, columns
-        return user, item, scores, rows.names(), columns.names()
+            user_ids, item_ids = self.ids
+            return user_ids.indices_or_warn(users, "user"), item_ids.indices_or_warn(items, "item"), scores, [], []
+        (user_ids, user_indices), (item_ids, item_indices) = Ids.factorize(users, "user"), Ids.factorize(items, "item")
+        self.ids = user_ids, item_ids
+        return user_indices, item_indices, scores, user_ids.names(), item_ids.names()
 
     def typed_classes(self, classes: list[Any]) -> list[Any]:
         """Returns the classes of a model with the values and types that they had in the training table."""
@@ -287,7 +287,7 @@ def column_means(rows: _core.Input, flags: _core.Flags) -> list[float]:
     return list(rows.mean(axis=0, dtype=np.float64)) if isinstance(rows, np.ndarray) and "missing" in flags else []
 
 
-def _split(data: Any) -> tuple[Any, Any, Any]:
+def _split_labels_and_weights(data: Any) -> tuple[Any, Any, Any]:
     """Returns the rows, labels and weights of `X`, `(X, y)` or `(X, y, weights)`."""
     if not isinstance(data, tuple):
         return data, None, None
@@ -307,8 +307,8 @@ def _check_labels(labels: Column, table: list[Column] | None = None) -> None:
     """
     rows = labels.missing_rows()
     if table and len(rows):
-        empty = functools.reduce(np.intersect1d, (column.missing_rows() for column in table))
-        rows = np.setdiff1d(rows, empty)
+        empty_rows = functools.reduce(np.intersect1d, (column.missing_rows() for column in table))
+        rows = np.setdiff1d(rows, empty_rows)
     if len(rows):
         raise ValueError(
             f"row {rows[0]}: the label is missing ({len(rows):,} of {len(labels.values):,} rows have none); "

@@ -1,4 +1,4 @@
-"""Issues warnings, and rewrites the CLI flags in the engine's messages as Python keyword arguments."""
+"""Issues warnings, and rewrites the CLI flags in messages from the Rust code as Python keyword arguments."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class ConvergenceWarning(UserWarning):
 
 
 # CLI flags, by the Python type of the equivalent argument.
-_LISTS = ("ignore", "categorical", "numeric")
-_MAPPINGS = ("set", "columns")
-_NUMBERS = ("workers", "lanes", "epochs", "seed", "seconds", "eval-every", "validation", "patience", "blocks")
-_SWITCHES = ("zero-based", "resume")
-_STRINGS = (
+_LIST_FLAGS = ("ignore", "categorical", "numeric")
+_MAPPING_FLAGS = ("set", "columns")
+_NUMBER_FLAGS = ("workers", "lanes", "epochs", "seed", "seconds", "eval-every", "validation", "patience", "blocks")
+_SWITCH_FLAGS = ("zero-based", "resume")
+_STRING_FLAGS = (
     *("label", "weight", "missing", "header", "decimal", "format", "encoding", "vocabulary"),
     *("strategy", "until", "keep", "out", "train", "test"),
 )
@@ -44,10 +44,10 @@ _VALUE = "|".join(
         r"(?!(?:and|or|with|without) )\w[\w-]*(?=[:;)]|$| --)",
     ]
 )
-_NAMES = "|".join(_LISTS + _MAPPINGS + _NUMBERS + _SWITCHES + _STRINGS)
+_FLAG_NAMES = "|".join(_LIST_FLAGS + _MAPPING_FLAGS + _NUMBER_FLAGS + _SWITCH_FLAGS + _STRING_FLAGS)
 #: Matches a flag and its value. It also matches quoted text, so that a flag inside a data value or a column name is
 #: skipped.
-_FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_NAMES})(?![\w-])(?: ({_VALUE}))?")
+_FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_FLAG_NAMES})(?![\w-])(?: ({_VALUE}))?")
 #: Matches the reader's notes that only confirm the roles of columns. They are not issued as warnings.
 _CONFIRMATION = re.compile(r': (user, item and rating: columns .*"|column ".*" has the weights of rows)$')
 
@@ -79,26 +79,26 @@ def _keyword_argument(match: re.Match[str]) -> str:
     if flag is None:
         return match[0]
     name = flag.replace("-", "_")
-    if flag in _SWITCHES:
+    if flag in _SWITCH_FLAGS:
         return f"{name}=True {text or ''}".rstrip()
     if text is None:
         return f"`{name}`"
-    if text.startswith('"') or flag not in _LISTS + _MAPPINGS:
+    if text.startswith('"') or flag not in _LIST_FLAGS + _MAPPING_FLAGS:
         return f"{name}={literal(_value(flag, shlex.split(text)))}"
     return f"{name}={literal(_value(flag, shlex.split(text)[0].split(',')))}"
 
 
 def _value(flag: str, values: list[str]) -> Any:
     """Returns the Python value that is equivalent to the values of a flag."""
-    if flag in _LISTS:
+    if flag in _LIST_FLAGS:
         return "auto" if values == ["auto"] else values
-    if flag in _MAPPINGS and all("=" in value for value in values):
+    if flag in _MAPPING_FLAGS and all("=" in value for value in values):
         pairs = [value.split("=", 1) for value in values]
         return {key: _parse_scalar(text) if flag == "set" else text for key, text in pairs}
     text = ",".join(values)
     if flag == "header":
         return {"yes": True, "no": False}.get(text, _parse_scalar(text))
-    return _parse_scalar(text) if flag in _NUMBERS else text
+    return _parse_scalar(text) if flag in _NUMBER_FLAGS else text
 
 
 def _parse_scalar(text: str) -> Any:
@@ -137,7 +137,7 @@ def python_errors(function: str, positional: list[Any], keywords: Mapping[str, A
         message = translate(problem)
         if options:
             corrected = {**keywords, **{flag.replace("-", "_"): _value(flag, values) for flag, values in options}}
-            named = [f"{name}={literal(value)}" for name, value in corrected.items() if value is not None]
-            message += f"\nTry: {function}({', '.join([*map(literal, positional), *named])})"
+            keyword_texts = [f"{name}={literal(value)}" for name, value in corrected.items() if value is not None]
+            message += f"\nTry: {function}({', '.join([*map(literal, positional), *keyword_texts])})"
         error.args = (message,)
         raise

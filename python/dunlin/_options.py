@@ -35,8 +35,12 @@ def to_flags(options: Mapping[str, Any], column_names: list[str]) -> _core.Flags
     flags = {}
     for name, value in options.items():
         if name not in ReadOptions.__annotations__:
-            close = difflib.get_close_matches(name, ReadOptions.__annotations__, n=1)
-            hint = f"did you mean {close[0]!r}?" if close else "the settings of a model go in train(set={...})"
+            close_matches = difflib.get_close_matches(name, ReadOptions.__annotations__, n=1)
+            hint = (
+                f"did you mean {close_matches[0]!r}?"
+                if close_matches
+                else "the settings of a model go in train(set={...})"
+            )
             raise TypeError(f"unexpected keyword argument {name!r}; {hint}")
         if value is not None and (name != "zero_based" or value):
             flags["hash-bits" if name == "hash_bits" else name] = _values(name, value, column_names)

@@ -21,7 +21,7 @@ from typing import Any
 
 from . import _core
 
-#: The directories of the training and the test data in a spool.
+#: The subdirectories of a `Spool` that hold the training and the test data.
 TRAIN, TEST = "train", "test"
 
 #: A script that waits for the end of its input, which also comes when this process is killed. It then kills the
@@ -124,7 +124,7 @@ class Spool:
             # The rank is part of the name, because the CLI treats files with the same name as copies.
             prefix = f"part-{operator.index(index)}-{self._rank}"
             # A file has one schema and one dictionary per column. The reader reconciles the files.
-            for number, (_, group) in enumerate(itertools.groupby(batches, _layout)):
+            for number, (_, group) in enumerate(itertools.groupby(batches, _schema_and_dictionaries)):
                 first = next(group)
                 with pyarrow.ipc.new_file(str(directory / f"{prefix}-{number}.arrow"), first.schema) as writer:
                     for batch in itertools.chain([first], group):
@@ -178,5 +178,5 @@ def _record_batches(data: Any) -> Iterator[Any]:
             )
 
 
-def _layout(batch: Any) -> tuple[Any, list[Any]]:
+def _schema_and_dictionaries(batch: Any) -> tuple[Any, list[Any]]:
     return batch.schema, [column.dictionary for column in batch.columns if hasattr(column, "dictionary")]

@@ -80,7 +80,7 @@ class Recommender:
                 raise ValueError("ratings are required; use Recommender(implicit=True) to train without ratings")
             ratings = np.ones(len(as_ids(users)))
         reader = _data.Reader("ratings")
-        indexed = reader.ratings(users, items, ratings)
+        indexed_ratings = reader.ratings(users, items, ratings)
         settings: dict[str, Any] = {"rank": self.factors}
         if self.implicit:
             # A penalty of 0 selects the automatic value.
@@ -90,7 +90,7 @@ class Recommender:
             settings["regularisation"] = _REGULARIZATION if self.regularization is None else self.regularization
         self._model = fit_ratings(
             "implicit" if self.implicit else "mf",
-            indexed,
+            indexed_ratings,
             reader,
             self.verbose,
             settings=_data.settings(settings),
@@ -99,7 +99,7 @@ class Recommender:
             seed=self.random_state,
             eval_every=1 if self.verbose else max(1, self.epochs),
         )
-        self._set_seen(indexed[0], indexed[1])
+        self._set_seen(indexed_ratings[0], indexed_ratings[1])
         return self
 
     def recommend(
@@ -155,25 +155,25 @@ class Recommender:
         if k < 1:
             raise ValueError(f"k={k}: expected at least 1")
         user_ids, item_ids = self._ids()
-        count = len(item_ids.known)
+        item_count = len(item_ids.known)
         rows, columns = user_ids.indices_or_warn(users, "user"), item_ids.indices_or_warn(items, "item")
         is_known = (rows != UNKNOWN) & (columns != UNKNOWN)
-        pairs = np.unique(rows[is_known].astype(np.int64) * count + columns[is_known])
+        pairs = np.unique(rows[is_known].astype(np.int64) * item_count + columns[is_known])
         starts, seen = self._seen_items()
-        training_pairs = np.repeat(np.arange(len(user_ids.known)), np.diff(starts)) * count + seen
+        training_pairs = np.repeat(np.arange(len(user_ids.known)), np.diff(starts)) * item_count + seen
         pairs = pairs[~np.isin(pairs, training_pairs)]
         if len(pairs) == 0:
             raise ValueError("nothing to evaluate: every pair is a training pair or has an unknown user or item")
-        test_users, relevant = np.unique(pairs // count, return_counts=True)
-        best, scores = self._top_items(test_users.astype(np.uint32), k, True)
-        hits = np.isin(test_users[:, None] * count + best, pairs) & (scores > -np.inf)
-        ranks = np.arange(1, hits.shape[1] + 1)
-        gains, max_hits = 1 / np.log2(np.arange(2, k + 2)), np.minimum(relevant, k)
+        test_users, relevant_counts = np.unique(pairs // item_count, return_counts=True)
+        top_items, scores = self._top_items(test_users.astype(np.uint32), k, True)
+        hits = np.isin(test_users[:, None] * item_count + top_items, pairs) & (scores > -np.inf)
+        positions = np.arange(1, hits.shape[1] + 1)
+        discounts, max_hits = 1 / np.log2(np.arange(2, k + 2)), np.minimum(relevant_counts, k)
         metrics = {
             "precision": hits.sum(axis=1) / k,
-            "recall": hits.sum(axis=1) / relevant,
-            "ndcg": hits @ gains[: hits.shape[1]] / np.cumsum(gains)[max_hits - 1],
-            "map": (hits * np.cumsum(hits, axis=1) / ranks).sum(axis=1) / max_hits,
+            "recall": hits.sum(axis=1) / relevant_counts,
+            "ndcg": hits @ discounts[: hits.shape[1]] / np.cumsum(discounts)[max_hits - 1],
+            "map": (hits * np.cumsum(hits, axis=1) / positions).sum(axis=1) / max_hits,
         }
         return {name: float(values.mean()) for name, values in metrics.items()}
 

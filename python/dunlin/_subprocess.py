@@ -62,18 +62,18 @@ def fit(
                 process.wait(callback)
             return process
 
-        first = last = run(cluster, [*arguments, *(["--resume"] if cluster.resume else [])], callback)
-        if first.is_stopped and not first.record["outcome"] and (epochs := _checkpoint_epochs(out)):
+        first_process = last_process = run(cluster, [*arguments, *(["--resume"] if cluster.resume else [])], callback)
+        if first_process.is_stopped and not first_process.record["outcome"] and (epochs := _checkpoint_epochs(out)):
             # The run was stopped between two synchronizations and discarded that work. Finish from its checkpoint.
             arguments = [argument for argument in arguments if not argument.startswith("--epochs=")]
-            last = run(cluster.again(), [*arguments, "--resume", f"--epochs={epochs}"], None)
-            last.record["outcome"]["reason"] = "interrupted"
-        if last.exit_code != 0 and not (last.is_stopped and last.record["outcome"]):
-            raise last.error()
+            last_process = run(cluster.again(), [*arguments, "--resume", f"--epochs={epochs}"], None)
+            last_process.record["outcome"]["reason"] = "interrupted"
+        if last_process.exit_code != 0 and not (last_process.is_stopped and last_process.record["outcome"]):
+            raise last_process.error()
         if files is not None:
-            for message in first.data_warnings(files, test_files):
+            for message in first_process.data_warnings(files, test_files):
                 options["warn"](message)
-        return _core.Trained.load(out, json.dumps(last.record))
+        return _core.Trained.load(out, json.dumps(last_process.record))
 
 
 def _checkpoint_epochs(out: Path) -> int:

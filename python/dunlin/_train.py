@@ -36,7 +36,7 @@ def models() -> dict[str, str]:
     return {name: description for name, description, _ in _core.models()}
 
 
-def _kind(model: str) -> str:
+def _data_kind(model: str) -> str:
     """Returns the kind of data that a model trains on, or `features` for an unknown model, which is rejected later."""
     return {name: kind for name, _, kind in _core.models()}.get(model, "features")
 
@@ -123,7 +123,7 @@ def load(path: str | PathLike[str]) -> Model:
 
 def from_core(core: _core.Trained) -> Model:
     """Wraps a model whose training data was read from files."""
-    reader = _data.Reader(_kind(core.model))
+    reader = _data.Reader(_data_kind(core.model))
     reader.use_names(core.row_names(), core.column_names(), core.class_names())
     return Model(core, reader)
 
@@ -164,9 +164,8 @@ def train(
 
     `options` are the CLI's reading options: `label`, `weight`, `ignore`, `categorical`, `numeric`, `missing`,
     `columns`, `header`, `decimal`, `encoding`, `format`, `hash_bits`, `zero_based`, `vocabulary` and `blocks`.
-    In a table in memory,
-    text columns are one-hot encoded and missing values are imputed by default. A `DataWarning` reports what was
-    skipped or imputed, and a `ConvergenceWarning` that the solver needs more `epochs`.
+    In a table in memory, text columns are one-hot encoded and missing values are imputed by default. A `DataWarning`
+    reports what was skipped or imputed, and a `ConvergenceWarning` reports that the solver needs more `epochs`.
 
     `set` holds the model's settings, where `class_weight` may be a dict. The other arguments correspond to the flags of
     `dunlin train`. Each of the `callbacks` is called after every evaluation with an entry of `Model.history`, and can
@@ -201,7 +200,7 @@ def train(
         "keep": keep,
     }
     defaults = _options(model)
-    call = {
+    call_keywords = {
         "test": None if test is None else _data.describe(test, "test_"),
         **{name: value for name, value in arguments.items() if value != defaults.get(name)},
         "set": set,
@@ -210,7 +209,7 @@ def train(
         "cluster": cluster and Code("cluster"),
         **options,
     }
-    with python_errors("dunlin.train", [model, _data.describe(train)], call):
+    with python_errors("dunlin.train", [model, _data.describe(train)], call_keywords):
         fit_model = fit if is_local else _fit_distributed
         trained = fit_model(model, train, test, flags, set or {}, callbacks, verbose, cluster, **arguments)
     _warn_about_result(trained)
@@ -260,7 +259,7 @@ def fit(
     **arguments: Any,
 ) -> Model:
     """Converts the data and trains. The caller reports errors and non-convergence in terms of its own arguments."""
-    reader, needs_labels = _data.Reader(_kind(model)), _core.needs_labels(model)
+    reader, needs_labels = _data.Reader(_data_kind(model)), _core.needs_labels(model)
     rows, flags = reader.training_data(train, flags, needs_labels)
     if "class_weight" in settings:
         settings = {**settings, "class_weight": reader.class_weight(settings["class_weight"])}
@@ -312,7 +311,7 @@ def _fit_distributed(
             "callbacks are not supported with distributed data; stop with `patience`, `until` or `seconds`"
         )
     if "class_weight" in settings:
-        settings = {**settings, "class_weight": _data.Reader(_kind(model)).class_weight(settings["class_weight"])}
+        settings = {**settings, "class_weight": _data.Reader(_data_kind(model)).class_weight(settings["class_weight"])}
     arguments["patience"] = resolve_patience(arguments.get("patience"), [])
     options = _options(model, settings=_data.settings(settings), flags=flags, **arguments)
     datasets = {TRAIN: train} if test is None else {TRAIN: train, TEST: test}

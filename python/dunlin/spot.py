@@ -43,7 +43,12 @@ _HAS_BEEN_LEADER = threading.Event()
 _PROGRESS_SECONDS = 2.0
 
 #: Prefixes of the log messages that are reported even if the run is not verbose.
-_WARNINGS = ("skipped damaged checkpoint", "rejected a worker", "the leader rejected", "failed to save a checkpoint")
+_WARNING_PREFIXES = (
+    "skipped damaged checkpoint",
+    "rejected a worker",
+    "the leader rejected",
+    "failed to save a checkpoint",
+)
 
 
 @dataclass
@@ -188,10 +193,10 @@ def train(
     with hooks, ExitStack() as cleanup:
         model = Model(layers, loss, dataset, optimizer or AdamW(lr=3e-4), seed)
         cleanup.callback(model.ties.restore)
-        replica = partial(Replica, model, schedule=schedule, clip=clip, exact=exact)
+        make_replica = partial(Replica, model, schedule=schedule, clip=clip, exact=exact)
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
-            worker = replica(fingerprint=take_fingerprint(model, micro_batch, settings))
+            worker = make_replica(fingerprint=take_fingerprint(model, micro_batch, settings))
             sys.exit(run_spot_worker(worker, hooks, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         plan = prepare(
@@ -210,7 +215,7 @@ def train(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
         completed, total = run_spot_leader(
-            replica(policy=plan.policy, fingerprint=fingerprint),
+            make_replica(policy=plan.policy, fingerprint=fingerprint),
             hooks,
             rendezvous=rendezvous,
             host=host,
@@ -341,7 +346,7 @@ class _RunHooks:
         if self._events_file is not None:
             with self._events_file.open("a") as file:
                 file.write(json.dumps({**event, "text": text}) + "\n")
-        if text.startswith(_WARNINGS) and not self._verbose:
+        if text.startswith(_WARNING_PREFIXES) and not self._verbose:
             warnings.warn(text, stacklevel=3)
         return self.log(text)
 

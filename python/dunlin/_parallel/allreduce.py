@@ -3,6 +3,8 @@
 All communication happens in rounds. A round is one transaction that starts with an exchange of headers, so workers that
 are out of step get an error instead of a wrong sum. A worker that reaches ``leave()`` early takes part in the others'
 rounds without contributing.
+
+A *slot* holds a parameter and the state of its gradient. A *late joiner* is a worker that joined during training.
 """
 
 from __future__ import annotations
@@ -43,10 +45,10 @@ class AllReduce(Strategy):
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
         self._hooks = BackwardHooks(self)
-        #: The order in which gradients became ready in the current backward pass. The orders of earlier passes are
-        #: keyed by their first slot, and predict the order for `Overlap`.
+        #: The order in which gradients became ready in the current backward pass.
         self._order: list[Slot] = []
-        self._earlier_orders: dict[Slot, list[Slot]] = {}
+        #: The orders of earlier passes, keyed by their first slot. They predict the order for `Overlap`.
+        self._predicted_orders: dict[Slot, list[Slot]] = {}
         self._overlap: Overlap | None = None
         self._assignment_hooks: list[Any] = []
         #: The sampler's `weight` and `is_uneven` for each backward pass since a closure was last called.
@@ -63,11 +65,11 @@ class AllReduce(Strategy):
 
     def catch_up(self, steps: int) -> None:
         super().catch_up(steps)
-        self._round(_ADMIT)
+        self._run_round(_ADMIT)
 
     def models_changed(self) -> None:
         self._hooks.update(self.replica.slots)
-        self._earlier_orders.clear()
+        self._predicted_orders.clear()
         for handle in self._assignment_hooks:
             handle.remove()
         self._assignment_hooks = (
@@ -75,7 +77,7 @@ class AllReduce(Strategy):
         )
 
     def broadcast_initial_state(self) -> None:
-        self._round(_JOIN, setup=self._setup())
+        self._run_round(_JOIN, setup=self._describe_setup())
 
     def before_batch(self, epoch: Epoch) -> None:
         self.replica.refresh()
@@ -84,13 +86,13 @@ class AllReduce(Strategy):
             return
         # Average accumulated gradients before the epoch ends, while a failed worker's samples can still be reassigned.
         is_exhausted = not epoch.cursor.batches_left(len(self.sampler.members))
-        if is_exhausted and epoch.in_flight and (pending := self._pending()):
+        if is_exhausted and epoch.in_flight and (pending := self._pending_slots()):
             self._average(pending)
         if self._is_admission_due and self._is_between_steps:
             self._is_admission_due = False
             self.group.member.admit()
             self.group.refresh()
-            self._round(_ADMIT)
+            self._run_round(_ADMIT)
             self._next_check = self.steps
 
     def begin_backward(self) -> None:
@@ -108,15 +110,15 @@ class AllReduce(Strategy):
         return gradient
 
     def gradient_ready(self, slot: Slot) -> None:
-        slot.returned = None
+        slot.autograd_result = None
         if slot.parameter.grad is None or self.is_catching_up:
             return
         slot.local_version, slot.local_id = slot.parameter.grad._version, id(slot.parameter.grad)
         self._is_between_steps = False
         if self.replica.is_paused(slot):
             return
-        if not self._order and slot in self._earlier_orders and self.group.error is None:
-            order = self._earlier_orders[slot]
+        if not self._order and slot in self._predicted_orders and self.group.error is None:
+            order = self._predicted_orders[slot]
             if self.group.member.can_overlap(sum(queued.parameter.numel() for queued in order)):
                 self._overlap = Overlap(self.group, order)
         self._order.append(slot)
@@ -130,10 +132,10 @@ class AllReduce(Strategy):
             # Predict the order for later passes. Leave out gradients that were accumulated several times, as in
             # checkpointed shared layers, because they cannot be sent early.
             counts = Counter(self._order)
-            self._earlier_orders[self._order[0]] = [
+            self._predicted_orders[self._order[0]] = [
                 slot for slot in counts if counts[slot] == 1 and not getattr(slot.parameter.grad, "is_sparse", True)
             ]
-            self._average(self._pending(), self._finish_overlap())
+            self._average(self._pending_slots(), self._finish_overlap())
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         if self._hooks.in_backward:
@@ -141,7 +143,7 @@ class AllReduce(Strategy):
         self._hook_new_parameters(adopts=False)
         if self.group.late_joiners.intersection(self.group.participants):
             # A late joiner's learning rate schedulers have missed steps, so it copies the hyperparameters.
-            headers = self._round(_STEP, groups=state.hyperparameters(optimizer))
+            headers = self._run_round(_STEP, groups=state.hyperparameters(optimizer))
             if self.group.rank in self.group.late_joiners:
                 state.load_hyperparameters(optimizer, headers[0]["groups"])
         if closure is None:
@@ -160,7 +162,7 @@ class AllReduce(Strategy):
         self.steps += 1
         self._is_between_steps = True
         for slot in self.replica.slots_of(optimizer):
-            slot.is_averaged, slot.returned = False, None
+            slot.is_averaged, slot.autograd_result = False, None
         if self.steps >= self._next_check:
             self._compute_checksums()
 
@@ -168,11 +170,11 @@ class AllReduce(Strategy):
         operation = _LEAVE if is_leaving else _MEAN
         self.replica.refresh()
         self._compute_checksums()
-        fields, missed = self._describe_replica(), 0
-        while self._round(operation, missed=missed, **fields)[0]["operation"] != operation:
-            missed += 1
+        fields, missed_rounds = self._describe_replica(), 0
+        while self._run_round(operation, missed=missed_rounds, **fields)[0]["operation"] != operation:
+            missed_rounds += 1
 
-    def _pending(self) -> list[Slot]:
+    def _pending_slots(self) -> list[Slot]:
         """Return the slots whose gradients have local contributions that may be averaged now."""
         return [
             slot
@@ -181,11 +183,11 @@ class AllReduce(Strategy):
         ]
 
     def _hook_new_parameters(self, *, adopts: bool = True) -> list[Slot]:
-        """Install hooks on new parameters. If `adopts` is true, also adopt their gradients and return those slots."""
-        if new := self._hooks.update(self.replica.slots):
-            self._earlier_orders.clear()
+        """Install hooks on new parameters. If `adopts` is true, return the result of `_adopt_gradients` for them."""
+        if new_slots := self._hooks.update(self.replica.slots):
+            self._predicted_orders.clear()
             self._next_check = self.steps
-        return self._adopt_gradients(new) if adopts and not self.is_catching_up else []
+        return self._adopt_gradients(new_slots) if adopts and not self.is_catching_up else []
 
     def _adopt_gradients(self, slots: list[Slot]) -> list[Slot]:
         """Treat gradients that no hook has seen as the result of the latest backward pass, and return their slots."""
@@ -197,27 +199,27 @@ class AllReduce(Strategy):
 
     def _average_remaining(self, optimizer: Optimizer) -> None:
         """Average gradients that were assigned by the script or accumulated only inside ``no_sync()``."""
-        assigned, accumulated, unverified = [], [], {}
+        assigned, accumulated, unverified_checksums = [], [], {}
         for slot in self.replica.slots_of(optimizer):
             if slot.parameter.grad is None:
                 continue
             if slot.local_version is None:
                 if slot.is_averaged:
                     continue
-                if slot.returned is not None and slot.returned[0]._version != slot.returned[1]:
+                if slot.autograd_result is not None and slot.autograd_result[0]._version != slot.autograd_result[1]:
                     self.group.fail(
                         f"the gradient of {slot.name} from torch.autograd.grad was clipped or otherwise modified "
                         "before it was averaged; call torch.autograd.backward(parameters, gradients) instead of "
                         "assigning .grad"
                     )
                 assigned.append(slot)
-                value = checksum(slot.parameter.grad)
-                if slot.returned is None or value != slot.returned_checksum:
-                    unverified[slot.name] = value
+                gradient_checksum = checksum(slot.parameter.grad)
+                if slot.autograd_result is None or gradient_checksum != slot.autograd_checksum:
+                    unverified_checksums[slot.name] = gradient_checksum
             elif slot.local_version == slot.parameter.grad._version:
                 accumulated.append(slot)
                 if slot.local_id != id(slot.parameter.grad):
-                    unverified[slot.name] = checksum(slot.parameter.grad)
+                    unverified_checksums[slot.name] = checksum(slot.parameter.grad)
             else:
                 self.group.fail(
                     f"the gradient of {slot.name} was modified before it was averaged; "
@@ -227,10 +229,10 @@ class AllReduce(Strategy):
             self.sampler.begin_backward()
             self._adopt_gradients(assigned)
         if assigned or accumulated:
-            headers = self._average(assigned + accumulated, unverified=unverified)
-            for name, value in unverified.items():
+            headers = self._average(assigned + accumulated, unverified=unverified_checksums)
+            for name, gradient_checksum in unverified_checksums.items():
                 # A gradient left over from an earlier step is equal on all workers and needs no warning.
-                if any(header.get("unverified", {}).get(name) != value for header in headers):
+                if any(header.get("unverified", {}).get(name) != gradient_checksum for header in headers):
                     self.group.warn_once(
                         "gradient",
                         f"the gradient of {name} was computed or changed outside backward(), so it is averaged only "
@@ -267,7 +269,7 @@ class AllReduce(Strategy):
     def _average_once(
         self, pending: list[Slot], summed: dict[Slot, Tensor] | None = None, **fields: Any
     ) -> list[Header]:
-        headers = self._round(
+        headers = self._run_round(
             _BACKWARD,
             summed,
             summed_in=self.group.generation if summed else None,
@@ -292,9 +294,9 @@ class AllReduce(Strategy):
     def _warn_about_local_buffers(self, headers: list[Header]) -> None:
         """Warn about buffers that differed, since the forward pass may have read them before they were copied."""
         if names := _differing_buffers(headers):
-            buffers, harmless = self.replica.buffers(), self.replica.running_statistics()
+            buffers, running_statistics = self.replica.buffers(), self.replica.running_statistics()
             for name in names:
-                if id(buffers[name]) not in harmless:
+                if id(buffers[name]) not in running_statistics:
                     self.group.warn_once(
                         "buffer",
                         f"buffer {name} differed between the processes, and rank 0's value was copied after "
@@ -320,7 +322,7 @@ class AllReduce(Strategy):
         """Return the loss of the global batch, on which optimizers such as L-BFGS base their decisions."""
         value = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else loss
         weighted = (value * weight if weight else 0.0) if isinstance(value, float) else None
-        headers = self._round(_CLOSURE, loss=weighted, weight=weight)
+        headers = self._run_round(_CLOSURE, loss=weighted, weight=weight)
         losses = [header["loss"] for header in headers]
         if None in losses:
             return loss
@@ -345,7 +347,7 @@ class AllReduce(Strategy):
         overlap, self._overlap = self._overlap, None
         return {} if overlap is None else overlap.finish()
 
-    def _round(self, operation: str, summed: dict[Slot, Tensor] | None = None, **fields: Any) -> list[Header]:
+    def _run_round(self, operation: str, summed: dict[Slot, Tensor] | None = None, **fields: Any) -> list[Header]:
         """Run one round, and return the headers of the workers that contributed, by rank."""
         self._finish_overlap()
         fields |= {"operation": operation, "steps": self.steps, "checksums": self._checksums}

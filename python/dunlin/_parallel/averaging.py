@@ -1,4 +1,7 @@
-"""Strategies in which each worker steps on its own gradients and the parameters are averaged from time to time."""
+"""Strategies in which each worker steps on its own gradients and the parameters are averaged from time to time.
+
+The *engine*, which is the Rust extension module, decides when to average and performs the communication.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +40,11 @@ class Averaging(Strategy):
         self._views: dict[Slot, Tensor] = {}
         self._flat = np.empty(0, np.float32)
         #: Parameters that have required a gradient at some point. Averaging the others would only add rounding errors.
-        self._trained: set[Slot] = set()
+        self._trained_slots: set[Slot] = set()
         self._has_stepped = False
         self._is_between_steps = False
         #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
-        self._rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
+        self._learning_rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
 
     def models_changed(self) -> None:
         optimized = {
@@ -53,7 +56,7 @@ class Averaging(Strategy):
 
     def broadcast_initial_state(self) -> None:
         def broadcast() -> bytes | None:
-            setup = [*self._setup(), f"{self._flat.size} trainable values"]
+            setup = [*self._describe_setup(), f"{self._flat.size} trainable values"]
             consistency.check(self.group, self.group.gather_headers(operation="join()", steps=0, setup=setup))
             return self.group.broadcast(0, lambda: dumps(state.model_state(self.replica)))
 
@@ -166,19 +169,19 @@ class Averaging(Strategy):
         if self.group.rank in self.group.late_joiners:
             key = self.replica.optimizer_key(optimizer)
             rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
-            epochs, earlier = self._rates.get(key, ([], rates))
-            if epochs == self.sampler.current and earlier != rates:
+            epochs, previous_rates = self._learning_rates.get(key, ([], rates))
+            if epochs == self.sampler.current and previous_rates != rates:
                 self.group.fail("a process that joins late supports per-batch schedulers only under 'allreduce'")
-            self._rates[key] = (self.sampler.current, rates)
+            self._learning_rates[key] = (self.sampler.current, rates)
 
     def _read_parameters(self) -> None:
         for slot, view in self._views.items():
             view.copy_(slot.parameter.detach())
             if slot.parameter.requires_grad:
-                self._trained.add(slot)
+                self._trained_slots.add(slot)
 
     def _write_parameters(self) -> None:
-        for slot in self._trained:
+        for slot in self._trained_slots:
             slot.parameter.data.copy_(self._views[slot])
 
 

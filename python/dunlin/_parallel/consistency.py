@@ -51,8 +51,8 @@ def _difference(first: Header, second: Header) -> str | None:
             "Change the model in the same way in all processes"
         )
     batches = [header.get("batches", []) for header in (first, second)]
-    is_weighted_alike = first.get("is_weighted") == second.get("is_weighted")
-    if not is_weighted_alike or (all(batches) and set(batches[0]).isdisjoint(batches[1])):
+    has_same_weighting = first.get("is_weighted") == second.get("is_weighted")
+    if not has_same_weighting or (all(batches) and set(batches[0]).isdisjoint(batches[1])):
         positions = [" and ".join(described) or "no batch of flock.loader" for described in batches]
         return (
             f"{contrast('is at', *positions)}. flock.loader needs the same dataset, arguments and iterations in all "

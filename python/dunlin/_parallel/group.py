@@ -62,10 +62,12 @@ class Group:
     def __init__(self, member: Member) -> None:
         #: The number of groups that this process joined before this one. A replacement process starts again from 0.
         self.ordinal, Group._count = Group._count, Group._count + 1
+        #: The Rust object that performs the communication.
         self.member = member
         self.rank = member.id()
         self.error: str | None = None
         self._warned: set[str] = set()
+        #: The ranks in the group.
         self.members: list[int] = []
         self.refresh()
         #: The participants of the latest transaction. All workers agree on them, whereas a worker that was slow to
@@ -81,6 +83,7 @@ class Group:
 
     def refresh(self) -> None:
         """Read the membership, which any communication may have changed."""
+        # Each view is one membership: the step from which it applies, and its ranks.
         step, views = self.member.views()
         self.generation = len(views)
         failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]

@@ -90,15 +90,15 @@ class BackwardHooks:
             self._listener.gradient_ready(slot)
 
         def on_computed(gradient: torch.Tensor | None) -> None:
-            slot.returned = None if gradient is None else (gradient.detach(), gradient._version)
+            slot.autograd_result = None if gradient is None else (gradient.detach(), gradient._version)
             torch.autograd.Variable._execution_engine.queue_callback(after_pass)
 
         @eager
         def after_pass() -> None:
-            slot.returned_checksum = None
-            if slot.returned is not None:  # `returned` is reset when the gradient is accumulated.
+            slot.autograd_checksum = None
+            if slot.autograd_result is not None:  # It is reset when the gradient is accumulated.
                 with suppress(RuntimeError):  # The tensors of function transforms have no storage.
-                    slot.returned_checksum = checksum(slot.returned[0])
+                    slot.autograd_checksum = checksum(slot.autograd_result[0])
 
         parameter: Any = slot.parameter
         requires_grad = parameter.requires_grad

@@ -42,8 +42,8 @@ class Loader:
         self._merges_tail = any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules())
         self._idle_readers = [_Reader(dataset, options)]
         #: The latest epoch, and the one that `set_epoch` or `load_state_dict` has chosen to come next.
-        self._latest: Epoch | None = None
-        self._upcoming: Epoch | None = None
+        self._latest_epoch: Epoch | None = None
+        self._upcoming_epoch: Epoch | None = None
         self._implicit_iterator: Iterator[Any] | None = None
 
     def __len__(self) -> int:
@@ -70,13 +70,13 @@ class Loader:
         """Make the next iteration use the sample order of `epoch`, counted from 0."""
         if not isinstance(epoch, int | np.integer) or epoch < 0:
             raise ValueError(f"set_epoch: epoch={epoch!r}; expected a non-negative integer")
-        if self._upcoming is None or self._upcoming.number != epoch:
-            self._upcoming = Epoch(self._stream(), 0, int(epoch), self._new_cursor())
+        if self._upcoming_epoch is None or self._upcoming_epoch.number != epoch:
+            self._upcoming_epoch = Epoch(self._stream(), 0, int(epoch), self._new_cursor())
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the latest batch. It is valid for any rank and any number of processes."""
-        epoch = self._latest
-        if self._upcoming is not None or epoch is None or epoch.is_finished:
+        epoch = self._latest_epoch
+        if self._upcoming_epoch is not None or epoch is None or epoch.is_finished:
             epoch = self._next_epoch()
         return {
             "stream": epoch.stream,
@@ -100,7 +100,7 @@ class Loader:
             raise ValueError(f"load_state_dict: the state has a position outside the dataset of {length} samples")
         cursor = self._new_cursor()
         cursor.position, cursor.requeued = len(range(state["position"])[self._shard()]), list(state["requeued"])
-        self._upcoming = Epoch(state["stream"], state["origin"], state["epoch"], cursor)
+        self._upcoming_epoch = Epoch(state["stream"], state["origin"], state["epoch"], cursor)
         self._implicit_iterator = None
 
     def _stream(self) -> str:
@@ -123,22 +123,22 @@ class Loader:
         return Cursor(len(shard), self.batch_size, self.drop_last, self._merges_tail, shard.step)
 
     def _next_epoch(self) -> Epoch:
-        if self._upcoming is not None:
-            return self._upcoming
-        if self._latest is not None:
-            return Epoch(self._stream(), self._latest.origin, self._latest.number + 1, self._new_cursor())
+        if self._upcoming_epoch is not None:
+            return self._upcoming_epoch
+        if self._latest_epoch is not None:
+            return Epoch(self._stream(), self._latest_epoch.origin, self._latest_epoch.number + 1, self._new_cursor())
         number = self._session.sampler.next_epoch.get(self._stream(), 0)
         return Epoch(self._stream(), number, number, self._new_cursor())
 
     def _start_epoch(self) -> Epoch:
         counters = self._session.sampler.next_epoch
         if torch.is_grad_enabled():
-            epoch = self._latest = self._next_epoch()
-            self._upcoming = None
+            epoch = self._latest_epoch = self._next_epoch()
+            self._upcoming_epoch = None
         else:
             # Evaluations must not change the training order, since only some ranks may run them.
             stream = f"{self._stream()}, without gradients"
-            number = counters.get(stream, 0) if self._upcoming is None else self._upcoming.number
+            number = counters.get(stream, 0) if self._upcoming_epoch is None else self._upcoming_epoch.number
             epoch = Epoch(stream, 0, number, self._new_cursor())
         counters[epoch.stream] = max(counters.get(epoch.stream, 0), epoch.number + 1)
         self._session.begin_epoch(epoch)

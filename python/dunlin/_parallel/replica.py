@@ -28,9 +28,9 @@ class Slot:
     #: Whether the gradient has been averaged since the parameter's last optimizer step.
     is_averaged: bool = False
     #: The latest gradient that ``torch.autograd.grad`` returned in this step, and its version counter at that time.
-    returned: tuple[Tensor, int] | None = None
+    autograd_result: tuple[Tensor, int] | None = None
     #: The checksum of that gradient when it was returned.
-    returned_checksum: int | None = None
+    autograd_checksum: int | None = None
     #: The parts of the unaveraged gradient that come from uneven batches, each with the weights of all ranks.
     uneven_parts: list[tuple[dict[int, float], Tensor]] = field(default_factory=list)
     #: The quantization error that is added to the next gradient.
@@ -47,20 +47,20 @@ class Replica:
         self.optimizers = WeakValueDictionary[str, Optimizer]()
         self._by_id: dict[int, Slot] = {}
         #: For each model, the parameters outside the model that its optimizers train, such as those of a loss.
-        self._extras: dict[int, list[Tensor]] = {}
+        self._extra_parameters: dict[int, list[Tensor]] = {}
         self._next_model_id = 0
         self._paused: list[int] = []
 
     def add(self, model: nn.Module, optimizer: Optimizer) -> int:
         """Track `model` and the parameters of `optimizer`, and return the model's ID."""
         model_id, self._next_model_id = self._next_model_id, self._next_model_id + 1
-        self.models[model_id], self._extras[model_id] = model, []
+        self.models[model_id], self._extra_parameters[model_id] = model, []
         self.track(optimizer, model_id)
         return model_id
 
     def remove(self, model_id: int) -> None:
         """Stop tracking a model."""
-        del self.models[model_id], self._extras[model_id]
+        del self.models[model_id], self._extra_parameters[model_id]
         self.refresh()
 
     def track(self, optimizer: Optimizer, model_id: int | None = None) -> bool:
@@ -71,22 +71,24 @@ class Replica:
                 return False
             model_id = min(slots[0].models)
         if extras := [parameter for parameter in _parameters(optimizer) if id(parameter) not in self._by_id]:
-            self._extras[model_id] += extras
+            self._extra_parameters[model_id] += extras
             self.refresh()
         self.optimizers[self.optimizer_key(optimizer)] = optimizer
         return True
 
     def refresh(self) -> None:
         """Find the current parameters, since a script may add or replace some. Tied parameters share a slot."""
-        found: dict[int, Slot] = {}
+        slots_by_id: dict[int, Slot] = {}
         for model_id, model in self.models.items():
-            extras = [(f"optimizer parameter {index}", extra) for index, extra in enumerate(self._extras[model_id])]
+            extras = [
+                (f"optimizer parameter {index}", extra) for index, extra in enumerate(self._extra_parameters[model_id])
+            ]
             for name, parameter in [*model.named_parameters(), *extras]:
-                if id(parameter) not in found:
-                    slot = found[id(parameter)] = self._by_id.get(id(parameter)) or Slot(parameter)
-                    slot.name, slot.models = _qualified(model_id, name), set()
-                found[id(parameter)].models.add(model_id)
-        self._by_id, self.slots = found, list(found.values())
+                if id(parameter) not in slots_by_id:
+                    slot = slots_by_id[id(parameter)] = self._by_id.get(id(parameter)) or Slot(parameter)
+                    slot.name, slot.models = _qualified_name(model_id, name), set()
+                slots_by_id[id(parameter)].models.add(model_id)
+        self._by_id, self.slots = slots_by_id, list(slots_by_id.values())
 
     def slots_of(self, optimizer: Optimizer) -> list[Slot]:
         """Return the tracked parameters that `optimizer` updates."""
@@ -103,7 +105,7 @@ class Replica:
     def buffers(self) -> dict[str, Tensor]:
         """Return all buffers by name."""
         models = self.models.items()
-        return {_qualified(key, name): buffer for key, model in models for name, buffer in model.named_buffers()}
+        return {_qualified_name(key, name): buffer for key, model in models for name, buffer in model.named_buffers()}
 
     def running_statistics(self) -> set[int]:
         """Return the IDs of the buffers that normalization layers update, but do not use, in training mode."""
@@ -113,7 +115,7 @@ class Replica:
     def modules(self) -> dict[str, nn.Module]:
         """Return all modules by name."""
         models = self.models.items()
-        return {_qualified(key, name): module for key, model in models for name, module in model.named_modules()}
+        return {_qualified_name(key, name): module for key, model in models for name, module in model.named_modules()}
 
     def layout(self) -> list[str]:
         """Describe each parameter's name, shape and type."""
@@ -193,5 +195,5 @@ def _parameters(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in getattr(optimizer, "param_groups", []) for parameter in group["params"]]
 
 
-def _qualified(model_id: int, name: str) -> str:
+def _qualified_name(model_id: int, name: str) -> str:
     return f"{name} of model {model_id + 1}" if model_id else name

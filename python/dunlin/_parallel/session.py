@@ -29,7 +29,7 @@ _POSITION_NOT_FOUND = (
 class Session:
     """The state that all joined models of a process share. It has no strategy while the process is alone."""
 
-    _connected: ClassVar[Session | None] = None
+    _connected_session: ClassVar[Session | None] = None
 
     def __init__(self, options: Options) -> None:
         self.options = options
@@ -39,7 +39,7 @@ class Session:
         self.thread = current_thread()
         # On a late joiner: rank 0's state, the epochs to skip, and the epochs to resume.
         self._snapshot: state.State = {}
-        self._skipped: set[str] = set()
+        self._skipped_epochs: set[str] = set()
         self._cursors: dict[str, state.State] = {}
         group = Group.connect(options, self._take_snapshot)
         if group is None:
@@ -51,16 +51,16 @@ class Session:
             self.sampler = Sampler(0, [0])
             return
         self.sampler = Sampler(group.rank, group.members_at_step if options.splits_batches else group.members)
-        kind = AllReduce if options.strategy == "allreduce" else averaging.Averaging
-        self._strategy = kind(group, self.replica, self.sampler, options)
+        strategy_class = AllReduce if options.strategy == "allreduce" else averaging.Averaging
+        self._strategy = strategy_class(group, self.replica, self.sampler, options)
         if (data := group.member.take_received_state()) is not None:
             self._snapshot = loads(data)
             if self._snapshot["ordinal"] != group.ordinal:
                 group.fail("joining late is unsupported once the other processes have left and joined again")
-            self._skipped, self._cursors = set(self._snapshot["skip"]), self._snapshot["cursors"]
+            self._skipped_epochs, self._cursors = set(self._snapshot["skip"]), self._snapshot["cursors"]
             self._strategy.catch_up(self._snapshot["steps"])
         self._step_hooks = StepHooks(self._before_step, self._after_step)
-        Session._connected = self
+        Session._connected_session = self
 
     @classmethod
     def join(cls, model: nn.Module, optimizer: Optimizer, options: Options) -> tuple[Session, int]:
@@ -68,11 +68,11 @@ class Session:
         replica.check_supported(model, optimizer)
         if options.strategy != "allreduce":
             averaging.check_supported(model, options.strategy)
-        if cls._connected is not None and cls._connected._has_failed:
-            cls._connected._close()
-        if cls._connected is not None:
-            cls._connected._check_shareable(options)
-        session = cls._connected or cls(options)
+        if cls._connected_session is not None and cls._connected_session._has_failed:
+            cls._connected_session._close()
+        if cls._connected_session is not None:
+            cls._connected_session._check_shareable(options)
+        session = cls._connected_session or cls(options)
         return session, session._add(model, optimizer)
 
     @property
@@ -84,7 +84,7 @@ class Session:
         """On a late joiner, move `epoch` to the position of the other workers."""
         if epoch.key in self._cursors and self.options.splits_batches:
             epoch.cursor = Cursor(**self._cursors[epoch.key]).copy()
-        elif epoch.key in self._cursors or epoch.key in self._skipped:
+        elif epoch.key in self._cursors or epoch.key in self._skipped_epochs:
             epoch.cursor.position, epoch.cursor.requeued = epoch.cursor.length, []
         if epoch.key in self._cursors and self._strategy is not None and self._strategy.is_catching_up:
             self.replica.refresh()
@@ -173,7 +173,7 @@ class Session:
         self._strategy.group.member.abort()
         self._step_hooks.remove()
         self.sampler.members = [self.sampler.rank]
-        self._strategy = Session._connected = None
+        self._strategy = Session._connected_session = None
 
     def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         if self._strategy is None:

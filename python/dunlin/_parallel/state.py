@@ -24,7 +24,7 @@ def model_state(replica: Replica) -> State:
         if type(module).set_extra_state is not nn.Module.set_extra_state
     }
     tensors = replica.parameters() | replica.buffers()
-    return {"tensors": {name: tensor.detach() for name, tensor in tensors.items()}, "extra": _portable(extra)}
+    return {"tensors": {name: tensor.detach() for name, tensor in tensors.items()}, "extra": _drop_unportable(extra)}
 
 
 def load_model_state(replica: Replica, state: State) -> None:
@@ -48,7 +48,7 @@ def load_tensors(targets: dict[str, Tensor], values: dict[str, Tensor]) -> None:
 def optimizer_states(replica: Replica) -> State:
     """Return the state of every known optimizer."""
     return {
-        key: _portable({"state": optimizer.state_dict().get("state"), "groups": hyperparameters(optimizer)})
+        key: _drop_unportable({"state": optimizer.state_dict().get("state"), "groups": hyperparameters(optimizer)})
         for key, optimizer in replica.optimizers.items()
     }
 
@@ -129,7 +129,7 @@ def _instances(kind: type) -> list[Any]:
     return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
 
 
-def _portable(state: State) -> State:
+def _drop_unportable(state: State) -> State:
     """Drop the entries that could be loaded only by unpickling arbitrary objects."""
 
     def is_portable(value: Any) -> bool:

@@ -56,7 +56,7 @@ class Strategy(ABC):
     def synchronize(self, *, is_leaving: bool) -> None:
         """Make the replicas identical."""
 
-    def _setup(self) -> list[str]:
+    def _describe_setup(self) -> list[str]:
         """Describe everything that must be the same in all workers at the start."""
         arguments = [f"{name}={getattr(self.options, name)!r}" for name in ("strategy", "transfer", "check_every")]
         return [f"left {self.group.ordinal} times before", *arguments, *self.replica.layout()]

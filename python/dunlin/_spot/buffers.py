@@ -12,7 +12,7 @@ from .codec import flat_bytes
 
 #: The size up to which a buffer is checked for changes after every micro-batch. Larger buffers are checked only if they
 #: changed during profiling.
-_MAX_WATCHED_ELEMENTS = 1 << 16
+_MAX_CHECKED_ELEMENTS = 1 << 16
 
 
 class Buffer(NamedTuple):
@@ -57,7 +57,7 @@ class Snapshot:
             for buffer in buffers_of(layer)
             if mutable is None
             or buffer.name in mutable
-            or (buffer.is_persistent and buffer.tensor.numel() <= _MAX_WATCHED_ELEMENTS)
+            or (buffer.is_persistent and buffer.tensor.numel() <= _MAX_CHECKED_ELEMENTS)
         ]
         self._in_place: list[tuple[Tensor, Tensor]] = []
 
@@ -83,12 +83,12 @@ class Snapshot:
             overwrite(tensor, value)
 
 
-def average(layer: nn.Module, lanes: list[tuple[float, dict[str, Tensor]]]) -> dict[str, Tensor]:
+def average(layer: nn.Module, micro_batches: list[tuple[float, dict[str, Tensor]]]) -> dict[str, Tensor]:
     """Returns the new buffers of a layer, given each micro-batch's share of the samples and its changed buffers."""
     averaged = {}
-    for name in sorted({name for _, changed in lanes for name in changed}):
+    for name in sorted({name for _, changed in micro_batches for name in changed}):
         current = layer.get_buffer(name).cpu()
-        values = [(share, changed.get(name, current)) for share, changed in lanes]
+        values = [(share, changed.get(name, current)) for share, changed in micro_batches]
         first = values[0][1]
         if any(value.shape != first.shape for _, value in values):
             raise ValueError(

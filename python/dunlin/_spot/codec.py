@@ -24,10 +24,10 @@ _LENGTH_BYTES = 8
 _CONTAINERS: dict[str, type] = {"builtins.tuple": tuple}
 
 
-def describe(value: Any, found: list[Tensor]) -> Any:
-    """Returns the structure of `value` as JSON data, and appends its tensors to `found`."""
+def describe(value: Any, collected: list[Tensor]) -> Any:
+    """Returns the structure of `value` as JSON data, and appends its tensors to `collected`."""
     if isinstance(value, Tensor):
-        found.append(value)
+        collected.append(value)
         return ["tensor", [str(value.dtype).removeprefix("torch."), list(value.shape), value.requires_grad]]
     if value is None or isinstance(value, int | float | str):
         return value
@@ -36,15 +36,18 @@ def describe(value: Any, found: list[Tensor]) -> Any:
     name = " ".join([f"{type(value).__module__}.{type(value).__qualname__}", *getattr(value, "_fields", ())])
     _CONTAINERS[name] = type(value)
     if isinstance(value, Mapping):
-        return [name, {"items": [[describe(key, found), describe(item, found)] for key, item in value.items()]}]
-    return [name, [describe(item, found) for item in value]]
+        return [name, {"items": [[describe(key, collected), describe(item, collected)] for key, item in value.items()]}]
+    return [name, [describe(item, collected) for item in value]]
 
 
 def pack(value: Any) -> Bytes:
     """Encodes nested tensors as a header length, a JSON header and aligned tensor data."""
-    found: list[Tensor] = []
-    header = json.dumps(describe(value, found)).encode()
-    chunks = [np.frombuffer(len(header).to_bytes(_LENGTH_BYTES, "little") + header, np.uint8), *map(raw_bytes, found)]
+    collected: list[Tensor] = []
+    header = json.dumps(describe(value, collected)).encode()
+    chunks = [
+        np.frombuffer(len(header).to_bytes(_LENGTH_BYTES, "little") + header, np.uint8),
+        *map(raw_bytes, collected),
+    ]
     starts = list(accumulate((aligned(len(chunk)) for chunk in chunks), initial=0))
     packed = np.zeros(starts[-1], np.uint8)
     for start, chunk in zip(starts, chunks, strict=False):

@@ -17,10 +17,10 @@ from .nested import tensors
 _EVAL_MODULES = (nn.modules.batchnorm._BatchNorm, nn.modules.dropout._DropoutNd, nn.MultiheadAttention, nn.RReLU)
 #: The TorchScript module type, if there is one. TorchScript is being removed from PyTorch.
 _SCRIPT_MODULES = (torch.jit.ScriptModule,) if hasattr(torch.jit, "ScriptModule") else ()
-_NOISE = {"rand", "rand_like", "randn", "randn_like", "normal", "uniform", "bernoulli", "exponential"}
+_RANDOM_FUNCTIONS = {"rand", "rand_like", "randn", "randn_like", "normal", "uniform", "bernoulli", "exponential"}
 #: The constant that replaces all random values. It is within the usual range of the continuous distributions in
-#: `_NOISE`.
-_CONSTANT = 0.75
+#: `_RANDOM_FUNCTIONS`.
+_RANDOM_REPLACEMENT = 0.75
 
 
 class ComparisonMode(Interceptor):
@@ -52,8 +52,8 @@ class ComparisonMode(Interceptor):
         elif ("dropout" in name or name == "multi_head_attention_forward") and "training" in kwargs:
             kwargs = {**kwargs, "training": False}
         result = function(*args, **kwargs)
-        if name in _NOISE:
-            result.data.fill_(1 if name == "bernoulli" else _CONSTANT)
+        if name in _RANDOM_FUNCTIONS:
+            result.data.fill_(1 if name == "bernoulli" else _RANDOM_REPLACEMENT)
         for tensor in tensors(result):  # CUDA convolutions use TF32 by default
             self.is_low_precision |= tensor.is_cuda or (tensor.is_floating_point() and tensor.element_size() < 4)
         return result
@@ -63,20 +63,20 @@ class ComparisonMode(Interceptor):
 def comparison_mode(model: Model) -> Iterator[ComparisonMode]:
     """Makes the standard layers of `model` deterministic and independent of the other samples in the batch."""
     modules = [module for layer in model.layers for module in layer.modules()]
-    training: list[Any] = [
+    switched_modules: list[Any] = [
         module for module in modules if module.training and isinstance(module, (*_EVAL_MODULES, *_SCRIPT_MODULES))
     ]
-    recurrent = {module: module.dropout for module in modules if isinstance(module, nn.RNNBase)}
+    rnn_dropouts = {module: module.dropout for module in modules if isinstance(module, nn.RNNBase)}
     mode = ComparisonMode()
     try:
-        for module in training:
+        for module in switched_modules:
             module.training = False
-        for rnn in recurrent:
+        for rnn in rnn_dropouts:
             rnn.dropout = 0.0  # cuDNN has no backward pass in evaluation mode
         with mode.active():
             yield mode
     finally:
-        for module in training:
+        for module in switched_modules:
             module.training = True
-        for rnn, dropout in recurrent.items():
+        for rnn, dropout in rnn_dropouts.items():
             rnn.dropout = dropout

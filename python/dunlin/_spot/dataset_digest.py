@@ -51,19 +51,19 @@ def scan(model: Model) -> dict[int, str]:
         return {count: digest.hexdigest()}
     model.reseed(0, 0, DATA_STREAM)
     stride = next(step for step in range(int(count * _GOLDEN_RATIO), count) if gcd(step, count) == 1)
-    digests, done, start = {}, 0, time.monotonic()
-    while done < count:
-        end = min(count, done + done // 16 + 1)
-        for index in (position * stride % count for position in range(done, end)):
+    digests, scanned, start = {}, 0, time.monotonic()
+    while scanned < count:
+        end = min(count, scanned + scanned // 16 + 1)
+        for index in (position * stride % count for position in range(scanned, end)):
             try:
                 sample = dataset[index]
             except Exception as error:
                 raise RuntimeError(f"loading sample {index} of the dataset failed: {error}") from error
             for leaf in leaves(sample):
                 digest.update(_encode(leaf))
-        done, digests[end] = end, digest.hexdigest()
+        scanned, digests[end] = end, digest.hexdigest()
         elapsed = time.monotonic() - start
-        if elapsed > _MIN_SCAN_SECONDS and elapsed * count / done > _MAX_SCAN_SECONDS:
+        if elapsed > _MIN_SCAN_SECONDS and elapsed * count / scanned > _MAX_SCAN_SECONDS:
             break
     return digests
 

@@ -31,27 +31,33 @@ class Dependencies:
 
 def find_dependencies(model: Model, samples: int) -> Dependencies:
     """Runs the forward pass on a micro-batch and inspects it."""
-    found = Dependencies()
-    with model.dry_run() as saved:
+    dependencies = Dependencies()
+    with model.dry_run() as saved_parameters:
         loss_buffers = Snapshot(model.loss if isinstance(model.loss, nn.Module) else nn.Module())
         # The first pass fills caches. A leaf tensor that appears in both passes is not a temporary.
         first, second = _Tracker(model).run(samples), _Tracker(model).run(samples)
-        found.cross_layer = second.cross_layer
+        dependencies.cross_layer = second.cross_layer
         if changed := loss_buffers.rewind():
-            found.external_state = f"the loss updates its buffer {min(changed)}; move that state into the last layer"
+            dependencies.external_state = (
+                f"the loss updates its buffer {min(changed)}; move that state into the last layer"
+            )
         for leaf, index in second.external_leaves.items():
             if leaf in first.external_leaves:
-                found.external_state = (
+                dependencies.external_state = (
                     f"{model.label(index)} uses a parameter of shape {tuple(leaf.shape)} that belongs to no layer and "
                     "would not be trained; register it in a layer, or freeze it with requires_grad_(False)"
                 )
         for index, layer in enumerate(model.layers):
             embeddings = (module for module in layer.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
             if any(table.max_norm is not None for table in embeddings):
-                found.mutation = f"{model.label(index)} modifies its weights in the forward pass (Embedding max_norm)"
-            elif names := [name for name, weight in layer.named_parameters() if not identical(weight, saved[weight])]:
-                found.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
-    return found
+                dependencies.mutation = (
+                    f"{model.label(index)} modifies its weights in the forward pass (Embedding max_norm)"
+                )
+            elif names := [
+                name for name, weight in layer.named_parameters() if not identical(weight, saved_parameters[weight])
+            ]:
+                dependencies.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
+    return dependencies
 
 
 class _Tracker(Interceptor):
@@ -64,21 +70,21 @@ class _Tracker(Interceptor):
         self._model, self._index = model, 0
         self._owners: dict[int, tuple[weakref.ref[Tensor], set[int]]] = {}
         for index, layer in enumerate(model.layers):
-            self._claim([*layer.parameters(), *layer.buffers()], index)
+            self._assign_owner([*layer.parameters(), *layer.buffers()], index)
 
     def run(self, samples: int) -> "_Tracker":
         model = self._model
         value, target = model.load(0, 0, list(range(samples)))
         for index in range(len(model) + 1):
             self._index, value = index, detached(value)
-            self._claim(tensors(value), index)
+            self._assign_owner(tensors(value), index)
             with self.active():
                 if index < len(model):
                     value = model.run_layer(index, value)
                 else:
                     value = model.run_loss(map_tensors(torch.clone, value), detached(target))
             for leaf in graph_leaves(value):
-                self._use(leaf)
+                self._record_use(leaf)
                 if not self._owners_of(leaf):
                     self.external_leaves[leaf] = index
         return self
@@ -88,20 +94,20 @@ class _Tracker(Interceptor):
         operands = set(tensors([args, kwargs]))
         if tensors(result) or name in ("item", "float", "tolist", "numpy"):
             for operand in operands:
-                self._use(operand)
-        self._claim([output for output in tensors(result) if output not in operands], self._index)
+                self._record_use(operand)
+        self._assign_owner([output for output in tensors(result) if output not in operands], self._index)
         return result
 
     def _owners_of(self, tensor: Tensor) -> set[int]:
         entry = self._owners.get(id(tensor))
         return entry[1] if entry and entry[0]() is tensor else set()
 
-    def _claim(self, claimed: list[Tensor], index: int) -> None:
-        for tensor in claimed:
+    def _assign_owner(self, owned: list[Tensor], index: int) -> None:
+        for tensor in owned:
             owners = self._owners_of(tensor) | {min(index, len(self._model) - 1)}
             self._owners[id(tensor)] = weakref.ref(tensor), owners
 
-    def _use(self, tensor: Tensor) -> None:
+    def _record_use(self, tensor: Tensor) -> None:
         owners = self._owners_of(tensor)
         if owners and min(self._index, len(self._model) - 1) not in owners and self.cross_layer is None:
             self.cross_layer = f"{self._model.label(self._index)} uses a tensor of layer {min(owners)} directly"

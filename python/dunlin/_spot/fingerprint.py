@@ -32,7 +32,7 @@ _ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sp
 #: Optimizer options that only select an implementation, often according to the device.
 _IGNORED_OPTIONS = ("params", "initial_lr", "foreach", "fused", "capturable")
 #: The relative difference allowed between probes: on one platform, across platforms, and with low precision.
-_SAME_PLATFORM, _CROSS_PLATFORM, _LOW_PRECISION = 1e-5, 1e-2, 1e-1
+_SAME_PLATFORM_TOLERANCE, _CROSS_PLATFORM_TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 1e-2, 1e-1
 _MAX_CONSTANT_ELEMENTS = 1024
 
 
@@ -47,7 +47,7 @@ class Fingerprint:
     facts: dict[str, str]
     #: Summaries of computed tensors, which must be equal up to rounding.
     probes: dict[str, list[float]] = field(default_factory=dict)
-    #: The result of `_Constants` for each layer and the loss.
+    #: The result of `_ConstantRecorder` for each layer and the loss.
     constants: dict[str, list[str]] = field(default_factory=dict)
     is_low_precision: bool = False
     #: Whether another process on the same platform computes bitwise identical results.
@@ -71,10 +71,10 @@ class Fingerprint:
         common = self.digests.keys() & worker.digests.keys()
         if not common or any(self.digests[count] != worker.digests[count] for count in common):
             return "its dataset has different samples than the leader's (a random split needs a fixed seed)"
-        tolerance = _SAME_PLATFORM if self.platform == worker.platform else _CROSS_PLATFORM
+        tolerance = _SAME_PLATFORM_TOLERANCE if self.platform == worker.platform else _CROSS_PLATFORM_TOLERANCE
         is_reproducible = self.platform == worker.platform and self.is_exact_on_cpu
         if (self.is_low_precision or worker.is_low_precision) and not is_reproducible:
-            tolerance = _LOW_PRECISION
+            tolerance = _LOW_PRECISION_TOLERANCE
         for name, expected in self.probes.items():
             if not dist(expected, worker.probes.get(name, expected)) <= tolerance * hypot(*expected):
                 return f"{name} differs from the leader's for the same input and weights"
@@ -87,7 +87,7 @@ class Fingerprint:
         return None
 
 
-class _Constants(Interceptor):
+class _ConstantRecorder(Interceptor):
     """A record of the calls whose arguments include numbers or small constant tensors.
 
     Such constants are compared directly, because they may have no effect on the probe's micro-batch.
@@ -141,7 +141,7 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
     for name, constants in result.constants.items():
         result.constants[name] = sorted(set(constants) & set(repeated.constants.get(name, [])))
     for name, expected in [] if settings["exact"] else list(result.probes.items()):
-        if not dist(expected, repeated.probes.get(name, [0, 0])) <= _SAME_PLATFORM * hypot(*expected):
+        if not dist(expected, repeated.probes.get(name, [0, 0])) <= _SAME_PLATFORM_TOLERANCE * hypot(*expected):
             del result.probes[name]
     return result
 
@@ -169,7 +169,7 @@ def _describe_optimizer(model: Model, index: int) -> str:
     return f"{type(optimizer).__name__}({', '.join(parts)})"
 
 
-def _pattern(like: Tensor, seed: int = 0) -> Tensor:
+def _synthetic_values(like: Tensor, seed: int = 0) -> Tensor:
     """Returns values in [-1, 1) that are the same on every platform."""
     values = np.random.default_rng(seed).random(like.numel(), np.float32) * 2 - 1
     return torch.from_numpy(values).reshape(like.shape).to(like.device, like.dtype)
@@ -188,9 +188,9 @@ def _synthetic_state(model: Model) -> Iterator[None]:
                 if not tensor.is_floating_point():
                     tensor.data = torch.zeros_like(tensor)
                 elif tensor.ndim > 1:
-                    tensor.data = _pattern(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5
+                    tensor.data = _synthetic_values(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5
                 else:  # scales and variances must be positive
-                    tensor.data = _pattern(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1)
+                    tensor.data = _synthetic_values(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1)
         yield
     finally:
         for tensor, data in saved.items():
@@ -201,7 +201,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
     value, target = model.load(0, 0, list(range(samples)))
     for index in range(len(model) + 1):
         name, inputs = f"layer {index}" if index < len(model) else "the loss", detached(value)
-        constants = _Constants()
+        constants = _ConstantRecorder()
         try:
             with comparison_mode(model) as mode:
                 with constants.active():
@@ -211,7 +211,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
                         value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
                         mode.settings += [term.site for term, _ in terms]
                 if roots := differentiable(value):
-                    torch.autograd.backward(roots, [_pattern(root) for root in roots], retain_graph=True)
+                    torch.autograd.backward(roots, [_synthetic_values(root) for root in roots], retain_graph=True)
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
             result.facts[f"the result of {name}"] = type(error).__name__
             model.zero_grad()
@@ -231,5 +231,5 @@ def _summarize(value: Any) -> list[float]:
     for tensor in tensors(value):
         finite = tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0)
         squared_norm += float(finite.square().sum())
-        projection += float((finite * _pattern(finite)).sum())
+        projection += float((finite * _synthetic_values(finite)).sum())
     return [squared_norm**0.5, projection]

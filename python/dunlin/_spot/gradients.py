@@ -89,10 +89,12 @@ class GradientLayout:
                 slots.append(Slot(parameter, end, parameter.numel(), 2 + len(parameter) if parameter in sparse else 1))
                 end = slots[-1].end
         #: The slots of each parameter whose gradient the leader completes. The first slot holds the original.
-        self._shared = [[self._layers[layer][position] for layer, position in group] for group in model.ties.groups]
-        tied = {slot.start for slots in self._shared for slot in slots}
+        self._completed_by_leader = [
+            [self._layers[layer][position] for layer, position in group] for group in model.ties.groups
+        ]
+        tied = {slot.start for slots in self._completed_by_leader for slot in slots}
         self._hooked = [slot for slot in self._slots(0, len(model)) if hooks(slot.parameter) and slot.counters == 1]
-        self._shared += [[slot] for slot in self._hooked if slot.start not in tied]
+        self._completed_by_leader += [[slot] for slot in self._hooked if slot.start not in tied]
 
     @contextmanager
     def hooks_deferred(self) -> Iterator[None]:
@@ -112,7 +114,7 @@ class GradientLayout:
 
     def finish(self, vector: Floats, scale: float) -> list[Tensor]:
         """Sums each tied parameter's gradients in its first slot and runs hooks. Returns the slots that changed."""
-        for first, *others in self._shared:
+        for first, *others in self._completed_by_leader:
             for other in others:
                 vector[first.start : first.end] += vector[other.start : other.end]
                 vector[other.start : other.end] = 0
@@ -121,7 +123,7 @@ class GradientLayout:
                 for hook in list(hooks(slot.parameter).values()):
                     gradient = gradient if (result := hook(gradient)) is None else result
                 vector[slot.start : slot.start + slot.elements] = gradient.float().cpu().numpy().ravel() / scale
-        return [torch.from_numpy(vector[first.start : first.end]) for first, *_ in self._shared]
+        return [torch.from_numpy(vector[first.start : first.end]) for first, *_ in self._completed_by_leader]
 
     def norm(self, vector: Floats) -> float:
         """Returns the Euclidean norm of the gradient, without the counts."""
@@ -131,7 +133,9 @@ class GradientLayout:
 
     def assign(self, first: int, last: int, part: Floats, tied: list[Tensor], scale: float) -> None:
         """Sets the gradients of a range of layers from their `part` of the vector and the result of `finish`."""
-        shared = {slot.start: total for slots, total in zip(self._shared, tied, strict=True) for slot in slots}
+        shared = {
+            slot.start: total for slots, total in zip(self._completed_by_leader, tied, strict=True) for slot in slots
+        }
         for slot in self._slots(first, last):
             contents, part = part[: slot.end - slot.start], part[slot.end - slot.start :]
             if slot.start in shared:

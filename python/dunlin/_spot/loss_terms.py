@@ -66,17 +66,17 @@ def trace(loss: Callable[[], Tensor], samples: int) -> tuple[Tensor, list[tuple[
     if not tracer.terms or not value.requires_grad:
         return value, []
     coefficients = torch.autograd.grad(value, tracer.outputs, retain_graph=True, allow_unused=True)
-    found = []
+    contributing = []
     for index, (term, output) in enumerate(zip(tracer.terms, tracer.outputs, strict=True)):
         coefficient: Tensor | None = coefficients[index]
         if coefficient is None:
             continue
         term.coefficient, term.value = float(coefficient), float(output.detach())
         if term.coefficient != 0:
-            found.append((term, output))
+            contributing.append((term, output))
         elif term.is_weighted and term.is_empty and term.is_scaled:
             raise ValueError("the loss multiplies a mean over no samples by their count; use reduction='sum' instead")
-    return value, found
+    return value, contributing
 
 
 class _Tracer(Interceptor):
@@ -91,17 +91,17 @@ class _Tracer(Interceptor):
         self._has_read_zero = False
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        origin = self._merge(tensors([args, kwargs]))
+        origin = self._merge_origins(tensors([args, kwargs]))
         if len(args) == 2 and name in _DIVISIONS:
             args, origin = self._divide(args[0], args[1], origin)
         elif len(args) == 2 and name in _PRODUCTS:
-            self._scale(args[0], args[1])
-            self._scale(args[1], args[0])
+            self._mark_scaled_terms(args[0], args[1])
+            self._mark_scaled_terms(args[1], args[0])
         result = function(*args, **kwargs)
         outputs = tensors(result)
         if not outputs:
-            self._note_conversion(name, result, origin)
-        elif _selects(name, args, kwargs):
+            self._record_python_conversion(name, result, origin)
+        elif _has_data_dependent_size(name, args, kwargs):
             origin = _Origin(origin.terms, outputs[0].numel(), origin.divisor)
         elif isinstance(result, Tensor) and result.ndim == 0 and not origin.terms:
             reduces = name in _MEANS or name in _SUMS
@@ -113,14 +113,14 @@ class _Tracer(Interceptor):
             self._origins.update(dict.fromkeys(outputs, origin))
         return result
 
-    def _merge(self, operands: list[Tensor]) -> _Origin:
+    def _merge_origins(self, operands: list[Tensor]) -> _Origin:
         origins = [self._origins[operand] for operand in operands if operand in self._origins]
         if terms := frozenset(index for origin in origins for index in origin.terms):
             return _Origin(terms)
         count = max((origin.count for origin in origins if origin.count is not None), default=None)
         return _Origin(terms, count, next((origin.divisor for origin in origins if origin.divisor is not None), None))
 
-    def _note_conversion(self, name: str, result: Any, origin: _Origin) -> None:
+    def _record_python_conversion(self, name: str, result: Any, origin: _Origin) -> None:
         if origin.count is not None and isinstance(result, int | float | torch.Size):
             self._has_read_zero |= origin.count == 0
             if not isinstance(result, bool):
@@ -128,11 +128,11 @@ class _Tracer(Interceptor):
         elif name in ("tolist", "numpy") and not origin.terms:
             self._python_counts.add(self._samples)  # from now on, any Python number may be derived from a count
 
-    def _scale(self, scaled: Any, factor: Any, divides: bool = False) -> None:
+    def _mark_scaled_terms(self, scaled: Any, factor: Any, divides: bool = False) -> None:
         """Marks the terms in `scaled` if `factor` is a count."""
-        for term in (self.terms[index] for index in self._merge(tensors(scaled)).terms):
+        for term in (self.terms[index] for index in self._merge_origins(tensors(scaled)).terms):
             if isinstance(factor, Tensor):
-                count = self._merge([factor]).count
+                count = self._merge_origins([factor]).count
                 is_count = count is not None and not factor.requires_grad
                 is_zero = is_count and count == 0
             else:
@@ -143,10 +143,10 @@ class _Tracer(Interceptor):
             term.is_empty |= is_zero
 
     def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:
-        self._scale(dividend, divisor, divides=True)
+        self._mark_scaled_terms(dividend, divisor, divides=True)
         if not isinstance(divisor, Tensor):
             return (dividend, 1 if origin.terms and self._has_read_zero and divisor == 0 else divisor), origin
-        count = self._merge([divisor]).count
+        count = self._merge_origins([divisor]).count
         if count is None or divisor.ndim > 0 or divisor.requires_grad:
             return (dividend, divisor), origin
         if not origin.terms:
@@ -181,7 +181,7 @@ class _Tracer(Interceptor):
         return copy
 
 
-def _selects(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+def _has_data_dependent_size(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     """Returns whether the size of a call's result depends on the data."""
     if name == "getitem":
         return any(index.dtype == torch.bool for index in tensors(args[1]))

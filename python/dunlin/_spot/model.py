@@ -78,7 +78,7 @@ class Model:
         return f"layer {index}, {type(self.layers[index]).__name__}," if index < len(self) else "the loss"
 
     def reseed(self, step: int, lane: int, layer: int) -> None:
-        """Seeds the global generators of PyTorch, NumPy and Python."""
+        """Seeds the global generators of PyTorch, NumPy and Python. `lane` is the micro-batch's index in the step."""
         key = f"{self.seed} {step} {lane if self.has_per_microbatch_seeds else 0} {layer}".encode()
         seed = int.from_bytes(blake2b(key, digest_size=7).digest(), "little")
         if self._has_gpu:

@@ -33,7 +33,7 @@ class UnalignedTerms(ValueError):
 
 @dataclass
 class LaneLoss:
-    """The composition of one micro-batch's loss."""
+    """The composition of the loss of one *lane*, which is the pipeline's name for a micro-batch within a step."""
 
     #: The micro-batch's share of the samples.
     share: float
@@ -63,8 +63,8 @@ def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tup
     """Evaluates a micro-batch's loss and chooses its weight, without knowing the global denominators."""
     value, traced = trace(loss, samples)
     terms = [term for term, _ in traced]
-    explained = sum(term.coefficient * term.value for term in terms)
-    has_remainder = not isclose(float(value.detach()), explained, rel_tol=_TOLERANCE)
+    sum_of_terms = sum(term.coefficient * term.value for term in terms)
+    has_remainder = not isclose(float(value.detach()), sum_of_terms, rel_tol=_TOLERANCE)
     first_term = next((term for term in terms if not term.is_empty), None)
     weight = 1.0
     if first_term is not None and (first_term.is_weighted or first_term.is_scaled) and not has_remainder and share < 1:
@@ -84,7 +84,7 @@ def second_attempt(loss: Callable[[], Tensor], samples: int, factors: list[float
 
 
 def global_factors(lanes: list[LaneLoss], normalize: bool) -> list[list[float]]:
-    """Returns the factor that each term of each lane needs."""
+    """Returns the factor that each term of each micro-batch needs."""
     factors = _factors(lanes) if normalize and len(lanes) > 1 else {}
     return [[factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes]
 

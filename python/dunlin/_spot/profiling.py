@@ -33,27 +33,27 @@ def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tu
     With `exact`, raises `ValueError` if a layer does not give bitwise identical results twice.
     """
     with model.dry_run():
-        best, width = _profile_layers(model, samples, exact)
+        profiles, width = _profile_layers(model, samples, exact)
         deadline = time.monotonic() + _MAX_SECONDS
         # Repeat the measurement and keep the minimum. Workers are starting on the same cores, and one slow measurement
         # would unbalance the stages for the whole run.
         for _ in range(_MAX_ROUNDS - 1 if is_distributed else 0):
             if time.monotonic() < deadline:
-                best = [
+                profiles = [
                     old._replace(
                         forward_ms=min(old.forward_ms, new.forward_ms),
                         backward_ms=min(old.backward_ms, new.backward_ms),
                     )
-                    for old, new in zip(best, _profile_layers(model, samples, False)[0], strict=True)
+                    for old, new in zip(profiles, _profile_layers(model, samples, False)[0], strict=True)
                 ]
-    return best, width
+    return profiles, width
 
 
 def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[LayerProfile], int]:
     value, target = model.load(0, 0, list(range(samples)))
     profiles, width = [], 1
     for index, layer in enumerate(model.layers):
-        with _count_saved_bytes() as saved:
+        with _count_saved_bytes() as activation_bytes:
             outputs, results, forward_ms, backward_ms = zip(
                 *(_profile_layer(model, index, value, target) for _ in range(2)), strict=True
             )
@@ -69,9 +69,14 @@ def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[Layer
                 width, sum(tensor.numel() for tensor in tensors(value) if tensor.is_floating_point()) // samples
             )
         parameters = sum(weight.numel() for weight in layer.parameters())
-        size = 4 * parameters + 8 * sum(weight.numel() for weight in model.parameters[index])
+        # Assume 4 bytes per weight, and 8 bytes of optimizer state per trainable weight.
+        state_bytes = 4 * parameters + 8 * sum(weight.numel() for weight in model.parameters[index])
         name = f"{index} {type(layer).__name__}"
-        profiles.append(LayerProfile(name, min(forward_ms), min(backward_ms), sum(saved) / 2 / 2**20, parameters, size))
+        profiles.append(
+            LayerProfile(
+                name, min(forward_ms), min(backward_ms), sum(activation_bytes) / 2 / 2**20, parameters, state_bytes
+            )
+        )
     return profiles, width
 
 

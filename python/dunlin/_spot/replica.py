@@ -20,7 +20,7 @@ from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable
 from .step_loss import LaneResult, LossPolicy, StepLoss
 
-#: A micro-batch's step, lane, sample indices, and share of the step's samples.
+#: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
 
 

@@ -55,8 +55,8 @@ def prepare(
     findings = verify(model, container, micro_batch, lanes, exact, sum(cost.activation_mib for cost in profiles))
     for difference in findings.differences:
         _report(difference, strict)
-    if findings.obstacles:
-        warnings.warn(f"could not compare a training step with plain PyTorch: {findings.obstacles[0]}", stacklevel=3)
+    if findings.skip_reasons:
+        warnings.warn(f"could not compare a training step with plain PyTorch: {findings.skip_reasons[0]}", stacklevel=3)
     if lanes > 1 and (index := _first_batch_norm(model)) is not None:
         warnings.warn(
             f"{model.label(index)} computes batch normalization statistics per micro-batch (size {micro_batch}), so "

@@ -31,9 +31,9 @@ _MAX_CHECKED_BYTES = 1 << 18
 #: The relative rounding error of a loss value, with 32 bits and with 16 bits.
 _TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 3e-2
 #: The factor by which the tolerance is relaxed in checks that end the run, since the leader's hardware may differ.
-_FATAL_SLACK = 20
+_FATAL_TOLERANCE_FACTOR = 20
 
-#: A micro-batch's step, lane, number of samples, and share of the step's samples.
+#: A micro-batch's step, lane (its index within the step), number of samples, and share of the step's samples.
 LaneInfo = tuple[int, int, int, float]
 
 
@@ -85,6 +85,7 @@ class StepLoss:
 
     def __init__(self, model: Model, policy: LossPolicy) -> None:
         self._model, self._policy = model, policy
+        #: The key `always` marks a request to gather, and its value says whether to gather in later steps too.
         self._correction: dict[str, Any] = {}
         #: Whether the leader gathers in every step, so that the first backward pass can be skipped.
         self._expects_gather = False
@@ -140,24 +141,24 @@ class StepLoss:
             for info, value, tolerance, loss, arguments in encoded
         ]
         losses = [report.loss for report in reports if report.loss is not None]
-        request = {"always": self._policy.gather is Gather.ALWAYS}
+        gather_request = {"always": self._policy.gather is Gather.ALWAYS}
         if not losses:
-            if not self._is_reproducible(reports, _FATAL_SLACK):
+            if not self._is_reproducible(reports, _FATAL_TOLERANCE_FACTOR):
                 raise ValueError(
                     "the loss is a function of the whole batch, but also depends on state that the layers set in the "
                     "forward pass; pass that state through the layers' outputs, or use micro_batches=1"
                 )
-            return request | self._differentiate(reports)
-        if request["always"] or len(losses) < len(reports):
-            return request
+            return gather_request | self._differentiate(reports)
+        if gather_request["always"] or len(losses) < len(reports):
+            return gather_request
         try:
             factors = normalization.global_factors(losses, self._policy.normalize)
         except UnalignedTerms:
             if self._policy.gather is Gather.NEVER:
                 raise
-            return request
+            return gather_request
         if self._policy.gather is Gather.IF_NEEDED and self._differs(reports, losses, factors):
-            return request | self._differentiate(reports)
+            return gather_request | self._differentiate(reports)
         scale = normalization.common_scale(losses, factors)
         return {"factors": factors} if scale is None else scale
 
@@ -179,11 +180,13 @@ class StepLoss:
         is_close = isfinite(limit) and abs(sum(parts) - expected) <= limit
         return isfinite(expected) and not is_close and self._is_reproducible(reports)
 
-    def _is_reproducible(self, reports: list[_Report], slack: float = 1) -> bool:
+    def _is_reproducible(self, reports: list[_Report], tolerance_factor: float = 1) -> bool:
         """Returns whether the leader gets each micro-batch's loss from its output and target alone."""
         for report in reports:
             value = self._lane_loss(report.info, report.arguments).item()
-            is_close = isclose(value, report.value, rel_tol=slack * report.tolerance, abs_tol=slack * 1e-7)
+            is_close = isclose(
+                value, report.value, rel_tol=tolerance_factor * report.tolerance, abs_tol=tolerance_factor * 1e-7
+            )
             if not is_close and not (isnan(value) and isnan(report.value)):
                 return False
         return True

@@ -28,7 +28,7 @@ class Ties:
 
     def __init__(self, layers: list[nn.Module]) -> None:
         #: For each replacement: the function that assigns the attribute, the shared object and its copy.
-        self._edits: list[tuple[Callable[[Any], None], Any, Any]] = []
+        self._replacements: list[tuple[Callable[[Any], None], Any, Any]] = []
         #: The shared parameter for each copy.
         self._originals: dict[nn.Parameter, nn.Parameter] = {}
         seen: set[nn.Module] = set()
@@ -46,7 +46,7 @@ class Ties:
 
     def restore(self) -> None:
         """Makes the layers share the original objects again."""
-        for assign, shared, _ in reversed(self._edits):
+        for assign, shared, _ in reversed(self._replacements):
             assign(shared)
 
     @contextmanager
@@ -56,7 +56,7 @@ class Ties:
         try:
             yield
         finally:
-            for assign, _, copy in self._edits:
+            for assign, _, copy in self._replacements:
                 assign(copy)
 
     @contextmanager
@@ -94,4 +94,4 @@ class Ties:
 
     def _replace(self, assign: Callable[[Any], None], shared: Any, copy: Any) -> None:
         assign(copy)
-        self._edits.append((assign, shared, copy))
+        self._replacements.append((assign, shared, copy))

@@ -52,16 +52,16 @@ class Findings:
     #: How training would differ from plain PyTorch.
     differences: list[str] = field(default_factory=list)
     #: Why a comparison was impossible.
-    obstacles: list[str] = field(default_factory=list)
+    skip_reasons: list[str] = field(default_factory=list)
     policy: LossPolicy = field(default_factory=LossPolicy)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
-        """Records an exception as an obstacle: a valid program may support only its own micro-batch size."""
+        """Skips a comparison that raises, because a valid program may support only its own micro-batch size."""
         try:
             yield
         except Exception as error:
-            self.obstacles.append(f"{type(error).__name__}: {error}")
+            self.skip_reasons.append(f"{type(error).__name__}: {error}")
 
 
 @dataclass
@@ -91,17 +91,19 @@ def verify(
 ) -> Findings:
     """Runs all comparisons. A step has `lanes` micro-batches, each with `activation_mib` MiB of activations."""
     findings = Findings()
-    count = max(_MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9))))
+    sample_count = max(
+        _MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9)))
+    )
     model.reseed(0, 0, DATA_STREAM)
-    indices = random.Random(0).choices(range(len(model.dataset)), k=count)
+    indices = random.Random(0).choices(range(len(model.dataset)), k=sample_count)
     # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
     model = copy(model)
     model.dataset, model.has_per_microbatch_seeds = [model.dataset[index] for index in indices], False
-    single = min(micro_batch, count)
+    single_batch_size = min(micro_batch, sample_count)
     with findings.attempt():
-        findings.differences += _compare_container(model, container, single)
-        reference = _Reference(model, single, is_split=False)
-        if mismatch := reference.compare([single], findings):
+        findings.differences += _compare_container(model, container, single_batch_size)
+        reference = _Reference(model, single_batch_size, is_split=False)
+        if mismatch := reference.compare([single_batch_size], findings):
             findings.differences.append(
                 f"{mismatch}; check for modules or parameters that layers share, or a loss that reads tied weights"
             )
@@ -110,10 +112,12 @@ def verify(
         return findings
     # Unequal sizes expose a wrong weighting even if the data are uniform.
     splits = [
-        [count // 4, count // 3, count - count // 4 - count // 3] if count >= 8 else [count // 3, count - count // 3]
+        [sample_count // 4, sample_count // 3, sample_count - sample_count // 4 - sample_count // 3]
+        if sample_count >= 8
+        else [sample_count // 3, sample_count - sample_count // 3]
     ]
-    if 2 * micro_batch <= count:
-        splits.append([micro_batch] * min(lanes, count // micro_batch))
+    if 2 * micro_batch <= sample_count:
+        splits.append([micro_batch] * min(lanes, sample_count // micro_batch))
     with findings.attempt():
         _compare_splits(model, splits, micro_batch * lanes, exact, findings)
     return findings
@@ -130,7 +134,7 @@ class _Reference:
     def compare(self, sizes: list[int], findings: Findings) -> str | None:
         """Describes how micro-batches of the given sizes differ from this step, if that can be determined."""
         if not isfinite(self.step.loss):
-            findings.obstacles.append(f"the loss of the compared batch is {self.step.loss}")
+            findings.skip_reasons.append(f"the loss of the compared batch is {self.step.loss}")
             return None
         try:
             mismatch = self.mismatch(sizes, findings.policy)
@@ -138,7 +142,7 @@ class _Reference:
             findings.policy = replace(findings.policy, normalize=False)
             mismatch = self.mismatch(sizes, findings.policy)
         if mismatch and self.is_random:
-            findings.obstacles.append("the model or the loss uses randomness that cannot be disabled")
+            findings.skip_reasons.append("the model or the loss uses randomness that cannot be disabled")
             return None
         return mismatch
 
@@ -147,11 +151,11 @@ class _Reference:
         with self._mode():
             return self.difference(_pipeline_step(self._model, sizes, policy))
 
-    def difference(self, found: _Step) -> str | None:
-        """Describes how `found` differs from this step by more than rounding."""
-        if not _mismatch(self._model, self.step, found):
+    def difference(self, actual: _Step) -> str | None:
+        """Describes how `actual` differs from this step by more than rounding."""
+        if not _mismatch(self._model, self.step, actual):
             return None
-        return _mismatch(self._model, self.step, found, self._jittered, self.is_low_precision)
+        return _mismatch(self._model, self.step, actual, self._jittered, self.is_low_precision)
 
     @cached_property
     def is_random(self) -> bool:
@@ -205,13 +209,13 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
     first = references[sum(splits[0])]
     # Gathering needs `exact`, because the repeated forward pass must reproduce the outputs that the leader has
     # differentiated.
-    obstacle = None if exact else "with exact=False"
+    restriction = None if exact else "with exact=False"
     if first.step.output_bytes / sum(splits[0]) * batch > _MAX_GATHERED_MIB * 2**20:
-        obstacle = f"for outputs above {_MAX_GATHERED_MIB} MiB per global batch"
+        restriction = f"for outputs above {_MAX_GATHERED_MIB} MiB per global batch"
 
     def can_gather(sizes: list[int]) -> bool:
         with suppress(Exception):  # for example, the batch is not the first dimension of the output
-            return not obstacle and not references[sum(sizes)].mismatch(sizes, LossPolicy(gather=Gather.ALWAYS))
+            return not restriction and not references[sum(sizes)].mismatch(sizes, LossPolicy(gather=Gather.ALWAYS))
         return False
 
     for sizes in splits:
@@ -224,10 +228,12 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
         if (index := _first_batch_dependent_layer(model, sizes, first.is_low_precision)) is not None:
             cause = f"{model.label(index)} combines the samples of a batch, so {mismatch}; use micro_batches=1"
         else:
-            obstacle = obstacle or "if it uses parameters directly, or if the batch is not the output's first dimension"
+            restriction = (
+                restriction or "if it uses parameters directly, or if the batch is not the output's first dimension"
+            )
             cause = (
                 f"with micro-batches, {mismatch}. Layers and buffer updates must treat samples independently. A loss "
-                f"that is a sum (reduction='sum') or a function of the whole batch is not supported {obstacle}. "
+                f"that is a sum (reduction='sum') or a function of the whole batch is not supported {restriction}. "
                 "Use a mean over samples or tokens, or micro_batches=1"
             )
         findings.differences.append(cause)
@@ -278,12 +284,12 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
 
 
 def _mismatch(
-    model: Model, expected: _Step, found: _Step, jittered: Sequence[_Step] = (), is_low_precision: bool = False
+    model: Model, expected: _Step, actual: _Step, jittered: Sequence[_Step] = (), is_low_precision: bool = False
 ) -> str | None:
     """Describes the first difference that exceeds both the tolerance and the deviation of the `jittered` steps."""
 
     def exceeds(select: Callable[[_Step], list[Any]], limit: float) -> bool:
-        error, *noise = (hypot(*map(_distance, select(expected), select(step))) for step in [found, *jittered])
+        error, *noise = (hypot(*map(_distance, select(expected), select(step))) for step in [actual, *jittered])
         return error > limit + _NOISE_MARGIN * max(noise, default=0) + _ABSOLUTE_TOLERANCE
 
     def buffer(index: int, name: str, step: _Step) -> list[Any]:
@@ -298,8 +304,8 @@ def _mismatch(
             if exceeds(partial(buffer, index, name), tolerance * _norm(value)):
                 return f"buffer {name} of {model.label(index)} gets a different value"
     loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * abs(expected.loss))
-    if loss_differs or isfinite(found.loss) != isfinite(expected.loss):
-        return f"the loss is {found.loss:.7g} instead of {expected.loss:.7g}"
+    if loss_differs or isfinite(actual.loss) != isfinite(expected.loss):
+        return f"the loss is {actual.loss:.7g} instead of {expected.loss:.7g}"
     total = hypot(*map(_norm, tensors(expected.gradients)))
     for index in reversed(range(len(model))):
         layer_gradient_norm = hypot(*map(_norm, tensors(expected.gradients[index])))
@@ -335,9 +341,9 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precisio
         return by_layer
 
     tolerance = _LOW_PRECISION_VALUE_TOLERANCE if is_low_precision else _GRADIENT_TOLERANCE
-    lanes = [outputs(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
+    split_outputs = [outputs(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
     for index, expected in enumerate(outputs(0, sum(sizes))):
-        for unsplit, *parts in zip(expected, *(lane[index] for lane in lanes), strict=False):
+        for unsplit, *parts in zip(expected, *(split_output[index] for split_output in split_outputs), strict=False):
             joined = torch.cat(parts)
             if len(unsplit) == 1 and len(joined) == len(sizes):  # a mean, such as an auxiliary loss
                 joined = (joined * joined.new_tensor(sizes)).sum(0, keepdim=True) / sum(sizes)

@@ -90,12 +90,12 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
             for seed in self._seeds(self._restarts())
         ]
         predictions = [run.predict(rows) for run in runs]
-        distances = [_weighted_sum(prediction[:, 1], weights) for prediction in predictions]
-        best = int(np.argmin(distances))
+        inertias = [_weighted_sum(prediction[:, 1], weights) for prediction in predictions]
+        best = int(np.argmin(inertias))
         self._model = runs[best]
         self.n_iter_ = max(1, self._model.epochs)
         self.labels_ = predictions[best][:, 0].astype(np.int32)
-        self.inertia_ = distances[best]
+        self.inertia_ = inertias[best]
         centers = self._model.table("centres").T.astype(np.float64)
         self.cluster_centers_ = centers + np.array(self._model._core.origins() or 0.0)
         if self._offset is not None:

@@ -65,7 +65,7 @@ def _coefficients(run: Model, table: str, features: int) -> tuple[NDArray[np.flo
     """Returns the coefficients, one row per output, and the intercepts for the original, uncentered features."""
     rows = run.table(table).astype(np.float64)
     weights, intercepts = rows[:features].T, rows[features:].sum(axis=0)
-    if origins := run._core.origins():
+    if origins := run._core.origins():  # the offsets that training subtracted from the features
         intercepts = intercepts - weights @ np.array(origins[:features])
     return weights, intercepts
 

@@ -94,7 +94,7 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         self.components_ = self._model.table("components").T.astype(np.float64)
         self.n_components_ = settings["components"]
         weights = self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)
-        self.reconstruction_err_ = _error(X, weights, self.components_)
+        self.reconstruction_err_ = _reconstruction_error(X, weights, self.components_)
         return weights
 
     def _penalties(self, n_samples: int, n_features: int) -> dict[str, Any]:
@@ -111,30 +111,33 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
 
     def _initialization(self, X: Any, W: Any, H: Any) -> dict[str, Any]:
         """Translate `n_components` and `init` to settings."""
-        count = X.shape[1] if self.n_components is None or self.n_components == "auto" else int(self.n_components)
+        n_components = (
+            X.shape[1] if self.n_components is None or self.n_components == "auto" else int(self.n_components)
+        )
         if self.init == "custom":
             if H is None:
                 raise ValueError("init='custom' requires H: call fit(X, W=W, H=H)")
             H = check_array(H, dtype=np.float64, ensure_non_negative=True, input_name="H")
-            count = len(H) if self.n_components in (None, "auto") else count
-            for name, given, shape in [("H", H, (count, X.shape[1])), ("W", W, (X.shape[0], count))]:
-                if given is not None and np.shape(given) != shape:
-                    raise ValueError(f"{name} has shape {np.shape(given)}; expected {shape}")
+            n_components = len(H) if self.n_components in (None, "auto") else n_components
+            for name, factor, shape in [("H", H, (n_components, X.shape[1])), ("W", W, (X.shape[0], n_components))]:
+                if factor is not None and np.shape(factor) != shape:
+                    raise ValueError(f"{name} has shape {np.shape(factor)}; expected {shape}")
             if not H.any():
                 raise ValueError("H is full of zeros; init='custom' requires a nonzero H")
         elif W is not None or H is not None:
             warnings.warn("W and H are ignored unless init='custom'", RuntimeWarning, stacklevel=3)
-        if count > min(X.shape):
+        if n_components > min(X.shape):
             raise ValueError(
-                f"n_components={count} is not supported: it exceeds n_samples={X.shape[0]} or n_features={X.shape[1]}"
+                f"n_components={n_components} is not supported: it exceeds n_samples={X.shape[0]} "
+                f"or n_features={X.shape[1]}"
             )
         if self.init == "random":
-            return {"components": count}
+            return {"components": n_components}
         if self.init == "nndsvd" and self.solver == "mu":
             warnings.warn("solver='mu' cannot update the zeros of init='nndsvd'; use init='nndsvda'", stacklevel=3)
         if self.init != "custom":
-            H = _nndsvd(X, count, self.init or "nndsvda", check_random_state(self.random_state))
-        return {"components": count, "initial": json.dumps(H.tolist())}
+            H = _nndsvd(X, n_components, self.init or "nndsvda", check_random_state(self.random_state))
+        return {"components": n_components, "initial": json.dumps(H.tolist())}
 
     def transform(self, X: Any) -> NDArray[np.float64]:
         """Returns the weight of each component in each row."""
@@ -171,11 +174,11 @@ def _nndsvd(X: Any, count: int, variant: str, random: np.random.RandomState) -> 
     return components
 
 
-def _error(X: Any, weights: NDArray[np.float64], components: NDArray[np.float64]) -> float:
+def _reconstruction_error(X: Any, weights: NDArray[np.float64], components: NDArray[np.float64]) -> float:
     """Returns ‖X − W H‖ without converting a sparse X to a dense array."""
     if not hasattr(X, "tocsr"):
         return float(np.linalg.norm(X - weights @ components))
-    cross = float((safe_sparse_dot(X, components.T) * weights).sum())
-    squares = float((X.data.astype(np.float64) ** 2).sum())
-    product = float(((weights.T @ weights) * (components @ components.T)).sum())
-    return float(np.sqrt(max(0.0, squares - 2 * cross + product)))
+    cross_term = float((safe_sparse_dot(X, components.T) * weights).sum())
+    data_norm_squared = float((X.data.astype(np.float64) ** 2).sum())
+    product_norm_squared = float(((weights.T @ weights) * (components @ components.T)).sum())
+    return float(np.sqrt(max(0.0, data_norm_squared - 2 * cross_term + product_norm_squared)))
