@@ -31,7 +31,7 @@ fn joined_event(worker: u64, host: &str, on_demand: bool) -> Event {
     Event::Came { worker, host: host.into(), zone: Some("east".into()), stays: on_demand }
 }
 
-fn layout(step: u64, workers: &[u64], lost_seconds: [f64; 2], why: &str) -> Event {
+fn layout(step: u64, workers: &[u64], [repeated_seconds, paused_seconds]: [f64; 2], why: &str) -> Event {
     Event::Layout {
         view: 1,
         step,
@@ -41,15 +41,15 @@ fn layout(step: u64, workers: &[u64], lost_seconds: [f64; 2], why: &str) -> Even
         why: why.into(),
         kept_lanes: 0,
         kept_seconds: 0.0,
-        repeated_seconds: lost_seconds[0],
-        paused_seconds: lost_seconds[1],
+        repeated_seconds,
+        paused_seconds,
         moved_bytes: 1 << 20,
     }
 }
 
 fn step(step: u64) -> Event {
-    let all = sampler::epoch(Some(7), step / STEPS_PER_EPOCH, SAMPLES);
-    let samples = all.chunks(BATCH as usize).nth((step % STEPS_PER_EPOCH) as usize).unwrap();
+    let epoch_order = sampler::epoch(Some(7), step / STEPS_PER_EPOCH, SAMPLES);
+    let samples = epoch_order.chunks(BATCH as usize).nth((step % STEPS_PER_EPOCH) as usize).unwrap();
     let digest = format!("{:016x}", sampler::digest(samples));
     Event::Step { step, samples: samples.len() as u32, digest, loss: 1.0 / (step + 1) as f64, seconds: 10.0 }
 }
@@ -70,7 +70,7 @@ fn write_ledger(dir: &TestDir, events: Vec<(f64, Event)>) {
 }
 
 /// Returns the events of a run on three machines. The second fails in step 10, which is then repeated.
-fn history(host: &str, why: &str) -> Vec<(f64, Event)> {
+fn run_with_a_failure(host: &str, why: &str) -> Vec<(f64, Event)> {
     let mut events = vec![
         (0.0, started_event(0)),
         (0.0, joined_event(1, "home", true)),
@@ -97,7 +97,7 @@ fn parse_json(text: &str) -> Value {
 #[test]
 fn audit_verifies_samples_and_reports_time_and_cost() {
     let dir = TestDir::new();
-    write_ledger(&dir, history("heron", "preempted"));
+    write_ledger(&dir, run_with_a_failure("heron", "preempted"));
     let without_profile = dunlin(&dir, "audit run").assert_exit(0);
     assert_contains(
         &without_profile.out,
@@ -152,7 +152,7 @@ fn audit_verifies_samples_and_reports_time_and_cost() {
 #[test]
 fn tampered_ledger_fails_verification() {
     let dir = TestDir::new();
-    write_ledger(&dir, history("heron", "preempted"));
+    write_ledger(&dir, run_with_a_failure("heron", "preempted"));
     let original = dir.text("run/ledger.jsonl");
     let lines: Vec<&str> = original.lines().collect();
     let is_step = |line: &str, number: u64| line.contains(&format!("\"event\":\"step\",\"step\":{number},"));
@@ -162,17 +162,17 @@ fn tampered_ledger_fails_verification() {
     };
     // Replace the samples of step 5 with those of step 3.
     dir.write("run/ledger.jsonl", original.replace(&digest(5), &digest(3)));
-    let broken = dunlin(&dir, "audit run").assert_exit(1);
+    let tampered = dunlin(&dir, "audit run").assert_exit(1);
     assert_contains(
-        &broken.err,
+        &tampered.err,
         "dunlin: run: the ledger does not prove that every sample was trained on once: step 5: found \
          different samples",
     );
-    assert_contains(&broken.out, "proof                        verification failed at step 5: ");
-    assert_contains(&broken.out, "machine-seconds ");
+    assert_contains(&tampered.out, "proof                        verification failed at step 5: ");
+    assert_contains(&tampered.out, "machine-seconds ");
     // Omit a step.
-    let without: Vec<&str> = lines.iter().copied().filter(|line| !is_step(line, 12)).collect();
-    dir.write("run/ledger.jsonl", without.join("\n"));
+    let remaining_lines: Vec<&str> = lines.iter().copied().filter(|line| !is_step(line, 12)).collect();
+    dir.write("run/ledger.jsonl", remaining_lines.join("\n"));
     assert_contains(&dunlin(&dir, "audit run").assert_exit(1).err, "step 12: found step 13 instead");
     assert_eq!(parse_json(&dunlin(&dir, "audit run --json").assert_exit(1).out)["proof"]["step"], 12);
 }
@@ -180,7 +180,7 @@ fn tampered_ledger_fails_verification() {
 #[test]
 fn unfinished_run_is_audited_up_to_its_last_step() {
     let dir = TestDir::new();
-    let mut events = history("heron", "preempted");
+    let mut events = run_with_a_failure("heron", "preempted");
     events.truncate(14);
     write_ledger(&dir, events);
     let text = dir.text("run/ledger.jsonl");
@@ -207,8 +207,8 @@ fn unfinished_run_is_audited_up_to_its_last_step() {
 #[test]
 fn missing_or_invalid_ledger_is_rejected() {
     let dir = TestDir::new();
-    let none = dunlin(&dir, "audit .").assert_exit(2);
-    assert_contains(&none.err, "dunlin: .: no ledger.jsonl found; only `dunlin spot run` writes one");
+    let missing = dunlin(&dir, "audit .").assert_exit(2);
+    assert_contains(&missing.err, "dunlin: .: no ledger.jsonl found; only `dunlin spot run` writes one");
     assert_contains(&dunlin(&dir, "audit absent").assert_exit(2).err, "absent: no ledger.jsonl found");
     dir.write("ledger.jsonl", "{\"at\":1.0,\"event\":\"of another time\"}\n");
     assert_contains(
@@ -226,7 +226,7 @@ fn missing_or_invalid_ledger_is_rejected() {
 fn html_report_shows_every_machine_and_escapes_user_text() {
     let dir = TestDir::new();
     let markup = "</title><script>alert(1)</script>";
-    write_ledger(&dir, history(markup, markup));
+    write_ledger(&dir, run_with_a_failure(markup, markup));
     let shown = dunlin(&dir, "show run --html").assert_exit(0);
     assert_eq!(shown.out.lines().last(), Some("wrote run/report.html"), "{shown}");
     let page = dir.text("run/report.html");

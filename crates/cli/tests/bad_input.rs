@@ -9,8 +9,8 @@ mod sources;
 use crate::common::TestDir;
 use std::io::Write;
 
-const GOOD_ROWS: &str = "1 1:0.5 3:1\n-1 2:1\n1 1:1\n-1 2:0.5 3:0.25\n";
-const GOOD_RATINGS: &str = "u1\ti1\t3\nu1\ti2\t4\nu2\ti1\t5\nu2\ti2\t1\n";
+const VALID_ROWS: &str = "1 1:0.5 3:1\n-1 2:1\n1 1:1\n-1 2:0.5 3:0.25\n";
+const VALID_RATINGS: &str = "u1\ti1\t3\nu1\ti2\t4\nu2\ti1\t5\nu2\ti2\t1\n";
 
 fn gzip(text: &str) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
@@ -30,15 +30,15 @@ fn assert_rejected(model: &str, name: &str, bytes: impl AsRef<[u8]>, parts: &[&s
 
 #[test]
 fn invalid_rows_are_rejected() {
-    let after_good_rows = |line: &str| format!("{GOOD_ROWS}{line}\n");
-    assert_rejected("softmax", "a.svm", after_good_rows("1 1:0.5 zebra"), &["a.svm:5", "zebra"]);
-    assert_rejected("softmax", "a.svm", after_good_rows("1 1:nan"), &["a.svm:5", "nan", "finite"]);
-    assert_rejected("softmax", "a.svm", after_good_rows("1 1:1e999"), &["a.svm:5", "1e999"]);
-    assert_rejected("softmax", "a.svm", after_good_rows("1 0:2"), &["a.svm:5", "0", "zero"]);
-    assert_rejected("softmax", "a.svm", after_good_rows("1 99999999999:1"), &["a.svm:5", "99999999999"]);
-    assert_rejected("softmax", "a.svm", after_good_rows("1 2:1 1:1"), &["a.svm:5", "1"]);
-    assert_rejected("softmax", "a.svm", after_good_rows("1,2 1:1"), &["a.svm:5", "1,2"]);
-    assert_rejected("softmax", "a.svm", after_good_rows("red 1:1"), &["a.svm:5", "red"]);
+    let after_valid_rows = |line: &str| format!("{VALID_ROWS}{line}\n");
+    assert_rejected("softmax", "a.svm", after_valid_rows("1 1:0.5 zebra"), &["a.svm:5", "zebra"]);
+    assert_rejected("softmax", "a.svm", after_valid_rows("1 1:nan"), &["a.svm:5", "nan", "finite"]);
+    assert_rejected("softmax", "a.svm", after_valid_rows("1 1:1e999"), &["a.svm:5", "1e999"]);
+    assert_rejected("softmax", "a.svm", after_valid_rows("1 0:2"), &["a.svm:5", "0", "zero"]);
+    assert_rejected("softmax", "a.svm", after_valid_rows("1 99999999999:1"), &["a.svm:5", "99999999999"]);
+    assert_rejected("softmax", "a.svm", after_valid_rows("1 2:1 1:1"), &["a.svm:5", "1"]);
+    assert_rejected("softmax", "a.svm", after_valid_rows("1,2 1:1"), &["a.svm:5", "1,2"]);
+    assert_rejected("softmax", "a.svm", after_valid_rows("red 1:1"), &["a.svm:5", "red"]);
     assert_rejected("softmax", "a.svm", "", &["a.svm", "empty"]);
     assert_rejected("softmax", "a.svm", "\n# nothing\n", &["a.svm", "no rows"]);
     assert_rejected("softmax", "a.svm", "7 1:1\n7 2:1\n", &["a.svm", "label 7", "two classes"]);
@@ -47,9 +47,9 @@ fn invalid_rows_are_rejected() {
 
 #[test]
 fn invalid_ratings_and_documents_are_rejected() {
-    assert_rejected("mf", "r.tsv", format!("{GOOD_RATINGS}u3\ti1\tgood\n"), &["r.tsv:5", "good"]);
-    assert_rejected("mf", "r.tsv", format!("{GOOD_RATINGS}u3\ti1\tNaN\n"), &["r.tsv:5", "NaN"]);
-    assert_rejected("mf", "r.tsv", format!("{GOOD_RATINGS}u3\n"), &["r.tsv:5", "u3"]);
+    assert_rejected("mf", "r.tsv", format!("{VALID_RATINGS}u3\ti1\tgood\n"), &["r.tsv:5", "good"]);
+    assert_rejected("mf", "r.tsv", format!("{VALID_RATINGS}u3\ti1\tNaN\n"), &["r.tsv:5", "NaN"]);
+    assert_rejected("mf", "r.tsv", format!("{VALID_RATINGS}u3\n"), &["r.tsv:5", "u3"]);
     assert_rejected("lda", "docword.x.txt", "2\n3\n", &["docword.x.txt"]);
     assert_rejected("lda", "docword.x.txt", "2\nthree\n1\n1 1 1\n", &["docword.x.txt:2", "three"]);
     assert_rejected("lda", "docword.x.txt", "2\n3\n5\n1 1 1\n2 2 1\n", &["docword.x.txt", "5", "2"]);
@@ -89,7 +89,7 @@ fn invalid_ratings_and_documents_are_rejected() {
 
 #[test]
 fn corrupt_missing_and_mismatched_files_are_rejected() {
-    let compressed = gzip(&GOOD_ROWS.repeat(1000));
+    let compressed = gzip(&VALID_ROWS.repeat(1000));
     assert_rejected("softmax", "a.svm.gz", &compressed[..compressed.len() / 2], &["a.svm.gz", "truncated"]);
     assert_rejected("softmax", "a.svm.gz", &compressed[..compressed.len() - 4], &["a.svm.gz", "truncated"]);
     let mut damaged = compressed.clone();
@@ -106,11 +106,11 @@ fn corrupt_missing_and_mismatched_files_are_rejected() {
         "It was a dark and stormy night.\n",
         &["prose", "svmlight", "ratings"],
     );
-    assert_rejected("softmax", "r.tsv", GOOD_RATINGS, &["r.tsv"]);
-    assert_rejected("mf", "a.svm", GOOD_ROWS, &["a.svm", "labeled rows", "but ratings are required"]);
+    assert_rejected("softmax", "r.tsv", VALID_RATINGS, &["r.tsv"]);
+    assert_rejected("mf", "a.svm", VALID_ROWS, &["a.svm", "labeled rows", "but ratings are required"]);
 
     let dir = TestDir::new();
-    dir.write("ratings.tsv", GOOD_RATINGS);
+    dir.write("ratings.tsv", VALID_RATINGS);
     std::fs::create_dir(dir.path("some")).unwrap();
     dir.run_line("train mf --train some").assert_rejected(&["some", "directory"]);
     dir.run_line("train mf --train rating.tsv").assert_rejected(&[
@@ -133,7 +133,7 @@ fn corrupt_missing_and_mismatched_files_are_rejected() {
 #[test]
 fn options_incompatible_with_rotation_are_rejected() {
     let dir = TestDir::new();
-    dir.write("a.svm", GOOD_ROWS);
+    dir.write("a.svm", VALID_ROWS);
     let mf = "train mf --train synth:mf?n=500 --lanes 4 --strategy rotation";
     for cluster_flags in ["", "--workers 2 --cluster processes"] {
         dir.run_line(&format!("{mf} {cluster_flags} --clocks-per-epoch 4")).assert_rejected(&[
@@ -155,7 +155,7 @@ fn options_incompatible_with_rotation_are_rejected() {
 #[test]
 fn unknown_names_and_invalid_values_are_rejected() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS);
+    dir.write("r.tsv", VALID_RATINGS);
     let assert_rejected = |line: &str, parts: &[&str]| drop(dir.run_line(line).assert_rejected(parts));
     assert_rejected("train mff --train r.tsv", &["mff", "did you mean mf?", "lda", "softmax"]);
     assert_rejected("train mf", &["--train is missing"]);
@@ -204,7 +204,7 @@ fn unknown_names_and_invalid_values_are_rejected() {
 #[test]
 fn conflicting_options_are_rejected() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS);
+    dir.write("r.tsv", VALID_RATINGS);
     dir.write("one.txt", "127.0.0.1:7001\n").write("bad.txt", "here\n");
     std::fs::create_dir(dir.path("empty")).unwrap();
     let assert_rejected = |line: &str, parts: &[&str]| drop(dir.run_line(line).assert_rejected(parts));
@@ -246,7 +246,7 @@ fn conflicting_options_are_rejected() {
 #[test]
 fn inapplicable_flags_are_rejected() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS).write("a.svm", GOOD_ROWS).write("c.csv", "x,label\n1,0\n2,1\n");
+    dir.write("r.tsv", VALID_RATINGS).write("a.svm", VALID_ROWS).write("c.csv", "x,label\n1,0\n2,1\n");
     let assert_rejected = |line: &str, parts: &[&str]| drop(dir.run_line(line).assert_rejected(parts));
     for (flag, scope) in [
         ("--rank 0", "hosts:FILE"),
@@ -283,7 +283,7 @@ fn inapplicable_flags_are_rejected() {
 #[test]
 fn empty_names_and_out_of_range_numbers_are_rejected() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS);
+    dir.write("r.tsv", VALID_RATINGS);
     let assert_rejected =
         |arguments: &[&str], parts: &[&str]| drop(dir.run(arguments).assert_rejected(parts));
     assert_rejected(&["train", "mf", "--train", ""], &["--train", "empty", "sample:NAME"]);
@@ -320,7 +320,7 @@ fn empty_names_and_out_of_range_numbers_are_rejected() {
 #[test]
 fn unwritable_outputs_are_rejected_before_training() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS);
+    dir.write("r.tsv", VALID_RATINGS);
     let assert_rejected = |line: &str, parts: &[&str]| drop(dir.run_line(line).assert_rejected(parts));
     assert_rejected("train mf --train r.tsv --out r.tsv", &["--out r.tsv", "this is a file"]);
     assert_rejected(
@@ -342,7 +342,7 @@ fn unwritable_outputs_are_rejected_before_training() {
 #[test]
 fn read_only_directories_are_rejected_before_training() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS);
+    dir.write("r.tsv", VALID_RATINGS);
     let assert_rejected = |line: &str, parts: &[&str]| drop(dir.run_line(line).assert_rejected(parts));
     assert_rejected(
         "train mf --train r.tsv --out /proc/x",
@@ -358,19 +358,19 @@ fn read_only_directories_are_rejected_before_training() {
 #[test]
 fn eval_interval_beyond_the_last_epoch_warns() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS);
-    let late =
+    dir.write("r.tsv", VALID_RATINGS);
+    let warned =
         dir.run_line("train mf --train r.tsv --epochs 2 --eval-every 9 --until train_rmse<=9").assert_exit(0);
-    let line = late.err.lines().nth(1).unwrap_or_default(); // the first line summarizes the data
-    assert!(line.contains("--eval-every 9 exceeds --epochs 2") && line.contains("train_rmse<=9"), "{late}");
-    let quiet = dir.run_line("train mf --train r.tsv --epochs 2 --eval-every 2").assert_exit(0);
-    assert!(!quiet.err.contains("--eval-every"), "{quiet}");
+    let line = warned.err.lines().nth(1).unwrap_or_default(); // the first line summarizes the data
+    assert!(line.contains("--eval-every 9 exceeds --epochs 2") && line.contains("train_rmse<=9"), "{warned}");
+    let unwarned = dir.run_line("train mf --train r.tsv --epochs 2 --eval-every 2").assert_exit(0);
+    assert!(!unwarned.err.contains("--eval-every"), "{unwarned}");
 }
 
 #[test]
 fn rejected_run_leaves_its_directory_reusable() {
     let dir = TestDir::new();
-    dir.write("r.tsv", GOOD_RATINGS);
+    dir.write("r.tsv", VALID_RATINGS);
     dir.run_line("train mf --train r.tsv --out o --quiet --until rsme<=0.9").assert_rejected(&["rsme"]);
     dir.run_line("train mf --train r.tsv --out o --set rank=0").assert_rejected(&["rank"]);
     dir.run_line("train mf --train r.tsv --out o").assert_exit(0);
@@ -387,7 +387,7 @@ fn rejected_run_leaves_its_directory_reusable() {
 #[test]
 fn run_files_are_validated() {
     let dir = TestDir::new();
-    dir.write("a.svm", GOOD_ROWS).write("b.svm", "1 0:1\n2 1:1\n");
+    dir.write("a.svm", VALID_ROWS).write("b.svm", "1 0:1\n2 1:1\n");
     let prefix = "model = \"softmax\"\ntrain = \"a.svm\"\n";
     let assert_rejected = |text: &str, parts: &[&str]| {
         dir.write("run.toml", format!("{prefix}{text}"));

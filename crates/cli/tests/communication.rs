@@ -16,9 +16,10 @@ fn quantization_halves_bytes_and_bandwidth_use_is_reported() {
             object["transfer"].as_str().unwrap().to_string(),
         )
     };
-    let (full, half) = (update_bytes("--strategy ssp:2"), update_bytes("--strategy ssp:2 --transfer f16"));
-    assert_eq!((&*full.1, &*half.1), ("f32", "f16"));
-    assert!(half.0 < 0.55 * full.0, "{} of {} bytes", half.0, full.0);
+    let (f32_run, f16_run) =
+        (update_bytes("--strategy ssp:2"), update_bytes("--strategy ssp:2 --transfer f16"));
+    assert_eq!((&*f32_run.1, &*f16_run.1), ("f32", "f16"));
+    assert!(f16_run.0 < 0.55 * f32_run.0, "{} of {} bytes", f16_run.0, f32_run.0);
 
     let keys = ["model = \"mf\"", "strategy = \"ssp:2\"", "transfer = \"bf16\"", "bandwidth = \"20MB/s\""];
     dir.write("run.toml", keys.join("\n"));

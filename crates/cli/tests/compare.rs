@@ -76,9 +76,9 @@ fn first_error_is_returned_if_all_strategies_fail() {
 
     let diverging =
         format!("{MF} --set rate=1 --set schedule=constant --set regularisation=0 --set scale=9 --epochs 5");
-    let all = dunlin(&dir, &format!("{diverging} --strategies bsp,asp")).assert_exit(5);
-    assert_contains(&all.err, "lower rate");
-    assert_eq!(all.out, "");
+    let output = dunlin(&dir, &format!("{diverging} --strategies bsp,asp")).assert_exit(5);
+    assert_contains(&output.err, "lower rate");
+    assert_eq!(output.out, "");
 }
 
 #[test]
@@ -124,20 +124,20 @@ fn backup_workers_avoid_waiting_for_stragglers() {
     let dir = TestDir::new();
     let run = "train mlp --train sample:digits --set hidden=32 --epochs 6 --cluster sim:6 --slow random:0.2:8 --lanes 24 \
                --compute-ns 300000 --json";
-    let [all, backup] = ["allreduce", "allreduce:backup=2"]
+    let [no_backup, backup] = ["allreduce", "allreduce:backup=2"]
         .map(|strategy| dir.run_line(&format!("{run} --strategy {strategy}")).assert_exit(0).json());
     let number = |run: &serde_json::Value, pointer: &str| {
         run.pointer(pointer).and_then(|value| value.as_f64()).unwrap()
     };
-    assert!(number(&backup, "/seconds") < 0.6 * number(&all, "/seconds"), "{backup}");
+    assert!(number(&backup, "/seconds") < 0.6 * number(&no_backup, "/seconds"), "{backup}");
     let (skipped, clocks) = (number(&backup, "/report/left_out"), number(&backup, "/clocks_per_epoch"));
     assert!(
         skipped > 0.0 && skipped < 0.5 * 6.0 * 24.0 * clocks,
         "{skipped} clocks skipped, with {clocks} per lane and epoch"
     );
-    assert_eq!(number(&all, "/report/left_out"), 0.0);
-    let [all, backup] = [&all, &backup].map(|run| number(run, "/metrics/train_accuracy"));
-    assert!(backup > all - 0.05, "accuracy {backup} with backup workers, {all} without");
+    assert_eq!(number(&no_backup, "/report/left_out"), 0.0);
+    let [no_backup, backup] = [&no_backup, &backup].map(|run| number(run, "/metrics/train_accuracy"));
+    assert!(backup > no_backup - 0.05, "accuracy {backup} with backup workers, {no_backup} without");
     for (invalid, reason) in [
         ("--workers 2", "the backup count must be less than the number of workers"),
         ("--workers 4 --lanes 4", "each worker needs at least two"),

@@ -21,10 +21,12 @@ fn start_endless(dir: &TestDir, cluster: &str, extra_flags: &str) -> RunningProc
 fn endless_command(cluster: &str, extra_flags: &str) -> String {
     let run =
         "train mf --train synth:mf?n=3000&users=200&items=50 --workers 3 --set rate=0.001 --epochs 1000000";
-    let every = if extra_flags.contains("--eval-every") { "" } else { "--eval-every 1" };
-    let elastic = if cluster == "processes" { "--elastic off" } else { "" };
-    let clocks = if extra_flags.contains("rotation") { "" } else { "--clocks-per-epoch 2" };
-    format!("{run} {every} {clocks} --slow random:1:20 --cluster {cluster} {elastic} {extra_flags}")
+    let eval_flag = if extra_flags.contains("--eval-every") { "" } else { "--eval-every 1" };
+    let elastic_flag = if cluster == "processes" { "--elastic off" } else { "" };
+    let clocks_flag = if extra_flags.contains("rotation") { "" } else { "--clocks-per-epoch 2" };
+    format!(
+        "{run} {eval_flag} {clocks_flag} --slow random:1:20 --cluster {cluster} {elastic_flag} {extra_flags}"
+    )
 }
 
 /// Starts an endless run, calls `inject` with its children (ranks 1 and 2) once it is training, and waits for
@@ -140,8 +142,8 @@ fn ctrl_c_once_checkpoints_and_exits() {
             output.err.contains("again to abort") && output.err.contains("checkpoint epochs-"),
             "{output}"
         );
-        let saved = std::fs::read_dir(dir.path(out).join("checkpoints")).unwrap().count();
-        assert_eq!(saved, 1, "{output}");
+        let checkpoint_count = std::fs::read_dir(dir.path(out).join("checkpoints")).unwrap().count();
+        assert_eq!(checkpoint_count, 1, "{output}");
     }
 }
 
@@ -269,8 +271,8 @@ fn full_disk_preserves_earlier_checkpoints() {
         let output =
             dir.run_line(&format!("{line} {extra_flags} --resume --epochs 4 --quiet")).assert_exit(1);
         let output = output.assert_error(&["cannot", "disk/o/checkpoints", "No space left on device"]);
-        let others = output.err.lines().filter(|line| !line.contains("warning: cannot write")).count();
-        assert_eq!(others, 1, "{output}");
+        let error_lines = output.err.lines().filter(|line| !line.contains("warning: cannot write")).count();
+        assert_eq!(error_lines, 1, "{output}");
         let names: Vec<_> = std::fs::read_dir(dir.path("disk/o/checkpoints")).unwrap().flatten().collect();
         assert!(names.iter().all(|entry| !entry.file_name().to_string_lossy().starts_with('.')), "{names:?}");
         std::fs::remove_file(&filler).unwrap();
@@ -368,8 +370,8 @@ fn data_missing_on_every_host_fails_all_hosts() {
 #[test]
 fn port_in_use_is_reported() {
     let dir = TestDir::new();
-    let taken = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let addresses = taken.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
     dir.write("hosts.txt", addresses.join("\n"));
     let line = "train mf --train synth:mf?n=500 --cluster hosts:hosts.txt";
     let output = dir.run_line(&format!("{line} --rank 0")).assert_exit(1);

@@ -18,12 +18,12 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Asserts that `found` has every key of `expected`, with values equal within a relative tolerance of 1e-5.
-fn assert_close(found: &Value, expected: &Value, what: &str) {
+fn assert_close(found: &Value, expected: &Value, run_name: &str) {
     for (name, value) in expected.as_object().unwrap() {
         let (found, expected) = (found[name].as_f64().unwrap(), value.as_f64().unwrap());
         assert!(
             (found - expected).abs() <= 1e-5 * expected.abs().max(1e-3),
-            "{what}: {name} is {found}, expected {expected}"
+            "{run_name}: {name} is {found}, expected {expected}"
         );
     }
 }
@@ -34,12 +34,13 @@ fn numbers(line: &str) -> Vec<f64> {
 
 #[test]
 fn stored_runs_load_predict_and_resume() {
-    let sets = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stored");
-    let sets: Vec<PathBuf> = std::fs::read_dir(sets).unwrap().flatten().map(|entry| entry.path()).collect();
-    assert!(!sets.is_empty());
-    for set in sets {
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stored");
+    let releases: Vec<PathBuf> =
+        std::fs::read_dir(releases).unwrap().flatten().map(|entry| entry.path()).collect();
+    assert!(!releases.is_empty());
+    for release in releases {
         let dir = TestDir::new();
-        copy(&set, dir.root());
+        copy(&release, dir.root());
         let expected: Vec<Value> = serde_json::from_str(&dir.text("expected.json")).unwrap();
         let runs = dir.text("runs.txt");
         assert_eq!(runs.lines().count(), expected.len());

@@ -15,13 +15,13 @@ fn hosts() -> TestDir {
 
 fn hosts_named<const N: usize>(names: [&str; N]) -> TestDir {
     let dir = TestDir::new();
-    let list = addresses(N).join("\n");
+    let host_list = addresses(N).join("\n");
     let mut rng = dunlin::rng::stream(7, "hosts", &[]);
     let ratings: String =
         (0..3000).map(|_| format!("{}\t{}\t{}\n", rng.below(200), rng.below(50), 1 + rng.below(5))).collect();
     for host in names {
         std::fs::create_dir(dir.path(host)).unwrap();
-        dir.write(&format!("{host}/hosts.txt"), &list).write(&format!("{host}/ratings.tsv"), &ratings);
+        dir.write(&format!("{host}/hosts.txt"), &host_list).write(&format!("{host}/ratings.tsv"), &ratings);
     }
     dir
 }
@@ -66,16 +66,16 @@ fn rank_0_saves_and_resumes_the_run() {
     );
     assert!(!dir.path("b/o").exists(), "only rank 0 may write a run directory");
     let name = std::fs::read_dir(dir.path("a/o/checkpoints")).unwrap().next().unwrap().unwrap().file_name();
-    let done: usize = name.to_string_lossy()[7..13].parse().unwrap();
-    let line = format!("--epochs {} --json", done + 2);
+    let completed_epochs: usize = name.to_string_lossy()[7..13].parse().unwrap();
+    let line = format!("--epochs {} --json", completed_epochs + 2);
     let outputs = wait_all([0, 1].map(|rank| start(&dir, rank, &format!("{line} --out o --resume"))));
     assert!(outputs[0].status.success(), "{}", stderr_of(&outputs[0]));
     let events = dir.text("a/o/events.jsonl");
-    assert!(events.contains(&format!("\"resumed_epochs\":{done}")), "{events}");
-    let object: serde_json::Value = serde_json::from_slice(&outputs[0].stdout).unwrap();
+    assert!(events.contains(&format!("\"resumed_epochs\":{completed_epochs}")), "{events}");
+    let outcome: serde_json::Value = serde_json::from_slice(&outputs[0].stdout).unwrap();
     std::fs::copy(dir.path("a/ratings.tsv"), dir.path("ratings.tsv")).unwrap();
     let reference = dir.run_line(&format!("{RUN} {line}")).assert_exit(0).json();
-    assert_eq!(object["metrics"], reference["metrics"], "the metrics must be identical");
+    assert_eq!(outcome["metrics"], reference["metrics"], "the metrics must be identical");
 }
 
 #[test]
@@ -87,11 +87,11 @@ fn data_on_rank_0_is_staged_to_other_hosts() {
     let line = "--epochs 3 --test test/*.tsv";
     let outputs = wait_all([0, 1, 2].map(|rank| start(&dir, rank, &format!("{line} --json"))));
     assert!(outputs.iter().all(|rank| rank.status.success()), "{}", stderr_of(&outputs[1]));
-    let object: serde_json::Value = serde_json::from_slice(&outputs[0].stdout).unwrap();
+    let outcome: serde_json::Value = serde_json::from_slice(&outputs[0].stdout).unwrap();
     std::fs::copy(dir.path("a/ratings.tsv"), dir.path("ratings.tsv")).unwrap();
     dir.write("test/more.tsv", dir.text("a/test/more.tsv"));
     let reference = dir.run_line(&format!("{RUN} {line} --json")).assert_exit(0).json();
-    assert_eq!(object["metrics"], reference["metrics"], "the metrics must be identical");
+    assert_eq!(outcome["metrics"], reference["metrics"], "the metrics must be identical");
     let outputs = wait_all([0, 1, 2].map(|rank| start(&dir, rank, line)));
     assert!(
         stderr_of(&outputs[0]).contains("of data to 2 ranks that lack the files"),

@@ -47,14 +47,14 @@ fn crates_depend_only_on_earlier_crates() {
     for (layer, name) in order.iter().enumerate() {
         let manifest = std::fs::read_to_string(root().join("crates").join(name).join("Cargo.toml")).unwrap();
         let dependencies = manifest.split("[dev-dependencies]").next().unwrap();
-        let uses =
+        let depends_on =
             |package: &str| dependencies.lines().any(|line| line.split(['.', ' ']).next() == Some(package));
-        for upper in &packages[layer + 1..] {
-            assert!(!uses(upper), "{name} imports {upper}, which is listed after it");
+        for later_package in &packages[layer + 1..] {
+            assert!(!depends_on(later_package), "{name} imports {later_package}, which is listed after it");
         }
         assert!(
             ["rng", "error", "math"].contains(&name.as_str())
-                || packages[..layer].iter().any(|lower| uses(lower)),
+                || packages[..layer].iter().any(|earlier_package| depends_on(earlier_package)),
             "no dependency of {name} was found"
         );
     }
@@ -114,8 +114,8 @@ fn uses_between_modules(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let library = files.iter().find(|(name, _)| name == "lib" || name == "main").unwrap();
     let mut defining_module = BTreeMap::new();
     for line in library.1.split(';').filter_map(|line| line.trim().strip_prefix("pub use ")) {
-        let Some((from, what)) = line.split_once("::") else { continue };
-        defining_module.extend(what.split(|c: char| !c.is_alphanumeric()).map(|name| (name, from)));
+        let Some((module_name, items)) = line.split_once("::") else { continue };
+        defining_module.extend(items.split(|c: char| !c.is_alphanumeric()).map(|name| (name, module_name)));
     }
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (name, text) in files.iter().filter(|(name, _)| *name != library.0) {
@@ -219,11 +219,11 @@ fn every_test_file_is_declared() {
     for tests in ["crates/dunlin/tests", "crates/cli/tests", "crates/comm/tests", "crates/spot/tests"]
         .map(|directory| root().join(directory))
     {
-        let program = std::fs::read_to_string(tests.join("main.rs")).unwrap();
+        let main_source = std::fs::read_to_string(tests.join("main.rs")).unwrap();
         for path in std::fs::read_dir(&tests).unwrap().flatten().map(|entry| entry.path()) {
             let name = path.file_stem().unwrap().to_string_lossy().into_owned();
             if path.extension().is_some_and(|extension| extension == "rs") && name != "main" {
-                assert!(program.contains(&format!("mod {name};\n")), "{}", path.display());
+                assert!(main_source.contains(&format!("mod {name};\n")), "{}", path.display());
             }
         }
     }

@@ -22,9 +22,9 @@ fn migration_from_a_simulated_straggler_preserves_the_model() {
             .run_line(&command(name, &format!("{simulated} --out migrated --checkpoint-epochs 4")))
             .assert_exit(0);
         assert!(migrated.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{migrated}");
-        let fixed =
+        let unmigrated =
             dir.run_line(&command(name, &format!("{simulated} --rehost off --out fixed"))).assert_exit(0);
-        assert!(!fixed.err.contains("rebalanced"), "{fixed}");
+        assert!(!unmigrated.err.contains("rebalanced"), "{unmigrated}");
         assert!(dir.model("migrated") == dir.model("fixed"), "{name}");
         // Resume on a different number of workers from a checkpoint written after the migration.
         std::fs::remove_dir_all(dir.path("migrated/checkpoints/epochs-000006")).unwrap();
@@ -61,9 +61,9 @@ fn migration_under_a_memory_limit_preserves_the_model() {
             .run_line(&command(name, &format!("{simulated} --out migrated --checkpoint-epochs 4")))
             .assert_exit(0);
         assert!(migrated.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{migrated}");
-        let fixed =
+        let unmigrated =
             dir.run_line(&command(name, &format!("{simulated} --rehost off --out fixed"))).assert_exit(0);
-        assert!(!fixed.err.contains("rebalanced"), "{fixed}");
+        assert!(!unmigrated.err.contains("rebalanced"), "{unmigrated}");
         assert!(dir.model("migrated") == dir.model("fixed"), "{name}");
         assert_eq!(dir.logged_metrics("migrated"), dir.logged_metrics("fixed"), "{name}");
         assert!(scratch_files(&dir, "migrated").is_empty(), "{name}");

@@ -59,21 +59,25 @@ fn model_worse_than_zero_weights_warns() {
 fn unconverged_run_warns() {
     let dir = TestDir::new();
     let train = "train softmax --train sample:digits --set tolerance=1e-3 --set c=0.01 --epochs";
-    let short = dunlin(&dir, &format!("{train} 2 --out short --checkpoint-epochs 1")).assert_exit(0);
+    let unconverged = dunlin(&dir, &format!("{train} 2 --out short --checkpoint-epochs 1")).assert_exit(0);
     let warning = "not converged after 2 epochs: relative_gap";
-    assert!(short.err.contains(warning) && short.err.contains("tolerance 1e-3"), "{short}");
-    assert!(short.out.contains("2 (ended by: epochs, not converged)"), "{short}");
+    assert!(unconverged.err.contains(warning) && unconverged.err.contains("tolerance 1e-3"), "{unconverged}");
+    assert!(unconverged.out.contains("2 (ended by: epochs, not converged)"), "{unconverged}");
     // Resuming a run that has no epochs left keeps its stop reason.
-    let again =
+    let resumed =
         dunlin(&dir, &format!("{train} 2 --out short --resume --json --checkpoint-epochs 1")).assert_exit(0);
-    assert_eq!(again.json()["reason"], "epochs_used_up", "{again}");
+    assert_eq!(resumed.json()["reason"], "epochs_used_up", "{resumed}");
     assert_contains(&dunlin(&dir, "show short").assert_exit(0).out, "ended by --epochs 2, not converged");
     let compared =
         dunlin(&dir, &format!("{} 2", train.replace("train softmax", "compare softmax"))).assert_exit(0);
     assert!(compared.out.matches("epochs, not converged").count() == 2, "{compared}");
     assert!(compared.err.matches(warning).count() == 2, "{compared}");
-    let long = dunlin(&dir, &format!("{train} 400")).assert_exit(0);
-    assert!(long.out.contains("ended by: converged") && !long.err.contains("not converged"), "{}", long.err);
+    let converged = dunlin(&dir, &format!("{train} 400")).assert_exit(0);
+    assert!(
+        converged.out.contains("ended by: converged") && !converged.err.contains("not converged"),
+        "{}",
+        converged.err
+    );
     assert!(!dunlin(&dir, &format!("{train} 2 --quiet")).assert_exit(0).err.contains("not converged"));
 }
 
@@ -140,7 +144,7 @@ fn dml_writes_the_map_and_the_metric() {
 }
 
 /// Returns the model's default maximum number of epochs.
-fn epochs(model: &str) -> usize {
+fn default_epochs(model: &str) -> usize {
     match model {
         "lda" => 500,
         "softmax" => 200,
@@ -187,12 +191,12 @@ fn models_are_described() {
         parts.iter().for_each(|part| assert_contains(&output.out, part));
         assert_contains(
             &output.out,
-            &format!("epochs      at most {}, unless --epochs is set", epochs(model)),
+            &format!("epochs      at most {}, unless --epochs is set", default_epochs(model)),
         );
         let json = dunlin(&dir, &format!("models {model} --json")).assert_exit(0).json();
-        let about = json["about_settings"].as_array().unwrap();
-        assert_eq!(about.len(), json["settings"].as_object().unwrap().len(), "{json}");
-        for setting in about {
+        let descriptions = json["about_settings"].as_array().unwrap();
+        assert_eq!(descriptions.len(), json["settings"].as_object().unwrap().len(), "{json}");
+        for setting in descriptions {
             assert_eq!(setting["default"], json["settings"][setting["name"].as_str().unwrap()], "{setting}");
         }
     }
@@ -222,10 +226,10 @@ fn popular_item_does_not_cause_divergence_on_several_lanes() {
 
 /// Returns images and labels in MNIST format. Each image has a bright rectangle on the left or right side.
 fn images(count: u32) -> (Vec<u8>, Vec<u8>) {
-    let head = |magic: u8, sizes: &[u32]| -> Vec<u8> {
-        [vec![0, 0, 8, magic], sizes.iter().flat_map(|size| size.to_be_bytes()).collect()].concat()
+    let idx_header = |dimensions: u8, sizes: &[u32]| -> Vec<u8> {
+        [vec![0, 0, 8, dimensions], sizes.iter().flat_map(|size| size.to_be_bytes()).collect()].concat()
     };
-    let (mut pixels, mut labels) = (head(3, &[count, 16, 18]), head(1, &[count]));
+    let (mut pixels, mut labels) = (idx_header(3, &[count, 16, 18]), idx_header(1, &[count]));
     for item in 0..count {
         let side = item % 2;
         let is_bright =

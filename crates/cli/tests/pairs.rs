@@ -13,9 +13,9 @@ fn digits() -> TestDir {
     let mut pairs = String::from("# row row mark\n");
     for index in 0..600 {
         let (row, similar) = (index * 5 % labels.len(), index % 3 == 0);
-        let later = (1..labels.len()).map(|step| (row + 7 * index + step) % labels.len());
+        let candidates = (1..labels.len()).map(|step| (row + 7 * index + step) % labels.len());
         let other =
-            later.into_iter().find(|other| *other != row && (labels[*other] == labels[row]) == similar);
+            candidates.into_iter().find(|other| *other != row && (labels[*other] == labels[row]) == similar);
         pairs += &format!("{row} {} {}\n", other.unwrap(), if similar { "1" } else { "-1" });
     }
     dir.write("p.txt", pairs);
@@ -34,12 +34,15 @@ fn pairs_file_gives_identical_results_on_any_number_of_workers() {
     dir.write("p.gz", encoder.finish().unwrap());
     let train =
         "train dml --train d.svm --test sample:digits-test --epochs 4 --lanes 3 --json --set pairs_file=";
-    let one = dir.run_line(&format!("{train}p.txt --out one")).assert_exit(0);
-    assert!(metric(&one, "heldout_pair_accuracy") > 0.6 && metric(&one, "test_pair_accuracy") > 0.6, "{one}");
+    let reference = dir.run_line(&format!("{train}p.txt --out one")).assert_exit(0);
+    assert!(
+        metric(&reference, "heldout_pair_accuracy") > 0.6 && metric(&reference, "test_pair_accuracy") > 0.6,
+        "{reference}"
+    );
     let others = ["p.gz --workers 2", "p.txt --workers 3", "p.txt --workers 2 --cluster processes"];
     for (index, flags) in others.into_iter().enumerate() {
         let output = dir.run_line(&format!("{train}{flags} --out {index}")).assert_exit(0);
-        assert_eq!(output.json()["metrics"], one.json()["metrics"], "{flags}");
+        assert_eq!(output.json()["metrics"], reference.json()["metrics"], "{flags}");
         assert!(dir.model(&index.to_string()) == dir.model("one"), "{flags}");
     }
     // Predictions map each row through L, and metric.tsv holds LᵀL.
@@ -54,8 +57,9 @@ fn test_metrics_do_not_depend_on_blocks() {
     let output = dir.run_line(train).assert_exit(0);
     for name in ["test_pair_loss", "test_pair_accuracy"] {
         for blocks in ["", "--blocks 1", "--blocks 41"] {
-            let again = dir.run_line(&format!("eval run sample:digits-test --json {blocks}")).assert_exit(0);
-            let (trained, evaluated) = (metric(&output, name), metric(&again, name));
+            let eval_output =
+                dir.run_line(&format!("eval run sample:digits-test --json {blocks}")).assert_exit(0);
+            let (trained, evaluated) = (metric(&output, name), metric(&eval_output, name));
             assert!((evaluated / trained - 1.0).abs() < 1e-9, "{name} {blocks}: {trained} {evaluated}");
         }
     }
@@ -73,7 +77,7 @@ fn unusable_pairs_are_rejected() {
     dir.run_line(&format!("{train}good --epochs 2")).assert_exit(0);
     dir.run_line(&format!("{train}good --epochs 2 --train one.svm").replace("--train a.svm ", ""))
         .assert_exit(0);
-    let bad: [(&str, &[&str]); 7] = [
+    let invalid_files: [(&str, &[&str]); 7] = [
         ("0 1 -1\n2 9 1\n", &["p:2", "row 9", "4 rows", "0 to 3"]),
         ("0 1 -1\n2 0 3\n", &["p:2", "\"3\"", "1 (similar)", "-1 or 0"]),
         ("0 1 -1\n2 2 1\n", &["p:2", "row 2", "itself"]),
@@ -82,7 +86,7 @@ fn unusable_pairs_are_rejected() {
         ("0 1 1\n2 0 1\n", &["no dissimilar pair", "p must list both"]),
         ("0 1 0\n2 3 -1\n", &["no similar pair", "p must list both"]),
     ];
-    for (text, parts) in bad {
+    for (text, parts) in invalid_files {
         dir.write("p", text);
         dir.run_line(&format!("{train}p")).assert_rejected(parts);
         dir.run_line(&format!("{train}p --workers 2 --lanes 2 --blocks 2 --cluster processes"))

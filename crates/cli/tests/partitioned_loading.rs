@@ -66,11 +66,11 @@ fn processes_and_threads_train_the_model_of_one_worker() {
 #[test]
 fn hosts_may_hold_different_parts() {
     let line = "train logistic --train data --categorical shop,city --lanes 3 --epochs 3 --out run";
-    let (hosts, all) =
+    let (hosts, single_host) =
         ([&[][..], &[0, 2, 3], &[1, 3, 10]].map(|parts| host(parts, 500)), host(&[0, 1, 2, 3, 10], 500));
     start(&hosts, line).into_iter().for_each(|rank| drop(rank.wait().assert_exit(0)));
-    all.run_line(line).assert_exit(0);
-    assert!(hosts[0].model("run") == all.model("run"));
+    single_host.run_line(line).assert_exit(0);
+    assert!(hosts[0].model("run") == single_host.model("run"));
 }
 
 #[test]
@@ -103,30 +103,33 @@ fn a_host_that_cannot_list_its_files_stops_the_run() {
 fn recovery_uses_copies_of_the_blocks_and_names_files_that_are_lost() {
     let line = "train logistic --train data --categorical shop,city --lanes 4 --set tolerance=1e-12 --set solver=dual --epochs 30";
     let slow = format!("{line} --slow random:1:10 --checkpoint-epochs 1 --out run");
-    let all = host(&[0, 1, 2, 3], 500);
-    all.run_line(&format!("{line} --out run")).assert_exit(0);
+    let single_host = host(&[0, 1, 2, 3], 500);
+    single_host.run_line(&format!("{line} --out run")).assert_exit(0);
     // Ranks 1 and 3 keep copies for each other.
     for failed in [&[1][..], &[1, 3]] {
-        let (hosts, mut ranks, copies) = retry_if_missed(|| {
+        let (hosts, mut ranks, open_copies) = retry_if_missed(|| {
             let hosts = [0, 1, 2, 3].map(|part| host(&[part], 500));
             let mut ranks = start(&hosts, &slow);
             ranks[0].wait_for_stderr("epoch    3 ");
-            let copies = scratch_files(&ranks[0]);
+            let open_copies = scratch_files(&ranks[0]);
             // Stop the ranks first, so that they fail at the same point of the run.
             failed.iter().for_each(|rank| ranks[*rank].signal(Signal::STOP));
             missed_if(ranks[0].has_logged_epoch(19))?;
-            Ok((hosts, ranks, copies))
+            Ok((hosts, ranks, open_copies))
         });
-        assert!(copies > 0 || !cfg!(target_os = "linux"));
+        assert!(open_copies > 0 || !cfg!(target_os = "linux"));
         failed.iter().for_each(|rank| ranks[*rank].signal(Signal::KILL));
         if failed.len() == 1 {
             ranks[0].wait_for_stderr("epoch   20 ");
-            assert!(scratch_files(&ranks[0]) <= copies, "the copies from before the failure are still open");
+            assert!(
+                scratch_files(&ranks[0]) <= open_copies,
+                "the copies from before the failure are still open"
+            );
         }
         let leader = ranks.remove(0).wait();
         if failed.len() == 1 {
             assert_contains(&leader.assert_exit(0).err, "recovering with the surviving workers");
-            assert!(hosts[0].model("run") == all.model("run"));
+            assert!(hosts[0].model("run") == single_host.model("run"));
         } else {
             leader
                 .assert_exit(2)

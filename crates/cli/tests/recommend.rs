@@ -31,30 +31,30 @@ fn implicit_model_recommends_from_clicks() {
         dunlin(&dir, "train implicit --train clicks.tsv --test later.tsv --set rank=4 --epochs 20 --out run")
             .assert_exit(0);
     assert_contains(&trained.out, "test_ndcg");
-    let one = dunlin(&dir, "recommend run u0 --n 2").assert_exit(0).out;
+    let one_user = dunlin(&dir, "recommend run u0 --n 2").assert_exit(0).out;
     // Expect the two items of the user's group that the user has not clicked.
-    let mut found = items(&one, "u0");
+    let mut found = items(&one_user, "u0");
     found.sort_unstable();
-    assert_eq!(found, ["i0", "i9"], "{one}");
-    let many = dunlin(&dir, "recommend run --users users.txt --n 3").assert_exit(0);
-    assert_eq!((items(&many.out, "u1").len(), items(&many.out, "u5").len()), (3, 3));
-    assert_contains(&many.err, "1 user not seen in training: zoe; use --new DATA");
-    let everybody = dunlin(&dir, "recommend run --all --n 1").assert_exit(0).out;
-    assert_eq!(everybody.lines().count(), 30);
+    assert_eq!(found, ["i0", "i9"], "{one_user}");
+    let listed_users = dunlin(&dir, "recommend run --users users.txt --n 3").assert_exit(0);
+    assert_eq!((items(&listed_users.out, "u1").len(), items(&listed_users.out, "u5").len()), (3, 3));
+    assert_contains(&listed_users.err, "1 user not seen in training: zoe; use --new DATA");
+    let all_users = dunlin(&dir, "recommend run --all --n 1").assert_exit(0).out;
+    assert_eq!(all_users.lines().count(), 30);
     let with_seen = dunlin(&dir, "recommend run u0 --n 5 --include-seen").assert_exit(0).out;
     assert!(
         items(&with_seen, "u0").iter().filter(|item| item[1..].parse::<usize>().unwrap() % 3 == 0).count()
             == 5,
         "{with_seen}"
     );
-    let new = dunlin(&dir, "recommend run --new new.tsv --n 4").assert_exit(0);
-    let found = items(&new.out, "ann");
+    let new_user = dunlin(&dir, "recommend run --new new.tsv --n 4").assert_exit(0);
+    let found = items(&new_user.out, "ann");
     assert!(
         found.len() == 4 && found.iter().all(|item| item[1..].parse::<usize>().unwrap() % 3 == 2),
         "{}",
-        new.out
+        new_user.out
     );
-    assert_contains(&new.err, "1 rating of items not seen in training");
+    assert_contains(&new_user.err, "1 rating of items not seen in training");
     let object: serde_json::Value =
         serde_json::from_str(&dunlin(&dir, "recommend run --similar i3 --n 3 --json").assert_exit(0).out)
             .unwrap();
@@ -62,9 +62,9 @@ fn implicit_model_recommends_from_clicks() {
         object["items"].as_array().unwrap().iter().map(|item| item["item"].as_str().unwrap()).collect();
     assert!(similar.iter().all(|item| item[1..].parse::<usize>().unwrap() % 3 == 0), "{object}");
     // Evaluation excludes seen items and reproduces the metrics from training.
-    let later = dunlin(&dir, "eval run later.tsv --json").assert_exit(0).out;
-    let found: serde_json::Value = serde_json::from_str(&later).unwrap();
-    assert!(found["metrics"]["test_recall"].as_f64().unwrap() > 0.9, "{later}");
+    let eval_output = dunlin(&dir, "eval run later.tsv --json").assert_exit(0).out;
+    let found: serde_json::Value = serde_json::from_str(&eval_output).unwrap();
+    assert!(found["metrics"]["test_recall"].as_f64().unwrap() > 0.9, "{eval_output}");
     let outcome: serde_json::Value =
         serde_json::from_str(&dunlin(&dir, "show run --json").assert_exit(0).out).unwrap();
     assert_eq!(outcome["metrics"]["test_map"], found["metrics"]["test_map"]);
@@ -104,14 +104,14 @@ fn mf_recommends_and_predicts_pairs_without_ratings() {
     let dir = TestDir::new();
     dunlin(&dir, "train mf --train sample:ratings --set rank=8 --epochs 5 --out run").assert_exit(0);
     let best = dunlin(&dir, "recommend run 7 --n 3 --include-seen").assert_exit(0).out;
-    let (first, score) = best.lines().next().unwrap().rsplit_once('\t').unwrap();
-    dir.write("pairs.tsv", format!("{first}\n"))
-        .write("named.csv", format!("user,item\n{}\n", first.replace('\t', ",")));
+    let (user_and_item, score) = best.lines().next().unwrap().rsplit_once('\t').unwrap();
+    dir.write("pairs.tsv", format!("{user_and_item}\n"))
+        .write("named.csv", format!("user,item\n{}\n", user_and_item.replace('\t', ",")));
     for file in ["pairs.tsv", "named.csv"] {
-        let expected: f32 =
+        let predicted: f32 =
             dunlin(&dir, &format!("predict run {file}")).assert_exit(0).out.trim().parse().unwrap();
         let score: f32 = score.parse().unwrap();
-        assert!((expected - score).abs() < 1e-3 || score > expected, "{file}: {expected} {score}");
+        assert!((predicted - score).abs() < 1e-3 || score > predicted, "{file}: {predicted} {score}");
     }
     assert!(dunlin(&dir, "predict run pairs.tsv --table").assert_exit(0).out.starts_with("rating\n"));
 }

@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process};
 
 const RUN: &str =
     "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 6 --set rate=0.001 --epochs 24";
-const SLOW: &str = "--slow random:1:10 --checkpoint-epochs 1";
+const SLOW_FLAGS: &str = "--slow random:1:10 --checkpoint-epochs 1";
 
 /// Returns the model of a run without failures.
 fn reference_model(dir: &TestDir, strategy: &str) -> Vec<u8> {
@@ -69,7 +69,7 @@ fn killed_worker_is_replaced() {
     let dir = TestDir::new();
     for strategy in ["bsp", "allreduce", "rotation"] {
         let model = reference_model(&dir, strategy);
-        let line = format!("{RUN} {SLOW} --strategy {strategy} --workers 3 --cluster processes");
+        let line = format!("{RUN} {SLOW_FLAGS} --strategy {strategy} --workers 3 --cluster processes");
         let output = train_with_kills(&dir, &line, &[(4, 0), (10, 1), (16, 0)], 24);
         let message = "recovering with a replacement process, from checkpoint epochs-0000";
         assert_eq!(output.err.matches(message).count(), 3, "{output}");
@@ -84,8 +84,9 @@ fn nondeterministic_strategies_recover() {
     let dir = TestDir::new();
     for strategy in ["ssp:2", "asp", "rotation:async"] {
         let run = RUN.replace("--epochs 24", "--epochs 12");
-        let line =
-            format!("{run} {SLOW} --strategy {strategy} --eval-every 1 --workers 3 --cluster processes");
+        let line = format!(
+            "{run} {SLOW_FLAGS} --strategy {strategy} --eval-every 1 --workers 3 --cluster processes"
+        );
         let output = train_with_kills(&dir, &line, &[(4, 1)], 12);
         assert!(output.err.contains("recovering with a replacement process"), "{output}");
         assert!(output.out.contains("train_rmse"), "{output}");
@@ -141,21 +142,21 @@ fn hosts_fail_and_rejoin() {
     let slow = "--slow random:1:40 --checkpoint-epochs 1";
     let line = format!("{RUN} {slow} --strategy rotation --cluster hosts:hosts.txt --out run");
     let start_rank = |rank: usize| dir.start_line(&format!("{line} --rank {rank}"));
-    let [mut first, failed, other, also_failed] = [0, 1, 2, 3].map(start_rank);
-    first.wait_for_stderr("epoch    5 ");
+    let [mut leader, failed, survivor, also_failed] = [0, 1, 2, 3].map(start_rank);
+    leader.wait_for_stderr("epoch    5 ");
     [&failed, &also_failed].into_iter().for_each(|host| host.signal(Signal::KILL));
-    first.wait_for_stderr("hosts:hosts.txt 2 workers");
-    first.wait_for_stderr("epoch   10 ");
+    leader.wait_for_stderr("hosts:hosts.txt 2 workers");
+    leader.wait_for_stderr("epoch   10 ");
     let rejoined = dir.start_line(&line); // without --rank, it takes a free one
-    first.wait_for_stderr("hosts:hosts.txt 3 workers");
-    let first = first.wait().assert_exit(0);
-    let [other, rejoined] = [other.wait().assert_exit(0), rejoined.wait().assert_exit(0)];
+    leader.wait_for_stderr("hosts:hosts.txt 3 workers");
+    let leader = leader.wait().assert_exit(0);
+    let [survivor, rejoined] = [survivor.wait().assert_exit(0), rejoined.wait().assert_exit(0)];
     assert!(
-        other.err.contains("recovering with the surviving workers") && rejoined.err.contains("rank 0 has"),
-        "{other}"
+        survivor.err.contains("recovering with the surviving workers") && rejoined.err.contains("rank 0 has"),
+        "{survivor}"
     );
-    assert!(first.err.contains("cluster membership changed"), "{first}");
-    assert_eq!(dir.model("run"), model, "{first}");
+    assert!(leader.err.contains("cluster membership changed"), "{leader}");
+    assert_eq!(dir.model("run"), model, "{leader}");
 }
 
 #[test]

@@ -134,15 +134,15 @@ fn leader_fails_over_with_etcd() {
     });
     etcd.kill(0);
     hosts.remove(leader).signal(Signal::KILL);
-    let ended: Vec<ProcessOutput> = hosts.into_iter().map(|host| host.wait().assert_exit(0)).collect();
-    let count_logged = |text: &str| ended.iter().filter(|output| output.err.contains(text)).count();
-    assert_eq!(count_logged("rank 0 failed"), 2, "{}\n{}", ended[0], ended[1]);
+    let outputs: Vec<ProcessOutput> = hosts.into_iter().map(|host| host.wait().assert_exit(0)).collect();
+    let count_logged = |text: &str| outputs.iter().filter(|output| output.err.contains(text)).count();
+    assert_eq!(count_logged("rank 0 failed"), 2, "{}\n{}", outputs[0], outputs[1]);
     assert_eq!(
         count_logged("epoch   24 "),
         1,
         "exactly one survivor must become rank 0: {}\n{}",
-        ended[0],
-        ended[1]
+        outputs[0],
+        outputs[1]
     );
     assert!(dir.model("alone") == dir.model("shared"), "the models differ");
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 const MF: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --clocks-per-epoch 2 --set rate=0.01";
 const LDA: &str = "train lda --train synth:lda?docs=150&words=200&length=30 --set topics=8";
 const SOFTMAX: &str = "train softmax --train synth:softmax?n=900&columns=40&nonzeros=8&classes=4";
-const SLOW: &str = "--slow random:1:200 --checkpoint-epochs 1";
+const SLOW_FLAGS: &str = "--slow random:1:200 --checkpoint-epochs 1";
 
 /// Returns the final metrics and the bytes of the saved model.
-fn result(dir: &TestDir, out: &str, output: &ProcessOutput) -> (String, Vec<u8>) {
+fn metrics_and_model(dir: &TestDir, out: &str, output: &ProcessOutput) -> (String, Vec<u8>) {
     let metrics = output.json()["metrics"].to_string();
     assert!(!metrics.contains("null"), "the metrics must be finite: {output}");
     (metrics, dir.model(out))
@@ -60,8 +60,8 @@ fn assert_resume_is_identical(line: &str, killed_flags: &str, resumed_flags: &[&
     let dir = TestDir::new();
     let line = format!("{line} --lanes 3 --epochs 6 --json");
     let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
-    let expected = result(&dir, "reference", &uninterrupted);
-    kill_within(&dir, &format!("{line} {SLOW} {killed_flags}"), "killed", 2..6, Duration::ZERO);
+    let expected = metrics_and_model(&dir, "reference", &uninterrupted);
+    kill_within(&dir, &format!("{line} {SLOW_FLAGS} {killed_flags}"), "killed", 2..6, Duration::ZERO);
     for (number, cluster_flags) in resumed_flags.iter().enumerate() {
         let out = format!("resumed-{number}");
         copy(&dir, "killed", &out);
@@ -72,7 +72,11 @@ fn assert_resume_is_identical(line: &str, killed_flags: &str, resumed_flags: &[&
             "{output}"
         );
         assert!(events.contains("\"resumed_epochs\":"), "{output}");
-        assert!(result(&dir, &out, &output) == expected, "{cluster_flags}: {}\n{output}", expected.0);
+        assert!(
+            metrics_and_model(&dir, &out, &output) == expected,
+            "{cluster_flags}: {}\n{output}",
+            expected.0
+        );
     }
 }
 
@@ -108,7 +112,7 @@ fn checkpoints_convert_between_rotation_and_bsp() {
         let out = format!("{first}-{second}");
         let train_to = |epochs: usize, strategy: &str, extra_flags: &str| {
             let line = format!("{line} --epochs {epochs} --strategy {strategy} --out {out} {extra_flags}");
-            result(&dir, &out, &dir.run_line(&line).assert_exit(0))
+            metrics_and_model(&dir, &out, &dir.run_line(&line).assert_exit(0))
         };
         let rmse = |(metrics, _): &(String, Vec<u8>)| {
             let metrics: serde_json::Value = serde_json::from_str(metrics).unwrap();
@@ -140,7 +144,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
                 "{model} --lanes 3 --checkpoint-epochs 1 --json --epochs {epochs} --strategy {strategy} --out {out} {extra_flags}"
             );
             let output = dir.run_line(&line).assert_exit(0);
-            (result(&dir, out, &output), output.json())
+            (metrics_and_model(&dir, out, &output), output.json())
         };
         let value = |object: &serde_json::Value| object["metrics"][metric].as_f64().unwrap();
         let uninterrupted =
@@ -180,16 +184,16 @@ fn rank_failure_under_rotation_loses_at_most_one_lap() {
         MF.replace("--clocks-per-epoch 2 ", "")
     );
     let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
-    let expected = result(&dir, "reference", &uninterrupted);
-    let mut running =
-        dir.start_line(&format!("{line} {SLOW} --workers 2 --cluster processes --elastic off --out lost"));
+    let expected = metrics_and_model(&dir, "reference", &uninterrupted);
+    let mut running = dir
+        .start_line(&format!("{line} {SLOW_FLAGS} --workers 2 --cluster processes --elastic off --out lost"));
     let children = running.wait_for_children(1);
     running.wait_for("a checkpoint", |_| has_checkpoint(&dir, "lost", 2).then_some(()));
     rustix::process::kill_process(children[0], Signal::KILL).unwrap();
     running.wait().assert_exit(4).assert_error(&["rank 1 failed", "last status: lane", " with row block "]);
     let output = dir.run_line(&format!("{line} --workers 3 --out lost --resume")).assert_exit(0);
     assert!(dir.text("lost/events.jsonl").contains("\"resumed_epochs\":"), "{output}");
-    assert!(result(&dir, "lost", &output) == expected, "{output}");
+    assert!(metrics_and_model(&dir, "lost", &output) == expected, "{output}");
 }
 
 #[test]
@@ -222,7 +226,7 @@ fn stale_strategies_resume() {
         let line = format!("{MF} --strategy {strategy} --lanes 3 --epochs 8 --eval-every 1");
         kill_within(
             &dir,
-            &format!("{line} {SLOW} --workers 3 --cluster processes"),
+            &format!("{line} {SLOW_FLAGS} --workers 3 --cluster processes"),
             out,
             2..8,
             Duration::ZERO,
@@ -230,15 +234,15 @@ fn stale_strategies_resume() {
         let output = dir
             .run_line(&format!("{line} --workers 2 --cluster processes --out {out} --resume"))
             .assert_exit(0);
-        let all = objectives(&dir, out);
-        let (first, last) = (all.iter().find(|(epoch, _)| *epoch == 2).unwrap(), all.last().unwrap());
+        let history = objectives(&dir, out);
+        let (first, last) = (history.iter().find(|(epoch, _)| *epoch == 2).unwrap(), history.last().unwrap());
         assert_eq!(last.0, 8, "{output}");
-        assert!(last.1.is_finite() && last.1 < first.1, "{strategy}: {all:?} {output}");
+        assert!(last.1.is_finite() && last.1 < first.1, "{strategy}: {history:?} {output}");
     }
 }
 
 /// Flips one bit in the middle of `file`.
-fn damage(dir: &TestDir, file: &str) {
+fn corrupt_file(dir: &TestDir, file: &str) {
     let path = dir.path(file);
     let mut bytes = std::fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
@@ -252,19 +256,22 @@ fn corrupt_checkpoint_is_skipped() {
     let line = format!("{MF} --lanes 2 --json");
     let uninterrupted = dir.run_line(&format!("{line} --epochs 6 --out reference")).assert_exit(0);
     dir.run_line(&format!("{line} --epochs 4 --checkpoint-epochs 1 --out o")).assert_exit(0);
-    damage(&dir, "o/checkpoints/epochs-000004/lane-0001.bin");
+    corrupt_file(&dir, "o/checkpoints/epochs-000004/lane-0001.bin");
     copy(&dir, "o", "p");
     let output = dir
         .run_line(&format!("{line} --epochs 6 --out o --resume --workers 2 --cluster processes"))
         .assert_exit(0);
-    assert!(result(&dir, "o", &output) == result(&dir, "reference", &uninterrupted), "{output}");
+    assert!(
+        metrics_and_model(&dir, "o", &output) == metrics_and_model(&dir, "reference", &uninterrupted),
+        "{output}"
+    );
     let is_warning = |line: &&str| line.starts_with("dunlin: warning: ") && line.contains("checkpoint");
     let warnings: Vec<&str> = output.err.lines().filter(is_warning).collect();
     assert_eq!(warnings.len(), 1, "{output}");
     for part in ["epochs-000004/lane-0001.bin", "checksum", "an older checkpoint, taken after epoch 3"] {
         assert!(warnings[0].contains(part), "{part}: {output}");
     }
-    damage(&dir, "p/checkpoints/epochs-000003/tables.safetensors");
+    corrupt_file(&dir, "p/checkpoints/epochs-000003/tables.safetensors");
     for extra_flags in ["", "--workers 2 --cluster processes"] {
         let output =
             dir.run_line(&format!("{line} --epochs 6 --out p --resume {extra_flags}")).assert_exit(1);
@@ -402,7 +409,10 @@ fn resume_without_a_checkpoint_starts_from_scratch() {
         dir.run_line(&format!("{change} --out o")).assert_rejected(&parts);
     }
     let output = dir.run_line(&format!("{line} --out o")).assert_exit(0);
-    assert!(result(&dir, "o", &output) == result(&dir, "reference", &uninterrupted), "{output}");
+    assert!(
+        metrics_and_model(&dir, "o", &output) == metrics_and_model(&dir, "reference", &uninterrupted),
+        "{output}"
+    );
 }
 
 #[test]
@@ -437,7 +447,7 @@ fn rotation_stops_at_the_end_of_a_lap() {
         MF.replace("--clocks-per-epoch 2 ", "")
     );
     let uninterrupted = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
-    let expected = result(&dir, "reference", &uninterrupted);
+    let expected = metrics_and_model(&dir, "reference", &uninterrupted);
     for (number, cluster_flags) in ["--workers 3 --cluster processes", "--workers 2"].into_iter().enumerate()
     {
         let stopped = format!("stopped-{number}");
@@ -452,7 +462,7 @@ fn rotation_stops_at_the_end_of_a_lap() {
         let name = only_checkpoint(&dir, &stopped);
         assert!(!name.contains('+') && *name < *"epochs-000012", "{cluster_flags}: {name}");
         let output = dir.run_line(&format!("{line} --workers 4 --out {stopped} --resume")).assert_exit(0);
-        assert!(result(&dir, &stopped, &output) == expected, "{cluster_flags}: {output}");
+        assert!(metrics_and_model(&dir, &stopped, &output) == expected, "{cluster_flags}: {output}");
     }
 }
 
@@ -478,7 +488,7 @@ fn run_stopped_within_an_epoch_resumes_identically() {
             (format!("{model} --strategy {strategy}"), dir.path("").read_dir().unwrap().count());
         let (uninterrupted, stopped) = (format!("reference-{number}"), format!("stopped-{number}"));
         let output = dir.run_line(&format!("{line} --out {uninterrupted}")).assert_exit(0);
-        let expected = result(&dir, &uninterrupted, &output);
+        let expected = metrics_and_model(&dir, &uninterrupted, &output);
         let events = dir.path(&stopped).join("events.jsonl");
         let output = retry_if_missed(|| {
             dir.remove_dir(&stopped);
@@ -501,7 +511,10 @@ fn run_stopped_within_an_epoch_resumes_identically() {
         dir.run_line(&format!("{other} --out {stopped} --resume"))
             .assert_rejected(&["--clocks-per-epoch 64", &name]);
         let output = dir.run_line(&format!("{line} --workers 2 --out {stopped} --resume")).assert_exit(0);
-        assert!(result(&dir, &stopped, &output) == expected, "{strategy} {cluster_flags}: {output}");
+        assert!(
+            metrics_and_model(&dir, &stopped, &output) == expected,
+            "{strategy} {cluster_flags}: {output}"
+        );
     }
 }
 
@@ -548,12 +561,12 @@ fn kill_at_any_moment_leaves_a_valid_checkpoint() {
     let line = "train mf --train synth:mf?n=6000&users=3000&items=40000 --set rank=32 --set rate=0.01 --lanes 2 \
                 --epochs 60 --json";
     let output = dir.run_line(&format!("{line} --out reference")).assert_exit(0);
-    let expected = result(&dir, "reference", &output);
-    let mut unfinished = 0;
+    let expected = metrics_and_model(&dir, "reference", &output);
+    let mut interrupted_writes = 0;
     let delays_ms = [0, 7, 19, 31, 53, 80];
     // Try every delay, and then continue until a kill has interrupted a write.
     for (number, milliseconds) in delays_ms.into_iter().cycle().take(30).enumerate() {
-        if number >= delays_ms.len() && unfinished > 0 {
+        if number >= delays_ms.len() && interrupted_writes > 0 {
             break;
         }
         let out = format!("killed-{number}");
@@ -561,14 +574,15 @@ fn kill_at_any_moment_leaves_a_valid_checkpoint() {
         let killed_line = format!("{line} {cluster_flags} --checkpoint-epochs 1");
         kill_within(&dir, &killed_line, &out, 1..60, Duration::from_millis(milliseconds));
         let entries = std::fs::read_dir(dir.path(&out).join("checkpoints")).unwrap().flatten();
-        unfinished += entries.filter(|entry| entry.file_name().to_string_lossy().starts_with('.')).count();
+        interrupted_writes +=
+            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with('.')).count();
         let output = dir.run_line(&format!("{line} --workers 2 --out {out} --resume")).assert_exit(0);
         assert!(
             !output.err.contains("older checkpoint"),
             "every visible checkpoint must be complete: {output}"
         );
         assert!(!dir.text(&format!("{out}/events.jsonl")).contains("\"resumed_epochs\":60"), "{output}");
-        assert!(result(&dir, &out, &output) == expected, "{milliseconds} ms: {output}");
+        assert!(metrics_and_model(&dir, &out, &output) == expected, "{milliseconds} ms: {output}");
     }
-    assert!(unfinished > 0, "no kill interrupted a checkpoint write");
+    assert!(interrupted_writes > 0, "no kill interrupted a checkpoint write");
 }

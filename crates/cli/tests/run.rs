@@ -7,7 +7,7 @@ use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, proce
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A shell script that replaces `ssh` and maps the host NAME to the directory home-NAME.
-const LOGIN: &str = "test \"$1\" != gone && test ! -e \"down-$1\" || { echo 'no route to host' >&2; exit 255; }\n\
+const LOGIN_SCRIPT: &str = "test \"$1\" != gone && test ! -e \"down-$1\" || { echo 'no route to host' >&2; exit 255; }\n\
     mkdir -p home-$1 && cd home-$1 && HOME=$PWD exec sh -c \"$2\"\n";
 
 /// Creates a directory with ratings and a host file for three workers on two hosts. The ratings are outside
@@ -20,7 +20,7 @@ fn test_dir() -> TestDir {
         format!("localhost:{}\nme@localhost:{}  # another\nlocalhost:{}\n", ports[0], ports[1], ports[2]);
     let ratings: String =
         (0..900).map(|index| format!("u{}\ti{}\t{}\n", index % 90, index % 31, 1 + index % 5)).collect();
-    dir.write("login.sh", LOGIN).write("hosts.txt", hosts).write("r.tsv", ratings);
+    dir.write("login.sh", LOGIN_SCRIPT).write("hosts.txt", hosts).write("r.tsv", ratings);
     dir
 }
 
@@ -60,12 +60,12 @@ fn start_remote_with_timeouts(dir: &TestDir, train: &str, timeouts: &str) -> Run
     )
 }
 
-const LONG: &str = "train mf --train r.tsv --epochs 1000000 --slow random:1:5 --out there";
+const ENDLESS_RUN: &str = "train mf --train r.tsv --epochs 1000000 --slow random:1:5 --out there";
 
 #[test]
 fn interrupt_saves_the_remote_run_after_a_worker_failure() {
     let dir = test_dir();
-    let mut running = start_remote(&dir, &LONG.replace("--out", "--resume --out"));
+    let mut running = start_remote(&dir, &ENDLESS_RUN.replace("--out", "--resume --out"));
     running.wait_for_stderr("epoch    3 ");
     kill_process(find_rank(&dir, 2), Signal::KILL).unwrap();
     running.wait_for_stderr("hosts:hosts.txt 2 workers");
@@ -79,7 +79,7 @@ fn interrupt_saves_the_remote_run_after_a_worker_failure() {
 #[test]
 fn leader_failure_ends_the_run_with_elastic_off() {
     let dir = test_dir();
-    let mut running = start_remote(&dir, &format!("{LONG} --checkpoint-epochs 1 --elastic off"));
+    let mut running = start_remote(&dir, &format!("{ENDLESS_RUN} --checkpoint-epochs 1 --elastic off"));
     running.wait_for_stderr("epoch    3 ");
     kill_process(find_rank(&dir, 0), Signal::KILL).unwrap();
     running
@@ -97,8 +97,11 @@ fn surviving_hosts_resume_after_the_leader_host_fails() {
     let hosts = dir.text("hosts.txt").lines().rev().collect::<Vec<_>>().join("\n");
     let hosts = hosts.replacen("localhost", "other@localhost", 1);
     dir.write("hosts.txt", hosts);
-    let mut running =
-        start_remote_with_timeouts(&dir, &format!("{LONG} --checkpoint-epochs 1"), "download_interval=0.5");
+    let mut running = start_remote_with_timeouts(
+        &dir,
+        &format!("{ENDLESS_RUN} --checkpoint-epochs 1"),
+        "download_interval=0.5",
+    );
     running.wait_for("a downloaded checkpoint", |_| dunlin::checkpoint::last(&dir.path("there")));
     running.wait_for("the download to finish", |_| (!dir.path("there/.download.tmp").exists()).then_some(()));
     dir.write("down-other@localhost", "");
@@ -124,7 +127,7 @@ fn find_rank(dir: &TestDir, rank: usize) -> Pid {
 #[test]
 fn failed_rank_is_restarted_on_a_fresh_host() {
     let dir = test_dir();
-    let mut running = start_remote(&dir, LONG);
+    let mut running = start_remote(&dir, ENDLESS_RUN);
     running.wait_for_stderr("epoch    3 ");
     kill_process(find_rank(&dir, 1), Signal::KILL).unwrap();
     // Simulate a fresh host with the same name.
@@ -164,8 +167,8 @@ fn doctor_reports_host_problems() {
     let remaining = std::fs::read_dir(dir.path("home-localhost/.cache/dunlin")).unwrap().count();
     assert_eq!(remaining, 1, "only the cached executable may remain");
 
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = taken.local_addr().unwrap().port();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
     dir.write("faulty.txt", format!("{}gone\nme@localhost:{port}\n", dir.text("hosts.txt")));
     let output = doctor("faulty.txt").assert_exit(2).assert_error(&["2 problems with these machines"]);
     assert!(output.out.contains("- gone: no route to host"), "{output}");

@@ -5,14 +5,14 @@ use rustix::process::Signal;
 
 const MF: &str =
     "train mf --train synth:mf?n=3000&users=200&items=50 --clocks-per-epoch 2 --set rate=0.01 --lanes 2";
-const SLOW: &str = "--slow random:1:200 --epochs 400";
+const SLOW_FLAGS: &str = "--slow random:1:200 --epochs 400";
 
 /// Starts a long run and waits until it has written `run.json`.
 fn slow_run(dir: &TestDir, extra_flags: &str) -> RunningProcess {
     let events = dir.path("o/events.jsonl");
     let starts = || std::fs::read_to_string(&events).unwrap_or_default().matches("\"started\"").count();
     let before = starts();
-    let mut running = dir.start_line(&format!("{MF} {SLOW} --workers 2 --out o {extra_flags}"));
+    let mut running = dir.start_line(&format!("{MF} {SLOW_FLAGS} --workers 2 --out o {extra_flags}"));
     let metadata = dir.path("o/run.json");
     running.wait_for("its run.json", |_| (starts() > before && metadata.exists()).then_some(()));
     running
@@ -157,12 +157,12 @@ fn corrupt_model_is_detected() {
         std::fs::write(&path, &bytes[..last]).unwrap();
         eval().assert_exit(1).assert_error(&["model.safetensors: damaged"]);
         // Older releases wrote no checksum to model.json.
-        let card = dir.text(&format!("{out}/model.json"));
-        let mut card: serde_json::Value = serde_json::from_str(&card).unwrap();
-        assert!(card.as_object_mut().unwrap().remove("xxh3").is_some());
+        let model_json = dir.text(&format!("{out}/model.json"));
+        let mut model_json: serde_json::Value = serde_json::from_str(&model_json).unwrap();
+        assert!(model_json.as_object_mut().unwrap().remove("xxh3").is_some());
         bytes[last] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
-        dir.write(&format!("{out}/model.json"), card.to_string());
+        dir.write(&format!("{out}/model.json"), model_json.to_string());
         assert_eq!(eval().assert_exit(0).out, intact.out);
     }
 }

@@ -98,9 +98,9 @@ fn failed_run_shows_its_error() {
 #[test]
 fn directory_without_a_run_is_rejected() {
     let dir = TestDir::new();
-    let nothing = dunlin(&dir, "show .").assert_exit(2);
+    let output = dunlin(&dir, "show .").assert_exit(2);
     assert_eq!(
-        (nothing.out.as_str(), nothing.err.as_str()),
+        (output.out.as_str(), output.err.as_str()),
         (
             "",
             "dunlin: . is not a run directory: it has no events.jsonl; create one with `dunlin train --out`\n"

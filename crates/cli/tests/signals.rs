@@ -61,9 +61,9 @@ fn a_signal_that_was_ignored_at_the_start_stays_ignored() {
         .spawn()
         .unwrap();
     let clock = Clock::start();
-    let has_logged = |epochs: usize| dir.text("log").matches("epoch ").count() >= epochs;
+    let has_logged_epochs = |epochs: usize| dir.text("log").matches("epoch ").count() >= epochs;
     let wait = |epochs: usize| {
-        while !has_logged(epochs) {
+        while !has_logged_epochs(epochs) {
             assert!(clock.now().seconds() < crate::common::TIMEOUT_SECONDS, "{}", dir.text("log"));
             sleep(Duration::from_millis(5));
         }

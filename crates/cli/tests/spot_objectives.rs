@@ -3,11 +3,11 @@
 use crate::common::{TestDir, assert_contains, dunlin};
 use serde_json::Value;
 
-const SPIKE: &str = "seconds,dollars_per_hour\n0,0.918\n1200,4.59\n2400,0.918\n";
+const PRICE_SPIKE: &str = "seconds,dollars_per_hour\n0,0.918\n1200,4.59\n2400,0.918\n";
 
 fn test_dir() -> TestDir {
     let dir = TestDir::new();
-    dir.write("spike.csv", SPIKE);
+    dir.write("spike.csv", PRICE_SPIKE);
     dir
 }
 
@@ -25,15 +25,16 @@ fn prices_affect_only_the_cost() {
         );
         dunlin(&dir, &command).assert_exit(0).json()
     };
-    let (plain, same, spike) = (replay(""), replay("--prices same.csv"), replay("--prices spike.csv"));
+    let (default_price, constant_price, spike) =
+        (replay(""), replay("--prices same.csv"), replay("--prices spike.csv"));
     for name in ["reactive", "ideal"] {
         let value = |object: &Value, key: &str| policy(object, name)[key].as_f64().unwrap();
-        for object in [&same, &spike] {
-            assert_eq!(value(object, "samples_per_second"), value(&plain, "samples_per_second"));
+        for object in [&constant_price, &spike] {
+            assert_eq!(value(object, "samples_per_second"), value(&default_price, "samples_per_second"));
         }
-        assert!((value(&same, "dollars") / value(&plain, "dollars") - 1.0).abs() < 1e-12);
+        assert!((value(&constant_price, "dollars") / value(&default_price, "dollars") - 1.0).abs() < 1e-12);
         // 20 of 60 minutes cost five times as much.
-        let factor = value(&spike, "dollars") / value(&plain, "dollars");
+        let factor = value(&spike, "dollars") / value(&default_price, "dollars");
         assert!((2.0..2.7).contains(&factor), "{factor}");
     }
     let table =

@@ -43,9 +43,9 @@ fn table_and_json_agree() {
         );
         assert_eq!(policy["unchecked"], ["varuna", "bamboo", "oobleck"].contains(&name), "{policy}");
     }
-    let share =
+    let gap_share =
         |name: &str| policies.iter().find(|p| p["policy"] == name).unwrap()["gap_share"].as_f64().unwrap();
-    assert_eq!((share("parcae"), share("parcae-truth")), (0.0, 1.0));
+    assert_eq!((gap_share("parcae"), gap_share("parcae-truth")), (0.0, 1.0));
     assert!(object["earned"]["live_migration"].as_f64().unwrap() > 0.0, "{object}");
 }
 
@@ -87,8 +87,8 @@ fn a_decision_is_explained() {
     );
     let mixed = "spot plan --history 30,30 --model gpt-1.5b --rules corrected --layout 3x7+1x9 --json";
     assert_eq!(dunlin(&dir, mixed).assert_exit(0).json()["from"], serde_json::json!([3, 7, 1, 9]));
-    let waits = dunlin(&dir, "spot plan --history 1,0,0 --model bert").assert_exit(0);
-    assert_contains(&waits.out, "no layout fits on 0 machines; waiting for at least 2");
+    let no_machines = dunlin(&dir, "spot plan --history 1,0,0 --model bert").assert_exit(0);
+    assert_contains(&no_machines.out, "no layout fits on 0 machines; waiting for at least 2");
 }
 
 #[test]
@@ -103,12 +103,12 @@ fn plan_honors_rules_and_notice() {
     assert_ne!(published["why"], corrected["why"], "different costs must give different reasons");
     // With a notice, the last one or two values of the history are future intervals. The current layout is
     // therefore the one for the machine count that precedes them.
-    for (notice, before) in [("at-event", 28), ("120s", 30)] {
+    for (notice, current_machines) in [("at-event", 28), ("120s", 30)] {
         let object = plan(&format!("--notice {notice}"));
         let from = object["from"].as_array().unwrap();
         let machines = from[0].as_u64().unwrap() * from[1].as_u64().unwrap();
         assert!(
-            object["machines"] == 26 && machines <= before && machines + 4 > before,
+            object["machines"] == 26 && machines <= current_machines && machines + 4 > current_machines,
             "{notice}: {object}"
         );
     }
@@ -123,9 +123,15 @@ fn on_demand_machines_and_boot_time_affect_the_replay() {
         dunlin(&dir, &command).assert_exit(0).json()
     };
     let rate = |object: &serde_json::Value| object["policies"][0]["samples_per_second"].as_f64().unwrap();
-    let (plain, on_demand, slow) = (replay(""), replay("--on-demand 4"), replay("--boot 180"));
-    assert!(rate(&on_demand) > rate(&plain) && rate(&slow) < rate(&plain), "{plain} {on_demand} {slow}");
-    assert!(plain["earned"].is_null(), "the ablation must be skipped when only two policies are requested");
+    let (baseline, on_demand, slow_boot) = (replay(""), replay("--on-demand 4"), replay("--boot 180"));
+    assert!(
+        rate(&on_demand) > rate(&baseline) && rate(&slow_boot) < rate(&baseline),
+        "{baseline} {on_demand} {slow_boot}"
+    );
+    assert!(
+        baseline["earned"].is_null(),
+        "the ablation must be skipped when only two policies are requested"
+    );
     let table =
         dunlin(&dir, "spot replay p3.csv --model bert --minutes 9 --on-demand 4 --boot 60").assert_exit(0);
     assert_contains(&table.out, " · 4 on demand · 60 s to boot · notice none");
@@ -144,9 +150,12 @@ fn intervals_without_machines_are_idle() {
     for policy in object["policies"].as_array().unwrap() {
         assert!(policy["samples_per_second"].as_f64().unwrap() > 0.0, "{policy}");
     }
-    let never = dunlin(&dir, "spot replay never.csv --model bert --html page.html").assert_exit(0);
-    assert!(never.out.lines().any(|line| line.split_whitespace().take(2).eq(["ideal", "0"])), "{never}");
-    assert!(!never.out.contains("NaN") && !never.out.contains("inf"), "{never}");
+    let no_machines = dunlin(&dir, "spot replay never.csv --model bert --html page.html").assert_exit(0);
+    assert!(
+        no_machines.out.lines().any(|line| line.split_whitespace().take(2).eq(["ideal", "0"])),
+        "{no_machines}"
+    );
+    assert!(!no_machines.out.contains("NaN") && !no_machines.out.contains("inf"), "{no_machines}");
 }
 
 #[test]

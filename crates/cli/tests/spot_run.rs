@@ -6,7 +6,7 @@ use crate::common::{RunningProcess, TestDir, addresses, assert_contains};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-const RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 4 --set rate=0.001 --strategy rotation \
+const ENDLESS_RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 4 --set rate=0.001 --strategy rotation \
                    --slow random:1:20 --epochs 1000000 --out run";
 
 #[test]
@@ -14,15 +14,15 @@ fn new_workers_wait_until_they_improve_the_lane_balance() {
     let dir = TestDir::new();
     let address = &addresses(1)[0];
     let mut first =
-        dir.start_line(&format!("spot run --listen {address} --workers 2 --deadline 10m -- {RUN}"));
+        dir.start_line(&format!("spot run --listen {address} --workers 2 --deadline 10m -- {ENDLESS_RUN}"));
     first.wait_for_stderr(" 2 workers");
     first.wait_for_stderr(" is 0%; more machines would not make it likely");
-    let join = || dir.start_line(&format!("spot run --join {address} --workers 1 -- {RUN}"));
+    let join = || dir.start_line(&format!("spot run --join {address} --workers 1 -- {ENDLESS_RUN}"));
     // A third worker does not improve the balance, because one of the three would still have two of the four
     // lanes.
     let third = join();
-    let unchanged = r#""decided","machines":3,"from":"2x1","to":"2x1""#;
-    first.wait_for("a decision", |_| dir.text("run/ledger.jsonl").contains(unchanged).then_some(()));
+    let decision_to_stay = r#""decided","machines":3,"from":"2x1","to":"2x1""#;
+    first.wait_for("a decision", |_| dir.text("run/ledger.jsonl").contains(decision_to_stay).then_some(()));
     let fourth = join();
     first.wait_for_stderr(" 4 workers");
     first.signal(Signal::TERM);
@@ -37,7 +37,7 @@ fn new_workers_wait_until_they_improve_the_lane_balance() {
 }
 
 /// The command of a run that finishes by itself.
-const SHORT: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 3 --set rate=0.001 --strategy rotation --epochs 60";
+const SHORT_RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 3 --set rate=0.001 --strategy rotation --epochs 60";
 const SLOW_FLAGS: &str = "--slow random:1:40 --checkpoint-epochs 1 --out run";
 
 /// Returns the ledger entries of the given `kind` written so far.
@@ -50,7 +50,7 @@ fn ledger_entries(dir: &TestDir, kind: &str) -> Vec<Value> {
 }
 
 fn assert_matches_single_process(dir: &TestDir) {
-    dir.run_line(&format!("{SHORT} --quiet --out alone")).assert_exit(0);
+    dir.run_line(&format!("{SHORT_RUN} --quiet --out alone")).assert_exit(0);
     assert!(dir.model("alone") == dir.model("run"), "the models differ");
     dir.run_line("audit run --replay").assert_exit(0);
 }
@@ -58,7 +58,7 @@ fn assert_matches_single_process(dir: &TestDir) {
 #[test]
 fn killed_leader_is_restarted() {
     let dir = TestDir::new();
-    let mut run = dir.start_line(&format!("spot run -n 3 --deadline 1s -- {SHORT} {SLOW_FLAGS}"));
+    let mut run = dir.start_line(&format!("spot run -n 3 --deadline 1s -- {SHORT_RUN} {SLOW_FLAGS}"));
     run.wait_for_stderr("epoch    3 ");
     kill_process(run.wait_for_children(3)[0], Signal::KILL).unwrap();
     assert_contains(&run.wait().assert_exit(0).err, "resuming after epoch");
@@ -74,21 +74,23 @@ fn leader_fails_over_after_preemption_and_after_a_kill() {
     let Some(etcd) = Etcd::start(&dir) else {
         return eprintln!("SKIPPED: leader failover: etcd is not installed (Debian: etcd-server)");
     };
-    let line =
-        format!("spot run -n 1 --coordinator {}/test -- {SHORT} {SLOW_FLAGS} --min-workers 2", etcd.url());
+    let line = format!(
+        "spot run -n 1 --coordinator {}/test -- {SHORT_RUN} {SLOW_FLAGS} --min-workers 2",
+        etcd.url()
+    );
     let mut machines: Vec<RunningProcess> = (0..4).map(|_| etcd.start_client(&dir, &line, "")).collect();
-    let mut leader = || {
+    let mut take_leader = || {
         let (first, others) = machines.split_first_mut().unwrap();
-        let leads = |machine: &RunningProcess| machine.stderr().matches("\nepoch ").count() > 2;
+        let is_leader = |machine: &RunningProcess| machine.stderr().matches("\nepoch ").count() > 2;
         let index =
-            first.wait_for("a leader", |first| std::iter::once(first).chain(&*others).position(leads));
+            first.wait_for("a leader", |first| std::iter::once(first).chain(&*others).position(is_leader));
         machines.remove(index)
     };
-    let preempted = leader();
+    let preempted = take_leader();
     preempted.signal(Signal::TERM);
     preempted.wait().assert_exit(0);
-    leader().signal_group(Signal::KILL);
-    assert_contains(&leader().wait().assert_exit(0).err, "epoch   60 ");
+    take_leader().signal_group(Signal::KILL);
+    assert_contains(&take_leader().wait().assert_exit(0).err, "epoch   60 ");
     machines.remove(0).wait().assert_exit(0);
     let reasons: Vec<Value> =
         ledger_entries(&dir, "ended").iter().map(|line| line["reason"].clone()).collect();
@@ -102,11 +104,11 @@ fn new_workers_discover_leader_restarted_at_same_address() {
     let Some(etcd) = Etcd::start(&dir) else {
         return eprintln!("SKIPPED: leader restart: etcd is not installed (Debian: etcd-server)");
     };
-    let line = format!("spot run -n 1 --coordinator {} -- {RUN}", etcd.url());
+    let line = format!("spot run -n 1 --coordinator {} -- {ENDLESS_RUN}", etcd.url());
     let mut first = etcd.start_client(&dir, &line, "settle=0.5");
     first.wait_for_stderr("\nepoch ");
     // A run without an explicit name is identified by its command.
-    let name = RUN.split_whitespace().collect::<Vec<_>>().join(" ");
+    let name = ENDLESS_RUN.split_whitespace().collect::<Vec<_>>().join(" ");
     let lease = first.wait_for("the leader's lease", |_| etcd.leader_lease(&name));
     kill_process(first.wait_for_children(1)[0], Signal::KILL).unwrap();
     first.wait_for("the killed leader's lease to expire", |_| etcd.has_expired(&lease).then_some(()));
@@ -118,7 +120,8 @@ fn new_workers_discover_leader_restarted_at_same_address() {
 fn expensive_machine_is_released_and_billed_at_its_price() {
     let dir = TestDir::new();
     dir.write("prices.csv", "seconds;dollars_per_hour\r\n0;0,36\r\n");
-    let (address, train) = (&addresses(1)[0], RUN.replace("1000000", "600").replace("lanes 4", "lanes 2"));
+    let (address, train) =
+        (&addresses(1)[0], ENDLESS_RUN.replace("1000000", "600").replace("lanes 4", "lanes 2"));
     let price_flags = "--deadline 4m --price-file prices.csv --on-demand-price 36";
     let mut cheap = dir.start_line(&format!("spot run -n 1 --listen {address} {price_flags} -- {train}"));
     cheap.wait_for("the leader", |_| std::net::TcpStream::connect(address).ok());

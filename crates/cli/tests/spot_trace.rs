@@ -2,11 +2,11 @@
 
 use crate::common::{TestDir, assert_contains, dunlin};
 
-const MINUTES: &str = include_str!("../../spot/data/p3_minutes.csv");
+const P3_TRACE: &str = include_str!("../../spot/data/p3_minutes.csv");
 
 fn test_dir() -> TestDir {
     let dir = TestDir::new();
-    dir.write("p3.csv", MINUTES);
+    dir.write("p3.csv", P3_TRACE);
     dir
 }
 

@@ -47,9 +47,9 @@ fn rows_with_missing_values_can_be_dropped_from_predictions() {
     let output = dunlin(&dir, "predict run new.csv --missing drop --json").assert_exit(0);
     assert_contains(&output.err, "1 row lacks a value and was left out");
     let rows = output.out.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
-    let named: Vec<_> = rows.map(|row| (row["row"].clone(), row["label"].clone())).collect();
+    let labeled_rows: Vec<_> = rows.map(|row| (row["row"].clone(), row["label"].clone())).collect();
     assert_eq!(
-        named,
+        labeled_rows,
         [(0.into(), "setosa".into()), (2.into(), "versicolor".into())],
         "rows must keep their positions in the file"
     );
@@ -117,17 +117,17 @@ fn time_origin_does_not_affect_linear_models() {
         };
         (0..80).map(row).collect()
     };
-    dir.write("since.csv", format!("time,size,late\n{}", rows(1_766_188_800)));
-    dir.write("from.csv", format!("time,size,late\n{}", rows(0)));
+    dir.write("absolute.csv", format!("time,size,late\n{}", rows(1_766_188_800)));
+    dir.write("relative.csv", format!("time,size,late\n{}", rows(0)));
     for model in ["softmax", "svm", "logistic", "lasso"] {
-        let [since, from] = ["since", "from"].map(|file| {
+        let [absolute, relative] = ["absolute", "relative"].map(|file| {
             let line = format!("train {model} --train {file}.csv --label late --out {model}-{file} --json");
             dunlin(&dir, &line).assert_exit(0).json()["metrics"].clone()
         });
-        assert_eq!(since, from, "{model}");
+        assert_eq!(absolute, relative, "{model}");
         let predicted =
             |file: &str| dunlin(&dir, &format!("predict {model}-{file} {file}.csv")).assert_exit(0).out;
-        assert_eq!(predicted("since"), predicted("from"), "{model}");
+        assert_eq!(predicted("absolute"), predicted("relative"), "{model}");
     }
     let intercept = |file: &str| -> f64 {
         let text = dir.text(&format!("lasso-{file}/coefficients.tsv"));
@@ -135,10 +135,11 @@ fn time_origin_does_not_affect_linear_models() {
         let coefficient = |name: &str| {
             lines.iter().find(|line| line[0] == name).map_or(0.0, |line| line[1].parse().unwrap())
         };
-        coefficient("(intercept)") + if file == "since" { 1_766_188_800.0 * coefficient("time") } else { 0.0 }
+        coefficient("(intercept)")
+            + if file == "absolute" { 1_766_188_800.0 * coefficient("time") } else { 0.0 }
     };
     assert!(
-        (intercept("since") - intercept("from")).abs() < 1e-5,
+        (intercept("absolute") - intercept("relative")).abs() < 1e-5,
         "the intercept must refer to the file's original values"
     );
 }
@@ -154,8 +155,8 @@ fn a_table_of_predictions_has_a_header_and_the_likeliest_class() {
         assert_eq!(rows.iter().map(|row| row.0).collect::<Vec<_>>(), ["label", "setosa", "versicolor"]);
         assert_eq!(rows[0].1, score_column);
         assert!(rows[1..].iter().all(|row| row.1.parse::<f32>().unwrap() > 0.0), "{table}");
-        let plain = dunlin(&dir, &format!("predict {model} new.csv")).assert_exit(0).out;
-        assert_eq!(plain.lines().count(), 2, "the output without --table must have no header");
+        let without_table = dunlin(&dir, &format!("predict {model} new.csv")).assert_exit(0).out;
+        assert_eq!(without_table.lines().count(), 2, "the output without --table must have no header");
     };
     assert_table("softmax", "probability");
     assert_table("svm", "margin");

@@ -11,7 +11,7 @@ const MF: &str =
 
 /// Returns the results that do not depend on timing or placement, and the saved model. The results are an
 /// array of the stop reason, the epochs, the best evaluation, the metrics and the validation fraction.
-fn result(dir: &TestDir, out: &str, output: &ProcessOutput) -> (Value, Vec<u8>) {
+fn outcome_and_model(dir: &TestDir, out: &str, output: &ProcessOutput) -> (Value, Vec<u8>) {
     let object = output.json();
     let parts = ["reason", "epochs", "kept", "metrics", "validation"].map(|key| object[key].clone());
     (parts.to_vec().into(), dir.model(out))
@@ -26,24 +26,27 @@ fn a_split_is_the_same_on_any_number_of_workers_in_memory_and_on_disk() {
     for (name, line) in [("softmax", softmax), ("lda", documents), ("mf", &ratings)] {
         let run = |suffix: &str, extra_flags: &str| {
             let out = format!("{name}-{suffix}");
-            result(
+            outcome_and_model(
                 &dir,
                 &out,
                 &dir.run_line(&format!("{line} --epochs 3 --json --out {out} {extra_flags}")).assert_exit(0),
             )
         };
-        let one = run("one", "--workers 1");
-        assert!(one == run("four", "--workers 4 --cluster processes"), "{name}: {}", one.0);
-        let metrics = one.0[3].as_object().unwrap();
-        let has = |data: &str| metrics.keys().any(|metric| metric.starts_with(data));
-        assert!(has("validation_") && (has("test_") || has("heldout_")), "{name}: {metrics:?}");
-        assert_eq!(one.0[0], run("disk", "--workers 2 --memory 1GB").0[0], "{name}");
-        assert!(one.0[3] == run("disk-again", "--workers 2 --memory 1GB").0[3], "{name}: on disk");
+        let reference = run("one", "--workers 1");
+        assert!(reference == run("four", "--workers 4 --cluster processes"), "{name}: {}", reference.0);
+        let metrics = reference.0[3].as_object().unwrap();
+        let has_metric = |data: &str| metrics.keys().any(|metric| metric.starts_with(data));
+        assert!(
+            has_metric("validation_") && (has_metric("test_") || has_metric("heldout_")),
+            "{name}: {metrics:?}"
+        );
+        assert_eq!(reference.0[0], run("disk", "--workers 2 --memory 1GB").0[0], "{name}");
+        assert!(reference.0[3] == run("disk-again", "--workers 2 --memory 1GB").0[3], "{name}: on disk");
         let metadata: Value = serde_json::from_str(&dir.text(&format!("{name}-one/run.json"))).unwrap();
-        assert_eq!(metadata["validation"], one.0[4]);
+        assert_eq!(metadata["validation"], reference.0[4]);
     }
     // Evaluating the saved model reproduces the test metrics from training.
-    let reported = result(
+    let reported = outcome_and_model(
         &dir,
         "mf-one",
         &dir.run_line(&format!("{ratings} --epochs 3 --json --out again")).assert_exit(0),
@@ -62,32 +65,36 @@ fn early_stopping_state_survives_a_resume() {
     let dir = TestDir::new();
     let line = format!("{MF} --patience 3 --json");
     let output = dir.run_line(&format!("{line} --epochs 200 --out reference")).assert_exit(0);
-    let uninterrupted = result(&dir, "reference", &output);
-    let (best, end) = (uninterrupted.0[2]["epochs"].as_u64().unwrap(), uninterrupted.0[1].as_u64().unwrap());
-    assert_eq!((uninterrupted.0[0].as_str(), end), (Some("patience"), best + 3), "{output}");
+    let uninterrupted = outcome_and_model(&dir, "reference", &output);
+    let (best_epoch, last_epoch) =
+        (uninterrupted.0[2]["epochs"].as_u64().unwrap(), uninterrupted.0[1].as_u64().unwrap());
+    assert_eq!((uninterrupted.0[0].as_str(), last_epoch), (Some("patience"), best_epoch + 3), "{output}");
     // The first policy checkpoints after the evaluation, and the second before it.
     for (index, policy) in ["--checkpoint-epochs 1", "--checkpoint-seconds 0.000001"].iter().enumerate() {
-        for stop in [best, best + 1] {
+        for stop in [best_epoch, best_epoch + 1] {
             let out = format!("part-{index}-{stop}");
             dir.run_line(&format!("{line} {policy} --epochs {stop} --out {out}")).assert_exit(0);
             let resume =
                 format!("train --out {out} --resume --epochs 200 --workers 2 --cluster processes --json");
             let output = dir.run_line(&resume).assert_exit(0);
             assert!(
-                result(&dir, &out, &output) == uninterrupted,
+                outcome_and_model(&dir, &out, &output) == uninterrupted,
                 "{policy}, {stop}: {}\n{output}",
                 uninterrupted.0
             );
             // Resuming again changes nothing, whereas a higher patience trains longer.
-            let again = dir.run_line(&resume).assert_exit(0);
-            assert!(result(&dir, &out, &again) == uninterrupted, "{again}");
+            let resumed_again = dir.run_line(&resume).assert_exit(0);
+            assert!(outcome_and_model(&dir, &out, &resumed_again) == uninterrupted, "{resumed_again}");
             let longer = dir.run_line(&format!("{resume} --patience 5")).assert_exit(0).json();
-            assert_eq!((&longer["epochs"], &longer["kept"]), (&Value::from(best + 5), &uninterrupted.0[2]));
+            assert_eq!(
+                (&longer["epochs"], &longer["kept"]),
+                (&Value::from(best_epoch + 5), &uninterrupted.0[2])
+            );
         }
     }
     let shown = dir.run_line("show reference").assert_exit(0);
     assert!(shown.out.contains("ended by --patience 3"), "{shown}");
-    assert!(shown.out.contains(&format!("from epoch {best}, the best by validation_rmse")), "{shown}");
+    assert!(shown.out.contains(&format!("from epoch {best_epoch}, the best by validation_rmse")), "{shown}");
 }
 
 /// Recovery from in-memory state, without a checkpoint, must retain the earlier best model.
@@ -96,22 +103,26 @@ fn best_model_survives_a_worker_failure() {
     let dir = TestDir::new();
     let line = "train mlp --train synth:softmax?n=3000&columns=20&classes=3 --lanes 4 --strategy allreduce --set hidden=64 --set rate=0.02 \
                 --validation 0.3 --epochs 20 --keep best --json";
-    let reference = result(&dir, "alone", &dir.run_line(&format!("{line} --out alone")).assert_exit(0));
-    let best = reference.0[2]["epochs"].as_u64().unwrap();
-    assert!(best < 10, "the best epoch must precede the failure: {}", reference.0);
+    let reference =
+        outcome_and_model(&dir, "alone", &dir.run_line(&format!("{line} --out alone")).assert_exit(0));
+    let best_epoch = reference.0[2]["epochs"].as_u64().unwrap();
+    assert!(best_epoch < 10, "the best epoch must precede the failure: {}", reference.0);
     let line = line.replace(" --json", "");
     let output = retry_if_missed(|| {
         dir.remove_dir("killed");
         let mut running = dir
             .start_line(&format!("{line} --workers 2 --cluster processes --slow random:1:10 --out killed"));
-        running.wait_for_stderr(&format!("epoch {:>4} ", best + 3));
+        running.wait_for_stderr(&format!("epoch {:>4} ", best_epoch + 3));
         running.kill_child(0, 1)?;
         let is_late = running.has_logged_epoch(19);
         let output = running.wait();
         missed_if(is_late).map(|()| output.assert_exit(0))
     });
     assert!(output.err.contains("with a replacement process, from the current state"), "{output}");
-    assert!(output.out.contains(&format!("from epoch {best}, the best by validation_log_loss")), "{output}");
+    assert!(
+        output.out.contains(&format!("from epoch {best_epoch}, the best by validation_log_loss")),
+        "{output}"
+    );
     assert!(dir.model("killed") == reference.1, "{output}");
 }
 

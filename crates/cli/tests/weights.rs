@@ -4,15 +4,15 @@ use crate::common::{TestDir, assert_contains};
 
 /// Writes a table with a weight column, and an equivalent table in which each row is repeated by its weight.
 fn write_tables(dir: &TestDir) {
-    let (mut weighted, mut copies) =
+    let (mut weighted, mut repeated) =
         (String::from("bill,wing,seen,species\n"), String::from("bill,wing,species\n"));
     for index in 0..240 {
-        let (bill, wing, seen) = (20 + index * 7 % 13, 100 + index * 11 % 29, index % 4);
+        let (bill, wing, weight) = (20 + index * 7 % 13, 100 + index * 11 % 29, index % 4);
         let species = if bill * 3 + wing * 2 + index * 5 % 9 > 312 { "knot" } else { "dunlin" };
-        weighted += &format!("{bill},{wing},{seen},{species}\n");
-        copies += &format!("{bill},{wing},{species}\n").repeat(seen);
+        weighted += &format!("{bill},{wing},{weight},{species}\n");
+        repeated += &format!("{bill},{wing},{species}\n").repeat(weight);
     }
-    dir.write("weighted.csv", weighted).write("copies.csv", copies);
+    dir.write("weighted.csv", weighted).write("copies.csv", repeated);
 }
 
 #[test]
@@ -67,10 +67,11 @@ fn unsupported_or_invalid_weights_are_rejected() {
     assert_rejected("train softmax --train weighted.csv --weight sen", &["--weight", "did you mean seen"]);
     assert_rejected("train softmax --train sample:digits --weight seen", &["--weight"]);
     assert_rejected("train mf --train sample:ratings --weight seen", &["--weight applies only to"]);
-    let class = |value: &str| format!("train softmax --train weighted.csv --set class_weight={value}");
-    assert_rejected(&class("owl=2"), &["there is no class owl", "dunlin, knot"]);
-    assert_rejected(&class("balance"), &["class_weight=balance", "such as a=2,b=1"]);
-    dir.run_line(&class("knot=2,dunlin=0.5")).assert_exit(0);
+    let with_class_weight =
+        |value: &str| format!("train softmax --train weighted.csv --set class_weight={value}");
+    assert_rejected(&with_class_weight("owl=2"), &["there is no class owl", "dunlin, knot"]);
+    assert_rejected(&with_class_weight("balance"), &["class_weight=balance", "such as a=2,b=1"]);
+    dir.run_line(&with_class_weight("knot=2,dunlin=0.5")).assert_exit(0);
     let description = dir.run_line("models softmax").assert_exit(0).out;
     ["class_weight", "--weight COLUMN"].iter().for_each(|part| assert_contains(&description, part));
 }

@@ -28,15 +28,15 @@ fn a_model_beyond_the_memory_limit_is_an_error_with_size_and_limit() {
 #[test]
 fn input_beyond_the_memory_limit_is_an_error_with_file_and_line() {
     let dir = TestDir::new();
-    for (name, head, repeated, megabytes, expected) in [
+    for (name, prefix, repeated, megabytes, expected) in [
         ("rows.svm.gz", "0 1:1\n", "1 1:1 2:1 3:1\n", 300, "(ulimit -v)"),
         ("rows.csv.gz", "a,b,y\n1,2,0\n", "3,4,1\n", 300, "(ulimit -v)"),
         ("line.csv.gz", "a,b,y\n1,2,0\n", "1", 1000, ":3: the line is longer than"),
         ("first.csv.gz", "", "a", 1000, ":1: the line is longer than"),
         ("first.csv.gz", "", "a", 200, "(ulimit -v)"),
     ] {
-        let member = gzip(&repeated.repeat((1 << 20) / repeated.len()));
-        dir.write(name, [gzip(head), member.repeat(2000)].concat());
+        let gzip_member = gzip(&repeated.repeat((1 << 20) / repeated.len()));
+        dir.write(name, [gzip(prefix), gzip_member.repeat(2000)].concat());
         let error = rejected_under_limit(&dir, megabytes, &format!("data {name}"));
         assert!(error.contains(&format!("{name}:")) && error.contains(expected), "{error}");
     }

@@ -1,6 +1,6 @@
 //! Tests of data locations and formats that must not be misinterpreted.
 
-use super::GOOD_RATINGS;
+use super::VALID_RATINGS;
 use crate::common::TestDir;
 
 #[test]
@@ -27,7 +27,7 @@ fn no_part_of_a_dataset_is_skipped() {
     for directory in ["data/region=1", "data/_temporary"] {
         std::fs::create_dir_all(dir.path(directory)).unwrap();
     }
-    dir.write("data/a.tsv", GOOD_RATINGS).write("data/_temporary/partial", "u9\ti9\t1\n");
+    dir.write("data/a.tsv", VALID_RATINGS).write("data/_temporary/partial", "u9\ti9\t1\n");
     // Empty directories, metadata and earlier runs hold no data.
     dir.run_line("train mf --train data --epochs 1 --out data/runs/first").assert_exit(0);
     assert_eq!(dir.run_line("data data --json").assert_exit(0).json()["samples"], 4);

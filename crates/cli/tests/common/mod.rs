@@ -319,8 +319,8 @@ impl ProcessOutput {
     pub fn assert_rejected(self, parts: &[&str]) -> ProcessOutput {
         let output = self.assert_exit(2).assert_error(parts);
         let summary_nouns = [" rows", " ratings", " documents", " pairs"];
-        let mut others = output.err.lines().rev().skip(1);
-        let only_summaries = others.all(|line| summary_nouns.iter().any(|word| line.contains(word)));
+        let mut earlier_lines = output.err.lines().rev().skip(1);
+        let only_summaries = earlier_lines.all(|line| summary_nouns.iter().any(|word| line.contains(word)));
         assert!(output.out.is_empty() && only_summaries, "expected a single error line: {output}");
         output
     }

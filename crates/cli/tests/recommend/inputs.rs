@@ -24,8 +24,8 @@ fn new_files_are_read_with_the_training_schema() {
     dir.write("train.csv", "wert;ware;kunde\n1.500;10;1\n2,5;11;1\n4.000;10;2\n900;12;2\n70;12;3\n");
     dir.run_line("train mf --train train.csv --columns user=kunde,item=ware,rating=wert --out run")
         .assert_exit(0);
-    let all = dir.run_line("predict run train.csv").assert_exit(0).out;
-    let expected: Vec<&str> = all.lines().step_by(2).collect();
+    let predictions = dir.run_line("predict run train.csv").assert_exit(0).out;
+    let expected: Vec<&str> = predictions.lines().step_by(2).collect();
     assert_ne!(expected[0], expected[1]);
     for text in [
         "kunde,ware\n1,10\n2,10\n3,12\n",
@@ -39,12 +39,12 @@ fn new_files_are_read_with_the_training_schema() {
         let found = dir.write("new.csv", text).run_line("predict run new.csv").assert_exit(0).out;
         assert_eq!(found.lines().collect::<Vec<_>>(), expected, "{text}");
     }
-    let [grouped, plain] = ["1.500", "1500"].map(|rating| {
+    let [grouped, ungrouped] = ["1.500", "1500"].map(|rating| {
         dir.write("test.csv", format!("wert;ware;kunde\n{rating};10;1\n"));
         ["eval run", "recommend run --new"]
             .map(|command| dir.run_line(&format!("{command} test.csv")).assert_exit(0).out)
     });
-    assert_eq!(grouped, plain);
+    assert_eq!(grouped, ungrouped);
 }
 
 #[test]
@@ -117,6 +117,6 @@ fn ids_are_escaped_in_tables_and_can_be_read_back() {
     assert!(table.starts_with("\"a\tb\"\t\"\"\"Big\nBird\"\t") && table.contains("\n-1\t'=1+1\t"), "{table}");
     assert!(dir.text("run/items.tsv").contains("\n'=1+1\t"));
     assert_eq!(dir.run_line("recommend run --json -- -1").assert_exit(0).json()["items"][0]["item"], "=1+1");
-    let again = dir.write("table.tsv", table).run_line("predict run table.tsv").assert_exit(0);
-    assert!(again.out.lines().count() == 2 && !again.err.contains("not seen"), "{again}");
+    let predicted = dir.write("table.tsv", table).run_line("predict run table.tsv").assert_exit(0);
+    assert!(predicted.out.lines().count() == 2 && !predicted.err.contains("not seen"), "{predicted}");
 }

@@ -21,13 +21,13 @@ fn a_former_leader_rejoins_once() {
     let Some(etcd) = Etcd::start(&dir) else {
         return eprintln!("SKIPPED: a former leader rejoins: etcd is not installed (Debian: etcd-server)");
     };
-    let mut former = etcd.start_client(&dir, &command(&etcd), "settle=0.5,lease_renewal=0.1");
-    former.wait_for_stderr("\nepoch ");
+    let mut former_leader = etcd.start_client(&dir, &command(&etcd), "settle=0.5,lease_renewal=0.1");
+    former_leader.wait_for_stderr("\nepoch ");
     let mut successor = etcd.start_client(&dir, &command(&etcd), "");
-    former.wait_for_stderr(" 2 workers");
-    former.signal(Signal::STOP);
+    former_leader.wait_for_stderr(" 2 workers");
+    former_leader.signal(Signal::STOP);
     successor.wait_for_stderr("1 of 2 ranks connected");
-    former.signal(Signal::CONT);
+    former_leader.signal(Signal::CONT);
     successor.wait_for_stderr(" 2 workers");
     // These epochs span many of the former leader's renewal intervals, none of which may cause a restart.
     let epochs = |process: &RunningProcess| process.stderr().matches("\nepoch ").count();
@@ -36,7 +36,7 @@ fn a_former_leader_rejoins_once() {
     successor.signal(Signal::TERM);
     let output = successor.wait().assert_exit(3);
     assert_eq!(output.err.matches(" 2 workers").count(), 1, "{output}");
-    former.wait().assert_exit(3);
+    former_leader.wait().assert_exit(3);
     assert_undisturbed(&dir, TRAIN);
 }
 

@@ -1,6 +1,6 @@
 //! Tests of realistic SSH logins: startup messages, other shells, aliases, and transfers that fail.
 
-use super::{LOGIN, start_remote, test_dir};
+use super::{LOGIN_SCRIPT, start_remote, test_dir};
 use crate::common::{ProcessOutput, TestDir, addresses};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ fn entries(dir: &TestDir, directory: &str) -> Vec<PathBuf> {
 #[test]
 fn login_messages_reach_neither_downloads_nor_json_output() {
     let dir = test_dir();
-    dir.write("login.sh", format!("printf 'note: modules loaded\\nabsent\\nno newline'\n{LOGIN}"));
+    dir.write("login.sh", format!("printf 'note: modules loaded\\nabsent\\nno newline'\n{LOGIN_SCRIPT}"));
     let output = launch(&dir, &["--ssh", "sh login.sh"], "out").assert_exit(0);
     assert_eq!(serde_json::from_str::<serde_json::Value>(&output.out).unwrap()["model"], "mf");
     assert_model(&dir, "out");
@@ -97,7 +97,7 @@ fn any_login_shell_receives_arguments_unchanged() {
             eprintln!("{shell} is not installed; skipping it");
             continue;
         }
-        dir.write("my login.sh", LOGIN.replace("exec sh", &format!("exec {shell}")));
+        dir.write("my login.sh", LOGIN_SCRIPT.replace("exec sh", &format!("exec {shell}")));
         let out = format!("{shell}'s \"$HOME\" run!1 é");
         launch(&dir, &["--ssh", "sh 'my login.sh'"], &out).assert_exit(0);
         assert_model(&dir, &out);
@@ -109,7 +109,8 @@ fn aliases_and_separate_addresses_are_resolved() {
     let dir = test_dir();
     // Replace `getent`, so that the hosts resolve no alias and no name server is queried.
     write_executable(&dir, "getent", "exit 2");
-    let login = format!("test $1 = -G && exec echo 'hostname 127.0.0.1'\nPATH=$PWD/bin:$PATH\n{LOGIN}");
+    let login =
+        format!("test $1 = -G && exec echo 'hostname 127.0.0.1'\nPATH=$PWD/bin:$PATH\n{LOGIN_SCRIPT}");
     write_executable(&dir, "ssh", &login);
     let free = addresses(2);
     dir.write("hosts.txt", format!("{}\nme@second {}\n", free[0].replace("127.0.0.1", "first"), free[1]));

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 /// Runs `arguments`, then runs the corrected command in a shell. Returns the error and the output of the
 /// second attempt.
 #[track_caller]
-fn second_attempt(dir: &TestDir, arguments: &str) -> (String, Value) {
+fn run_corrected_command(dir: &TestDir, arguments: &str) -> (String, Value) {
     let error = dunlin(dir, &format!("{arguments} --json")).assert_exit(2).last_line().to_string();
     let (_, command) = error.split_once("; run: ").unwrap_or_else(|| panic!("{error}"));
     let output =
@@ -42,7 +42,7 @@ fn one_error_reports_all_problems_in_a_table() {
         "train logistic --train a.csv --ignore=extra --categorical auto --missing refuse --out run --checkpoint-epochs 1",
         "train logistic --train a.csv --ignore extra --test a.csv --workers 2 --cluster processes",
     ] {
-        let (error, outcome) = second_attempt(&dir, arguments);
+        let (error, outcome) = run_corrected_command(&dir, arguments);
         assert_contains(&error, "missing values: \"age\" (1), \"pool\" (599), \"late\" (1)");
         assert_eq!(
             (&outcome["data"]["rows"], &outcome["data"]["columns"]),
@@ -59,7 +59,7 @@ fn one_error_reports_all_problems_in_a_table() {
 fn ambiguities_are_reported_together_with_other_problems() {
     let dir = TestDir::new();
     dir.write("a.csv", "sex,income,survived\nmale,\"1,200\",0\nfemale,,1\n");
-    let (error, summary) = second_attempt(&dir, "data a.csv");
+    let (error, summary) = run_corrected_command(&dir, "data a.csv");
     assert_contains(&error, "--label survived --categorical sex --missing mean --decimal point");
     assert_eq!(summary["max"], 1200.0);
 }

@@ -49,8 +49,8 @@ fn points_that_may_group_thousands_are_reported() {
 
 #[test]
 fn grouped_and_open_ended_numbers_are_not_silently_categories() {
-    let lakhs = "price,label\n\"₹12,50,000\",0\n\"₹80,000\",1\n";
-    assert_eq!(parse(lakhs, "--categorical auto").0, "0 1:1250000\n1 1:80000\n");
+    let indian_grouping = "price,label\n\"₹12,50,000\",0\n\"₹80,000\",1\n";
+    assert_eq!(parse(indian_grouping, "--categorical auto").0, "0 1:1250000\n1 1:80000\n");
     assert_contains(
         &parse("installs,label\n\"10,000+\",0\n500+,1\n", "--categorical auto").1,
         "looks numeric",
