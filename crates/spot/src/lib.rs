@@ -17,6 +17,7 @@
 //! measurements this crate reproduces and extends.
 
 pub mod account;
+pub mod assignment;
 pub mod baseline;
 pub mod comparison;
 mod compat;

@@ -13,6 +13,7 @@
 //! ```
 
 use super::TransferBytes;
+use crate::assignment::{TieBreak, hungarian};
 
 /// A stage as the byte range `start..end` of the model, with its number of machines.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -153,64 +154,12 @@ fn assign(old: &[Span], new: &[Span]) -> Vec<(usize, usize, u32)> {
             -old[from].overlap(&new[to])
         }));
     }
-    for (row, column) in hungarian(rows.len(), columns.len(), &costs).into_iter().enumerate() {
+    let column_of = hungarian(rows.len(), columns.len(), &costs, TieBreak::LastFreeColumn);
+    for (row, column) in column_of.into_iter().enumerate() {
         let (from, to) = pair(rows[row], columns[column]);
         assigned.push((from, to, 1));
     }
     assigned
-}
-
-/// Assigns each row a distinct column, minimizing the sum of `costs[row * columns + column]`. There must be
-/// at least as many columns as rows. Each row follows a shortest augmenting path; dual potentials keep edge
-/// lengths nonnegative.
-fn hungarian(rows: usize, columns: usize, costs: &[f64]) -> Vec<usize> {
-    let (mut row_potential, mut column_potential) = (vec![0.0; rows], vec![0.0; columns]);
-    let mut row_of: Vec<Option<usize>> = vec![None; columns];
-    let mut column_of = vec![0; rows];
-    let (mut distance, mut predecessor, mut visited) =
-        (vec![f64::INFINITY; columns], vec![0; columns], vec![false; columns]);
-    let mut visited_columns = Vec::with_capacity(columns);
-    for row in 0..rows {
-        distance.fill(f64::INFINITY);
-        visited.fill(false);
-        visited_columns.clear();
-        let (mut current_row, mut path_length) = (row, 0.0);
-        let free_column = loop {
-            let (mut next, mut minimum) = (0, f64::INFINITY);
-            let edges = column_potential.iter().zip(&costs[current_row * columns..][..columns]).enumerate();
-            for (column, (potential, cost)) in edges.filter(|(column, _)| !visited[*column]) {
-                let candidate = path_length + cost - row_potential[current_row] - potential;
-                if candidate < distance[column] {
-                    (distance[column], predecessor[column]) = (candidate, current_row);
-                }
-                // On a tie, prefer a free column, which ends the path.
-                if distance[column] < minimum || distance[column] == minimum && row_of[column].is_none() {
-                    (minimum, next) = (distance[column], column);
-                }
-            }
-            let Some(other) = row_of[next] else { break next };
-            visited[next] = true;
-            visited_columns.push(next);
-            (current_row, path_length) = (other, minimum);
-        };
-        row_potential[row] += distance[free_column];
-        for &column in &visited_columns {
-            let delta = distance[free_column] - distance[column];
-            column_potential[column] -= delta;
-            row_of[column].into_iter().for_each(|other| row_potential[other] += delta);
-        }
-        let mut column = free_column;
-        loop {
-            let other = predecessor[column];
-            row_of[column] = Some(other);
-            if other == row {
-                column_of[row] = column;
-                break;
-            }
-            column = std::mem::replace(&mut column_of[other], column);
-        }
-    }
-    column_of
 }
 
 #[cfg(test)]
