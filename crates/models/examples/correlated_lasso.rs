@@ -68,31 +68,32 @@ fn train(options: &Options, strategy: &str, machines: usize, until: Option<f64>)
 /// The result of one policy and machine count: the rounds and seconds needed to reach the target.
 struct Measurement {
     machines: usize,
-    reached: Option<[f64; 2]>,
+    cost_to_target: Option<[f64; 2]>,
 }
 
 /// Trains one configuration and prints its table row.
 fn measure(options: &Options, policy: &str, machines: usize, optimum: f64) -> Measurement {
-    let want = options.variables_per_machine * machines;
+    let variables_per_round = options.variables_per_machine * machines;
     let strategy_spec = match policy {
         "all" => "scheduled:all".to_string(),
-        _ => format!("scheduled:{policy},want={want}"),
+        _ => format!("scheduled:{policy},want={variables_per_round}"),
     };
-    let want = if policy == "all" { "all".to_string() } else { want.to_string() };
+    let variables_per_round =
+        if policy == "all" { "all".to_string() } else { variables_per_round.to_string() };
     let outcome = train(options, &strategy_spec, machines, Some(optimum * (1.0 + TARGET_EXCESS)));
-    let (text, reached) = match outcome {
+    let (text, cost_to_target) = match outcome {
         Ok(outcome) => {
             let excess = outcome.metrics["train_objective"] / optimum - 1.0;
             let rounds = (outcome.epochs * outcome.clocks_per_epoch) as f64;
-            let reached = (excess <= TARGET_EXCESS).then_some([rounds, outcome.seconds]);
-            let prefix = if reached.is_some() { "" } else { "> " };
-            (format!("{prefix}{rounds} | {prefix}{:.3} | {excess:.1e}", outcome.seconds), reached)
+            let cost_to_target = (excess <= TARGET_EXCESS).then_some([rounds, outcome.seconds]);
+            let prefix = if cost_to_target.is_some() { "" } else { "> " };
+            (format!("{prefix}{rounds} | {prefix}{:.3} | {excess:.1e}", outcome.seconds), cost_to_target)
         }
         Err(error) if error.to_string().contains("diverged") => ("diverges | | ".to_string(), None),
         Err(error) => (format!("{error} | | "), None),
     };
-    println!("| {policy} | {machines} | {want} | {text} |");
-    Measurement { machines, reached }
+    println!("| {policy} | {machines} | {variables_per_round} | {text} |");
+    Measurement { machines, cost_to_target }
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -106,14 +107,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("|---|--:|--:|--:|--:|--:|");
     let machines: Vec<usize> =
         (0..).map(|power| 1 << power).take_while(|machines| *machines <= options.machines).collect();
-    let lines: Vec<(&str, Vec<Measurement>)> = POLICIES
+    let series: Vec<(&str, Vec<Measurement>)> = POLICIES
         .iter()
         .map(|policy| {
             (*policy, machines.iter().map(|count| measure(&options, policy, *count, optimum)).collect())
         })
         .collect();
     if let Some(path) = &options.plot {
-        std::fs::write(path, chart(&lines))?;
+        std::fs::write(path, render_chart(&series))?;
     }
     Ok(())
 }
@@ -126,14 +127,14 @@ const TOP: f64 = 50.0;
 const HEIGHT: f64 = 260.0;
 
 /// Renders rounds and seconds against the machine count as a log-log SVG chart.
-fn chart(lines: &[(&str, Vec<Measurement>)]) -> String {
+fn render_chart(series: &[(&str, Vec<Measurement>)]) -> String {
     let mut svg = String::from(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 900 390\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"900\" height=\"390\" fill=\"white\"/>\n",
     );
-    panel(&mut svg, lines, 0, 70.0, "rounds to 1e-4 of the optimum");
-    panel(&mut svg, lines, 1, 70.0 + PANEL_OFFSET, "virtual seconds");
-    for (index, (policy, _)) in lines.iter().enumerate() {
+    draw_panel(&mut svg, series, 0, 70.0, "rounds to 1e-4 of the optimum");
+    draw_panel(&mut svg, series, 1, 70.0 + PANEL_OFFSET, "virtual seconds");
+    for (index, (policy, _)) in series.iter().enumerate() {
         let x = 70.0 + 130.0 * index as f64;
         // Writing to a String cannot fail, here and below.
         let _ = writeln!(
@@ -148,12 +149,12 @@ fn chart(lines: &[(&str, Vec<Measurement>)]) -> String {
     svg + "</svg>\n"
 }
 
-fn panel(svg: &mut String, lines: &[(&str, Vec<Measurement>)], metric: usize, left: f64, title: &str) {
-    let measurements = || lines.iter().flat_map(|(_, measurements)| measurements);
+fn draw_panel(svg: &mut String, series: &[(&str, Vec<Measurement>)], metric: usize, left: f64, title: &str) {
+    let measurements = || series.iter().flat_map(|(_, measurements)| measurements);
     let values = || {
         measurements()
-            .filter_map(|measurement| measurement.reached)
-            .map(|reached| reached[metric].max(1e-9).log10())
+            .filter_map(|measurement| measurement.cost_to_target)
+            .map(|cost_to_target| cost_to_target[metric].max(1e-9).log10())
     };
     let low = values().fold(f64::INFINITY, f64::min).floor();
     let high = values().fold(f64::NEG_INFINITY, f64::max).ceil().max(low + 1.0);
@@ -164,41 +165,43 @@ fn panel(svg: &mut String, lines: &[(&str, Vec<Measurement>)], metric: usize, le
     let _ = writeln!(svg, "<text x=\"{left}\" y=\"{}\" font-weight=\"bold\">{title}</text>", TOP - 22.0);
     if low.is_finite() {
         for power in low as i32..=high as i32 {
-            let (at, right) = (y(10f64.powi(power)), left + WIDTH);
+            let (position, right) = (y(10f64.powi(power)), left + WIDTH);
             let _ = writeln!(
                 svg,
-                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{at:.1}\" y2=\"{at:.1}\" stroke=\"#ddd\"/>\
+                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{position:.1}\" y2=\"{position:.1}\" stroke=\"#ddd\"/>\
                  <text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">1e{power}</text>",
                 left - 8.0,
-                at + 4.0
+                position + 4.0
             );
         }
     }
-    for measurement in lines.first().map_or(&[][..], |(_, measurements)| measurements) {
-        let (at, below) = (x(measurement.machines), TOP + HEIGHT + 18.0);
+    for measurement in series.first().map_or(&[][..], |(_, measurements)| measurements) {
+        let (position, label_y) = (x(measurement.machines), TOP + HEIGHT + 18.0);
         let _ = writeln!(
             svg,
-            "<text x=\"{at:.1}\" y=\"{below}\" text-anchor=\"middle\">{}</text>",
+            "<text x=\"{position:.1}\" y=\"{label_y}\" text-anchor=\"middle\">{}</text>",
             measurement.machines
         );
     }
-    let (middle, below) = (left + WIDTH / 2.0, TOP + HEIGHT + 36.0);
-    let _ =
-        writeln!(svg, "<text x=\"{middle}\" y=\"{below}\" text-anchor=\"middle\">simulated machines</text>");
-    for (index, (_, measurements)) in lines.iter().enumerate() {
-        line(
+    let (center_x, label_y) = (left + WIDTH / 2.0, TOP + HEIGHT + 36.0);
+    let _ = writeln!(
+        svg,
+        "<text x=\"{center_x}\" y=\"{label_y}\" text-anchor=\"middle\">simulated machines</text>"
+    );
+    for (index, (_, measurements)) in series.iter().enumerate() {
+        draw_line(
             svg,
             measurements,
             COLORS[index % 6],
             &x,
-            &|measurement| measurement.reached.map(|reached| y(reached[metric])),
+            &|measurement| measurement.cost_to_target.map(|cost_to_target| y(cost_to_target[metric])),
             index,
         );
     }
 }
 
 /// Draws one policy's line, with a cross above the frame where it missed the target.
-fn line(
+fn draw_line(
     svg: &mut String,
     measurements: &[Measurement],
     color: &str,
@@ -208,20 +211,20 @@ fn line(
 ) {
     let (mut path, mut command) = (String::new(), 'M');
     for measurement in measurements {
-        let at = x(measurement.machines);
+        let x_position = x(measurement.machines);
         let Some(height) = y(measurement) else {
-            let at = at - 10.0 + 4.0 * index as f64; // offset the crosses of different policies
+            let x_position = x_position - 10.0 + 4.0 * index as f64; // offset the crosses of different policies
             let _ = writeln!(
                 svg,
-                "<text x=\"{at:.1}\" y=\"{}\" fill=\"{color}\" text-anchor=\"middle\">×</text>",
+                "<text x=\"{x_position:.1}\" y=\"{}\" fill=\"{color}\" text-anchor=\"middle\">×</text>",
                 TOP - 6.0
             );
             command = 'M';
             continue;
         };
-        let _ = write!(path, "{command}{at:.1} {height:.1}");
+        let _ = write!(path, "{command}{x_position:.1} {height:.1}");
         command = 'L';
-        let _ = writeln!(svg, "<circle cx=\"{at:.1}\" cy=\"{height:.1}\" r=\"3\" fill=\"{color}\"/>");
+        let _ = writeln!(svg, "<circle cx=\"{x_position:.1}\" cy=\"{height:.1}\" r=\"3\" fill=\"{color}\"/>");
     }
     let _ = writeln!(svg, "<path d=\"{path}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>");
 }

@@ -82,17 +82,17 @@ fn main() -> Result<(), Box<dyn Error>> {
         let clock = Clock::start();
         let mut model = Serial::<Dml>::new(&config, paired_data, 1, 1, seed)?;
         let (mut previous_loss, mut epochs_run) = (f64::INFINITY, 0);
-        let (start, mut epoch_seconds) = (clock.now().seconds(), 0.0);
+        let (startup_seconds, mut epoch_seconds) = (clock.now().seconds(), 0.0);
         while epochs_run < epochs {
             let epoch_start = clock.now().seconds();
             model.epoch()?;
             epoch_seconds += clock.now().seconds() - epoch_start;
             epochs_run += 1;
-            let held_out = metric(&model, "heldout_pair_loss");
-            if held_out >= previous_loss {
+            let held_out_loss = metric(&model, "heldout_pair_loss");
+            if held_out_loss >= previous_loss {
                 break;
             }
-            previous_loss = held_out;
+            previous_loss = held_out_loss;
         }
         let seconds = clock.now().seconds();
         let error = model.algorithm.knn_error(&model.params, &train.blocks, &test.blocks, 3)?;
@@ -101,7 +101,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let (objective, loss) = (metric(&model, "train_objective"), metric(&model, "train_pair_loss"));
         println!(
             "{}",
-            serde_json::json!({"peer": "dunlin", "task": "dml", "seconds": seconds, "start_ms": start * 1e3,
+            serde_json::json!({"peer": "dunlin", "task": "dml", "seconds": seconds, "start_ms": startup_seconds * 1e3,
                 "ms_per_epoch": epoch_seconds * 1e3 / epochs_run as f64, "epochs": epochs_run,
                 "error": error, "objective": objective, "pair_loss": loss, "data": prefix})
         );

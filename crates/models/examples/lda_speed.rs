@@ -25,7 +25,7 @@ fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let file = arguments.next().ok_or("usage: lda_speed FILE [key=value ...]")?;
     let mut config = Config::default();
-    let (mut sweeps, mut every, mut lanes, mut blocks, mut seed, mut phi) = (20, 10, 1, 1, 1, None);
+    let (mut sweeps, mut report_interval, mut lanes, mut blocks, mut seed, mut phi) = (20, 10, 1, 1, 1, None);
     for argument in arguments {
         let (key, value) = argument.split_once('=').ok_or("expected key=value")?;
         match key {
@@ -33,7 +33,7 @@ fn main() -> Result<(), BoxError> {
             "sampler" => config.sampler = serde_json::from_str(&format!("\"{value}\""))?,
             "isa" => assert!(dunlin::isa::limit(serde_json::from_str(&format!("\"{value}\""))?)),
             "sweeps" => sweeps = value.parse()?,
-            "every" => every = value.parse()?,
+            "every" => report_interval = value.parse()?,
             "lanes" => lanes = value.parse()?,
             "blocks" => blocks = value.parse()?,
             "seed" => seed = value.parse()?,
@@ -53,8 +53,9 @@ fn main() -> Result<(), BoxError> {
         let elapsed = start.elapsed().as_secs_f64();
         seconds += elapsed;
         interval_seconds += elapsed;
-        if sweep % every == 0 || sweep == sweeps {
-            let interval_sweeps = if sweep % every == 0 { every } else { sweep % every };
+        if sweep % report_interval == 0 || sweep == sweeps {
+            let interval_sweeps =
+                if sweep % report_interval == 0 { report_interval } else { sweep % report_interval };
             let rate = tokens as f64 * interval_sweeps as f64 / interval_seconds / 1e6;
             let loglik = serial.metrics(None)[0].1;
             println!("sweep {sweep}: {seconds:.4} s, {rate:.2} M tokens/s, log-likelihood {loglik:.0}");
@@ -99,16 +100,19 @@ fn read(file: &str, blocks: usize) -> Result<Data, BoxError> {
     let mut next =
         || numbers.next().ok_or("unexpected end of file")?.map_err(|e| BoxError::from(e.to_string()));
     let (rows, columns, entries) = (next()? as usize, next()? as usize, next()? as usize);
-    let mut by_row: Vec<Vec<(u32, u32)>> = vec![Vec::new(); rows];
+    let mut document_words: Vec<Vec<(u32, u32)>> = vec![Vec::new(); rows];
     for _ in 0..entries {
         let (row, word, count) = (next()?, next()?, next()?);
-        by_row.get_mut(row as usize - 1).ok_or("document index out of range")?.push((word - 1, count));
+        document_words
+            .get_mut(row as usize - 1)
+            .ok_or("document index out of range")?
+            .push((word - 1, count));
     }
-    let samples = by_row.iter().flatten().map(|(_, count)| *count as usize).sum();
+    let samples = document_words.iter().flatten().map(|(_, count)| *count as usize).sum();
     let make_block = |id: usize| {
         let range = rows * id / blocks..rows * (id + 1) / blocks;
         let mut documents = Documents { offsets: vec![0], ..Documents::default() };
-        for row in &by_row[range.clone()] {
+        for row in &document_words[range.clone()] {
             documents.words.extend(row.iter().map(|(word, _)| *word));
             documents.counts.extend(row.iter().map(|(_, count)| *count));
             documents.offsets.push(documents.words.len() as u32);

@@ -43,24 +43,25 @@ fn data(rows: &[Row], id_maps: [&HashMap<u64, u32>; 2], shape: Shape, blocks: us
     let mut rows: Vec<(u32, u32, f32)> = rows.iter().map(|r| (id(0, r.0), id(1, r.1), r.2)).collect();
     rows.sort_by_key(|row| row.0);
     let starts: Vec<usize> = (0..=blocks)
-        .map(|at| {
-            let mut start = share(rows.len(), blocks, at.min(blocks - 1)).start;
+        .map(|block_index| {
+            let mut start = share(rows.len(), blocks, block_index.min(blocks - 1)).start;
             while start > 0 && start < rows.len() && rows[start].0 == rows[start - 1].0 {
                 start += 1;
             }
-            if at == blocks { rows.len() } else { start }
+            if block_index == blocks { rows.len() } else { start }
         })
         .collect();
-    let first_user = |at: usize| rows.get(starts[at]).map_or(shape.rows, |row| row.0 as usize);
-    let block = |at: usize| {
-        let part = &rows[starts[at]..starts[at + 1]];
+    let first_user =
+        |block_index: usize| rows.get(starts[block_index]).map_or(shape.rows, |row| row.0 as usize);
+    let block = |block_index: usize| {
+        let block_rows = &rows[starts[block_index]..starts[block_index + 1]];
         let contents = Contents::Ratings(Ratings {
-            users: part.iter().map(|row| row.0).collect(),
-            items: part.iter().map(|row| row.1).collect(),
-            ratings: part.iter().map(|row| row.2).collect(),
+            users: block_rows.iter().map(|row| row.0).collect(),
+            items: block_rows.iter().map(|row| row.1).collect(),
+            ratings: block_rows.iter().map(|row| row.2).collect(),
         });
-        let first_row = if at == 0 { 0 } else { first_user(at) };
-        Block { id: at as u32, first_row, end_row: first_user(at + 1), contents }
+        let first_row = if block_index == 0 { 0 } else { first_user(block_index) };
+        Block { id: block_index as u32, first_row, end_row: first_user(block_index + 1), contents }
     };
     Data { blocks: (0..blocks).map(block).collect(), names: Names::default(), shape }
 }
@@ -110,34 +111,35 @@ fn main() -> Result<(), Box<dyn Error>> {
     let clock = Clock::start();
     let mut model =
         Serial::<Mf>::new(&config, train, options["lanes"], options["clocks"], options["seed"] as u64)?;
-    let start = clock.now().seconds();
-    let (mut seconds, mut reached, mut best, mut last, mut fastest) = (start, None, f64::MAX, 0.0, f64::MAX);
+    let startup_seconds = clock.now().seconds();
+    let (mut seconds, mut target_reached_at, mut best_rmse, mut last_rmse, mut fastest_epoch_seconds) =
+        (startup_seconds, None, f64::MAX, 0.0, f64::MAX);
     for epoch in 1..=epochs {
-        let before = clock.now();
+        let epoch_start = clock.now();
         model.epoch()?;
-        let elapsed = clock.now().since(before).as_secs_f64();
+        let elapsed = clock.now().since(epoch_start).as_secs_f64();
         seconds += elapsed;
-        fastest = fastest.min(elapsed);
+        fastest_epoch_seconds = fastest_epoch_seconds.min(elapsed);
         if let Some((_, rmse)) = model.metrics(Some(&test)).into_iter().find(|m| m.0 == "test_rmse") {
-            last = rmse;
-            best = rmse.min(best);
+            last_rmse = rmse;
+            best_rmse = rmse.min(best_rmse);
             if options["curve"] > 0 {
                 println!("{epoch} {rmse:.5}");
             }
-            if rmse <= target && reached.is_none() {
-                reached = Some((epoch, seconds));
+            if rmse <= target && target_reached_at.is_none() {
+                target_reached_at = Some((epoch, seconds));
             }
         }
     }
-    let rate = ratings * epochs as f64 / (seconds - start) / 1e6;
+    let rate = ratings * epochs as f64 / (seconds - startup_seconds) / 1e6;
     println!(
         "{}",
         serde_json::json!({
-            "peer": "dunlin", "task": "mf", "start_ms": start * 1e3,
-            "ms_per_epoch": (seconds - start) * 1e3 / epochs as f64, "ms_fastest": fastest * 1e3,
-            "million_ratings_per_s": rate, "fastest_million": ratings / fastest / 1e6,
-            "reached_epochs": reached.map(|r| r.0), "reached_ms": reached.map(|r| r.1 * 1e3),
-            "best": best, "last": last, "epochs": epochs,
+            "peer": "dunlin", "task": "mf", "start_ms": startup_seconds * 1e3,
+            "ms_per_epoch": (seconds - startup_seconds) * 1e3 / epochs as f64, "ms_fastest": fastest_epoch_seconds * 1e3,
+            "million_ratings_per_s": rate, "fastest_million": ratings / fastest_epoch_seconds / 1e6,
+            "reached_epochs": target_reached_at.map(|r| r.0), "reached_ms": target_reached_at.map(|r| r.1 * 1e3),
+            "best": best_rmse, "last": last_rmse, "epochs": epochs,
         })
     );
     Ok(())

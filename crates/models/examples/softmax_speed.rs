@@ -6,9 +6,9 @@
 //! ```
 //!
 //! Options: `--blocks N` (default: about 2 million entries per block), `--lanes N`, `--epochs N` (default
-//! 30), `--solver dual|lbfgs`, `--within R` (stop when the objective is at most (1 + R) F; default 0.001, 0 never stops),
-//! `--seed N`, `--bias true` and `--shuffle true` (shuffles the rows). Training time excludes loading and
-//! evaluation.
+//! 30), `--solver dual|lbfgs`, `--within R` (stop when the objective is at most (1 + R) F; default
+//! 0.001, 0 never stops), `--seed N`, `--bias true` and `--shuffle true` (shuffles the rows). Training time
+//! excludes loading and evaluation.
 
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
@@ -37,7 +37,7 @@ fn main() -> Result<(), BoxError> {
     let blocks = number("blocks", &rows.columns.len().div_ceil(2_000_000).to_string())? as usize;
     let data = partition(&mut rows, &labels, &order, blocks.max(1));
     drop(rows);
-    let (optimum, within) = (number("optimum", "0")?, number("within", "1e-3")?);
+    let (optimum, target_excess) = (number("optimum", "0")?, number("within", "1e-3")?);
     let solver = if option("solver", "dual") == "lbfgs" { Solver::Lbfgs } else { Solver::Dual };
     let bias = option("bias", "false") == "true";
     let config = Config { c: number("c", "1")?, solver, bias: bias.into(), ..Config::default() };
@@ -72,7 +72,7 @@ fn main() -> Result<(), BoxError> {
             1e3 * elapsed,
             text.join(", ")
         );
-        if excess <= within {
+        if excess <= target_excess {
             break;
         }
     }
@@ -115,9 +115,11 @@ fn parse_svmlight(text: &str) -> Result<(SparseRows, Vec<i64>), BoxError> {
 
 /// Parses the rows and labels of a pair of IDX files, omitting zero pixels.
 fn parse_idx(images: &[u8], labels: &[u8]) -> Result<(SparseRows, Vec<i64>), BoxError> {
-    let size =
-        |at: usize| images.get(at..at + 4).map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]) as usize);
-    let width = size(8).zip(size(12)).map(|(height, width)| height * width).ok_or("not an IDX image file")?;
+    let read_u32 = |offset: usize| {
+        images.get(offset..offset + 4).map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]) as usize)
+    };
+    let width =
+        read_u32(8).zip(read_u32(12)).map(|(height, width)| height * width).ok_or("not an IDX image file")?;
     let mut rows = SparseRows { offsets: vec![0], ..SparseRows::default() };
     for image in images[16..].chunks_exact(width) {
         for (column, pixel) in image.iter().enumerate().filter(|(_, pixel)| **pixel > 0) {
@@ -132,7 +134,7 @@ fn parse_idx(images: &[u8], labels: &[u8]) -> Result<(SparseRows, Vec<i64>), Box
 /// Partitions the rows into blocks of equal size.
 fn partition(rows: &mut SparseRows, labels: &[i64], order: &[usize], blocks: usize) -> Data {
     let classes: Vec<i64> = labels.iter().copied().collect::<BTreeSet<i64>>().into_iter().collect();
-    let part = |id: usize| {
+    let make_block = |id: usize| {
         let range = share(labels.len(), blocks, id);
         let mut part = SparseRows { offsets: vec![0], ..SparseRows::default() };
         for row in &order[range.clone()] {
@@ -146,7 +148,7 @@ fn partition(rows: &mut SparseRows, labels: &[i64], order: &[usize], blocks: usi
         part.values.shrink_to_fit();
         Block { id: id as u32, first_row: range.start, end_row: range.end, contents: Contents::Sparse(part) }
     };
-    let blocks = (0..blocks).map(part).collect();
+    let blocks = (0..blocks).map(make_block).collect();
     let shape = Shape {
         kind: Kind::Labelled,
         rows: labels.len(),
