@@ -11,25 +11,26 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/quasi_newton.rs`): a quasi-Newton method that uses the curvature of the data, so features
-//!   can have any scale. It needs all classes and rows together, and therefore a single lane.
+//! - `newton` (`linear/quasi_newton.rs`): a quasi-Newton method that uses the curvature of the data, so
+//!   features can have any scale. It needs all classes and rows together, and therefore a single lane.
 //! - `dual` (`ds_softmax/dual.rs`): dual ascent on one (row, class block) pair at a time. The duality gap
 //!   bounds the distance from the optimum. On one lane the dual objective never decreases.
 //! - `stochastic`: the method of the paper. It gives each row an auxiliary variable b_i and takes gradient
 //!   steps on the loss Σ_k exp(w_k·x_i + b_i) − b_i − w_{y_i}·x_i, which separates over classes. Once per
 //!   epoch, it sets b_i = −ln Σ_k exp(w_k·x_i) from sums collected during the visits.
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
-//! (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane (`linear/selection.rs`), and conjugate
-//! gradients (`ds_softmax/pcg.rs`), which need the same number of epochs on any number of lanes and which
-//! `auto` prefers on several, after a warm start by dual ascent if the features are scaled. That entry has an intercept by default.
+//! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`] also offers
+//! preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane
+//! (`linear/selection.rs`). On several lanes, `auto` prefers conjugate gradients (`ds_softmax/pcg.rs`), which
+//! need the same number of epochs on any number of lanes. If the features are scaled, dual ascent provides
+//! their warm start. That entry has an intercept by default.
 //!
 //! # Dual ascent on several lanes
 //!
 //! Probability mass has to move between class blocks that are never resident together. On several lanes,
 //! `dual` is therefore an augmented Lagrangian method in which the mass passes through an extra, always
-//! resident class, the *reserve* (`ds_softmax/reserve.rs`). The number of passes grows with the number of
-//! lanes, and the dual objective is no longer proven to increase. It remains a valid lower bound, and a
+//! resident slack class, the *reserve* (`ds_softmax/reserve.rs`). The number of passes grows with the number
+//! of lanes, and the dual objective is no longer proven to increase. It remains a valid lower bound, and a
 //! safeguard shortens multiplier steps that are too long.
 
 mod details;
@@ -51,21 +52,22 @@ use crate::kernel::Rows;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
-use crate::linear::settings::{AddedSolver, BaseConfig, Extended};
+use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, quasi_newton, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TableAccess, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
-use evaluate::{CLASSES_PER_TILE, Scores, finish, initial_statistics, macro_f1};
+use evaluate::{CLASSES_PER_TILE, Scores, finish_statistics, initial_statistics, macro_f1};
 use reserve::MultiplierUpdate;
 pub use settings::{Config, Solver};
 use std::ops::Range;
 use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, Extended<Config>>();
+pub(crate) const MODEL: dunlin::model::Model =
+    dunlin::model::model_with::<DsSoftmax, ExtendedConfig<Config>>();
 
 /// Doubly separable multinomial logistic regression.
 #[derive(Clone, Debug)]
@@ -83,10 +85,11 @@ pub struct DsSoftmax {
     plbfgs: Option<Plbfgs>,
     /// Whether conjugate gradients are in use. [`Solver`] has no variant for them either.
     uses_pcg: bool,
-    /// Number of laps that conjugate gradients spend on initialization.
-    pcg_init_laps: usize,
-    /// Number of laps of dual ascent that precede conjugate gradients.
-    warm_start_laps: usize,
+    /// Number of ring passes (full rotations of the class blocks) that conjugate gradients spend on
+    /// initialization.
+    pcg_init_passes: usize,
+    /// Number of ring passes of dual ascent that precede conjugate gradients.
+    warm_start_passes: usize,
 }
 
 /// Index of the weight table, which has shape (classes, features + bias).
@@ -96,7 +99,7 @@ pub const WEIGHTS: usize = 0;
 const MAX_BUFFERED_SCORES: usize = 1 << 24;
 
 /// The error cause reported when the first pass leaves all weights at zero.
-const NO_PROGRESS: &str =
+const NO_PROGRESS_CAUSE: &str =
     "no weight changed in the first pass, because the steps are too small for single precision";
 
 impl DsSoftmax {
@@ -108,13 +111,17 @@ impl DsSoftmax {
             return Plan::new(solver.tables(weights));
         }
         if self.uses_pcg {
-            let plan = pcg::plan(weights, self.rows, lanes, self.warm_start_laps > 0);
-            return Plan { rounds: self.pcg_init_laps, ..plan };
+            let plan = pcg::plan(weights, self.rows, lanes, self.warm_start_passes > 0);
+            return Plan { rounds: self.pcg_init_passes, ..plan };
         }
-        let tables =
-            if self.has_newton_tables { self.problem().tables(weights, self.width()) } else { vec![weights] };
-        let tile = self.width() as f64 * self.classes as f64 / 2.0;
-        let local_bytes = 4.0 * (self.rows as f64 * (self.classes + 4 + evaluate::FIELDS) as f64 + tile);
+        let tables = if self.has_newton_tables {
+            self.newton_problem().tables(weights, self.width())
+        } else {
+            vec![weights]
+        };
+        let tile_values = self.width() as f64 * self.classes as f64 / 2.0;
+        let local_bytes =
+            4.0 * (self.rows as f64 * (self.classes + 4 + evaluate::ROW_STATISTICS) as f64 + tile_values);
         Plan {
             local_bytes,
             keeps_to_its_features: self.config.solver != Solver::Stochastic,
@@ -128,11 +135,11 @@ impl DsSoftmax {
     }
 
     /// Returns the column of the intercept, if there is one.
-    fn bias(&self) -> Option<usize> {
+    fn bias_index(&self) -> Option<usize> {
         self.bias.is_enabled().then_some(self.features)
     }
 
-    fn diverged(&self, unit: &Unit, cause: &str) -> Error {
+    fn divergence_error(&self, unit: &Unit, cause: &str) -> Error {
         let advice = match self.config.solver {
             Solver::Stochastic => "lower `rate`",
             _ => "scale the features down or lower `c`",
@@ -144,7 +151,7 @@ impl DsSoftmax {
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> quasi_newton::Problem<CrossEntropy> {
+    fn newton_problem(&self) -> quasi_newton::Problem<CrossEntropy> {
         let (c, columns, isa) = (self.config.c, self.classes, self.isa);
         let (bias, rows) = (self.bias, self.rows);
         quasi_newton::Problem {
@@ -164,11 +171,11 @@ impl DsSoftmax {
         unit.lanes == 1 && unit.visits == 1 && self.has_newton_tables
     }
 
-    /// Returns the weights of classes `first..first + classes`, transposed into a tile.
-    fn tile(&self, params: &Params, first: usize, classes: usize) -> Tile {
+    /// Returns the weights of classes `first_class..first_class + classes`, transposed into a tile.
+    fn tile(&self, params: &Params, first_class: usize, classes: usize) -> Tile {
         let weights = params.table::<f32>(WEIGHTS);
         let stride = weights.stride();
-        let rows = &weights.flat()[(first - weights.range().start) * stride..];
+        let rows = &weights.flat()[(first_class - weights.range().start) * stride..];
         let mut tile = Tile::new(self.width(), classes);
         tile.gather(rows, stride, classes, 0);
         tile
@@ -200,22 +207,22 @@ impl DsSoftmax {
             labels,
             order: &order,
             passes: if unit.visits == 1 { 1 } else { self.config.passes },
-            squares: &local.squares,
+            squared_norms: &local.squares,
             duals: &mut part.duals,
             classes,
             reserve: local.reserve.as_mut(),
             tile: &mut tile,
-            bias: self.bias(),
+            bias: self.bias_index(),
             c: self.config.c as f32,
             min_change: (0.05 * self.config.tolerance / self.classes.div_ceil(16) as f64) as f32,
         };
         let is_stuck = match run_wide(self.isa, pass) {
-            None => return Err(self.diverged(unit, "the scores are not finite")),
+            None => return Err(self.divergence_error(unit, "the scores are not finite")),
             // The initial dual variables are never optimal, so the first pass must change the weights.
-            Some(moved) => !moved && (unit.epoch, unit.visit) == (0, 0),
+            Some(has_changed) => !has_changed && (unit.epoch, unit.visit) == (0, 0),
         };
         if is_stuck && tile.flat().iter().all(|weight| *weight == 0.0) {
-            return Err(self.diverged(unit, NO_PROGRESS));
+            return Err(self.divergence_error(unit, NO_PROGRESS_CAUSE));
         }
         let mut weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();
@@ -230,41 +237,41 @@ impl DsSoftmax {
     fn update_multipliers(&self, block: &Block, local: &mut Local) {
         let (Some(reserve), Some((rows, _))) = (&mut local.reserve, Rows::new(block)) else { return };
         if reserve.check_residual() {
-            run_at(self.isa, MultiplierUpdate { rows, reserve, bias: self.bias() });
+            run_at(self.isa, MultiplierUpdate { rows, reserve, bias: self.bias_index() });
         }
     }
 }
 
 impl BaseConfig for Config {
-    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs, AddedSolver::Pcg, AddedSolver::DualPcg];
+    const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg, ExtraSolver::DualPcg];
     const HAS_BOOLEAN_BIAS: bool = true;
 
-    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
+    fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         options.from_origins = settings.is_bias_auto;
     }
 }
 
-impl Build<DsSoftmax> for Extended<Config> {
+impl Build<DsSoftmax> for ExtendedConfig<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        let is_pcg_requested = matches!(self.added_solver, Some(AddedSolver::Pcg | AddedSolver::DualPcg));
+        let is_pcg_requested = matches!(self.extra_solver, Some(ExtraSolver::Pcg | ExtraSolver::DualPcg));
         let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
         let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
-        let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
+        let usage_error = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.passes) {
-            return usage(format!("passes = {}; allowed: 1 to 100", config.passes));
+            return usage_error(format!("passes = {}; allowed: 1 to 100", config.passes));
         }
         if !(config.rate > 0.0 && config.rate.is_finite()) {
-            return usage(format!("rate = {}; allowed: a finite number above 0", config.rate));
+            return usage_error(format!("rate = {}; allowed: a finite number above 0", config.rate));
         }
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
         let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
-        let is_auto = config.solver == Solver::Auto && !is_pcg_requested;
-        let plbfgs = self.select(objective, is_auto, context)?.map(Plbfgs::transposed);
-        let uses_pcg = is_pcg_requested || (is_auto && self.prefers_rotating_pcg(&objective, context));
-        let has_warm_start = self.added_solver == Some(AddedSolver::DualPcg)
-            || (is_auto && uses_pcg && self.prefers_warm_start(&objective, context));
+        let is_solver_auto = config.solver == Solver::Auto && !is_pcg_requested;
+        let plbfgs = self.select_plbfgs(objective, is_solver_auto, context)?.map(Plbfgs::transposed);
+        let uses_pcg = is_pcg_requested || (is_solver_auto && self.prefers_rotating_pcg(&objective, context));
+        let has_warm_start = self.extra_solver == Some(ExtraSolver::DualPcg)
+            || (is_solver_auto && uses_pcg && self.prefers_warm_start(&objective, context));
         let has_newton_tables = match config.solver {
             Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy()) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
@@ -288,14 +295,15 @@ impl Build<DsSoftmax> for Extended<Config> {
             isa: isa::level(),
             plbfgs,
             uses_pcg,
-            // `auto` must return a trained model after any number of epochs, so it starts one lap earlier.
-            pcg_init_laps: if is_pcg_requested || has_warm_start { 1 } else { 2 },
-            warm_start_laps: if has_warm_start { pcg::WARM_START_LAPS } else { 0 },
+            // `auto` must return a trained model after any number of epochs, so it starts one ring pass
+            // sooner.
+            pcg_init_passes: if is_pcg_requested || has_warm_start { 1 } else { 2 },
+            warm_start_passes: if has_warm_start { pcg::WARM_START_PASSES } else { 0 },
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
             let min_c = config.rate / rows.max(1) as f64;
-            return usage(format!(
+            return usage_error(format!(
                 "rate = {} is so large that the penalty alone overshoots zero; lower it, or use c above \
                  {min_c:e}",
                 config.rate
@@ -312,11 +320,11 @@ impl Algorithm for DsSoftmax {
     type Local = Local;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        Extended::from(config).build(context)
+        ExtendedConfig::from(config).build(context)
     }
 
     fn changes_model(&self, epoch: usize) -> bool {
-        !self.uses_pcg || self.lap_kind(epoch + self.pcg_init_laps) != pcg::LapKind::Search
+        !self.uses_pcg || self.ring_pass_kind(epoch + self.pcg_init_passes) != pcg::RingPassKind::Search
     }
 
     fn needs_merged_tables(&self) -> bool {
@@ -329,9 +337,9 @@ impl Algorithm for DsSoftmax {
             (Some(local), _) => local,
             (None, labeled_rows) => {
                 check_rows("ds-softmax", unit.block, self.features, self.classes)?;
-                let count = labeled_rows.as_ref().map_or(0, |(_, labels)| labels.len());
+                let row_count = labeled_rows.as_ref().map_or(0, |(_, labels)| labels.len());
                 labeled_rows.map_or_else(Local::default, |(mut rows, _)| {
-                    Local::new(&mut rows, count, self.bias.is_enabled())
+                    Local::new(&mut rows, row_count, self.bias.is_enabled())
                 })
             }
         };
@@ -360,8 +368,8 @@ impl Algorithm for DsSoftmax {
         let has_duals = self.config.solver != Solver::Stochastic;
         if has_duals && unit.visits > 1 && local.reserve.is_none() {
             reserve::check(&local.squares, self.config.c)?;
-            let blocks = self.rows as f64 / labels.len().max(1) as f64;
-            local.reserve = Some(Reserve::new(labels.len(), self.width(), blocks, self.classes));
+            let block_count = self.rows as f64 / labels.len().max(1) as f64;
+            local.reserve = Some(Reserve::new(labels.len(), self.width(), block_count, self.classes));
         }
         local.parts[unit.row_block] = Part::new(range.start, range.len(), labels, has_duals);
         Ok(local)
@@ -373,10 +381,10 @@ impl Algorithm for DsSoftmax {
             return Ok(());
         }
         if self.uses_pcg {
-            return self.pcg_visit(unit, unit.epoch + self.pcg_init_laps, params, local);
+            return self.pcg_visit(unit, unit.epoch + self.pcg_init_passes, params, local);
         }
         if self.uses_newton(unit) {
-            return self.problem().evaluate(unit, params, sums);
+            return self.newton_problem().evaluate(unit, params, sums);
         }
         if self.config.solver == Solver::Stochastic {
             return self.stochastic_visit(unit, params, local);
@@ -388,18 +396,20 @@ impl Algorithm for DsSoftmax {
         if let Some(solver) = &self.plbfgs {
             return solver.end_clock(sums, params);
         }
-        if self.has_newton_tables { self.problem().end_clock(sums, params) } else { Ok(()) }
+        if self.has_newton_tables { self.newton_problem().end_clock(sums, params) } else { Ok(()) }
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
         if unit.counts_rows {
             let weights = params.table::<f32>(WEIGHTS);
-            let square = |values: &[f32]| crate::softmax::lbfgs::inner(self.isa, values, values);
-            let penalized = match self.bias {
-                Bias::Free => weights.range().map(|class| square(&weights.row(class)[..self.features])).sum(),
-                _ => square(weights.flat()),
+            let squared_norm = |values: &[f32]| crate::softmax::lbfgs::dot_f64(self.isa, values, values);
+            let weight_norm_squared = match self.bias {
+                Bias::Free => {
+                    weights.range().map(|class| squared_norm(&weights.row(class)[..self.features])).sum()
+                }
+                _ => squared_norm(weights.flat()),
             };
-            sums.add("square_norm", penalized);
+            sums.add("square_norm", weight_norm_squared);
             if self.uses_pcg && local.is_some() {
                 self.measure_gradient(params, sums);
             }
@@ -412,12 +422,12 @@ impl Algorithm for DsSoftmax {
         let range = params.table::<f32>(WEIGHTS).range();
         let reserve = local.and_then(|local| local.reserve.as_ref());
         let parts = local.filter(|_| !self.uses_pcg).map_or(&[][..], |local| &local.parts);
-        // Only the class block being visited is resident, unless this worker has gathered the whole table.
-        let resident = parts.iter().filter(|part| part.classes > 0 && range.contains(&part.first));
-        let mut square = 0.0;
-        for part in resident {
+        // Only the class block being visited is resident, unless this worker has gathered the entire table.
+        let resident_parts = parts.iter().filter(|part| part.classes > 0 && range.contains(&part.first));
+        let mut excess_norm_squared = 0.0;
+        for part in resident_parts {
             let classes = (part.first, part.classes);
-            square +=
+            excess_norm_squared +=
                 self.evaluate_classes(unit.block, params, classes, (Some(part), reserve), &mut statistics);
         }
         if parts.is_empty() {
@@ -432,9 +442,9 @@ impl Algorithm for DsSoftmax {
         // The lower bound needs ‖Σ_b u_b‖², where u_b is the vector whose squared norm `evaluate_classes`
         // returns for data block b. This is at most Σ_b ‖u_b‖² / ω_b for any weights ω_b that sum to 1. Here
         // ω_b is block b's fraction of the rows.
-        sums.add("shift_square", square * self.rows as f64 / labels.len().max(1) as f64);
+        sums.add("shift_square", excess_norm_squared * self.rows as f64 / labels.len().max(1) as f64);
         match unit.is_last_visit() {
-            true => finish(&statistics, labels, local.is_none(), sums),
+            true => finish_statistics(&statistics, labels, local.is_none(), sums),
             false => sums.carried = statistics,
         }
     }
@@ -451,20 +461,23 @@ impl Algorithm for DsSoftmax {
                 (0.5 * train.get("square_norm"), has_bound.then(|| quasi_newton::lower_bound(params)))
             }
         };
-        let primal = self.config.c * train.get("loss") + penalty;
-        let mut metrics = vec![("train_objective", primal)];
+        let primal_objective = self.config.c * train.get("loss") + penalty;
+        let mut metrics = vec![("train_objective", primal_objective)];
         if self.config.solver != Solver::Stochastic {
             let c = self.config.c;
             let shift = c * train.get("shift") + 0.5 * c * c * train.get("shift_square");
-            let dual = match self.uses_pcg {
-                true => pcg::lower_bound(primal, train, self.classes),
+            let dual_objective = match self.uses_pcg {
+                true => pcg::lower_bound(primal_objective, train, self.classes),
                 false => bound.unwrap_or(c * train.get("entropy") - penalty - shift),
             };
-            metrics.push(("dual_objective", dual));
-            metrics.push(("relative_gap", (primal - dual).max(0.0) / primal.abs().max(f64::MIN_POSITIVE)));
+            metrics.push(("dual_objective", dual_objective));
+            metrics.push((
+                "relative_gap",
+                (primal_objective - dual_objective).max(0.0) / primal_objective.abs().max(f64::MIN_POSITIVE),
+            ));
         }
         let objective_at_zero = self.config.c * train.get("rows") * (self.classes as f64).ln();
-        if self.config.solver == Solver::Stochastic && primal > objective_at_zero {
+        if self.config.solver == Solver::Stochastic && primal_objective > objective_at_zero {
             metrics.push(("objective_of_zero_weights", objective_at_zero));
         }
         metrics.push(("train_accuracy", train.get("correct") / train.get("rows").max(1.0)));
@@ -483,10 +496,10 @@ impl Algorithm for DsSoftmax {
         let Some((_, labels)) = Rows::new(block) else {
             return Err(Error::Data(format!("ds-softmax: block {} contains no labeled rows", block.id)));
         };
-        let step = MAX_BUFFERED_SCORES.div_ceil(self.classes);
-        let mut scores = vec![0.0; step.min(labels.len()) * self.classes];
-        for first in (0..labels.len()).step_by(step) {
-            let rows = first..labels.len().min(first + step);
+        let rows_per_batch = MAX_BUFFERED_SCORES.div_ceil(self.classes);
+        let mut scores = vec![0.0; rows_per_batch.min(labels.len()) * self.classes];
+        for first_row in (0..labels.len()).step_by(rows_per_batch) {
+            let rows = first_row..labels.len().min(first_row + rows_per_batch);
             self.class_scores(block, rows.clone(), params, &mut scores);
             for (row, scores) in rows.zip(scores.chunks_exact_mut(self.classes)) {
                 self.finish_scores(scores);
@@ -502,13 +515,13 @@ impl Algorithm for DsSoftmax {
 
     fn class_scores(&self, block: &Block, range: Range<usize>, params: &Params, scores: &mut [f32]) {
         let available = params.table::<f32>(WEIGHTS).range();
-        for first in available.clone().step_by(CLASSES_PER_TILE) {
+        for first_class in available.clone().step_by(CLASSES_PER_TILE) {
             let Some((rows, _)) = Rows::new(block) else { return };
-            let classes = first..available.end.min(first + CLASSES_PER_TILE);
-            let (tile, range) = (&self.tile(params, first, classes.len()), range.clone());
+            let classes = first_class..available.end.min(first_class + CLASSES_PER_TILE);
+            let (tile, range) = (&self.tile(params, first_class, classes.len()), range.clone());
             run_at(
                 self.isa,
-                Scores { rows, range, tile, classes, bias: self.bias(), scores, stride: self.classes },
+                Scores { rows, range, tile, classes, bias: self.bias_index(), scores, stride: self.classes },
             );
         }
     }

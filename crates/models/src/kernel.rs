@@ -156,10 +156,10 @@ pub(crate) struct FixedWidth<const W: usize>;
 /// The largest width with a specialized loop.
 const MAX_FIXED_WIDTH: usize = 32;
 
-/// A run-time width, for which the sums stay in memory. With `PAIRS`, even and odd entries are summed
-/// separately, as in [`FixedWidth`]; this requires a width of at most [`MAX_FIXED_WIDTH`].
+/// A run-time width, for which the sums stay in memory. With `SPLIT_EVEN_ODD`, even and odd entries are
+/// summed separately, as in [`FixedWidth`]; this requires a width of at most [`MAX_FIXED_WIDTH`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DynamicWidth<const PAIRS: bool>(pub(crate) usize);
+pub(crate) struct DynamicWidth<const SPLIT_EVEN_ODD: bool>(pub(crate) usize);
 
 impl<const W: usize> Width for FixedWidth<W> {
     type Row = [f32; W];
@@ -216,7 +216,7 @@ fn accumulate<const W: usize>(sums: &mut [f32; W], row: &[f32], value: f32) {
     }
 }
 
-impl<const PAIRS: bool> Width for DynamicWidth<PAIRS> {
+impl<const SPLIT_EVEN_ODD: bool> Width for DynamicWidth<SPLIT_EVEN_ODD> {
     type Row = Vec<f32>;
 
     #[inline(always)]
@@ -233,13 +233,13 @@ impl<const PAIRS: bool> Width for DynamicWidth<PAIRS> {
     fn dot(self, weights: &impl Weights, columns: &[u32], values: &[f32], scores: &mut [f32]) {
         let mut odd = [0.0f32; MAX_FIXED_WIDTH];
         scores.fill(0.0);
-        for (at, (column, value)) in columns.iter().zip(values).enumerate() {
-            let sums = if PAIRS && at % 2 == 1 { &mut odd[..] } else { &mut *scores };
+        for (entry, (column, value)) in columns.iter().zip(values).enumerate() {
+            let sums = if SPLIT_EVEN_ODD && entry % 2 == 1 { &mut odd[..] } else { &mut *scores };
             for (sum, weight) in sums.iter_mut().zip(weights.padded(*column as usize)) {
                 *sum = value.mul_add(*weight, *sum);
             }
         }
-        if PAIRS {
+        if SPLIT_EVEN_ODD {
             scores.iter_mut().zip(&odd).for_each(|(score, odd)| *score += odd);
         }
     }

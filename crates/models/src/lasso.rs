@@ -48,7 +48,7 @@ mod working_set;
 
 use crate::linear::{is_within_tolerance, mean_per_row};
 use crate::penalty::Penalty;
-use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, delay};
+use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, max_delay};
 use columns::Columns;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
@@ -93,16 +93,17 @@ const RESIDUAL_TABLE: usize = 7;
 /// table.
 const TARGET_SUM: usize = 0;
 /// The number of data blocks.
-const BLOCKS: usize = 1;
+const BLOCK_COUNT: usize = 1;
 /// The current λ.
 const LAMBDA: usize = 2;
 /// The number of λs solved so far.
-const SOLVED: usize = 3;
+const LAMBDAS_SOLVED: usize = 3;
 /// 1 once the duality gap has been computed.
 const HAS_GAP: usize = 4;
 /// The first of two fields, which hold ‖r‖² and yᵀr, both summed over lanes.
 const RESIDUAL_SUMS: usize = 5;
-const FIELDS: usize = 7;
+/// The number of fields in the [`STATE`] table.
+const STATE_FIELDS: usize = 7;
 
 /// Lasso and elastic net.
 #[derive(Clone, Debug)]
@@ -111,34 +112,35 @@ pub struct Lasso {
     /// The resolved solver, which is never [`Solver::Auto`].
     solver: Solver,
     rows: usize,
+    /// The number of feature columns.
     width: usize,
     /// The mean sample weight over all rows.
     mean_weight: f64,
     isa: Isa,
     /// For `solver=proximal`: the maximum staleness of the coefficients, in clocks.
-    delay: u64,
+    max_delay: u64,
     strategy: StrategyKind,
     /// The number of lanes, if the data is partitioned by columns.
-    by_columns: Option<usize>,
+    column_lanes: Option<usize>,
     /// The settings of the conjugate gradient solver. If they are set, that solver runs instead of `solver`.
     cg: Option<LassoSettings>,
     /// A second model that selects λ by cross-validation before `solver` starts, if no penalty is given.
-    selector: Option<Box<Lasso>>,
-    /// The λ that `selector` chose, and its cross-validated RMSE.
-    selected: OnceLock<[f64; 2]>,
+    lambda_selector: Option<Box<Lasso>>,
+    /// The λ that `lambda_selector` chose, and its cross-validated RMSE.
+    selected_lambda: OnceLock<[f64; 2]>,
 }
 
 /// The solver state of one block.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Local {
     progress: Progress,
-    rows: RoundState<by_rows::ByRows>,
-    columns: RoundState<by_columns::ByColumns>,
+    row_state: RoundState<by_rows::RowPartitioning>,
+    column_state: RoundState<by_columns::ColumnPartitioning>,
     residual: scheduled::Residual,
     proximal_state: ProximalState,
     /// The centered and scaled block. It is not checkpointed, but rebuilt on resume.
     #[serde(skip)]
-    prepared: Option<PreparedBlock>,
+    prepared_block: Option<PreparedBlock>,
 }
 
 impl Lasso {
@@ -180,12 +182,12 @@ impl Lasso {
             width: shape.columns,
             mean_weight: shape.mean_weight(),
             isa: isa::level(),
-            delay: delay(staleness),
+            max_delay: max_delay(staleness),
             strategy,
-            by_columns: column_lanes(config, solver, context)?,
+            column_lanes: column_lanes(config, solver, context)?,
             cg: None,
-            selector: None,
-            selected: OnceLock::new(),
+            lambda_selector: None,
+            selected_lambda: OnceLock::new(),
         })
     }
 
@@ -195,58 +197,58 @@ impl Lasso {
 
     /// Returns the settings with the selected λ, if there is one.
     fn resolved_config(&self) -> Config {
-        let selected = self.selected.get().map(|[lambda, _]| *lambda);
-        Config { lambda: self.config.lambda.or(selected), ..self.config.clone() }
+        let selected_lambda = self.selected_lambda.get().map(|[lambda, _]| *lambda);
+        Config { lambda: self.config.lambda.or(selected_lambda), ..self.config.clone() }
     }
 
     fn plan(&self) -> Plan {
         let table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64);
-        let (product_rows, product_width) = match (self.solver, self.by_columns) {
+        let (product_rows, product_width) = match (self.solver, self.column_lanes) {
             (Solver::Proximal, _) => (self.width, POWER_VECTORS),
-            (_, Some(lanes)) => (by_columns::slots(lanes), self.rows),
-            _ => by_rows::sizes(self.width),
+            (_, Some(lanes)) => (by_columns::slot_count(lanes), self.rows),
+            _ => by_rows::column_limits(self.width),
         };
-        let correlations = self.by_columns.map_or(self.width, |lanes| product_rows + lanes);
-        let element = if self.by_columns.is_some() { Type::F32 } else { Type::F64 };
+        let correlation_rows = self.column_lanes.map_or(self.width, |lanes| product_rows + lanes);
+        let product_type = if self.column_lanes.is_some() { Type::F32 } else { Type::F64 };
         let mut tables = vec![
             table("coefficients", self.width, 1),
             table("intercept", 1, 1).axis(Axis::Whole),
             table("path", self.config.path, 4).axis(Axis::Whole),
             table("squares", self.width, 3).working(),
-            table("lasso_state", 1, FIELDS).axis(Axis::Whole).working(),
-            table("correlations", correlations, 1).working(),
-            table("products", product_rows, product_width).axis(Axis::Whole).working().element(element),
+            table("lasso_state", 1, STATE_FIELDS).axis(Axis::Whole).working(),
+            table("correlations", correlation_rows, 1).working(),
+            table("products", product_rows, product_width).axis(Axis::Whole).working().element(product_type),
             table("residual", 1, 1).axis(Axis::Whole).working(),
         ];
         if let Some(cg) = self.cg() {
             return cg.plan(tables);
         }
-        if self.schedules_columns() {
+        if self.is_scheduled_by_columns() {
             tables[COLUMN_SUMS] = table("squares", self.width, scheduled::by_columns::COLUMN_STATS).working();
             tables[CORRELATIONS] = table("correlations", 1, 1).working();
             tables[PRODUCTS] = table("products", 1, 1).axis(Axis::Whole).working();
             tables[RESIDUAL_TABLE] = table("residual", self.rows + 2, 1).axis(Axis::Whole).working();
         }
-        let cut = if self.by_columns.is_some() { algorithm::Cut::Columns } else { algorithm::Cut::Rows };
-        let rounds =
+        let cut = if self.column_lanes.is_some() { algorithm::Cut::Columns } else { algorithm::Cut::Rows };
+        let init_rounds =
             if self.solver == Solver::Proximal { proximal::FIRST_POWER_CLOCK + POWER_ITERATIONS } else { 2 };
-        Plan { cut, rounds, ..Plan::new(tables) }
+        Plan { cut, rounds: init_rounds, ..Plan::new(tables) }
     }
 
     /// Returns the range of columns that `lane` holds.
     fn column_range(&self, lane: usize) -> Range<usize> {
-        self.by_columns.map_or(0..self.width, |lanes| share(self.width, lanes, lane))
+        self.column_lanes.map_or(0..self.width, |lanes| share(self.width, lanes, lane))
     }
 
     /// Returns whether `lane` contributes to sums over the targets. If every lane has all rows, only lane 0
     /// does.
-    fn sums_targets(&self, lane: usize) -> bool {
-        lane == 0 || self.by_columns.is_none()
+    fn contributes_target_sums(&self, lane: usize) -> bool {
+        lane == 0 || self.column_lanes.is_none()
     }
 
     /// Returns whether the run uses scheduled updates on data partitioned by columns.
-    fn schedules_columns(&self) -> bool {
-        self.by_columns.is_some() && self.strategy == StrategyKind::Scheduled
+    fn is_scheduled_by_columns(&self) -> bool {
+        self.column_lanes.is_some() && self.strategy == StrategyKind::Scheduled
     }
 }
 
@@ -256,7 +258,11 @@ impl Lasso {
 /// Returns [`Error::Usage`] if `cut = columns` is requested but not supported for this run.
 fn column_lanes(config: &Config, solver: Solver, context: &TrainingContext) -> Result<Option<usize>> {
     let &TrainingContext {
-        shape: Shape { rows, columns, total_weight, .. }, strategy, lanes, at_hand, ..
+        shape: Shape { rows, columns, total_weight, .. },
+        strategy,
+        lanes,
+        at_hand: is_in_memory,
+        ..
     } = context;
     let is_supported =
         solver == Solver::WorkingSet && matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
@@ -269,13 +275,13 @@ fn column_lanes(config: &Config, solver: Solver, context: &TrainingContext) -> R
         Cut::Columns if *total_weight > 0.0 => {
             return reject("sample weights are not supported; use cut = rows");
         }
-        Cut::Columns if !at_hand => return reject("needs all rows in memory; remove --memory"),
+        Cut::Columns if !is_in_memory => return reject("needs all rows in memory; remove --memory"),
         Cut::Columns if lanes > *columns => {
             return reject(&format!("{columns} columns for {lanes} lanes; use fewer --lanes"));
         }
         Cut::Columns => true,
         Cut::Auto if is_supported && strategy == StrategyKind::AllReduce => {
-            at_hand && columns > rows && *total_weight == 0.0
+            is_in_memory && columns > rows && *total_weight == 0.0
         }
         Cut::Auto => false,
     };
@@ -301,9 +307,9 @@ impl Algorithm for Lasso {
     }
 
     fn survey(&self, lanes: usize, _: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        if let (Some(selector), None) = (&self.selector, self.selected.get()) {
-            let selected = cg::select_locally(selector, lanes, blocks)?;
-            self.selected.get_or_init(|| selected);
+        if let (Some(lambda_selector), None) = (&self.lambda_selector, self.selected_lambda.get()) {
+            let selected_lambda = cg::select_locally(lambda_selector, lanes, blocks)?;
+            self.selected_lambda.get_or_init(|| selected_lambda);
         }
         Ok(if self.cg.is_some() { cg::CLOCKS_PER_EPOCH } else { 1 })
     }
@@ -311,8 +317,8 @@ impl Algorithm for Lasso {
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
         let mut local = local.unwrap_or_default();
         match unit.epoch {
-            0 => self.add_sums(unit, params)?,
-            1 => self.add_squares(unit, params)?,
+            0 => self.add_column_sums(unit, params)?,
+            1 => self.add_centered_squares(unit, params)?,
             _ => proximal::begin(self, unit, params, &mut local)?,
         }
         Ok(local)
@@ -326,29 +332,36 @@ impl Algorithm for Lasso {
         if local.progress.is_done() {
             return Ok(());
         }
-        if local.prepared.is_none() {
+        if local.prepared_block.is_none() {
             // A single lane computes correlations directly from the row-major data, so it needs column-major
             // copies only of the columns in its working set.
             let is_single_lane = unit.lanes == 1 && self.solver == Solver::WorkingSet;
-            let columns = if is_single_lane { Columns::lazy } else { Columns::new };
-            local.prepared =
-                Some(self.prepare_block(unit.block, params, self.column_range(unit.lane), columns)?);
+            let build_columns = if is_single_lane { Columns::lazy } else { Columns::new };
+            local.prepared_block =
+                Some(self.prepare_block(unit.block, params, self.column_range(unit.lane), build_columns)?);
         }
         if self.solver == Solver::Proximal {
             proximal::step(self, unit, params, local);
             return Ok(());
         }
-        let Local { progress, rows, columns, prepared: Some(prepared), .. } = local else { return Ok(()) };
+        let Local { progress, row_state, column_state, prepared_block: Some(prepared_block), .. } = local
+        else {
+            return Ok(());
+        };
         if unit.lanes > 1 {
-            let context = ClockContext { model: self, unit, params, progress, prepared, sums };
-            return if self.by_columns.is_some() { columns.step(context) } else { rows.step(context) };
+            let context = ClockContext { model: self, unit, params, progress, prepared_block, sums };
+            return if self.column_lanes.is_some() {
+                column_state.step(context)
+            } else {
+                row_state.step(context)
+            };
         }
         let mut statuses = Vec::new();
         outer_loop::advance(
             &self.resolved_config(),
             self.isa,
             unit.block,
-            prepared,
+            prepared_block,
             progress,
             |index, status| statuses.push((index, status)),
         )?;
@@ -360,7 +373,7 @@ impl Algorithm for Lasso {
         if let Some(cg) = self.cg() {
             cg.end_clock(sums, params);
         }
-        self.by_columns.into_iter().for_each(|lanes| by_columns::end_clock(lanes, sums, params));
+        self.column_lanes.into_iter().for_each(|lanes| by_columns::end_clock(lanes, sums, params));
         Ok(())
     }
 
@@ -370,35 +383,35 @@ impl Algorithm for Lasso {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
         let Some(targets) = targets(unit.block) else { return };
-        if let (Some(lanes), Some(local)) = (self.by_columns, local) {
+        if let (Some(lanes), Some(local)) = (self.column_lanes, local) {
             let rows = share(targets.len(), lanes, unit.block.id as usize);
-            sums.add("squares", self.squares_by_columns(rows.clone(), targets, params, local));
+            sums.add("squares", self.squared_error_by_columns(rows.clone(), targets, params, local));
             sums.add("rows", rows.len() as f64);
             return;
         }
         let weight = |row: usize| unit.block.weight(row);
         let errors = self.predictions(unit.block, params).into_iter().zip(targets).enumerate();
-        let square =
+        let squared_error =
             |(row, (value, target)): (usize, (f64, &f32))| weight(row) * (value - f64::from(*target)).powi(2);
-        sums.add("squares", errors.map(square).sum());
+        sums.add("squares", errors.map(squared_error).sum());
         sums.add("rows", (0..targets.len()).map(weight).sum());
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let mean = |sums: &Sums| mean_per_row(sums, "squares");
+        let mean_squared_error = |sums: &Sums| mean_per_row(sums, "squares");
         let nonzeros =
             params.table::<f64>(COEFFICIENTS).flat().iter().filter(|weight| **weight != 0.0).count();
-        let objective = 0.5 * mean(train) + self.total_penalty(params);
+        let objective = 0.5 * mean_squared_error(train) + self.total_penalty(params);
         let mut metrics = vec![
             ("train_objective", objective),
             ("relative_gap", self.relative_gap(objective, train, params)),
             ("nonzeros", nonzeros as f64),
-            ("train_rmse", mean(train).sqrt()),
+            ("train_rmse", mean_squared_error(train).sqrt()),
         ];
-        if let Some([lambda, rmse]) = self.selection(params) {
+        if let Some([lambda, rmse]) = self.cv_selection(params) {
             metrics.extend([("lambda", lambda), ("cv_rmse", rmse)]);
         }
-        metrics.extend(test.map(|test| ("test_rmse", mean(test).sqrt())));
+        metrics.extend(test.map(|test| ("test_rmse", mean_squared_error(test).sqrt())));
         Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }
     }
 
@@ -433,25 +446,25 @@ impl Lasso {
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the block is invalid.
-    fn add_sums(&self, unit: &Unit, params: &mut Params) -> Result<()> {
+    fn add_column_sums(&self, unit: &Unit, params: &mut Params) -> Result<()> {
         let range = self.column_range(unit.lane);
         input::check(unit.block, range.len())?;
-        let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
+        let mut column_sums = params.table_mut::<f64>(COLUMN_SUMS);
         let weights = self.sample_weights(unit.block);
         let sums = moments::sums(unit.block, &weights, range.len(), self.isa);
         if sums.iter().any(|sum| !sum.is_finite()) {
             input::check_values(unit.block, range.len())?;
         }
-        range.clone().zip(&sums).for_each(|(column, sum)| squares.row_mut(column)[0] += sum);
-        if self.schedules_columns() {
+        range.clone().zip(&sums).for_each(|(column, sum)| column_sums.row_mut(column)[0] += sum);
+        if self.is_scheduled_by_columns() {
             scheduled::by_columns::count_stored_values(unit.block, range.start, range.len(), params);
         }
         let mut state = params.table_mut::<f64>(STATE);
         let targets = targets(unit.block).unwrap_or_default().iter().enumerate();
         let sum: f64 =
             targets.map(|(row, target)| weights.get(row).unwrap_or(&1.0) * f64::from(*target)).sum();
-        state.row_mut(0)[TARGET_SUM] += if self.sums_targets(unit.lane) { sum } else { 0.0 };
-        state.row_mut(0)[BLOCKS] += 1.0;
+        state.row_mut(0)[TARGET_SUM] += if self.contributes_target_sums(unit.lane) { sum } else { 0.0 };
+        state.row_mut(0)[BLOCK_COUNT] += 1.0;
         Ok(())
     }
 
@@ -460,8 +473,8 @@ impl Lasso {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the number of blocks differs from the number of lanes.
-    fn add_squares(&self, unit: &Unit, params: &mut Params) -> Result<()> {
-        let blocks = params.table::<f64>(STATE).row(0)[BLOCKS];
+    fn add_centered_squares(&self, unit: &Unit, params: &mut Params) -> Result<()> {
+        let blocks = params.table::<f64>(STATE).row(0)[BLOCK_COUNT];
         if blocks != unit.lanes as f64 {
             return Err(Error::Usage(format!(
                 "lasso: {blocks} blocks for {} lanes; each lane needs exactly one block, so remove \
@@ -472,16 +485,19 @@ impl Lasso {
         let range = self.column_range(unit.lane);
         let centers: Vec<f64> = range.clone().map(|column| self.scale(params, column).centre).collect();
         let targets = targets(unit.block).unwrap_or_default();
-        let mut centered = self.centered_targets(targets, params);
+        let mut weighted_targets = self.centered_targets(targets, params);
         let weights = self.sample_weights(unit.block);
-        centered.iter_mut().zip(&weights).for_each(|(centered, weight)| *centered *= weight);
-        let [sums, products] = moments::squares(unit.block, &weights, &centers, &centered, self.isa);
-        let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
+        weighted_targets
+            .iter_mut()
+            .zip(&weights)
+            .for_each(|(weighted_targets, weight)| *weighted_targets *= weight);
+        let [sums, products] = moments::squares(unit.block, &weights, &centers, &weighted_targets, self.isa);
+        let mut column_sums = params.table_mut::<f64>(COLUMN_SUMS);
         for ((column, sum), product) in range.zip(&sums).zip(&products) {
-            let row = squares.row_mut(column);
+            let row = column_sums.row_mut(column);
             (row[1], row[2]) = (row[1] + sum, row[2] + product);
         }
-        if self.schedules_columns() && unit.lane == 0 {
+        if self.is_scheduled_by_columns() && unit.lane == 0 {
             scheduled::by_columns::init_residual(&self.centered_targets(targets, params), params);
         }
         Ok(())
@@ -497,9 +513,9 @@ impl Lasso {
     /// Returns the centers and scale factors of all columns.
     fn scales(&self, params: &Params) -> Vec<Scale> {
         let Config { intercept, standardise, .. } = self.config;
-        let squares = params.table::<f64>(COLUMN_SUMS);
+        let column_sums = params.table::<f64>(COLUMN_SUMS);
         let scale = |column: usize| {
-            let row = squares.row(column);
+            let row = column_sums.row(column);
             Scale::new(self.rows, row[0], row[1], intercept, standardise)
         };
         (0..self.width).map(scale).collect()
@@ -517,12 +533,12 @@ impl Lasso {
     /// targets leave no residual.
     fn centered_targets(&self, targets: &[f32], params: &Params) -> Vec<f64> {
         let center = self.target_center(params);
-        let residual =
+        let subtract_center =
             |target: f64| if (target - center).abs() <= 1e-13 * center.abs() { 0.0 } else { target - center };
-        targets.iter().map(|target| residual(f64::from(*target))).collect()
+        targets.iter().map(|target| subtract_center(f64::from(*target))).collect()
     }
 
-    /// Prepares a block for the solver, building its columns with `columns`.
+    /// Prepares a block for the solver, building its columns with `build_columns`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the block has no rows with targets.
@@ -531,22 +547,23 @@ impl Lasso {
         block: &Block,
         params: &Params,
         range: Range<usize>,
-        columns: impl FnOnce(&Block, &[Scale], Vec<f64>, Isa) -> Option<Columns>,
+        build_columns: impl FnOnce(&Block, &[Scale], Vec<f64>, Isa) -> Option<Columns>,
     ) -> Result<PreparedBlock> {
         let scales: Vec<Scale> = range.clone().map(|column| self.scale(params, column)).collect();
         let root_weights: Vec<f64> = self.sample_weights(block).iter().map(|weight| weight.sqrt()).collect();
-        let columns = columns(block, &scales, root_weights, self.isa);
+        let columns = build_columns(block, &scales, root_weights, self.isa);
         let (Some(columns), Some(targets)) = (columns, targets(block)) else {
             return Err(Error::Data(format!("lasso: block {} has no rows with targets", block.id)));
         };
         let mut target = self.centered_targets(targets, params);
-        target.iter_mut().zip(&columns.root_weights).for_each(|(target, root)| *target *= root);
-        let squares = params.table::<f64>(COLUMN_SUMS);
+        target.iter_mut().zip(&columns.root_weights).for_each(|(target, root_weight)| *target *= root_weight);
+        let column_sums = params.table::<f64>(COLUMN_SUMS);
         let norm = |(column, scale): (usize, &Scale)| {
-            (squares.row(range.start + column)[1] / self.rows.max(1) as f64).sqrt() * scale.factor
+            (column_sums.row(range.start + column)[1] / self.rows.max(1) as f64).sqrt() * scale.factor
         };
         let column_norms = scales.iter().enumerate().map(norm).collect();
-        let product = |(column, scale): (usize, &Scale)| squares.row(range.start + column)[2] * scale.factor;
+        let product =
+            |(column, scale): (usize, &Scale)| column_sums.row(range.start + column)[2] * scale.factor;
         let target_products = scales.iter().enumerate().map(product).collect();
         Ok(PreparedBlock {
             columns,
@@ -564,23 +581,24 @@ impl Lasso {
 struct LambdaStatus {
     lambda: f64,
     nonzeros: usize,
-    point: Point,
+    gap_terms: Point,
     gap: f64,
 }
 
 impl Lasso {
     /// Writes the coefficients, converted to the unscaled columns, with the intercept and the path.
     fn publish(&self, params: &mut Params, progress: &Progress, statuses: &[(usize, LambdaStatus)]) {
-        let active = progress.working_set.iter().filter(|(_, weight)| *weight != 0.0);
-        let active: Vec<(u32, f64, Scale)> =
-            active.map(|(column, weight)| (column, weight, self.scale(params, column as usize))).collect();
+        let active_columns = progress.working_set.iter().filter(|(_, weight)| *weight != 0.0);
+        let active_columns: Vec<(u32, f64, Scale)> = active_columns
+            .map(|(column, weight)| (column, weight, self.scale(params, column as usize)))
+            .collect();
         let mut intercept = self.target_center(params);
         let mut table = params.table_mut::<f64>(COEFFICIENTS);
         let flat = table.flat_mut();
         flat.fill(0.0);
-        for (column, weight, Scale { centre, factor }) in active {
+        for (column, weight, Scale { centre: center, factor }) in active_columns {
             flat[column as usize] = weight * factor;
-            intercept -= centre * weight * factor;
+            intercept -= center * weight * factor;
         }
         params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
         let mut path = params.table_mut::<f64>(PATH);
@@ -588,7 +606,7 @@ impl Lasso {
             path.row_mut(*index).copy_from_slice(&[
                 status.lambda,
                 status.nonzeros as f64,
-                status.point.primal(),
+                status.gap_terms.primal(),
                 status.gap,
             ]);
         }
@@ -597,28 +615,34 @@ impl Lasso {
             state.row_mut(0)[LAMBDA] = last.lambda;
             state.row_mut(0)[HAS_GAP] = 1.0;
         }
-        state.row_mut(0)[SOLVED] = progress.solved as f64;
+        state.row_mut(0)[LAMBDAS_SOLVED] = progress.lambdas_solved as f64;
     }
 
     /// Returns ‖r‖² over `rows` for data partitioned by columns, where no lane has a complete row.
-    fn squares_by_columns(&self, rows: Range<usize>, targets: &[f32], params: &Params, local: &Local) -> f64 {
-        if self.schedules_columns() {
+    fn squared_error_by_columns(
+        &self,
+        rows: Range<usize>,
+        targets: &[f32],
+        params: &Params,
+        local: &Local,
+    ) -> f64 {
+        if self.is_scheduled_by_columns() {
             let residual = scheduled::by_columns::residual(params, self.rows);
-            return residual.stored[rows].iter().map(|r| (r + residual.shift).powi(2)).sum();
+            return residual.unshifted[rows].iter().map(|r| (r + residual.shift).powi(2)).sum();
         }
         let intercept = params.table::<f64>(INTERCEPT).row(0)[0];
-        match local.columns.partitioning.published_residual() {
+        match local.column_state.partitioning.published_residual() {
             Some(residual) => residual[rows].iter().map(|r| r * r).sum(),
             None => targets[rows].iter().map(|target| (f64::from(*target) - intercept).powi(2)).sum(),
         }
     }
 
     /// Returns the λ that cross-validation chose and its RMSE, unless the penalty is explicit.
-    fn selection(&self, params: &Params) -> Option<[f64; 2]> {
+    fn cv_selection(&self, params: &Params) -> Option<[f64; 2]> {
         let state = params.table::<f64>(STATE).row(0);
         match &self.cg {
             Some(settings) => settings.selects_penalty().then(|| [state[LAMBDA], state[cg::CV_RMSE]]),
-            None => self.selected.get().copied(),
+            None => self.selected_lambda.get().copied(),
         }
     }
 
@@ -629,11 +653,11 @@ impl Lasso {
         }
         let penalty = Penalty::new(params.table::<f64>(STATE).row(0)[LAMBDA], self.config.l1_ratio);
         let (coefficients, scales) = (params.table::<f64>(COEFFICIENTS), self.scales(params));
-        let scaled = |(column, scale): (usize, &Scale)| {
+        let column_penalty = |(column, scale): (usize, &Scale)| {
             let weight = coefficients.row(column)[0];
             if weight == 0.0 || scale.factor == 0.0 { 0.0 } else { penalty.value(weight / scale.factor) }
         };
-        scales.iter().enumerate().map(scaled).sum()
+        scales.iter().enumerate().map(column_penalty).sum()
     }
 
     /// Returns the terms of the duality gap at the current coefficients, given ‖r‖², yᵀ r and x̃ᵀ r for every
@@ -641,20 +665,20 @@ impl Lasso {
     fn gap_terms(
         &self,
         penalty: Penalty,
-        [square, with_target]: [f64; 2],
+        residual_sums: [f64; 2],
         products: &[f64],
         params: &Params,
     ) -> Point {
         let (rows, coefficients) = (self.rows.max(1) as f64, params.table::<f64>(COEFFICIENTS));
-        let mut point = Point { rows, square, with_target, ..Point::default() };
+        let mut terms = Point::from_residual_sums(rows, residual_sums);
         for (column, (product, scale)) in products.iter().zip(self.scales(params)).enumerate() {
-            let stored = coefficients.row(column)[0];
-            let weight = if scale.factor > 0.0 { stored / scale.factor } else { 0.0 };
-            point.weights_square += weight * weight;
-            point.penalty += penalty.value(weight);
-            point.greatest = point.greatest.max((product / rows - penalty.l2 * weight).abs());
+            let unscaled_weight = coefficients.row(column)[0];
+            let weight = if scale.factor > 0.0 { unscaled_weight / scale.factor } else { 0.0 };
+            terms.weights_square += weight * weight;
+            terms.penalty += penalty.value(weight);
+            terms.greatest = terms.greatest.max((product / rows - penalty.l2 * weight).abs());
         }
-        point
+        terms
     }
 
     /// Returns the largest gap along the path, or 1 until the whole path is solved.
@@ -663,7 +687,7 @@ impl Lasso {
         let is_known = if self.config.path == 1 {
             state[HAS_GAP] > 0.0
         } else {
-            state[SOLVED] >= self.config.path as f64
+            state[LAMBDAS_SOLVED] >= self.config.path as f64
         };
         let path = params.table::<f64>(PATH);
         let gaps = (0..path.rows()).map(|row| path.row(row)[3]);
@@ -701,11 +725,11 @@ impl Lasso {
             _ if train.get("gaps") > 0.0 => train.get("gap"),
             Solver::Proximal if self.cg.is_none() && state[HAS_GAP] > 0.0 => {
                 let penalty = Penalty::new(state[LAMBDA], self.config.l1_ratio);
-                let squares = [state[RESIDUAL_SUMS], state[RESIDUAL_SUMS + 1]];
+                let residual_sums = [state[RESIDUAL_SUMS], state[RESIDUAL_SUMS + 1]];
                 let products = params.table::<f64>(CORRELATIONS).flat();
                 problem::relative_gap(
                     objective,
-                    self.gap_terms(penalty, squares, products, params).dual(penalty),
+                    self.gap_terms(penalty, residual_sums, products, params).dual(penalty),
                 )
             }
             _ => self.path_gap(params),
@@ -734,7 +758,7 @@ impl Lasso {
         let path = params.table::<f64>(PATH);
         let mut text = String::from("lambda\tnonzeros\tobjective\trelative_gap\n");
         for row in 0..path.rows() {
-            let [lambda, nonzeros, objective, gap] = std::array::from_fn(|at| path.row(row)[at]);
+            let [lambda, nonzeros, objective, gap] = std::array::from_fn(|field| path.row(row)[field]);
             text += &format!("{lambda}\t{nonzeros}\t{objective}\t{gap:e}\n");
         }
         text

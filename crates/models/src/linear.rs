@@ -57,7 +57,7 @@ pub enum Bias {
 impl Bias {
     /// Returns whether the intercept is unpenalized when the solver supports that. Shifting a feature by a
     /// constant then does not change the fit.
-    pub(crate) fn may_be_free(self) -> bool {
+    pub(crate) fn may_be_unpenalized(self) -> bool {
         matches!(self, Bias::Auto | Bias::Free)
     }
 
@@ -71,11 +71,11 @@ impl Bias {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if an unpenalized intercept is requested but not supported.
-    pub(crate) fn resolve(self, model: &str, can_be_free: bool) -> Result<Bias> {
+    pub(crate) fn resolve(self, model: &str, supports_unpenalized: bool) -> Result<Bias> {
         match self {
-            Bias::Auto if can_be_free => Ok(Bias::Free),
+            Bias::Auto if supports_unpenalized => Ok(Bias::Free),
             Bias::Auto => Ok(Bias::Costly),
-            Bias::Free if !can_be_free => Err(Error::Usage(format!(
+            Bias::Free if !supports_unpenalized => Err(Error::Usage(format!(
                 "{model}: bias = free needs solver = newton (l2 only) or plbfgs; allowed: auto, true or false"
             ))),
             _ => Ok(self),
@@ -127,16 +127,16 @@ pub(crate) const TOLERANCE: Setting = setting(
 /// Returns [`Error::Usage`] if `c` or `tolerance` is out of range or the data has no class labels, and
 /// [`Error::Data`] if there are fewer than two classes.
 pub(crate) fn check(model: &str, c: f64, tolerance: f64, shape: &Shape) -> Result<()> {
-    let usage = |text: String| Err(Error::Usage(format!("{model}: {text}")));
+    let usage_error = |text: String| Err(Error::Usage(format!("{model}: {text}")));
     if !(c > 0.0 && c <= 1e9) {
-        return usage(format!("c = {c}; allowed: above 0, at most 1e9"));
+        return usage_error(format!("c = {c}; allowed: above 0, at most 1e9"));
     }
     if !(tolerance > 0.0 && tolerance < 1.0) {
-        return usage(format!("tolerance = {tolerance}; allowed: above 0, below 1"));
+        return usage_error(format!("tolerance = {tolerance}; allowed: above 0, below 1"));
     }
     let Shape { kind, classes, .. } = shape;
     if *kind != Kind::Labelled {
-        return usage(format!(
+        return usage_error(format!(
             "cannot train on data of kind {kind:?}; expected rows with class labels (Labelled)"
         ));
     }
@@ -159,16 +159,16 @@ pub(crate) const CLASS_WEIGHT: Setting = setting(
 /// Adds the weighted counts `rows` (all rows), `known` (rows whose class occurs in the training data) and
 /// `correct` (rows for which `is_correct(row)` holds) to `sums`.
 pub(crate) fn add_accuracy_counts(block: &Block, is_correct: impl Fn(usize) -> bool, sums: &mut Sums) {
-    let [mut rows, mut known, mut correct] = [0.0; 3];
+    let [mut rows, mut known_class_rows, mut correct_rows] = [0.0; 3];
     for (row, class) in block.classes().iter().enumerate() {
         let weight = block.weight(row);
         rows += weight;
-        known += if *class == UNKNOWN { 0.0 } else { weight };
-        correct += if is_correct(row) { weight } else { 0.0 };
+        known_class_rows += if *class == UNKNOWN { 0.0 } else { weight };
+        correct_rows += if is_correct(row) { weight } else { 0.0 };
     }
     sums.add("rows", rows);
-    sums.add("known", known);
-    sums.add("correct", correct);
+    sums.add("known", known_class_rows);
+    sums.add("correct", correct_rows);
 }
 
 /// Returns the sum `name` divided by the number of rows, or 0 if there are no rows.
@@ -187,12 +187,12 @@ pub(crate) fn mean_metric(name: &'static str, total: f64, count: f64) -> Option<
 /// for probabilistic models, `loss`. Metrics without any rows to average over are omitted, and
 /// `test_unseen_labels` is present only if such rows exist.
 pub(crate) fn test_metrics(test: &Sums) -> Vec<(&'static str, f64)> {
-    let [rows, known, correct] = ["rows", "known", "correct"].map(|name| test.get(name));
+    let [rows, known_class_rows, correct_rows] = ["rows", "known", "correct"].map(|name| test.get(name));
     let has_loss = test.iter().any(|(name, _)| name == "loss");
     let metrics = [
-        mean_metric("test_accuracy", correct, rows),
-        mean_metric("test_log_loss", test.get("loss"), known).filter(|_| has_loss),
-        (rows > known).then_some(("test_unseen_labels", rows - known)),
+        mean_metric("test_accuracy", correct_rows, rows),
+        mean_metric("test_log_loss", test.get("loss"), known_class_rows).filter(|_| has_loss),
+        (rows > known_class_rows).then_some(("test_unseen_labels", rows - known_class_rows)),
     ];
     metrics.into_iter().flatten().collect()
 }
@@ -240,7 +240,7 @@ pub(crate) fn is_within_tolerance(metrics: &[(&'static str, f64)], tolerance: f6
 /// The number of largest weights, and of smallest weights, that `weights.tsv` lists for each class.
 const LISTED_WEIGHTS: usize = 20;
 
-/// Returns the features that [`weights_text`] may list.
+/// Returns the features that [`weights_tsv`] may list.
 pub(crate) fn listed_features(weights: Table<f32>) -> Vec<usize> {
     let column =
         |column: usize| (0..weights.rows()).map(|row| weights.row(row)[column]).collect::<Vec<f32>>();
@@ -248,16 +248,16 @@ pub(crate) fn listed_features(weights: Table<f32>) -> Vec<usize> {
 }
 
 /// Returns the contents of `weights.tsv`: for each (class, table column) pair, the features with the
-/// largest and the smallest weights. Row `bias` of the table, if any, is the intercept. It is reported for
-/// the values in the input file, even if the reader subtracted an origin from the features.
-pub(crate) fn weights_text(
+/// largest and the smallest weights. Row `bias_index` of the table, if any, is the intercept. It is reported
+/// for the values in the input file, even if the reader subtracted an origin from the features.
+pub(crate) fn weights_tsv(
     shape: &Shape,
     names: &Names,
     weights: Table<f32>,
-    bias: Option<usize>,
+    bias_index: Option<usize>,
     columns: &[(usize, usize)],
 ) -> String {
-    let feature = |row: usize| if Some(row) == bias { "(bias)".into() } else { names.column(row) };
+    let feature_name = |row: usize| if Some(row) == bias_index { "(bias)".into() } else { names.column(row) };
     let mut text = String::from("class\tfeature\tweight\n");
     for (class, column) in columns {
         let values: Vec<f32> = (0..weights.rows()).map(|row| weights.row(row)[*column]).collect();
@@ -265,13 +265,13 @@ pub(crate) fn weights_text(
         let offset: f64 =
             names.origins.iter().zip(&values).map(|(origin, value)| origin * f64::from(*value)).sum();
         for row in extreme_indices(&values, LISTED_WEIGHTS) {
-            let value = match Some(row) == bias && offset != 0.0 {
+            let value = match Some(row) == bias_index && offset != 0.0 {
                 true => (f64::from(values[row]) - offset).to_string(),
                 false => values[row].to_string(),
             };
-            text += &format!("{class}\t{}\t{value}\n", feature(row));
+            text += &format!("{class}\t{}\t{value}\n", feature_name(row));
         }
-        if bias.is_none() && offset != 0.0 {
+        if bias_index.is_none() && offset != 0.0 {
             text += &format!("{class}\t(bias)\t{}\n", -offset);
         }
     }
@@ -309,12 +309,13 @@ pub(crate) fn dot(left: &[f64], right: &[f64]) -> f64 {
     left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
-/// Returns ‖x‖² of each of the first `count` rows, including a constant column of ones if `bias` is set.
-pub(crate) fn squared_norms(rows: &mut Rows, count: usize, bias: bool) -> Vec<f32> {
+/// Returns ‖x‖² of each of the first `row_count` rows, including a constant column of ones if `has_bias` is
+/// set.
+pub(crate) fn squared_norms(rows: &mut Rows, row_count: usize, has_bias: bool) -> Vec<f32> {
     let squared_norm = |row: usize| {
         let (_, values) = rows.row(row);
-        let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
-        (square + f64::from(u8::from(bias))) as f32
+        let sum_of_squares = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
+        (sum_of_squares + f64::from(u8::from(has_bias))) as f32
     };
-    (0..count).map(squared_norm).collect()
+    (0..row_count).map(squared_norm).collect()
 }

@@ -27,16 +27,17 @@
 //! - `proximal` ([`proximal`]): proximal gradient for both penalties. It takes more passes but tolerates
 //!   stale reads. `auto` selects it under `ssp:S`, `essp:S` and `asp`, and for `l1` under `bsp`.
 //!
-//! Under `allreduce`, `auto` selects `newton` for `l1`, and for `l2` if there are at most [`newton::NARROW`]
-//! weights and at least as many rows. Otherwise it selects `dual`, whose cost does not grow with the square
-//! of the number of features.
+//! Under `allreduce`, `auto` selects `newton` for `l1`, and for `l2` if there are at most
+//! [`newton::MAX_WORKING_SET`] weights and at least as many rows. Otherwise it selects `dual`, whose cost
+//! does not grow with the square of the number of features.
 //!
 //! Every solver computes a lower bound on the optimum, so `relative_gap` bounds the distance from it.
 //! [`softmax`](crate::softmax) explains why dual ascent does not support bounded staleness.
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] differs in two ways: it has an
-//! intercept by default, and it also offers preconditioned L-BFGS (`linear/plbfgs.rs`) and conjugate gradients on
-//! sharded features (`logistic/pcg.rs`), which `solver=auto` then prefers (`linear/selection.rs`).
+//! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`] differs in two ways:
+//! it has an intercept by default, and it also offers preconditioned L-BFGS (`linear/plbfgs.rs`) and
+//! conjugate gradients on sharded features (`logistic/pcg.rs`), which `solver=auto` then prefers
+//! (`linear/selection.rs`).
 
 mod details;
 pub mod dual;
@@ -54,12 +55,12 @@ use crate::kernel::Rows;
 pub use crate::linear::Bias;
 use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs::{self, Plbfgs};
-use crate::linear::settings::{AddedSolver, BaseConfig, Extended};
+use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
-    test_metrics, weights_text,
+    test_metrics, weights_tsv,
 };
-use crate::proximal::{ProximalState, delay};
+use crate::proximal::{ProximalState, max_delay};
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
@@ -73,7 +74,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 pub use settings::{Config, Penalty, Solver};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Logistic, Extended<Config>>();
+pub(crate) const MODEL: dunlin::model::Model =
+    dunlin::model::model_with::<Logistic, ExtendedConfig<Config>>();
 
 /// Binary logistic regression.
 #[derive(Clone, Debug)]
@@ -92,7 +94,7 @@ pub struct Logistic {
     /// The conjugate gradient solver, if it is in use.
     pcg: Option<Pcg>,
     /// For `solver=proximal`: the maximum age, in clocks, of the weights that a step is computed from.
-    delay: u64,
+    max_delay: u64,
 }
 
 /// Index of the weight table, which has shape (features + bias, 1).
@@ -115,7 +117,8 @@ pub struct Local {
     pcg: Option<BlockState>,
 }
 
-/// Deserializes a trailing field. Checkpoints do not name their fields, so an absent one shows as an error.
+/// Deserializes a trailing field. Checkpoints do not name their fields, so a missing field appears as an
+/// error.
 fn none_if_absent<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> std::result::Result<Option<BlockState>, D::Error> {
@@ -126,36 +129,38 @@ impl Logistic {
     fn plan(&self, context: &TrainingContext) -> Plan {
         if let Some(solver) = &self.pcg {
             let local_bytes = solver.state_bytes(context.shape, context.at_hand);
-            return Plan { local_bytes, ..Plan::new(vec![TableSpec::new("weights", self.rows(), 1)]) };
+            return Plan { local_bytes, ..Plan::new(vec![TableSpec::new("weights", self.weight_rows(), 1)]) };
         }
         if let Some(solver) = &self.plbfgs {
-            return Plan::new(solver.tables(TableSpec::new("weights", self.rows(), 1)));
+            return Plan::new(solver.tables(TableSpec::new("weights", self.weight_rows(), 1)));
         }
-        if let Some(problem) = self.problem() {
-            return Plan::new(problem.tables(TableSpec::new("weights", self.rows(), 1), self.rows()));
+        if let Some(problem) = self.newton_problem() {
+            return Plan::new(
+                problem.tables(TableSpec::new("weights", self.weight_rows(), 1), self.weight_rows()),
+            );
         }
-        let rounds = if self.solver == Solver::Proximal { proximal::rounds() } else { 1 };
+        let rounds = if self.solver == Solver::Proximal { proximal::init_rounds() } else { 1 };
         let tables = match self.solver {
             Solver::Coordinate => scheduled::tables(self),
             Solver::Proximal => proximal::tables(self),
-            Solver::Dual => vec![TableSpec::new("weights", self.rows(), 1).merge(Merge::Mean)],
+            Solver::Dual => vec![TableSpec::new("weights", self.weight_rows(), 1).merge(Merge::Mean)],
             _ => newton::tables(self),
         };
         Plan { rounds, ..Plan::new(tables) }
     }
 
     /// Returns the number of rows of the weight table.
-    fn rows(&self) -> usize {
+    fn weight_rows(&self) -> usize {
         self.features + usize::from(self.bias.is_enabled())
     }
 
     /// Returns the row of the intercept, if there is one.
-    fn bias(&self) -> Option<usize> {
+    fn bias_index(&self) -> Option<usize> {
         self.bias.is_enabled().then_some(self.features)
     }
 
     /// Returns the problem for the quasi-Newton solver if the intercept is unpenalized.
-    fn problem(&self) -> Option<quasi_newton::Problem<LogLoss>> {
+    fn newton_problem(&self) -> Option<quasi_newton::Problem<LogLoss>> {
         let (c, bias, rows, isa) = (self.config.c, self.bias, self.train_rows, self.isa);
         let (model, loss) = (Logistic::ABOUT.name, LogLoss);
         (bias == Bias::Free).then_some(quasi_newton::Problem {
@@ -170,7 +175,7 @@ impl Logistic {
         })
     }
 
-    fn diverged(&self, cause: &str) -> Error {
+    fn divergence_error(&self, cause: &str) -> Error {
         Error::Diverged(format!(
             "logistic: {cause}; scale the features down or lower `c` (it is {})",
             self.config.c
@@ -181,20 +186,20 @@ impl Logistic {
     fn margins(&self, block: &Block, params: &Params) -> Vec<f32> {
         let Some((rows, labels)) = Rows::new(block) else { return Vec::new() };
         let weights = params.table::<f32>(WEIGHTS).flat();
-        run_at(self.isa, Margins { rows, count: labels.len(), weights, bias: self.bias() })
+        run_at(self.isa, Margins { rows, row_count: labels.len(), weights, bias: self.bias_index() })
     }
 
     /// Returns the penalty, the lower bound on the optimum and the number of nonzero weights, for the solvers
-    /// that keep complete tables.
-    fn summarize_tables(&self, train: &Sums, params: &Params) -> [f64; 3] {
+    /// whose weights are not sharded.
+    fn penalty_bound_and_nonzeros(&self, train: &Sums, params: &Params) -> [f64; 3] {
         let weights = params.table::<f32>(WEIGHTS).flat();
-        let penalized = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
-        let l2_penalty = 0.5 * penalized.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
+        let penalized_weights = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
+        let l2_penalty = 0.5 * penalized_weights.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
         let penalty = match self.config.penalty {
             Penalty::L2 => l2_penalty,
             Penalty::L1 => weights.iter().map(|w| f64::from(w.abs())).sum(),
         };
-        let (penalty, dual) = match (&self.plbfgs, self.solver) {
+        let (penalty, dual_objective) = match (&self.plbfgs, self.solver) {
             (Some(solver), _) => solver.penalty_and_bound(params),
             _ if self.bias == Bias::Free => (penalty, quasi_newton::lower_bound(params)),
             (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - l2_penalty),
@@ -202,7 +207,7 @@ impl Logistic {
             (_, Solver::Proximal) => (penalty, proximal::lower_bound(self, params)),
             _ => (penalty, newton::lower_bound(params)),
         };
-        [penalty, dual, weights.iter().filter(|w| **w != 0.0).count() as f64]
+        [penalty, dual_objective, weights.iter().filter(|w| **w != 0.0).count() as f64]
     }
 
     fn dual_pass(&self, unit: &Unit, params: &mut Params, duals: &mut Duals) -> Result<()> {
@@ -215,15 +220,15 @@ impl Logistic {
             order: &order,
             duals,
             weights: params.table_mut::<f32>(WEIGHTS),
-            bias: self.bias(),
+            bias: self.bias_index(),
             c: self.config.c as f32,
-            scale: unit.lanes as f32,
+            cocoa_scale: unit.lanes as f32,
             min_change: dual::min_change(self.config.tolerance),
         };
         if run_wide(self.isa, pass) {
             return Ok(());
         }
-        Err(self.diverged(&format!(
+        Err(self.divergence_error(&format!(
             "the scores of block {} are not finite in epoch {}",
             unit.block.id, unit.epoch
         )))
@@ -264,8 +269,8 @@ impl Logistic {
     /// number of weights.
     fn choose_solver(config: &Config, bias: Bias, context: &TrainingContext) -> Result<Solver> {
         use StrategyKind::{AllReduce, Bsp, Scheduled};
-        let weights = context.shape.columns + usize::from(bias.is_enabled());
-        let is_narrow = weights <= newton::NARROW.min(context.shape.rows);
+        let weight_count = context.shape.columns + usize::from(bias.is_enabled());
+        let has_few_weights = weight_count <= newton::MAX_WORKING_SET.min(context.shape.rows);
         let solver = match (context.strategy, config.solver, config.penalty) {
             (Scheduled, Solver::Auto | Solver::Coordinate, _) => Solver::Coordinate,
             (Scheduled, ..) => {
@@ -274,7 +279,7 @@ impl Logistic {
             (_, Solver::Coordinate, _) => return Err(requires_scheduled_error()),
             (_, Solver::Auto, _) if bias == Bias::Free => Solver::Newton,
             (AllReduce, Solver::Auto, Penalty::L1) => Solver::Newton,
-            (AllReduce, Solver::Auto, Penalty::L2) if is_narrow => Solver::Newton,
+            (AllReduce, Solver::Auto, Penalty::L2) if has_few_weights => Solver::Newton,
             // Newton's method could run under `bsp`, but stored runs with `auto` must resume with the same
             // solver.
             (AllReduce | Bsp, Solver::Auto, Penalty::L2) => Solver::Dual,
@@ -287,16 +292,16 @@ impl Logistic {
                 );
             }
         };
-        let usage = |text: String| Err(Error::Usage(format!("logistic: {text}")));
+        let usage_error = |text: String| Err(Error::Usage(format!("logistic: {text}")));
         match (solver, config.penalty) {
-            (Solver::Dual, Penalty::L1) => {
-                usage("solver = dual requires penalty = l2; allowed for l1: proximal, newton or auto".into())
-            }
-            (Solver::Newton, Penalty::L2) if bias != Bias::Free && weights > newton::MOST_L2 => {
-                usage(format!(
-                    "solver = newton cannot handle {weights} weights; allowed for l2: at most {}, or \
+            (Solver::Dual, Penalty::L1) => usage_error(
+                "solver = dual requires penalty = l2; allowed for l1: proximal, newton or auto".into(),
+            ),
+            (Solver::Newton, Penalty::L2) if bias != Bias::Free && weight_count > newton::MAX_L2_WEIGHTS => {
+                usage_error(format!(
+                    "solver = newton cannot handle {weight_count} weights; allowed for l2: at most {}, or \
                      solver = dual",
-                    newton::MOST_L2
+                    newton::MAX_L2_WEIGHTS
                 ))
             }
             _ => Ok(solver),
@@ -317,15 +322,15 @@ fn requires_scheduled_error() -> Error {
 }
 
 impl BaseConfig for Config {
-    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs, AddedSolver::Pcg];
+    const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg];
 
-    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
-        options.from_origins = settings.base.bias.may_be_free();
-        settings.allow_any_units(settings.base.solver == Solver::Auto, settings.base.bias, options);
+    fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
+        options.from_origins = settings.base.bias.may_be_unpenalized();
+        settings.disable_scale_warning(settings.base.solver == Solver::Auto, settings.base.bias, options);
     }
 }
 
-impl Build<Logistic> for Extended<Config> {
+impl Build<Logistic> for ExtendedConfig<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(Logistic, Plan)> {
         let (config, shape) = (&self.base, context.shape);
         check("logistic", config.c, config.tolerance, shape)?;
@@ -339,8 +344,8 @@ impl Build<Logistic> for Extended<Config> {
         let mut objective = self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias);
         objective.is_l1 = config.penalty == Penalty::L1;
         let is_auto = config.solver == Solver::Auto;
-        let pcg = self.selects_sharded(&objective, is_auto, context)?.then(|| Pcg::new(objective, shape));
-        let plbfgs = if pcg.is_some() { None } else { self.select(objective, is_auto, context)? };
+        let pcg = self.selects_sharded_pcg(&objective, is_auto, context)?.then(|| Pcg::new(objective, shape));
+        let plbfgs = if pcg.is_some() { None } else { self.select_plbfgs(objective, is_auto, context)? };
         let is_preconditioned = pcg.is_some() || plbfgs.is_some();
         let bias = match is_preconditioned {
             true => config.bias.resolve("logistic", true)?,
@@ -362,7 +367,7 @@ impl Build<Logistic> for Extended<Config> {
             train_rows: shape.rows,
             features: shape.columns,
             isa: isa::level(),
-            delay: delay(context.staleness),
+            max_delay: max_delay(context.staleness),
         };
         let plan = model.plan(context);
         Ok((model, plan))
@@ -375,7 +380,7 @@ impl Algorithm for Logistic {
     type Local = Local;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Logistic, Plan)> {
-        Extended::from(config).build(context)
+        ExtendedConfig::from(config).build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
@@ -406,7 +411,7 @@ impl Algorithm for Logistic {
             solver.evaluate(unit.block, params, &mut Vec::new(), sums);
             return Ok(());
         }
-        if let Some(problem) = self.problem() {
+        if let Some(problem) = self.newton_problem() {
             return problem.evaluate(unit, params, sums);
         }
         match self.solver {
@@ -417,8 +422,8 @@ impl Algorithm for Logistic {
                 Ok(())
             }
             _ => {
-                let cached = local.cached_scores.take(params, &[WEIGHTS]);
-                let scores = cached.unwrap_or_else(|| self.margins(unit.block, params));
+                let cached_scores = local.cached_scores.take(params, &[WEIGHTS]);
+                let scores = cached_scores.unwrap_or_else(|| self.margins(unit.block, params));
                 newton::evaluate(self, unit, scores, params, sums)
             }
         }
@@ -431,7 +436,7 @@ impl Algorithm for Logistic {
         if self.pcg.is_some() {
             return Ok(());
         }
-        if let Some(problem) = self.problem() {
+        if let Some(problem) = self.newton_problem() {
             return problem.end_clock(sums, params);
         }
         match self.solver {
@@ -450,9 +455,9 @@ impl Algorithm for Logistic {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
         let Some((_, classes)) = Rows::new(unit.block) else { return };
-        let sharded = local.and_then(|local| local.pcg.as_ref());
-        let mut margins = sharded.map_or_else(|| self.margins(unit.block, params), BlockState::margins);
-        if let Some(state) = sharded.filter(|_| unit.counts_rows) {
+        let pcg_state = local.and_then(|local| local.pcg.as_ref());
+        let mut margins = pcg_state.map_or_else(|| self.margins(unit.block, params), BlockState::margins);
+        if let Some(state) = pcg_state.filter(|_| unit.counts_rows) {
             state.add_model_sums(sums);
         }
         if let Some(local) = local.filter(|_| self.solver == Solver::Newton && self.bias != Bias::Free) {
@@ -468,15 +473,18 @@ impl Algorithm for Logistic {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let [penalty, dual, nonzeros] = match self.pcg {
+        let [penalty, dual_objective, nonzeros] = match self.pcg {
             Some(_) => ["penalty", "bound", "nonzeros"].map(|name| train.get(name)),
-            None => self.summarize_tables(train, params),
+            None => self.penalty_bound_and_nonzeros(train, params),
         };
-        let primal = self.config.c * train.get("loss") + penalty;
+        let primal_objective = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![
-            ("train_objective", primal),
-            ("dual_objective", dual),
-            ("relative_gap", (primal - dual) / primal.abs().max(f64::MIN_POSITIVE)),
+            ("train_objective", primal_objective),
+            ("dual_objective", dual_objective),
+            (
+                "relative_gap",
+                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
+            ),
             ("nonzeros", nonzeros),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];
@@ -501,6 +509,6 @@ impl Algorithm for Logistic {
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for the
     /// positive class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &[(1, 0)]));
+        out("weights.tsv", weights_tsv(shape, names, params.table(WEIGHTS), self.bias_index(), &[(1, 0)]));
     }
 }

@@ -28,7 +28,7 @@
 //! 1)) satisfies. L is f times the maximum loss'' times the largest eigenvalue of XᵀX. The power method
 //! estimates that eigenvalue in the initialization clocks (`begin`), which are synchronous under every
 //! strategy; the norm of its residual is added to the estimate, so that L errs on the large side. `asp` has
-//! no staleness bound and uses S = [`ASSUMED`].
+//! no staleness bound and uses S = [`ASSUMED_STALENESS`].
 //!
 //! **Duality gap.** Any dual point gives a lower bound. Using the duals of the lanes' latest gradients,
 //! whose sum is already in the table, makes the gap free to compute. It closes as the lanes converge.
@@ -41,8 +41,9 @@ use dunlin::{Params, Unit};
 use serde::{Deserialize, Serialize};
 
 /// The staleness bound, in clocks, that the step size assumes under `asp`, which has no bound.
-#[doc(alias = "ASSUMED_STALENESS")]
-pub const ASSUMED: u64 = 8;
+pub const ASSUMED_STALENESS: u64 = 8;
+#[doc(hidden)]
+pub use ASSUMED_STALENESS as ASSUMED;
 /// The number of power-method iterations, one per clock.
 pub(crate) const POWER_ITERATIONS: usize = 16;
 /// The number of vectors in the power method's ring buffer: current, previous, next and being cleared. No
@@ -54,8 +55,8 @@ pub(crate) const BOUND_SUMS: usize = 2;
 
 /// Returns the maximum age τ, in clocks, of the weights that a step is computed from, given the staleness
 /// bound.
-pub(crate) fn delay(staleness: Option<u64>) -> u64 {
-    2 * staleness.unwrap_or(ASSUMED).min(1 << 20) + 1
+pub(crate) fn max_delay(staleness: Option<u64>) -> u64 {
+    2 * staleness.unwrap_or(ASSUMED_STALENESS).min(1 << 20) + 1
 }
 
 /// The indices of the solver's `f64` tables.
@@ -83,7 +84,7 @@ pub(crate) trait Problem {
 
     /// Returns the maximum age τ, in clocks, of the weights that a step is computed from if there are several
     /// lanes.
-    fn delay(&self) -> u64;
+    fn max_delay(&self) -> u64;
 
     /// Returns the indices of the solver's tables.
     fn tables(&self) -> Tables;
@@ -141,15 +142,16 @@ impl ProximalState {
     ) {
         if self.gradient.is_empty() {
             self.gradient = vec![0.0; problem.weight_count()];
-            let delay = if unit.lanes == 1 { 0 } else { problem.delay() };
+            let max_delay = if unit.lanes == 1 { 0 } else { problem.max_delay() };
             let eigenvalue = largest_eigenvalue(params, problem.tables().power_vectors, first_clock);
-            self.inverse_step = problem.loss_scale() * R::MAX_CURVATURE * eigenvalue * (1.0 + delay as f64);
+            self.inverse_step =
+                problem.loss_scale() * R::MAX_CURVATURE * eigenvalue * (1.0 + max_delay as f64);
         }
-        self.publish(problem, params, rows);
-        self.descend(problem, unit, params);
+        self.publish_gradient(problem, params, rows);
+        self.proximal_step(problem, unit, params);
     }
 
-    fn publish(&mut self, problem: &impl Problem, params: &mut Params, rows: &mut impl Rows) {
+    fn publish_gradient(&mut self, problem: &impl Problem, params: &mut Params, rows: &mut impl Rows) {
         let weights: Vec<f64> =
             (0..problem.weight_count()).map(|index| problem.weight(params, index)).collect();
         let mut derivatives = rows.scores(&weights);
@@ -170,7 +172,7 @@ impl ProximalState {
         (self.gradient, self.bound_sums) = (gradient, bound_sums);
     }
 
-    fn descend(&mut self, problem: &impl Problem, unit: &Unit, params: &mut Params) {
+    fn proximal_step(&mut self, problem: &impl Problem, unit: &Unit, params: &mut Params) {
         let (inverse_step, table) = (self.inverse_step, problem.tables().gradient);
         if inverse_step <= 0.0 {
             return; // all columns are zero
@@ -212,13 +214,13 @@ pub(crate) fn power_iteration(
     first_clock: usize,
 ) {
     let (clock, table) = (unit.epoch, problem.tables().power_vectors);
-    let old = if clock == first_clock {
+    let previous_vector = if clock == first_clock {
         let mut rng = stream(unit.seed, "proximal power", &[]);
         (0..problem.weight_count()).map(|_| rng.normal()).collect()
     } else {
         power_vector(params, table, clock)
     };
-    let mut scores = rows.scores(&unit_vector(old));
+    let mut scores = rows.scores(&unit_vector(previous_vector));
     scores.iter_mut().enumerate().for_each(|(row, value)| *value *= rows.weight(row));
     let mut products = vec![0.0; problem.weight_count()];
     rows.transpose_multiply(scores, &mut products);

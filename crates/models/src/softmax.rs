@@ -49,10 +49,10 @@ use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
-use crate::linear::settings::{BaseConfig, Extended};
+use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
     check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton, test_metrics,
-    weights_text,
+    weights_tsv,
 };
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -64,7 +64,7 @@ use evaluate::Evaluation;
 use serde::{Deserialize, Serialize};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Softmax, Extended<Config>>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Softmax, ExtendedConfig<Config>>();
 
 /// Settings of [`Softmax`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -142,30 +142,30 @@ pub const WEIGHTS: usize = 0;
 impl Softmax {
     fn plan(&self) -> Plan {
         if let Some(solver) = &self.plbfgs {
-            return Plan::new(solver.tables(TableSpec::new("weights", self.rows(), self.classes)));
+            return Plan::new(solver.tables(TableSpec::new("weights", self.weight_rows(), self.classes)));
         }
         Plan::new(match self.config.solver {
             Solver::Auto | Solver::Dual => {
-                vec![TableSpec::new("weights", self.rows(), self.classes).merge(Merge::Mean)]
+                vec![TableSpec::new("weights", self.weight_rows(), self.classes).merge(Merge::Mean)]
             }
-            Solver::Newton => {
-                self.problem().tables(TableSpec::new("weights", self.rows(), self.classes), self.rows())
-            }
-            Solver::Lbfgs => lbfgs::tables(self.rows(), self.classes, self.config.history),
+            Solver::Newton => self
+                .newton_problem()
+                .tables(TableSpec::new("weights", self.weight_rows(), self.classes), self.weight_rows()),
+            Solver::Lbfgs => lbfgs::tables(self.weight_rows(), self.classes, self.config.history),
         })
     }
 
     /// Returns the number of rows of the weight table.
-    fn rows(&self) -> usize {
+    fn weight_rows(&self) -> usize {
         self.features + usize::from(self.config.bias.is_enabled())
     }
 
     /// Returns the row of the intercept, if there is one.
-    fn bias(&self) -> Option<usize> {
+    fn bias_index(&self) -> Option<usize> {
         self.config.bias.is_enabled().then_some(self.features)
     }
 
-    fn diverged(&self, cause: &str) -> Error {
+    fn divergence_error(&self, cause: &str) -> Error {
         Error::Diverged(format!(
             "softmax: {cause}; scale the features down, lower `c` (it is {}), or use solver=newton or \
              lbfgs",
@@ -174,7 +174,7 @@ impl Softmax {
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> quasi_newton::Problem<CrossEntropy> {
+    fn newton_problem(&self) -> quasi_newton::Problem<CrossEntropy> {
         let Config { c, bias, .. } = self.config;
         let (columns, rows, isa) = (self.classes, self.train_rows, self.isa);
         quasi_newton::Problem {
@@ -202,18 +202,17 @@ impl Softmax {
             duals,
             weights,
             classes: self.classes,
-            bias: self.bias(),
+            bias: self.bias_index(),
             c: self.config.c as f32,
-            scale: unit.lanes as f32,
+            cocoa_scale: unit.lanes as f32,
             min_change: dual::min_change(self.config.tolerance),
         };
         let (block, epoch) = (unit.block.id, unit.epoch);
         match dispatch_width(self.isa, stride, pass) {
-            None => {
-                Err(self.diverged(&format!("the scores of block {block} are not finite in epoch {epoch}")))
-            }
+            None => Err(self
+                .divergence_error(&format!("the scores of block {block} are not finite in epoch {epoch}"))),
             // The initial dual variables are never optimal, so the first pass must change the weights.
-            Some(false) if epoch == 0 && is_zero(params) => Err(self.diverged(&format!(
+            Some(false) if epoch == 0 && are_weights_zero(params) => Err(self.divergence_error(&format!(
                 "no weight changed in the first pass over block {block}, because the steps are too \
                  small for single precision"
             ))),
@@ -223,39 +222,39 @@ impl Softmax {
 }
 
 /// Returns whether all weights are zero.
-fn is_zero(params: &Params) -> bool {
+fn are_weights_zero(params: &Params) -> bool {
     params.table::<f32>(WEIGHTS).flat().iter().all(|weight| *weight == 0.0)
 }
 
 impl Settings for Config {
     /// Lets the reader shift features if an unpenalized intercept can absorb the shift.
     fn reading(&self, options: &mut ReadOptions) {
-        options.from_origins = self.bias.may_be_free();
+        options.from_origins = self.bias.may_be_unpenalized();
         options.units = ScaleSensitivity::Weights;
         options.class_weight = self.class_weight.clone();
     }
 }
 
 impl BaseConfig for Config {
-    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
-        settings.allow_any_units(settings.base.solver == Solver::Auto, settings.base.bias, options);
+    fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
+        settings.disable_scale_warning(settings.base.solver == Solver::Auto, settings.base.bias, options);
     }
 }
 
-impl Build<Softmax> for Extended<Config> {
+impl Build<Softmax> for ExtendedConfig<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(Softmax, Plan)> {
         let (config, shape) = (&self.base, context.shape);
-        let usage = |text: String| Err(Error::Usage(format!("softmax: {text}")));
+        let usage_error = |text: String| Err(Error::Usage(format!("softmax: {text}")));
         check("softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.history) {
-            return usage(format!("history = {}; allowed: 1 to 100", config.history));
+            return usage_error(format!("history = {}; allowed: 1 to 100", config.history));
         }
         let isa = isa::level();
         let (features, classes) = (shape.columns, shape.classes.len());
         let rows = features + usize::from(config.bias.is_enabled());
         let is_ill_conditioned = config.c * shape.mean_weight() * shape.mean_square > MAX_DUAL_CONDITION;
         let objective = self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias);
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
+        let plbfgs = self.select_plbfgs(objective, config.solver == Solver::Auto, context)?;
         let solver = match config.solver {
             _ if plbfgs.is_some() => Solver::Auto,
             Solver::Auto if quasi_newton::is_suitable(rows, classes, config.c, shape) => Solver::Newton,
@@ -280,7 +279,7 @@ impl Algorithm for Softmax {
     type Local = Duals;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Softmax, Plan)> {
-        Extended::from(config).build(context)
+        ExtendedConfig::from(config).build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
@@ -302,7 +301,7 @@ impl Algorithm for Softmax {
         }
         match self.config.solver {
             Solver::Auto | Solver::Dual => self.dual_pass(unit, params, duals),
-            Solver::Newton => self.problem().evaluate(unit, params, sums),
+            Solver::Newton => self.newton_problem().evaluate(unit, params, sums),
             Solver::Lbfgs => lbfgs::evaluate(self, unit, params, sums),
         }
     }
@@ -313,7 +312,7 @@ impl Algorithm for Softmax {
         }
         match self.config.solver {
             Solver::Auto | Solver::Dual => Ok(()),
-            Solver::Newton => self.problem().end_clock(sums, params),
+            Solver::Newton => self.newton_problem().end_clock(sums, params),
             Solver::Lbfgs => lbfgs::end_clock(self, sums, params),
         }
     }
@@ -328,33 +327,37 @@ impl Algorithm for Softmax {
             probabilities,
             weights,
             classes: self.classes,
-            bias: self.bias(),
+            bias: self.bias_index(),
             on_row: None,
         };
         let totals = dispatch_width(self.isa, weights.stride(), evaluation);
         sums.add("rows", totals.rows);
-        sums.add("known", totals.known);
-        sums.add("correct", totals.correct);
+        sums.add("known", totals.known_class_rows);
+        sums.add("correct", totals.correct_rows);
         sums.add("loss", totals.loss);
         sums.add("entropy", totals.entropy);
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS);
-        let penalized = self.features + usize::from(self.config.bias == Bias::Costly);
-        let flat = &weights.flat()[..penalized * weights.stride()];
-        let penalty = 0.5 * lbfgs::inner(self.isa, flat, flat);
-        let dual = match self.config.solver {
+        let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
+        let penalized_weights = &weights.flat()[..penalized_rows * weights.stride()];
+        let penalty = 0.5 * lbfgs::dot_f64(self.isa, penalized_weights, penalized_weights);
+        let dual_objective = match self.config.solver {
             Solver::Newton => quasi_newton::lower_bound(params),
             Solver::Auto | Solver::Dual => self.config.c * train.get("entropy") - penalty,
             Solver::Lbfgs => lbfgs::lower_bound(params).max(0.0),
         };
-        let (penalty, dual) = self.plbfgs.map_or((penalty, dual), |solver| solver.penalty_and_bound(params));
-        let primal = self.config.c * train.get("loss") + penalty;
+        let (penalty, dual_objective) =
+            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
+        let primal_objective = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![
-            ("train_objective", primal),
-            ("dual_objective", dual),
-            ("relative_gap", (primal - dual) / primal.abs().max(f64::MIN_POSITIVE)),
+            ("train_objective", primal_objective),
+            ("dual_objective", dual_objective),
+            (
+                "relative_gap",
+                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
+            ),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));
@@ -366,7 +369,7 @@ impl Algorithm for Softmax {
             return Err(Error::Data(format!("softmax: block {} contains no labeled rows", block.id)));
         };
         let weights = params.table::<f32>(WEIGHTS);
-        let (class_count, bias) = (self.classes, self.bias());
+        let (class_count, bias) = (self.classes, self.bias_index());
         let evaluation = Evaluation {
             rows,
             labels: classes,
@@ -388,6 +391,6 @@ impl Algorithm for Softmax {
     /// each class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let columns: Vec<(usize, usize)> = (0..self.classes).map(|class| (class, class)).collect();
-        out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &columns));
+        out("weights.tsv", weights_tsv(shape, names, params.table(WEIGHTS), self.bias_index(), &columns));
     }
 }

@@ -35,10 +35,10 @@ use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
 use crate::linear::losses::SquaredHinge;
 use crate::linear::plbfgs::{self, Plbfgs};
-use crate::linear::settings::{BaseConfig, Extended};
+use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
     check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton, test_metrics,
-    weights_text,
+    weights_tsv,
 };
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -49,7 +49,7 @@ use dunlin_math::isa::{self, Isa};
 use serde::{Deserialize, Serialize};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Svm, Extended<Config>>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Svm, ExtendedConfig<Config>>();
 
 /// Settings of [`Svm`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -130,35 +130,42 @@ const HINGE_LOSS: &str = "hinges";
 impl Svm {
     fn plan(&self) -> Plan {
         if let Some(solver) = &self.plbfgs {
-            return Plan::new(solver.tables(TableSpec::new("weights", self.rows(), self.columns())));
+            return Plan::new(solver.tables(TableSpec::new(
+                "weights",
+                self.weight_rows(),
+                self.weight_columns(),
+            )));
         }
         Plan::new(match self.config.solver {
-            Solver::Newton => {
-                self.problem().tables(TableSpec::new("weights", self.rows(), self.columns()), self.rows())
+            Solver::Newton => self.newton_problem().tables(
+                TableSpec::new("weights", self.weight_rows(), self.weight_columns()),
+                self.weight_rows(),
+            ),
+            _ => {
+                vec![TableSpec::new("weights", self.weight_rows(), self.weight_columns()).merge(Merge::Mean)]
             }
-            _ => vec![TableSpec::new("weights", self.rows(), self.columns()).merge(Merge::Mean)],
         })
     }
 
     /// Returns the number of rows of the weight table.
-    fn rows(&self) -> usize {
+    fn weight_rows(&self) -> usize {
         self.features + usize::from(self.config.bias.is_enabled())
     }
 
     /// Returns the number of weight columns: one for two classes, otherwise one per class.
-    fn columns(&self) -> usize {
+    fn weight_columns(&self) -> usize {
         if self.labels.len() == 2 { 1 } else { self.labels.len() }
     }
 
     /// Returns the row of the intercept, if there is one.
-    fn bias(&self) -> Option<usize> {
+    fn bias_index(&self) -> Option<usize> {
         self.config.bias.is_enabled().then_some(self.features)
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> quasi_newton::Problem<SquaredHinge> {
+    fn newton_problem(&self) -> quasi_newton::Problem<SquaredHinge> {
         let Config { c, bias, .. } = self.config;
-        let (columns, rows, isa) = (self.columns(), self.train_rows, self.isa);
+        let (columns, rows, isa) = (self.weight_columns(), self.train_rows, self.isa);
         quasi_newton::Problem {
             model: "svm",
             c,
@@ -184,19 +191,19 @@ impl Svm {
 impl Settings for Config {
     /// Lets the reader shift features if an unpenalized intercept can absorb the shift.
     fn reading(&self, options: &mut ReadOptions) {
-        options.from_origins = self.bias.may_be_free();
+        options.from_origins = self.bias.may_be_unpenalized();
         options.units = ScaleSensitivity::Weights;
         options.class_weight = self.class_weight.clone();
     }
 }
 
 impl BaseConfig for Config {
-    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
-        settings.allow_any_units(settings.base.solver == Solver::Auto, settings.base.bias, options);
+    fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
+        settings.disable_scale_warning(settings.base.solver == Solver::Auto, settings.base.bias, options);
     }
 }
 
-impl Build<Svm> for Extended<Config> {
+impl Build<Svm> for ExtendedConfig<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(Svm, Plan)> {
         let (config, shape) = (&self.base, context.shape);
         check("svm", config.c, config.tolerance, shape)?;
@@ -204,7 +211,7 @@ impl Build<Svm> for Extended<Config> {
         let is_smooth = config.loss == Loss::SquaredHinge;
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
         let objective = self.objective("svm", loss, config.c, config.bias);
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
+        let plbfgs = self.select_plbfgs(objective, config.solver == Solver::Auto, context)?;
         let mut model = Svm {
             config: config.clone(),
             train_rows: shape.rows,
@@ -213,7 +220,7 @@ impl Build<Svm> for Extended<Config> {
             isa: isa::level(),
             plbfgs,
         };
-        let (rows, columns) = (model.rows(), model.columns());
+        let (rows, columns) = (model.weight_rows(), model.weight_columns());
         match config.solver {
             _ if plbfgs.is_some() => {}
             Solver::Auto if is_smooth && quasi_newton::is_suitable(rows, columns, config.c, shape) => {
@@ -241,7 +248,7 @@ impl Algorithm for Svm {
     type Local = Duals;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Svm, Plan)> {
-        Extended::from(config).build(context)
+        ExtendedConfig::from(config).build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
@@ -262,7 +269,7 @@ impl Algorithm for Svm {
             return Ok(());
         }
         if self.config.solver == Solver::Newton {
-            return self.problem().evaluate(unit, params, sums);
+            return self.newton_problem().evaluate(unit, params, sums);
         }
         let Some((rows, classes)) = Rows::new(unit.block) else { return Ok(()) };
         let order = duals.active_rows(unit.epoch, &mut unit.rng("svm order"));
@@ -275,11 +282,11 @@ impl Algorithm for Svm {
             order: &order,
             duals,
             weights,
-            columns: self.columns(),
-            bias: self.bias(),
+            columns: self.weight_columns(),
+            bias: self.bias_index(),
             max_dual,
             curvature,
-            scale: unit.lanes as f32,
+            cocoa_scale: unit.lanes as f32,
         };
         if dispatch_width(self.isa, stride, pass) {
             return Ok(());
@@ -296,7 +303,7 @@ impl Algorithm for Svm {
             return solver.end_clock(sums, params);
         }
         match self.config.solver {
-            Solver::Newton => self.problem().end_clock(sums, params),
+            Solver::Newton => self.newton_problem().end_clock(sums, params),
             _ => Ok(()),
         }
     }
@@ -304,17 +311,17 @@ impl Algorithm for Svm {
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Duals>, sums: &mut Sums) {
         let Some((rows, classes)) = Rows::new(unit.block) else { return };
         let weights = params.table::<f32>(WEIGHTS);
-        let (columns, bias) = (self.columns(), self.bias());
+        let (columns, bias) = (self.weight_columns(), self.bias_index());
         let evaluation = Evaluation { rows, classes, weights, columns, bias, on_row: None };
         let totals = dispatch_width(self.isa, weights.stride(), evaluation);
         sums.add("rows", totals.rows);
-        sums.add("known", totals.known);
-        sums.add("correct", totals.correct);
+        sums.add("known", totals.known_class_rows);
+        sums.add("correct", totals.correct_rows);
         sums.add(
             HINGE_LOSS,
             match self.config.loss {
                 Loss::Hinge => totals.hinge,
-                Loss::SquaredHinge => totals.squared,
+                Loss::SquaredHinge => totals.squared_hinge,
             },
         );
         if let (Some(duals), Solver::Dual) = (local, self.config.solver) {
@@ -329,19 +336,23 @@ impl Algorithm for Svm {
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS);
-        let penalized = self.features + usize::from(self.config.bias == Bias::Costly);
-        let flat = &weights.flat()[..penalized * weights.stride()];
-        let penalty = 0.5 * flat.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
-        let dual = match self.config.solver {
+        let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
+        let penalized_weights = &weights.flat()[..penalized_rows * weights.stride()];
+        let penalty = 0.5 * penalized_weights.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
+        let dual_objective = match self.config.solver {
             Solver::Newton => quasi_newton::lower_bound(params),
             _ => train.get("duals") - penalty,
         };
-        let (penalty, dual) = self.plbfgs.map_or((penalty, dual), |solver| solver.penalty_and_bound(params));
-        let primal = self.config.c * train.get(HINGE_LOSS) + penalty;
+        let (penalty, dual_objective) =
+            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
+        let primal_objective = self.config.c * train.get(HINGE_LOSS) + penalty;
         let mut metrics = vec![
-            ("train_objective", primal),
-            ("dual_objective", dual),
-            ("relative_gap", (primal - dual) / primal.abs().max(f64::MIN_POSITIVE)),
+            ("train_objective", primal_objective),
+            ("dual_objective", dual_objective),
+            (
+                "relative_gap",
+                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
+            ),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));
@@ -353,7 +364,7 @@ impl Algorithm for Svm {
             return Err(Error::Data(format!("svm: block {} contains no labeled rows", block.id)));
         };
         let weights = params.table::<f32>(WEIGHTS);
-        let (columns, bias) = (self.columns(), self.bias());
+        let (columns, bias) = (self.weight_columns(), self.bias_index());
         dispatch_width(
             self.isa,
             weights.stride(),
@@ -369,9 +380,9 @@ impl Algorithm for Svm {
     /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
     /// each class. With two classes, it lists only the positive class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let is_binary = self.columns() == 1;
+        let is_binary = self.weight_columns() == 1;
         let columns: Vec<(usize, usize)> =
-            (0..self.columns()).map(|column| (if is_binary { 1 } else { column }, column)).collect();
-        out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &columns));
+            (0..self.weight_columns()).map(|column| (if is_binary { 1 } else { column }, column)).collect();
+        out("weights.tsv", weights_tsv(shape, names, params.table(WEIGHTS), self.bias_index(), &columns));
     }
 }

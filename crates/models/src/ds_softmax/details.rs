@@ -1,7 +1,7 @@
 //! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
-use crate::linear::plbfgs::TABLE_NOTES;
+use crate::linear::plbfgs::TABLE_DESCRIPTIONS;
 use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
@@ -114,9 +114,9 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "solver=plbfgs or pcg: curvature-weighted feature sums, of shape classes x 2 (features + bias) \
              for pcg; working memory, not saved",
         ),
-        TABLE_NOTES[1],
-        TABLE_NOTES[2],
-        TABLE_NOTES[3],
+        TABLE_DESCRIPTIONS[1],
+        TABLE_DESCRIPTIONS[2],
+        TABLE_DESCRIPTIONS[3],
     ],
     metrics: &[
         metric(

@@ -16,7 +16,7 @@
 //! C s [H(p) + m·p − s/2 Σ_k q_k (p_k − p_old_k)²] + constant
 //! ```
 //!
-//! This is the subproblem of the softmax model with different curvatures, and [`solve_with`] solves it
+//! This is the subproblem of the softmax model with different curvatures, and [`solve_per_class`] solves it
 //! exactly.
 //!
 //! With one lane, S contains all classes, s = 1, and D never decreases. With more lanes, S is one class block
@@ -26,7 +26,7 @@ use super::reserve::Reserve;
 use super::tile::Tile;
 use crate::kernel::{DynamicWidth, Rows};
 use crate::softmax::double_precision;
-use crate::softmax::dual::{Scratch, solve, solve_with};
+use crate::softmax::dual::{Scratch, solve, solve_per_class};
 use dunlin_math::isa::Kernel;
 use dunlin_math::loops::{distance, greatest, sum};
 
@@ -40,7 +40,7 @@ pub(super) struct Pass<'a> {
     /// Number of passes.
     pub(super) passes: usize,
     /// ‖x‖² of each row.
-    pub(super) squares: &'a [f32],
+    pub(super) squared_norms: &'a [f32],
     /// The dual variables of the resident classes, of shape (rows, classes).
     pub(super) duals: &'a mut [f32],
     /// Number of resident classes.
@@ -62,7 +62,7 @@ impl Kernel for Pass<'_> {
 
     #[inline(always)]
     fn run(mut self) -> Option<bool> {
-        let mut moved = false;
+        let mut has_changed = false;
         let (width, classes) = (self.tile.width, self.classes);
         let (active_classes, gamma) =
             self.reserve.as_ref().map_or((classes, 1.0), |reserve| (classes + 1, reserve.hold));
@@ -78,13 +78,15 @@ impl Kernel for Pass<'_> {
                 old[classes] = reserve.masses[row];
                 mass = sum(&old);
             }
-            let next = order.get(index + 1).map_or(&[][..], |next| self.rows.stored_columns(*next as usize));
+            let next_columns = order
+                .get(index + 1)
+                .map_or(&[][..], |next_columns| self.rows.stored_columns(*next_columns as usize));
             let (columns, values) = self.rows.row(row);
             self.tile.dot(columns, values, self.bias, &mut margins);
             // Prefetch the next row's weights while this row is being solved.
-            self.tile.prefetch(next);
-            let curvature = self.c * mass * self.squares[row];
-            let solved = match &self.reserve {
+            self.tile.prefetch(next_columns);
+            let curvature = self.c * mass * self.squared_norms[row];
+            let is_solved = match &self.reserve {
                 None if curvature > double_precision::CURVATURE_THRESHOLD => {
                     let (class_range, a, label) =
                         (..classes, f64::from(curvature), self.labels[row] as usize);
@@ -104,14 +106,14 @@ impl Kernel for Pass<'_> {
                     for (chunk, step) in buffer.chunks(16).enumerate() {
                         self.tile.add(columns, values, self.bias, step, 16 * chunk);
                     }
-                    moved = true;
+                    has_changed = true;
                     continue;
                 }
                 None => solve(&mut margins, &old, curvature, active_classes, &mut new, &mut scratch),
                 Some(reserve) => {
                     margins[classes] += reserve.prices[row];
                     let inverse = 1.0 / mass;
-                    buffer.iter_mut().zip(&old).for_each(|(share, old)| *share = old * inverse);
+                    buffer.iter_mut().zip(&old).for_each(|(fraction, old)| *fraction = old * inverse);
                     solve_with_reserve(
                         &mut margins,
                         &buffer,
@@ -122,7 +124,7 @@ impl Kernel for Pass<'_> {
                     )
                 }
             };
-            solved.then_some(())?;
+            is_solved.then_some(())?;
             new.iter_mut().for_each(|new| *new *= mass);
             new[active_classes..].fill(0.0);
             if !drop_small_changes(
@@ -132,19 +134,19 @@ impl Kernel for Pass<'_> {
             ) {
                 continue;
             }
-            moved = true;
+            has_changed = true;
             self.duals[row * classes..][..classes].copy_from_slice(&new[..classes]);
             if let Some(reserve) = &mut self.reserve {
                 reserve.masses[row] = new[classes];
             }
             update_weights(self.tile, (columns, values, self.bias), &old, &mut new, self.c, (classes, gamma));
         }
-        Some(moved)
+        Some(has_changed)
     }
 }
 
-/// Applies a row's dual update to the weights: w_k += C (old_k − new_k) x. The update of class `reserve` is
-/// scaled by `gamma`. Overwrites `new`.
+/// Applies a row's dual update to the weights: w_k += C (old_k − new_k) x. The update of class
+/// `reserve_class` is scaled by `gamma`. Overwrites `new`.
 #[inline(always)]
 fn update_weights(
     tile: &mut Tile,
@@ -152,14 +154,14 @@ fn update_weights(
     old: &[f32],
     new: &mut [f32],
     c: f32,
-    (reserve, gamma): (usize, f32),
+    (reserve_class, gamma): (usize, f32),
 ) {
     for (chunk, (old, new)) in old.chunks(16).zip(new.chunks_mut(16)).enumerate() {
         if *old == *new {
             continue;
         }
         new.iter_mut().zip(old).for_each(|(new, old)| *new = c * (*old - *new));
-        if let Some(step) = new.get_mut(reserve.wrapping_sub(16 * chunk)) {
+        if let Some(step) = new.get_mut(reserve_class.wrapping_sub(16 * chunk)) {
             *step *= gamma;
         }
         tile.add(columns, values, bias, new, 16 * chunk);
@@ -180,7 +182,7 @@ fn solve_with_reserve<R: AsMut<[f32]>>(
     let (max_curvature, class_range) = (curvature * gamma.max(1.0), ..=classes);
     let curvature = |k: usize| if k == classes { gamma * curvature } else { curvature };
     if max_curvature <= double_precision::CURVATURE_THRESHOLD {
-        return solve_with(margins, old, (curvature, max_curvature), classes + 1, new, scratch);
+        return solve_per_class(margins, old, (curvature, max_curvature), classes + 1, new, scratch);
     }
     let (a, changes) = (|k: usize| f64::from(curvature(k)), &mut vec![0.0; classes + 1]);
     double_precision::solve(&margins[class_range], &old[class_range], a, None, &mut new[class_range], changes)
@@ -200,9 +202,9 @@ fn drop_small_changes(old: &[f32], new: &mut [f32], min_change: f32) -> bool {
     }
     if has_changes {
         let lost_mass = sum(old) - sum(new);
-        let max = greatest(new);
-        let greatest = new.iter_mut().find(|new| **new == max);
-        greatest.into_iter().for_each(|new| *new = (*new + lost_mass).max(0.0));
+        let max_dual = greatest(new);
+        let largest_dual = new.iter_mut().find(|new| **new == max_dual);
+        largest_dual.into_iter().for_each(|new| *new = (*new + lost_mass).max(0.0));
     }
     has_changes
 }
@@ -212,14 +214,14 @@ impl Pass<'_> {
     /// entries.
     #[inline(always)]
     fn prefetch_rows(&mut self, index: usize) {
-        if let Some(later) = self.order.get(index + 8) {
-            let later = *later as usize;
-            self.rows.prefetch_offset(later);
-            dunlin::table::prefetch(&self.squares[later..]);
-            dunlin::table::prefetch(&self.duals[later * self.classes..]);
+        if let Some(upcoming_row) = self.order.get(index + 8) {
+            let upcoming_row = *upcoming_row as usize;
+            self.rows.prefetch_offset(upcoming_row);
+            dunlin::table::prefetch(&self.squared_norms[upcoming_row..]);
+            dunlin::table::prefetch(&self.duals[upcoming_row * self.classes..]);
         }
-        if let Some(next) = self.order.get(index + 4) {
-            self.rows.prefetch(*next as usize);
+        if let Some(next_row) = self.order.get(index + 4) {
+            self.rows.prefetch(*next_row as usize);
         }
     }
 }

@@ -13,8 +13,8 @@ use dunlin_math::loops::{exp, greatest, ln, sum};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Number of statistics per row; see [`Visit::statistics`].
-pub(super) const FIELDS: usize = 6;
+/// Number of statistics per row; see [`AccumulateStatistics::statistics`].
+pub(super) const ROW_STATISTICS: usize = 6;
 
 const MAX_MARGIN: usize = 0;
 const OTHER_EXP_SUM: usize = 1;
@@ -31,27 +31,27 @@ pub(super) fn initial_statistics(rows: usize) -> Vec<f32> {
 
 /// If a dual variable p exceeds this value, its single-precision rounding error is about a thousandth of 1 −
 /// p or more, so its entropy is computed in double precision.
-const NEAR_ONE: f32 = 0.999_9;
+const NEAR_ONE_PROBABILITY: f32 = 0.999_9;
 
 /// A chunk of 16 classes is not added to the excess if its Σ |a − â| is at most this value, which is less
 /// than the rounding error of the dual variables. [`Duals`] defines a and â.
-const MIN_SHIFT: f32 = 1e-7;
+const MIN_EXCESS: f32 = 1e-7;
 
 /// A kernel that adds the classes of one tile to the statistics of every row.
-pub(super) struct Visit<'a> {
+pub(super) struct AccumulateStatistics<'a> {
     pub(super) rows: Rows<'a>,
     pub(super) labels: &'a [u32],
     /// The weights of the classes to add.
     pub(super) tile: &'a Tile,
     /// The first class of the tile.
-    pub(super) first: usize,
+    pub(super) first_class: usize,
     /// Number of classes in the tile.
     pub(super) classes: usize,
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
     /// The dual variables of these classes, if there are any.
     pub(super) duals: Option<Duals<'a>>,
-    /// The running statistics, of shape (rows, [`FIELDS`]). The fields of a row are:
+    /// The running statistics, of shape (rows, [`ROW_STATISTICS`]). The fields of a row are:
     ///
     /// - the maximum margin
     /// - Σ exp(margin − maximum) over all classes except the best one
@@ -76,29 +76,30 @@ pub(super) struct Duals<'a> {
     pub(super) excess: Option<(&'a Reserve, &'a mut Tile)>,
 }
 
-impl Kernel for Visit<'_> {
+impl Kernel for AccumulateStatistics<'_> {
     type Out = ();
 
     #[inline(always)]
     fn run(mut self) {
         let mut margins = vec![0.0f32; self.tile.width];
         let mut terms = vec![0.0f32; self.tile.width];
-        for (row, statistics) in self.statistics.chunks_exact_mut(FIELDS).enumerate() {
-            let next = self.rows.stored_columns(row + 1);
+        for (row, statistics) in self.statistics.chunks_exact_mut(ROW_STATISTICS).enumerate() {
+            let next_columns = self.rows.stored_columns(row + 1);
             let (columns, values) = self.rows.row(row);
             self.tile.dot(columns, values, self.bias, &mut margins);
-            self.tile.prefetch(next);
+            self.tile.prefetch(next_columns);
             if let Some(Duals { values: duals, stride, start, excess }) = &mut self.duals {
                 let row_duals = &duals[row * *stride..][..*stride];
                 let duals = &row_duals[*start..][..self.classes];
-                let correction = excess.as_ref().map_or(0.0, |(reserve, _)| reserve.correction(row));
+                let correction =
+                    excess.as_ref().map_or(0.0, |(reserve, _)| reserve.normalization_correction(row));
                 let scale = 1.0 + correction;
                 for (term, a) in terms.iter_mut().zip(duals) {
                     let a = scale * a;
                     *term = -a * ln(a.max(1e-30));
                 }
-                let label = (self.labels[row] as usize).wrapping_sub(self.first);
-                if excess.is_none() && duals.get(label).is_some_and(|p| *p > NEAR_ONE) {
+                let label = (self.labels[row] as usize).wrapping_sub(self.first_class);
+                if excess.is_none() && duals.get(label).is_some_and(|p| *p > NEAR_ONE_PROBABILITY) {
                     terms[label] = double_precision::label_entropy(row_duals, *start + label) as f32;
                 }
                 statistics[ENTROPY] += sum(&terms[..self.classes]);
@@ -112,7 +113,7 @@ impl Kernel for Visit<'_> {
                     statistics[SHIFT] += shift;
                     for first in (0..tile.width).step_by(16) {
                         let terms = &terms[first..tile.width.min(first + 16)];
-                        if terms.iter().map(|excess| excess.abs()).sum::<f32>() > MIN_SHIFT {
+                        if terms.iter().map(|excess| excess.abs()).sum::<f32>() > MIN_EXCESS {
                             tile.add(columns, values, self.bias, terms, first);
                         }
                     }
@@ -121,11 +122,11 @@ impl Kernel for Visit<'_> {
             margins[self.classes..].fill(f32::NEG_INFINITY);
             let max = greatest(&margins);
             if let Some(margin) =
-                margins[..self.classes].get((self.labels[row] as usize).wrapping_sub(self.first))
+                margins[..self.classes].get((self.labels[row] as usize).wrapping_sub(self.first_class))
             {
                 statistics[LABEL_MARGIN] = *margin;
             }
-            accumulate_margins(statistics, max, self.first, &margins, &mut terms);
+            accumulate_margins(statistics, max, self.first_class, &margins, &mut terms);
             terms[self.classes..].fill(0.0);
         }
     }
@@ -157,18 +158,24 @@ impl Kernel for Scores<'_> {
     }
 }
 
-/// Adds the `margins` of the classes starting at `first` to a row's `statistics`. `max` is the largest of the
-/// margins, and `terms` is scratch space.
+/// Adds the `margins` of the classes starting at `first_class` to a row's `statistics`. `max` is the largest
+/// of the margins, and `terms` is scratch space.
 #[inline(always)]
-fn accumulate_margins(statistics: &mut [f32], max: f32, first: usize, margins: &[f32], terms: &mut [f32]) {
+fn accumulate_margins(
+    statistics: &mut [f32],
+    max: f32,
+    first_class: usize,
+    margins: &[f32],
+    terms: &mut [f32],
+) {
     let new_max = if max > statistics[MAX_MARGIN] { max } else { statistics[MAX_MARGIN] };
     for (term, margin) in terms.iter_mut().zip(margins) {
         *term = exp(margin - new_max);
     }
-    // Leave out the maximum's own term, 1, so that much smaller terms are not lost to rounding.
+    // Leave out the term of the maximum, which is 1, so that much smaller terms are not lost to rounding.
     if max > statistics[MAX_MARGIN] {
         let position = margins.iter().position(|margin| *margin == max).unwrap_or(0);
-        statistics[BEST_CLASS] = (first + position) as f32;
+        statistics[BEST_CLASS] = (first_class + position) as f32;
         terms[position] = 0.0;
         statistics[OTHER_EXP_SUM] =
             (1.0 + statistics[OTHER_EXP_SUM]) * exp(statistics[MAX_MARGIN] - new_max) + sum(terms);
@@ -180,32 +187,33 @@ fn accumulate_margins(statistics: &mut [f32], max: f32, first: usize, margins: &
 
 /// Reduces the statistics after the last class block. Adds the row counts, loss, entropy of the dual
 /// variables and per-class counts to `sums`.
-pub(super) fn finish(statistics: &[f32], labels: &[u32], is_test: bool, sums: &mut Sums) {
-    let (mut known, mut correct, mut loss) = (0usize, 0usize, 0.0f64);
+pub(super) fn finish_statistics(statistics: &[f32], labels: &[u32], is_test: bool, sums: &mut Sums) {
+    let (mut known_class_rows, mut correct_rows, mut loss) = (0usize, 0usize, 0.0f64);
     let (mut entropy, mut shift) = (0.0f64, 0.0f64);
     let mut counts: BTreeMap<u32, [f64; 3]> = BTreeMap::new();
-    for (statistics, label) in statistics.chunks_exact(FIELDS).zip(labels) {
+    for (statistics, label) in statistics.chunks_exact(ROW_STATISTICS).zip(labels) {
         // The margins are subtracted first, because their difference is exactly 0 if the true class is the
         // best.
-        let log_rest = f64::from(statistics[OTHER_EXP_SUM]).ln_1p();
-        let best = statistics[BEST_CLASS] as u32;
+        let log_relative_sum = f64::from(statistics[OTHER_EXP_SUM]).ln_1p();
+        let predicted_class = statistics[BEST_CLASS] as u32;
         if *label != UNKNOWN {
-            known += 1;
-            loss += (f64::from(statistics[MAX_MARGIN]) - f64::from(statistics[LABEL_MARGIN])) + log_rest;
-            correct += usize::from(best == *label);
+            known_class_rows += 1;
+            loss +=
+                (f64::from(statistics[MAX_MARGIN]) - f64::from(statistics[LABEL_MARGIN])) + log_relative_sum;
+            correct_rows += usize::from(predicted_class == *label);
         }
         entropy += f64::from(statistics[ENTROPY]);
         shift += f64::from(statistics[SHIFT]);
         if is_test {
-            counts.entry(best).or_default()[usize::from(best != *label)] += 1.0;
-            if best != *label && *label != UNKNOWN {
+            counts.entry(predicted_class).or_default()[usize::from(predicted_class != *label)] += 1.0;
+            if predicted_class != *label && *label != UNKNOWN {
                 counts.entry(*label).or_default()[2] += 1.0;
             }
         }
     }
     sums.add("rows", labels.len() as f64);
-    sums.add("known", known as f64);
-    sums.add("correct", correct as f64);
+    sums.add("known", known_class_rows as f64);
+    sums.add("correct", correct_rows as f64);
     sums.add("loss", loss);
     sums.add("entropy", entropy);
     sums.add("shift", shift);
@@ -239,38 +247,48 @@ pub(super) fn macro_f1(sums: &Sums, classes: usize) -> Option<f64> {
 pub(super) const CLASSES_PER_TILE: usize = 128;
 
 impl DsSoftmax {
-    /// Adds the resident classes `first..first + classes` to the statistics of the rows of `block`. Returns
-    /// ‖Σ_i (a_i − â_i) x_i‖² summed over these classes, which measures how far the dual variables are from
-    /// being normalized.
+    /// Adds the resident classes `first_class..first_class + classes` to the statistics of the rows of
+    /// `block`. Returns ‖Σ_i (a_i − â_i) x_i‖² summed over these classes, which measures how far the dual
+    /// variables are from being normalized.
     pub(super) fn evaluate_classes(
         &self,
         block: &Block,
         params: &Params,
-        (first, classes): (usize, usize),
+        (first_class, classes): (usize, usize),
         (part, reserve): (Option<&Part>, Option<&Reserve>),
         statistics: &mut [f32],
     ) -> f64 {
-        let mut square = 0.0;
-        for start in (first..first + classes).step_by(CLASSES_PER_TILE) {
+        let mut excess_norm_squared = 0.0;
+        for start in (first_class..first_class + classes).step_by(CLASSES_PER_TILE) {
             let Some((rows, labels)) = Rows::new(block) else { return 0.0 };
-            let classes = CLASSES_PER_TILE.min(first + classes - start);
+            let classes = CLASSES_PER_TILE.min(first_class + classes - start);
             let tile = self.tile(params, start, classes);
             let part = part.filter(|part| !part.duals.is_empty());
-            let mut shift_tile = reserve.map(|_| Tile::new(self.width(), classes));
+            let mut excess_tile = reserve.map(|_| Tile::new(self.width(), classes));
             let duals = part.map(|part| Duals {
                 values: &part.duals,
                 stride: part.classes,
-                start: start - first,
-                excess: reserve.zip(shift_tile.as_mut()),
+                start: start - first_class,
+                excess: reserve.zip(excess_tile.as_mut()),
             });
-            let (bias, statistics) = (self.bias(), &mut *statistics);
+            let (bias, statistics) = (self.bias_index(), &mut *statistics);
             run_at(
                 self.isa,
-                Visit { rows, labels, tile: &tile, first: start, classes, bias, duals, statistics },
+                AccumulateStatistics {
+                    rows,
+                    labels,
+                    tile: &tile,
+                    first_class: start,
+                    classes,
+                    bias,
+                    duals,
+                    statistics,
+                },
             );
-            let shift = shift_tile.as_ref().map(Tile::flat);
-            square += shift.map_or(0.0, |shift| crate::softmax::lbfgs::inner(self.isa, shift, shift));
+            let excess = excess_tile.as_ref().map(Tile::flat);
+            excess_norm_squared +=
+                excess.map_or(0.0, |excess| crate::softmax::lbfgs::dot_f64(self.isa, excess, excess));
         }
-        square
+        excess_norm_squared
     }
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Local {
     /// ‖x‖² of each row, including the bias column.
+    #[doc(alias = "squared_norms")]
     pub squares: Vec<f32>,
     /// The state for each class block.
     pub parts: Vec<Part>,
@@ -19,11 +20,13 @@ pub struct Local {
     pub reserve: Option<Reserve>,
     /// For the stochastic solver: −ln Σ_k exp(w_k·x) of each row, from the previous epoch. For conjugate
     /// gradients: each row's normalizers at the trial steps, or its total mass during the warm start.
+    #[doc(alias = "normalizers")]
     pub offsets: Vec<f32>,
 }
 
 /// The state of a data block's rows for one class block.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[doc(alias = "ClassBlockState")]
 pub struct Part {
     /// The first class of the block.
     pub first: usize,
@@ -34,6 +37,7 @@ pub struct Part {
     pub duals: Vec<f32>,
     /// For the stochastic solver: each row's log-sum-exp of these classes' margins at the last visit. For the
     /// warm start: the sums themselves, of shape (tiles, rows).
+    #[doc(alias = "log_sum_exp")]
     pub log_mass: Vec<f32>,
 }
 
@@ -58,8 +62,8 @@ impl Part {
 
 impl Local {
     /// Returns a state in which only the squared row norms are filled in.
-    pub(super) fn new(rows: &mut Rows, count: usize, bias: bool) -> Local {
-        Local { squares: squared_norms(rows, count, bias), ..Local::default() }
+    pub(super) fn new(rows: &mut Rows, row_count: usize, has_bias: bool) -> Local {
+        Local { squares: squared_norms(rows, row_count, has_bias), ..Local::default() }
     }
 }
 
@@ -78,14 +82,14 @@ impl Kernel for LogSumExp<'_> {
         let parts = || self.parts.iter().filter(|part| part.classes > 0);
         let mut maxima = vec![f32::NEG_INFINITY; self.rows];
         for part in parts() {
-            for (max, log) in maxima.iter_mut().zip(&part.log_mass) {
-                *max = if *log > *max { *log } else { *max };
+            for (max, log_mass) in maxima.iter_mut().zip(&part.log_mass) {
+                *max = if *log_mass > *max { *log_mass } else { *max };
             }
         }
         let mut sums = vec![0.0f32; self.rows];
         for part in parts() {
-            for ((sum, log), max) in sums.iter_mut().zip(&part.log_mass).zip(&maxima) {
-                *sum += exp(log - max);
+            for ((sum, log_mass), max) in sums.iter_mut().zip(&part.log_mass).zip(&maxima) {
+                *sum += exp(log_mass - max);
             }
         }
         for (max, sum) in maxima.iter_mut().zip(&sums) {

@@ -1,15 +1,15 @@
 //! Preconditioned nonlinear conjugate gradients on rotating class blocks.
 //!
 //! The method uses only sums over rows and classes, so the number of lanes and the order of the visits affect
-//! nothing but rounding. A *lap* is one full rotation, in which every class block visits every lane. A row's
-//! probabilities depend on all classes, so an iteration takes two laps:
+//! nothing but rounding. A *ring pass* is one full rotation, in which every class block visits every lane. A
+//! row's probabilities depend on all classes, so an iteration takes two ring passes:
 //!
-//! 1. The *search lap* forms the direction d and evaluates F(W + t d) and its slope for several steps t.
-//! 2. The *gradient lap* takes the best step and accumulates the gradient g and the curvature there, using
-//!    the softmax normalizers that the search lap stored for each row.
+//! 1. The *search pass* forms the direction d and evaluates F(W + t d) and its slope for several steps t.
+//! 2. The *gradient pass* takes the best step and accumulates the gradient g and the curvature there, using
+//!    the softmax normalizers that the search pass stored for each row.
 //!
-//! Initialization is a gradient lap at zero weights and, under `solver=auto`, also the first search lap. Each
-//! epoch is one lap, so the weights change in every second epoch.
+//! Initialization is a gradient pass at zero weights and, under `solver=auto`, also the first search pass.
+//! Each epoch is one ring pass, so the weights change in every second epoch.
 //!
 //! The direction is updated as d ← −z + β d, with z = P⁻¹g and the β of Hestenes and Stiefel. P is the
 //! preconditioner of `plbfgs` without its dense block. For each class,
@@ -21,17 +21,19 @@
 //! where h is a row's curvature and μ the h-weighted mean of the rows. The mean of z over the classes is
 //! subtracted from z, because a step along that mean would change no probability and only add to the penalty.
 //!
-//! A step is taken only if it lowers F (`pcg/line_search.rs`). F is 1-strongly convex, so F − ½‖g‖² is a lower
-//! bound on the optimum. It equals the dual objective at the predicted probabilities.
+//! A step is taken only if it lowers F (`pcg/line_search.rs`). F is 1-strongly convex, so F − ½‖g‖² is a
+//! lower bound on the optimum. It equals the dual objective at the predicted probabilities.
 //!
-//! `solver=dual-pcg` starts with laps of dual ascent instead (`pcg/warm_start.rs`), the first of them during
-//! initialization. A *handover lap* follows, which is a search lap along the line from their result to zero.
+//! `solver=dual-pcg` starts with ring passes of dual ascent instead (`pcg/warm_start.rs`), the first of them
+//! during initialization. A *rescaling pass* follows, which is a search pass along the line from their result
+//! to zero.
 //!
 //! # Shared state
 //!
-//! The direction, gradients and curvature sums of a class rotate with its weights. The first unit that visits
-//! a class block in a lap *opens* it, and the unit that adds the last rows *closes* it. Sums over all lanes go
-//! through [`SEARCH_STATE`], which the engine merges between laps.
+//! The direction, gradients and curvature sums of a class rotate with its weights. The first unit (one visit
+//! of a data block) that processes a class block in a ring pass initializes its sums, and the unit that adds
+//! the last rows finalizes them. Sums over all lanes go through [`SEARCH_STATE`], which the engine merges
+//! between ring passes.
 
 mod kernels;
 mod line_search;
@@ -40,38 +42,43 @@ mod tests;
 mod warm_start;
 
 use super::{DsSoftmax, Local, WEIGHTS};
-use crate::softmax::lbfgs::inner;
+use crate::softmax::lbfgs::dot_f64;
 use dunlin::algorithm::Plan;
 use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Sums, TableSpec, Unit};
 use kernels::RowState;
-use line_search::{Line, STEPS, Search};
+use line_search::{LineSamples, Search, TRIAL_STEPS};
 use std::ops::Range;
 
-pub(super) use warm_start::LAPS as WARM_START_LAPS;
+pub(super) use warm_start::WARM_START_PASSES;
 
 /// The search direction, or the iterate of the warm start.
 const DIRECTION: usize = 1;
 const GRADIENT: usize = 2;
 const PREVIOUS_GRADIENT: usize = 3;
-/// The curvature sums of each class, Σ h x followed by Σ h x². Closing a class block in a gradient lap
+/// The curvature sums of each class, Σ h x followed by Σ h x². Finalizing a class block in a gradient pass
 /// replaces Σ h x with the preconditioned gradient z.
 const MOMENTS: usize = 4;
 /// A [`ClassState`] for each class.
 const CLASS_STATE: usize = 5;
-/// Three rows, each a [`LapSums`] followed by the sum over the classes of z, or of the weights during the warm
-/// start. Lap n adds to row n mod 3, reads the row of lap n − 1 and clears the row of lap n + 1.
+/// Three rows, each a [`RingPassSums`] followed by the sum over the classes of z, or of the weights during
+/// the warm start. Ring pass n adds to row n mod 3, reads the row of the previous ring pass and clears that
+/// of the next.
 const SEARCH_STATE: usize = 6;
 
 /// β is set to 0 if the term β d would cancel more than this fraction of the descent along −z.
 const MAX_LOST_DESCENT: f64 = 0.9;
 
-/// The work of a lap.
+/// The kind of work that a ring pass does.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum LapKind {
+pub(super) enum RingPassKind {
+    /// Runs dual ascent.
     WarmStart,
-    Handover,
+    /// Searches for the best multiple of the warm start's result.
+    Rescale,
+    /// Evaluates the trial steps along the search direction.
     Search,
+    /// Takes the best step and computes the gradient there.
     Gradient,
 }
 
@@ -81,27 +88,27 @@ pub(super) enum LapKind {
 struct ClassState {
     /// The total curvature Σ h over the rows.
     curvature: f64,
-    /// Number of laps in which the class was closed.
-    laps: f64,
-    /// Number of rows added in the current lap.
-    rows: f64,
+    /// Number of ring passes that the class has completed.
+    ring_passes: f64,
+    /// Number of rows added in the current ring pass.
+    rows_added: f64,
 }
 
-/// The sums of one lap over all lanes.
+/// The sums of one ring pass over all lanes.
 #[repr(C)]
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
-struct LapSums {
-    /// The current line search. Only the unit that opens class 0 writes it.
+struct RingPassSums {
+    /// The current line search. Only the first unit to visit class 0 writes it.
     search: Search,
-    /// The objective and its slope at the trial steps, accumulated in a search lap.
-    line: Line,
-    /// The dot products g·z, g·d, y·z and y·d, accumulated in a gradient lap. y is the change in the gradient
-    /// over the last step.
+    /// The objective and its slope at the trial steps, accumulated in a search pass.
+    line: LineSamples,
+    /// The dot products g·z, g·d, y·z and y·d, accumulated in a gradient pass. y is the change in the
+    /// gradient over the last step.
     products: [f64; 4],
 }
 
 const CLASS_FIELDS: usize = size_of::<ClassState>() / size_of::<f64>();
-const LAP_FIELDS: usize = size_of::<LapSums>() / size_of::<f64>();
+const RING_PASS_FIELDS: usize = size_of::<RingPassSums>() / size_of::<f64>();
 
 fn class_state(params: &Params, class: usize) -> ClassState {
     *bytemuck::from_bytes(bytemuck::cast_slice(params.table::<f64>(CLASS_STATE).row(class)))
@@ -112,33 +119,41 @@ fn update_class_state(params: &mut Params, class: usize, update: impl FnOnce(&mu
     update(bytemuck::from_bytes_mut(bytemuck::cast_slice_mut(table.row_mut(class))));
 }
 
-/// Returns the sums of `lap`, and the sum of its preconditioned gradients z over the classes.
-fn lap_sums(params: &Params, lap: usize) -> (LapSums, &[f64]) {
-    let (fields, total) = params.table::<f64>(SEARCH_STATE).row(lap % 3).split_at(LAP_FIELDS);
-    (*bytemuck::from_bytes(bytemuck::cast_slice(fields)), total)
+/// Returns the sums of `ring_pass`, and the sum of its preconditioned gradients z over the classes.
+fn ring_pass_sums(params: &Params, ring_pass: usize) -> (RingPassSums, &[f64]) {
+    let (fields, class_sum) = params.table::<f64>(SEARCH_STATE).row(ring_pass % 3).split_at(RING_PASS_FIELDS);
+    (*bytemuck::from_bytes(bytemuck::cast_slice(fields)), class_sum)
 }
 
-fn update_lap_sums(params: &mut Params, lap: usize, update: impl FnOnce(&mut LapSums, &mut [f64])) {
+fn update_ring_pass_sums(
+    params: &mut Params,
+    ring_pass: usize,
+    update: impl FnOnce(&mut RingPassSums, &mut [f64]),
+) {
     let mut table = params.table_mut::<f64>(SEARCH_STATE);
-    let (fields, total) = table.row_mut(lap % 3).split_at_mut(LAP_FIELDS);
-    update(bytemuck::from_bytes_mut(bytemuck::cast_slice_mut(fields)), total);
+    let (fields, class_sum) = table.row_mut(ring_pass % 3).split_at_mut(RING_PASS_FIELDS);
+    update(bytemuck::from_bytes_mut(bytemuck::cast_slice_mut(fields)), class_sum);
 }
 
 /// Returns the plan for the table `weights` and `rows` training rows on `lanes` lanes.
 pub(super) fn plan(weights: TableSpec, rows: usize, lanes: usize, has_warm_start: bool) -> Plan {
     let (classes, width) = (weights.rows, weights.width);
-    let rotating = |name: &str, width| TableSpec::new(name, classes, width).axis(Axis::Output).working();
+    let rotating_table =
+        |name: &str, width| TableSpec::new(name, classes, width).axis(Axis::Output).working();
     let tables = vec![
         weights,
-        rotating("direction", width),
-        rotating("gradient", width),
-        rotating("slope", width),
-        rotating("moments", 2 * width),
-        rotating("curvature", CLASS_FIELDS).element(Type::F64),
-        TableSpec::new("search_state", 3, LAP_FIELDS + width).element(Type::F64).axis(Axis::Whole).working(),
+        rotating_table("direction", width),
+        rotating_table("gradient", width),
+        rotating_table("slope", width),
+        rotating_table("moments", 2 * width),
+        rotating_table("curvature", CLASS_FIELDS).element(Type::F64),
+        TableSpec::new("search_state", 3, RING_PASS_FIELDS + width)
+            .element(Type::F64)
+            .axis(Axis::Whole)
+            .working(),
     ];
     let warm_start_bytes = if has_warm_start { warm_start::bytes_per_row(classes, lanes) } else { 0 };
-    let row_bytes = size_of::<RowState>().max(warm_start_bytes) + 4 * super::evaluate::FIELDS;
+    let row_bytes = size_of::<RowState>().max(warm_start_bytes) + 4 * super::evaluate::ROW_STATISTICS;
     Plan { local_bytes: rows as f64 * row_bytes as f64, ..Plan::new(tables) }
 }
 
@@ -151,113 +166,121 @@ pub(super) fn lower_bound(primal: f64, train: &Sums, classes: usize) -> f64 {
     }
 }
 
-/// Returns β for the next direction, given the sums of a gradient lap.
-fn conjugacy(sums: &LapSums) -> f64 {
+/// Returns β for the next direction, given the sums of a gradient pass.
+fn conjugate_beta(sums: &RingPassSums) -> f64 {
     let [gz, gd, yz, yd] = sums.products;
     let beta = yz / yd;
-    let is_useful = yd > 0.0 && beta > 0.0 && beta * gd <= MAX_LOST_DESCENT * gz;
-    if is_useful && !sums.search.is_restart() { beta } else { 0.0 }
+    let is_descent_direction = yd > 0.0 && beta > 0.0 && beta * gd <= MAX_LOST_DESCENT * gz;
+    if is_descent_direction && !sums.search.is_restart() { beta } else { 0.0 }
 }
 
 impl DsSoftmax {
-    fn first_gradient_lap(&self) -> usize {
-        if self.warm_start_laps > 0 { self.warm_start_laps + 1 } else { 0 }
+    fn first_gradient_pass(&self) -> usize {
+        if self.warm_start_passes > 0 { self.warm_start_passes + 1 } else { 0 }
     }
 
-    /// Returns the kind of `lap`, counted from the start of initialization.
-    pub(super) fn lap_kind(&self, lap: usize) -> LapKind {
-        match lap.checked_sub(self.first_gradient_lap()) {
-            None if lap < self.warm_start_laps => LapKind::WarmStart,
-            None => LapKind::Handover,
-            Some(laps) if laps % 2 == 0 => LapKind::Gradient,
-            Some(_) => LapKind::Search,
+    /// Returns the kind of `ring_pass`, counted from the start of initialization.
+    pub(super) fn ring_pass_kind(&self, ring_pass: usize) -> RingPassKind {
+        match ring_pass.checked_sub(self.first_gradient_pass()) {
+            None if ring_pass < self.warm_start_passes => RingPassKind::WarmStart,
+            None => RingPassKind::Rescale,
+            Some(ring_passes) if ring_passes % 2 == 0 => RingPassKind::Gradient,
+            Some(_) => RingPassKind::Search,
         }
     }
 
-    /// Processes the unit's rows and the resident classes in `lap`, counted from the start of initialization.
+    /// Processes the unit's rows and the resident classes in `ring_pass`, counted from the start of
+    /// initialization.
     ///
     /// # Errors
     /// Returns [`Error::Diverged`] if the gradient is not finite.
     pub(super) fn pcg_visit(
         &self,
         unit: &Unit,
-        lap: usize,
+        ring_pass: usize,
         params: &mut Params,
         local: &mut Local,
     ) -> Result<()> {
-        let count = local.squares.len();
-        if count == 0 {
+        let block_rows = local.squares.len();
+        if block_rows == 0 {
             return Ok(());
         }
         let classes = params.table::<f32>(WEIGHTS).range();
-        let progress = classes.clone().next().map(|class| class_state(params, class));
-        if progress.is_some_and(|progress| progress.laps != lap as f64) {
+        let first_class_state = classes.clone().next().map(|class| class_state(params, class));
+        if first_class_state.is_some_and(|state| state.ring_passes != ring_pass as f64) {
             return Err(Error::Data(format!(
                 "ds-softmax: the training blocks do not add up to the {} rows of the dataset",
                 self.rows
             )));
         }
-        let rows = progress.map_or(0, |progress| progress.rows as usize) + count;
-        let (opens, closes) = (progress.is_some() && rows == count, rows == self.rows);
-        let (previous, kind) = (lap_sums(params, lap + 2).0, self.lap_kind(lap));
-        if unit.visit == 0 && matches!((lap, kind), (0, LapKind::Gradient) | (_, LapKind::Handover)) {
+        let rows_added = first_class_state.map_or(0, |state| state.rows_added as usize) + block_rows;
+        let (is_first_unit, is_last_unit) =
+            (first_class_state.is_some() && rows_added == block_rows, rows_added == self.rows);
+        let (previous_sums, kind) = (ring_pass_sums(params, ring_pass + 2).0, self.ring_pass_kind(ring_pass));
+        if unit.visit == 0
+            && matches!((ring_pass, kind), (0, RingPassKind::Gradient) | (_, RingPassKind::Rescale))
+        {
             local.parts = Vec::new();
-            local.offsets = bytemuck::cast_slice(&[RowState::at_zero_weights(self.classes)]).repeat(count);
+            local.offsets =
+                bytemuck::cast_slice(&[RowState::at_zero_weights(self.classes)]).repeat(block_rows);
         }
         let search = match kind {
-            LapKind::WarmStart => {
-                self.warm_start_visit(unit, lap, [opens, closes], params, local);
+            RingPassKind::WarmStart => {
+                self.warm_start_visit(unit, ring_pass, [is_first_unit, is_last_unit], params, local);
                 Search::TOWARD_ZERO
             }
-            LapKind::Handover | LapKind::Search => {
-                if opens {
-                    self.form_direction(params, lap, classes.clone());
+            RingPassKind::Rescale | RingPassKind::Search => {
+                if is_first_unit {
+                    self.form_direction(params, ring_pass, classes.clone());
                 }
                 let states = bytemuck::cast_slice_mut(&mut local.offsets);
-                self.search_visit(unit, lap, params, previous.search.steps(), states);
-                previous.search
+                self.search_visit(unit, ring_pass, params, previous_sums.search.steps(), states);
+                previous_sums.search
             }
-            LapKind::Gradient => {
-                let (choice, next) = match lap {
+            RingPassKind::Gradient => {
+                let (step_index, next_search) = match ring_pass {
                     0 => (0, Search::FIRST),
-                    _ if lap == self.first_gradient_lap() => (previous.line.lowest(), Search::FIRST),
-                    _ => previous.search.choose(&previous.line),
+                    _ if ring_pass == self.first_gradient_pass() => {
+                        (previous_sums.line.argmin_objective(), Search::FIRST)
+                    }
+                    _ => previous_sums.search.choose(&previous_sums.line),
                 };
-                if opens {
-                    take_step(params, classes.clone(), previous.search.steps()[choice]);
+                if is_first_unit {
+                    take_step(params, classes.clone(), previous_sums.search.steps()[step_index]);
                 }
-                self.add_gradient(unit.block, params, choice, bytemuck::cast_slice(&local.offsets));
-                if closes && !self.precondition(params, lap, classes.clone()) {
-                    return Err(self.diverged(unit, "the gradient is not finite"));
+                self.add_gradient(unit.block, params, step_index, bytemuck::cast_slice(&local.offsets));
+                if is_last_unit && !self.precondition(params, ring_pass, classes.clone()) {
+                    return Err(self.divergence_error(unit, "the gradient is not finite"));
                 }
-                next
+                next_search
             }
         };
-        if opens && classes.start == 0 {
-            update_lap_sums(params, lap, |sums, _| sums.search = search);
-            params.table_mut::<f64>(SEARCH_STATE).row_mut((lap + 1) % 3).fill(0.0);
+        if is_first_unit && classes.start == 0 {
+            update_ring_pass_sums(params, ring_pass, |sums, _| sums.search = search);
+            params.table_mut::<f64>(SEARCH_STATE).row_mut((ring_pass + 1) % 3).fill(0.0);
         }
         for class in classes {
-            update_class_state(params, class, |state| match closes {
-                true => (state.laps, state.rows) = (state.laps + 1.0, 0.0),
-                false => state.rows = rows as f64,
+            update_class_state(params, class, |state| match is_last_unit {
+                true => (state.ring_passes, state.rows_added) = (state.ring_passes + 1.0, 0.0),
+                false => state.rows_added = rows_added as f64,
             });
         }
         Ok(())
     }
 
-    /// Sets the search direction of `classes` and adds their penalty at each trial step to the lap's
-    /// [`Line`]. In a handover lap, it first subtracts their mean from the weights, which no later step would do.
-    fn form_direction(&self, params: &mut Params, lap: usize, classes: Range<usize>) {
-        let (previous, total) = lap_sums(params, lap - 1);
-        let beta = conjugacy(&previous) as f32;
-        let mean: Vec<f32> = total.iter().map(|total| (total / self.classes as f64) as f32).collect();
+    /// Sets the search direction of `classes` and adds their penalty at each trial step to the ring pass's
+    /// [`LineSamples`]. In a rescaling pass, it first subtracts the mean over all classes from the weights,
+    /// because no later step changes that mean.
+    fn form_direction(&self, params: &mut Params, ring_pass: usize, classes: Range<usize>) {
+        let (previous_sums, class_sum) = ring_pass_sums(params, ring_pass - 1);
+        let beta = conjugate_beta(&previous_sums) as f32;
+        let mean: Vec<f32> = class_sum.iter().map(|sum| (sum / self.classes as f64) as f32).collect();
         let [mut weights, mut directions, moments] =
             params.tables_mut::<f32, 3>([WEIGHTS, DIRECTION, MOMENTS]);
-        let (mut product, mut square) = (0.0, 0.0);
+        let (mut weight_dot_direction, mut direction_norm_squared) = (0.0, 0.0);
         for class in classes {
             let direction = directions.row_mut(class);
-            if self.lap_kind(lap) == LapKind::Handover {
+            if self.ring_pass_kind(ring_pass) == RingPassKind::Rescale {
                 for ((direction, weight), mean) in direction.iter_mut().zip(weights.row_mut(class)).zip(&mean)
                 {
                     *weight -= mean;
@@ -268,21 +291,23 @@ impl DsSoftmax {
                     *direction = beta * *direction - (z - mean);
                 }
             }
-            product += inner(self.isa, weights.row(class), direction);
-            square += inner(self.isa, direction, direction);
+            weight_dot_direction += dot_f64(self.isa, weights.row(class), direction);
+            direction_norm_squared += dot_f64(self.isa, direction, direction);
         }
-        let steps = previous.search.steps();
-        update_lap_sums(params, lap, |sums, _| sums.line.add_penalty(steps, product, square));
+        let steps = previous_sums.search.steps();
+        update_ring_pass_sums(params, ring_pass, |sums, _| {
+            sums.line.add_penalty(steps, weight_dot_direction, direction_norm_squared)
+        });
     }
 
-    /// Adds the resident classes to the rows' normalizers at each of `steps`. The last visit of the lap also
-    /// adds the rows' loss to the lap's [`Line`].
+    /// Adds the resident classes to the rows' normalizers at each of `steps`. The last visit of the ring pass
+    /// also adds the rows' loss to the ring pass's [`LineSamples`].
     fn search_visit(
         &self,
         unit: &Unit,
-        lap: usize,
+        ring_pass: usize,
         params: &mut Params,
-        steps: [f32; STEPS],
+        steps: [f32; TRIAL_STEPS],
         states: &mut [RowState],
     ) {
         if unit.visit == 0 {
@@ -290,24 +315,24 @@ impl DsSoftmax {
         }
         self.add_trial_scores(unit.block, params, steps, states);
         if unit.is_last_visit() {
-            update_lap_sums(params, lap, |sums, _| {
+            update_ring_pass_sums(params, ring_pass, |sums, _| {
                 states.iter_mut().for_each(|state| state.finish(steps, self.config.c, &mut sums.line));
             });
         }
     }
 
     /// Computes z = P⁻¹g for `classes` by the Sherman–Morrison formula, and adds their terms to the sums of
-    /// `lap`. Returns whether the results are finite.
-    fn precondition(&self, params: &mut Params, lap: usize, classes: Range<usize>) -> bool {
+    /// `ring_pass`. Returns whether the results are finite.
+    fn precondition(&self, params: &mut Params, ring_pass: usize, classes: Range<usize>) -> bool {
         let width = self.width();
-        let (mut products, mut total) = ([0.0; 4], vec![0.0; width]);
+        let (mut products, mut class_sum) = ([0.0; 4], vec![0.0; width]);
         let mut diagonal = vec![0.0; width];
         for class in classes {
             let curvature = class_state(params, class).curvature.max(f64::MIN_POSITIVE);
-            let [gradient, previous, direction, mut moments] =
+            let [gradient, previous_gradient, direction, mut moments] =
                 params.tables_mut::<f32, 4>([GRADIENT, PREVIOUS_GRADIENT, DIRECTION, MOMENTS]);
-            let (gradient, previous, direction) =
-                (gradient.row(class), previous.row(class), direction.row(class));
+            let (gradient, previous_gradient, direction) =
+                (gradient.row(class), previous_gradient.row(class), direction.row(class));
             let (sums, squares) = moments.row_mut(class).split_at_mut(width);
             let (mut numerator, mut denominator) = (0.0, curvature);
             for feature in 0..width {
@@ -323,17 +348,17 @@ impl DsSoftmax {
             for feature in 0..width {
                 let (g, d) = (f64::from(gradient[feature]), f64::from(direction[feature]));
                 let (y, z) = (
-                    g - f64::from(previous[feature]),
+                    g - f64::from(previous_gradient[feature]),
                     (g - factor * f64::from(sums[feature])) / diagonal[feature],
                 );
                 sums[feature] = z as f32;
-                total[feature] += z;
+                class_sum[feature] += z;
                 products.iter_mut().zip([g * z, g * d, y * z, y * d]).for_each(|(sum, term)| *sum += term);
             }
         }
-        update_lap_sums(params, lap, |sums, lap_total| {
+        update_ring_pass_sums(params, ring_pass, |sums, shared_total| {
             sums.products.iter_mut().zip(products).for_each(|(sum, term)| *sum += term);
-            lap_total.iter_mut().zip(total).for_each(|(sum, term)| *sum += term);
+            shared_total.iter_mut().zip(class_sum).for_each(|(sum, term)| *sum += term);
         });
         products.iter().all(|product| product.is_finite())
     }
@@ -343,8 +368,8 @@ impl DsSoftmax {
         let gradients = params.table::<f32>(GRADIENT);
         for class in gradients.range() {
             let state = class_state(params, class);
-            if state.laps > self.first_gradient_lap() as f64 && state.rows == 0.0 {
-                sums.add("gradient_square", inner(self.isa, gradients.row(class), gradients.row(class)));
+            if state.ring_passes > self.first_gradient_pass() as f64 && state.rows_added == 0.0 {
+                sums.add("gradient_square", dot_f64(self.isa, gradients.row(class), gradients.row(class)));
                 sums.add("gradient_classes", 1.0);
             }
         }
@@ -355,13 +380,13 @@ impl DsSoftmax {
 /// the penalty.
 fn take_step(params: &mut Params, classes: Range<usize>, step: f32) {
     for class in classes {
-        let [mut weights, direction, mut gradient, mut previous, mut moments] =
+        let [mut weights, direction, mut gradient, mut previous_gradient, mut moments] =
             params.tables_mut::<f32, 5>([WEIGHTS, DIRECTION, GRADIENT, PREVIOUS_GRADIENT, MOMENTS]);
         let weights = weights.row_mut(class);
         if step > 0.0 {
             weights.iter_mut().zip(direction.row(class)).for_each(|(weight, d)| *weight += step * d);
         }
-        previous.row_mut(class).copy_from_slice(gradient.row(class));
+        previous_gradient.row_mut(class).copy_from_slice(gradient.row(class));
         gradient.row_mut(class).copy_from_slice(weights);
         moments.row_mut(class).fill(0.0);
         update_class_state(params, class, |state| state.curvature = 0.0);

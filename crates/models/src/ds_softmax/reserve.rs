@@ -1,5 +1,5 @@
-//! The reserve class, which moves an example's probability mass between class blocks that are never resident
-//! together.
+//! The reserve class, a slack variable that moves an example's probability mass between class blocks that are
+//! never resident together.
 //!
 //! If every distribution must sum to 1, a lane can move mass only within its resident class block. Each data
 //! block therefore has an extra class, the *reserve*, which is always resident. Example i has dual variables
@@ -51,23 +51,23 @@ pub(super) const RESERVE_MASS: f32 = 0.1;
 ///
 /// The formula was tuned on 20 Newsgroups and LSHTC1-small (1,139 classes) with 2 to 16 lanes. The safeguard
 /// corrects it on other data.
-fn initial_penalty(blocks: f64, classes: usize) -> f32 {
-    ((0.01 * blocks * blocks).max(0.3) * (20.0 / classes.max(1) as f64).sqrt().min(1.0)) as f32
+fn initial_penalty(block_count: f64, classes: usize) -> f32 {
+    ((0.01 * block_count * block_count).max(0.3) * (20.0 / classes.max(1) as f64).sqrt().min(1.0)) as f32
 }
 
 /// The limit on C ‖x‖². Storing the reserve's mass in single precision perturbs scores by about 10⁻⁸ C ‖x‖²,
 /// which makes them meaningless above this limit.
 const MAX_CURVATURE: f64 = 1e7;
 
-/// Checks that C is small enough for single-precision masses, given ‖x‖² of each row in `squares`.
+/// Checks that C is small enough for single-precision masses, given ‖x‖² of each row in `squared_norms`.
 ///
 /// # Errors
-/// Returns [`Error::Usage`] if C times the median of `squares` exceeds [`MAX_CURVATURE`].
-pub(super) fn check(squares: &[f32], c: f64) -> Result<()> {
-    let mut squares = squares.to_vec();
-    let middle = squares.len() / 2;
+/// Returns [`Error::Usage`] if C times the median of `squared_norms` exceeds [`MAX_CURVATURE`].
+pub(super) fn check(squared_norms: &[f32], c: f64) -> Result<()> {
+    let mut squared_norms = squared_norms.to_vec();
+    let middle = squared_norms.len() / 2;
     let Some((_, median, _)) =
-        (!squares.is_empty()).then(|| squares.select_nth_unstable_by(middle, f32::total_cmp))
+        (!squared_norms.is_empty()).then(|| squared_norms.select_nth_unstable_by(middle, f32::total_cmp))
     else {
         return Ok(());
     };
@@ -106,21 +106,21 @@ pub struct Reserve {
 
 impl Reserve {
     /// Returns the reserve at zero weights for a block of `rows` rows and `width` features. The dataset has
-    /// `classes` classes and is `blocks` times as large as this block.
-    pub(super) fn new(rows: usize, width: usize, blocks: f64, classes: usize) -> Reserve {
+    /// `classes` classes and is `block_count` times as large as this block.
+    pub(super) fn new(rows: usize, width: usize, block_count: f64, classes: usize) -> Reserve {
         Reserve {
             masses: vec![RESERVE_MASS; rows],
             prices: vec![(classes as f32 * RESERVE_MASS).ln(); rows],
             weights: vec![0.0; width],
-            hold: initial_penalty(blocks, classes),
-            step: (2.0 / blocks.sqrt()).min(1.0) as f32,
+            hold: initial_penalty(block_count, classes),
+            step: (2.0 / block_count.sqrt()).min(1.0) as f32,
             residual: 0.0,
         }
     }
 
     /// Returns f − 1, where f is the factor that normalizes the dual variables of `row`.
     #[inline(always)]
-    pub(super) fn correction(&self, row: usize) -> f32 {
+    pub(super) fn normalization_correction(&self, row: usize) -> f32 {
         let excess = RESERVE_MASS - self.masses[row];
         -excess / (1.0 + excess)
     }
@@ -133,7 +133,8 @@ impl Reserve {
         self.residual = residual;
         if has_grown {
             self.step *= 0.5;
-            self.hold *= 2.0;
+            let gamma = &mut self.hold;
+            *gamma *= 2.0;
             self.weights.iter_mut().for_each(|weight| *weight *= 2.0);
         }
         !has_grown
@@ -153,9 +154,9 @@ impl Kernel for MultiplierUpdate<'_> {
 
     #[inline(always)]
     fn run(mut self) {
-        let Reserve { masses, prices, weights, step, .. } = self.reserve;
+        let Reserve { masses, prices: multipliers, weights, step, .. } = self.reserve;
         let bias = self.bias.map_or(0.0, |bias| weights[bias]);
-        for (row, (mass, multiplier)) in masses.iter().zip(prices).enumerate() {
+        for (row, (mass, multiplier)) in masses.iter().zip(multipliers).enumerate() {
             let (columns, values) = self.rows.row(row);
             let mut margin = bias;
             for (column, value) in columns.iter().zip(values) {

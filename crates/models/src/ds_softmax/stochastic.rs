@@ -17,8 +17,8 @@ pub(super) struct Pass<'a> {
     /// The index of each row's class among the resident classes. It is out of range if the class is not
     /// resident.
     pub(super) labels: &'a [usize],
-    /// The weights up to a common scale. Weight decay is lazy: each step decays only the scale, which the pass
-    /// returns and the caller must multiply in.
+    /// The weights up to a common scale. Weight decay is lazy: each step decays only the scale, which the
+    /// pass returns and the caller must multiply in.
     pub(super) tile: &'a mut Tile,
     /// Number of resident classes.
     pub(super) classes: usize,
@@ -95,7 +95,7 @@ impl DsSoftmax {
     }
 
     /// Returns the learning rate for an epoch.
-    fn rate_at(&self, epoch: usize) -> f64 {
+    fn learning_rate(&self, epoch: usize) -> f64 {
         self.config.rate / (1.0 + epoch as f64).sqrt()
     }
 
@@ -106,8 +106,8 @@ impl DsSoftmax {
     pub(super) fn stochastic_visit(&self, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
         let Some((rows, labels)) = Rows::new(unit.block) else { return Ok(()) };
         if unit.visit == 0 {
-            let logs = LogSumExp { parts: &local.parts, rows: labels.len() };
-            local.offsets = run_at(self.isa, logs);
+            let log_sum_exp = LogSumExp { parts: &local.parts, rows: labels.len() };
+            local.offsets = run_at(self.isa, log_sum_exp);
             local.offsets.iter_mut().for_each(|log| *log = -*log);
         }
         let Some(part) = local.parts.get_mut(unit.row_block).filter(|part| part.classes > 0) else {
@@ -118,21 +118,21 @@ impl DsSoftmax {
         let resident_labels: Vec<usize> =
             labels.iter().map(|label| (*label as usize).wrapping_sub(part.first)).collect();
         let mut tile = self.tile(params, part.first, part.classes);
-        let rate = self.rate_at(unit.epoch);
+        let rate = self.learning_rate(unit.epoch);
         let pass = Pass {
             rows,
             order: &order,
             labels: &resident_labels,
             tile: &mut tile,
             classes: part.classes,
-            bias: self.bias(),
+            bias: self.bias_index(),
             offsets: &local.offsets,
             log_mass: &mut part.log_mass,
             rate: rate as f32,
             decay: (1.0 - rate * self.lambda()) as f32,
         };
         let Some(scale) = run_at(self.isa, pass) else {
-            return Err(self.diverged(unit, "the scores are not finite"));
+            return Err(self.divergence_error(unit, "the scores are not finite"));
         };
         let mut weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();

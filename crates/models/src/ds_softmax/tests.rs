@@ -30,8 +30,8 @@ fn optimum(c: f64) -> f64 {
     run.metrics(None).into_iter().find(|(name, _)| *name == "train_objective").expect("a known metric").1
 }
 
-fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunlin::run::event::Outcome {
-    let mut run = Run { workers, lanes, ..crate::run("ds-softmax", "rows").expect("known") };
+fn train(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunlin::run::event::Outcome {
+    let mut run = Run { workers, lanes, ..crate::run("ds-softmax", "rows").expect("the name exists") };
     run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = epochs;
     let source = Source::new(small_data(lanes, false), Some(small_data(lanes, true)));
@@ -40,15 +40,15 @@ fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunl
 
 #[test]
 fn any_number_of_lanes_reaches_the_optimum_of_softmax() {
-    let best = optimum(0.2);
+    let optimal_objective = optimum(0.2);
     // With four lanes, the six classes are split into eight blocks, so two blocks are empty.
     for lanes in [1, 2, 4, 8] {
         let config = Config { c: 0.2, tolerance: 1e-4, solver: Solver::Dual, ..Config::default() };
-        let outcome = outcome(&config, lanes, 1, 200);
-        let (found, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
+        let outcome = train(&config, lanes, 1, 200);
+        let (actual, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
         assert!(gap <= 1e-4, "{lanes} lanes: gap {gap}");
-        let excess = found / best - 1.0;
-        assert!((-1e-5..2e-4).contains(&excess), "{lanes} lanes: got {found}, expected {best}");
+        let excess = actual / optimal_objective - 1.0;
+        assert!((-1e-5..2e-4).contains(&excess), "{lanes} lanes: got {actual}, expected {optimal_objective}");
     }
 }
 
@@ -68,7 +68,7 @@ fn dual_bound_is_valid_and_runs_do_not_diverge() {
         let context = format!("{classes} classes, {lanes} lanes, C = {c}");
         let config =
             Config { c, tolerance: 1e-5, passes: 1 + lanes % 3, solver: Solver::Dual, ..Config::default() };
-        let mut run = Run { lanes, ..crate::run("ds-softmax", "rows").expect("known") };
+        let mut run = Run { lanes, ..crate::run("ds-softmax", "rows").expect("the name exists") };
         run.settings = serde_json::to_value(&config).expect("a value");
         run.stop.epochs = 30;
         let result = objectives_by_epoch(&run, many_classes(classes, lanes));
@@ -77,8 +77,8 @@ fn dual_bound_is_valid_and_runs_do_not_diverge() {
             let rounding = 1e-6 * primal.abs();
             assert!(*dual <= min_primal + rounding, "{context}: dual {dual} above primal {min_primal}");
             if lanes == 1 && epoch > 0 {
-                let before = result[epoch - 1].1;
-                assert!(*dual >= before - rounding, "{context}: {before} fell to {dual}");
+                let previous_dual = result[epoch - 1].1;
+                assert!(*dual >= previous_dual - rounding, "{context}: {previous_dual} fell to {dual}");
             }
         }
         // Ill-conditioned problems (C = 100) need far more epochs to close the gap, but must not diverge.
@@ -110,16 +110,20 @@ fn objectives_by_epoch(run: &Run, data: Data) -> Vec<(f64, f64)> {
 
 #[test]
 fn converges_under_async_rotation() {
-    let best = optimum(0.2);
+    let optimal_objective = optimum(0.2);
     let strategy = "rotation:async".parse().expect("a strategy");
     let config = Config { c: 0.2, tolerance: 1e-4, solver: Solver::Dual, ..Config::default() };
-    let mut run = Run { lanes: 2, workers: 2, strategy, ..crate::run("ds-softmax", "rows").expect("known") };
+    let mut run =
+        Run { lanes: 2, workers: 2, strategy, ..crate::run("ds-softmax", "rows").expect("the name exists") };
     run.settings = serde_json::to_value(&config).expect("a value");
     run.stop.epochs = 200;
     let outcome =
         crate::train(&Cluster::Threads(2), &run, &Source::new(small_data(2, false), None)).expect("trained");
-    let found = outcome.metrics["train_objective"];
-    assert!((-1e-5..2e-4).contains(&(found / best - 1.0)), "got {found}, expected {best}");
+    let actual = outcome.metrics["train_objective"];
+    assert!(
+        (-1e-5..2e-4).contains(&(actual / optimal_objective - 1.0)),
+        "got {actual}, expected {optimal_objective}"
+    );
 }
 
 #[test]
@@ -144,23 +148,23 @@ fn weights_match_duals_on_one_lane() {
             }
         }
         let weights = run.params.table::<f32>(WEIGHTS);
-        for (at, sum) in sums.iter().enumerate() {
-            let weight = f64::from(weights.row(at / 20)[at % 20]);
-            assert!((weight - sum).abs() < 1e-3, "weight {at}: got {weight}, expected {sum}");
+        for (index, sum) in sums.iter().enumerate() {
+            let weight = f64::from(weights.row(index / 20)[index % 20]);
+            assert!((weight - sum).abs() < 1e-3, "weight {index}: got {weight}, expected {sum}");
         }
     }
 }
 
 #[test]
 fn stochastic_solver_approaches_the_optimum() {
-    let best = optimum(1.0);
+    let optimal_objective = optimum(1.0);
     for lanes in [1, 3] {
         let config = Config { solver: Solver::Stochastic, rate: 0.1, ..Config::default() };
-        let early = outcome(&config, lanes, 1, 2).metrics["train_objective"];
-        let late = outcome(&config, lanes, 1, 40).metrics["train_objective"];
+        let early = train(&config, lanes, 1, 2).metrics["train_objective"];
+        let late = train(&config, lanes, 1, 40).metrics["train_objective"];
         assert!(
-            late < early && late < 1.1 * best,
-            "{lanes} lanes: early {early}, late {late}, optimum {best}"
+            late < early && late < 1.1 * optimal_objective,
+            "{lanes} lanes: early {early}, late {late}, optimum {optimal_objective}"
         );
     }
 }
@@ -212,7 +216,7 @@ fn test_metrics_are_omitted_without_rows_to_evaluate() {
 
 #[test]
 fn several_lanes_reject_c_too_large_for_single_precision() {
-    let mut run = Run { workers: 1, lanes: 3, ..crate::run("ds-softmax", "rows").expect("known") };
+    let mut run = Run { workers: 1, lanes: 3, ..crate::run("ds-softmax", "rows").expect("the name exists") };
     run.settings = serde_json::json!({ "c": 1e8 });
     run.stop.epochs = 3;
     let result = crate::train(&Cluster::Threads(1), &run, &Source::new(small_data(3, false), None));

@@ -41,10 +41,10 @@ impl Tile {
         {
             for first in (0..classes).step_by(TRANSPOSE_CLASSES) {
                 let count = TRANSPOSE_CLASSES.min(classes - first);
-                let streams = &rows[first * stride + block * TRANSPOSE_FEATURES..];
+                let class_rows = &rows[first * stride + block * TRANSPOSE_FEATURES..];
                 for (feature, weights) in features.chunks_exact_mut(width).enumerate() {
                     for (class, weight) in weights[offset + first..][..count].iter_mut().enumerate() {
-                        *weight = streams[class * stride + feature];
+                        *weight = class_rows[class * stride + feature];
                     }
                 }
             }
@@ -57,10 +57,10 @@ impl Tile {
         for (block, features) in self.values.as_slice().chunks(TRANSPOSE_FEATURES * self.width).enumerate() {
             for first in (0..classes).step_by(TRANSPOSE_CLASSES) {
                 let count = TRANSPOSE_CLASSES.min(classes - first);
-                let streams = &mut rows[first * stride + block * TRANSPOSE_FEATURES..];
+                let class_rows = &mut rows[first * stride + block * TRANSPOSE_FEATURES..];
                 for (feature, weights) in features.chunks_exact(self.width).enumerate() {
                     for (class, weight) in weights[offset + first..][..count].iter().enumerate() {
-                        streams[class * stride + feature] = scale * weight;
+                        class_rows[class * stride + feature] = scale * weight;
                     }
                 }
             }
@@ -124,7 +124,7 @@ impl Tile {
         first
     }
 
-    /// Adds the outer product of a sparse row and `step` to the classes `from..from + step.len()`, and adds
+    /// Adds the outer product of a sparse row and `step` to the classes that start at `first_class`, and adds
     /// `step` to their bias.
     #[inline(always)]
     pub(super) fn add(
@@ -133,20 +133,20 @@ impl Tile {
         values: &[f32],
         bias: Option<usize>,
         step: &[f32],
-        from: usize,
+        first_class: usize,
     ) {
         let width = step.len();
         match width {
-            16 => self.add_chunk::<16>(columns, values, bias, step, from),
-            8 => self.add_chunk::<8>(columns, values, bias, step, from),
-            4 => self.add_chunk::<4>(columns, values, bias, step, from),
-            2 => self.add_chunk::<2>(columns, values, bias, step, from),
-            _ => self.add_chunk::<1>(columns, values, bias, step, from),
+            16 => self.add_chunk::<16>(columns, values, bias, step, first_class),
+            8 => self.add_chunk::<8>(columns, values, bias, step, first_class),
+            4 => self.add_chunk::<4>(columns, values, bias, step, first_class),
+            2 => self.add_chunk::<2>(columns, values, bias, step, first_class),
+            _ => self.add_chunk::<1>(columns, values, bias, step, first_class),
         }
     }
 
-    /// Adds the outer product of a sparse row and `step` to all classes, and adds `step` to their bias. `step` must
-    /// have the tile's width.
+    /// Adds the outer product of a sparse row and `step` to all classes, and adds `step` to their bias.
+    /// `step` must have the tile's width.
     #[inline(always)]
     pub(super) fn add_to_all(&mut self, columns: &[u32], values: &[f32], bias: Option<usize>, step: &[f32]) {
         let mut first = 0;
@@ -168,11 +168,11 @@ impl Tile {
         values: &[f32],
         bias: Option<usize>,
         step: &[f32],
-        from: usize,
+        first_class: usize,
     ) {
         let (width, Some(step)) = (self.width, step.first_chunk::<W>()) else { return };
         let (tile, step) = (self.values.as_mut_slice(), *step);
-        let chunks = tile.get_mut(from..).unwrap_or_default();
+        let chunks = tile.get_mut(first_class..).unwrap_or_default();
         for entry in 0..columns.len().min(values.len()) {
             if let Some(row) = chunks[chunk_range::<W>(columns[entry], width as u32)].first_chunk_mut() {
                 *row = mul_add(values[entry], step, *row);
@@ -194,8 +194,8 @@ impl Tile {
     }
 }
 
-/// Returns the first `W` elements of row `column` in a tile of this `width`. With 32-bit factors, indexing needs
-/// only one comparison.
+/// Returns the first `W` elements of row `column` in a tile of this `width`. With 32-bit factors, indexing
+/// needs only one comparison.
 #[inline(always)]
 fn chunk_range<const W: usize>(column: u32, width: u32) -> std::ops::Range<usize> {
     let start = column as usize * width as usize;

@@ -1,5 +1,5 @@
 //! The working-set solver on data partitioned by columns, which suits data with more columns than rows. Each
-//! lane holds all rows of its own columns and a copy of the whole residual.
+//! lane holds all rows of its own columns and a copy of the full residual.
 //!
 //! A round takes two clocks (synchronized steps). In the first, every lane solves the subproblem, computes
 //! the residual r and the correlation x̃ᵀ r of each of its scaled columns x̃, and publishes the largest
@@ -16,8 +16,8 @@
 
 use super::columns::Residual;
 use super::input::gather;
-use super::kernel::{Matrix, SIMD_WIDTH, axpy, dot_f64, pairs, pairs_f64};
-use super::outer_loop::{Progress, Round, max_outside_set};
+use super::kernel::{Matrix, SIMD_WIDTH, axpy, dot_f64, pairwise_dots, pairwise_dots_f64};
+use super::outer_loop::{Progress, Round, max_correlation_outside_set};
 use super::problem::Scale;
 use super::protocol::{ClockContext, Partitioning};
 use super::{CORRELATIONS, PRODUCTS};
@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 /// The maximum number of new columns per round, unless there are more lanes than this.
 const MAX_NEW_COLUMNS: usize = 128;
 /// The key of the sum that counts the lanes that have received the new columns.
-const RECEIVED: &str = "taken";
+const LANES_RECEIVED: &str = "taken";
 /// The maximum size of the working set.
 const MAX_COLUMNS: usize = 4096;
 
@@ -39,18 +39,18 @@ const MAX_COLUMNS: usize = 4096;
 ///
 /// [`CORRELATIONS`] holds the one-based index of the column in each slot (0 for an empty slot), followed by
 /// each lane's largest correlation. [`PRODUCTS`] holds the values of the columns.
-pub(super) fn slots(lanes: usize) -> usize {
+pub(super) fn slot_count(lanes: usize) -> usize {
     MAX_NEW_COLUMNS.max(lanes)
 }
 
 /// The state that a lane keeps between clocks.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct ByColumns {
-    set: SetColumns,
+pub(super) struct ColumnPartitioning {
+    working_set: WorkingSetColumns,
     /// The correlations of this lane's columns with the residual.
     local_correlations: Vec<f64>,
     /// The correlations of the working set's columns with the residual.
-    set_correlations: Vec<f64>,
+    working_set_correlations: Vec<f64>,
     /// The residual r.
     residual: Vec<f64>,
     /// The residual at the published coefficients; `None` until some are published.
@@ -59,16 +59,16 @@ pub(super) struct ByColumns {
 
 /// The columns of the working set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct SetColumns {
+struct WorkingSetColumns {
     /// The raw values of each column.
     values: Vec<Vec<f32>>,
     /// The centered and scaled columns, concatenated and each padded to a multiple of [`SIMD_WIDTH`]. They
     /// are rebuilt after restoring a checkpoint.
     #[serde(skip)]
-    scaled: Vec<f32>,
+    scaled_values: Vec<f32>,
 }
 
-impl SetColumns {
+impl WorkingSetColumns {
     fn stride(&self) -> usize {
         self.values.first().map_or(0, |column| column.len().next_multiple_of(SIMD_WIDTH))
     }
@@ -76,23 +76,24 @@ impl SetColumns {
     /// Scales the new columns and fills in the missing Gram matrix entries of `progress`.
     fn update_gram(&mut self, isa: Isa, scales: &[Scale], progress: &mut Progress) {
         let (stride, working_set) = (self.stride(), &mut progress.working_set);
-        self.scaled.resize(self.scaled.len().min(working_set.gram_columns * stride), 0.0);
-        let scaled_count = self.scaled.len() / stride.max(1);
-        for (column, Scale { centre, factor }) in self.values.iter().zip(scales).skip(scaled_count) {
-            let end = self.scaled.len() + stride;
-            self.scaled.extend(column.iter().map(|value| ((f64::from(*value) - centre) * factor) as f32));
-            self.scaled.resize(end, 0.0);
+        self.scaled_values.resize(self.scaled_values.len().min(working_set.gram_size * stride), 0.0);
+        let scaled_count = self.scaled_values.len() / stride.max(1);
+        for (column, Scale { centre: center, factor }) in self.values.iter().zip(scales).skip(scaled_count) {
+            let end = self.scaled_values.len() + stride;
+            self.scaled_values
+                .extend(column.iter().map(|value| ((f64::from(*value) - center) * factor) as f32));
+            self.scaled_values.resize(end, 0.0);
         }
-        let matrix = Matrix { values: &self.scaled, stride };
+        let matrix = Matrix { values: &self.scaled_values, stride };
         let indices: Vec<u32> = (0..self.values.len() as u32).collect();
         let rows = self.values.first().map_or(1, Vec::len) as f64;
-        let (first, is_double) = (working_set.gram_columns, working_set.is_double_precision());
+        let (first_new, is_double_precision) = (working_set.gram_size, working_set.is_double_precision());
         let store = |i: usize, j: usize, product: f64| working_set.set_gram(i, j, product / rows);
-        match is_double {
-            true => pairs_f64(isa, matrix, &indices, first, store),
-            false => pairs(isa, matrix, &indices, first, store),
+        match is_double_precision {
+            true => pairwise_dots_f64(isa, matrix, &indices, first_new, store),
+            false => pairwise_dots(isa, matrix, &indices, first_new, store),
         }
-        working_set.gram_columns = indices.len();
+        working_set.gram_size = indices.len();
     }
 
     /// Returns `target` − Σ w x̃, computed from the raw values.
@@ -101,7 +102,7 @@ impl SetColumns {
             weights.iter().zip(scales).map(|(weight, scale)| weight * scale.factor).collect();
         let shift: f64 = factors.iter().zip(scales).map(|(factor, scale)| factor * scale.centre).sum();
         let mut residual: Vec<f64> = target.iter().map(|target| target + shift).collect();
-        run_at(isa, Subtract { columns: &self.values, factors: &factors, from: &mut residual });
+        run_at(isa, SubtractColumns { columns: &self.values, factors: &factors, residual: &mut residual });
         residual
     }
 
@@ -109,28 +110,31 @@ impl SetColumns {
     fn correlations(&self, isa: Isa, scales: &[Scale], residual: &[f64]) -> Vec<f64> {
         let (sum, rows) = (residual.iter().sum::<f64>(), residual.len() as f64);
         let products = run_at(isa, Products { columns: &self.values, vector: residual });
-        let scaled = |(scale, product): (&Scale, f64)| (product - scale.centre * sum) * scale.factor / rows;
-        scales.iter().zip(products).map(scaled).collect()
+        let to_correlation =
+            |(scale, product): (&Scale, f64)| (product - scale.centre * sum) * scale.factor / rows;
+        scales.iter().zip(products).map(to_correlation).collect()
     }
 }
 
-struct Subtract<'a> {
+/// A kernel that subtracts each column, multiplied by its factor, from `residual`.
+struct SubtractColumns<'a> {
     columns: &'a [Vec<f32>],
     factors: &'a [f64],
-    from: &'a mut [f64],
+    residual: &'a mut [f64],
 }
 
-impl Kernel for Subtract<'_> {
+impl Kernel for SubtractColumns<'_> {
     type Out = ();
 
     #[inline(always)]
     fn run(self) {
         for (column, factor) in self.columns.iter().zip(self.factors).filter(|(_, factor)| **factor != 0.0) {
-            axpy(self.from, -factor, column);
+            axpy(self.residual, -factor, column);
         }
     }
 }
 
+/// A kernel that computes the dot product of each column with `vector`.
 struct Products<'a> {
     columns: &'a [Vec<f32>],
     vector: &'a [f64],
@@ -147,10 +151,10 @@ impl Kernel for Products<'_> {
 
 /// Clears the slots after a clock in which all lanes received the new columns. Every rank does this locally.
 pub(super) fn end_clock(lanes: usize, sums: &Sums, params: &mut Params) {
-    if sums.get(RECEIVED) == 0.0 {
+    if sums.get(LANES_RECEIVED) == 0.0 {
         return;
     }
-    for slot in 0..slots(lanes) {
+    for slot in 0..slot_count(lanes) {
         if params.table::<f64>(CORRELATIONS).row(slot)[0] > 0.0 {
             params.table_mut::<f64>(CORRELATIONS).row_mut(slot)[0] = 0.0;
             params.table_mut::<f32>(PRODUCTS).row_mut(slot).fill(0.0);
@@ -158,7 +162,7 @@ pub(super) fn end_clock(lanes: usize, sums: &Sums, params: &mut Params) {
     }
 }
 
-impl ByColumns {
+impl ColumnPartitioning {
     /// Returns the residual of all rows at the published coefficients, or `None` if none are published yet.
     pub(super) fn published_residual(&self) -> Option<&[f64]> {
         self.published_residual.as_deref()
@@ -166,89 +170,116 @@ impl ByColumns {
 
     /// Reads the new columns from the tables and returns their indices.
     fn receive(&mut self, slots: usize, params: &Params) -> Vec<u32> {
-        let mut new = Vec::new();
+        let mut new_columns = Vec::new();
         for slot in 0..slots {
             let index_plus_one = params.table::<f64>(CORRELATIONS).row(slot)[0];
             if index_plus_one > 0.0 {
-                new.push(index_plus_one as u32 - 1);
-                self.set.values.push(params.table::<f32>(PRODUCTS).row(slot).to_vec());
+                new_columns.push(index_plus_one as u32 - 1);
+                self.working_set.values.push(params.table::<f32>(PRODUCTS).row(slot).to_vec());
             }
         }
-        new
+        new_columns
     }
 
-    /// Makes room for `new` columns, dropping columns with a zero coefficient if necessary.
-    fn make_room(&mut self, new: usize, progress: &mut Progress) -> Result<()> {
-        if progress.working_set.len() + new <= MAX_COLUMNS {
+    /// Frees space for `new_count` columns, dropping columns with a zero coefficient if necessary.
+    fn reserve_columns(&mut self, new_count: usize, progress: &mut Progress) -> Result<()> {
+        if progress.working_set.len() + new_count <= MAX_COLUMNS {
             return Ok(());
         }
         let mut weights = progress.working_set.weights.clone().into_iter();
-        self.set.values.retain(|_| weights.next().is_some_and(|weight| weight != 0.0));
-        self.set.scaled.clear();
-        progress.shrink_to(MAX_COLUMNS - new.min(MAX_COLUMNS))
+        self.working_set.values.retain(|_| weights.next().is_some_and(|weight| weight != 0.0));
+        self.working_set.scaled_values.clear();
+        progress.shrink_to(MAX_COLUMNS - new_count.min(MAX_COLUMNS))
     }
 
-    /// Writes as many of the `missing` columns as fit into this lane's slots. The lane holds `width` columns,
-    /// starting at column `first`.
-    fn send_columns(&self, unit: &Unit, params: &mut Params, first: usize, missing: &[u32], width: usize) {
-        let slots = share(slots(unit.lanes), unit.lanes, unit.lane);
-        let chosen = &missing[..missing.len().min(slots.len())];
-        let local_indices: Vec<u32> = chosen.iter().map(|column| column - first as u32).collect();
-        for ((slot, column), values) in slots.zip(chosen).zip(gather(unit.block, &local_indices, width)) {
+    /// Writes as many of the `violating_columns` as fit into this lane's slots. The lane holds
+    /// `width` columns, starting at column `first_column`.
+    fn send_columns(
+        &self,
+        unit: &Unit,
+        params: &mut Params,
+        first_column: usize,
+        violating_columns: &[u32],
+        width: usize,
+    ) {
+        let slots = share(slot_count(unit.lanes), unit.lanes, unit.lane);
+        let columns_to_send = &violating_columns[..violating_columns.len().min(slots.len())];
+        let local_indices: Vec<u32> =
+            columns_to_send.iter().map(|column| column - first_column as u32).collect();
+        for ((slot, column), values) in
+            slots.zip(columns_to_send).zip(gather(unit.block, &local_indices, width))
+        {
             params.table_mut::<f64>(CORRELATIONS).row_mut(slot)[0] = f64::from(*column) + 1.0;
             params.table_mut::<f32>(PRODUCTS).row_mut(slot).copy_from_slice(&values);
         }
     }
 }
 
-impl Partitioning for ByColumns {
+impl Partitioning for ColumnPartitioning {
     const SUPPORTS_SCREENING: bool = true;
 
     /// Receives the new columns, solves the subproblem and computes the correlations of this lane's columns.
     fn solve(&mut self, context: &mut ClockContext, pending_lambda: Option<f64>) {
-        let ClockContext { model, unit, params, progress, prepared, sums } = context;
-        let slots = slots(unit.lanes);
-        let pending_lambda = pending_lambda.map(|lambda| (lambda, self.receive(slots, params)));
-        if let Some((_, new)) = &pending_lambda {
-            progress.working_set.extend(new);
+        let ClockContext { model, unit, params, progress, prepared_block, sums } = context;
+        let slots = slot_count(unit.lanes);
+        let pending_solve = pending_lambda.map(|lambda| (lambda, self.receive(slots, params)));
+        if let Some((_, new_columns)) = &pending_solve {
+            progress.working_set.extend(new_columns);
         }
         let columns = progress.working_set.columns.iter();
         let scales: Vec<Scale> = columns.map(|column| model.scale(params, *column as usize)).collect();
-        if let Some((lambda, new)) = pending_lambda {
-            self.set.update_gram(model.isa, &scales, progress);
-            let correlations = self.set.correlations(model.isa, &scales, &self.residual);
+        if let Some((lambda, new_columns)) = pending_solve {
+            self.working_set.update_gram(model.isa, &scales, progress);
+            let correlations = self.working_set.correlations(model.isa, &scales, &self.residual);
             let penalty = Penalty::new(lambda, model.config.l1_ratio);
-            let (has_new_columns, is_cheap) = (!new.is_empty(), false);
-            progress.solve_subproblem(model.isa, penalty, correlations, has_new_columns, is_cheap);
-            sums.add(RECEIVED, 1.0);
+            let (has_new_columns, is_accurate_solve_cheap) = (!new_columns.is_empty(), false);
+            progress.solve_subproblem(
+                model.isa,
+                penalty,
+                correlations,
+                has_new_columns,
+                is_accurate_solve_cheap,
+            );
+            sums.add(LANES_RECEIVED, 1.0);
         }
-        self.residual =
-            self.set.residual(model.isa, &scales, &progress.working_set.weights, &prepared.target);
-        self.set_correlations = self.set.correlations(model.isa, &scales, &self.residual);
+        self.residual = self.working_set.residual(
+            model.isa,
+            &scales,
+            &progress.working_set.weights,
+            &prepared_block.target,
+        );
+        self.working_set_correlations = self.working_set.correlations(model.isa, &scales, &self.residual);
         let residual = Residual::new(self.residual.clone());
-        let indices = progress.unscreened.as_ref().unwrap_or(&prepared.all_columns);
+        let indices = progress.surviving_columns.as_ref().unwrap_or(&prepared_block.all_columns);
         self.local_correlations =
-            prepared.correlations_with(unit.block, &residual, indices, std::iter::empty());
-        self.local_correlations.iter_mut().for_each(|c| *c /= model.rows as f64);
-        let first = share(model.width, unit.lanes, unit.lane).start;
-        let max_outside = max_outside_set(&self.local_correlations, first, &progress.working_set);
-        params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = max_outside;
+            prepared_block.correlations_with(unit.block, &residual, indices, std::iter::empty());
+        self.local_correlations.iter_mut().for_each(|correlation| *correlation /= model.rows as f64);
+        let first_column = share(model.width, unit.lanes, unit.lane).start;
+        let max_outside_correlation =
+            max_correlation_outside_set(&self.local_correlations, first_column, &progress.working_set);
+        params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = max_outside_correlation;
     }
 
-    fn round(&mut self, ClockContext { model, unit, params, prepared, .. }: &mut ClockContext) -> Round {
-        let slots = slots(unit.lanes);
+    fn round(
+        &mut self,
+        ClockContext { model, unit, params, prepared_block, .. }: &mut ClockContext,
+    ) -> Round {
+        let slots = slot_count(unit.lanes);
         let table = params.table::<f64>(CORRELATIONS);
-        let max_outside = (0..unit.lanes).map(|lane| table.row(slots + lane)[0]).fold(0.0, f64::max);
+        let max_outside_correlation =
+            (0..unit.lanes).map(|lane| table.row(slots + lane)[0]).fold(0.0, f64::max);
         params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = 0.0;
-        let first = share(model.width, unit.lanes, unit.lane).start;
-        let (correlations, set_correlations) =
-            (std::mem::take(&mut self.local_correlations), std::mem::take(&mut self.set_correlations));
+        let first_column = share(model.width, unit.lanes, unit.lane).start;
+        let (correlations, working_set_correlations) = (
+            std::mem::take(&mut self.local_correlations),
+            std::mem::take(&mut self.working_set_correlations),
+        );
         Round {
             correlations,
-            first,
-            set_correlations,
-            max_outside,
-            point: prepared.gap_terms(&self.residual),
+            first_column,
+            working_set_correlations,
+            max_outside_correlation,
+            gap_terms: prepared_block.gap_terms(&self.residual),
         }
     }
 
@@ -256,11 +287,11 @@ impl Partitioning for ByColumns {
         self.published_residual = Some(self.residual.clone());
     }
 
-    fn add_columns(&mut self, context: &mut ClockContext, missing: Vec<u32>) -> Result<()> {
-        let ClockContext { model, unit, params, progress, prepared, .. } = context;
-        self.make_room(slots(unit.lanes), progress)?;
-        let first = share(model.width, unit.lanes, unit.lane).start;
-        self.send_columns(unit, params, first, &missing, prepared.all_columns.len());
+    fn add_columns(&mut self, context: &mut ClockContext, violating_columns: Vec<u32>) -> Result<()> {
+        let ClockContext { model, unit, params, progress, prepared_block, .. } = context;
+        self.reserve_columns(slot_count(unit.lanes), progress)?;
+        let first_column = share(model.width, unit.lanes, unit.lane).start;
+        self.send_columns(unit, params, first_column, &violating_columns, prepared_block.all_columns.len());
         Ok(())
     }
 }

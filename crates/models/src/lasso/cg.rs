@@ -14,7 +14,9 @@ mod search;
 
 use super::kernel::dot_f64;
 use super::settings::LassoSettings;
-use super::{COEFFICIENTS, COLUMN_SUMS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PATH, SOLVED, STATE};
+use super::{
+    COEFFICIENTS, COLUMN_SUMS, HAS_GAP, INTERCEPT, LAMBDA, LAMBDAS_SOLVED, Lasso, Local, PATH, STATE,
+};
 use dunlin::algorithm::{LaneBlocks, Plan};
 use dunlin::table::{Replica, Type};
 use dunlin::{Algorithm, Axis, Block, Params, Result, Sums, TableSpec, Unit};
@@ -23,7 +25,7 @@ use products::Design;
 use search::{FOLDS, Problem, Search};
 use std::ops::ControlFlow;
 
-/// The number of clocks between evaluations. One clock makes too little progress to be worth evaluating.
+/// The number of clocks between evaluations. One clock makes too little progress to justify an evaluation.
 pub(super) const CLOCKS_PER_EPOCH: usize = 50;
 /// The maximum number of columns for which Gram matrices are stored.
 const MAX_GRAM_COLUMNS: usize = 512;
@@ -40,12 +42,14 @@ const SEARCH: usize = 7;
 /// The number of folds whose Gram matrices have been summed. This and the next two constants are fields of
 /// the state table, after those that all solvers share.
 const FOLDS_SUMMED: usize = 5;
+/// The total penalty of the best coefficients.
 pub(super) const PENALTY: usize = 6;
+/// The cross-validated RMSE of the best coefficients.
 pub(super) const CV_RMSE: usize = 7;
-const FIELDS: usize = 8;
+const STATE_FIELDS: usize = 8;
 
 /// The key of the sum that distinguishes training clocks from the clocks of `begin`.
-const STEPS: &str = "cg_steps";
+const TRAINING_STEPS: &str = "cg_steps";
 
 /// The solver, as a view of the model.
 pub(super) struct Cg<'a> {
@@ -80,7 +84,7 @@ impl Cg<'_> {
             if self.stores_grams() { (size, [self.fits() * size, size]) } else { (self.fits(), [1, 1]) };
         tables.truncate(STATE);
         tables.extend([
-            table("lasso_state", 1, FIELDS),
+            table("lasso_state", 1, STATE_FIELDS),
             table("products", products, size + 1),
             table("grams", grams[0], grams[1]),
             table("search", 1, Search::length(self.model.width, self.fits())),
@@ -89,14 +93,14 @@ impl Cg<'_> {
     }
 
     fn columns(&self, params: &Params) -> Vec<Column> {
-        let (squares, rows) = (params.table::<f64>(COLUMN_SUMS), self.model.rows.max(1) as f64);
-        let column = |at: usize| {
-            let (scale, sums) = (self.model.scale(params, at), squares.row(at));
+        let (column_sums, rows) = (params.table::<f64>(COLUMN_SUMS), self.model.rows.max(1) as f64);
+        let column = |index: usize| {
+            let (scale, sums) = (self.model.scale(params, index), column_sums.row(index));
             let variance = if scale.factor > 0.0 { sums[1] / rows } else { 0.0 };
             let mean_square = variance + scale.centre * scale.centre;
             Column {
-                deviation: variance.sqrt(),
-                magnitude: mean_square.sqrt(),
+                std_dev: variance.sqrt(),
+                rms: mean_square.sqrt(),
                 // Subtract a column's mean from its values only if it exceeds the standard deviation. Such a
                 // column is mostly nonzero, so sparse rows stay sparse.
                 shift: if mean_square > 2.0 * variance { scale.centre } else { 0.0 },
@@ -114,10 +118,10 @@ impl Cg<'_> {
     pub(super) fn step(&self, block: &Block, params: &mut Params, sums: &mut Sums) {
         let state = params.table::<f64>(STATE).row(0);
         let fold = state[FOLDS_SUMMED] as usize;
-        if state[SOLVED] > 0.0 {
+        if state[LAMBDAS_SOLVED] > 0.0 {
             return;
         }
-        sums.add(STEPS, 1.0);
+        sums.add(TRAINING_STEPS, 1.0);
         if fold == self.folds() {
             return;
         }
@@ -139,7 +143,7 @@ impl Cg<'_> {
 
     /// Advances the solver with the products of all lanes.
     pub(super) fn end_clock(&self, sums: &Sums, params: &mut Params) {
-        if sums.get(STEPS) == 0.0 {
+        if sums.get(TRAINING_STEPS) == 0.0 {
             return;
         }
         let fold = params.table::<f64>(STATE).row(0)[FOLDS_SUMMED] as usize;
@@ -194,17 +198,22 @@ impl Cg<'_> {
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
         (state[LAMBDA], state[PENALTY], state[CV_RMSE]) = (best.lambda, penalty, best.held_out_error.sqrt());
-        (state[HAS_GAP], state[SOLVED]) = (f64::from(search.has_penalty()), f64::from(search.is_finished()));
+        (state[HAS_GAP], state[LAMBDAS_SOLVED]) =
+            (f64::from(search.is_penalty_final()), f64::from(search.is_finished()));
     }
 }
 
-/// Runs the cross-validation of `selector` in this thread, for the solvers that cannot cross-validate.
+/// Runs the cross-validation of `lambda_selector` in this thread, for the solvers that cannot cross-validate.
 /// Returns the selected λ and its cross-validated RMSE.
 ///
 /// # Errors
 /// Returns an error if a block cannot be read or is invalid.
-pub(super) fn select_locally(selector: &Lasso, lanes: usize, blocks: &mut LaneBlocks) -> Result<[f64; 2]> {
-    let Plan { tables, rounds, .. } = selector.plan();
+pub(super) fn select_locally(
+    lambda_selector: &Lasso,
+    lanes: usize,
+    blocks: &mut LaneBlocks,
+) -> Result<[f64; 2]> {
+    let Plan { tables, rounds, .. } = lambda_selector.plan();
     let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
     let (mut params, mut clock, mut block_count) = (Params { replicas, lanes: 1 }, 0, 0);
     while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || block_count > 0) {
@@ -216,15 +225,15 @@ pub(super) fn select_locally(selector: &Lasso, lanes: usize, blocks: &mut LaneBl
                 let unit = Unit { epoch: clock, lanes: block_count, ..Unit::alone(block) };
                 if result.is_ok() {
                     result = match clock < rounds {
-                        true => selector.begin(&unit, &mut params, None).map(drop),
-                        false => selector.step(&unit, &mut params, &mut Local::default(), &mut sums),
+                        true => lambda_selector.begin(&unit, &mut params, None).map(drop),
+                        false => lambda_selector.step(&unit, &mut params, &mut Local::default(), &mut sums),
                     };
                 }
                 ControlFlow::Continue(())
             })?;
         }
         result?;
-        selector.end_clock(&sums, &mut params)?;
+        lambda_selector.end_clock(&sums, &mut params)?;
         clock += 1;
     }
     let state = params.table::<f64>(STATE).row(0);

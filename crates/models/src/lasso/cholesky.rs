@@ -15,7 +15,7 @@ pub(super) struct Cholesky {
     stride: usize,
     values: Vec<f32>,
     /// 1 / L_ii, or 0 for a linearly dependent column, whose component of a solution is 0.
-    inverses: Vec<f64>,
+    inverse_diagonal: Vec<f64>,
 }
 
 impl Cholesky {
@@ -24,10 +24,10 @@ impl Cholesky {
     pub(super) fn new(isa: Isa, size: usize, mut row: impl FnMut(usize, &mut [f32])) -> Cholesky {
         let stride = size.next_multiple_of(SIMD_WIDTH);
         let mut values = vec![0.0f32; size * stride];
-        values.chunks_exact_mut(stride.max(1)).enumerate().for_each(|(at, values)| row(at, values));
-        let mut inverses = vec![0.0; size];
-        run_at(isa, Factor { size, stride, values: &mut values, inverses: &mut inverses });
-        Cholesky { isa, size, stride, values, inverses }
+        values.chunks_exact_mut(stride.max(1)).enumerate().for_each(|(i, values)| row(i, values));
+        let mut inverse_diagonal = vec![0.0; size];
+        run_at(isa, Factorize { size, stride, values: &mut values, inverse_diagonal: &mut inverse_diagonal });
+        Cholesky { isa, size, stride, values, inverse_diagonal }
     }
 
     /// Replaces `vector` with A⁻¹ `vector`.
@@ -36,17 +36,18 @@ impl Cholesky {
     }
 }
 
-struct Factor<'a> {
+/// A kernel that computes a blocked Cholesky factorization in place.
+struct Factorize<'a> {
     size: usize,
     stride: usize,
     values: &'a mut [f32],
-    inverses: &'a mut [f64],
+    inverse_diagonal: &'a mut [f64],
 }
 
 /// The number of rows that are reduced together.
 const ROW_BATCH: usize = 6;
 
-impl Factor<'_> {
+impl Factorize<'_> {
     /// Transposes the first `panel_start` columns of the `SIMD_WIDTH` rows that start at `panel_start`, so
     /// that `packed[k]` holds column k.
     #[inline(always)]
@@ -57,24 +58,24 @@ impl Factor<'_> {
         }
     }
 
-    /// Multiplies each row from `first` on, starting at column `start`, by `packed`. Calls `update` with the
-    /// row's panel at column `panel_start` and the product.
+    /// Multiplies each row from `first_row` on, starting at column `first_column`, by `packed`. Calls
+    /// `update` with the row's panel at column `panel_start` and the product.
     #[inline(always)]
     fn update_rows(
         &mut self,
-        first: usize,
-        start: usize,
+        first_row: usize,
+        first_column: usize,
         packed: &[Vector],
         panel_start: usize,
         update: impl Fn(&mut [f32], &Vector),
     ) {
-        let (stride, last) = (self.stride, self.size - 1);
-        for first in (first..self.size).step_by(ROW_BATCH) {
-            let rows: [&[f32]; ROW_BATCH] = std::array::from_fn(|next| {
-                &self.values[(first + next).min(last) * stride + start..][..packed.len()]
+        let (stride, last_row) = (self.stride, self.size - 1);
+        for first_row in (first_row..self.size).step_by(ROW_BATCH) {
+            let rows: [&[f32]; ROW_BATCH] = std::array::from_fn(|offset| {
+                &self.values[(first_row + offset).min(last_row) * stride + first_column..][..packed.len()]
             });
             let product = multiply_rows(rows, packed);
-            for (row, product) in (first..self.size).zip(&product) {
+            for (row, product) in (first_row..self.size).zip(&product) {
                 update(&mut self.values[row * stride + panel_start..][..SIMD_WIDTH], product);
             }
         }
@@ -95,18 +96,18 @@ impl Factor<'_> {
         let mut inverse = [[0.0f32; SIMD_WIDTH]; SIMD_WIDTH];
         for row in 0..count {
             for column in 0..row {
-                let sum: f32 = (0..column).map(|at| block[row][at] * block[column][at]).sum();
+                let sum: f32 = (0..column).map(|k| block[row][k] * block[column][k]).sum();
                 block[row][column] = (block[row][column] - sum) * inverse[column][column];
             }
-            let sum: f32 = (0..row).map(|at| block[row][at] * block[row][at]).sum();
+            let sum: f32 = (0..row).map(|k| block[row][k] * block[row][k]).sum();
             let pivot = block[row][row] - sum;
             block[row][row..].fill(0.0);
             if pivot > MIN_PIVOT * diagonal[panel_start + row] {
                 block[row][row] = pivot.sqrt();
-                self.inverses[panel_start + row] = 1.0 / f64::from(block[row][row]);
-                let inverse_pivot = self.inverses[panel_start + row] as f32;
+                self.inverse_diagonal[panel_start + row] = 1.0 / f64::from(block[row][row]);
+                let inverse_pivot = self.inverse_diagonal[panel_start + row] as f32;
                 for column in 0..row {
-                    let sum: f32 = (column..row).map(|at| block[row][at] * inverse[column][at]).sum();
+                    let sum: f32 = (column..row).map(|k| block[row][k] * inverse[column][k]).sum();
                     inverse[column][row] = -sum * inverse_pivot;
                 }
                 inverse[row][row] = inverse_pivot;
@@ -135,12 +136,13 @@ fn multiply_rows(rows: [&[f32]; ROW_BATCH], packed: &[Vector]) -> [Vector; ROW_B
     sums
 }
 
-impl Kernel for Factor<'_> {
+impl Kernel for Factorize<'_> {
     type Out = ();
 
     #[inline(always)]
     fn run(mut self) {
-        let diagonal: Vec<f32> = (0..self.size).map(|at| self.values[at * self.stride + at]).collect();
+        let diagonal: Vec<f32> =
+            (0..self.size).map(|index| self.values[index * self.stride + index]).collect();
         let mut packed = vec![[0.0f32; SIMD_WIDTH]; self.size];
         for panel_start in (0..self.size).step_by(SIMD_WIDTH) {
             self.pack(panel_start, &mut packed[..panel_start]);
@@ -159,6 +161,7 @@ impl Kernel for Factor<'_> {
     }
 }
 
+/// A kernel that runs forward and back substitution.
 struct Solve<'a>(&'a Cholesky, &'a mut [f64]);
 
 impl Kernel for Solve<'_> {
@@ -169,10 +172,10 @@ impl Kernel for Solve<'_> {
         let Solve(factor, vector) = self;
         for row in 0..factor.size {
             let values = &factor.values[row * factor.stride..][..row];
-            vector[row] = (vector[row] - dot_f64(&vector[..row], values)) * factor.inverses[row];
+            vector[row] = (vector[row] - dot_f64(&vector[..row], values)) * factor.inverse_diagonal[row];
         }
         for row in (0..factor.size).rev() {
-            vector[row] *= factor.inverses[row];
+            vector[row] *= factor.inverse_diagonal[row];
             let value = vector[row];
             axpy(&mut vector[..row], -value, &factor.values[row * factor.stride..][..row]);
         }
@@ -198,32 +201,32 @@ impl DoubleCholesky {
     /// Factors a symmetric matrix that is provided as for [`Cholesky::new`].
     pub(super) fn new(size: usize, mut row: impl FnMut(usize, &mut [f64])) -> DoubleCholesky {
         let mut values = vec![0.0; size * size];
-        values.chunks_exact_mut(size.max(1)).enumerate().for_each(|(at, values)| row(at, values));
-        for at in 0..size {
-            let (above, current) = values.split_at_mut(at * size);
-            let current = &mut current[..=at];
-            for column in 0..at {
+        values.chunks_exact_mut(size.max(1)).enumerate().for_each(|(i, values)| row(i, values));
+        for i in 0..size {
+            let (above, current) = values.split_at_mut(i * size);
+            let current = &mut current[..=i];
+            for column in 0..i {
                 let other = &above[column * size..][..=column];
                 current[column] = (current[column] - dot(&current[..column], other)) / other[column];
             }
-            let (partial_sum, diagonal) = (dot(&current[..at], &current[..at]), current[at]);
+            let (partial_sum, diagonal) = (dot(&current[..i], &current[..i]), current[i]);
             let ridge = (RIDGE * diagonal).max(f64::MIN_POSITIVE);
-            current[at] = (diagonal + ridge - partial_sum).max(0.1 * ridge).sqrt();
+            current[i] = (diagonal + ridge - partial_sum).max(0.1 * ridge).sqrt();
         }
         DoubleCholesky { size, values }
     }
 
     /// Replaces `vector` with A⁻¹ `vector`.
     pub(super) fn solve(&self, vector: &mut [f64]) {
-        let row = |at: usize| &self.values[at * self.size..][..=at];
-        for at in 0..self.size {
-            let partial_sum: f64 = row(at).iter().zip(&vector[..at]).map(|(a, b)| a * b).sum();
-            vector[at] = (vector[at] - partial_sum) / row(at)[at];
+        let row = |i: usize| &self.values[i * self.size..][..=i];
+        for i in 0..self.size {
+            let partial_sum: f64 = row(i).iter().zip(&vector[..i]).map(|(a, b)| a * b).sum();
+            vector[i] = (vector[i] - partial_sum) / row(i)[i];
         }
-        for at in (0..self.size).rev() {
-            vector[at] /= row(at)[at];
-            let value = vector[at];
-            vector[..at].iter_mut().zip(row(at)).for_each(|(other, factor)| *other -= value * factor);
+        for i in (0..self.size).rev() {
+            vector[i] /= row(i)[i];
+            let value = vector[i];
+            vector[..i].iter_mut().zip(row(i)).for_each(|(other, factor)| *other -= value * factor);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Stores the centered and scaled features of a data block in column-major order. Sparse columns are centered
 //! implicitly, so their zeros are not stored.
 
-use super::kernel::{Matrix, SIMD_WIDTH, Vector, add, pairs, pairs_f64, products};
+use super::kernel::{Matrix, SIMD_WIDTH, Vector, add, pairwise_dots, pairwise_dots_f64, products};
 use super::problem::Scale;
 use dunlin::data::{Block, Contents};
 use dunlin_math::isa::{Isa, Kernel, run_at};
@@ -45,18 +45,18 @@ const NOT_LOADED: u32 = u32::MAX;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Residual {
     /// The values in double precision.
-    pub(super) exact: Vec<f64>,
+    pub(super) values: Vec<f64>,
     /// The values in single precision, padded with zeros to a multiple of [`SIMD_WIDTH`].
-    single: Vec<f32>,
+    values_f32: Vec<f32>,
     sum: f64,
 }
 
 impl Residual {
-    pub(super) fn new(exact: Vec<f64>) -> Residual {
-        let mut single: Vec<f32> = exact.iter().map(|value| *value as f32).collect();
-        single.resize(exact.len().next_multiple_of(SIMD_WIDTH), 0.0);
-        let sum = exact.iter().sum();
-        Residual { exact, single, sum }
+    pub(super) fn new(values: Vec<f64>) -> Residual {
+        let mut values_f32: Vec<f32> = values.iter().map(|value| *value as f32).collect();
+        values_f32.resize(values.len().next_multiple_of(SIMD_WIDTH), 0.0);
+        let sum = values.iter().sum();
+        Residual { values, values_f32, sum }
     }
 }
 
@@ -80,7 +80,7 @@ impl Column<'_> {
     }
 
     /// Returns Σ x̃ over `rows` rows.
-    pub(super) fn total(&self, rows: usize) -> f64 {
+    pub(super) fn centered_sum(&self, rows: usize) -> f64 {
         match self {
             Column::Dense(values) => values.iter().map(|value| f64::from(*value)).sum(),
             Column::Sparse { shift, sum, .. } => sum - shift * rows as f64,
@@ -113,7 +113,7 @@ impl Columns {
             _ => return None,
         };
         if !root_weights.is_empty() {
-            layout.multiply(&root_weights);
+            layout.apply_root_weights(&root_weights);
         }
         Some(Columns { rows: block.rows(), isa, layout, root_weights })
     }
@@ -146,20 +146,24 @@ impl Columns {
             return;
         };
         let (stride, start) = (*stride, values.len());
-        let new: Vec<u32> =
-            indices.iter().copied().filter(|at| positions[*at as usize] == NOT_LOADED).collect();
-        if new.is_empty() {
+        let new_columns: Vec<u32> =
+            indices.iter().copied().filter(|column| positions[*column as usize] == NOT_LOADED).collect();
+        if new_columns.is_empty() {
             return;
         }
-        let first = (start / stride) as u32;
-        new.iter().zip(first..).for_each(|(column, position)| positions[*column as usize] = position);
-        values.resize(start + new.len() * stride, 0.0);
+        let first_position = (start / stride) as u32;
+        new_columns
+            .iter()
+            .zip(first_position..)
+            .for_each(|(column, position)| positions[*column as usize] = position);
+        values.resize(start + new_columns.len() * stride, 0.0);
         // Process `SIMD_WIDTH` rows at a time, so that they stay in cache while all columns are copied.
-        for (first, rows) in (0..).step_by(SIMD_WIDTH).zip(rows.values.chunks(SIMD_WIDTH * scales.len())) {
-            for (column, values) in new.iter().zip(values[start..].chunks_exact_mut(stride)) {
-                let Scale { centre, factor } = scales[*column as usize];
-                for (row, row_values) in (first..).zip(rows.chunks_exact(scales.len())) {
-                    let value = (f64::from(row_values[*column as usize]) - centre) * factor;
+        for (first_row, rows) in (0..).step_by(SIMD_WIDTH).zip(rows.values.chunks(SIMD_WIDTH * scales.len()))
+        {
+            for (column, values) in new_columns.iter().zip(values[start..].chunks_exact_mut(stride)) {
+                let Scale { centre: center, factor } = scales[*column as usize];
+                for (row, row_values) in (first_row..).zip(rows.chunks_exact(scales.len())) {
+                    let value = (f64::from(row_values[*column as usize]) - center) * factor;
                     values[row] = (value * self.root_weights.get(row).unwrap_or(&1.0)) as f32;
                 }
             }
@@ -170,7 +174,7 @@ impl Columns {
     pub(super) fn total_weight(&self) -> f64 {
         match self.root_weights.is_empty() {
             true => self.rows as f64,
-            false => self.root_weights.iter().map(|root| root * root).sum(),
+            false => self.root_weights.iter().map(|root_weight| root_weight * root_weight).sum(),
         }
     }
 
@@ -178,7 +182,9 @@ impl Columns {
     pub(super) fn weighted_sum(&self, vector: &[f64]) -> f64 {
         match self.root_weights.is_empty() {
             true => vector.iter().sum(),
-            false => vector.iter().zip(&self.root_weights).map(|(value, root)| value * root).sum(),
+            false => {
+                vector.iter().zip(&self.root_weights).map(|(value, root_weight)| value * root_weight).sum()
+            }
         }
     }
 
@@ -187,16 +193,16 @@ impl Columns {
         match &self.layout {
             Layout::Dense { stride, values, positions } => {
                 let indices = storage_positions(indices, positions);
-                products(self.isa, Matrix { values, stride: *stride }, &indices, &vector.single, out);
+                products(self.isa, Matrix { values, stride: *stride }, &indices, &vector.values_f32, out);
             }
             Layout::Sparse { offsets, row_indices, values, shifts, .. } => {
                 let total =
-                    if self.root_weights.is_empty() { vector.sum } else { self.weighted_sum(&vector.exact) };
+                    if self.root_weights.is_empty() { vector.sum } else { self.weighted_sum(&vector.values) };
                 for (column, out) in indices.iter().map(|column| *column as usize).zip(out) {
                     let range = offsets[column]..offsets[column + 1];
                     let entries = row_indices[range.clone()].iter().zip(&values[range]);
                     let sum: f64 =
-                        entries.map(|(row, value)| f64::from(*value) * vector.exact[*row as usize]).sum();
+                        entries.map(|(row, value)| f64::from(*value) * vector.values[*row as usize]).sum();
                     *out = sum - shifts[column] * total;
                 }
             }
@@ -229,27 +235,27 @@ impl Columns {
             residual
                 .iter_mut()
                 .zip(&self.root_weights)
-                .for_each(|(residual, root)| *residual += root * shift);
+                .for_each(|(residual, root_weight)| *residual += root_weight * shift);
         }
         Residual::new(residual)
     }
 
-    /// Calls `out(i, j, x̃_iᵀ x̃_j)` for all positions i ≤ j in `indices` with j ≥ `first`. With `exact`,
-    /// sums are in double precision.
-    pub(super) fn pairs(
+    /// Calls `out(i, j, x̃_iᵀ x̃_j)` for all positions i ≤ j in `indices` with j ≥ `first_new`. With
+    /// `is_double_precision`, sums are in double precision.
+    pub(super) fn pairwise_dots(
         &self,
         indices: &[u32],
-        first: usize,
-        exact: bool,
+        first_new: usize,
+        is_double_precision: bool,
         mut out: impl FnMut(usize, usize, f64),
     ) {
         match &self.layout {
             Layout::Dense { stride, values, positions } => {
                 let (matrix, indices) =
                     (Matrix { values, stride: *stride }, storage_positions(indices, positions));
-                match exact {
-                    true => pairs_f64(self.isa, matrix, &indices, first, out),
-                    false => pairs(self.isa, matrix, &indices, first, out),
+                match is_double_precision {
+                    true => pairwise_dots_f64(self.isa, matrix, &indices, first_new, out),
+                    false => pairwise_dots(self.isa, matrix, &indices, first_new, out),
                 }
             }
             Layout::Sparse { offsets, row_indices, values, shifts, sums } => {
@@ -259,7 +265,7 @@ impl Columns {
                 };
                 let mut dense_right = vec![0.0f64; self.rows];
                 let total_weight = self.total_weight();
-                for (j, right) in indices.iter().enumerate().skip(first) {
+                for (j, right) in indices.iter().enumerate().skip(first_new) {
                     entries(*right).for_each(|(row, value)| dense_right[*row as usize] = f64::from(*value));
                     for (i, left) in indices[..=j].iter().enumerate() {
                         let uncentered: f64 = entries(*left)
@@ -278,12 +284,15 @@ impl Columns {
 
 impl Layout {
     /// Multiplies every row by its root weight.
-    fn multiply(&mut self, root_weights: &[f64]) {
-        let multiply = |value: &mut f32, root: f64| *value = (f64::from(*value) * root) as f32;
+    fn apply_root_weights(&mut self, root_weights: &[f64]) {
+        let multiply = |value: &mut f32, root_weight: f64| *value = (f64::from(*value) * root_weight) as f32;
         match self {
             Layout::Dense { stride, values, .. } => {
                 for column in values.chunks_exact_mut((*stride).max(1)) {
-                    column.iter_mut().zip(root_weights).for_each(|(value, root)| multiply(value, *root));
+                    column
+                        .iter_mut()
+                        .zip(root_weights)
+                        .for_each(|(value, root_weight)| multiply(value, *root_weight));
                 }
             }
             Layout::Sparse { offsets, row_indices, values, sums, .. } => {
@@ -305,10 +314,10 @@ fn storage_positions(indices: &[u32], positions: &[u32]) -> Vec<u32> {
     indices.iter().map(|column| positions[*column as usize]).collect()
 }
 
-fn dense_layout(rows: &[f32], count: usize, scales: &[Scale], isa: Isa) -> Layout {
-    let (width, stride) = (scales.len(), count.next_multiple_of(SIMD_WIDTH));
+fn dense_layout(rows: &[f32], row_count: usize, scales: &[Scale], isa: Isa) -> Layout {
+    let (width, stride) = (scales.len(), row_count.next_multiple_of(SIMD_WIDTH));
     let mut values = vec![0.0f32; width * stride];
-    run_at(isa, Transpose { rows, count, scales, stride, values: &mut values });
+    run_at(isa, Transpose { rows, row_count, scales, stride, values: &mut values });
     Layout::Dense { stride, values, positions: (0..width as u32).collect() }
 }
 
@@ -319,7 +328,7 @@ const PANEL_COLUMNS: usize = 16 * SIMD_WIDTH;
 /// A kernel that centers, scales and transposes dense rows.
 struct Transpose<'a> {
     rows: &'a [f32],
-    count: usize,
+    row_count: usize,
     scales: &'a [Scale],
     stride: usize,
     values: &'a mut [f32],
@@ -330,17 +339,19 @@ impl Kernel for Transpose<'_> {
 
     #[inline(always)]
     fn run(self) {
-        let Transpose { rows, count, scales, stride, values } = self;
-        for block in (0..scales.len()).step_by(PANEL_COLUMNS) {
-            for first in (0..count).step_by(SIMD_WIDTH) {
-                for column in (block..scales.len().min(block + PANEL_COLUMNS)).step_by(SIMD_WIDTH) {
-                    let rows = rows[first * scales.len()..].chunks_exact(scales.len());
+        let Transpose { rows, row_count, scales, stride, values } = self;
+        for panel_start in (0..scales.len()).step_by(PANEL_COLUMNS) {
+            for first_row in (0..row_count).step_by(SIMD_WIDTH) {
+                for column in (panel_start..scales.len().min(panel_start + PANEL_COLUMNS)).step_by(SIMD_WIDTH)
+                {
+                    let rows = rows[first_row * scales.len()..].chunks_exact(scales.len());
                     let scales = &scales[column..scales.len().min(column + SIMD_WIDTH)];
-                    let tile = scaled_tile(rows.take(count - first).map(|row| &row[column..]), scales);
+                    let tile =
+                        scaled_tile(rows.take(row_count - first_row).map(|row| &row[column..]), scales);
                     for (values, lane) in
                         values[column * stride..].chunks_exact_mut(stride).zip(0..scales.len())
                     {
-                        let values = &mut values[first..first + SIMD_WIDTH];
+                        let values = &mut values[first_row..first_row + SIMD_WIDTH];
                         values.iter_mut().zip(&tile).for_each(|(value, row)| *value = row[lane]);
                     }
                 }
@@ -370,19 +381,19 @@ fn scaled_tile<'a>(rows: impl Iterator<Item = &'a [f32]>, scales: &[Scale]) -> [
     tile
 }
 
-fn sparse_layout(row_offsets: &[u32], columns: &[u32], stored: &[f32], scales: &[Scale]) -> Layout {
+fn sparse_layout(row_offsets: &[u32], columns: &[u32], row_values: &[f32], scales: &[Scale]) -> Layout {
     let mut offsets = vec![0usize; scales.len() + 1];
     columns.iter().for_each(|column| offsets[*column as usize + 1] += 1);
     (0..scales.len()).for_each(|column| offsets[column + 1] += offsets[column]);
-    let mut next = offsets.clone();
+    let mut next_position = offsets.clone();
     let (mut row_indices, mut values) = (vec![0u32; columns.len()], vec![0.0f32; columns.len()]);
     for row in 0..row_offsets.len().saturating_sub(1) {
         let range = row_offsets[row] as usize..row_offsets[row + 1] as usize;
-        for (column, value) in columns[range.clone()].iter().zip(&stored[range]) {
+        for (column, value) in columns[range.clone()].iter().zip(&row_values[range]) {
             let column = *column as usize;
-            row_indices[next[column]] = row as u32;
-            values[next[column]] = (f64::from(*value) * scales[column].factor) as f32;
-            next[column] += 1;
+            row_indices[next_position[column]] = row as u32;
+            values[next_position[column]] = (f64::from(*value) * scales[column].factor) as f32;
+            next_position[column] += 1;
         }
     }
     let sum = |range: &[usize]| values[range[0]..range[1]].iter().map(|value| f64::from(*value)).sum();

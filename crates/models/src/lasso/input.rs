@@ -10,7 +10,7 @@ use dunlin::{Error, Result};
 
 /// Correlations above this fraction of the maximum are recomputed exactly, because rounding could change
 /// their order.
-const NEAR_MAX: f64 = 1.0 - 1e-3;
+const NEAR_MAX_FRACTION: f64 = 1.0 - 1e-3;
 
 /// The centered and scaled columns and targets of a block.
 #[derive(Clone, Debug)]
@@ -50,13 +50,13 @@ impl PreparedBlock {
         let residual = Residual::new(self.residual(block, working_set));
         let active = working_set.iter().filter(|(_, weight)| *weight != 0.0).map(|(column, _)| column);
         let correlations = self.correlations_with(block, &residual, indices, active);
-        (correlations, self.gap_terms(&residual.exact))
+        (correlations, self.gap_terms(&residual.values))
     }
 
     /// Returns ‖r‖² and yᵀ r for a residual r.
     pub(super) fn gap_terms(&self, residual: &[f64]) -> Point {
-        let (square, with_target) = (dot(residual, residual), dot(&self.target, residual));
-        Point { rows: self.target.len() as f64, square, with_target, ..Point::default() }
+        let residual_sums = [dot(residual, residual), dot(&self.target, residual)];
+        Point::from_residual_sums(self.target.len() as f64, residual_sums)
     }
 
     /// Returns x̃ᵀ r for the columns `indices`. The largest values and those of the `active` columns are
@@ -69,7 +69,7 @@ impl PreparedBlock {
         active: impl Iterator<Item = u32>,
     ) -> Vec<f64> {
         if !self.columns.is_fully_loaded() {
-            return self.correlations_by_rows(block, &residual.exact, indices);
+            return self.correlations_by_rows(block, &residual.values, indices);
         }
         let mut correlations = vec![0.0; self.all_columns.len()];
         if indices.len() == self.all_columns.len() {
@@ -77,16 +77,25 @@ impl PreparedBlock {
         } else {
             let mut products = vec![0.0; indices.len()];
             self.columns.products(indices, residual, &mut products);
-            indices.iter().zip(products).for_each(|(at, product)| correlations[*at as usize] = product);
+            indices
+                .iter()
+                .zip(products)
+                .for_each(|(column, product)| correlations[*column as usize] = product);
         }
         let max = correlations.iter().fold(0.0f64, |max, c| max.max(c.abs()));
-        let mut exact_columns: Vec<u32> =
-            indices.iter().copied().filter(|at| correlations[*at as usize].abs() >= NEAR_MAX * max).collect();
+        let mut exact_columns: Vec<u32> = indices
+            .iter()
+            .copied()
+            .filter(|column| correlations[*column as usize].abs() >= NEAR_MAX_FRACTION * max)
+            .collect();
         exact_columns.extend(active);
         exact_columns.sort_unstable();
         exact_columns.dedup();
-        let exact = self.products(block, &exact_columns, &residual.exact);
-        exact_columns.iter().zip(exact).for_each(|(column, exact)| correlations[*column as usize] = exact);
+        let exact_products = self.products(block, &exact_columns, &residual.values);
+        exact_columns
+            .iter()
+            .zip(exact_products)
+            .for_each(|(column, exact_product)| correlations[*column as usize] = exact_product);
         correlations
     }
 
@@ -96,17 +105,20 @@ impl PreparedBlock {
         if indices.len() < self.all_columns.len() {
             let mut correlations = vec![0.0; self.all_columns.len()];
             let products = self.products(block, indices, residual);
-            indices.iter().zip(products).for_each(|(at, product)| correlations[*at as usize] = product);
+            indices
+                .iter()
+                .zip(products)
+                .for_each(|(column, product)| correlations[*column as usize] = product);
             return correlations;
         }
         let root_weights = &self.columns.root_weights;
         let weighted: Vec<f64> =
-            residual.iter().zip(root_weights).map(|(value, root)| value * root).collect();
+            residual.iter().zip(root_weights).map(|(value, root_weight)| value * root_weight).collect();
         let vector = if root_weights.is_empty() { residual } else { &weighted };
         let total: f64 = vector.iter().sum();
         let sums = moments::column_dots(block, vector, self.all_columns.len(), self.columns.isa);
-        let centered = |(sum, scale): (f64, &Scale)| (sum - scale.centre * total) * scale.factor;
-        sums.into_iter().zip(&self.scales).map(centered).collect()
+        let center_and_scale = |(sum, scale): (f64, &Scale)| (sum - scale.centre * total) * scale.factor;
+        sums.into_iter().zip(&self.scales).map(center_and_scale).collect()
     }
 
     /// Returns the residual at the coefficients of `working_set`, computed from the raw values.
@@ -134,15 +146,19 @@ impl PreparedBlock {
                 }
             }
             Contents::Sparse(_) => {
-                let mut by_column = vec![0.0; self.scales.len()];
-                weights.iter().for_each(|(column, coefficient)| by_column[*column as usize] = *coefficient);
+                let mut dense_coefficients = vec![0.0; self.scales.len()];
+                weights
+                    .iter()
+                    .for_each(|(column, coefficient)| dense_coefficients[*column as usize] = *coefficient);
                 residual.iter_mut().for_each(|residual| *residual += shift);
-                for_each_value(block, |row, column, value| residual[row] -= by_column[column] * value);
+                for_each_value(block, |row, column, value| {
+                    residual[row] -= dense_coefficients[column] * value
+                });
             }
             _ => {}
         }
-        for ((residual, target), root) in residual.iter_mut().zip(&self.target).zip(root_weights) {
-            *residual = root.mul_add(*residual, *target);
+        for ((residual, target), root_weight) in residual.iter_mut().zip(&self.target).zip(root_weights) {
+            *residual = root_weight.mul_add(*residual, *target);
         }
         residual
     }
@@ -150,7 +166,8 @@ impl PreparedBlock {
     /// Returns the dot products of the scaled columns `indices` with `vector`, computed from the raw values.
     fn products(&self, block: &Block, indices: &[u32], vector: &[f64]) -> Vec<f64> {
         let root_weights = &self.columns.root_weights;
-        let weighted: Vec<f64> = vector.iter().zip(root_weights).map(|(value, root)| value * root).collect();
+        let weighted: Vec<f64> =
+            vector.iter().zip(root_weights).map(|(value, root_weight)| value * root_weight).collect();
         let vector = if root_weights.is_empty() { vector } else { &weighted };
         let mut sums = vec![0.0; indices.len()];
         match &block.contents {
@@ -162,13 +179,13 @@ impl PreparedBlock {
                 }
             }
             Contents::Sparse(_) => {
-                let mut by_column = vec![usize::MAX; self.scales.len()];
+                let mut position_of_column = vec![usize::MAX; self.scales.len()];
                 indices
                     .iter()
                     .enumerate()
-                    .for_each(|(position, column)| by_column[*column as usize] = position);
+                    .for_each(|(position, column)| position_of_column[*column as usize] = position);
                 for_each_value(block, |row, column, value| {
-                    if let Some(sum) = sums.get_mut(by_column[column]) {
+                    if let Some(sum) = sums.get_mut(position_of_column[column]) {
                         *sum += vector[row] * value;
                     }
                 });
@@ -203,8 +220,8 @@ pub(super) fn for_each_value(block: &Block, mut visit: impl FnMut(usize, usize, 
         }
         Contents::Sparse(rows) => {
             for row in 0..rows.offsets.len().saturating_sub(1) {
-                for at in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
-                    visit(row, rows.columns[at] as usize, f64::from(rows.values[at]));
+                for index in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
+                    visit(row, rows.columns[index] as usize, f64::from(rows.values[index]));
                 }
             }
         }
@@ -215,7 +232,7 @@ pub(super) fn for_each_value(block: &Block, mut visit: impl FnMut(usize, usize, 
 /// Returns the raw values of the columns `indices` over all rows of `block`.
 pub(super) fn gather(block: &Block, indices: &[u32], width: usize) -> Vec<Vec<f32>> {
     let mut positions = vec![usize::MAX; width];
-    indices.iter().enumerate().for_each(|(at, column)| positions[*column as usize] = at);
+    indices.iter().enumerate().for_each(|(index, column)| positions[*column as usize] = index);
     let mut gathered = vec![vec![0.0f32; block.rows()]; indices.len()];
     for_each_value(block, |row, column, value| {
         if let Some(values) = gathered.get_mut(positions[column]) {
@@ -229,13 +246,13 @@ pub(super) fn gather(block: &Block, indices: &[u32], width: usize) -> Vec<Vec<f3
 /// [`check_values`] on dense rows only if their sums are not finite.
 pub(super) fn check(block: &Block, width: usize) -> Result<()> {
     let Some(targets) = targets(block) else {
-        let (first, end) = (block.first_row, block.end_row);
-        return Err(Error::Data(format!("lasso: rows {first}..{end} have no targets")));
+        let (first_row, end) = (block.first_row, block.end_row);
+        return Err(Error::Data(format!("lasso: rows {first_row}..{end} have no targets")));
     };
-    let first = block.first_row;
+    let first_row = block.first_row;
     if let Some(row) = targets.iter().position(|target| !target.is_finite()) {
         let target = targets[row];
-        let row = first + row;
+        let row = first_row + row;
         return Err(Error::Data(format!("lasso: row {row}: target {target}; it must be a finite number")));
     }
     if let Contents::Dense(rows) = &block.contents
@@ -251,10 +268,10 @@ pub(super) fn check(block: &Block, width: usize) -> Result<()> {
 
 /// Rejects non-finite values and out-of-range columns.
 pub(super) fn check_values(block: &Block, width: usize) -> Result<()> {
-    let (first, mut invalid) = (block.first_row, None);
+    let (first_row, mut invalid) = (block.first_row, None);
     for_each_value(block, |row, column, value| {
         if column >= width || !value.is_finite() {
-            invalid = Some((first + row, column, value));
+            invalid = Some((first_row + row, column, value));
         }
     });
     match invalid {

@@ -39,14 +39,14 @@ pub(super) fn squares(
 fn unweighted_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
     let mut out = vec![0.0; centers.len()];
     if let Contents::Sparse(rows) = &block.contents {
-        let mut stored = vec![0usize; centers.len()];
+        let mut stored_count = vec![0usize; centers.len()];
         for (column, value) in rows.columns.iter().zip(&rows.values) {
             let column = *column as usize;
-            stored[column] += 1;
+            stored_count[column] += 1;
             out[column] += (f64::from(*value) - centers[column]).powi(2);
         }
-        for ((out, stored), center) in out.iter_mut().zip(stored).zip(centers) {
-            *out += (block.rows() - stored) as f64 * center * center;
+        for ((out, stored_count), center) in out.iter_mut().zip(stored_count).zip(centers) {
+            *out += (block.rows() - stored_count) as f64 * center * center;
         }
     }
     out
@@ -55,14 +55,14 @@ fn unweighted_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
 /// Returns Σ v (x − center)² for each column. It sums in row order, so that the weights of a column without
 /// zeros add up to exactly the total weight.
 fn weighted_squares(block: &Block, weights: &[f64], centers: &[f64]) -> Vec<f64> {
-    let (mut out, mut stored) = (vec![0.0; centers.len()], vec![0.0; centers.len()]);
+    let (mut out, mut stored_weight) = (vec![0.0; centers.len()], vec![0.0; centers.len()]);
     for_each_value(block, |row, column, value| {
-        stored[column] += weights[row];
+        stored_weight[column] += weights[row];
         out[column] += weights[row] * (value - centers[column]).powi(2);
     });
     let total = weights.iter().fold(0.0, |total, weight| total + weight);
-    for ((out, stored), center) in out.iter_mut().zip(stored).zip(centers) {
-        *out += (total - stored) * center * center;
+    for ((out, stored_weight), center) in out.iter_mut().zip(stored_weight).zip(centers) {
+        *out += (total - stored_weight) * center * center;
     }
     out
 }
@@ -74,8 +74,8 @@ pub(super) fn column_dots(block: &Block, vector: &[f64], width: usize, isa: Isa)
         Contents::Dense(rows) => run_at(isa, ColumnDots { values: &rows.values, vector, out: &mut out }),
         Contents::Sparse(rows) => {
             for (range, target) in rows.offsets.windows(2).zip(vector) {
-                for at in range[0] as usize..range[1] as usize {
-                    out[rows.columns[at] as usize] += f64::from(rows.values[at]) * target;
+                for index in range[0] as usize..range[1] as usize {
+                    out[rows.columns[index] as usize] += f64::from(rows.values[index]) * target;
                 }
             }
         }
@@ -84,6 +84,7 @@ pub(super) fn column_dots(block: &Block, vector: &[f64], width: usize, isa: Isa)
     out
 }
 
+/// The kernel of [`squares`] for dense, unweighted rows.
 struct Squares<'a> {
     values: &'a [f32],
     centers: &'a [f64],
@@ -99,18 +100,18 @@ impl Kernel for Squares<'_> {
         let (width, [squares, products]) = (self.centers.len(), self.out);
         let square = |value: f32, center: f64| (f64::from(value) - center) * (f64::from(value) - center);
         let mut groups = self.values.chunks_exact((GROUP_ROWS * width).max(1));
-        let (factors, rest) = self.vector.as_chunks::<GROUP_ROWS>();
+        let (factors, remaining_factors) = self.vector.as_chunks::<GROUP_ROWS>();
         for (rows, [s, t, u, v]) in (&mut groups).zip(factors) {
             let [a, b, c, d] = split_group(rows, width);
             let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centers);
-            for (at, ((out, product), center)) in out.enumerate() {
-                *out += (square(a[at], *center) + square(b[at], *center))
-                    + (square(c[at], *center) + square(d[at], *center));
-                *product += (f64::from(a[at]) * s + f64::from(b[at]) * t)
-                    + (f64::from(c[at]) * u + f64::from(d[at]) * v);
+            for (index, ((out, product), center)) in out.enumerate() {
+                *out += (square(a[index], *center) + square(b[index], *center))
+                    + (square(c[index], *center) + square(d[index], *center));
+                *product += (f64::from(a[index]) * s + f64::from(b[index]) * t)
+                    + (f64::from(c[index]) * u + f64::from(d[index]) * v);
             }
         }
-        for (row, factor) in groups.remainder().chunks_exact(width.max(1)).zip(rest) {
+        for (row, factor) in groups.remainder().chunks_exact(width.max(1)).zip(remaining_factors) {
             let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centers);
             for (((out, product), center), value) in out.zip(row) {
                 *out += square(*value, *center);
@@ -120,6 +121,7 @@ impl Kernel for Squares<'_> {
     }
 }
 
+/// The kernel of [`column_dots`] for dense rows.
 struct ColumnDots<'a> {
     values: &'a [f32],
     vector: &'a [f64],
@@ -133,15 +135,15 @@ impl Kernel for ColumnDots<'_> {
     fn run(self) {
         let width = self.out.len();
         let mut groups = self.values.chunks_exact((GROUP_ROWS * width).max(1));
-        let (factors, rest) = self.vector.as_chunks::<GROUP_ROWS>();
+        let (factors, remaining_factors) = self.vector.as_chunks::<GROUP_ROWS>();
         for (rows, [s, t, u, v]) in (&mut groups).zip(factors) {
             let [a, b, c, d] = split_group(rows, width);
-            for (at, out) in self.out.iter_mut().enumerate() {
-                *out += (f64::from(a[at]) * s + f64::from(b[at]) * t)
-                    + (f64::from(c[at]) * u + f64::from(d[at]) * v);
+            for (index, out) in self.out.iter_mut().enumerate() {
+                *out += (f64::from(a[index]) * s + f64::from(b[index]) * t)
+                    + (f64::from(c[index]) * u + f64::from(d[index]) * v);
             }
         }
-        for (row, factor) in groups.remainder().chunks_exact(width.max(1)).zip(rest) {
+        for (row, factor) in groups.remainder().chunks_exact(width.max(1)).zip(remaining_factors) {
             self.out.iter_mut().zip(row).for_each(|(out, value)| *out += f64::from(*value) * factor);
         }
     }

@@ -11,12 +11,15 @@ use crate::penalty::Penalty;
 
 /// The terms from which the duality gap at a point is computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[doc(alias = "GapTerms")]
 pub struct Point {
     /// Number of rows n.
     pub rows: f64,
     /// The squared norm of the residual, ‖r‖².
+    #[doc(alias = "residual_norm_squared")]
     pub square: f64,
     /// The dot product of the targets and the residual, yᵀ r.
+    #[doc(alias = "target_dot_residual")]
     pub with_target: f64,
     /// The sum of the squared coefficients.
     pub weights_square: f64,
@@ -28,6 +31,11 @@ pub struct Point {
 }
 
 impl Point {
+    /// Creates the terms for `rows` rows from ‖r‖² and yᵀ r. The terms that depend on the coefficients are 0.
+    pub(super) fn from_residual_sums(rows: f64, [norm_squared, target_dot_residual]: [f64; 2]) -> Point {
+        Point { rows, square: norm_squared, with_target: target_dot_residual, ..Point::default() }
+    }
+
     /// Returns the primal objective P(w).
     pub fn primal(&self) -> f64 {
         self.square / (2.0 * self.rows) + self.penalty
@@ -40,14 +48,14 @@ impl Point {
     /// is r followed by −√(n l2) w. With the scale s,
     ///
     /// ```text
-    /// s = l1 / max(l1, greatest)
+    /// s = l1 / max(l1, max_j |c_j − l2 w_j|)
     /// D = (2 s yᵀr − s² (‖r‖² + n l2 ‖w‖²)) / (2 n)
     /// ```
     pub fn dual(&self, penalty: Penalty) -> f64 {
         let max = penalty.l1.max(self.greatest);
         let scale = if max > 0.0 { penalty.l1 / max } else { 1.0 };
-        let square = self.square + self.rows * penalty.l2 * self.weights_square;
-        (2.0 * scale * self.with_target - scale * scale * square) / (2.0 * self.rows)
+        let augmented_norm_squared = self.square + self.rows * penalty.l2 * self.weights_square;
+        (2.0 * scale * self.with_target - scale * scale * augmented_norm_squared) / (2.0 * self.rows)
     }
 
     /// Returns (P − D) / P, or 0 if P is 0.
@@ -84,29 +92,29 @@ impl Scale {
     /// the center.
     pub fn new(rows: usize, sum: f64, squares: f64, intercept: bool, standardise: bool) -> Scale {
         let rows = rows.max(1) as f64;
-        let centre = if intercept { sum / rows } else { 0.0 };
-        let constant = squares <= MIN_RELATIVE_VARIANCE * (squares + rows * centre * centre);
-        let factor = match (constant, standardise) {
+        let center = if intercept { sum / rows } else { 0.0 };
+        let is_constant = squares <= MIN_RELATIVE_VARIANCE * (squares + rows * center * center);
+        let factor = match (is_constant, standardise) {
             (true, _) => 0.0,
             (false, true) => 1.0 / (squares / rows).sqrt(),
             (false, false) => 1.0,
         };
-        Scale { centre, factor }
+        Scale { centre: center, factor }
     }
 }
 
-/// Returns `count` λs that decrease geometrically from `max`, at which all coefficients are zero, to `last`.
-/// All are `last` if `count` is 1 or `last` is not below `max`.
-pub fn lambdas(max: f64, last: f64, count: usize) -> Vec<f64> {
+/// Returns `count` λs that decrease geometrically from `max_lambda`, at which all coefficients are zero, to
+/// `last_lambda`. All are `last_lambda` if `count` is 1 or `last_lambda` is not below `max_lambda`.
+pub fn lambdas(max_lambda: f64, last_lambda: f64, count: usize) -> Vec<f64> {
     if count <= 1 {
-        return vec![last];
+        return vec![last_lambda];
     }
-    if last >= max || last <= 0.0 {
-        return vec![last; count];
+    if last_lambda >= max_lambda || last_lambda <= 0.0 {
+        return vec![last_lambda; count];
     }
-    let ratio = (last / max).ln();
-    let lambda_at = |step: usize| max * (ratio * step as f64 / (count - 1) as f64).exp();
-    (0..count).map(|step| if step + 1 == count { last } else { lambda_at(step) }).collect()
+    let log_ratio = (last_lambda / max_lambda).ln();
+    let lambda_at = |step: usize| max_lambda * (log_ratio * step as f64 / (count - 1) as f64).exp();
+    (0..count).map(|step| if step + 1 == count { last_lambda } else { lambda_at(step) }).collect()
 }
 
 #[cfg(test)]
@@ -120,7 +128,8 @@ mod tests {
         for correlation in [-3.0, -0.4, 0.0, 0.3, 0.43, 2.0] {
             let value = |w: f64| 0.5 * 1.7 * w * w - correlation * w + penalty.value(w);
             let best = penalty.minimizer(correlation, 1.7);
-            let grid = (-4000..=4000).map(|at| value(f64::from(at) * 1e-3)).fold(f64::INFINITY, f64::min);
+            let grid =
+                (-4000..=4000).map(|index| value(f64::from(index) * 1e-3)).fold(f64::INFINITY, f64::min);
             assert!(value(best) <= grid + 1e-12, "{correlation}: {best}");
         }
         assert_eq!((Penalty::new(0.7, 1.0).minimizer(1.0, 0.0), soft_threshold(-1.0, 0.25)), (0.0, -0.75));

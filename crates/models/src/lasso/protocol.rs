@@ -17,7 +17,7 @@ pub(super) struct ClockContext<'a> {
     pub(super) unit: &'a Unit<'a>,
     pub(super) params: &'a mut Params,
     pub(super) progress: &'a mut Progress,
-    pub(super) prepared: &'a PreparedBlock,
+    pub(super) prepared_block: &'a PreparedBlock,
     pub(super) sums: &'a mut Sums,
 }
 
@@ -37,18 +37,18 @@ pub(super) trait Partitioning {
     /// for the next round.
     fn finish_round(&mut self, context: &mut ClockContext, round: Round);
 
-    /// Publishes this lane's part of the `missing` columns.
+    /// Publishes this lane's part of the `violating_columns`.
     ///
     /// # Errors
     /// Returns an error if there are too many nonzero coefficients.
-    fn add_columns(&mut self, context: &mut ClockContext, missing: Vec<u32>) -> Result<()>;
+    fn add_columns(&mut self, context: &mut ClockContext, violating_columns: Vec<u32>) -> Result<()>;
 }
 
 /// The phase of the current round, and the state that the next phase needs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct RoundState<P> {
     /// Whether the inputs of the duality gap have been published.
-    is_solved: bool,
+    is_solve_phase_done: bool,
     /// The λ of the next subproblem.
     pending_lambda: Option<f64>,
     pub(super) partitioning: P,
@@ -60,8 +60,8 @@ impl<P: Partitioning> RoundState<P> {
     /// # Errors
     /// Returns an error if there are too many nonzero coefficients.
     pub(super) fn step(&mut self, mut context: ClockContext) -> Result<()> {
-        self.is_solved = !self.is_solved;
-        if self.is_solved {
+        self.is_solve_phase_done = !self.is_solve_phase_done;
+        if self.is_solve_phase_done {
             self.partitioning.solve(&mut context, self.pending_lambda.take());
             return Ok(());
         }
@@ -70,23 +70,23 @@ impl<P: Partitioning> RoundState<P> {
 
     fn check_convergence(&mut self, mut context: ClockContext) -> Result<()> {
         let mut round = self.partitioning.round(&mut context);
-        let ClockContext { model, unit, prepared, .. } = context;
+        let ClockContext { model, unit, prepared_block, .. } = context;
         if context.progress.lambdas.is_empty() {
-            context.progress.start(&model.resolved_config(), round.max_outside);
+            context.progress.start(&model.resolved_config(), round.max_outside_correlation);
         }
-        let screens = P::SUPPORTS_SCREENING && model.config.screening == Screening::GapSafe;
-        let column_norms = if screens { &prepared.column_norms[..] } else { &[] };
+        let uses_screening = P::SUPPORTS_SCREENING && model.config.screening == Screening::GapSafe;
+        let column_norms = if uses_screening { &prepared_block.column_norms[..] } else { &[] };
         let mut statuses: Vec<(usize, LambdaStatus)> = Vec::new();
         let next =
-            context.progress.check_convergence(&model.config, &mut round, column_norms, |at, status| {
-                statuses.push((at, status))
+            context.progress.check_convergence(&model.config, &mut round, column_norms, |index, status| {
+                statuses.push((index, status))
             });
         if unit.lane == 0 {
             model.publish(context.params, context.progress, &statuses);
         }
         self.partitioning.finish_round(&mut context, round);
-        let Some((penalty, missing)) = next else { return Ok(()) };
+        let Some((penalty, violating_columns)) = next else { return Ok(()) };
         self.pending_lambda = Some(penalty.l1 / model.config.l1_ratio);
-        self.partitioning.add_columns(&mut context, missing)
+        self.partitioning.add_columns(&mut context, violating_columns)
     }
 }

@@ -28,25 +28,27 @@ impl Problem for Lasso {
         Penalty::new(params.table::<f64>(STATE).row(0)[LAMBDA], self.config.l1_ratio)
     }
 
-    fn delay(&self) -> u64 {
-        self.delay
+    fn max_delay(&self) -> u64 {
+        self.max_delay
     }
 
     fn tables(&self) -> Tables {
         Tables { gradient: CORRELATIONS, power_vectors: PRODUCTS, bound_sums: (STATE, RESIDUAL_SUMS) }
     }
 
-    fn weight(&self, params: &Params, at: usize) -> f64 {
-        let (stored, factor) = (params.table::<f64>(COEFFICIENTS).row(at)[0], self.scale(params, at).factor);
-        if factor > 0.0 { stored / factor } else { 0.0 }
+    fn weight(&self, params: &Params, index: usize) -> f64 {
+        let (unscaled, factor) =
+            (params.table::<f64>(COEFFICIENTS).row(index)[0], self.scale(params, index).factor);
+        if factor > 0.0 { unscaled / factor } else { 0.0 }
     }
 
-    fn set_weight(&self, params: &mut Params, at: usize, weight: f64) {
-        let scale = self.scale(params, at);
-        let (stored, new) = (params.table::<f64>(COEFFICIENTS).row(at)[0], weight * scale.factor);
-        if new != stored {
-            params.table_mut::<f64>(COEFFICIENTS).row_mut(at)[0] = new;
-            params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] -= scale.centre * (new - stored);
+    fn set_weight(&self, params: &mut Params, index: usize, weight: f64) {
+        let scale = self.scale(params, index);
+        let (unscaled, new_unscaled) =
+            (params.table::<f64>(COEFFICIENTS).row(index)[0], weight * scale.factor);
+        if new_unscaled != unscaled {
+            params.table_mut::<f64>(COEFFICIENTS).row_mut(index)[0] = new_unscaled;
+            params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] -= scale.centre * (new_unscaled - unscaled);
         }
     }
 }
@@ -57,7 +59,7 @@ impl Rows for &PreparedBlock {
     fn scores(&mut self, weights: &[f64]) -> Vec<f64> {
         let zeros = vec![0.0; self.target.len()];
         let residual = self.columns.residual(&zeros, (0..).zip(weights.iter().copied()));
-        residual.exact.into_iter().map(|residual| -residual).collect()
+        residual.values.into_iter().map(|residual| -residual).collect()
     }
 
     /// Replaces `scores` with the residual r, and returns ‖r‖² and yᵀ r.
@@ -79,23 +81,23 @@ impl Rows for &PreparedBlock {
 /// advances the power iteration.
 pub(super) fn begin(model: &Lasso, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
     if unit.epoch == FIRST_POWER_CLOCK && unit.lane == 0 {
-        let (lambda, centre) = (model.lambda(params), model.target_center(params));
-        params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = centre;
+        let (lambda, target_center) = (model.lambda(params), model.target_center(params));
+        params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = target_center;
         params.table_mut::<f64>(STATE).row_mut(0)[LAMBDA] = lambda;
     }
-    let prepared = match local.prepared.take() {
-        Some(prepared) => prepared,
+    let prepared_block = match local.prepared_block.take() {
+        Some(prepared_block) => prepared_block,
         None => model.prepare_block(unit.block, params, model.column_range(unit.lane), Columns::new)?,
     };
-    proximal::power_iteration(model, unit, params, &mut &prepared, FIRST_POWER_CLOCK);
-    local.prepared = Some(prepared);
+    proximal::power_iteration(model, unit, params, &mut &prepared_block, FIRST_POWER_CLOCK);
+    local.prepared_block = Some(prepared_block);
     Ok(())
 }
 
 /// Runs one clock of one lane.
 pub(super) fn step(model: &Lasso, unit: &Unit, params: &mut Params, local: &mut Local) {
-    let Local { prepared: Some(prepared), proximal_state, .. } = local else { return };
-    proximal_state.step(model, unit, params, &mut &*prepared, FIRST_POWER_CLOCK);
+    let Local { prepared_block: Some(prepared_block), proximal_state, .. } = local else { return };
+    proximal_state.step(model, unit, params, &mut &*prepared_block, FIRST_POWER_CLOCK);
     if unit.lane == 0 {
         params.table_mut::<f64>(STATE).row_mut(0)[HAS_GAP] = 1.0;
     }

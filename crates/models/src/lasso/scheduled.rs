@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Residual {
     /// The residual r without `shift`; empty before the first round.
-    stored: Vec<f64>,
+    unshifted: Vec<f64>,
     /// The offset that centering the sparse columns adds to every row, before multiplying by its root weight.
     shift: f64,
     /// The dot product of r with the root weights.
@@ -29,7 +29,7 @@ pub(super) struct Residual {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ResidualView<'a> {
     /// The residual r without `shift`.
-    pub(super) stored: &'a [f64],
+    pub(super) unshifted: &'a [f64],
     /// The offset that centering the sparse columns adds to every row.
     pub(super) shift: f64,
     /// The dot product of r with the root weights, which is Σ r for unweighted rows.
@@ -41,13 +41,13 @@ impl ResidualView<'_> {
     fn product(&self, column: &Column) -> f64 {
         match column {
             Column::Dense(values) => {
-                values.iter().zip(self.stored).map(|(value, residual)| f64::from(*value) * residual).sum()
+                values.iter().zip(self.unshifted).map(|(value, residual)| f64::from(*value) * residual).sum()
             }
             Column::Sparse { row_indices, values, shift, sum } => {
                 let entries = row_indices.iter().zip(*values);
-                let stored: f64 =
-                    entries.map(|(row, value)| f64::from(*value) * self.stored[*row as usize]).sum();
-                stored + self.shift * sum - shift * self.sum
+                let stored_product: f64 =
+                    entries.map(|(row, value)| f64::from(*value) * self.unshifted[*row as usize]).sum();
+                stored_product + self.shift * sum - shift * self.sum
             }
         }
     }
@@ -55,19 +55,19 @@ impl ResidualView<'_> {
 
 impl Residual {
     fn view(&self) -> ResidualView<'_> {
-        ResidualView { stored: &self.stored, shift: self.shift, sum: self.sum }
+        ResidualView { unshifted: &self.unshifted, shift: self.shift, sum: self.sum }
     }
 
     /// Subtracts `delta` · x̃ from r. `total_weight` is the sum of the squared root weights.
     fn subtract(&mut self, column: &Column, delta: f64, total_weight: f64) {
         match column {
             Column::Dense(values) => {
-                let rows = self.stored.iter_mut().zip(*values);
+                let rows = self.unshifted.iter_mut().zip(*values);
                 rows.for_each(|(residual, value)| *residual -= delta * f64::from(*value));
             }
             Column::Sparse { row_indices, values, shift, sum } => {
                 for (row, value) in row_indices.iter().zip(*values) {
-                    self.stored[*row as usize] -= delta * f64::from(*value);
+                    self.unshifted[*row as usize] -= delta * f64::from(*value);
                 }
                 self.shift += delta * shift;
                 self.sum -= delta * (sum - shift * total_weight);
@@ -98,13 +98,13 @@ fn sparse_dot(left: &Column, right: &Column) -> f64 {
     else {
         return 0.0;
     };
-    let (mut at, mut sum) = (0, 0.0);
+    let (mut index, mut sum) = (0, 0.0);
     for (row, value) in row_indices.iter().zip(*values) {
-        while right_rows.get(at).is_some_and(|other| other < row) {
-            at += 1;
+        while right_rows.get(index).is_some_and(|other| other < row) {
+            index += 1;
         }
-        if right_rows.get(at) == Some(row) {
-            sum += f64::from(*value) * f64::from(right_values[at]);
+        if right_rows.get(index) == Some(row) {
+            sum += f64::from(*value) * f64::from(right_values[index]);
         }
     }
     sum
@@ -115,9 +115,9 @@ impl Lasso {
     /// zero.
     pub(super) fn lambda(&self, params: &Params) -> f64 {
         self.resolved_config().lambda.unwrap_or_else(|| {
-            let squares = params.table::<f64>(COLUMN_SUMS);
+            let column_sums = params.table::<f64>(COLUMN_SUMS);
             let correlation =
-                |column: usize| (squares.row(column)[2] * self.scale(params, column).factor).abs();
+                |column: usize| (column_sums.row(column)[2] * self.scale(params, column).factor).abs();
             let max_correlation =
                 (0..self.width).map(correlation).fold(0.0, f64::max) / self.rows.max(1) as f64;
             self.config.lambda_fraction * max_correlation / self.config.l1_ratio
@@ -126,8 +126,11 @@ impl Lasso {
 
     /// Returns the penalty for coordinate updates, even before the first round has stored λ in the table.
     fn current_penalty(&self, params: &Params) -> Penalty {
-        let stored = params.table::<f64>(STATE).row(0)[LAMBDA];
-        Penalty::new(if stored > 0.0 { stored } else { self.lambda(params) }, self.config.l1_ratio)
+        let stored_lambda = params.table::<f64>(STATE).row(0)[LAMBDA];
+        Penalty::new(
+            if stored_lambda > 0.0 { stored_lambda } else { self.lambda(params) },
+            self.config.l1_ratio,
+        )
     }
 }
 
@@ -141,10 +144,10 @@ fn coordinate_update(
     product: f64,
 ) -> [f64; 2] {
     let (rows, factor) = (model.rows.max(1) as f64, model.scale(params, column).factor);
-    let square = params.table::<f64>(COLUMN_SUMS).row(column)[1] * factor * factor / rows;
-    let stored = params.table::<f64>(COEFFICIENTS).row(column)[0];
-    let old = if factor > 0.0 { stored / factor } else { 0.0 };
-    [old, penalty.minimizer(product / rows + square * old, square)]
+    let mean_square = params.table::<f64>(COLUMN_SUMS).row(column)[1] * factor * factor / rows;
+    let unscaled = params.table::<f64>(COEFFICIENTS).row(column)[0];
+    let old = if factor > 0.0 { unscaled / factor } else { 0.0 };
+    [old, penalty.minimizer(product / rows + mean_square * old, mean_square)]
 }
 
 impl Scheduled<Local> for Lasso {
@@ -153,72 +156,78 @@ impl Scheduled<Local> for Lasso {
     }
 
     fn prepare(&self, block: &Block, params: &Params, local: &mut Local) -> Result<()> {
-        let prepared =
+        let prepared_block =
             self.prepare_block(block, params, self.column_range(block.id as usize), Columns::new)?;
-        if local.residual.stored.is_empty() && self.by_columns.is_none() {
-            let sum = prepared.columns.weighted_sum(&prepared.target);
-            local.residual = Residual { stored: prepared.target.clone(), shift: 0.0, sum };
+        if local.residual.unshifted.is_empty() && self.column_lanes.is_none() {
+            let sum = prepared_block.columns.weighted_sum(&prepared_block.target);
+            local.residual = Residual { unshifted: prepared_block.target.clone(), shift: 0.0, sum };
         }
-        local.prepared = Some(prepared);
+        local.prepared_block = Some(prepared_block);
         Ok(())
     }
 
     fn exchange(&self) -> Option<Box<dyn Exchange>> {
-        self.by_columns.map(|_| Box::new(by_columns::ColumnExchange(self.clone())) as Box<dyn Exchange>)
+        self.column_lanes.map(|_| Box::new(by_columns::ColumnExchange(self.clone())) as Box<dyn Exchange>)
     }
 
+    /// Adds this block's part of x̃ᵀ r for each selected column to `partial`.
     fn push(&self, variables: &[u32], block: &Block, params: &Params, local: &Local, partial: &mut [f64]) {
-        let Some(prepared) = &local.prepared else { return };
-        if self.by_columns.is_some() {
-            return self.push_columns(variables, block, params, prepared, partial);
+        let Some(prepared_block) = &local.prepared_block else { return };
+        if self.column_lanes.is_some() {
+            return self.push_columns(variables, block, params, prepared_block, partial);
         }
         for (variable, partial) in variables.iter().zip(partial) {
-            *partial += local.residual.view().product(&prepared.columns.column(*variable));
+            *partial += local.residual.view().product(&prepared_block.columns.column(*variable));
         }
     }
 
+    /// Updates the selected coefficients from x̃ᵀ r summed over all lanes.
     fn pull(&self, variables: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>) {
         if params.table::<f64>(STATE).row(0)[LAMBDA] == 0.0 {
             let lambda = self.lambda(params);
             params.table_mut::<f64>(STATE).row_mut(0)[LAMBDA] = lambda;
-            let centre = self.target_center(params);
-            params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = centre;
+            let target_center = self.target_center(params);
+            params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = target_center;
         }
         let penalty = self.current_penalty(params);
         for (variable, sum) in variables.iter().zip(sums) {
             let column = *variable as usize;
             let [old, new] = coordinate_update(self, penalty, params, column, *sum);
             if new != old {
-                let Scale { centre, factor } = self.scale(params, column);
+                let Scale { centre: center, factor } = self.scale(params, column);
                 let [mut coefficients, mut intercept] =
                     params.tables_mut::<f64, 2>([COEFFICIENTS, INTERCEPT]);
-                let stored = std::mem::replace(&mut coefficients.row_mut(column)[0], new * factor);
-                intercept.row_mut(0)[0] -= centre * (new * factor - stored);
+                let old_unscaled = std::mem::replace(&mut coefficients.row_mut(column)[0], new * factor);
+                intercept.row_mut(0)[0] -= center * (new * factor - old_unscaled);
             }
             changes.push(Change { variable: *variable, old, new });
         }
     }
 
     fn apply(&self, changes: &[Change], _: &Block, _: &Params, local: &mut Local) {
-        let Local { prepared: Some(prepared), residual, .. } = local else { return };
-        if self.by_columns.is_some() {
+        let Local { prepared_block: Some(prepared_block), residual, .. } = local else { return };
+        if self.column_lanes.is_some() {
             return; // The residual table is already up to date.
         }
-        let total_weight = prepared.columns.total_weight();
+        let total_weight = prepared_block.columns.total_weight();
         for change in changes {
-            let column = prepared.columns.column(change.variable);
+            let column = prepared_block.columns.column(change.variable);
             residual.subtract(&column, change.new - change.old, total_weight);
         }
     }
 
     fn products(&self, pairs: &[Pair], block: &Block, params: &Params, local: &Local, out: &mut [f64]) {
-        let Some(prepared) = &local.prepared else { return };
-        if self.by_columns.is_some() {
-            return self.pack_columns(pairs, block, params, prepared, out);
+        let Some(prepared_block) = &local.prepared_block else { return };
+        if self.column_lanes.is_some() {
+            return self.pack_columns(pairs, block, params, prepared_block, out);
         }
-        let total_weight = prepared.columns.total_weight();
+        let total_weight = prepared_block.columns.total_weight();
         for ((left, right), out) in pairs.iter().zip(out) {
-            *out += product(&prepared.columns.column(*left), &prepared.columns.column(*right), total_weight);
+            *out += product(
+                &prepared_block.columns.column(*left),
+                &prepared_block.columns.column(*right),
+                total_weight,
+            );
         }
     }
 
@@ -228,34 +237,41 @@ impl Scheduled<Local> for Lasso {
         self.width + 2
     }
 
+    /// Adds this block's part of the sums that the duality gap needs.
     fn survey(&self, block: &Block, params: &Params, local: &Local, out: &mut [f64]) {
-        let Some(prepared) = &local.prepared else { return };
+        let Some(prepared_block) = &local.prepared_block else { return };
         let (range, lane) = (self.column_range(block.id as usize), block.id as usize);
-        let residual = match self.by_columns {
+        let residual = match self.column_lanes {
             Some(_) => by_columns::residual(params, self.rows),
             None => local.residual.view(),
         };
-        let (products, squares) = out.split_at_mut(self.width);
+        let (products, residual_sums) = out.split_at_mut(self.width);
         for (column, product) in products[range].iter_mut().enumerate() {
-            *product += residual.product(&prepared.columns.column(column as u32));
+            *product += residual.product(&prepared_block.columns.column(column as u32));
         }
-        if self.sums_targets(lane) {
-            for (row, (stored, target)) in residual.stored.iter().zip(&prepared.target).enumerate() {
+        if self.contributes_target_sums(lane) {
+            for (row, (unshifted, target)) in
+                residual.unshifted.iter().zip(&prepared_block.target).enumerate()
+            {
                 let residual =
-                    stored + residual.shift * prepared.columns.root_weights.get(row).unwrap_or(&1.0);
-                squares[0] += residual * residual;
-                squares[1] += residual * target;
+                    unshifted + residual.shift * prepared_block.columns.root_weights.get(row).unwrap_or(&1.0);
+                residual_sums[0] += residual * residual;
+                residual_sums[1] += residual * target;
             }
         }
     }
 
+    /// Computes the duality gap from the sums of `survey` and adds it to `train`.
     fn judge(&self, sums: &[f64], params: &Params, train: &mut Sums) {
-        let (products, &[square, with_target]) = sums.split_at(self.width) else { return };
+        let (products, &[residual_norm_squared, target_dot_residual]) = sums.split_at(self.width) else {
+            return;
+        };
         let penalty = Penalty::new(self.lambda(params), self.config.l1_ratio);
-        let point = self.gap_terms(penalty, [square, with_target], products, params);
-        if (point.primal() + point.dual(penalty)).is_finite() {
+        let gap_terms =
+            self.gap_terms(penalty, [residual_norm_squared, target_dot_residual], products, params);
+        if (gap_terms.primal() + gap_terms.dual(penalty)).is_finite() {
             train.add("gaps", 1.0);
-            train.add("gap", point.relative_gap(penalty));
+            train.add("gap", gap_terms.relative_gap(penalty));
         }
     }
 }

@@ -100,29 +100,32 @@ impl Default for Config {
 impl Config {
     /// Rejects settings that are invalid for any data.
     pub(super) fn check(&self) -> Result<()> {
-        let usage = |text: String| Err(Error::Usage(format!("lasso: {text}")));
+        let reject = |text: String| Err(Error::Usage(format!("lasso: {text}")));
         if let Some(lambda) = self.lambda
             && !(lambda > 0.0 && lambda <= 1e30)
         {
-            return usage(format!(
+            return reject(format!(
                 "lambda = {lambda}; allowed: above 0 (without a penalty the problem is least squares, \
                  whose solution may not be unique; a small lambda_fraction approximates it)"
             ));
         }
         if !(self.lambda_fraction > 0.0 && self.lambda_fraction <= 1.0) {
-            return usage(format!("lambda_fraction = {}; allowed: above 0, at most 1", self.lambda_fraction));
+            return reject(format!(
+                "lambda_fraction = {}; allowed: above 0, at most 1",
+                self.lambda_fraction
+            ));
         }
         if !(1..=10_000).contains(&self.path) {
-            return usage(format!("path = {}; allowed: 1 to 10000", self.path));
+            return reject(format!("path = {}; allowed: 1 to 10000", self.path));
         }
         if !(self.l1_ratio > 0.0 && self.l1_ratio <= 1.0) {
-            return usage(format!(
+            return reject(format!(
                 "l1_ratio = {}; allowed: above 0, at most 1 (at 0 no coefficient is ever zero)",
                 self.l1_ratio
             ));
         }
         if !(1e-12..=1.0).contains(&self.tolerance) {
-            return usage(format!("tolerance = {}; allowed: 1e-12 to 1", self.tolerance));
+            return reject(format!("tolerance = {}; allowed: 1e-12 to 1", self.tolerance));
         }
         Ok(())
     }
@@ -289,7 +292,7 @@ impl LassoSettings {
     }
 
     /// Returns a setting that only the conjugate gradient solver supports, if any.
-    fn requires_cg(&self) -> Option<&'static str> {
+    fn setting_requiring_cg(&self) -> Option<&'static str> {
         let reasons = [
             (self.solver == SolverName::Cg, "solver = cg"),
             (self.lambda == Some(0.0), "lambda = 0"),
@@ -301,7 +304,7 @@ impl LassoSettings {
     }
 
     /// Returns an option that the conjugate gradient solver does not support, if any.
-    fn excludes_cg(&self, strategy: StrategyKind) -> Option<&'static str> {
+    fn option_excluding_cg(&self, strategy: StrategyKind) -> Option<&'static str> {
         let reasons = [
             (self.solver == SolverName::WorkingSet, "solver = workingset"),
             (self.solver == SolverName::Proximal, "solver = proximal"),
@@ -332,7 +335,7 @@ impl Build<Lasso> for LassoSettings {
         self.check()?;
         self.check_precision(context.shape)?;
         let config = self.config();
-        let model = match (self.requires_cg(), self.excludes_cg(context.strategy)) {
+        let model = match (self.setting_requiring_cg(), self.option_excluding_cg(context.strategy)) {
             (Some(requirement), Some(conflict)) => {
                 return Err(Error::Usage(format!(
                     "lasso: {requirement} cannot be combined with {conflict}; remove one of them"
@@ -342,8 +345,11 @@ impl Build<Lasso> for LassoSettings {
             (_, None) => self.build_cg(context)?,
             (None, Some(_)) => {
                 let standardise = if config.standardise { Scaling::All } else { Scaling::None };
-                let selector = LassoSettings { standardise, ..self.clone() }.build_cg(context)?;
-                Lasso { selector: Some(Box::new(selector)), ..Lasso::from_config(&config, context)? }
+                let lambda_selector = LassoSettings { standardise, ..self.clone() }.build_cg(context)?;
+                Lasso {
+                    lambda_selector: Some(Box::new(lambda_selector)),
+                    ..Lasso::from_config(&config, context)?
+                }
             }
         };
         let plan = model.plan();

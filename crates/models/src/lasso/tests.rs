@@ -15,7 +15,7 @@ const SEED: u64 = 11;
 
 /// Returns `count` rows of `width` columns with nonzero means, and their targets. `density` is the fraction
 /// of nonzero values.
-fn rows(count: usize, width: usize, density: f64) -> (Vec<Vec<f32>>, Vec<f32>) {
+fn synthetic_rows(count: usize, width: usize, density: f64) -> (Vec<Vec<f32>>, Vec<f32>) {
     let mut rng = stream(SEED, "lasso test", &[count as u64, width as u64]);
     let mut table = vec![vec![0.0f32; width]; count];
     for row in &mut table {
@@ -27,7 +27,7 @@ fn rows(count: usize, width: usize, density: f64) -> (Vec<Vec<f32>>, Vec<f32>) {
             }
         }
     }
-    let weights: Vec<f64> = (0..width).map(|at| if at % 7 == 0 { rng.normal() } else { 0.0 }).collect();
+    let weights: Vec<f64> = (0..width).map(|index| if index % 7 == 0 { rng.normal() } else { 0.0 }).collect();
     let signal = |row: &Vec<f32>| row.iter().zip(&weights).map(|(x, w)| f64::from(*x) * w).sum::<f64>();
     let targets = table.iter().map(|row| (3.0 + signal(row) + 0.5 * rng.normal()) as f32).collect();
     (table, targets)
@@ -72,7 +72,7 @@ fn data(rows: &[Vec<f32>], targets: &[f32], blocks: usize, dense: bool) -> Data 
     Data { shape, names: Default::default(), blocks: blocks.collect() }
 }
 
-fn trained(config: &Config, data: Data, lanes: usize, epochs: usize) -> Serial<Lasso> {
+fn train(config: &Config, data: Data, lanes: usize, epochs: usize) -> Serial<Lasso> {
     let mut run = Serial::<Lasso>::new(config, data, lanes, 1, SEED).expect("valid");
     for _ in 0..epochs {
         if run.measure(None).converged == Some(true) {
@@ -102,8 +102,8 @@ impl Reference {
             values.iter().map(|value| value - mean).collect()
         };
         let mut factors = Vec::new();
-        let mut column = |at: usize| {
-            let values = centered(rows.iter().map(|row| f64::from(row[at])).collect());
+        let mut column = |index: usize| {
+            let values = centered(rows.iter().map(|row| f64::from(row[index])).collect());
             let deviation = (values.iter().map(|v| v * v).sum::<f64>() / count).sqrt();
             let factor = if deviation < 1e-9 {
                 0.0
@@ -129,19 +129,20 @@ impl Reference {
     }
 
     fn max_lambda(&self) -> f64 {
-        (0..self.columns.len()).map(|at| self.correlation(at, &self.target).abs()).fold(0.0, f64::max)
+        (0..self.columns.len()).map(|index| self.correlation(index, &self.target).abs()).fold(0.0, f64::max)
     }
 
     fn residual(&self, weights: &[f64]) -> Vec<f64> {
-        let row = |at: usize| {
-            self.target[at] - self.columns.iter().zip(weights).map(|(x, w)| x[at] * w).sum::<f64>()
+        let row = |index: usize| {
+            self.target[index] - self.columns.iter().zip(weights).map(|(x, w)| x[index] * w).sum::<f64>()
         };
         (0..self.target.len()).map(row).collect()
     }
 
     fn objective(&self, penalty: Penalty, weights: &[f64]) -> f64 {
-        let square: f64 = self.residual(weights).iter().map(|r| r * r).sum();
-        square / (2.0 * self.target.len() as f64) + weights.iter().map(|w| penalty.value(*w)).sum::<f64>()
+        let squared_error: f64 = self.residual(weights).iter().map(|r| r * r).sum();
+        squared_error / (2.0 * self.target.len() as f64)
+            + weights.iter().map(|w| penalty.value(*w)).sum::<f64>()
     }
 
     fn optimum(&self, penalty: Penalty) -> f64 {
@@ -149,13 +150,15 @@ impl Reference {
         let mut residual = self.target.clone();
         for _ in 0..20_000 {
             let mut max_change = 0.0f64;
-            for (at, weight) in weights.iter_mut().enumerate() {
-                let square = self.columns[at].iter().map(|x| x * x).sum::<f64>() / self.target.len() as f64;
-                let new = penalty.minimizer(self.correlation(at, &residual) + square * *weight, square);
+            for (index, weight) in weights.iter_mut().enumerate() {
+                let mean_square =
+                    self.columns[index].iter().map(|x| x * x).sum::<f64>() / self.target.len() as f64;
+                let new = penalty
+                    .minimizer(self.correlation(index, &residual) + mean_square * *weight, mean_square);
                 let step = new - *weight;
                 if step != 0.0 {
-                    residual.iter_mut().zip(&self.columns[at]).for_each(|(r, x)| *r -= step * x);
-                    max_change = max_change.max(step.abs() * square.sqrt());
+                    residual.iter_mut().zip(&self.columns[index]).for_each(|(r, x)| *r -= step * x);
+                    max_change = max_change.max(step.abs() * mean_square.sqrt());
                     *weight = new;
                 }
             }
@@ -178,7 +181,7 @@ fn optimum_matches_reference_coordinate_descent() {
         Config { lambda: Some(0.3), l1_ratio: 0.9, intercept: false, ..Config::default() },
     ];
     for (count, width, density) in [(60, 25, 1.0), (40, 90, 1.0), (120, 70, 0.15)] {
-        let (rows, targets) = rows(count, width, density);
+        let (rows, targets) = synthetic_rows(count, width, density);
         for config in &settings {
             let reference = Reference::new(config, &rows, &targets);
             let lambda =
@@ -187,7 +190,7 @@ fn optimum_matches_reference_coordinate_descent() {
             let best = reference.optimum(penalty);
             for (lanes, dense) in [(1, true), (1, false), (3, true), (3, false)] {
                 let context = format!("{count} x {width}, {lanes} lanes, dense {dense}, {config:?}");
-                let run = trained(config, data(&rows, &targets, lanes, dense), lanes, 100);
+                let run = train(config, data(&rows, &targets, lanes, dense), lanes, 100);
                 let scaled: Vec<f64> = coefficients(&run)
                     .iter()
                     .zip(&reference.factors)
@@ -208,11 +211,11 @@ fn optimum_matches_reference_coordinate_descent() {
 
 #[test]
 fn path_matches_separate_fits() {
-    let (rows, targets) = rows(50, 80, 1.0);
+    let (rows, targets) = synthetic_rows(50, 80, 1.0);
     let config = Config { path: 12, lambda_fraction: 0.02, standardise: true, ..Config::default() };
     let reference = Reference::new(&config, &rows, &targets);
     for lanes in [1, 3] {
-        let run = trained(&config, data(&rows, &targets, lanes, true), lanes, 500);
+        let run = train(&config, data(&rows, &targets, lanes, true), lanes, 500);
         assert!(metric(&run, "relative_gap") <= 1e-6);
         let path = run.params.table::<f64>(PATH);
         assert!((path.row(0)[0] / reference.max_lambda() - 1.0).abs() < 1e-6 && path.row(0)[1] == 0.0);
@@ -225,7 +228,8 @@ fn path_matches_separate_fits() {
         }
         assert!((path.row(11)[0] / (0.02 * reference.max_lambda()) - 1.0).abs() < 1e-6);
         let mut files = Vec::new();
-        let names = Names { columns: (0..80).map(|at| format!("gene{at}")).collect(), ..Names::default() };
+        let names =
+            Names { columns: (0..80).map(|index| format!("gene{index}")).collect(), ..Names::default() };
         let shape = data(&rows, &targets, 1, true).shape;
         run.algorithm
             .readable(&shape, &names, &run.params, &mut |name, text| files.push((name.to_string(), text)));
@@ -239,7 +243,7 @@ fn path_matches_separate_fits() {
 /// Covers constant and duplicate columns, zero rows, constant targets, a large λ and a single row.
 #[test]
 fn handles_degenerate_data() {
-    let (mut table, targets) = rows(30, 12, 1.0);
+    let (mut table, targets) = synthetic_rows(30, 12, 1.0);
     for row in &mut table {
         (row[4], row[5]) = (0.0, row[7]);
         row[8] = -2.0 * row[7];
@@ -251,15 +255,15 @@ fn handles_degenerate_data() {
         Config { lambda_fraction: 0.01, standardise: true, intercept: false, path: 3, ..Config::default() },
     ];
     for (config, dense, lanes) in settings.iter().flat_map(|c| [(c, true, 1), (c, false, 1), (c, true, 2)]) {
-        let run = trained(config, data(&table, &targets, lanes, dense), lanes, 100);
+        let run = train(config, data(&table, &targets, lanes, dense), lanes, 100);
         assert!(metric(&run, "relative_gap") <= 1e-6, "{config:?}: {}", metric(&run, "relative_gap"));
         assert_eq!(coefficients(&run)[4], 0.0);
         let mut constant = table.clone();
         constant.iter_mut().for_each(|row| row[2] = 7.1);
-        let run = trained(config, data(&constant, &targets, lanes, dense), lanes, 100);
+        let run = train(config, data(&constant, &targets, lanes, dense), lanes, 100);
         assert!(metric(&run, "relative_gap") <= 1e-6 && (coefficients(&run)[2] == 0.0 || !config.intercept));
         let constant_targets = vec![2.5; 30];
-        let run = trained(
+        let run = train(
             &Config { intercept: true, ..config.clone() },
             data(&table, &constant_targets, lanes, dense),
             lanes,
@@ -267,7 +271,7 @@ fn handles_degenerate_data() {
         );
         assert_eq!((metric(&run, "nonzeros"), metric(&run, "relative_gap")), (0.0, 0.0));
         assert_eq!(run.params.table::<f64>(INTERCEPT).row(0)[0], 2.5);
-        let run = trained(
+        let run = train(
             &Config { lambda: Some(1e6), ..config.clone() },
             data(&table, &targets, lanes, dense),
             lanes,
@@ -275,14 +279,14 @@ fn handles_degenerate_data() {
         );
         assert_eq!(metric(&run, "nonzeros"), 0.0);
         assert!(metric(&run, "relative_gap") <= 1e-6 && metric(&run, "train_objective").is_finite());
-        let run = trained(config, data(&table[..1], &targets[..1], 1, dense), 1, 9);
+        let run = train(config, data(&table[..1], &targets[..1], 1, dense), 1, 9);
         assert!(metric(&run, "train_objective").is_finite() && metric(&run, "relative_gap") <= 1e-6);
     }
 }
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let (rows, targets) = rows(10, 3, 1.0);
+    let (rows, targets) = synthetic_rows(10, 3, 1.0);
     let default = Config::default;
     for (config, expected) in [
         (Config { lambda: Some(0.0), ..default() }, "lambda = 0; allowed: above 0 (without a penalty"),
@@ -302,12 +306,12 @@ fn invalid_settings_and_data_are_rejected() {
     };
     assert_rejected(data(&rows, &[], 1, true), 1, "rows 0..10 have no targets");
     assert_rejected(data(&rows, &targets, 4, true), 2, "4 blocks for 2 lanes");
-    let mut bad = targets.clone();
-    bad[4] = f32::NAN;
-    assert_rejected(data(&rows, &bad, 2, true), 2, "row 4: target NaN");
-    let mut bad = rows.clone();
-    bad[6][1] = f32::INFINITY;
-    assert_rejected(data(&bad, &targets, 1, true), 1, "row 6, column 1 of 3 (from 0): value inf");
+    let mut invalid = targets.clone();
+    invalid[4] = f32::NAN;
+    assert_rejected(data(&rows, &invalid, 2, true), 2, "row 4: target NaN");
+    let mut invalid = rows.clone();
+    invalid[6][1] = f32::INFINITY;
+    assert_rejected(data(&invalid, &targets, 1, true), 1, "row 6, column 1 of 3 (from 0): value inf");
 }
 
 /// The reference values come from the README of the datasets.
@@ -316,14 +320,14 @@ fn real_data_reach_their_known_optima() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data");
     let dir = dir.is_dir().then_some(dir);
     let dir = dir.or_else(|| {
-        let above = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../../shared/data");
-        above.is_dir().then_some(above)
+        let parent_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../../shared/data");
+        parent_dir.is_dir().then_some(parent_dir)
     });
     let Some(dir) = dir else {
         eprintln!("SKIPPED real_data_reach_their_known_optima: ../shared/data does not exist");
         return;
     };
-    let known = [
+    let known_optima = [
         (
             "riboflavin/riboflavin.svm.gz",
             0.796305249,
@@ -335,13 +339,13 @@ fn real_data_reach_their_known_optima() {
             [(0.5, 0.485687966, 17.0), (0.1, 0.325562240, 169.0), (0.05, 0.241080093, 274.0)],
         ),
     ];
-    for (file, max_lambda, optima) in known {
+    for (file, max_lambda, optima) in known_optima {
         for (fraction, objective, nonzeros) in optima {
             for (lanes, layout) in [(1, Layout::Auto), (1, Layout::Sparse), (2, Layout::Auto)] {
                 let options = ReadOptions { targets: true, blocks: lanes, layout, ..ReadOptions::default() };
                 let data = read(&dir.join(file).to_string_lossy(), &options, None).expect("read");
                 let config = Config { lambda_fraction: fraction, tolerance: 1e-8, ..Config::default() };
-                let run = trained(&config, data, lanes, 60);
+                let run = train(&config, data, lanes, 60);
                 let context = format!("{file}, {fraction}, {lanes} lanes, {layout:?}");
                 let lambda = run.params.table::<f64>(PATH).row(0)[0];
                 assert!((lambda / (fraction * max_lambda) - 1.0).abs() < 1e-6, "{context}: λ {lambda}");

@@ -39,24 +39,30 @@ macro_rules! with_entries {
     };
 }
 
-/// Copies a matrix of `old` columns from row stride `from` to row stride `to`, reserving capacity for `size`
-/// rows.
-fn with_stride<T: Real>(gram: &[T], old: usize, from: usize, to: usize, size: usize) -> Vec<T> {
-    let mut copy = Vec::with_capacity(to * size);
-    for row in 0..old {
-        copy.extend_from_slice(&gram[row * from..][..old]);
-        copy.resize((row + 1) * to, T::from_f64(0.0));
+/// Copies a matrix of `old_size` columns from row stride `old_stride` to row stride `new_stride`, reserving
+/// capacity for `size` rows.
+fn with_stride<T: Real>(
+    gram: &[T],
+    old_size: usize,
+    old_stride: usize,
+    new_stride: usize,
+    size: usize,
+) -> Vec<T> {
+    let mut copy = Vec::with_capacity(new_stride * size);
+    for row in 0..old_size {
+        copy.extend_from_slice(&gram[row * old_stride..][..old_size]);
+        copy.resize((row + 1) * new_stride, T::from_f64(0.0));
     }
     copy
 }
 
 /// Compacts the matrix in place to the rows and columns in `retained`.
 fn compact<T: Real>(gram: &mut Vec<T>, stride: usize, retained: &[usize]) {
-    for (to, from) in retained.iter().enumerate() {
+    for (new_row, old_row) in retained.iter().enumerate() {
         for (position, column) in retained.iter().enumerate() {
-            gram[to * stride + position] = gram[from * stride + column];
+            gram[new_row * stride + position] = gram[old_row * stride + column];
         }
-        gram[to * stride + retained.len()..(to + 1) * stride].fill(T::from_f64(0.0));
+        gram[new_row * stride + retained.len()..(new_row + 1) * stride].fill(T::from_f64(0.0));
     }
     gram.truncate(retained.len() * stride);
 }
@@ -71,7 +77,7 @@ pub(super) struct WorkingSet {
     gram: Gram,
     stride: usize,
     /// The number of leading columns whose Gram matrix entries have been computed.
-    pub(super) gram_columns: usize,
+    pub(super) gram_size: usize,
 }
 
 impl WorkingSet {
@@ -91,20 +97,23 @@ impl WorkingSet {
 
     /// Returns Σ w² and Σ penalty(w).
     pub(super) fn norms(&self, penalty: Penalty) -> (f64, f64) {
-        self.weights.iter().fold((0.0, 0.0), |(square, total), w| (square + w * w, total + penalty.value(*w)))
+        self.weights.iter().fold((0.0, 0.0), |(norm_squared, total_penalty), w| {
+            (norm_squared + w * w, total_penalty + penalty.value(*w))
+        })
     }
 
     /// Adds columns with a zero coefficient. Their matrix entries are zero until [`WorkingSet::set_gram`]
     /// fills them in.
     pub(super) fn extend(&mut self, columns: &[u32]) {
-        let old = self.len();
+        let old_size = self.len();
         self.columns.extend_from_slice(columns);
         let size = self.len();
         self.weights.resize(size, 0.0);
         if size > self.stride {
-            let (from, to) = (self.stride, size.max(2 * self.stride).next_multiple_of(SIMD_WIDTH));
-            self.stride = to;
-            with_entries!(&mut self.gram, gram => *gram = with_stride(gram, old, from, to, size));
+            let (old_stride, new_stride) =
+                (self.stride, size.max(2 * self.stride).next_multiple_of(SIMD_WIDTH));
+            self.stride = new_stride;
+            with_entries!(&mut self.gram, gram => *gram = with_stride(gram, old_size, old_stride, new_stride, size));
         }
         let stride = self.stride;
         with_entries!(&mut self.gram, gram => gram.resize(size * stride, Real::from_f64(0.0)));
@@ -117,7 +126,7 @@ impl WorkingSet {
 
     /// Switches the matrix to double precision. The caller must set all entries again.
     pub(super) fn use_double_precision(&mut self) {
-        self.gram_columns = 0;
+        self.gram_size = 0;
         self.gram = Gram::Double(vec![0.0; self.len() * self.stride]);
     }
 
@@ -130,12 +139,12 @@ impl WorkingSet {
     }
 
     /// Drops the columns with a zero coefficient.
-    pub(super) fn shrink(&mut self) {
-        let retained: Vec<usize> = (0..self.len()).filter(|at| self.weights[*at] != 0.0).collect();
+    pub(super) fn drop_zero_columns(&mut self) {
+        let retained: Vec<usize> = (0..self.len()).filter(|index| self.weights[*index] != 0.0).collect();
         with_entries!(&mut self.gram, gram => compact(gram, self.stride, &retained));
-        self.gram_columns = retained.iter().filter(|at| **at < self.gram_columns).count();
-        self.columns = retained.iter().map(|at| self.columns[*at]).collect();
-        self.weights = retained.iter().map(|at| self.weights[*at]).collect();
+        self.gram_size = retained.iter().filter(|index| **index < self.gram_size).count();
+        self.columns = retained.iter().map(|index| self.columns[*index]).collect();
+        self.weights = retained.iter().map(|index| self.weights[*index]).collect();
     }
 
     /// Optimizes the coefficients until no violation exceeds `tolerance`, in units of correlation, or for
@@ -158,9 +167,9 @@ impl WorkingSet {
 }
 
 /// Sweeps of coordinate descent before a Newton step.
-const SWEEPS: usize = 4;
+const SWEEPS_PER_NEWTON_STEP: usize = 4;
 /// The maximum number of iterative refinement steps per factorization.
-const REFINEMENTS: usize = 4;
+const MAX_REFINEMENTS: usize = 4;
 
 /// A function that solves a factored system in place.
 type Solve = Box<dyn Fn(&mut [f64])>;
@@ -208,50 +217,51 @@ struct Solver<'a, T> {
 
 impl<T: Real> Solver<'_, T> {
     fn solve(&mut self, correlations: &mut [f64], (tolerance, max_iterations): (f64, usize)) -> f64 {
-        let mut work = 0.0;
+        let mut multiply_adds = 0.0;
         for _ in 0..max_iterations {
             let (gram, stride, penalty) = (self.gram, self.stride, self.penalty);
             let sweeps =
                 Sweeps { gram, stride, weights: &mut *self.weights, correlations, penalty, tolerance };
             let (updates, has_converged) = run_at(self.isa, sweeps);
-            work += (updates * self.weights.len()) as f64;
+            multiply_adds += (updates * self.weights.len()) as f64;
             if has_converged {
                 break;
             }
-            work += self.newton_step(correlations, tolerance);
+            multiply_adds += self.newton_step(correlations, tolerance);
         }
-        work
+        multiply_adds
     }
 
     /// Takes a Newton step on the nonzero coefficients, assuming fixed signs, with a line search. Returns the
-    /// work done.
+    /// approximate number of multiply-adds.
     fn newton_step(&mut self, correlations: &mut [f64], tolerance: f64) -> f64 {
         let penalty = self.penalty;
-        let active: Vec<usize> = (0..self.weights.len()).filter(|at| self.weights[*at] != 0.0).collect();
+        let active: Vec<usize> =
+            (0..self.weights.len()).filter(|index| self.weights[*index] != 0.0).collect();
         let count = active.len();
         let solve = T::factor(self.isa, count, |i, row| {
             let gram_row = &self.gram[active[i] * self.stride..][..self.stride];
             active[..=i].iter().zip(row.iter_mut()).for_each(|(column, value)| *value = gram_row[*column]);
             row[i] = T::from_f64(row[i].into() + penalty.l2);
         });
-        let mut work = (count * count * count) as f64 / 6.0;
-        for _ in 0..REFINEMENTS {
-            let slope = |at: &usize| {
-                let weight = self.weights[*at];
-                correlations[*at] - penalty.l1 * weight.signum() - penalty.l2 * weight
+        let mut multiply_adds = (count * count * count) as f64 / 6.0;
+        for _ in 0..MAX_REFINEMENTS {
+            let component = |index: &usize| {
+                let weight = self.weights[*index];
+                correlations[*index] - penalty.l1 * weight.signum() - penalty.l2 * weight
             };
-            let slopes: Vec<f64> = active.iter().map(slope).collect();
-            if slopes.iter().all(|slope| slope.abs() <= 0.1 * tolerance) {
+            let negative_gradient: Vec<f64> = active.iter().map(component).collect();
+            if negative_gradient.iter().all(|component| component.abs() <= 0.1 * tolerance) {
                 break;
             }
-            let mut direction = slopes.clone();
+            let mut direction = negative_gradient.clone();
             solve(&mut direction);
-            work += (count * (count + self.weights.len())) as f64;
-            if !self.line_search(correlations, &active, &slopes, &direction) {
+            multiply_adds += (count * (count + self.weights.len())) as f64;
+            if !self.line_search(correlations, &active, &negative_gradient, &direction) {
                 break;
             }
         }
-        work
+        multiply_adds
     }
 
     /// Minimizes the objective along `direction`, clamping coefficients that reach zero. Returns whether none
@@ -260,11 +270,11 @@ impl<T: Real> Solver<'_, T> {
         &mut self,
         correlations: &mut [f64],
         active: &[usize],
-        slopes: &[f64],
+        negative_gradient: &[f64],
         direction: &[f64],
     ) -> bool {
         let mut gram_product = self.multiply_gram(active, direction);
-        let breakpoint = |(at, step): (&usize, &f64)| -self.weights[*at] / step;
+        let breakpoint = |(index, step): (&usize, &f64)| -self.weights[*index] / step;
         let lengths = active.iter().zip(direction).map(breakpoint).enumerate();
         let mut breakpoints: Vec<(f64, usize)> = lengths
             .filter(|(_, length)| *length > 0.0)
@@ -277,27 +287,27 @@ impl<T: Real> Solver<'_, T> {
             l2: self.penalty.l2,
             active,
             breakpoints: &breakpoints,
-            slopes: slopes.to_vec(),
+            negative_gradient: negative_gradient.to_vec(),
             direction: direction.to_vec(),
             gram_product: &mut gram_product,
         };
-        let (length, passed) = run_at(self.isa, search);
+        let (length, breakpoints_passed) = run_at(self.isa, search);
         let mut steps: Vec<f64> = direction.iter().map(|step| length * step).collect();
-        breakpoints[..passed]
+        breakpoints[..breakpoints_passed]
             .iter()
             .for_each(|(_, position)| steps[*position] = -self.weights[active[*position]]);
-        if passed == 0 {
+        if breakpoints_passed == 0 {
             gram_product.iter_mut().for_each(|change| *change *= length);
         } else {
             gram_product = self.multiply_gram(active, &steps);
         }
         self.apply(correlations, active, &steps, &gram_product);
-        passed == 0
+        breakpoints_passed == 0
     }
 
     fn apply(&mut self, correlations: &mut [f64], active: &[usize], steps: &[f64], change: &[f64]) {
-        for (at, step) in active.iter().zip(steps) {
-            self.weights[*at] += step;
+        for (index, step) in active.iter().zip(steps) {
+            self.weights[*index] += step;
         }
         correlations.iter_mut().zip(change).for_each(|(correlation, change)| *correlation -= change);
     }
@@ -322,7 +332,7 @@ struct LineSearch<'a, T> {
     /// in `active`.
     breakpoints: &'a [(f64, usize)],
     /// The negative gradient at the current point.
-    slopes: Vec<f64>,
+    negative_gradient: Vec<f64>,
     direction: Vec<f64>,
     /// The product of the Gram matrix and the direction.
     gram_product: &'a mut [f64],
@@ -333,37 +343,49 @@ impl<T: Real> Kernel for LineSearch<'_, T> {
 
     #[inline(always)]
     fn run(self) -> (f64, usize) {
-        let LineSearch { gram, stride, l2, active, breakpoints, mut slopes, mut direction, gram_product } =
-            self;
-        let (mut length, mut passed) = (0.0, 0);
-        let mut gram_direction: Vec<f64> = active.iter().map(|at| gram_product[*at]).collect();
+        let LineSearch {
+            gram,
+            stride,
+            l2,
+            active,
+            breakpoints,
+            mut negative_gradient,
+            mut direction,
+            gram_product,
+        } = self;
+        let (mut length, mut breakpoints_passed) = (0.0, 0);
+        let mut gram_direction: Vec<f64> = active.iter().map(|index| gram_product[*index]).collect();
         loop {
             let (mut descent, mut curvature) = (0.0, 0.0);
-            for ((slope, step), product) in slopes.iter().zip(&direction).zip(&gram_direction) {
-                descent += slope * step;
+            for ((component, step), product) in negative_gradient.iter().zip(&direction).zip(&gram_direction)
+            {
+                descent += component * step;
                 curvature += step * (product + l2 * step);
             }
-            let best = if curvature > 0.0 { length + descent / curvature } else { f64::INFINITY };
-            let next = breakpoints.get(passed).map_or(f64::INFINITY, |breakpoint| breakpoint.0);
-            let next_length = best.min(next);
+            let optimal_length = if curvature > 0.0 { length + descent / curvature } else { f64::INFINITY };
+            let next_breakpoint =
+                breakpoints.get(breakpoints_passed).map_or(f64::INFINITY, |breakpoint| breakpoint.0);
+            let next_length = optimal_length.min(next_breakpoint);
             if descent <= 0.0 || next_length == f64::INFINITY {
-                return (length, passed);
+                return (length, breakpoints_passed);
             }
-            if best <= next {
-                return (best, passed);
+            if optimal_length <= next_breakpoint {
+                return (optimal_length, breakpoints_passed);
             }
-            for ((slope, step), product) in slopes.iter_mut().zip(&direction).zip(&gram_direction) {
-                *slope -= (next_length - length) * (product + l2 * step);
+            for ((component, step), product) in
+                negative_gradient.iter_mut().zip(&direction).zip(&gram_direction)
+            {
+                *component -= (next_length - length) * (product + l2 * step);
             }
-            let position = breakpoints[passed].1;
+            let position = breakpoints[breakpoints_passed].1;
             axpy(
                 gram_product,
                 -direction[position],
                 &gram[active[position] * stride..][..gram_product.len()],
             );
-            gram_direction.iter_mut().zip(active).for_each(|(entry, at)| *entry = gram_product[*at]);
+            gram_direction.iter_mut().zip(active).for_each(|(entry, index)| *entry = gram_product[*index]);
             direction[position] = 0.0;
-            (length, passed) = (next_length, passed + 1);
+            (length, breakpoints_passed) = (next_length, breakpoints_passed + 1);
         }
     }
 }
@@ -381,8 +403,8 @@ impl<T: Real> Kernel for GramProduct<'_, T> {
 
     #[inline(always)]
     fn run(self) {
-        for (at, step) in self.active.iter().zip(self.steps) {
-            axpy(self.out, *step, &self.gram[at * self.stride..][..self.out.len()]);
+        for (index, step) in self.active.iter().zip(self.steps) {
+            axpy(self.out, *step, &self.gram[index * self.stride..][..self.out.len()]);
         }
     }
 }
@@ -404,19 +426,19 @@ impl<T: Real> Kernel for Sweeps<'_, T> {
     #[inline(always)]
     fn run(self) -> (usize, bool) {
         let (size, mut updates) = (self.weights.len(), 0);
-        for _ in 0..SWEEPS {
+        for _ in 0..SWEEPS_PER_NEWTON_STEP {
             let mut max_change = 0.0f64;
-            for at in 0..size {
-                let row = &self.gram[at * self.stride..][..size];
-                let (old, square) = (self.weights[at], row[at].into());
-                if old == 0.0 && self.correlations[at].abs() <= self.penalty.l1 {
+            for index in 0..size {
+                let row = &self.gram[index * self.stride..][..size];
+                let (old, diagonal) = (self.weights[index], row[index].into());
+                if old == 0.0 && self.correlations[index].abs() <= self.penalty.l1 {
                     continue;
                 }
-                let new = self.penalty.minimizer(self.correlations[at] + square * old, square);
+                let new = self.penalty.minimizer(self.correlations[index] + diagonal * old, diagonal);
                 if new != old {
-                    max_change = max_change.max((square + self.penalty.l2) * (new - old).abs());
+                    max_change = max_change.max((diagonal + self.penalty.l2) * (new - old).abs());
                     axpy(self.correlations, old - new, row);
-                    self.weights[at] = new;
+                    self.weights[index] = new;
                     updates += 1;
                 }
             }

@@ -15,7 +15,7 @@ pub(crate) fn row_start(row: usize) -> usize {
 
 /// Returns the dot product of two slices of equal length, using eight accumulators.
 #[inline(always)]
-pub(crate) fn inner(a: &[f64], b: &[f64]) -> f64 {
+pub(crate) fn fma_dot(a: &[f64], b: &[f64]) -> f64 {
     let (mut left, mut right) = (a.chunks_exact(8), b.chunks_exact(8));
     let mut sums = [0.0f64; 8];
     for (left, right) in (&mut left).zip(&mut right) {
@@ -23,22 +23,24 @@ pub(crate) fn inner(a: &[f64], b: &[f64]) -> f64 {
             sums[lane] = left[lane].mul_add(right[lane], sums[lane]);
         }
     }
-    let rest = left.remainder().iter().zip(right.remainder()).map(|(a, b)| a * b).sum::<f64>();
-    sums.iter().sum::<f64>() + rest
+    let tail = left.remainder().iter().zip(right.remainder()).map(|(a, b)| a * b).sum::<f64>();
+    sums.iter().sum::<f64>() + tail
 }
 
 /// Overwrites A, which has `size` rows, with its factor L.
 #[inline(always)]
 pub(crate) fn factorize(triangle: &mut [f64], size: usize) {
     for row in 0..size {
-        let (above, current) = triangle.split_at_mut(row_start(row));
-        let current = &mut current[..=row];
+        let (previous_rows, current_row) = triangle.split_at_mut(row_start(row));
+        let current_row = &mut current_row[..=row];
         for column in 0..row {
-            let other = &above[row_start(column)..][..=column];
-            current[column] = (current[column] - inner(&current[..column], &other[..column])) / other[column];
+            let previous_row = &previous_rows[row_start(column)..][..=column];
+            current_row[column] = (current_row[column]
+                - fma_dot(&current_row[..column], &previous_row[..column]))
+                / previous_row[column];
         }
-        let pivot = current[row] - inner(&current[..row], &current[..row]);
-        current[row] = pivot.max(MIN_RELATIVE_PIVOT * current[row]).sqrt();
+        let pivot = current_row[row] - fma_dot(&current_row[..row], &current_row[..row]);
+        current_row[row] = pivot.max(MIN_RELATIVE_PIVOT * current_row[row]).sqrt();
     }
 }
 
@@ -48,13 +50,13 @@ pub(crate) fn factorize(triangle: &mut [f64], size: usize) {
 #[inline(always)]
 pub(crate) fn rescale_to_diagonal(triangle: &mut [f64], diagonal: &[f64], correlation_scale: f64) {
     let mut scales = vec![0.0; diagonal.len()];
-    for (row, exact) in diagonal.iter().enumerate() {
-        let current = &mut triangle[row_start(row)..][..=row];
-        scales[row] = if current[row] > 0.0 { (exact / current[row]).sqrt() } else { 0.0 };
-        for (value, scale) in current.iter_mut().zip(&scales) {
+    for (row, exact_diagonal) in diagonal.iter().enumerate() {
+        let current_row = &mut triangle[row_start(row)..][..=row];
+        scales[row] = if current_row[row] > 0.0 { (exact_diagonal / current_row[row]).sqrt() } else { 0.0 };
+        for (value, scale) in current_row.iter_mut().zip(&scales) {
             *value *= correlation_scale * scales[row] * scale;
         }
-        current[row] = *exact;
+        current_row[row] = *exact_diagonal;
     }
 }
 
@@ -62,14 +64,14 @@ pub(crate) fn rescale_to_diagonal(triangle: &mut [f64], diagonal: &[f64], correl
 /// the last row becomes h / β followed by β.
 #[inline(always)]
 pub(crate) fn eliminate_last(triangle: &mut [f64], size: usize) {
-    let (rest, last) = triangle.split_at_mut(row_start(size - 1));
-    let (means, weight) = last.split_at_mut(size - 1);
-    weight[0] = weight[0].max(f64::MIN_POSITIVE);
+    let (leading_rows, last_row) = triangle.split_at_mut(row_start(size - 1));
+    let (means, pivot) = last_row.split_at_mut(size - 1);
+    pivot[0] = pivot[0].max(f64::MIN_POSITIVE);
     for row in 0..size - 1 {
-        let scaled = means[row];
-        means[row] /= weight[0];
-        for (value, mean) in rest[row_start(row)..][..=row].iter_mut().zip(&*means) {
-            *value = mean.mul_add(-scaled, *value);
+        let coupling = means[row];
+        means[row] /= pivot[0];
+        for (value, mean) in leading_rows[row_start(row)..][..=row].iter_mut().zip(&*means) {
+            *value = mean.mul_add(-coupling, *value);
         }
     }
 }
@@ -79,7 +81,7 @@ pub(crate) fn eliminate_last(triangle: &mut [f64], size: usize) {
 pub(crate) fn solve_vector(factor: &[f64], x: &mut [f64]) {
     for row in 0..x.len() {
         let factors = &factor[row_start(row)..][..=row];
-        x[row] = (x[row] - inner(&factors[..row], &x[..row])) / factors[row];
+        x[row] = (x[row] - fma_dot(&factors[..row], &x[..row])) / factors[row];
     }
     for row in (0..x.len()).rev() {
         let factors = &factor[row_start(row)..][..=row];
@@ -91,25 +93,25 @@ pub(crate) fn solve_vector(factor: &[f64], x: &mut [f64]) {
     }
 }
 
-/// Overwrites X, of shape (rows of A, `stride`), with A⁻¹ X. `has_free_intercept` means that the last
+/// Overwrites X, of shape (rows of A, `stride`), with A⁻¹ X. `has_unpenalized_intercept` means that the last
 /// variable was removed by [`eliminate_last`].
 #[inline(always)]
-pub(crate) fn solve(factor: &[f64], has_free_intercept: bool, x: &mut [f64], stride: usize) {
-    if !has_free_intercept {
+pub(crate) fn solve(factor: &[f64], has_unpenalized_intercept: bool, x: &mut [f64], stride: usize) {
+    if !has_unpenalized_intercept {
         return solve_columns(factor, x, stride);
     }
-    let (rest, last) = x.split_at_mut(x.len() - stride);
-    let size = rest.len() / stride;
+    let (leading_rows, last_row) = x.split_at_mut(x.len() - stride);
+    let size = leading_rows.len() / stride;
     let (factor, means) = factor.split_at(row_start(size));
-    for (row, mean) in rest.chunks_exact_mut(stride).zip(means) {
-        axpy(row, -mean, last);
+    for (row, mean) in leading_rows.chunks_exact_mut(stride).zip(means) {
+        axpy(row, -mean, last_row);
     }
-    solve_columns(factor, rest, stride);
-    for value in last.iter_mut() {
+    solve_columns(factor, leading_rows, stride);
+    for value in last_row.iter_mut() {
         *value /= means[size];
     }
-    for (row, mean) in rest.chunks_exact(stride).zip(means) {
-        axpy(last, -mean, row);
+    for (row, mean) in leading_rows.chunks_exact(stride).zip(means) {
+        axpy(last_row, -mean, row);
     }
 }
 
@@ -129,28 +131,28 @@ fn solve_columns(factor: &[f64], x: &mut [f64], stride: usize) {
     }
     let size = x.len() / stride;
     for row in 0..size {
-        let (above, current) = x.split_at_mut(row * stride);
-        let current = &mut current[..stride];
+        let (previous_rows, current_row) = x.split_at_mut(row * stride);
+        let current_row = &mut current_row[..stride];
         let factors = &factor[row_start(row)..][..=row];
-        for (other, factor) in above.chunks_exact(stride).zip(factors) {
-            for (current, other) in current.iter_mut().zip(other) {
-                *current = factor.mul_add(-other, *current);
+        for (previous_row, factor) in previous_rows.chunks_exact(stride).zip(factors) {
+            for (current_row, previous_row) in current_row.iter_mut().zip(previous_row) {
+                *current_row = factor.mul_add(-previous_row, *current_row);
             }
         }
-        for current in current {
-            *current /= factors[row];
+        for current_row in current_row {
+            *current_row /= factors[row];
         }
     }
     for row in (0..size).rev() {
-        let (above, current) = x.split_at_mut(row * stride);
-        let current = &mut current[..stride];
+        let (previous_rows, current_row) = x.split_at_mut(row * stride);
+        let current_row = &mut current_row[..stride];
         let factors = &factor[row_start(row)..][..=row];
-        for current in current.iter_mut() {
-            *current /= factors[row];
+        for current_row in current_row.iter_mut() {
+            *current_row /= factors[row];
         }
-        for (other, factor) in above.chunks_exact_mut(stride).zip(factors) {
-            for (other, current) in other.iter_mut().zip(&*current) {
-                *other = factor.mul_add(-current, *other);
+        for (previous_row, factor) in previous_rows.chunks_exact_mut(stride).zip(factors) {
+            for (previous_row, current_row) in previous_row.iter_mut().zip(&*current_row) {
+                *previous_row = factor.mul_add(-current_row, *previous_row);
             }
         }
     }

@@ -51,15 +51,15 @@ impl Loss for CrossEntropy {
             }
         }
         let total = totals.iter().sum::<f64>();
-        let inverse = 1.0 / total;
-        let mut squares = [0.0; W];
+        let inverse_total = 1.0 / total;
+        let mut squared_probabilities = [0.0; W];
         for scores in &mut *scores {
             for k in 0..W {
-                scores[k] *= inverse;
-                squares[k] = scores[k].mul_add(scores[k], squares[k]);
+                scores[k] *= inverse_total;
+                squared_probabilities[k] = scores[k].mul_add(scores[k], squared_probabilities[k]);
             }
         }
-        let curvature = (1.0 - squares.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
+        let curvature = (1.0 - squared_probabilities.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
         scores.as_flattened_mut()[class] -= 1.0;
         (total.ln() + (max - label_score), curvature)
     }

@@ -41,9 +41,9 @@ pub(crate) struct Pass<'a, L> {
     /// The class of each row. No row may have an unknown class.
     pub(super) classes: &'a [u32],
     /// Number of weight rows: the features, plus one for the intercept.
-    pub(super) size: usize,
+    pub(super) weight_rows: usize,
     /// Whether to append a constant column of ones.
-    pub(super) bias: bool,
+    pub(super) has_bias: bool,
     /// Number of weight columns.
     pub(super) columns: usize,
     pub(super) loss: L,
@@ -59,9 +59,9 @@ pub(crate) struct Pass<'a, L> {
     pub(super) curvature: Option<&'a mut [f64]>,
 }
 
-/// Returns the length of one curvature accumulator for `size` weight rows.
-pub(super) fn curvature_size(size: usize) -> usize {
-    row_start(size) + size
+/// Returns the length of one curvature accumulator for this number of `weight_rows`.
+pub(super) fn curvature_size(weight_rows: usize) -> usize {
+    row_start(weight_rows) + weight_rows
 }
 
 /// Returns the number of columns per group, chosen so that the scores of four rows fit in the CPU's
@@ -96,7 +96,7 @@ impl<L: Loss> Pass<'_, L> {
     #[inline(always)]
     fn run_with_width<const W: usize>(mut self) -> f64 {
         let groups = self.columns.div_ceil(W);
-        match self.rows.is_mostly_dense(self.size) {
+        match self.rows.is_mostly_dense(self.weight_rows) {
             true => self.run_dense::<W>(groups),
             false => self.run_sparse::<W>(groups),
         }
@@ -105,74 +105,79 @@ impl<L: Loss> Pass<'_, L> {
     /// Processes the rows in dense form, four at a time.
     #[inline(always)]
     fn run_dense<const W: usize>(&mut self, groups: usize) -> f64 {
-        let (size, count) = (self.size, self.classes.len());
-        let mut values = vec![0.0f64; ROW_BATCH * size];
-        let mut slopes = vec![[0.0f64; W]; ROW_BATCH * groups];
+        let (weight_rows, row_count) = (self.weight_rows, self.classes.len());
+        let mut values = vec![0.0f64; ROW_BATCH * weight_rows];
+        let mut derivatives = vec![[0.0f64; W]; ROW_BATCH * groups];
         let column_curvature = self.column_curvature();
-        let mut total = 0.0;
-        for first in (0..count).step_by(ROW_BATCH) {
-            let batch_rows = ROW_BATCH.min(count - first);
-            let mut rows = values.chunks_exact_mut(size);
+        let mut total_loss = 0.0;
+        for first_row in (0..row_count).step_by(ROW_BATCH) {
+            let batch_rows = ROW_BATCH.min(row_count - first_row);
+            let mut rows = values.chunks_exact_mut(weight_rows);
             let rows: [&mut [f64]; ROW_BATCH] = std::array::from_fn(|_| rows.next().unwrap_or_default());
             for (row, values) in rows.into_iter().enumerate() {
                 values.fill(0.0);
                 if row < batch_rows {
-                    self.rows.scatter(first + row, values);
-                    values[size - 1] = if self.bias { 1.0 } else { values[size - 1] };
+                    self.rows.scatter(first_row + row, values);
+                    values[weight_rows - 1] = if self.has_bias { 1.0 } else { values[weight_rows - 1] };
                 }
             }
-            let mut rows = values.chunks_exact(size);
+            let mut rows = values.chunks_exact(weight_rows);
             let rows: [&[f64]; ROW_BATCH] = std::array::from_fn(|_| rows.next().unwrap_or_default());
             for group in 0..groups {
-                let weights = &self.weights[group * size * W..][..size * W];
+                let weights = &self.weights[group * weight_rows * W..][..weight_rows * W];
                 for (row, sums) in scores::<W>(rows, weights).into_iter().enumerate() {
-                    slopes[row * groups + group] = sums;
+                    derivatives[row * groups + group] = sums;
                 }
             }
             let mut row_curvatures = [0.0; ROW_BATCH];
-            let c: [f64; ROW_BATCH] = std::array::from_fn(|row| self.row_scale(first + row));
-            for (row, slopes) in slopes.chunks_exact_mut(groups).enumerate() {
-                match self.classes.get(first + row) {
-                    None => slopes.fill([0.0; W]),
+            let c: [f64; ROW_BATCH] = std::array::from_fn(|row| self.row_scale(first_row + row));
+            for (row, derivatives) in derivatives.chunks_exact_mut(groups).enumerate() {
+                match self.classes.get(first_row + row) {
+                    None => derivatives.fill([0.0; W]),
                     Some(class) => {
-                        let (loss, row_curvature) = self.evaluate(slopes, *class, c[row]);
-                        (total, row_curvatures[row]) = (total + loss, row_curvature);
+                        let (loss, row_curvature) = self.evaluate(derivatives, *class, c[row]);
+                        (total_loss, row_curvatures[row]) = (total_loss + loss, row_curvature);
                     }
                 }
             }
             for group in 0..groups {
-                let slopes: [[f64; W]; ROW_BATCH] = std::array::from_fn(|row| slopes[row * groups + group]);
-                add_slopes(rows, &slopes, &mut self.gradient[group * size * W..][..size * W]);
+                let derivatives: [[f64; W]; ROW_BATCH] =
+                    std::array::from_fn(|row| derivatives[row * groups + group]);
+                add_gradient(
+                    rows,
+                    &derivatives,
+                    &mut self.gradient[group * weight_rows * W..][..weight_rows * W],
+                );
             }
             let Some(curvature) = self.curvature.as_deref_mut() else { continue };
-            for (column, curvature) in curvature.chunks_exact_mut(curvature_size(size)).enumerate() {
+            for (column, curvature) in curvature.chunks_exact_mut(curvature_size(weight_rows)).enumerate() {
                 if let Some(second_derivative) = column_curvature {
                     for row in 0..ROW_BATCH {
-                        let is_active = slopes[row * groups + column / W][column % W] != 0.0;
+                        let is_active = derivatives[row * groups + column / W][column % W] != 0.0;
                         row_curvatures[row] = if is_active { c[row] * second_derivative } else { 0.0 };
                     }
                 }
                 if row_curvatures == [0.0; ROW_BATCH] {
                     continue;
                 }
-                let (triangle, diagonal) = curvature.split_at_mut(row_start(size));
+                let (triangle, diagonal) = curvature.split_at_mut(row_start(weight_rows));
                 add_diagonal(rows, row_curvatures, diagonal);
-                if is_sampled(first, self.sample_period) {
+                if is_sampled(first_row, self.sample_period) {
                     add_outer_products(rows, row_curvatures, triangle);
                 }
             }
         }
-        total
+        total_loss
     }
 
     /// Processes the nonzeros of one row at a time.
     #[inline(always)]
     fn run_sparse<const W: usize>(&mut self, groups: usize) -> f64 {
-        let size = self.size;
-        let mut slopes = vec![[0.0f64; W]; groups];
+        let weight_rows = self.weight_rows;
+        let mut derivatives = vec![[0.0f64; W]; groups];
         let column_curvature = self.column_curvature();
         let mut entries: Vec<(usize, f64)> = Vec::new();
-        let mut total = 0.0;
+        let mut total_loss = 0.0;
         for (row, class) in self.classes.iter().enumerate() {
             let c = self.row_scale(row);
             let (columns, values) = self.rows.row(row);
@@ -180,31 +185,31 @@ impl<L: Loss> Pass<'_, L> {
             entries.extend(
                 columns.iter().zip(values).map(|(column, value)| (*column as usize, f64::from(*value))),
             );
-            entries.extend(self.bias.then_some((size - 1, 1.0)));
-            for (group, sums) in slopes.iter_mut().enumerate() {
-                let weights = &self.weights[group * size * W..][..size * W];
+            entries.extend(self.has_bias.then_some((weight_rows - 1, 1.0)));
+            for (group, sums) in derivatives.iter_mut().enumerate() {
+                let weights = &self.weights[group * weight_rows * W..][..weight_rows * W];
                 *sums = [0.0; W];
                 for (column, value) in &entries {
                     add_scaled(sums, *value, &weights[column * W..]);
                 }
             }
-            let (loss, row_curvature) = self.evaluate(&mut slopes, *class, c);
-            total += loss;
-            for (group, slopes) in slopes.iter().enumerate() {
-                let gradient = &mut self.gradient[group * size * W..][..size * W];
+            let (loss, row_curvature) = self.evaluate(&mut derivatives, *class, c);
+            total_loss += loss;
+            for (group, derivatives) in derivatives.iter().enumerate() {
+                let gradient = &mut self.gradient[group * weight_rows * W..][..weight_rows * W];
                 for (column, value) in &entries {
                     let Some(sums) = gradient[column * W..].first_chunk_mut::<W>() else { continue };
-                    add_scaled(sums, *value, slopes);
+                    add_scaled(sums, *value, derivatives);
                 }
             }
             let Some(curvature) = self.curvature.as_deref_mut() else { continue };
-            for (column, curvature) in curvature.chunks_exact_mut(curvature_size(size)).enumerate() {
+            for (column, curvature) in curvature.chunks_exact_mut(curvature_size(weight_rows)).enumerate() {
                 let row_curvature = match column_curvature {
-                    Some(_) if slopes[column / W][column % W] == 0.0 => continue,
+                    Some(_) if derivatives[column / W][column % W] == 0.0 => continue,
                     Some(second_derivative) => c * second_derivative,
                     None => row_curvature,
                 };
-                let (triangle, diagonal) = curvature.split_at_mut(row_start(size));
+                let (triangle, diagonal) = curvature.split_at_mut(row_start(weight_rows));
                 for (column, value) in &entries {
                     diagonal[*column] = (row_curvature * value).mul_add(*value, diagonal[*column]);
                 }
@@ -213,13 +218,14 @@ impl<L: Loss> Pass<'_, L> {
                 }
             }
         }
-        total
+        total_loss
     }
 
     /// Returns [`Loss::CONSTANT_CURVATURE`] if each column has its own curvature accumulator.
     #[inline(always)]
     fn column_curvature(&self) -> Option<f64> {
-        let is_per_column = self.curvature.as_ref().is_some_and(|all| all.len() > curvature_size(self.size));
+        let is_per_column =
+            self.curvature.as_ref().is_some_and(|all| all.len() > curvature_size(self.weight_rows));
         L::CONSTANT_CURVATURE.filter(|_| is_per_column)
     }
 
@@ -234,8 +240,8 @@ impl<L: Loss> Pass<'_, L> {
     #[inline(always)]
     fn evaluate<const W: usize>(&self, scores: &mut [[f64; W]], class: u32, c: f64) -> (f64, f64) {
         let (loss, row_curvature) = self.loss.evaluate(scores, self.columns, class as usize);
-        for slope in scores.as_flattened_mut() {
-            *slope *= c;
+        for derivative in scores.as_flattened_mut() {
+            *derivative *= c;
         }
         scores.as_flattened_mut()[self.columns..].fill(0.0);
         (c * loss, c * row_curvature)
@@ -263,11 +269,11 @@ pub(crate) fn add_outer_product(entries: &[(usize, f64)], row_curvature: f64, tr
 fn add_scaled<const W: usize>(sums: &mut [f64; W], value: f64, row: &[f64]) {
     let Some(row) = row.first_chunk::<W>() else { return };
     // Working on a copy shows the compiler that nothing aliases, so that it can vectorize the loop.
-    let mut new = *sums;
+    let mut updated = *sums;
     for k in 0..W {
-        new[k] = value.mul_add(row[k], new[k]);
+        updated[k] = value.mul_add(row[k], updated[k]);
     }
-    *sums = new;
+    *sums = updated;
 }
 
 /// Returns x·W for four rows.
@@ -286,31 +292,31 @@ fn scores<const W: usize>([a, b, c, d]: [&[f64]; ROW_BATCH], weights: &[f64]) ->
     sums
 }
 
-/// Computes gradient += Σ x slopesᵀ over four rows.
+/// Computes gradient += Σ x derivativesᵀ over four rows.
 #[inline(always)]
-fn add_slopes<const W: usize>(
+fn add_gradient<const W: usize>(
     [a, b, c, d]: [&[f64]; ROW_BATCH],
-    slopes: &[[f64; W]; ROW_BATCH],
+    derivatives: &[[f64; W]; ROW_BATCH],
     gradient: &mut [f64],
 ) {
     let rows = a.iter().zip(b).zip(c.iter().zip(d));
     for (((a, b), (c, d)), sums) in rows.zip(gradient.chunks_exact_mut(W)) {
         let Some(sums) = sums.first_chunk_mut::<W>() else { continue };
-        let mut new = *sums;
-        for (slopes, value) in slopes.iter().zip([a, b, c, d]) {
+        let mut updated = *sums;
+        for (derivatives, value) in derivatives.iter().zip([a, b, c, d]) {
             for k in 0..W {
-                new[k] = value.mul_add(slopes[k], new[k]);
+                updated[k] = value.mul_add(derivatives[k], updated[k]);
             }
         }
-        *sums = new;
+        *sums = updated;
     }
 }
 
 /// Computes diagonal += Σ curvature × x² over four rows.
 #[inline(always)]
 fn add_diagonal([a, b, c, d]: [&[f64]; ROW_BATCH], row_curvatures: [f64; ROW_BATCH], diagonal: &mut [f64]) {
-    let others = a.iter().zip(b).zip(c.iter().zip(d));
-    for (sum, ((a, b), (c, d))) in diagonal.iter_mut().zip(others) {
+    let batch_values = a.iter().zip(b).zip(c.iter().zip(d));
+    for (sum, ((a, b), (c, d))) in diagonal.iter_mut().zip(batch_values) {
         let partial = (row_curvatures[1] * b).mul_add(*b, (row_curvatures[0] * a).mul_add(*a, *sum));
         *sum = (row_curvatures[3] * d).mul_add(*d, (row_curvatures[2] * c).mul_add(*c, partial));
     }
@@ -323,18 +329,18 @@ pub(super) fn add_outer_products(
     row_curvatures: [f64; ROW_BATCH],
     triangle: &mut [f64],
 ) {
-    let mut rest = triangle;
+    let mut remaining_rows = triangle;
     for row in 0..a.len() {
-        let (sums, after) = rest.split_at_mut(row + 1);
-        rest = after;
+        let (sums, next_rows) = remaining_rows.split_at_mut(row + 1);
+        remaining_rows = next_rows;
         let scaled = [
             row_curvatures[0] * a[row],
             row_curvatures[1] * b[row],
             row_curvatures[2] * c[row],
             row_curvatures[3] * d[row],
         ];
-        let others = a.iter().zip(b).zip(c.iter().zip(d));
-        for (sum, ((a, b), (c, d))) in sums.iter_mut().zip(others) {
+        let batch_values = a.iter().zip(b).zip(c.iter().zip(d));
+        for (sum, ((a, b), (c, d))) in sums.iter_mut().zip(batch_values) {
             let partial = scaled[1].mul_add(*b, scaled[0].mul_add(*a, *sum));
             *sum = scaled[3].mul_add(*d, scaled[2].mul_add(*c, partial));
         }
@@ -344,15 +350,15 @@ pub(super) fn add_outer_products(
 /// Returns exp(x) with a relative error of about 1e-15. The argument is clamped to [−700, 700].
 #[inline(always)]
 pub(crate) fn exp(x: f64) -> f64 {
-    const ROUND: f64 = 6_755_399_441_055_744.0; // Adding 1.5 × 2^52 leaves the nearest integer in the low bits.
+    const ROUNDING_SHIFT: f64 = 6_755_399_441_055_744.0; // Adding 1.5 × 2^52 leaves the nearest integer in the low bits.
     const LN_2_HIGH: f64 = 0.693_147_180_369_123_8;
     const LN_2_LOW: f64 = 1.908_214_929_270_587_7e-10;
     let clamped = x.clamp(-700.0, 700.0);
-    let shifted = clamped.mul_add(std::f64::consts::LOG2_E, ROUND);
-    let power = shifted - ROUND;
+    let shifted = clamped.mul_add(std::f64::consts::LOG2_E, ROUNDING_SHIFT);
+    let power = shifted - ROUNDING_SHIFT;
     let remainder = power.mul_add(-LN_2_LOW, power.mul_add(-LN_2_HIGH, clamped));
     let mut series = 1.0 / 479_001_600.0;
-    for inverse in [
+    for inverse_factorial in [
         1.0 / 39_916_800.0,
         1.0 / 3_628_800.0,
         1.0 / 362_880.0,
@@ -366,7 +372,7 @@ pub(crate) fn exp(x: f64) -> f64 {
         1.0,
         1.0,
     ] {
-        series = remainder.mul_add(series, inverse);
+        series = remainder.mul_add(series, inverse_factorial);
     }
     series * f64::from_bits((shifted.to_bits() << 52).wrapping_add(1023 << 52))
 }

@@ -19,7 +19,7 @@ mod preconditioner;
 mod search;
 
 pub(crate) use bound::MAX_SCORE_CHANGE;
-pub(crate) use features::Statistics;
+pub(crate) use features::FeatureStatistics;
 pub(crate) use preconditioner::RIDGE;
 
 use super::Bias;
@@ -55,7 +55,7 @@ const VECTORS: usize = 6;
 const STATE: usize = 7;
 
 /// Descriptions of the tables that only this solver has.
-pub(crate) const TABLE_NOTES: [TableNote; 4] = [
+pub(crate) const TABLE_DESCRIPTIONS: [TableNote; 4] = [
     table(
         "moments",
         "(features + bias) x 2 outputs",
@@ -79,7 +79,7 @@ pub(crate) const TABLE_NOTES: [TableNote; 4] = [
 ];
 
 /// Maximum number of features in the dense block of the preconditioner.
-const MAX_BLOCK: usize = 512;
+const MAX_DENSE_BLOCK_SIZE: usize = 512;
 /// The number of weights above which the L-BFGS history is shortened to save memory.
 const MAX_WEIGHTS_FOR_LONG_HISTORY: usize = 1 << 18;
 
@@ -127,8 +127,8 @@ struct LossSums {
     exact: f64,
     /// The differentiable function that the search minimizes.
     smooth: f64,
-    /// The value of a linear lower bound on the exact loss that has the gradient of the smooth one.
-    minorant: f64,
+    /// The value of a linear lower bound on the exact loss. Its gradient equals that of the smooth loss.
+    tangent_bound: f64,
 }
 
 /// The scalar state of the solver. Counts and flags are stored as floats, like the rest of the table.
@@ -145,36 +145,36 @@ struct State {
     rows_seen: f64,
     loss: LossSums,
     /// The number of accepted points.
-    accepted: f64,
-    /// The value of `accepted` at which the preconditioner is next recomputed.
+    accepted_points: f64,
+    /// The value of `accepted_points` at which the preconditioner is next recomputed.
     next_refresh: f64,
     /// Number of pairs written to the ring buffer since it was last cleared.
-    pairs: f64,
+    history_pairs: f64,
     /// The smooth objective at the accepted point.
-    value: f64,
+    objective: f64,
     /// The derivative of that objective along the search direction.
     slope: f64,
     /// The step length of the trial point. If it is 0, the accepted point is evaluated again.
     step: f64,
     /// A step length that is known to be too short, or 0.
-    too_short: f64,
+    too_short_step: f64,
     /// A step length that is known to be too long, or 0.
-    too_long: f64,
+    too_long_step: f64,
     /// Number of rejected trials along this direction.
-    rejected: f64,
+    rejected_trials: f64,
     /// The lowest exact objective so far.
-    best: f64,
+    best_objective: f64,
     /// A lower bound on the optimum.
-    bound: f64,
+    lower_bound: f64,
     /// For the L1 penalty, the fraction by which the diagonal of the preconditioner is increased.
     damping: f64,
     /// For hinge losses, the width γ of the range of margins in which the smoothed loss is quadratic.
     smoothing: f64,
     /// For hinge losses, the width γ with which this epoch updates the Lagrange multipliers, or 0 to leave
     /// them unchanged.
-    update_smoothing: f64,
+    multiplier_update_smoothing: f64,
     /// For hinge losses, the exact loss minus its linear lower bound at the last update of the multipliers.
-    last_slack: f64,
+    previous_slack: f64,
 }
 
 impl State {
@@ -187,7 +187,7 @@ impl State {
     }
 
     fn needs_curvature(&self) -> bool {
-        self.accepted >= self.next_refresh
+        self.accepted_points >= self.next_refresh
     }
 }
 
@@ -220,17 +220,17 @@ pub(crate) struct Plbfgs {
     /// Number of weights per output; the intercept comes last.
     inputs: usize,
     /// Number of penalized weights per output: `inputs`, minus one for an unpenalized intercept.
-    penalized: usize,
+    penalized_inputs: usize,
     outputs: usize,
     /// Number of features in the dense block.
-    block: usize,
+    dense_block_size: usize,
     /// Whether the data has so few rows that its Hessian has low rank: there are many features, and fewer
     /// rows than nonzeros per row.
     is_low_rank: bool,
     /// Maximum number of accepted steps between two computations of the preconditioner.
     refresh_period: f64,
     /// Capacity of the ring buffer, in pairs.
-    history: usize,
+    history_size: usize,
     /// Whether the model's table has one row per output.
     is_transposed: bool,
     isa: Isa,
@@ -239,21 +239,25 @@ pub(crate) struct Plbfgs {
 impl Plbfgs {
     pub(crate) fn new(objective: Objective, shape: &Shape) -> Plbfgs {
         let (inputs, outputs) = objective.dimensions(shape);
-        let penalized = inputs - usize::from(objective.bias.may_be_free());
-        let per_row = shape.entries / shape.rows.max(1) + 1;
-        let is_low_rank = !objective.is_l1 && penalized > MAX_BLOCK && per_row > shape.rows;
-        let preferred_block = match penalized {
+        let penalized_inputs = inputs - usize::from(objective.bias.may_be_unpenalized());
+        let nonzeros_per_row = shape.entries / shape.rows.max(1) + 1;
+        let is_low_rank =
+            !objective.is_l1 && penalized_inputs > MAX_DENSE_BLOCK_SIZE && nonzeros_per_row > shape.rows;
+        let preferred_block_size = match penalized_inputs {
             _ if is_low_rank => 0,
-            ..=MAX_BLOCK => penalized,
-            _ => (4 * per_row).clamp(128, MAX_BLOCK),
+            ..=MAX_DENSE_BLOCK_SIZE => penalized_inputs,
+            _ => (4 * nonzeros_per_row).clamp(128, MAX_DENSE_BLOCK_SIZE),
         };
-        let block = preferred_block.min((4 * MAX_BLOCK * MAX_BLOCK / outputs.max(1)).isqrt());
+        let dense_block_size = preferred_block_size
+            .min((4 * MAX_DENSE_BLOCK_SIZE * MAX_DENSE_BLOCK_SIZE / outputs.max(1)).isqrt());
         // Keep the cost of the dense block near that of the gradients, unless it is small in absolute terms.
-        let cost_per_row = row_start(per_row.min(block)) as f64;
+        let cost_per_row = row_start(nonzeros_per_row.min(dense_block_size)) as f64;
         let is_cheap = cost_per_row * shape.rows as f64 * outputs as f64 <= 1e8;
-        let refresh_period = if is_cheap { 1.0 } else { (cost_per_row / (8 * per_row) as f64).ceil() };
-        let is_newton = objective.loss == Loss::Logistic && block == penalized && refresh_period == 1.0;
-        let history = match inputs.saturating_mul(outputs) {
+        let refresh_period =
+            if is_cheap { 1.0 } else { (cost_per_row / (8 * nonzeros_per_row) as f64).ceil() };
+        let is_newton =
+            objective.loss == Loss::Logistic && dense_block_size == penalized_inputs && refresh_period == 1.0;
+        let history_size = match inputs.saturating_mul(outputs) {
             _ if is_newton => 0,
             ..=MAX_WEIGHTS_FOR_LONG_HISTORY => 10,
             _ => 6,
@@ -262,12 +266,12 @@ impl Plbfgs {
         Plbfgs {
             objective,
             inputs,
-            penalized,
+            penalized_inputs,
             outputs,
-            block,
+            dense_block_size,
             is_low_rank,
             refresh_period,
-            history,
+            history_size,
             is_transposed: false,
             isa,
         }
@@ -281,34 +285,38 @@ impl Plbfgs {
     /// Returns the model's table `weights` followed by the solver's working tables.
     pub(crate) fn tables(&self, weights: TableSpec) -> Vec<TableSpec> {
         let Plbfgs { inputs, outputs, .. } = *self;
-        let working = |name: &str, rows, width| {
+        let working_table = |name: &str, rows, width| {
             TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
         };
         vec![
             weights,
-            working("trial", inputs, outputs),
-            working("gradient", inputs, outputs),
-            working("moments", inputs, 2 * outputs),
-            working("dense_block", 2 * outputs, row_start(self.block) + 1),
-            working("feature_scales", inputs, 3),
-            working("search_vectors", HISTORY + 2 * self.history, inputs * outputs),
-            working("search_state", 1, size_of::<State>() / size_of::<f64>()),
+            working_table("trial", inputs, outputs),
+            working_table("gradient", inputs, outputs),
+            working_table("moments", inputs, 2 * outputs),
+            working_table("dense_block", 2 * outputs, row_start(self.dense_block_size) + 1),
+            working_table("feature_scales", inputs, 3),
+            working_table("search_vectors", HISTORY + 2 * self.history_size, inputs * outputs),
+            working_table("search_state", 1, size_of::<State>() / size_of::<f64>()),
         ]
     }
 
     /// Returns the penalty of the model's weights and a lower bound on the optimum.
     pub(crate) fn penalty_and_bound(&self, params: &Params) -> (f64, f64) {
         let table = params.table::<f32>(WEIGHTS);
-        let weights = self.collect(|input, output| {
+        let weights = self.build_vector(|input, output| {
             let (row, column) = self.position(input, output);
             f64::from(table.row(row)[column])
         });
-        (self.penalty(params, &weights), State::load(params).bound)
+        (self.penalty(params, &weights), State::load(params).lower_bound)
     }
 
     fn penalty(&self, params: &Params, point: &[f64]) -> f64 {
         let term = |weight: f64| if self.objective.is_l1 { weight.abs() } else { 0.5 * weight * weight };
-        point.iter().zip(coefficients(params)).map(|(weight, coefficient)| coefficient * term(*weight)).sum()
+        point
+            .iter()
+            .zip(penalty_coefficients(params))
+            .map(|(weight, coefficient)| coefficient * term(*weight))
+            .sum()
     }
 
     /// Returns the row and column of a weight in the model's table.
@@ -317,7 +325,7 @@ impl Plbfgs {
     }
 
     /// Builds a vector with the layout of a [`Vector`] from `value(input, output)`.
-    fn collect(&self, value: impl Fn(usize, usize) -> f64) -> Vec<f64> {
+    fn build_vector(&self, value: impl Fn(usize, usize) -> f64) -> Vec<f64> {
         let mut vector = Vec::with_capacity(self.inputs * self.outputs);
         for output in 0..self.outputs {
             vector.extend((0..self.inputs).map(|input| value(input, output)));
@@ -331,13 +339,13 @@ impl Plbfgs {
     }
 
     /// Returns the input index of the unpenalized intercept, if there is one.
-    fn free_intercept(&self) -> Option<usize> {
-        (self.penalized < self.inputs).then_some(self.penalized)
+    fn unpenalized_intercept(&self) -> Option<usize> {
+        (self.penalized_inputs < self.inputs).then_some(self.penalized_inputs)
     }
 }
 
 /// Iterates over the penalty's coefficients, repeating them for each output.
-fn coefficients(params: &Params) -> impl Iterator<Item = f64> {
+fn penalty_coefficients(params: &Params) -> impl Iterator<Item = f64> {
     let features = params.table::<f64>(FEATURES);
     features.flat().iter().step_by(features.stride()).copied().cycle()
 }

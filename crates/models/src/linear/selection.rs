@@ -4,7 +4,7 @@
 //! (`pcg`).
 
 use super::plbfgs::{Loss, Objective, Plbfgs};
-use super::settings::{AddedSolver, Extended, Standardize};
+use super::settings::{ExtendedConfig, ExtraSolver, Standardize};
 use super::{Bias, quasi_newton};
 use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, ScaleSensitivity};
@@ -18,7 +18,7 @@ const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
 /// Above this value of C ‖x‖², solvers without a preconditioner end far from the optimum.
 const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
 /// Sparse rows with more nonzeros than this are assumed to be images rather than tabular data.
-const MAX_TABLE_NONZEROS: usize = 128;
+const MAX_TABULAR_NONZEROS: usize = 128;
 
 /// The minimum number of features for the sharded solver `pcg`. With fewer, the vectors of `plbfgs` are cheap
 /// to replicate, and its dense block covers more of the features.
@@ -33,8 +33,8 @@ const MAX_SMALL_MODEL_WEIGHTS: usize = 1 << 21;
 /// The limit on a lane's dual variables in the warm start of `ds-softmax`, which take two bytes each.
 const MAX_WARM_START_DUALS: usize = 1 << 29;
 
-/// Returns the mean of C ‖x‖² over the rows.
-fn condition(c: f64, shape: &Shape) -> f64 {
+/// Returns the mean of C ‖x‖² over the rows, which estimates the condition number of the problem.
+fn condition_estimate(c: f64, shape: &Shape) -> f64 {
     c * shape.mean_weight() * shape.mean_square
 }
 
@@ -43,14 +43,14 @@ pub(crate) fn is_normalized_text(shape: &Shape) -> bool {
     shape.mean_square <= 1.001 && 8 * (shape.entries / shape.rows.max(1)) < shape.columns
 }
 
-impl<C> Extended<C> {
+impl<C> ExtendedConfig<C> {
     /// Returns the objective with an L2 penalty. An explicit `c` or `bias` turns automatic standardization
     /// off.
     pub(crate) fn objective(&self, model: &'static str, loss: Loss, c: f64, bias: Bias) -> Objective {
-        Objective { model, loss, c, is_l1: false, bias, standardize: self.standardize_with(bias) }
+        Objective { model, loss, c, is_l1: false, bias, standardize: self.effective_standardize(bias) }
     }
 
-    fn standardize_with(&self, bias: Bias) -> Standardize {
+    fn effective_standardize(&self, bias: Bias) -> Standardize {
         match self.standardize {
             Standardize::Auto if self.is_legacy() || !self.is_c_auto || bias != Bias::Auto => {
                 Standardize::Never
@@ -60,17 +60,18 @@ impl<C> Extended<C> {
     }
 
     /// Turns off the reader's warning about features in small units if they will be standardized.
-    pub(crate) fn allow_any_units(&self, is_solver_auto: bool, bias: Bias, options: &mut ReadOptions) {
-        if is_solver_auto && self.standardize_with(bias) != Standardize::Never {
+    pub(crate) fn disable_scale_warning(&self, is_solver_auto: bool, bias: Bias, options: &mut ReadOptions) {
+        if is_solver_auto && self.effective_standardize(bias) != Standardize::Never {
             options.units = ScaleSensitivity::NoMatter;
         }
     }
 
-    /// Returns whether `logistic` uses `pcg`, which `auto` prefers to `plbfgs` for many features and short rows.
+    /// Returns whether `logistic` uses `pcg`, which `auto` prefers to `plbfgs` for many features and short
+    /// rows.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if `pcg` is requested where it cannot run.
-    pub(crate) fn selects_sharded(
+    pub(crate) fn selects_sharded_pcg(
         &self,
         objective: &Objective,
         is_solver_auto: bool,
@@ -78,38 +79,44 @@ impl<C> Extended<C> {
     ) -> Result<bool> {
         let is_synchronous = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
         let (is_supported, shape) = (is_synchronous && !objective.is_l1, context.shape);
-        match self.added_solver {
-            Some(AddedSolver::Pcg) if !is_supported => Err(Error::Usage(format!(
+        match self.extra_solver {
+            Some(ExtraSolver::Pcg) if !is_supported => Err(Error::Usage(format!(
                 "{}: solver=pcg needs penalty=l2 and --strategy allreduce or bsp; use solver=auto otherwise",
                 objective.model
             ))),
-            Some(solver) => Ok(solver == AddedSolver::Pcg),
+            Some(solver) => Ok(solver == ExtraSolver::Pcg),
             None => {
-                let per_row = shape.entries / shape.rows.max(1);
-                let is_wide = shape.columns >= MIN_SHARDED_FEATURES && per_row <= MAX_SHARDED_NONZEROS;
-                let is_faster =
-                    per_row < shape.rows && (context.lanes > 1 || !has_better_solver(objective, context));
-                Ok(self.rules >= 3 && is_solver_auto && is_supported && is_wide && is_faster)
+                let nonzeros_per_row = shape.entries / shape.rows.max(1);
+                let is_wide_and_sparse =
+                    shape.columns >= MIN_SHARDED_FEATURES && nonzeros_per_row <= MAX_SHARDED_NONZEROS;
+                let is_faster = nonzeros_per_row < shape.rows
+                    && (context.lanes > 1 || !has_better_solver(objective, context));
+                Ok(self.rules_version >= 3
+                    && is_solver_auto
+                    && is_supported
+                    && is_wide_and_sparse
+                    && is_faster)
             }
         }
     }
 
-    /// Returns whether `auto` uses `pcg` for `ds-softmax`. Its working memory is five values per weight, and that
-    /// of dual ascent is one per row and class. Large models keep dual ascent where it needs less.
+    /// Returns whether `auto` uses `pcg` for `ds-softmax`. Its working memory is five values per weight, and
+    /// that of dual ascent is one per row and class. Large models use dual ascent if that needs less memory.
     pub(crate) fn prefers_rotating_pcg(&self, objective: &Objective, context: &TrainingContext) -> bool {
         let (inputs, outputs) = objective.dimensions(context.shape);
-        let fits =
+        let has_acceptable_memory =
             inputs.saturating_mul(outputs) <= MAX_SMALL_MODEL_WEIGHTS || 5 * inputs <= context.shape.rows;
-        self.rules >= 3 && context.lanes > 1 && fits
+        self.rules_version >= 3 && context.lanes > 1 && has_acceptable_memory
     }
 
-    /// Returns whether `auto` starts the `pcg` of `ds-softmax` with dual ascent. It does so for the scale of
-    /// features at which one lane would use dual ascent.
+    /// Returns whether `auto` starts the `pcg` of `ds-softmax` with dual ascent. It does so if the features
+    /// are small enough that a single lane would use dual ascent.
     pub(crate) fn prefers_warm_start(&self, objective: &Objective, context: &TrainingContext) -> bool {
-        let duals = context.shape.rows.div_ceil(context.lanes).saturating_mul(context.shape.classes.len());
-        self.rules >= 4
-            && 0.25 * condition(objective.c, context.shape) <= MAX_DUAL_CONDITION
-            && duals <= MAX_WARM_START_DUALS
+        let duals_per_lane =
+            context.shape.rows.div_ceil(context.lanes).saturating_mul(context.shape.classes.len());
+        self.rules_version >= 4
+            && 0.25 * condition_estimate(objective.c, context.shape) <= MAX_DUAL_CONDITION
+            && duals_per_lane <= MAX_WARM_START_DUALS
     }
 
     /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among
@@ -118,22 +125,22 @@ impl<C> Extended<C> {
     /// # Errors
     /// Returns [`Error::Usage`] if the settings need `plbfgs` where it cannot run, or if `auto` has no solver
     /// that would converge.
-    pub(crate) fn select(
+    pub(crate) fn select_plbfgs(
         &self,
         objective: Objective,
         is_solver_auto: bool,
         context: &TrainingContext,
     ) -> Result<Option<Plbfgs>> {
-        let fail = |text: String| Err(Error::Usage(format!("{}: {text}", objective.model)));
+        let usage_error = |text: String| Err(Error::Usage(format!("{}: {text}", objective.model)));
         let is_required =
-            self.added_solver == Some(AddedSolver::Plbfgs) || self.standardize == Standardize::Always;
+            self.extra_solver == Some(ExtraSolver::Plbfgs) || self.standardize == Standardize::Always;
         if is_required && !is_solver_auto {
-            return fail("standardise=true needs solver=plbfgs or solver=auto".into());
+            return usage_error("standardise=true needs solver=plbfgs or solver=auto".into());
         }
         if !is_required && (self.is_legacy() || !is_solver_auto) {
             return Ok(None);
         }
-        let (situation, fix, fallback) = match context.strategy {
+        let (run_description, fix, fallback) = match context.strategy {
             StrategyKind::Rotation if context.lanes > 1 => {
                 (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", "pcg")
             }
@@ -146,12 +153,14 @@ impl<C> Extended<C> {
             other => (format!("under --strategy {}", other.word()), "use --strategy allreduce", "proximal"),
         };
         if is_required {
-            return fail(format!("solver=plbfgs and standardise=true are not supported {situation}; {fix}"));
+            return usage_error(format!(
+                "solver=plbfgs and standardise=true are not supported {run_description}; {fix}"
+            ));
         }
-        let condition = condition(objective.c, context.shape);
-        if condition > MAX_FIRST_ORDER_CONDITION {
-            return fail(format!(
-                "the features are too large to converge {situation}: c times the mean squared row norm is {condition:.1e}, and the limit \
+        let condition_estimate = condition_estimate(objective.c, context.shape);
+        if condition_estimate > MAX_FIRST_ORDER_CONDITION {
+            return usage_error(format!(
+                "the features are too large to converge {run_description}: c times the mean squared row norm is {condition_estimate:.1e}, and the limit \
                  is {MAX_FIRST_ORDER_CONDITION}; {fix}, or standardize the features (solver={fallback} skips this check)"
             ));
         }
@@ -159,25 +168,25 @@ impl<C> Extended<C> {
     }
 }
 
-/// Returns whether the model's own choice between `newton` and `dual` is preferable to `plbfgs`.
+/// Returns whether the model's built-in choice between `newton` and `dual` is preferable to `plbfgs`.
 fn has_better_solver(objective: &Objective, context: &TrainingContext) -> bool {
     let (shape, Objective { loss, c, bias, .. }) = (context.shape, *objective);
     let (inputs, outputs) = objective.dimensions(shape);
-    let per_row = shape.entries / shape.rows.max(1);
+    let nonzeros_per_row = shape.entries / shape.rows.max(1);
     let may_standardize = objective.standardize != Standardize::Never;
-    if loss == Loss::Logistic && !bias.may_be_free() {
+    if loss == Loss::Logistic && !bias.may_be_unpenalized() {
         // Newton's method without a free intercept handles a limited number of nonzero weights.
-        let is_narrow = match objective.is_l1 {
+        let has_few_weights = match objective.is_l1 {
             true => inputs.min(shape.rows) <= quasi_newton::MAX_ROWS_FOR_CHEAP_HESSIAN,
             false => inputs <= quasi_newton::MAX_ROWS_FOR_CHEAP_HESSIAN.min(shape.rows),
         };
-        if is_narrow && context.strategy == StrategyKind::AllReduce {
+        if has_few_weights && context.strategy == StrategyKind::AllReduce {
             return true;
         }
     } else if loss != Loss::Hinge && !objective.is_l1 && quasi_newton::is_suitable(inputs, outputs, c, shape)
     {
-        let is_image = per_row > MAX_TABLE_NONZEROS
-            && 2 * per_row < inputs
+        let is_image = nonzeros_per_row > MAX_TABULAR_NONZEROS
+            && 2 * nonzeros_per_row < inputs
             && inputs > quasi_newton::MAX_ROWS_FOR_CHEAP_HESSIAN;
         return !may_standardize || is_image;
     }
@@ -186,9 +195,9 @@ fn has_better_solver(objective: &Objective, context: &TrainingContext) -> bool {
         return false;
     }
     if outputs > 2 && inputs.saturating_mul(outputs) > MAX_MULTICLASS_WEIGHTS {
-        return condition(c, shape) <= MAX_FIRST_ORDER_CONDITION;
+        return condition_estimate(c, shape) <= MAX_FIRST_ORDER_CONDITION;
     }
     let curvature = if matches!(loss, Loss::Logistic | Loss::Softmax) { 0.25 } else { 2.0 };
-    context.lanes as f64 * curvature * condition(c, shape) <= MAX_DUAL_CONDITION
+    context.lanes as f64 * curvature * condition_estimate(c, shape) <= MAX_DUAL_CONDITION
         && (!may_standardize || is_normalized_text(shape))
 }

@@ -25,7 +25,7 @@ pub(crate) const AUTO_RULES: Setting = setting(
 
 /// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, version 3
 /// added `pcg`, and version 4 added `dual-pcg`.
-const LATEST_RULES: u8 = 4;
+const LATEST_RULES_VERSION: u8 = 4;
 
 /// Whether the penalty applies to the weights of standardized features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,19 +38,19 @@ pub(crate) enum Standardize {
 
 /// A solver that the public `Solver` enums have no variant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AddedSolver {
+pub(crate) enum ExtraSolver {
     Plbfgs,
     Pcg,
     DualPcg,
 }
 
-impl AddedSolver {
+impl ExtraSolver {
     /// Returns the value of the `solver` setting.
     fn name(self) -> &'static str {
         match self {
-            AddedSolver::Plbfgs => "plbfgs",
-            AddedSolver::Pcg => "pcg",
-            AddedSolver::DualPcg => "dual-pcg",
+            ExtraSolver::Plbfgs => "plbfgs",
+            ExtraSolver::Pcg => "pcg",
+            ExtraSolver::DualPcg => "dual-pcg",
         }
     }
 }
@@ -58,106 +58,115 @@ impl AddedSolver {
 /// The public `Config` of a linear classifier.
 pub(crate) trait BaseConfig: Settings {
     /// The solvers that the model offers besides those of its `Solver` enum.
-    const ADDED_SOLVERS: &[AddedSolver] = &[AddedSolver::Plbfgs];
+    const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs];
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
 
     /// Updates the read options that [`Settings::reading`] has set, unless `auto_rules` is 1.
-    fn extend_reading(settings: &Extended<Self>, options: &mut ReadOptions);
+    fn extend_read_options(settings: &ExtendedConfig<Self>, options: &mut ReadOptions);
 }
 
 /// A superset of the settings `C`, serialized as one flat object.
 #[derive(Clone, Debug)]
-pub(crate) struct Extended<C> {
+pub(crate) struct ExtendedConfig<C> {
     pub(crate) base: C,
     /// Whether `c=auto` is set. `base` then holds the default.
     pub(crate) is_c_auto: bool,
     /// The solver, if `base` cannot name it. `base` then holds `auto`.
-    pub(crate) added_solver: Option<AddedSolver>,
+    pub(crate) extra_solver: Option<ExtraSolver>,
     /// Whether `bias=auto` is set for a boolean `bias`. `base` then holds the default.
     pub(crate) is_bias_auto: bool,
     pub(crate) standardize: Standardize,
     /// The version of the rules that resolve `auto` settings (the `auto_rules` setting).
-    pub(crate) rules: u8,
+    pub(crate) rules_version: u8,
 }
 
-impl<C> Extended<C> {
+impl<C> ExtendedConfig<C> {
     /// Returns whether the solver selection is that of earlier releases.
     pub(crate) fn is_legacy(&self) -> bool {
-        self.rules == 1
+        self.rules_version == 1
     }
 }
 
-/// Converts a plain `Config`, which keeps the solver and table layout that it was released with.
-impl<C: Clone> From<&C> for Extended<C> {
-    fn from(base: &C) -> Extended<C> {
+/// Converts a public `Config`. The result uses version 1 of the rules, so its solver and table layout are
+/// those of the first release.
+impl<C: Clone> From<&C> for ExtendedConfig<C> {
+    fn from(base: &C) -> ExtendedConfig<C> {
         let (base, standardize) = (base.clone(), Standardize::Auto);
-        Extended { base, is_c_auto: false, added_solver: None, is_bias_auto: false, standardize, rules: 1 }
-    }
-}
-
-impl<C: BaseConfig> Default for Extended<C> {
-    fn default() -> Extended<C> {
-        Extended {
-            is_c_auto: true,
-            is_bias_auto: C::HAS_BOOLEAN_BIAS,
-            rules: LATEST_RULES,
-            ..Extended::from(&C::default())
+        ExtendedConfig {
+            base,
+            is_c_auto: false,
+            extra_solver: None,
+            is_bias_auto: false,
+            standardize,
+            rules_version: 1,
         }
     }
 }
 
-impl<C: BaseConfig> Settings for Extended<C> {
+impl<C: BaseConfig> Default for ExtendedConfig<C> {
+    fn default() -> ExtendedConfig<C> {
+        ExtendedConfig {
+            is_c_auto: true,
+            is_bias_auto: C::HAS_BOOLEAN_BIAS,
+            rules_version: LATEST_RULES_VERSION,
+            ..ExtendedConfig::from(&C::default())
+        }
+    }
+}
+
+impl<C: BaseConfig> Settings for ExtendedConfig<C> {
     fn reading(&self, options: &mut ReadOptions) {
         self.base.reading(options);
         if !self.is_legacy() {
-            C::extend_reading(self, options);
+            C::extend_read_options(self, options);
         }
     }
 }
 
-impl<C: BaseConfig> Serialize for Extended<C> {
+impl<C: BaseConfig> Serialize for ExtendedConfig<C> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serde_json::to_value(&self.base).map_err(ser::Error::custom)?;
-        let extra = [(self.is_c_auto, "c", "auto"), (self.is_bias_auto, "bias", "auto")];
-        for (_, name, value) in extra.into_iter().filter(|(is_set, ..)| *is_set) {
+        let auto_fields = [(self.is_c_auto, "c", "auto"), (self.is_bias_auto, "bias", "auto")];
+        for (_, name, value) in auto_fields.into_iter().filter(|(is_set, ..)| *is_set) {
             fields[name] = value.into();
         }
-        if let Some(solver) = self.added_solver {
+        if let Some(solver) = self.extra_solver {
             fields["solver"] = solver.name().into();
         }
         fields[STANDARDIZE.name] = match self.standardize {
             Standardize::Auto => "auto".into(),
             choice => (choice == Standardize::Always).into(),
         };
-        fields[AUTO_RULES.name] = self.rules.into();
+        fields[AUTO_RULES.name] = self.rules_version.into();
         fields.serialize(serializer)
     }
 }
 
-impl<'de, C: BaseConfig> Deserialize<'de> for Extended<C> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Extended<C>, D::Error> {
+impl<'de, C: BaseConfig> Deserialize<'de> for ExtendedConfig<C> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ExtendedConfig<C>, D::Error> {
         let mut fields = Map::deserialize(deserializer)?;
-        let invalid =
+        let invalid_value =
             |setting: Setting, value| de::Error::custom(format!("invalid {}: {value}", setting.name));
         let standardize = match fields.remove(STANDARDIZE.name) {
             Some(Value::Bool(true)) => Standardize::Always,
             Some(Value::Bool(false)) => Standardize::Never,
-            Some(value) if value != "auto" => return Err(invalid(STANDARDIZE, value)),
+            Some(value) if value != "auto" => return Err(invalid_value(STANDARDIZE, value)),
             _ => Standardize::Auto,
         };
         // Runs stored before `auto_rules` existed lack it, so a missing value means version 1.
-        let rules = fields.remove(AUTO_RULES.name).unwrap_or(1.into());
-        let Some(rules) = (1..=LATEST_RULES).find(|version| rules == *version) else {
-            return Err(invalid(AUTO_RULES, rules));
+        let rules_version = fields.remove(AUTO_RULES.name).unwrap_or(1.into());
+        let Some(rules_version) = (1..=LATEST_RULES_VERSION).find(|version| rules_version == *version) else {
+            return Err(invalid_value(AUTO_RULES, rules_version));
         };
-        let mut take = |name: &str, value: &str| {
-            fields.get(name).is_some_and(|given| given == value) && fields.remove(name).is_some()
+        let mut remove_if_equal = |name: &str, value: &str| {
+            fields.get(name).is_some_and(|actual| actual == value) && fields.remove(name).is_some()
         };
-        let is_c_auto = take("c", "auto");
-        let added_solver = C::ADDED_SOLVERS.iter().copied().find(|solver| take("solver", solver.name()));
-        let is_bias_auto = C::HAS_BOOLEAN_BIAS && take("bias", "auto");
+        let is_c_auto = remove_if_equal("c", "auto");
+        let extra_solver =
+            C::EXTRA_SOLVERS.iter().copied().find(|solver| remove_if_equal("solver", solver.name()));
+        let is_bias_auto = C::HAS_BOOLEAN_BIAS && remove_if_equal("bias", "auto");
         let base = serde_json::from_value(Value::Object(fields)).map_err(de::Error::custom)?;
-        Ok(Extended { base, is_c_auto, added_solver, is_bias_auto, standardize, rules })
+        Ok(ExtendedConfig { base, is_c_auto, extra_solver, is_bias_auto, standardize, rules_version })
     }
 }

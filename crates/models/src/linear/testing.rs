@@ -12,7 +12,7 @@ use dunlin::{Algorithm, Block, Data, Shape};
 /// ```
 struct Lcg(u64);
 impl Lcg {
-    fn draw(&mut self) -> f32 {
+    fn next_value(&mut self) -> f32 {
         self.0 = (self.0 * 1_103_515_245 + 12345) % (1 << 31);
         (self.0 >> 16) as f32 / 16384.0 - 1.0
     }
@@ -22,12 +22,13 @@ impl Lcg {
 /// are set to 0.
 pub(crate) fn rows(count: usize, width: usize, classes: usize) -> (Vec<Vec<f32>>, Vec<u32>) {
     let mut rng = Lcg(7);
-    let mut rows: Vec<Vec<f32>> = (0..count).map(|_| (0..width).map(|_| rng.draw()).collect()).collect();
+    let mut rows: Vec<Vec<f32>> =
+        (0..count).map(|_| (0..width).map(|_| rng.next_value()).collect()).collect();
     rows.iter_mut().flatten().filter(|x| x.abs() < 0.5).for_each(|x| *x = 0.0);
     let columns_per_class = width / classes;
     let label = |row: &Vec<f32>| {
         let scores: Vec<f32> = (0..classes)
-            .map(|k| row[k * columns_per_class..][..columns_per_class].iter().sum::<f32>() + rng.draw())
+            .map(|k| row[k * columns_per_class..][..columns_per_class].iter().sum::<f32>() + rng.next_value())
             .collect();
         (0..classes).fold(0, |best, k| if scores[k] > scores[best] { k } else { best }) as u32
     };
@@ -35,8 +36,8 @@ pub(crate) fn rows(count: usize, width: usize, classes: usize) -> (Vec<Vec<f32>>
     (rows, labels)
 }
 
-fn contents(rows: &[Vec<f32>], labels: &[u32], dense: bool) -> Contents {
-    if dense {
+fn contents(rows: &[Vec<f32>], labels: &[u32], is_dense: bool) -> Contents {
+    if is_dense {
         let width = rows[0].len();
         let (values, classes) = (rows.concat(), labels.to_vec());
         return Contents::Dense(DenseRows { width, values, classes, ..DenseRows::default() });
@@ -53,10 +54,10 @@ fn contents(rows: &[Vec<f32>], labels: &[u32], dense: bool) -> Contents {
 }
 
 /// Splits labeled rows into `blocks` dense or sparse blocks.
-pub(crate) fn data(rows: &[Vec<f32>], labels: &[u32], classes: usize, blocks: usize, dense: bool) -> Data {
+pub(crate) fn data(rows: &[Vec<f32>], labels: &[u32], classes: usize, blocks: usize, is_dense: bool) -> Data {
     let blocks = (0..blocks).map(|id| {
         let range = share(labels.len(), blocks, id);
-        let contents = contents(&rows[range.clone()], &labels[range.clone()], dense);
+        let contents = contents(&rows[range.clone()], &labels[range.clone()], is_dense);
         Block { id: id as u32, first_row: range.start, end_row: range.end, contents }
     });
     let shape = Shape {

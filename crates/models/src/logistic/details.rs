@@ -1,7 +1,7 @@
 //! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
-use crate::linear::plbfgs::TABLE_NOTES;
+use crate::linear::plbfgs::TABLE_DESCRIPTIONS;
 use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
@@ -115,10 +115,10 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "solver=plbfgs, or newton with an unpenalized intercept: line search state; working memory, \
              not saved",
         ),
-        TABLE_NOTES[0],
-        TABLE_NOTES[1],
-        TABLE_NOTES[2],
-        TABLE_NOTES[3],
+        TABLE_DESCRIPTIONS[0],
+        TABLE_DESCRIPTIONS[1],
+        TABLE_DESCRIPTIONS[2],
+        TABLE_DESCRIPTIONS[3],
     ],
     metrics: &[
         metric(

@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Duals {
     /// ‖x‖² of each row, including the bias column.
+    #[doc(alias = "squared_norms")]
     pub squares: Vec<f32>,
     /// ln(p / (1 − p)) of each row.
     pub logits: Vec<f32>,
@@ -36,8 +37,8 @@ const ZERO_LOGIT: f32 = -100.0;
 
 impl Duals {
     /// Returns the initial state, p = 0 for every row, which corresponds to zero weights.
-    pub(super) fn new(rows: &mut Rows, count: usize, bias: bool) -> Duals {
-        Duals { squares: squared_norms(rows, count, bias), logits: vec![ZERO_LOGIT; count] }
+    pub(super) fn new(rows: &mut Rows, count: usize, has_bias: bool) -> Duals {
+        Duals { squares: squared_norms(rows, count, has_bias), logits: vec![ZERO_LOGIT; count] }
     }
 }
 
@@ -56,7 +57,7 @@ pub(super) struct Pass<'a, 'b> {
     /// C, which is multiplied by the weight of each row.
     pub(super) c: f32,
     /// The number of lanes V, by which CoCoA+ scales each update.
-    pub(super) scale: f32,
+    pub(super) cocoa_scale: f32,
     /// A dual variable is left unchanged if it would change by less than this fraction of min(p, 1 − p).
     pub(super) min_change: f32,
 }
@@ -69,13 +70,13 @@ impl Kernel for Pass<'_, '_> {
         for (index, row) in self.order.iter().enumerate() {
             // Rows are visited in random order, so prefetch in two stages: first a row's offset, then its
             // entries.
-            if let Some(later) = self.order.get(index + 6) {
-                self.rows.prefetch_offset(*later as usize);
-                prefetch(&self.duals.squares[*later as usize..]);
-                prefetch(&self.duals.logits[*later as usize..]);
+            if let Some(upcoming_row) = self.order.get(index + 6) {
+                self.rows.prefetch_offset(*upcoming_row as usize);
+                prefetch(&self.duals.squares[*upcoming_row as usize..]);
+                prefetch(&self.duals.logits[*upcoming_row as usize..]);
             }
-            if let Some(next) = self.order.get(index + 2) {
-                self.rows.prefetch(*next as usize);
+            if let Some(next_row) = self.order.get(index + 2) {
+                self.rows.prefetch(*next_row as usize);
             }
             let row = *row as usize;
             let sign = if self.classes[row] == 0 { -1.0f32 } else { 1.0 };
@@ -83,20 +84,21 @@ impl Kernel for Pass<'_, '_> {
             let (columns, values) = self.rows.row(row);
             let bias = self.bias.map_or(0.0, |bias| self.weights.padded(bias)[0]);
             let score = sign * (bias + dot(|column| self.weights.padded(column)[0], columns, values));
-            let a = c * self.scale * self.duals.squares[row];
+            let a = c * self.cocoa_scale * self.duals.squares[row];
             if !(score.is_finite() && a.is_finite()) {
                 return false;
             }
-            let old = self.duals.logits[row];
-            let probability = sigmoid(old);
-            let complement = sigmoid(-old);
-            let new = solve(a.mul_add(probability, -score), a.mul_add(-complement, -score), a, old);
-            let change = sigmoid(new) - probability;
+            let old_logit = self.duals.logits[row];
+            let probability = sigmoid(old_logit);
+            let complement = sigmoid(-old_logit);
+            let new_logit =
+                solve(a.mul_add(probability, -score), a.mul_add(-complement, -score), a, old_logit);
+            let change = sigmoid(new_logit) - probability;
             if change.abs() <= self.min_change * probability.min(complement) {
                 continue;
             }
-            self.duals.logits[row] = new;
-            let step = sign * c * self.scale * change;
+            self.duals.logits[row] = new_logit;
+            let step = sign * c * self.cocoa_scale * change;
             for (column, value) in columns.iter().zip(values) {
                 let [weight] = self.weights.array_mut::<1>(*column as usize);
                 *weight = value.mul_add(step, *weight);
@@ -120,15 +122,15 @@ pub(super) fn solve(t: f32, t_minus_a: f32, a: f32, guess: f32) -> f32 {
     // nonnegative. For u ≥ 0, the function u − a σ(−u) − (t − a) is concave, so Newton's method approaches
     // the root from below without overshooting.
     let is_mirrored = t + t_minus_a < 0.0;
-    let (lower, guess) = if is_mirrored { (-t, -guess) } else { (t_minus_a, guess) };
-    let floor = lower.max(0.0);
-    let mut u = guess.max(floor);
+    let (offset, guess) = if is_mirrored { (-t, -guess) } else { (t_minus_a, guess) };
+    let lower_bound = offset.max(0.0);
+    let mut u = guess.max(lower_bound);
     for _ in 0..MAX_ITERATIONS {
         let exp_neg_u = exp(-u);
-        let inverse = 1.0 / (1.0 + exp_neg_u);
-        let value = a.mul_add(-exp_neg_u * inverse, u - lower);
-        let change = value / a.mul_add(exp_neg_u * inverse * inverse, 1.0);
-        let next = (u - change).max(floor);
+        let sigmoid_u = 1.0 / (1.0 + exp_neg_u);
+        let residual = a.mul_add(-exp_neg_u * sigmoid_u, u - offset);
+        let change = residual / a.mul_add(exp_neg_u * sigmoid_u * sigmoid_u, 1.0);
+        let next = (u - change).max(lower_bound);
         let step_size = (next - u).abs();
         u = next;
         // The error is of the order of the square of the last change.

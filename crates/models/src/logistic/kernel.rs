@@ -40,7 +40,7 @@ pub(super) fn dot(weights: impl Fn(usize) -> f32, columns: &[u32], values: &[f32
 pub(super) struct Margins<'a> {
     pub(super) rows: Rows<'a>,
     /// Number of rows.
-    pub(super) count: usize,
+    pub(super) row_count: usize,
     /// One weight per feature, followed by the bias.
     pub(super) weights: &'a [f32],
     /// The index of the bias, if there is one.
@@ -53,8 +53,8 @@ impl Kernel for Margins<'_> {
     #[inline(always)]
     fn run(mut self) -> Vec<f32> {
         let bias = self.bias.map_or(0.0, |bias| self.weights[bias]);
-        let mut margins = Vec::with_capacity(self.count);
-        for row in 0..self.count {
+        let mut margins = Vec::with_capacity(self.row_count);
+        for row in 0..self.row_count {
             let (columns, values) = self.rows.row(row);
             margins.push(bias + dot(|column| self.weights[column], columns, values));
         }
@@ -77,7 +77,7 @@ pub(super) struct Losses<'a> {
 }
 
 /// Number of rows processed at a time.
-const CHUNK: usize = 64;
+const CHUNK_ROWS: usize = 64;
 
 impl Kernel for Losses<'_> {
     type Out = f64;
@@ -85,20 +85,22 @@ impl Kernel for Losses<'_> {
     #[inline(always)]
     fn run(self) -> f64 {
         let mut total = 0.0f64;
-        let (mut curvatures, mut weights) = (self.curvatures.chunks_mut(CHUNK), self.weights.chunks(CHUNK));
-        for (margins, classes) in self.margins.chunks_mut(CHUNK).zip(self.classes.chunks(CHUNK)) {
-            let (mut losses, mut chunk_curvatures) = ([0.0f32; CHUNK], [0.0f32; CHUNK]);
+        let (mut curvatures, mut weights) =
+            (self.curvatures.chunks_mut(CHUNK_ROWS), self.weights.chunks(CHUNK_ROWS));
+        for (margins, classes) in self.margins.chunks_mut(CHUNK_ROWS).zip(self.classes.chunks(CHUNK_ROWS)) {
+            let (mut losses, mut chunk_curvatures) = ([0.0f32; CHUNK_ROWS], [0.0f32; CHUNK_ROWS]);
             let outputs = losses.iter_mut().zip(&mut chunk_curvatures);
             for ((margin, class), (loss, curvature)) in margins.iter_mut().zip(classes).zip(outputs) {
                 let sign = if *class == 0 { -1.0f32 } else { 1.0 };
-                let known = if *class == UNKNOWN { 0.0f32 } else { 1.0 };
+                let known_class_mask = if *class == UNKNOWN { 0.0f32 } else { 1.0 };
                 let signed_margin = sign * *margin;
                 let exp_neg_abs = exp(-signed_margin.abs());
                 let inverse = 1.0 / (1.0 + exp_neg_abs);
-                *loss = known * (log1p(exp_neg_abs) + if signed_margin < 0.0 { -signed_margin } else { 0.0 });
+                *loss = known_class_mask
+                    * (log1p(exp_neg_abs) + if signed_margin < 0.0 { -signed_margin } else { 0.0 });
                 let slope = if signed_margin < 0.0 { inverse } else { exp_neg_abs * inverse };
-                *curvature = known * (exp_neg_abs * inverse * inverse);
-                *margin = known * sign * slope;
+                *curvature = known_class_mask * (exp_neg_abs * inverse * inverse);
+                *margin = known_class_mask * sign * slope;
             }
             if let Some(weights) = weights.next() {
                 for (((margin, loss), curvature), weight) in
@@ -125,9 +127,9 @@ impl Kernel for Entropy<'_> {
 
     #[inline(always)]
     fn run(self) -> f64 {
-        let (mut total, mut weights) = (0.0f64, self.1.chunks(CHUNK));
-        for logits in self.0.chunks(CHUNK) {
-            let mut terms = [0.0f32; CHUNK];
+        let (mut total, mut weights) = (0.0f64, self.1.chunks(CHUNK_ROWS));
+        for logits in self.0.chunks(CHUNK_ROWS) {
+            let mut terms = [0.0f32; CHUNK_ROWS];
             for (term, logit) in terms.iter_mut().zip(logits) {
                 // With u = |logit|, the entropy is ln(1 + e⁻ᵘ) + u σ(−u).
                 let u = logit.abs();

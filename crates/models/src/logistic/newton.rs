@@ -18,10 +18,10 @@
 //! quadratic model, with an occasional exact solve for the nonzero weights (proximal Newton: Lee, Sun and
 //! Saunders 2014).
 //!
-//! Under `l2`, H covers all weights. Under `l1`, it covers a working set of at most [`NARROW`] weights: the
-//! nonzero ones and those that most violate the optimality conditions, reselected at every accepted point.
-//! All state is kept in tables and is therefore checkpointed, and all ranks compute bitwise identical
-//! results.
+//! Under `l2`, H covers all weights. Under `l1`, it covers a working set of at most [`MAX_WORKING_SET`]
+//! weights: the nonzero ones and those that most violate the optimality conditions, reselected at every
+//! accepted point. All state is kept in tables and is therefore checkpointed, and all ranks compute bitwise
+//! identical results.
 //!
 //! # Lower bounds
 //!
@@ -43,11 +43,11 @@ use dunlin_math::isa::{Kernel, run_at};
 
 /// The maximum number of weights for which this solver is the default under `l2`, and the maximum size of the
 /// working set under `l1`.
-#[doc(alias = "MAX_WORKING_SET")]
-pub const NARROW: usize = 512;
+pub const MAX_WORKING_SET: usize = 512;
 /// The maximum number of weights under `l2`, at which H takes 16 MB.
-#[doc(alias = "MAX_L2_WEIGHTS")]
-pub const MOST_L2: usize = 2048;
+pub const MAX_L2_WEIGHTS: usize = 2048;
+#[doc(hidden)]
+pub use {MAX_L2_WEIGHTS as MOST_L2, MAX_WORKING_SET as NARROW};
 /// Initial number of sampled rows per weight in H. `l1` uses fewer, because its first steps only identify the
 /// relevant weights.
 const SAMPLES_PER_WEIGHT: usize = 64;
@@ -63,21 +63,21 @@ const HESSIAN: usize = 2;
 /// The last accepted point and the search direction, of shape (weights, 2).
 const SEARCH: usize = 3;
 /// Each weight's one-based index in H, or 0 if it is outside the working set. The shape is (weights, 1).
-const SLOTS: usize = 4;
+const HESSIAN_INDICES: usize = 4;
 /// A single row that holds the [`State`].
 const STATE: usize = 5;
 
 /// Returns the maximum number of weights in H.
 fn hessian_size(model: &Logistic) -> usize {
     match model.config.penalty {
-        Penalty::L2 => model.rows(),
-        Penalty::L1 => model.rows().min(NARROW),
+        Penalty::L2 => model.weight_rows(),
+        Penalty::L1 => model.weight_rows().min(MAX_WORKING_SET),
     }
 }
 
 /// Returns the tables of this solver.
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
-    let (rows, size) = (model.rows(), hessian_size(model));
+    let (rows, size) = (model.weight_rows(), hessian_size(model));
     let f64_table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
     vec![
         TableSpec::new("weights", rows, 1),
@@ -85,7 +85,7 @@ pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
         f64_table("hessian", 1, size * (size + 1) / 2).axis(Axis::Whole),
         f64_table("search", rows, 2),
         TableSpec::new("places", rows, 1).element(Type::I32).working(),
-        f64_table("newton_state", 1, FIELDS).axis(Axis::Whole),
+        f64_table("newton_state", 1, STATE_FIELDS).axis(Axis::Whole),
     ]
 }
 
@@ -94,40 +94,57 @@ pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
 struct State {
     evaluations: f64,
     /// F at the accepted point.
-    value: f64,
+    objective: f64,
     /// The first-order change of F over a full step; negative.
     slope: f64,
     /// The step length: the trial point is point + length × direction.
-    length: f64,
+    step_length: f64,
     /// Number of rejected trials along this direction.
-    trials: f64,
+    rejected_trials: f64,
     /// The best lower bound on F*.
-    bound: f64,
+    lower_bound: f64,
     /// 1 once no step can decrease the objective.
-    finished: f64,
+    is_finished: f64,
     /// Number of times that the sampling rate has been doubled.
-    doublings: f64,
+    sample_doublings: f64,
 }
 
-const FIELDS: usize = 8;
+const STATE_FIELDS: usize = 8;
 
 impl State {
     fn load(table: &Table<f64>) -> State {
-        let [evaluations, value, slope, length, trials, bound, finished, doublings] =
-            std::array::from_fn(|field| table.row(0)[field]);
-        State { evaluations, value, slope, length, trials, bound, finished, doublings }
+        let [
+            evaluations,
+            objective,
+            slope,
+            step_length,
+            rejected_trials,
+            lower_bound,
+            is_finished,
+            sample_doublings,
+        ] = std::array::from_fn(|field| table.row(0)[field]);
+        State {
+            evaluations,
+            objective,
+            slope,
+            step_length,
+            rejected_trials,
+            lower_bound,
+            is_finished,
+            sample_doublings,
+        }
     }
 
     fn store(&self, params: &mut Params) {
-        let fields: [f64; FIELDS] = [
+        let fields: [f64; STATE_FIELDS] = [
             self.evaluations,
-            self.value,
+            self.objective,
             self.slope,
-            self.length,
-            self.trials,
-            self.bound,
-            self.finished,
-            self.doublings,
+            self.step_length,
+            self.rejected_trials,
+            self.lower_bound,
+            self.is_finished,
+            self.sample_doublings,
         ];
         params.table_mut(STATE).row_mut(0).copy_from_slice(&fields);
     }
@@ -135,7 +152,7 @@ impl State {
 
 /// Returns the best lower bound on the optimum so far.
 pub(super) fn lower_bound(params: &Params) -> f64 {
-    State::load(&params.table(STATE)).bound
+    State::load(&params.table(STATE)).lower_bound
 }
 
 /// Accumulates the loss, gradient and Hessian of a block, given the scores w·x of its rows.
@@ -150,7 +167,7 @@ pub(super) fn evaluate(
     params: &mut Params,
     sums: &mut Sums,
 ) -> Result<()> {
-    let State { evaluations, doublings, .. } = State::load(&params.table(STATE));
+    let State { evaluations, sample_doublings, .. } = State::load(&params.table(STATE));
     if evaluations != unit.epoch as f64 {
         return Err(Error::Usage(format!(
             "logistic: solver = newton requires one clock per epoch, but has run {evaluations} clocks \
@@ -165,30 +182,36 @@ pub(super) fn evaluate(
     let loss =
         run_at(model.isa, Losses { margins: &mut slopes, classes, weights, curvatures: &mut curvatures });
     if !loss.is_finite() && evaluations == 0.0 {
-        return Err(model.diverged(&format!("the loss of block {} is {loss}", unit.block.id)));
+        return Err(model.divergence_error(&format!("the loss of block {} is {loss}", unit.block.id)));
     }
-    let doublings = doublings as usize;
+    let sample_doublings = sample_doublings as usize;
     let size = hessian_size(model);
-    let slots: Vec<u16> = match size < model.rows() {
-        true => params.table::<i32>(SLOTS).flat().iter().map(|slot| *slot as u16).collect(),
+    let hessian_indices: Vec<u16> = match size < model.weight_rows() {
+        true => params
+            .table::<i32>(HESSIAN_INDICES)
+            .flat()
+            .iter()
+            .map(|hessian_index| *hessian_index as u16)
+            .collect(),
         false => (1..=size as u16).collect(),
     };
     let (sample_size, min_curvature) = match model.config.penalty {
         Penalty::L2 => (SAMPLES_PER_WEIGHT * size, 0.0),
         Penalty::L1 => {
-            let active = slots.iter().filter(|slot| **slot > 0).count();
-            let mean = curvatures.iter().sum::<f32>() / curvatures.len().max(1) as f32;
+            let working_set_size = hessian_indices.iter().filter(|hessian_index| **hessian_index > 0).count();
+            let mean_curvature = curvatures.iter().sum::<f32>() / curvatures.len().max(1) as f32;
             (
-                SAMPLES_PER_WEIGHT_L1 * active.max(1),
-                MIN_RELATIVE_CURVATURE * mean * 0.25f32.powi(doublings as i32),
+                SAMPLES_PER_WEIGHT_L1 * working_set_size.max(1),
+                MIN_RELATIVE_CURVATURE * mean_curvature * 0.25f32.powi(sample_doublings as i32),
             )
         }
     };
-    let period = ((model.train_rows / sample_size) >> doublings).max(1);
+    let period = ((model.train_rows / sample_size) >> sample_doublings).max(1);
     let offset = (period - (unit.block.first_row + unit.epoch) % period) % period;
     let sample = Sample { period, offset, min_curvature };
-    let sampled = add_derivatives(model, rows, (&slopes, &curvatures), (&slots, sample), params);
-    sums.add("sampled", sampled as f64);
+    let sampled_rows =
+        add_derivatives(model, rows, (&slopes, &curvatures), (&hessian_indices, sample), params);
+    sums.add("sampled", sampled_rows as f64);
     sums.add("loss", loss);
     sums.add("rows", classes.len() as f64);
     Ok(())
@@ -200,18 +223,22 @@ fn add_derivatives(
     model: &Logistic,
     rows: Rows,
     (slopes, curvatures): (&[f32], &[f32]),
-    (slots, sample): (&[u16], Sample),
+    (hessian_indices, sample): (&[u16], Sample),
     params: &mut Params,
 ) -> usize {
     let [gradient, hessian] = params.tables_mut::<f64, 2>([GRADIENT, HESSIAN]);
-    let (bias, c) = (model.bias(), model.config.c);
-    run_at(model.isa, Derivatives { rows, slopes, curvatures, slots, sample, bias, c, gradient, hessian })
+    let (bias, c) = (model.bias_index(), model.config.c);
+    run_at(
+        model.isa,
+        Derivatives { rows, slopes, curvatures, hessian_indices, sample, bias, c, gradient, hessian },
+    )
 }
 
 /// If H cannot hold all weights, accumulates the gradient at zero, from which `end_clock` selects the first
 /// working set.
 pub(super) fn begin(model: &Logistic, unit: &Unit, params: &mut Params) {
-    let Some((rows, classes)) = Rows::new(unit.block).filter(|_| hessian_size(model) < model.rows()) else {
+    let Some((rows, classes)) = Rows::new(unit.block).filter(|_| hessian_size(model) < model.weight_rows())
+    else {
         return;
     };
     let (mut slopes, mut curvatures) = (vec![0.0; classes.len()], vec![0.0; classes.len()]);
@@ -230,7 +257,7 @@ pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> R
     let mut gradient: Vec<f64> = derivatives.chunks_exact(2).map(|pair| pair[0]).collect();
     if sums.get("rows") == 0.0 {
         // This is the clock that runs `begin`.
-        if hessian_size(model) < model.rows() {
+        if hessian_size(model) < model.weight_rows() {
             select_working_set(model, params, &weights, &gradient);
             params.table_mut::<f64>(GRADIENT).flat_mut().fill(0.0);
         }
@@ -238,30 +265,33 @@ pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> R
     }
     let working_set = working_set(model, params);
     let mut state = State::load(&params.table(STATE));
-    let (value, bound) =
+    let (objective, bound) =
         objective_and_bound(model, model.config.c * sums.get("loss"), &weights, &mut gradient);
     let is_first = state.evaluations == 0.0;
-    if is_first && !(value.is_finite() && bound.is_finite()) {
-        return Err(model.diverged("the objective is not finite"));
+    if is_first && !(objective.is_finite() && bound.is_finite()) {
+        return Err(model.divergence_error("the objective is not finite"));
     }
     state.evaluations += 1.0;
-    if is_first || bound > state.bound {
-        state.bound = bound;
+    if is_first || bound > state.lower_bound {
+        state.lower_bound = bound;
     }
-    if state.finished == 0.0 {
+    if state.is_finished == 0.0 {
         // Smaller differences in the objective are rounding error of the single-precision weights.
-        let rounding = 1e-7 * state.value.abs();
-        if is_first || value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding {
-            if !is_first && state.value - value < SAMPLE_DOUBLING_THRESHOLD * value {
-                state.doublings = (state.doublings + 1.0).min(32.0);
+        let rounding_error = 1e-7 * state.objective.abs();
+        if is_first
+            || objective
+                <= state.objective + SUFFICIENT_DECREASE * state.step_length * state.slope + rounding_error
+        {
+            if !is_first && state.objective - objective < SAMPLE_DOUBLING_THRESHOLD * objective {
+                state.sample_doublings = (state.sample_doublings + 1.0).min(32.0);
             }
-            state.value = value;
+            state.objective = objective;
             update_direction(model, sums, params, (&working_set, &weights, &gradient), &mut state);
         } else {
-            backtrack(&mut state, value);
+            backtrack(&mut state, objective);
         }
     }
-    set_trial_point(params, if state.finished == 0.0 { state.length } else { 0.0 });
+    set_trial_point(params, if state.is_finished == 0.0 { state.step_length } else { 0.0 });
     params.table_mut::<f64>(GRADIENT).flat_mut().fill(0.0);
     params.table_mut::<f64>(HESSIAN).row_mut(0)[..row_start(working_set.len())].fill(0.0);
     state.store(params);
@@ -287,13 +317,13 @@ pub(super) fn objective_and_bound(
     match model.config.penalty {
         Penalty::L2 => {
             gradient.iter_mut().zip(weights).for_each(|(gradient, weight)| *gradient += weight);
-            let value = loss + 0.5 * dot(weights, weights);
-            (value, value - 0.5 * dot(gradient, gradient))
+            let objective = loss + 0.5 * dot(weights, weights);
+            (objective, objective - 0.5 * dot(gradient, gradient))
         }
         Penalty::L1 => {
             let max_slope = gradient.iter().fold(1.0f64, |max, slope| max.max(slope.abs()));
-            let value = loss + weights.iter().map(|w| w.abs()).sum::<f64>();
-            (value, (loss - dot(weights, gradient)) / max_slope)
+            let objective = loss + weights.iter().map(|w| w.abs()).sum::<f64>();
+            (objective, (loss - dot(weights, gradient)) / max_slope)
         }
     }
 }
@@ -310,12 +340,12 @@ fn update_direction(
         working_set.iter().map(|weight| params.table::<f64>(GRADIENT).row(*weight)[1]).collect();
     let scale = sums.get("rows") / sums.get("sampled").max(1.0);
     let triangle = params.table::<f64>(HESSIAN).row(0);
-    let slopes: Vec<f64> = working_set.iter().map(|weight| gradient[*weight]).collect();
-    let current: Vec<f64> = working_set.iter().map(|weight| weights[*weight]).collect();
-    let curvature = Hessian::new(triangle, scale, &diagonal);
+    let set_gradient: Vec<f64> = working_set.iter().map(|weight| gradient[*weight]).collect();
+    let set_weights: Vec<f64> = working_set.iter().map(|weight| weights[*weight]).collect();
+    let hessian = Hessian::new(triangle, scale, &diagonal);
     let (direction, slope) = match model.config.penalty {
-        Penalty::L2 => l2_direction(model.isa, curvature, &slopes),
-        Penalty::L1 => l1_direction(model.isa, &curvature, &slopes, &current),
+        Penalty::L2 => l2_direction(model.isa, hessian, &set_gradient),
+        Penalty::L1 => l1_direction(model.isa, &hessian, &set_gradient, &set_weights),
     };
     let mut search = params.table_mut::<f64>(SEARCH);
     for (pair, weight) in search.flat_mut().chunks_exact_mut(2).zip(weights) {
@@ -325,22 +355,22 @@ fn update_direction(
         search.row_mut(*weight)[1] = *change;
     }
     let has_set_changed =
-        hessian_size(model) < model.rows() && select_working_set(model, params, weights, gradient);
-    (state.slope, state.length, state.trials) = (slope, 1.0, 0.0);
+        hessian_size(model) < model.weight_rows() && select_working_set(model, params, weights, gradient);
+    (state.slope, state.step_length, state.rejected_trials) = (slope, 1.0, 0.0);
     if slope >= 0.0 {
-        state.length = 0.0;
+        state.step_length = 0.0;
         // The working set is optimal. Continue only if it has just changed.
-        state.finished = f64::from(u8::from(!has_set_changed));
+        state.is_finished = f64::from(u8::from(!has_set_changed));
     }
 }
 
 /// Returns the weights in the working set, in their order in H.
 fn working_set(model: &Logistic, params: &Params) -> Vec<usize> {
-    if hessian_size(model) == model.rows() {
-        return (0..model.rows()).collect();
+    if hessian_size(model) == model.weight_rows() {
+        return (0..model.weight_rows()).collect();
     }
-    let slots = params.table::<i32>(SLOTS);
-    (0..model.rows()).filter(|weight| slots.row(*weight)[0] > 0).collect()
+    let hessian_indices = params.table::<i32>(HESSIAN_INDICES);
+    (0..model.weight_rows()).filter(|weight| hessian_indices.row(*weight)[0] > 0).collect()
 }
 
 /// Selects the working set and returns whether it changed. The set consists of the nonzero weights and of the
@@ -364,36 +394,39 @@ fn select_working_set(model: &Logistic, params: &mut Params, weights: &[f64], gr
     keep_most_violating(&mut zeros, capacity);
     let mut working_set = [nonzeros, zeros].concat();
     working_set.sort_unstable();
-    let mut new = vec![0; weights.len()];
-    working_set.iter().enumerate().for_each(|(slot, weight)| new[*weight] = slot as i32 + 1);
-    let mut slots = params.table_mut::<i32>(SLOTS);
-    let slots = slots.flat_mut();
-    let changed = *slots != new[..];
-    slots.copy_from_slice(&new);
-    changed
+    let mut new_indices = vec![0; weights.len()];
+    working_set
+        .iter()
+        .enumerate()
+        .for_each(|(hessian_index, weight)| new_indices[*weight] = hessian_index as i32 + 1);
+    let mut hessian_indices = params.table_mut::<i32>(HESSIAN_INDICES);
+    let hessian_indices = hessian_indices.flat_mut();
+    let has_changed = *hessian_indices != new_indices[..];
+    hessian_indices.copy_from_slice(&new_indices);
+    has_changed
 }
 
 /// Shortens the step along the same direction, or ends the search after too many trials.
-fn backtrack(state: &mut State, value: f64) {
-    state.trials += 1.0;
-    if state.trials > MAX_TRIALS {
-        state.finished = 1.0;
+fn backtrack(state: &mut State, objective: f64) {
+    state.rejected_trials += 1.0;
+    if state.rejected_trials > MAX_TRIALS {
+        state.is_finished = 1.0;
         return;
     }
-    let (low, high) = (0.1 * state.length, 0.5 * state.length);
-    let minimizer = parabola_minimizer([state.value, value], state.slope, state.length);
-    state.length = minimizer.map_or(high, |minimizer| minimizer.clamp(low, high));
+    let (low, high) = (0.1 * state.step_length, 0.5 * state.step_length);
+    let minimizer = parabola_minimizer([state.objective, objective], state.slope, state.step_length);
+    state.step_length = minimizer.map_or(high, |minimizer| minimizer.clamp(low, high));
 }
 
 /// Sets weights = point + length × direction.
-fn set_trial_point(params: &mut Params, length: f64) {
-    let new: Vec<f32> = params
+fn set_trial_point(params: &mut Params, step_length: f64) {
+    let trial_weights: Vec<f32> = params
         .table::<f64>(SEARCH)
         .flat()
         .chunks_exact(2)
-        .map(|pair| length.mul_add(pair[1], pair[0]) as f32)
+        .map(|pair| step_length.mul_add(pair[1], pair[0]) as f32)
         .collect();
-    params.table_mut::<f32>(WEIGHTS).flat_mut().copy_from_slice(&new);
+    params.table_mut::<f32>(WEIGHTS).flat_mut().copy_from_slice(&trial_weights);
 }
 
 /// The rows of a block that contribute x xᵀ to the Hessian.
@@ -419,7 +452,7 @@ struct Derivatives<'a, 'b> {
     slopes: &'a [f32],
     curvatures: &'a [f32],
     /// For each weight, its index in H plus 1, or 0 if it is not in the working set.
-    slots: &'a [u16],
+    hessian_indices: &'a [u16],
     sample: Sample,
     bias: Option<usize>,
     c: f64,
@@ -435,7 +468,7 @@ impl Kernel for Derivatives<'_, '_> {
     #[inline(always)]
     fn run(mut self) -> usize {
         let Sample { period, offset, min_curvature } = self.sample;
-        let (mut sampled, mut next) = (0, offset);
+        let (mut sampled_rows, mut next_sampled_row) = (0, offset);
         // Accumulate locally, because the table tracks every row that is written.
         let mut totals = vec![[0.0f64; 2]; self.gradient.rows()];
         let mut entries: Vec<(u32, f32)> = Vec::new();
@@ -448,19 +481,20 @@ impl Kernel for Derivatives<'_, '_> {
                 let sums = &mut totals[bias];
                 *sums = [sums[0] + slope, sums[1] + curvature];
             }
-            if row == next {
-                (sampled, next) = (sampled + 1, next + period);
+            if row == next_sampled_row {
+                (sampled_rows, next_sampled_row) = (sampled_rows + 1, next_sampled_row + period);
                 if !is_negligible {
                     let mut count = add_and_select(
                         (columns, values),
                         [slope, curvature],
                         &mut totals,
-                        self.slots,
+                        self.hessian_indices,
                         &mut entries,
                     );
-                    if let Some(slot) = self.bias.and_then(|bias| u32::from(self.slots[bias]).checked_sub(1))
+                    if let Some(hessian_index) =
+                        self.bias.and_then(|bias| u32::from(self.hessian_indices[bias]).checked_sub(1))
                     {
-                        entries[count] = (slot, 1.0);
+                        entries[count] = (hessian_index, 1.0);
                         count += 1;
                     }
                     add_outer_product(&entries[..count], curvature, triangle);
@@ -473,10 +507,10 @@ impl Kernel for Derivatives<'_, '_> {
             }
         }
         for (weight, sums) in totals.iter().enumerate().filter(|(_, sums)| **sums != [0.0; 2]) {
-            let [first, second] = self.gradient.array_mut::<2>(weight);
-            (*first, *second) = (*first + sums[0], *second + sums[1]);
+            let [gradient_sum, diagonal_sum] = self.gradient.array_mut::<2>(weight);
+            (*gradient_sum, *diagonal_sum) = (*gradient_sum + sums[0], *diagonal_sum + sums[1]);
         }
-        sampled
+        sampled_rows
     }
 }
 
@@ -487,7 +521,7 @@ fn add_and_select(
     (columns, values): (&[u32], &[f32]),
     [slope, curvature]: [f64; 2],
     totals: &mut [[f64; 2]],
-    slots: &[u16],
+    hessian_indices: &[u16],
     selected: &mut Vec<(u32, f32)>,
 ) -> usize {
     if selected.len() <= columns.len() {
@@ -495,10 +529,10 @@ fn add_and_select(
     }
     let mut count = 0;
     for (column, value) in columns.iter().zip(values) {
-        let (sums, slot) = (&mut totals[*column as usize], slots[*column as usize]);
+        let (sums, hessian_index) = (&mut totals[*column as usize], hessian_indices[*column as usize]);
         // Write unconditionally, because a branch would be mispredicted half of the time.
-        selected[count] = (u32::from(slot).wrapping_sub(1), *value);
-        count += usize::from(slot > 0);
+        selected[count] = (u32::from(hessian_index).wrapping_sub(1), *value);
+        count += usize::from(hessian_index > 0);
         let value = f64::from(*value);
         *sums = [slope.mul_add(value, sums[0]), (curvature * value).mul_add(value, sums[1])];
     }
@@ -508,9 +542,9 @@ fn add_and_select(
 /// Adds curvature × x xᵀ to the lower triangle. The entries must be sorted by index.
 #[inline(always)]
 fn add_outer_product(entries: &[(u32, f32)], curvature: f64, triangle: &mut [f64]) {
-    for (index, (slot, value)) in entries.iter().enumerate() {
-        let (slot, scaled) = (*slot as usize, curvature * f64::from(*value));
-        let sums = &mut triangle[row_start(slot)..][..=slot];
+    for (index, (hessian_index, value)) in entries.iter().enumerate() {
+        let (hessian_index, scaled) = (*hessian_index as usize, curvature * f64::from(*value));
+        let sums = &mut triangle[row_start(hessian_index)..][..=hessian_index];
         for (other, value) in &entries[..=index] {
             let sum = &mut sums[*other as usize];
             *sum = scaled.mul_add(f64::from(*value), *sum);

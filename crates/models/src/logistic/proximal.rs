@@ -30,21 +30,21 @@ const STATE: usize = 3;
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
     let f64_table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
     vec![
-        TableSpec::new("weights", model.rows(), 1),
-        f64_table("gradient", model.rows(), 1),
-        f64_table("products", model.rows(), POWER_VECTORS),
+        TableSpec::new("weights", model.weight_rows(), 1),
+        f64_table("gradient", model.weight_rows(), 1),
+        f64_table("products", model.weight_rows(), POWER_VECTORS),
         f64_table("proximal_state", 1, BOUND_SUMS).axis(Axis::Whole),
     ]
 }
 
 /// Returns the number of clocks that `begin` needs.
-pub(super) fn rounds() -> usize {
+pub(super) fn init_rounds() -> usize {
     FIRST_POWER_CLOCK + POWER_ITERATIONS
 }
 
 impl Problem for Logistic {
     fn weight_count(&self) -> usize {
-        self.rows()
+        self.weight_rows()
     }
 
     fn loss_scale(&self) -> f64 {
@@ -58,8 +58,8 @@ impl Problem for Logistic {
         }
     }
 
-    fn delay(&self) -> u64 {
-        self.delay
+    fn max_delay(&self) -> u64 {
+        self.max_delay
     }
 
     fn tables(&self) -> Tables {
@@ -89,7 +89,7 @@ impl<'a> Rows<'a> {
     /// Returns the rows of the unit's block, or `None` if it has no labeled rows.
     fn new(model: &Logistic, unit: &Unit<'a>) -> Option<Rows<'a>> {
         let (rows, classes) = kernel::Rows::new(unit.block)?;
-        Some(Rows { rows, classes, bias: model.bias() })
+        Some(Rows { rows, classes, bias: model.bias_index() })
     }
 }
 

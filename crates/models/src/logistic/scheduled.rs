@@ -1,14 +1,14 @@
 //! Coordinate descent under `--strategy scheduled`. The data is partitioned by rows. Every lane keeps the
 //! scores of its rows, and a weight is updated from the first and second derivatives summed over all lanes.
 //!
-//! A safe step needs a bound on the second derivative along the whole step. Each weight j therefore has a
+//! A safe step needs a bound on the second derivative along the entire step. Each weight j therefore has a
 //! trust radius Δ_j that limits its steps. The solver uses the maximum second derivative of a row's loss
 //! while its score moves by at most Σ Δ_j |x_j|, summed over the weights of the round (Genkin, Lewis and
 //! Madigan 2007, who update one weight at a time). For a score s and the sigmoid σ, that derivative is σ'(s):
 //!
 //! ```text
-//! σ'(s) ≤ 1/4                              if |s| ≤ slack = Σ_j Δ_j |x_j|
-//! σ'(s) ≤ 1 / (2 + e^m + e^−m),  m = |s| − slack    else
+//! σ'(s) ≤ 1/4                              if |s| ≤ δ = Σ_j Δ_j |x_j|
+//! σ'(s) ≤ 1 / (2 + e^m + e^−m),  m = |s| − δ    otherwise
 //! ```
 //!
 //! The step that minimizes this quadratic bound never increases the objective, either for one weight or for
@@ -23,13 +23,13 @@ use dunlin::{Block, Error, Params, Result, Sums, TableSpec};
 use serde::{Deserialize, Serialize};
 
 /// The trust radius Δ of each weight, or 0 if it has not been updated yet. The shape is (weights, 1).
-const RADIUS: usize = 1;
+const TRUST_RADIUS: usize = 1;
 const INITIAL_RADIUS: f64 = 1.0;
 
 /// Returns the tables of this solver.
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
-    let radius = TableSpec::new("radius", model.rows(), 1).element(Type::F64).working();
-    vec![TableSpec::new("weights", model.rows(), 1), radius]
+    let radius = TableSpec::new("radius", model.weight_rows(), 1).element(Type::F64).working();
+    vec![TableSpec::new("weights", model.weight_rows(), 1), radius]
 }
 
 /// The scores of a block's rows.
@@ -55,26 +55,26 @@ struct Columns {
 }
 
 impl Columns {
-    /// Transposes a block with `width` columns and appends a column of ones if `bias` is set. Returns `None`
-    /// if the block has no labeled rows.
-    fn new(block: &Block, width: usize, bias: bool) -> Option<Columns> {
+    /// Transposes a block with `width` columns and appends a column of ones if `has_bias` is set. Returns
+    /// `None` if the block has no labeled rows.
+    fn new(block: &Block, width: usize, has_bias: bool) -> Option<Columns> {
         let (mut rows, classes) = Rows::new(block)?;
         let mut offsets = vec![0; width + 1];
         for row in 0..classes.len() {
             rows.row(row).0.iter().for_each(|column| offsets[*column as usize + 1] += 1);
         }
         (0..width).for_each(|column| offsets[column + 1] += offsets[column]);
-        let (mut next, stored) = (offsets.clone(), offsets[width]);
-        let (mut row_indices, mut entries) = (vec![0; stored], vec![0.0; stored]);
+        let (mut next_position, nonzero_count) = (offsets.clone(), offsets[width]);
+        let (mut row_indices, mut entries) = (vec![0; nonzero_count], vec![0.0; nonzero_count]);
         for row in 0..classes.len() {
             let (columns, values) = rows.row(row);
             for (column, value) in columns.iter().zip(values) {
-                let position = &mut next[*column as usize];
+                let position = &mut next_position[*column as usize];
                 (row_indices[*position], entries[*position]) = (row as u32, *value);
                 *position += 1;
             }
         }
-        if bias {
+        if has_bias {
             row_indices.extend(0..classes.len() as u32);
             entries.resize(row_indices.len(), 1.0);
             offsets.push(row_indices.len());
@@ -97,9 +97,9 @@ fn sigmoid(x: f64) -> f64 {
     (if x < 0.0 { exp_neg_abs } else { 1.0 }) / (1.0 + exp_neg_abs)
 }
 
-/// Returns the maximum second derivative of a row's loss while its score moves by at most `slack`.
-fn max_curvature(score: f64, slack: f64) -> f64 {
-    let exp_neg_abs = (slack - score.abs()).min(0.0).exp();
+/// Returns the maximum second derivative of a row's loss while its score moves by at most `max_score_change`.
+fn max_curvature(score: f64, max_score_change: f64) -> f64 {
+    let exp_neg_abs = (max_score_change - score.abs()).min(0.0).exp();
     exp_neg_abs / ((1.0 + exp_neg_abs) * (1.0 + exp_neg_abs))
 }
 
@@ -113,11 +113,15 @@ impl Scores {
         self.columns.column_entries(column).map(slope).sum()
     }
 
-    /// Returns the sum over a column of x² times the maximum second derivative, given each row's slack.
-    fn curvature(&self, column: u32, slack: impl Fn(usize, f64) -> f64) -> f64 {
+    /// Returns the sum over a column of x² times the maximum second derivative, given the largest possible
+    /// change of each row's score.
+    fn curvature(&self, column: u32, max_score_change: impl Fn(usize, f64) -> f64) -> f64 {
         let entries = self.columns.column_entries(column);
         let max_curvature = |(row, value): (usize, f64)| {
-            self.columns.weights[row] * value * value * max_curvature(self.scores[row], slack(row, value))
+            self.columns.weights[row]
+                * value
+                * value
+                * max_curvature(self.scores[row], max_score_change(row, value))
         };
         entries.map(max_curvature).sum()
     }
@@ -125,10 +129,10 @@ impl Scores {
 
 /// Returns the dot product of two columns.
 fn column_dot(columns: &Columns, left: u32, right: u32) -> f64 {
-    let (mut others, mut sum) = (columns.column_entries(right).peekable(), 0.0);
+    let (mut right_entries, mut sum) = (columns.column_entries(right).peekable(), 0.0);
     for (row, value) in columns.column_entries(left) {
-        while others.next_if(|(other, _)| *other < row).is_some() {}
-        if let Some((_, factor)) = others.next_if(|(other, _)| *other == row) {
+        while right_entries.next_if(|(other, _)| *other < row).is_some() {}
+        if let Some((_, factor)) = right_entries.next_if(|(other, _)| *other == row) {
             sum += value * factor;
         }
     }
@@ -137,7 +141,7 @@ fn column_dot(columns: &Columns, left: u32, right: u32) -> f64 {
 
 /// Returns the w that minimizes slope (w − old) + ½ curvature (w − old)² + penalty(w). `slope` and
 /// `curvature` exclude the penalty.
-fn best_weight(penalty: Penalty, old: f64, slope: f64, curvature: f64) -> f64 {
+fn optimal_weight(penalty: Penalty, old: f64, slope: f64, curvature: f64) -> f64 {
     match penalty {
         Penalty::L2 => old - (slope + old) / (curvature + 1.0),
         Penalty::L1 if curvature > 0.0 => {
@@ -150,13 +154,13 @@ fn best_weight(penalty: Penalty, old: f64, slope: f64, curvature: f64) -> f64 {
 
 /// Returns the trust radius Δ of a weight.
 fn radius(params: &Params, weight: u32) -> f64 {
-    let stored = params.table::<f64>(RADIUS).row(weight as usize)[0];
+    let stored = params.table::<f64>(TRUST_RADIUS).row(weight as usize)[0];
     if stored > 0.0 { stored } else { INITIAL_RADIUS }
 }
 
 impl Scheduled<Local> for Logistic {
     fn variables(&self) -> usize {
-        self.rows()
+        self.weight_rows()
     }
 
     /// Returns 2: each weight needs its first derivative and a bound on the second.
@@ -174,17 +178,18 @@ impl Scheduled<Local> for Logistic {
         Ok(())
     }
 
+    /// Adds this block's part of the two derivatives of each selected weight to `partial`.
     fn push(&self, weights: &[u32], _: &Block, params: &Params, local: &Local, partial: &mut [f64]) {
         let (scores, c) = (&local.scores, self.config.c);
-        let mut slacks = Vec::new();
+        let mut max_score_changes = Vec::new();
         if weights.len() > 1 {
-            slacks.resize(scores.scores.len(), 0.0);
+            max_score_changes.resize(scores.scores.len(), 0.0);
             for weight in weights {
                 let radius = radius(params, *weight);
                 scores
                     .columns
                     .column_entries(*weight)
-                    .for_each(|(row, value)| slacks[row] += radius * value.abs());
+                    .for_each(|(row, value)| max_score_changes[row] += radius * value.abs());
             }
         }
         for (weight, partial) in weights.iter().zip(partial.chunks_exact_mut(2)) {
@@ -192,22 +197,24 @@ impl Scheduled<Local> for Logistic {
             partial[0] += c * scores.slope(*weight);
             partial[1] += c * match weights.len() {
                 1 => scores.curvature(*weight, |_, value| radius * value.abs()),
-                _ => scores.curvature(*weight, |row, _| slacks[row]),
+                _ => scores.curvature(*weight, |row, _| max_score_changes[row]),
             };
         }
     }
 
+    /// Updates the selected weights and their trust radii from the derivatives summed over all lanes.
     fn pull(&self, weights: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>) {
         for (weight, sums) in weights.iter().zip(sums.chunks_exact(2)) {
             let radius = radius(params, *weight);
             let mut table = params.table_mut::<f32>(WEIGHTS);
             let stored = &mut table.row_mut(*weight as usize)[0];
             let old = f64::from(*stored);
-            let step = (best_weight(self.config.penalty, old, sums[0], sums[1]) - old).clamp(-radius, radius);
+            let step =
+                (optimal_weight(self.config.penalty, old, sums[0], sums[1]) - old).clamp(-radius, radius);
             *stored = (old + step) as f32;
             changes.push(Change { variable: *weight, old, new: f64::from(*stored) });
-            let next = (2.0 * step.abs()).max(0.5 * radius);
-            params.table_mut::<f64>(RADIUS).row_mut(*weight as usize)[0] = next;
+            let next_radius = (2.0 * step.abs()).max(0.5 * radius);
+            params.table_mut::<f64>(TRUST_RADIUS).row_mut(*weight as usize)[0] = next_radius;
         }
     }
 
@@ -228,14 +235,16 @@ impl Scheduled<Local> for Logistic {
     /// Returns the length of the loss gradient, which `survey` accumulates for the lower bounds described in
     /// [`newton`].
     fn survey_numbers(&self) -> usize {
-        self.rows()
+        self.weight_rows()
     }
 
+    /// Adds this block's part of the loss gradient to `out`.
     fn survey(&self, _: &Block, _: &Params, local: &Local, out: &mut [f64]) {
         let slopes = out.iter_mut().enumerate();
         slopes.for_each(|(weight, out)| *out += self.config.c * local.scores.slope(weight as u32));
     }
 
+    /// Computes the lower bound from the gradient that `survey` summed, and adds it to `train`.
     fn judge(&self, sums: &[f64], params: &Params, train: &mut Sums) {
         let weights: Vec<f64> = params.table::<f32>(WEIGHTS).flat().iter().map(|w| f64::from(*w)).collect();
         let (_, bound) = newton::objective_and_bound(

@@ -8,9 +8,9 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
 use dunlin::rng::stream;
 
-pub(super) fn reference_data(blocks: usize, dense: bool) -> Data {
+pub(super) fn reference_data(blocks: usize, is_dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, 2);
-    data(&rows, &labels, 2, blocks, dense)
+    data(&rows, &labels, 2, blocks, is_dense)
 }
 
 fn config(solver: Solver) -> Config {
@@ -175,8 +175,8 @@ fn dual_ascent_on_one_lane_matches_serial_reference() {
     let mut w = vec![0.0f64; 20];
     let mut probabilities: Vec<Vec<f64>> = blocks.iter().map(|block| vec![0.0; block.rows()]).collect();
     for epoch in 0..3 {
-        for at in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
-            let block = &blocks[at];
+        for index in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
+            let block = &blocks[index];
             let (mut rows, labels) = Rows::new(block).expect("labeled rows");
             let mut order: Vec<u32> = (0..labels.len() as u32).collect();
             stream(3, "logistic order", &[u64::from(block.id), epoch]).shuffle(&mut order);
@@ -187,7 +187,7 @@ fn dual_ascent_on_one_lane_matches_serial_reference() {
                 let sign = if labels[row as usize] == 0 { -1.0 } else { 1.0 };
                 let a: f64 = entries.iter().map(|(_, v)| v * v).sum();
                 let score: f64 = sign * entries.iter().map(|(c, v)| v * w[*c]).sum::<f64>();
-                let old = probabilities[at][row as usize];
+                let old = probabilities[index][row as usize];
                 let (mut low, mut high) = (-60.0f64, 60.0);
                 for _ in 0..100 {
                     let middle = 0.5 * (low + high);
@@ -195,13 +195,13 @@ fn dual_ascent_on_one_lane_matches_serial_reference() {
                     if value < 0.0 { low = middle } else { high = middle }
                 }
                 let new = 1.0 / (1.0 + (-low).exp());
-                probabilities[at][row as usize] = new;
+                probabilities[index][row as usize] = new;
                 entries.iter().for_each(|(c, v)| w[*c] += sign * (new - old) * v);
             }
         }
     }
-    for (got, expected) in weights(&run).iter().zip(&w) {
-        assert!((f64::from(*got) - expected).abs() < 1e-5, "got {got}, expected {expected}");
+    for (actual, expected) in weights(&run).iter().zip(&w) {
+        assert!((f64::from(*actual) - expected).abs() < 1e-5, "got {actual}, expected {expected}");
     }
 }
 
@@ -210,18 +210,18 @@ fn results_are_bitwise_identical_across_isas_and_layouts() {
     for (solver, penalty) in
         [(Solver::Dual, Penalty::L2), (Solver::Newton, Penalty::L2), (Solver::Newton, Penalty::L1)]
     {
-        let result = |isa: Isa, dense: bool| {
+        let result = |isa: Isa, is_dense: bool| {
             let settings = Config { penalty, bias: Bias::Costly, ..config(solver) };
-            let mut run = serial(settings, reference_data(3, dense), 2);
+            let mut run = serial(settings, reference_data(3, is_dense), 2);
             run.algorithm.isa = isa;
             train(&mut run, 4);
             (weights(&run), metric(&run, "train_objective"), metric(&run, "dual_objective"))
         };
-        let first = result(Isa::Portable, false);
-        assert!(first.1.is_finite() && first.0.iter().any(|w| *w != 0.0));
+        let expected_result = result(Isa::Portable, false);
+        assert!(expected_result.1.is_finite() && expected_result.0.iter().any(|w| *w != 0.0));
         for isa in [Isa::Avx2, Isa::Avx512] {
-            assert_eq!(first, result(isa, false), "{isa:?}, {solver:?}, {penalty:?}");
-            assert_eq!(first, result(isa, true), "{isa:?}, {solver:?}, {penalty:?}, dense");
+            assert_eq!(expected_result, result(isa, false), "{isa:?}, {solver:?}, {penalty:?}");
+            assert_eq!(expected_result, result(isa, true), "{isa:?}, {solver:?}, {penalty:?}, dense");
         }
     }
 }
@@ -250,24 +250,28 @@ fn derivatives_agree_with_finite_differences() {
         (0.7 * sums.get("loss"), first_derivatives, second_derivatives)
     };
     let (_, first_derivatives, second_derivatives) = gradient(&point);
-    for at in [0, 3, 19, 20] {
+    for weight_index in [0, 3, 19, 20] {
         let shifted = |delta: f64| -> Vec<f64> {
-            point.iter().enumerate().map(|(index, p)| if index == at { p + delta } else { *p }).collect()
+            point
+                .iter()
+                .enumerate()
+                .map(|(index, p)| if index == weight_index { p + delta } else { *p })
+                .collect()
         };
         let (loss_above, gradient_above, _) = gradient(&shifted(0.01));
         let (loss_below, gradient_below, _) = gradient(&shifted(-0.01));
         let slope = (loss_above - loss_below) / 0.02;
         assert!(
-            (slope - first_derivatives[at]).abs() < 2e-3,
-            "weight {at}: got {}, expected {slope}",
-            first_derivatives[at]
+            (slope - first_derivatives[weight_index]).abs() < 2e-3,
+            "weight {weight_index}: got {}, expected {slope}",
+            first_derivatives[weight_index]
         );
-        for other in 0..=at {
+        for other in 0..=weight_index {
             let second_derivative = (gradient_above[other] - gradient_below[other]) / 0.02;
-            let got = second_derivatives[at * (at + 1) / 2 + other];
+            let actual = second_derivatives[weight_index * (weight_index + 1) / 2 + other];
             assert!(
-                (second_derivative - got).abs() < 5e-3,
-                "weights {at}, {other}: got {got}, expected {second_derivative}"
+                (second_derivative - actual).abs() < 5e-3,
+                "weights {weight_index}, {other}: got {actual}, expected {second_derivative}"
             );
         }
     }
@@ -356,7 +360,7 @@ fn predicted_probabilities_match_test_metrics() {
         };
         run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labeled rows");
         let metrics = run.metrics(Some(&test));
-        let metric = |name: &str| metrics.iter().find(|(found, _)| *found == name).expect("known").1;
+        let metric = |name: &str| metrics.iter().find(|(key, _)| *key == name).expect("the name exists").1;
         assert_eq!(metric("test_accuracy"), correct / 200.0);
         assert!((metric("test_log_loss") - loss / 199.0).abs() < 1e-5);
         assert!(metric("test_accuracy") > 0.8);

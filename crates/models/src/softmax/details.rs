@@ -1,7 +1,7 @@
 //! The descriptions of the `softmax` model's settings, tables and metrics that are shown to users.
 
 use crate::details::{metric, setting, table, test_metric};
-use crate::linear::plbfgs::TABLE_NOTES;
+use crate::linear::plbfgs::TABLE_DESCRIPTIONS;
 use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
@@ -95,10 +95,10 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "1 x 8 (newton) or 1 x 22 (plbfgs)",
             "solver=plbfgs or newton: line search state; working memory, not saved",
         ),
-        TABLE_NOTES[0],
-        TABLE_NOTES[1],
-        TABLE_NOTES[2],
-        TABLE_NOTES[3],
+        TABLE_DESCRIPTIONS[0],
+        TABLE_DESCRIPTIONS[1],
+        TABLE_DESCRIPTIONS[2],
+        TABLE_DESCRIPTIONS[3],
     ],
     metrics: &[
         metric(

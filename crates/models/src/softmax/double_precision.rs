@@ -24,8 +24,8 @@ const MIN_SCORE_CHANGE: f64 = 1e-5;
 const MAX_ITERATIONS: usize = 60;
 
 /// Maximizes H(p) + z·p − ½ Σ_k a_k (p_k − p_old_k)² on the simplex, where H is the entropy and z is
-/// `scores`, by the method of [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `changes`. The
-/// probability of class `label` is computed as 1 minus the others.
+/// `scores`, by the method of [`super::dual::solve_per_class`]. Writes p to `new` and p_old − p to `changes`.
+/// The probability of class `label` is computed as 1 minus the others.
 ///
 /// Returns whether the update is large enough to apply, or `None` if a score is not finite.
 #[cold]
@@ -44,9 +44,9 @@ pub(crate) fn solve(
     if !z.iter().all(|z| z.is_finite()) || !(0..count).all(|k| a(k).is_finite()) {
         return None;
     }
-    let before = distribution(old, label);
-    let mut logs = initial_logs(&z, &before, &a);
-    let mut p: Vec<f64> = logs.iter().map(|log| log.exp()).collect();
+    let old_distribution = distribution(old, label);
+    let mut log_probabilities = initial_log_probabilities(&z, &old_distribution, &a);
+    let mut p: Vec<f64> = log_probabilities.iter().map(|log| log.exp()).collect();
     let mut residuals = vec![0.0f64; count];
     for _ in 0..MAX_ITERATIONS {
         // The Newton step d in ln p and the multiplier μ solve the linearized optimality conditions:
@@ -54,7 +54,7 @@ pub(crate) fn solve(
         //   Σ p d = 1 − Σ p
         let (mut denominator, mut weighted_residual, mut total) = (0.0, 0.0, 0.0);
         for k in 0..count {
-            residuals[k] = a(k).mul_add(before[k] - p[k], z[k] - logs[k]);
+            residuals[k] = a(k).mul_add(old_distribution[k] - p[k], z[k] - log_probabilities[k]);
             let damped = p[k] / a(k).mul_add(p[k], 1.0);
             denominator += damped;
             weighted_residual += damped * residuals[k];
@@ -64,8 +64,8 @@ pub(crate) fn solve(
         let mut max_change = 0.0f64;
         for k in 0..count {
             let change = ((residuals[k] - mu) / a(k).mul_add(p[k], 1.0)).min(3.0);
-            logs[k] += change;
-            p[k] = logs[k].exp();
+            log_probabilities[k] += change;
+            p[k] = log_probabilities[k].exp();
             max_change = max_change.max(change.abs());
         }
         // The remaining error is of the order of the square of this change.
@@ -78,9 +78,9 @@ pub(crate) fn solve(
         return None;
     }
     new.iter_mut().zip(&p).for_each(|(new, p)| *new = (p / total) as f32);
-    let after = distribution(new, label);
+    let new_distribution = distribution(new, label);
     if let Some(label) = label {
-        new[label] = after[label] as f32;
+        new[label] = new_distribution[label] as f32;
     }
     Some(write_changes(old, new, label, a, changes) > MIN_SCORE_CHANGE)
 }
@@ -126,22 +126,27 @@ fn distribution(duals: &[f32], label: Option<usize>) -> Vec<f64> {
 
 /// Returns the log probabilities to start from: those of softmax(z), or a point above the solution if
 /// softmax(z) is far from it.
-fn initial_logs(z: &[f64], before: &[f64], a: &impl Fn(usize) -> f64) -> Vec<f64> {
-    let total = z.iter().map(|z| z.exp()).sum::<f64>().ln();
-    let predicted = z.iter().map(|z| z - total);
-    let distance =
-        predicted.clone().enumerate().map(|(k, log)| a(k) * (log.exp() - before[k]).abs()).sum::<f64>();
+fn initial_log_probabilities(z: &[f64], old_distribution: &[f64], a: &impl Fn(usize) -> f64) -> Vec<f64> {
+    let log_normalizer = z.iter().map(|z| z.exp()).sum::<f64>().ln();
+    let predicted = z.iter().map(|z| z - log_normalizer);
+    let distance = predicted
+        .clone()
+        .enumerate()
+        .map(|(k, log)| a(k) * (log.exp() - old_distribution[k]).abs())
+        .sum::<f64>();
     if distance <= 1.0 {
         return predicted.collect();
     }
-    let upper = |(k, log): (usize, f64)| log.exp().min(before[k] + 2.0 / a(k)).max(before[k]).max(1e-30).ln();
-    predicted.enumerate().map(upper).collect()
+    let log_upper_bound = |(k, log): (usize, f64)| {
+        log.exp().min(old_distribution[k] + 2.0 / a(k)).max(old_distribution[k]).max(1e-30).ln()
+    };
+    predicted.enumerate().map(log_upper_bound).collect()
 }
 
 /// Returns −p ln p for class `label`, with p computed as 1 minus the other dual variables.
 pub(crate) fn label_entropy(duals: &[f32], label: usize) -> f64 {
-    let rest = sum_of_others(duals, label);
-    -(1.0 - rest) * (-rest).ln_1p()
+    let other_mass = sum_of_others(duals, label);
+    -(1.0 - other_mass) * (-other_mass).ln_1p()
 }
 
 /// Returns ln Σ_k exp(z_k − max z), which stays accurate when the result is near 0.
@@ -149,10 +154,10 @@ pub(crate) fn log_sum_exp(scores: &[f32]) -> f64 {
     let argmax =
         scores.iter().enumerate().fold(0, |best, (k, score)| if *score > scores[best] { k } else { best });
     let max_score = f64::from(scores[argmax]);
-    let rest = scores
+    let other_terms = scores
         .iter()
         .enumerate()
         .filter(|(k, _)| *k != argmax)
         .map(|(_, z)| (f64::from(*z) - max_score).exp());
-    rest.sum::<f64>().ln_1p()
+    other_terms.sum::<f64>().ln_1p()
 }

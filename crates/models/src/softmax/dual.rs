@@ -34,6 +34,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Duals {
     /// ‖x‖² of each row, including the bias column.
+    #[doc(alias = "squared_norms")]
     pub squares: Vec<f32>,
     /// Each row's distribution over the classes, padded with zeros to the stride of the weight table.
     pub probabilities: Vec<f32>,
@@ -41,9 +42,9 @@ pub struct Duals {
 
 impl Duals {
     /// Returns the initial state, with all mass on each row's true class, which corresponds to zero weights.
-    pub(super) fn new(rows: &mut Rows, classes: &[u32], stride: usize, bias: bool) -> Duals {
+    pub(super) fn new(rows: &mut Rows, classes: &[u32], stride: usize, has_bias: bool) -> Duals {
         let mut duals = Duals {
-            squares: squared_norms(rows, classes.len(), bias),
+            squares: squared_norms(rows, classes.len(), has_bias),
             probabilities: vec![0.0; classes.len() * stride],
         };
         for (row, class) in classes.iter().enumerate() {
@@ -70,7 +71,7 @@ pub(super) struct Pass<'a, 'b> {
     /// C, which is multiplied by the weight of each row.
     pub(super) c: f32,
     /// The number of lanes V, by which CoCoA+ scales each update.
-    pub(super) scale: f32,
+    pub(super) cocoa_scale: f32,
     /// A distribution is left unchanged if it would move by at most this L1 distance.
     pub(super) min_change: f32,
 }
@@ -80,7 +81,7 @@ impl WidthKernel for Pass<'_, '_> {
 
     #[inline(always)]
     fn run(mut self, width: impl Width) -> Option<bool> {
-        let mut moved = false;
+        let mut has_changed = false;
         let stride = width.get();
         let (mut scores, mut new, mut step) = (width.zeros(), width.zeros(), width.zeros());
         let mut scratch = Scratch::new(width);
@@ -89,13 +90,13 @@ impl WidthKernel for Pass<'_, '_> {
         for (index, row) in self.order.iter().enumerate() {
             // Rows are visited in random order, so prefetch in two stages: first a row's offset, then its
             // entries.
-            if let Some(later) = self.order.get(index + 6) {
-                self.rows.prefetch_offset(*later as usize);
-                prefetch(&self.duals.squares[*later as usize..]);
-                prefetch(&self.duals.probabilities[*later as usize * stride..]);
+            if let Some(upcoming_row) = self.order.get(index + 6) {
+                self.rows.prefetch_offset(*upcoming_row as usize);
+                prefetch(&self.duals.squares[*upcoming_row as usize..]);
+                prefetch(&self.duals.probabilities[*upcoming_row as usize * stride..]);
             }
-            if let Some(next) = self.order.get(index + 2) {
-                self.rows.prefetch(*next as usize);
+            if let Some(next_row) = self.order.get(index + 2) {
+                self.rows.prefetch(*next_row as usize);
             }
             let row = *row as usize;
             let old = &mut self.duals.probabilities[row * stride..][..stride];
@@ -103,9 +104,9 @@ impl WidthKernel for Pass<'_, '_> {
             let (columns, values) = self.rows.row(row);
             width.dot(&self.weights, columns, values, scores);
             if let Some(bias) = self.bias {
-                add(scores, self.weights.padded(bias));
+                add_bias(scores, self.weights.padded(bias));
             }
-            let curvature = c * self.scale * self.duals.squares[row];
+            let curvature = c * self.cocoa_scale * self.duals.squares[row];
             if curvature > double_precision::CURVATURE_THRESHOLD {
                 let (class_range, label) = (..self.classes, Some(self.labels[row] as usize));
                 let a = f64::from(curvature);
@@ -119,7 +120,7 @@ impl WidthKernel for Pass<'_, '_> {
                 )? {
                     continue;
                 }
-                step.iter_mut().for_each(|step| *step *= c * self.scale);
+                step.iter_mut().for_each(|step| *step *= c * self.cocoa_scale);
                 old[class_range].copy_from_slice(&new[class_range]);
             } else {
                 if !solve(scores, old, curvature, self.classes, new, &mut scratch) {
@@ -129,23 +130,23 @@ impl WidthKernel for Pass<'_, '_> {
                     continue;
                 }
                 for k in 0..stride {
-                    step[k] = (c * self.scale) * (old[k] - new[k]);
+                    step[k] = (c * self.cocoa_scale) * (old[k] - new[k]);
                     old[k] = new[k];
                 }
             }
-            moved = true;
+            has_changed = true;
             width.add(&mut self.weights, columns, values, step);
             if let Some(bias) = self.bias {
                 width.add(&mut self.weights, &[bias as u32], &[1.0], step);
             }
         }
-        Some(moved)
+        Some(has_changed)
     }
 }
 
-/// Computes scores += row.
+/// Adds the bias `row` of the weight table to `scores`.
 #[inline(always)]
-pub(crate) fn add(scores: &mut [f32], row: &[f32]) {
+pub(crate) fn add_bias(scores: &mut [f32], row: &[f32]) {
     for (score, weight) in scores.iter_mut().zip(row) {
         *score += weight;
     }
@@ -180,7 +181,7 @@ const MAX_ITERATIONS: usize = 40;
 #[derive(Debug)]
 pub(crate) struct Scratch<R> {
     target: R,
-    logs: R,
+    log_probabilities: R,
     damping: R,
     terms: R,
 }
@@ -189,7 +190,12 @@ impl<R> Scratch<R> {
     /// Allocates buffers of the given width.
     #[inline(always)]
     pub(crate) fn new<W: Width<Row = R>>(width: W) -> Scratch<R> {
-        Scratch { target: width.zeros(), logs: width.zeros(), damping: width.zeros(), terms: width.zeros() }
+        Scratch {
+            target: width.zeros(),
+            log_probabilities: width.zeros(),
+            damping: width.zeros(),
+            terms: width.zeros(),
+        }
     }
 }
 
@@ -205,26 +211,32 @@ pub(crate) fn solve<R: AsMut<[f32]>>(
     new: &mut [f32],
     scratch: &mut Scratch<R>,
 ) -> bool {
-    solve_with(scores, old, (|_| a, a), classes, new, scratch)
+    solve_per_class(scores, old, (|_| a, a), classes, new, scratch)
 }
 
 /// Replaces the starting point `new`, which is far from the solution, with a point above the solution. The
 /// solution lies between p_old and softmax(z). The function whose root is sought is convex, so Newton's
-/// method descends from above without overshooting. Sets `logs` to ln `new` + ln `total`.
+/// method descends from above without overshooting. Sets `log_probabilities` to ln `new` + ln `total`.
 #[inline(always)]
-fn start_above(old: &[f32], a: impl Fn(usize) -> f32, total: f32, logs: &mut [f32], new: &mut [f32]) {
+fn start_above_solution(
+    old: &[f32],
+    a: impl Fn(usize) -> f32,
+    total: f32,
+    log_probabilities: &mut [f32],
+    new: &mut [f32],
+) {
     let inverse = 1.0 / total;
     for k in 0..new.len() {
         let start = new[k].min(old[k] + 2.0 / a(k)).max(old[k]).max(1e-30);
-        logs[k] = ln(start * total);
-        new[k] = exp(logs[k]) * inverse;
+        log_probabilities[k] = ln(start * total);
+        new[k] = exp(log_probabilities[k]) * inverse;
     }
 }
 
 /// Generalizes [`solve`] to a separate curvature `a(k)` ≤ `max_curvature` for each class k. The quadratic
 /// term of the subproblem becomes ½ Σ_k a_k (p_k − p_old_k)².
 #[inline(always)]
-pub(crate) fn solve_with<R: AsMut<[f32]>>(
+pub(crate) fn solve_per_class<R: AsMut<[f32]>>(
     scores: &mut [f32],
     old: &[f32],
     (a, max_curvature): (impl Fn(usize) -> f32, f32),
@@ -235,7 +247,7 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
     let width = scores.len();
     let (old, new) = (&old[..width], &mut new[..width]);
     let target = &mut scratch.target.as_mut()[..width];
-    let logs = &mut scratch.logs.as_mut()[..width];
+    let log_probabilities = &mut scratch.log_probabilities.as_mut()[..width];
     let (damping, terms) = (&mut scratch.damping.as_mut()[..width], &mut scratch.terms.as_mut()[..width]);
     let total = softmax(scores, classes, new);
     // A NaN also fails this check, because all comparisons with it are false.
@@ -245,10 +257,10 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
     let inverse = 1.0 / total;
     for k in 0..width {
         target[k] = a(k).mul_add(old[k], scores[k]);
-        logs[k] = scores[k];
+        log_probabilities[k] = scores[k];
     }
     if max_curvature * distance(old, new) > 1.0 {
-        start_above(old, &a, total, logs, new);
+        start_above_solution(old, &a, total, log_probabilities, new);
     }
     for _ in 0..MAX_ITERATIONS {
         // The Newton step d in ln p and the multiplier μ solve the linearized optimality conditions:
@@ -260,19 +272,19 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
         }
         let denominator = sum(terms);
         for k in 0..width {
-            scores[k] = a(k).mul_add(-new[k], target[k] - logs[k]);
+            scores[k] = a(k).mul_add(-new[k], target[k] - log_probabilities[k]);
             terms[k] *= scores[k];
         }
         let mu = (sum(terms) + (sum(new) - 1.0)) / denominator;
         for k in 0..width {
             let change = (scores[k] - mu) * damping[k];
             let change = if change < 3.0 { change } else { 3.0 };
-            logs[k] += change;
-            let before = new[k];
-            new[k] = exp(logs[k]) * inverse;
+            log_probabilities[k] += change;
+            let previous = new[k];
+            new[k] = exp(log_probabilities[k]) * inverse;
             // The error of a Newton step is of the order of its square. A tiny probability that grew by more
             // than a factor of e may still become arbitrarily large.
-            terms[k] = before.max(new[k]).mul_add(change * change, (change - 1.0).max(0.0));
+            terms[k] = previous.max(new[k]).mul_add(change * change, (change - 1.0).max(0.0));
         }
         if sum(terms) < 1e-5 {
             break;

@@ -1,7 +1,7 @@
 //! The evaluation kernel: loss, accuracy, entropy of the dual variables, and class probabilities.
 
 use super::double_precision;
-use super::dual::{add, softmax};
+use super::dual::{add_bias, softmax};
 use crate::kernel::{RowCallback, Rows, Width, WidthKernel};
 use dunlin::{Table, data::UNKNOWN};
 use dunlin_math::loops::{ln, sum};
@@ -25,7 +25,7 @@ pub(super) struct Evaluation<'a> {
 
 /// If a probability p exceeds this value, its single-precision rounding error is about a thousandth of 1 − p
 /// or more, so its logarithm is computed in double precision.
-const NEAR_ONE: f32 = 0.999_9;
+const NEAR_ONE_PROBABILITY: f32 = 0.999_9;
 
 /// The sums that [`Evaluation`] returns, weighted by the row weights.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,9 +37,9 @@ pub(super) struct Totals {
     /// The number of rows.
     pub(super) rows: f64,
     /// The number of correctly classified rows. Ties go to the lowest class.
-    pub(super) correct: f64,
+    pub(super) correct_rows: f64,
     /// The number of rows whose class was seen in training.
-    pub(super) known: f64,
+    pub(super) known_class_rows: f64,
 }
 
 impl WidthKernel for Evaluation<'_> {
@@ -48,8 +48,9 @@ impl WidthKernel for Evaluation<'_> {
     #[inline(always)]
     fn run(mut self, width: impl Width) -> Totals {
         let stride = width.get();
-        let (mut scores, mut predicted) = (width.zeros(), width.zeros());
-        let (scores, predicted) = (&mut scores.as_mut()[..stride], &mut predicted.as_mut()[..stride]);
+        let (mut scores, mut predicted_probabilities) = (width.zeros(), width.zeros());
+        let (scores, predicted_probabilities) =
+            (&mut scores.as_mut()[..stride], &mut predicted_probabilities.as_mut()[..stride]);
         let mut totals = Totals::default();
         for (row, label) in self.labels.iter().enumerate() {
             let weight = f64::from(self.rows.weight(row));
@@ -57,34 +58,35 @@ impl WidthKernel for Evaluation<'_> {
             let (columns, values) = self.rows.row(row);
             width.dot(&self.weights, columns, values, scores);
             if let Some(bias) = self.bias {
-                add(scores, self.weights.padded(bias));
+                add_bias(scores, self.weights.padded(bias));
             }
-            let total = softmax(scores, self.classes, predicted);
+            let total = softmax(scores, self.classes, predicted_probabilities);
             if let Some(on_row) = &mut self.on_row {
-                on_row(row, &predicted[..self.classes]);
+                on_row(row, &predicted_probabilities[..self.classes]);
             }
             if let Some(duals) = self.probabilities.get(row * stride..(row + 1) * stride) {
-                for (term, p) in predicted.iter_mut().zip(duals) {
+                for (term, p) in predicted_probabilities.iter_mut().zip(duals) {
                     *term = p * ln(p.max(1e-30));
                 }
                 let true_class = *label as usize;
-                if duals.get(true_class).is_some_and(|p| *p > NEAR_ONE) {
-                    predicted[true_class] = -double_precision::label_entropy(duals, true_class) as f32;
+                if duals.get(true_class).is_some_and(|p| *p > NEAR_ONE_PROBABILITY) {
+                    predicted_probabilities[true_class] =
+                        -double_precision::label_entropy(duals, true_class) as f32;
                 }
-                totals.entropy -= weight * f64::from(sum(predicted));
+                totals.entropy -= weight * f64::from(sum(predicted_probabilities));
             }
             if *label == UNKNOWN {
                 continue;
             }
             let label_score = scores[*label as usize];
-            totals.known += weight;
-            let log_sum_exp = match total * NEAR_ONE < 1.0 {
+            totals.known_class_rows += weight;
+            let log_sum_exp = match total * NEAR_ONE_PROBABILITY < 1.0 {
                 true => double_precision::log_sum_exp(&scores[..self.classes]),
                 false => f64::from(total).ln(),
             };
             totals.loss += weight * (log_sum_exp - f64::from(label_score));
             if scores.iter().position(|score| *score == 0.0) == Some(*label as usize) {
-                totals.correct += weight;
+                totals.correct_rows += weight;
             }
         }
         totals

@@ -11,7 +11,7 @@
 //! best such bound is reported as the dual objective; it equals the dual objective at the distributions
 //! softmax(W x_i).
 
-use super::dual::{add, softmax};
+use super::dual::{add_bias, softmax};
 use super::{Softmax, WEIGHTS};
 use crate::kernel::{Rows, Width, WidthKernel, dispatch_width};
 use crate::linear::parabola_minimizer;
@@ -31,7 +31,7 @@ const DIRECTION: usize = 4;
 /// A ring buffer of the last `history` steps between accepted points.
 const STEPS: usize = 5;
 /// The change in the gradient over each of those steps.
-const CHANGES: usize = 6;
+const GRADIENT_CHANGES: usize = 6;
 /// A single row that holds the [`State`].
 const STATE: usize = 7;
 
@@ -41,103 +41,104 @@ const STATE: usize = 7;
 struct State {
     evaluations: f64,
     /// F at the accepted point.
-    value: f64,
+    objective: f64,
     /// The directional derivative of F at the accepted point.
     slope: f64,
     /// The step length: the trial point is point + length × direction.
-    length: f64,
+    step_length: f64,
     /// Step lengths known to be too short and too long, or 0.
-    too_short: f64,
-    too_long: f64,
+    too_short_step: f64,
+    too_long_step: f64,
     /// Number of rejected trials along this direction.
-    trials: f64,
+    rejected_trials: f64,
     /// Number of (step, gradient change) pairs written to the ring buffer. The next one goes to this index
     /// modulo the buffer's size.
-    pairs: f64,
+    pairs_written: f64,
     /// Number of most recent pairs in use.
     pairs_in_use: f64,
     /// The best lower bound on F*.
-    bound: f64,
+    lower_bound: f64,
     /// 1 once no step can decrease the objective.
-    finished: f64,
+    is_finished: f64,
+    /// ρ = 1 / (step · gradient change) for each pair in the history.
     rhos: Vec<f64>,
 }
 
-const FIELDS: usize = 11;
+const STATE_FIELDS: usize = 11;
 
 impl State {
     fn load(table: &Table<f64>) -> State {
         let row = table.row(0);
         let [
             evaluations,
-            value,
+            objective,
             slope,
-            length,
-            too_short,
-            too_long,
-            trials,
-            pairs,
+            step_length,
+            too_short_step,
+            too_long_step,
+            rejected_trials,
+            pairs_written,
             pairs_in_use,
-            bound,
-            finished,
+            lower_bound,
+            is_finished,
         ] = std::array::from_fn(|field| row[field]);
-        let rhos = row[FIELDS..].to_vec();
+        let rhos = row[STATE_FIELDS..].to_vec();
         State {
             evaluations,
-            value,
+            objective,
             slope,
-            length,
-            too_short,
-            too_long,
-            trials,
-            pairs,
+            step_length,
+            too_short_step,
+            too_long_step,
+            rejected_trials,
+            pairs_written,
             pairs_in_use,
-            bound,
-            finished,
+            lower_bound,
+            is_finished,
             rhos,
         }
     }
 
     fn store(&self, table: &mut TableMut<f64>) {
-        let fields: [f64; FIELDS] = [
+        let fields: [f64; STATE_FIELDS] = [
             self.evaluations,
-            self.value,
+            self.objective,
             self.slope,
-            self.length,
-            self.too_short,
-            self.too_long,
-            self.trials,
-            self.pairs,
+            self.step_length,
+            self.too_short_step,
+            self.too_long_step,
+            self.rejected_trials,
+            self.pairs_written,
             self.pairs_in_use,
-            self.bound,
-            self.finished,
+            self.lower_bound,
+            self.is_finished,
         ];
         let row = table.row_mut(0);
-        row[..FIELDS].copy_from_slice(&fields);
-        row[FIELDS..].copy_from_slice(&self.rhos);
+        row[..STATE_FIELDS].copy_from_slice(&fields);
+        row[STATE_FIELDS..].copy_from_slice(&self.rhos);
     }
 }
 
 /// Returns the tables of this solver.
 pub(super) fn tables(rows: usize, classes: usize, history: usize) -> Vec<TableSpec> {
     let vector = |name: &str| TableSpec::new(name, rows, classes).working();
-    let ring = |name: &str| TableSpec::new(name, rows * history, classes).axis(Axis::Whole).working();
-    let state = TableSpec::new("lbfgs_state", 1, FIELDS + history).axis(Axis::Whole);
+    let ring_buffer = |name: &str| TableSpec::new(name, rows * history, classes).axis(Axis::Whole).working();
+    let state = TableSpec::new("lbfgs_state", 1, STATE_FIELDS + history).axis(Axis::Whole);
     vec![
         TableSpec::new("weights", rows, classes),
         vector("gradient"),
         vector("point"),
         vector("point_gradient"),
         vector("direction"),
-        ring("steps"),
-        ring("changes"),
+        ring_buffer("steps"),
+        ring_buffer("changes"),
         state.element(Type::F64).working(),
     ]
 }
 
 /// Returns the best lower bound on the optimum so far.
 pub(super) fn lower_bound(params: &Params) -> f64 {
-    State::load(&params.table(STATE)).bound
+    State::load(&params.table(STATE)).lower_bound
 }
 
 /// Accumulates the loss and gradient of a block.
@@ -157,11 +158,11 @@ pub(super) fn evaluate(model: &Softmax, unit: &Unit, params: &mut Params, sums: 
     let Some((rows, labels)) = Rows::new(unit.block) else { return Ok(()) };
     let [weights, gradient] = params.tables_mut::<f32, 2>([WEIGHTS, GRADIENT]);
     let stride = weights.stride();
-    let (classes, bias, c) = (model.classes, model.bias(), model.config.c as f32);
+    let (classes, bias, c) = (model.classes, model.bias_index(), model.config.c as f32);
     let loss =
         dispatch_width(model.isa, stride, LossGradient { rows, labels, weights, gradient, classes, bias, c });
     if !loss.is_finite() {
-        return Err(model.diverged(&format!("the loss of block {} is {loss}", unit.block.id)));
+        return Err(model.divergence_error(&format!("the loss of block {} is {loss}", unit.block.id)));
     }
     sums.add("loss", loss);
     sums.add("rows", labels.len() as f64);
@@ -185,24 +186,25 @@ impl WidthKernel for LossGradient<'_, '_> {
     #[inline(always)]
     fn run(mut self, width: impl Width) -> f64 {
         let stride = width.get();
-        let (mut scores, mut predicted) = (width.zeros(), width.zeros());
-        let (scores, predicted) = (&mut scores.as_mut()[..stride], &mut predicted.as_mut()[..stride]);
+        let (mut scores, mut predicted_probabilities) = (width.zeros(), width.zeros());
+        let (scores, predicted_probabilities) =
+            (&mut scores.as_mut()[..stride], &mut predicted_probabilities.as_mut()[..stride]);
         let mut loss = 0.0;
         for (row, label) in self.labels.iter().enumerate() {
             let weight = self.rows.weight(row);
             let (columns, values) = self.rows.row(row);
             width.dot(&self.weights, columns, values, scores);
             if let Some(bias) = self.bias {
-                add(scores, self.weights.padded(bias));
+                add_bias(scores, self.weights.padded(bias));
             }
-            let total = softmax(scores, self.classes, predicted);
+            let total = softmax(scores, self.classes, predicted_probabilities);
             let label_score = f64::from(scores[*label as usize]);
             loss += f64::from(weight) * (f64::from(total).ln() - label_score);
-            predicted[*label as usize] -= 1.0;
-            predicted.iter_mut().for_each(|step| *step *= self.c * weight);
-            width.add(&mut self.gradient, columns, values, predicted);
+            predicted_probabilities[*label as usize] -= 1.0;
+            predicted_probabilities.iter_mut().for_each(|step| *step *= self.c * weight);
+            width.add(&mut self.gradient, columns, values, predicted_probabilities);
             if let Some(bias) = self.bias {
-                width.add(&mut self.gradient, &[bias as u32], &[1.0], predicted);
+                width.add(&mut self.gradient, &[bias as u32], &[1.0], predicted_probabilities);
             }
         }
         loss
@@ -218,23 +220,31 @@ pub(super) fn end_clock(model: &Softmax, sums: &Sums, params: &mut Params) -> Re
         return Ok(()); // the clock that runs `begin`
     }
     let mut state = State::load(&params.table(STATE));
-    let [mut weights, mut gradient, mut point, mut slope, mut direction, mut steps, mut changes] =
-        params.tables_mut([WEIGHTS, GRADIENT, POINT, POINT_GRADIENT, DIRECTION, STEPS, CHANGES]);
+    let [
+        mut weights,
+        mut gradient,
+        mut point,
+        mut point_gradient,
+        mut direction,
+        mut steps,
+        mut gradient_changes,
+    ] = params.tables_mut([WEIGHTS, GRADIENT, POINT, POINT_GRADIENT, DIRECTION, STEPS, GRADIENT_CHANGES]);
     let mut search = Search {
         isa: model.isa,
         weights: weights.flat_mut(),
         gradient: gradient.flat_mut(),
         point: point.flat_mut(),
-        point_gradient: slope.flat_mut(),
+        point_gradient: point_gradient.flat_mut(),
         direction: direction.flat_mut(),
         steps: steps.flat_mut(),
-        changes: changes.flat_mut(),
+        gradient_changes: gradient_changes.flat_mut(),
     };
-    let finite = search.process_trial(&mut state, model.config.c * sums.get("loss"));
+    let is_finite = search.process_trial(&mut state, model.config.c * sums.get("loss"));
     state.store(&mut params.table_mut(STATE));
-    if finite { Ok(()) } else { Err(model.diverged("the objective is not finite")) }
+    if is_finite { Ok(()) } else { Err(model.divergence_error("the objective is not finite")) }
 }
 
+/// One step of the search, over flat views of the solver's tables.
 struct Search<'a> {
     isa: Isa,
     weights: &'a mut [f32],
@@ -243,7 +253,7 @@ struct Search<'a> {
     point_gradient: &'a mut [f32],
     direction: &'a mut [f32],
     steps: &'a mut [f32],
-    changes: &'a mut [f32],
+    gradient_changes: &'a mut [f32],
 }
 
 /// The Armijo constant c₁. A step must decrease F by at least c₁ × length × |slope|.
@@ -258,30 +268,30 @@ impl Search<'_> {
     /// is not finite at the first point.
     fn process_trial(&mut self, state: &mut State, loss: f64) -> bool {
         self.gradient.iter_mut().zip(self.weights.iter()).for_each(|(gradient, weight)| *gradient += weight);
-        let value = loss + 0.5 * inner(self.isa, self.weights, self.weights);
-        let square = inner(self.isa, self.gradient, self.gradient);
+        let objective = loss + 0.5 * dot_f64(self.isa, self.weights, self.weights);
+        let gradient_norm_squared = dot_f64(self.isa, self.gradient, self.gradient);
         let is_first = state.evaluations == 0.0;
         state.evaluations += 1.0;
-        if is_first && !(value.is_finite() && square.is_finite()) {
+        if is_first && !(objective.is_finite() && gradient_norm_squared.is_finite()) {
             return false;
         }
-        let bound = value - 0.5 * square;
-        if is_first || bound > state.bound {
-            state.bound = bound;
+        let bound = objective - 0.5 * gradient_norm_squared;
+        if is_first || bound > state.lower_bound {
+            state.lower_bound = bound;
         }
-        if state.finished == 0.0 {
-            let trial_slope = inner(self.isa, self.gradient, self.direction);
+        if state.is_finished == 0.0 {
+            let trial_slope = dot_f64(self.isa, self.gradient, self.direction);
             // Smaller differences in the objective are rounding error in single precision.
-            let rounding = 1e-7 * state.value.abs();
-            let has_decreased =
-                value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding;
+            let rounding_error = 1e-7 * state.objective.abs();
+            let has_decreased = objective
+                <= state.objective + SUFFICIENT_DECREASE * state.step_length * state.slope + rounding_error;
             if is_first || (has_decreased && trial_slope >= MAX_REMAINING_SLOPE * state.slope) {
-                self.accept(state, value, is_first);
+                self.accept(state, objective, is_first);
             } else {
-                self.adjust_step_length(state, value, has_decreased);
+                self.adjust_step_length(state, objective, has_decreased);
             }
         }
-        self.set_trial_point(if state.finished == 0.0 { state.length as f32 } else { 0.0 });
+        self.set_trial_point(if state.is_finished == 0.0 { state.step_length as f32 } else { 0.0 });
         self.gradient.fill(0.0);
         true
     }
@@ -294,30 +304,32 @@ impl Search<'_> {
     }
 
     /// Accepts the trial point and computes a new direction.
-    fn accept(&mut self, state: &mut State, value: f64, is_first: bool) {
+    fn accept(&mut self, state: &mut State, objective: f64, is_first: bool) {
         if !is_first {
             self.push_pair(state);
         }
         self.point.copy_from_slice(self.weights);
         self.point_gradient.copy_from_slice(self.gradient);
-        state.value = value;
+        state.objective = objective;
         self.update_direction(state);
     }
 
     /// Adds the last step and its gradient change to the history if their dot product is positive.
     fn push_pair(&mut self, state: &mut State) {
-        let slot = state.pairs as usize % state.rhos.len();
-        let length = self.weights.len();
-        let (step, change) =
-            (&mut self.steps[slot * length..][..length], &mut self.changes[slot * length..][..length]);
-        for index in 0..length {
+        let slot = state.pairs_written as usize % state.rhos.len();
+        let vector_len = self.weights.len();
+        let (step, change) = (
+            &mut self.steps[slot * vector_len..][..vector_len],
+            &mut self.gradient_changes[slot * vector_len..][..vector_len],
+        );
+        for index in 0..vector_len {
             step[index] = self.weights[index] - self.point[index];
             change[index] = self.gradient[index] - self.point_gradient[index];
         }
-        let product = inner(self.isa, step, change);
+        let product = dot_f64(self.isa, step, change);
         if product > 0.0 {
             state.rhos[slot] = 1.0 / product;
-            state.pairs += 1.0;
+            state.pairs_written += 1.0;
             state.pairs_in_use = (state.pairs_in_use + 1.0).min(state.rhos.len() as f64);
         } else {
             // The rejected pair has overwritten the oldest one if the history was full.
@@ -327,33 +339,37 @@ impl Search<'_> {
 
     /// Computes the direction by the two-loop recursion and resets the line search.
     fn update_direction(&mut self, state: &mut State) {
-        let (length, size) = (self.weights.len(), state.rhos.len());
-        let (isa, pairs_in_use, pairs) = (self.isa, state.pairs_in_use as usize, state.pairs as usize);
-        let slots: Vec<usize> =
-            (1..=pairs_in_use).map(|back| (pairs + size * pairs_in_use - back) % size).collect();
+        let (vector_len, history_size) = (self.weights.len(), state.rhos.len());
+        let (isa, pairs_in_use, pairs_written) =
+            (self.isa, state.pairs_in_use as usize, state.pairs_written as usize);
+        let slots: Vec<usize> = (1..=pairs_in_use)
+            .map(|age| (pairs_written + history_size * pairs_in_use - age) % history_size)
+            .collect();
         let direction = &mut *self.direction;
         direction.copy_from_slice(self.point_gradient);
         let mut alphas = vec![0.0; pairs_in_use];
         for (alpha, slot) in alphas.iter_mut().zip(&slots) {
-            *alpha = state.rhos[*slot] * inner(isa, &self.steps[slot * length..][..length], direction);
-            axpy(direction, -*alpha, &self.changes[slot * length..][..length]);
+            *alpha =
+                state.rhos[*slot] * dot_f64(isa, &self.steps[slot * vector_len..][..vector_len], direction);
+            axpy(direction, -*alpha, &self.gradient_changes[slot * vector_len..][..vector_len]);
         }
         if let Some(slot) = slots.first() {
-            let change = &self.changes[slot * length..][..length];
-            let scale = 1.0 / (state.rhos[*slot] * inner(isa, change, change));
+            let change = &self.gradient_changes[slot * vector_len..][..vector_len];
+            let scale = 1.0 / (state.rhos[*slot] * dot_f64(isa, change, change));
             direction.iter_mut().for_each(|value| *value *= scale as f32);
         }
         for (alpha, slot) in alphas.iter().zip(&slots).rev() {
-            let beta = state.rhos[*slot] * inner(isa, &self.changes[slot * length..][..length], direction);
-            axpy(direction, alpha - beta, &self.steps[slot * length..][..length]);
+            let beta = state.rhos[*slot]
+                * dot_f64(isa, &self.gradient_changes[slot * vector_len..][..vector_len], direction);
+            axpy(direction, alpha - beta, &self.steps[slot * vector_len..][..vector_len]);
         }
         direction.iter_mut().for_each(|value| *value = -*value);
-        state.slope = inner(isa, self.direction, self.point_gradient);
-        state.length = 1.0;
+        state.slope = dot_f64(isa, self.direction, self.point_gradient);
+        state.step_length = 1.0;
         if pairs_in_use == 0 || state.slope >= 0.0 {
             self.restart_steepest_descent(state);
         }
-        (state.too_short, state.too_long, state.trials) = (0.0, 0.0, 0.0);
+        (state.too_short_step, state.too_long_step, state.rejected_trials) = (0.0, 0.0, 0.0);
     }
 
     /// Discards the history and searches along the negative gradient, with a first step of norm at most 1.
@@ -362,39 +378,41 @@ impl Search<'_> {
             *direction = -gradient;
         }
         state.pairs_in_use = 0.0;
-        state.slope = -inner(self.isa, self.point_gradient, self.point_gradient);
-        state.length = if state.slope == 0.0 { 0.0 } else { (1.0 / (-state.slope).sqrt()).min(1.0) };
-        (state.too_short, state.too_long, state.trials) = (0.0, 0.0, 0.0);
+        state.slope = -dot_f64(self.isa, self.point_gradient, self.point_gradient);
+        state.step_length = if state.slope == 0.0 { 0.0 } else { (1.0 / (-state.slope).sqrt()).min(1.0) };
+        (state.too_short_step, state.too_long_step, state.rejected_trials) = (0.0, 0.0, 0.0);
         if state.slope == 0.0 {
-            state.finished = 1.0;
+            state.is_finished = 1.0;
         }
     }
 
     /// Chooses another step length, or abandons the direction after too many trials.
-    fn adjust_step_length(&mut self, state: &mut State, value: f64, has_decreased: bool) {
-        state.trials += 1.0;
-        if state.trials > MAX_TRIALS {
+    fn adjust_step_length(&mut self, state: &mut State, objective: f64, has_decreased: bool) {
+        state.rejected_trials += 1.0;
+        if state.rejected_trials > MAX_TRIALS {
             if state.pairs_in_use == 0.0 {
-                state.finished = 1.0;
+                state.is_finished = 1.0;
             } else {
                 self.restart_steepest_descent(state);
             }
             return;
         }
         if has_decreased {
-            state.too_short = state.length;
-            state.length = if state.too_long == 0.0 {
-                2.0 * state.length
+            state.too_short_step = state.step_length;
+            state.step_length = if state.too_long_step == 0.0 {
+                2.0 * state.step_length
             } else {
-                0.5 * (state.too_short + state.too_long)
+                0.5 * (state.too_short_step + state.too_long_step)
             };
             return;
         }
-        state.too_long = state.length;
-        let (low, high) =
-            (0.9 * state.too_short + 0.1 * state.too_long, 0.5 * (state.too_short + state.too_long));
-        let minimizer = parabola_minimizer([state.value, value], state.slope, state.length);
-        state.length = minimizer.map_or(high, |minimizer| minimizer.clamp(low, high));
+        state.too_long_step = state.step_length;
+        let (low, high) = (
+            0.9 * state.too_short_step + 0.1 * state.too_long_step,
+            0.5 * (state.too_short_step + state.too_long_step),
+        );
+        let minimizer = parabola_minimizer([state.objective, objective], state.slope, state.step_length);
+        state.step_length = minimizer.map_or(high, |minimizer| minimizer.clamp(low, high));
     }
 }
 
@@ -405,12 +423,12 @@ fn axpy(y: &mut [f32], scale: f64, x: &[f32]) {
 }
 
 /// Returns a dot product in double precision, using eight accumulators.
-pub(crate) fn inner(isa: Isa, a: &[f32], b: &[f32]) -> f64 {
-    run_at(isa, Inner(a, b))
+pub(crate) fn dot_f64(isa: Isa, a: &[f32], b: &[f32]) -> f64 {
+    run_at(isa, DotF64(a, b))
 }
 
-struct Inner<'a>(&'a [f32], &'a [f32]);
-impl Kernel for Inner<'_> {
+struct DotF64<'a>(&'a [f32], &'a [f32]);
+impl Kernel for DotF64<'_> {
     type Out = f64;
     #[inline(always)]
     fn run(self) -> f64 {

@@ -10,9 +10,9 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::Contents;
 use dunlin::rng::stream;
 
-fn reference_data(blocks: usize, dense: bool) -> Data {
+fn reference_data(blocks: usize, is_dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, 5);
-    data(&rows, &labels, 5, blocks, dense)
+    data(&rows, &labels, 5, blocks, is_dense)
 }
 
 fn serial(config: Config, data: Data, lanes: usize) -> Serial<Softmax> {
@@ -35,7 +35,7 @@ fn weights_from_duals(run: &Serial<Softmax>) -> Vec<f64> {
                 for (column, value) in columns.iter().zip(values) {
                     sums[*column as usize * stride + k] += coefficient * f64::from(*value);
                 }
-                if let Some(bias) = run.algorithm.bias() {
+                if let Some(bias) = run.algorithm.bias_index() {
                     sums[bias * stride + k] += coefficient;
                 }
             }
@@ -91,7 +91,7 @@ fn weights_are_the_combination_of_the_duals_and_the_gap_closes_on_any_number_of_
         let config =
             Config { bias: Bias::Costly, tolerance: 1e-6, solver: Solver::Dual, ..Config::default() };
         let mut run = serial(config, reference_data(8, false), lanes);
-        let mut last = -1e-3;
+        let mut previous = -1e-3;
         for epoch in 0..200 {
             train(&mut run, 1);
             let exact = weights_from_duals(&run);
@@ -101,8 +101,11 @@ fn weights_are_the_combination_of_the_duals_and_the_gap_closes_on_any_number_of_
                 .fold(0.0f64, |max_error, (w, e)| max_error.max((f64::from(*w) - e).abs()));
             assert!(max_error < 2e-5, "{lanes} lanes, epoch {epoch}: off by {max_error}");
             let dual = metric(&run, "dual_objective");
-            assert!(dual >= last - 1e-4, "{lanes} lanes, epoch {epoch}: dual fell from {last} to {dual}");
-            last = dual;
+            assert!(
+                dual >= previous - 1e-4,
+                "{lanes} lanes, epoch {epoch}: dual fell from {previous} to {dual}"
+            );
+            previous = dual;
         }
         let gap = metric(&run, "relative_gap");
         assert!(gap.abs() < 1e-5, "{lanes} lanes: gap {gap}");
@@ -165,8 +168,8 @@ fn default_solver_converges_on_unscaled_features() {
         row[7] = 2.0 * row[6] + 1e-3 * row[7];
     }
     let mut objectives = Vec::new();
-    for (lanes, dense) in [(1, true), (1, false), (3, true)] {
-        let mut run = serial(Config::default(), data(&rows, &labels, 5, 3, dense), lanes);
+    for (lanes, is_dense) in [(1, true), (1, false), (3, true)] {
+        let mut run = serial(Config::default(), data(&rows, &labels, 5, 3, is_dense), lanes);
         train(&mut run, 100);
         let gap = metric(&run, "relative_gap");
         assert!(gap.abs() < 1e-4, "{lanes} lanes: {gap}");
@@ -258,7 +261,7 @@ fn predicted_probabilities_match_test_metrics() {
     };
     run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labeled rows");
     let metrics = run.metrics(Some(&test));
-    let metric = |name: &str| metrics.iter().find(|(found, _)| *found == name).expect("known").1;
+    let metric = |name: &str| metrics.iter().find(|(key, _)| *key == name).expect("the name exists").1;
     assert_eq!(metric("test_accuracy"), correct / 200.0);
     assert!((metric("test_log_loss") - loss / 199.0).abs() < 1e-5);
     assert!(metric("test_accuracy") > 0.6);
@@ -383,11 +386,11 @@ fn dual_step_maximizes_its_subproblem() {
             (0..classes).map(term).sum()
         };
         // For classes with negligible probability, the error may be as large as the probability itself.
-        let (got, best, start) =
+        let (actual, best, start) =
             (value(&|k| f64::from(new[k])), value(&|k| exact[k]), value(&|k| f64::from(old[k])));
         assert!(
-            best - got < 1e-4 + 1e-4 * (best - start),
-            "seed {seed} case {case} a {a}: got {got}, expected {best}"
+            best - actual < 1e-4 + 1e-4 * (best - start),
+            "seed {seed} case {case} a {a}: got {actual}, expected {best}"
         );
         for k in 0..classes {
             let error = (f64::from(new[k]) - exact[k]).abs();
@@ -421,26 +424,26 @@ fn one_lane_matches_serial_reference() {
         })
         .collect();
     for epoch in 0..3 {
-        for at in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
-            let (block, duals) = (&blocks[at], &mut duals[at]);
+        for index in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
+            let (block, duals) = (&blocks[index], &mut duals[index]);
             let mut order: Vec<u32> = (0..duals.len() as u32).collect();
             stream(3, "softmax order", &[u64::from(block.id), epoch]).shuffle(&mut order);
             let (mut rows, _) = Rows::new(block).expect("labeled rows");
             for row in order {
                 let (columns, values) = rows.row(row as usize);
-                let square: f64 = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum();
+                let norm_squared: f64 = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum();
                 let mut accumulators = [[0.0f32; 8]; 2];
-                for (at, (column, value)) in columns.iter().zip(values).enumerate() {
+                for (index, (column, value)) in columns.iter().zip(values).enumerate() {
                     (0..stride).for_each(|k| {
-                        accumulators[at % 2][k] =
-                            value.mul_add(w[*column as usize][k], accumulators[at % 2][k]);
+                        accumulators[index % 2][k] =
+                            value.mul_add(w[*column as usize][k], accumulators[index % 2][k]);
                     });
                 }
                 let mut scores: Vec<f32> =
                     (0..stride).map(|k| accumulators[0][k] + accumulators[1][k]).collect();
                 let old = duals[row as usize];
                 let (mut new, mut scratch) = ([0.0; 8], Scratch::new(FixedWidth::<8>));
-                solve(&mut scores, &old, square as f32, classes, &mut new, &mut scratch);
+                solve(&mut scores, &old, norm_squared as f32, classes, &mut new, &mut scratch);
                 if (0..stride).all(|k| old[k] == new[k]) {
                     continue;
                 }
@@ -463,18 +466,18 @@ fn results_are_bitwise_identical_across_isas_and_layouts() {
         [(2, Dual), (5, Dual), (5, Lbfgs), (20, Dual), (40, Dual)].into_iter().chain(newton)
     {
         let (rows, labels) = rows(120, 40, classes);
-        let result = |isa: Isa, dense: bool| {
+        let result = |isa: Isa, is_dense: bool| {
             let config = Config { solver, bias: Bias::Costly, ..Config::default() };
-            let mut run = serial(config, data(&rows, &labels, classes, 2, dense), 2);
+            let mut run = serial(config, data(&rows, &labels, classes, 2, is_dense), 2);
             run.algorithm.isa = isa;
             train(&mut run, 4);
             (weights(&run), metric(&run, "train_objective"))
         };
-        let first = result(Isa::Portable, false);
-        assert!(first.1.is_finite() && first.0.iter().any(|w| *w != 0.0));
+        let expected_result = result(Isa::Portable, false);
+        assert!(expected_result.1.is_finite() && expected_result.0.iter().any(|w| *w != 0.0));
         for isa in [Isa::Avx2, Isa::Avx512] {
-            assert_eq!(first, result(isa, false), "{isa:?}, {classes} classes, {solver:?}");
-            assert_eq!(first, result(isa, true), "{isa:?}, {classes} classes, {solver:?}, dense");
+            assert_eq!(expected_result, result(isa, false), "{isa:?}, {classes} classes, {solver:?}");
+            assert_eq!(expected_result, result(isa, true), "{isa:?}, {classes} classes, {solver:?}, dense");
         }
     }
 }

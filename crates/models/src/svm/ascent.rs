@@ -11,13 +11,13 @@
 //! its updates by V and applies them to its own copy of w (CoCoA+).
 //!
 //! A row whose dual variables stay at their bounds is visited less and less often, but at least every
-//! [`SLEEP`] epochs. This replaces the usual shrinking heuristic and needs no information about the rows of
-//! other lanes.
+//! [`MAX_VISIT_PERIOD`] epochs. This replaces the usual shrinking heuristic and needs no information about
+//! the rows of other lanes.
 
 use crate::kernel::{RowCallback, Rows, Width, WidthKernel};
 use crate::linear::losses::positive_column;
 use crate::linear::squared_norms;
-use crate::softmax::dual::add;
+use crate::softmax::dual::add_bias;
 use dunlin::data::UNKNOWN;
 use dunlin::rng::Stream;
 use dunlin::table::prefetch;
@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Duals {
     /// ‖x‖² of each row, including the bias column.
+    #[doc(alias = "squared_norms")]
     pub squares: Vec<f32>,
     /// The dual variables α of each row, padded with zeros to the stride of the weight table.
     pub alphas: Vec<f32>,
@@ -38,14 +39,15 @@ pub struct Duals {
 }
 
 /// Maximum number of epochs between visits to a row whose dual variables stay at their bounds.
-#[doc(alias = "MAX_VISIT_PERIOD")]
-pub const SLEEP: usize = 8;
+pub const MAX_VISIT_PERIOD: usize = 8;
+#[doc(hidden)]
+pub use MAX_VISIT_PERIOD as SLEEP;
 
 impl Duals {
     /// Returns the initial state, α = 0 for every row, which corresponds to zero weights.
-    pub(super) fn new(rows: &mut Rows, count: usize, stride: usize, bias: bool) -> Duals {
+    pub(super) fn new(rows: &mut Rows, count: usize, stride: usize, has_bias: bool) -> Duals {
         Duals {
-            squares: squared_norms(rows, count, bias),
+            squares: squared_norms(rows, count, has_bias),
             alphas: vec![0.0; count * stride],
             quiet: vec![0; count],
         }
@@ -53,11 +55,12 @@ impl Duals {
 
     /// Returns the rows to visit in `epoch`, in random order.
     pub(super) fn active_rows(&self, epoch: usize, rng: &mut Stream) -> Vec<u32> {
+        let idle_visits = &self.quiet;
         let is_due = |row: &u32| {
-            let period = usize::from(self.quiet[*row as usize]).clamp(1, SLEEP);
+            let period = usize::from(idle_visits[*row as usize]).clamp(1, MAX_VISIT_PERIOD);
             (*row as usize + epoch).is_multiple_of(period)
         };
-        let mut order: Vec<u32> = (0..self.quiet.len() as u32).filter(is_due).collect();
+        let mut order: Vec<u32> = (0..idle_visits.len() as u32).filter(is_due).collect();
         rng.shuffle(&mut order);
         order
     }
@@ -102,7 +105,7 @@ pub(super) struct Pass<'a, 'b> {
     /// The curvature D that the loss adds, for a row of weight 1.
     pub(super) curvature: f32,
     /// The number of lanes V, by which CoCoA+ scales each update.
-    pub(super) scale: f32,
+    pub(super) cocoa_scale: f32,
 }
 
 impl WidthKernel for Pass<'_, '_> {
@@ -116,47 +119,47 @@ impl WidthKernel for Pass<'_, '_> {
         for (index, row) in self.order.iter().enumerate() {
             // Rows are visited in random order, so prefetch in two stages: first a row's offset, then its
             // entries.
-            if let Some(later) = self.order.get(index + 6) {
-                self.rows.prefetch_offset(*later as usize);
-                prefetch(&self.duals.squares[*later as usize..]);
-                prefetch(&self.duals.alphas[*later as usize * stride..]);
+            if let Some(upcoming_row) = self.order.get(index + 6) {
+                self.rows.prefetch_offset(*upcoming_row as usize);
+                prefetch(&self.duals.squares[*upcoming_row as usize..]);
+                prefetch(&self.duals.alphas[*upcoming_row as usize * stride..]);
             }
-            if let Some(next) = self.order.get(index + 2) {
-                self.rows.prefetch(*next as usize);
+            if let Some(next_row) = self.order.get(index + 2) {
+                self.rows.prefetch(*next_row as usize);
             }
             let row = *row as usize;
             let weight = self.rows.weight(row);
             let (columns, values) = self.rows.row(row);
             width.dot(&self.weights, columns, values, scores);
             if let Some(bias) = self.bias {
-                add(scores, self.weights.padded(bias));
+                add_bias(scores, self.weights.padded(bias));
             }
             let positive = positive_column(self.classes[row], self.columns);
             let (max_dual, curvature) = match weight == 1.0 {
                 true => (self.max_dual, self.curvature),
                 false => (self.max_dual * weight, self.curvature / weight),
             };
-            let denominator = self.scale.mul_add(self.duals.squares[row], curvature);
+            let denominator = self.cocoa_scale.mul_add(self.duals.squares[row], curvature);
             let alphas = &mut self.duals.alphas[row * stride..][..stride];
-            let (mut moved, mut is_interior, mut is_finite) = (false, false, denominator.is_finite());
+            let (mut has_changed, mut is_interior, mut is_finite) = (false, false, denominator.is_finite());
             for k in 0..self.columns {
                 let sign = if k == positive { 1.0f32 } else { -1.0 };
                 let slope = curvature.mul_add(alphas[k], sign * scores[k] - 1.0);
                 is_finite &= slope.is_finite();
                 // Under the hinge, an all-zero row has no curvature and slope −1, so its variable goes to the
                 // upper bound.
-                let new = (alphas[k] - slope / denominator).clamp(0.0, max_dual);
-                step[k] = sign * self.scale * (new - alphas[k]);
-                moved |= new != alphas[k];
-                is_interior |= new > 0.0 && new < max_dual;
-                alphas[k] = new;
+                let new_alpha = (alphas[k] - slope / denominator).clamp(0.0, max_dual);
+                step[k] = sign * self.cocoa_scale * (new_alpha - alphas[k]);
+                has_changed |= new_alpha != alphas[k];
+                is_interior |= new_alpha > 0.0 && new_alpha < max_dual;
+                alphas[k] = new_alpha;
             }
             if !is_finite {
                 return false;
             }
             let idle_visits = &mut self.duals.quiet[row];
-            *idle_visits = if moved || is_interior { 0 } else { idle_visits.saturating_add(1) };
-            if !moved {
+            *idle_visits = if has_changed || is_interior { 0 } else { idle_visits.saturating_add(1) };
+            if !has_changed {
                 continue;
             }
             width.add(&mut self.weights, columns, values, step);
@@ -189,13 +192,13 @@ pub(super) struct Totals {
     /// Σ max(0, 1 − y w·x) over all columns and all rows of a known class.
     pub(super) hinge: f64,
     /// The corresponding sum of squares.
-    pub(super) squared: f64,
+    pub(super) squared_hinge: f64,
     /// The number of rows.
     pub(super) rows: f64,
     /// The number of rows whose class was seen in training.
-    pub(super) known: f64,
+    pub(super) known_class_rows: f64,
     /// The number of correctly classified rows. Ties go to the lowest class.
-    pub(super) correct: f64,
+    pub(super) correct_rows: f64,
 }
 
 impl WidthKernel for Evaluation<'_> {
@@ -211,7 +214,7 @@ impl WidthKernel for Evaluation<'_> {
             let (columns, values) = self.rows.row(row);
             width.dot(&self.weights, columns, values, scores);
             if let Some(bias) = self.bias {
-                add(scores, self.weights.padded(bias));
+                add_bias(scores, self.weights.padded(bias));
             }
             let scores = &scores[..self.columns];
             if let Some(on_row) = &mut self.on_row {
@@ -222,16 +225,16 @@ impl WidthKernel for Evaluation<'_> {
             if *class == UNKNOWN {
                 continue;
             }
-            totals.known += weight;
+            totals.known_class_rows += weight;
             let positive = positive_column(*class, self.columns);
             for (k, score) in scores.iter().enumerate() {
                 let deficit = f64::from((1.0 - if k == positive { *score } else { -score }).max(0.0));
                 totals.hinge += weight * deficit;
-                totals.squared += weight * (deficit * deficit);
+                totals.squared_hinge += weight * (deficit * deficit);
             }
             let best = (1..scores.len()).fold(0, |best, k| if scores[k] > scores[best] { k } else { best });
             let best = if self.columns == 1 { usize::from(scores[0] > 0.0) } else { best };
-            totals.correct += if best == *class as usize { weight } else { 0.0 };
+            totals.correct_rows += if best == *class as usize { weight } else { 0.0 };
         }
         totals
     }

@@ -8,9 +8,9 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
 use dunlin::rng::stream;
 
-fn reference_data(classes: usize, blocks: usize, dense: bool) -> Data {
+fn reference_data(classes: usize, blocks: usize, is_dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, classes);
-    data(&rows, &labels, classes, blocks, dense)
+    data(&rows, &labels, classes, blocks, is_dense)
 }
 
 fn config(loss: Loss) -> Config {
@@ -103,7 +103,7 @@ fn weights_are_the_combination_of_the_duals_and_the_dual_never_falls() {
     for (loss, lanes) in [(Loss::Hinge, 1), (Loss::Hinge, 3), (Loss::SquaredHinge, 4)] {
         let mut run =
             serial(Config { bias: Bias::Costly, ..config(loss) }, reference_data(2, 8, false), lanes);
-        let mut last = 0.0;
+        let mut previous = 0.0;
         for epoch in 0..60 {
             train(&mut run, 1);
             let mut exact = [0.0f64; 21];
@@ -123,8 +123,8 @@ fn weights_are_the_combination_of_the_duals_and_the_dual_never_falls() {
                 assert!((f64::from(*weight) - exact).abs() < 5e-5, "{lanes} lanes, epoch {epoch}");
             }
             let dual = metric(&run, "dual_objective");
-            assert!(dual >= last - 1e-4, "{lanes} lanes, epoch {epoch}: from {last} to {dual}");
-            last = dual;
+            assert!(dual >= previous - 1e-4, "{lanes} lanes, epoch {epoch}: from {previous} to {dual}");
+            previous = dual;
         }
     }
 }
@@ -137,21 +137,21 @@ fn one_lane_matches_serial_reference() {
     let mut w = vec![0.0f64; 20];
     let mut state: Vec<Vec<(f64, usize)>> = blocks.iter().map(|block| vec![(0.0, 0); block.rows()]).collect();
     for epoch in 0..4 {
-        for at in dunlin::placement::block_order(3, 0, epoch, blocks.len()) {
-            let (mut rows, labels) = Rows::new(&blocks[at]).expect("labeled rows");
-            let due =
-                |row: &u32| (*row as usize + epoch).is_multiple_of(state[at][*row as usize].1.clamp(1, 8));
-            let mut order: Vec<u32> = (0..labels.len() as u32).filter(due).collect();
-            stream(3, "svm order", &[at as u64, epoch as u64]).shuffle(&mut order);
+        for index in dunlin::placement::block_order(3, 0, epoch, blocks.len()) {
+            let (mut rows, labels) = Rows::new(&blocks[index]).expect("labeled rows");
+            let is_due =
+                |row: &u32| (*row as usize + epoch).is_multiple_of(state[index][*row as usize].1.clamp(1, 8));
+            let mut order: Vec<u32> = (0..labels.len() as u32).filter(is_due).collect();
+            stream(3, "svm order", &[index as u64, epoch as u64]).shuffle(&mut order);
             for row in order {
                 let (columns, values) = rows.row(row as usize);
                 let sign = if labels[row as usize] == 0 { -1.0 } else { 1.0 };
                 let entries = || columns.iter().zip(values).map(|(c, v)| (*c as usize, f64::from(*v)));
                 let score: f64 = entries().map(|(c, v)| v * w[c]).sum();
-                let square: f64 = entries().map(|(_, v)| v * v).sum();
-                let (alpha, idle_visits) = &mut state[at][row as usize];
+                let norm_squared: f64 = entries().map(|(_, v)| v * v).sum();
+                let (alpha, idle_visits) = &mut state[index][row as usize];
                 let max_dual = f64::from(0.3f32);
-                let new = (*alpha - (sign * score - 1.0) / square).clamp(0.0, max_dual);
+                let new = (*alpha - (sign * score - 1.0) / norm_squared).clamp(0.0, max_dual);
                 let stays_at_bound = new == *alpha && (new == 0.0 || new == max_dual);
                 *idle_visits = if stays_at_bound { *idle_visits + 1 } else { 0 };
                 entries().for_each(|(c, v)| w[c] += sign * (new - *alpha) * v);
@@ -159,29 +159,29 @@ fn one_lane_matches_serial_reference() {
             }
         }
     }
-    for (got, expected) in weights(&run).iter().zip(&w) {
-        assert!((f64::from(*got) - expected).abs() < 1e-5, "got {got}, expected {expected}");
+    for (actual, expected) in weights(&run).iter().zip(&w) {
+        assert!((f64::from(*actual) - expected).abs() < 1e-5, "got {actual}, expected {expected}");
     }
 }
 
 #[test]
 fn results_are_bitwise_identical_across_isas_and_layouts() {
     for classes in [2, 5] {
-        let result = |isa: Isa, dense: bool| {
+        let result = |isa: Isa, is_dense: bool| {
             let mut run = serial(
                 Config { bias: Bias::Costly, ..config(Loss::Hinge) },
-                reference_data(classes, 3, dense),
+                reference_data(classes, 3, is_dense),
                 2,
             );
             run.algorithm.isa = isa;
             train(&mut run, 5);
             (weights(&run), metric(&run, "train_objective"), metric(&run, "dual_objective"))
         };
-        let first = result(Isa::Portable, false);
-        assert!(first.1.is_finite() && first.0.iter().any(|w| *w != 0.0));
+        let expected_result = result(Isa::Portable, false);
+        assert!(expected_result.1.is_finite() && expected_result.0.iter().any(|w| *w != 0.0));
         for isa in [Isa::Avx2, Isa::Avx512] {
-            assert_eq!(first, result(isa, false), "{isa:?}, {classes} classes");
-            assert_eq!(first, result(isa, true), "{isa:?}, {classes} classes, dense");
+            assert_eq!(expected_result, result(isa, false), "{isa:?}, {classes} classes");
+            assert_eq!(expected_result, result(isa, true), "{isa:?}, {classes} classes, dense");
         }
     }
 }
@@ -218,8 +218,13 @@ fn invalid_settings_and_data_are_rejected() {
     };
     assert_rejected(Config { c: 0.0, ..Config::default() }, "c = 0;");
     assert_rejected(Config { tolerance: 0.0, ..Config::default() }, "tolerance = 0;");
-    let one = Shape { classes: vec![4], ..shape };
-    assert!(Svm::new(&Config::default(), &context(&one)).expect_err("one class").to_string().contains("[4]"));
+    let one_class = Shape { classes: vec![4], ..shape };
+    assert!(
+        Svm::new(&Config::default(), &context(&one_class))
+            .expect_err("one class")
+            .to_string()
+            .contains("[4]")
+    );
 }
 
 #[test]
@@ -234,14 +239,14 @@ fn predicted_margins_match_test_metrics() {
         let mut correct = 0.0;
         let mut out = |row: usize, margins: &[f32]| {
             let best = match margins {
-                [one] => usize::from(*one > 0.0),
+                [margin] => usize::from(*margin > 0.0),
                 _ => (0..margins.len()).fold(0, |best, k| if margins[k] > margins[best] { k } else { best }),
             };
             correct += f64::from(u8::from(row > 0 && best == labels[row] as usize));
         };
         run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labeled rows");
         let metrics = run.metrics(Some(&test));
-        let accuracy = metrics.iter().find(|(name, _)| *name == "test_accuracy").expect("known").1;
+        let accuracy = metrics.iter().find(|(name, _)| *name == "test_accuracy").expect("the name exists").1;
         assert_eq!(accuracy, correct / 200.0);
         assert!(accuracy > 0.6);
     }

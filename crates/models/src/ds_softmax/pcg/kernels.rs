@@ -1,6 +1,6 @@
 //! The passes of conjugate gradients over the rows of a data block.
 
-use super::line_search::{Line, STEPS};
+use super::line_search::{LineSamples, TRIAL_STEPS};
 use super::{DIRECTION, GRADIENT, MOMENTS, update_class_state};
 use crate::ds_softmax::tile::Tile;
 use crate::ds_softmax::{DsSoftmax, WEIGHTS};
@@ -17,7 +17,7 @@ use std::ops::Range;
 pub(super) const CLASSES_PER_TILE: usize = 64;
 
 /// Number of classes in a vector. Tiles are padded to a multiple of it, because leftover classes are slow.
-pub(super) const VECTOR: usize = 8;
+pub(super) const SIMD_WIDTH: usize = 8;
 
 /// Smaller probabilities count as 0, because their products could be subnormal numbers, which are slow.
 const MIN_PROBABILITY: f32 = 1e-25;
@@ -29,76 +29,96 @@ const MIN_PROBABILITY: f32 = 1e-25;
 pub(super) struct RowState {
     /// The maximum margin of the other classes. [`RowState::finish`] replaces it with the log-sum-exp of all
     /// margins.
-    shifts: [f32; STEPS],
-    /// Σ exp(margin − shift) over the other classes, which is their total probability after
+    max_margins: [f32; TRIAL_STEPS],
+    /// Σ exp(margin − maximum) over the other classes, which is their total probability after
     /// [`RowState::finish`].
-    masses: [f32; STEPS],
-    /// Σ exp(margin − shift) d·x over the other classes, where d is a class's search direction.
-    moments: [f32; STEPS],
-    /// The margin w·x of the true class, and its rate of change d·x along the search direction.
-    label: [f32; 2],
+    exp_sums: [f32; TRIAL_STEPS],
+    /// Σ exp(margin − maximum) d·x over the other classes, where d is a class's search direction.
+    derivative_sums: [f32; TRIAL_STEPS],
+    /// The margin w·x of the true class, and its derivative d·x along the search direction.
+    true_class: [f32; 2],
 }
 
 impl RowState {
     /// The state before any class is added.
-    pub(super) const EMPTY: RowState =
-        RowState { shifts: [f32::MIN; STEPS], masses: [0.0; STEPS], moments: [0.0; STEPS], label: [0.0; 2] };
+    pub(super) const EMPTY: RowState = RowState {
+        max_margins: [f32::MIN; TRIAL_STEPS],
+        exp_sums: [0.0; TRIAL_STEPS],
+        derivative_sums: [0.0; TRIAL_STEPS],
+        true_class: [0.0; 2],
+    };
 
     /// Returns the finished state for equal probabilities of `classes` classes.
     pub(super) fn at_zero_weights(classes: usize) -> RowState {
         let classes = classes as f32;
-        let shifts = [ln(classes); STEPS];
-        RowState { shifts, masses: [1.0 - 1.0 / classes; STEPS], ..RowState::EMPTY }
+        let log_sum_exps = [ln(classes); TRIAL_STEPS];
+        RowState {
+            max_margins: log_sum_exps,
+            exp_sums: [1.0 - 1.0 / classes; TRIAL_STEPS],
+            ..RowState::EMPTY
+        }
     }
 
-    /// Adds classes with the given `margins` w·x and `rates` of change d·x. A margin of `f32::MIN` with a rate of 0
-    /// stands for no class: its terms vanish as soon as any other class is added. `terms` is scratch space.
+    /// Adds classes with the given `margins` w·x and their derivatives d·x. A margin of `f32::MIN` with a
+    /// derivative of 0 marks an absent class: its terms vanish as soon as any other class is added. `terms`
+    /// is scratch space.
     #[inline(always)]
-    fn add(&mut self, steps: [f32; STEPS], margins: &[f32], rates: &[f32], terms: &mut [Vec<f32>; 2]) {
-        let (count, [masses, moments]) = (margins.len(), terms);
-        let (rates, masses, moments) = (&rates[..count], &mut masses[..count], &mut moments[..count]);
+    fn add(
+        &mut self,
+        steps: [f32; TRIAL_STEPS],
+        margins: &[f32],
+        margin_derivatives: &[f32],
+        terms: &mut [Vec<f32>; 2],
+    ) {
+        let (count, [exp_sums, derivative_sums]) = (margins.len(), terms);
+        let (margin_derivatives, exp_sums, derivative_sums) =
+            (&margin_derivatives[..count], &mut exp_sums[..count], &mut derivative_sums[..count]);
         for (trial, step) in steps.into_iter().enumerate() {
             for class in 0..count {
-                masses[class] = step.mul_add(rates[class], margins[class]);
+                exp_sums[class] = step.mul_add(margin_derivatives[class], margins[class]);
             }
-            let (old_shift, largest) = (self.shifts[trial], greatest(masses));
-            if largest > old_shift {
-                let factor = probability(old_shift - largest);
-                self.shifts[trial] = largest;
-                self.masses[trial] *= factor;
-                self.moments[trial] *= factor;
+            let (old_max, largest) = (self.max_margins[trial], greatest(exp_sums));
+            if largest > old_max {
+                let factor = exp_or_zero(old_max - largest);
+                self.max_margins[trial] = largest;
+                self.exp_sums[trial] *= factor;
+                self.derivative_sums[trial] *= factor;
             }
-            let shift = self.shifts[trial];
+            let max_margin = self.max_margins[trial];
             for class in 0..count {
-                masses[class] = probability(masses[class] - shift);
-                moments[class] = masses[class] * rates[class];
+                exp_sums[class] = exp_or_zero(exp_sums[class] - max_margin);
+                derivative_sums[class] = exp_sums[class] * margin_derivatives[class];
             }
-            self.masses[trial] += sum(masses);
-            self.moments[trial] += sum(moments);
+            self.exp_sums[trial] += sum(exp_sums);
+            self.derivative_sums[trial] += sum(derivative_sums);
         }
     }
 
     /// Normalizes the state once all classes are added, and adds `c` times the row's loss to `line`.
-    pub(super) fn finish(&mut self, steps: [f32; STEPS], c: f64, line: &mut Line) {
-        let [margin, rate] = self.label.map(f64::from);
+    pub(super) fn finish(&mut self, steps: [f32; TRIAL_STEPS], c: f64, line: &mut LineSamples) {
+        let [margin, margin_derivative] = self.true_class.map(f64::from);
         for (trial, step) in steps.into_iter().enumerate() {
-            let (score, mass) = (margin + f64::from(step) * rate, f64::from(self.masses[trial]));
-            let log_odds = f64::from(self.shifts[trial]) + libm::log(mass) - score;
-            let smaller = libm::exp(-log_odds.abs());
-            let loss = log_odds.max(0.0) + libm::log1p(smaller);
-            let others = if log_odds > 0.0 { 1.0 } else { smaller } / (1.0 + smaller);
+            let (score, exp_sum) =
+                (margin + f64::from(step) * margin_derivative, f64::from(self.exp_sums[trial]));
+            let log_odds = f64::from(self.max_margins[trial]) + libm::log(exp_sum) - score;
+            let exp_neg_abs = libm::exp(-log_odds.abs());
+            let loss = log_odds.max(0.0) + libm::log1p(exp_neg_abs);
+            let other_probability = if log_odds > 0.0 { 1.0 } else { exp_neg_abs } / (1.0 + exp_neg_abs);
             line.values[trial] += c * loss;
-            line.slopes[trial] += c * others * (f64::from(self.moments[trial]) / mass - rate);
-            self.shifts[trial] = (score + loss) as f32;
-            self.masses[trial] = if others < f64::from(MIN_PROBABILITY) { 0.0 } else { others as f32 };
+            line.slopes[trial] += c
+                * other_probability
+                * (f64::from(self.derivative_sums[trial]) / exp_sum - margin_derivative);
+            self.max_margins[trial] = (score + loss) as f32;
+            self.exp_sums[trial] =
+                if other_probability < f64::from(MIN_PROBABILITY) { 0.0 } else { other_probability as f32 };
         }
     }
 }
 
-/// Returns exp(`log`), or 0 below [`MIN_PROBABILITY`].
+/// Returns exp(`log_probability`), or 0 below [`MIN_PROBABILITY`].
 #[inline(always)]
-fn probability(log: f32) -> f32 {
-    let value = exp(log);
+fn exp_or_zero(log_probability: f32) -> f32 {
+    let value = exp(log_probability);
     if value < MIN_PROBABILITY { 0.0 } else { value }
 }
 
@@ -107,7 +127,7 @@ struct Visit<'a> {
     rows: Rows<'a>,
     labels: &'a [u32],
     classes: Range<usize>,
-    /// The weights of `classes`. In a search lap, the tile also holds their search directions, after the
+    /// The weights of `classes`. In a search pass, the tile also holds their search directions, after the
     /// weights.
     tile: &'a Tile,
     /// The row of the bias, if there is one.
@@ -117,7 +137,7 @@ struct Visit<'a> {
 /// A kernel that adds the classes of a visit to the state of every row.
 struct TrialScores<'a> {
     visit: Visit<'a>,
-    steps: [f32; STEPS],
+    steps: [f32; TRIAL_STEPS],
     states: &'a mut [RowState],
 }
 
@@ -127,20 +147,21 @@ impl Kernel for TrialScores<'_> {
     #[inline(always)]
     fn run(self) {
         let Visit { mut rows, labels, classes, tile, bias } = self.visit;
-        let (mut scores, count, padded) = (vec![0.0; tile.width], classes.len(), tile.width / 2);
-        let mut terms = [vec![0.0; padded], vec![0.0; padded]];
+        let (mut scores, count, padded_classes) = (vec![0.0; tile.width], classes.len(), tile.width / 2);
+        let mut terms = [vec![0.0; padded_classes], vec![0.0; padded_classes]];
         for (row, (state, label)) in self.states.iter_mut().zip(labels).enumerate() {
-            let next = rows.stored_columns(row + 1);
+            let next_columns = rows.stored_columns(row + 1);
             let (columns, values) = rows.row(row);
             tile.dot(columns, values, bias, &mut scores);
-            tile.prefetch(next);
+            tile.prefetch(next_columns);
             let label = (*label as usize).wrapping_sub(classes.start);
-            let (margins, rates) = scores.split_at_mut(padded);
+            let (margins, margin_derivatives) = scores.split_at_mut(padded_classes);
             margins[count..].fill(f32::MIN);
             if label < count {
-                state.label = [replace(&mut margins[label], f32::MIN), replace(&mut rates[label], 0.0)];
+                state.true_class =
+                    [replace(&mut margins[label], f32::MIN), replace(&mut margin_derivatives[label], 0.0)];
             }
-            state.add(self.steps, margins, rates, &mut terms);
+            state.add(self.steps, margins, margin_derivatives, &mut terms);
         }
     }
 }
@@ -169,21 +190,22 @@ impl Kernel for Gradient<'_> {
         let (mut factors, mut totals) = (vec![0.0; self.sums.width], vec![0.0; count]);
         let mut squared_values = Vec::new();
         for (row, (state, label)) in self.states.iter().zip(labels).enumerate() {
-            let next = rows.stored_columns(row + 1);
+            let next_columns = rows.stored_columns(row + 1);
             let (columns, values) = rows.row(row);
             tile.dot(columns, values, bias, &mut margins);
-            tile.prefetch(next);
-            let (normalizer, others) = (state.shifts[self.trial], state.masses[self.trial]);
+            tile.prefetch(next_columns);
+            let (normalizer, other_probability) = (state.max_margins[self.trial], state.exp_sums[self.trial]);
             let (residuals, margins) = (&mut factors[..count], &margins[..count]);
             let h = &mut curvatures[..count];
             for class in 0..count {
-                let log = margins[class] - normalizer;
-                residuals[class] = probability(if log > 0.0 { 0.0 } else { log });
+                let log_probability = margins[class] - normalizer;
+                residuals[class] = exp_or_zero(if log_probability > 0.0 { 0.0 } else { log_probability });
                 h[class] = residuals[class] * (1.0 - residuals[class]);
             }
             let label = (*label as usize).wrapping_sub(classes.start);
             if label < count {
-                (factors[label], curvatures[label]) = (-others, others * (1.0 - others));
+                (factors[label], curvatures[label]) =
+                    (-other_probability, other_probability * (1.0 - other_probability));
             }
             factors[count..2 * count].copy_from_slice(&curvatures[..count]);
             totals.iter_mut().zip(&curvatures).for_each(|(total, h)| *total += f64::from(*h));
@@ -208,19 +230,19 @@ impl DsSoftmax {
         &self,
         block: &Block,
         params: &Params,
-        steps: [f32; STEPS],
+        steps: [f32; TRIAL_STEPS],
         states: &mut [RowState],
     ) {
         for classes in tiles(params) {
             let Some((rows, labels)) = Rows::new(block) else { return };
-            let padded = classes.len().next_multiple_of(VECTOR);
-            let mut tile = Tile::new(self.width(), 2 * padded);
-            for (table, offset) in [(WEIGHTS, 0), (DIRECTION, padded)] {
+            let padded_classes = classes.len().next_multiple_of(SIMD_WIDTH);
+            let mut tile = Tile::new(self.width(), 2 * padded_classes);
+            for (table, offset) in [(WEIGHTS, 0), (DIRECTION, padded_classes)] {
                 let table = params.table::<f32>(table);
                 let start = (classes.start - table.range().start) * table.stride();
                 tile.gather(&table.flat()[start..], table.stride(), classes.len(), offset);
             }
-            let visit = Visit { rows, labels, classes, tile: &tile, bias: self.bias() };
+            let visit = Visit { rows, labels, classes, tile: &tile, bias: self.bias_index() };
             run_at(self.isa, TrialScores { visit, steps, states: &mut *states });
         }
     }
@@ -234,7 +256,8 @@ impl DsSoftmax {
             let count = classes.len();
             let tile = self.tile(params, classes.start, count);
             let (mut sums, mut squares) = (Tile::new(width, 2 * count), Tile::new(width, count));
-            let visit = Visit { rows, labels, classes: classes.clone(), tile: &tile, bias: self.bias() };
+            let visit =
+                Visit { rows, labels, classes: classes.clone(), tile: &tile, bias: self.bias_index() };
             let totals =
                 run_at(self.isa, Gradient { visit, trial, states, sums: &mut sums, squares: &mut squares });
             let mut terms = vec![0.0; count * width];

@@ -1,8 +1,9 @@
-//! Tests of conjugate gradients against scikit-learn and full-batch L-BFGS, and with the engine's features.
+//! Tests of conjugate gradients against scikit-learn and full-batch L-BFGS, and with resuming, lane migration
+//! and memory limits.
 
-use super::line_search::{Line, Search};
+use super::line_search::{LineSamples, Search};
 use crate::ds_softmax::{Config, WEIGHTS};
-use crate::linear::settings::Extended;
+use crate::linear::settings::ExtendedConfig;
 use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{HoldOut, Scratch, hold_out, read, read_to_disk};
@@ -17,7 +18,8 @@ const DIGITS: &str = "sample:digits";
 const MANY_CLASSES: &str = "synth:softmax?n=1500&columns=60&nonzeros=8&classes=70";
 
 /// The optima for [`DIGITS`] with a penalized intercept, by C. They come from scikit-learn's
-/// `LogisticRegression(C=c, fit_intercept=False, solver="newton-cg", tol=1e-10)` with an added column of ones.
+/// `LogisticRegression(C=c, fit_intercept=False, solver="newton-cg", tol=1e-10)` with an added column of
+/// ones.
 const DIGITS_OPTIMA: [(&str, f64); 2] = [("0.01", 1.941_102_84), ("1", 12.852_229_2)];
 
 fn configure(model: &str, train: &str, lanes: usize, settings: &[(&str, &str)]) -> Run {
@@ -31,14 +33,14 @@ fn load(run: &Run) -> Source {
     Source::new(read(&run.train, &run.read, None).unwrap(), None)
 }
 
-struct Trained {
+struct TrainingResult {
     outcome: Outcome,
     model: SavedModel,
     /// The objective and its lower bound at each evaluation.
     history: Vec<(f64, f64)>,
 }
 
-fn train_on(run: &Run, source: &Source) -> Trained {
+fn train_on(run: &Run, source: &Source) -> TrainingResult {
     let mut history = Vec::new();
     let mut record = |event: &Event| {
         if let Event::Evaluated { metrics, .. } = event {
@@ -47,10 +49,10 @@ fn train_on(run: &Run, source: &Source) -> Trained {
     };
     let cluster = Cluster::Threads(run.workers);
     let (outcome, model) = crate::find(&run.model).unwrap().fit(&cluster, run, source, &mut record).unwrap();
-    Trained { outcome, model, history }
+    TrainingResult { outcome, model, history }
 }
 
-fn train(run: &Run) -> Trained {
+fn train(run: &Run) -> TrainingResult {
     train_on(run, &load(run))
 }
 
@@ -58,7 +60,7 @@ fn weights(model: &SavedModel) -> Vec<u32> {
     model.params.table::<f32>(WEIGHTS).flat().iter().map(|weight| weight.to_bits()).collect()
 }
 
-impl Trained {
+impl TrainingResult {
     /// Checks that the objective never increased and that `optimum` was always between the lower bound and
     /// the objective.
     fn assert_brackets(&self, optimum: f64) {
@@ -74,8 +76,8 @@ impl Trained {
     fn assert_converged(&self, optimum: f64, tolerance: f64) {
         self.assert_brackets(optimum);
         assert_eq!(self.outcome.reason, "converged", "{:?}", self.outcome.metrics);
-        let found = self.outcome.metrics["train_objective"];
-        assert!(found <= optimum * (1.0 + tolerance + 2e-6), "got {found}, expected {optimum}");
+        let actual = self.outcome.metrics["train_objective"];
+        assert!(actual <= optimum * (1.0 + tolerance + 2e-6), "got {actual}, expected {optimum}");
     }
 }
 
@@ -131,7 +133,7 @@ fn warm_start_nears_the_optimum_in_three_epochs_on_any_number_of_lanes() {
 }
 
 #[test]
-fn a_bad_warm_start_on_unscaled_digits_is_overcome() {
+fn converges_despite_a_bad_warm_start_on_unscaled_digits() {
     let (c, optimum) = DIGITS_OPTIMA[1];
     let run = configure("ds-softmax", DIGITS, 8, &[("solver", "dual-pcg"), ("c", c)]);
     let objective_at_zero = load(&run).shape().rows as f64 * 10f64.ln();
@@ -142,14 +144,15 @@ fn a_bad_warm_start_on_unscaled_digits_is_overcome() {
 }
 
 #[test]
-fn handover_takes_the_lowest_finite_objective() {
+fn rescaling_takes_the_lowest_finite_objective() {
     let values = [f64::NAN, 9.0, 8.0, 7.0, 6.0, 5.0, 4.0, 3.0];
-    let choice = Line { values, slopes: [-1.0, -1.0, -1.0, -1.0, -1.0, -1.0, -1.0, 50.0] }.lowest();
-    assert_eq!(Search::TOWARD_ZERO.steps()[choice], 1.0);
+    let step_index =
+        LineSamples { values, slopes: [-1.0, -1.0, -1.0, -1.0, -1.0, -1.0, -1.0, 50.0] }.argmin_objective();
+    assert_eq!(Search::TOWARD_ZERO.steps()[step_index], 1.0);
 }
 
 #[test]
-fn auto_starts_warm_on_scaled_features_and_older_rules_keep_their_solvers() {
+fn auto_uses_the_warm_start_on_scaled_features_and_older_rules_keep_their_solvers() {
     let trained = |epochs, settings: &[(&str, &str)]| {
         let mut run = configure("ds-softmax", MANY_CLASSES, 2, settings);
         run.stop.epochs = epochs;
@@ -168,7 +171,7 @@ fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
     for (rows, uses_pcg) in [(400_000, false), (600_000, true)] {
         let shape = dunlin::Shape { rows, ..shape.clone() };
         let context = TrainingContext { lanes: 2, ..TrainingContext::alone(StrategyKind::Rotation, &shape) };
-        assert_eq!(Extended::<Config>::default().build(&context).unwrap().0.uses_pcg, uses_pcg);
+        assert_eq!(ExtendedConfig::<Config>::default().build(&context).unwrap().0.uses_pcg, uses_pcg);
     }
 }
 
@@ -176,12 +179,12 @@ fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
 fn reaches_a_tight_tolerance_with_several_blocks_per_lane_and_either_rotation() {
     let optimum = many_classes_optimum("true");
     for (strategy, lanes) in [("rotation", 1), ("rotation", 3), ("rotation:async", 3)] {
-        for (solver, warm_epochs) in [("pcg", 0), ("dual-pcg", 2)] {
+        for (solver, warm_start_epochs) in [("pcg", 0), ("dual-pcg", 2)] {
             let mut run =
                 configure("ds-softmax", MANY_CLASSES, lanes, &[("solver", solver), ("tolerance", "1e-8")]);
             (run.strategy, run.workers, run.read.blocks) = (strategy.parse().unwrap(), lanes, 3 * lanes);
             let mut trained = train(&run);
-            trained.history.drain(..warm_epochs);
+            trained.history.drain(..warm_start_epochs);
             trained.assert_converged(optimum, 1e-8);
         }
     }
@@ -194,32 +197,32 @@ fn objective_never_rises_with_extreme_c_or_beyond_convergence() {
             configure("ds-softmax", DIGITS, 4, &[("solver", "pcg"), ("c", c), ("tolerance", "1e-300")]);
         run.stop.epochs = 120;
         let trained = train(&run);
-        let &(last, _) = trained.history.last().unwrap();
-        trained.assert_brackets(last);
+        let &(final_objective, _) = trained.history.last().unwrap();
+        trained.assert_brackets(final_objective);
         assert!(c == "1e-9" || trained.outcome.metrics["train_accuracy"] == 1.0, "c = {c}");
     }
 }
 
 #[test]
 fn workers_and_resuming_do_not_change_the_model() {
-    // Stop after each kind of lap.
+    // Stop after each kind of ring pass.
     assert_independent_of_workers_and_resuming(("solver", "pcg"), 6, &[3, 4]);
     assert_independent_of_workers_and_resuming(("auto_rules", "3"), 6, &[2]);
     assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 8, &[1, 3, 4]);
     assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 32, &[2]);
 }
 
-fn assert_independent_of_workers_and_resuming(setting: (&str, &str), lanes: usize, stops: &[usize]) {
+fn assert_independent_of_workers_and_resuming(setting: (&str, &str), lanes: usize, stop_epochs: &[usize]) {
     let mut run = configure("ds-softmax", MANY_CLASSES, lanes, &[setting, ("tolerance", "1e-12")]);
     run.stop.epochs = 8;
     let expected = train(&run);
     assert_eq!(weights(&train(&Run { workers: 4, ..run.clone() }).model), weights(&expected.model));
-    for &epochs in stops {
+    for &epochs in stop_epochs {
         let directory = TempDir::new("pcg").unwrap();
-        let mut first = Run { workers: 2, out: Some(directory.path().into()), ..run.clone() };
-        (first.checkpoint.epochs, first.stop.epochs) = (1, epochs);
-        train(&first);
-        let resumed = train(&Run { workers: 3, resume: true, stop: run.stop.clone(), ..first });
+        let mut interrupted = Run { workers: 2, out: Some(directory.path().into()), ..run.clone() };
+        (interrupted.checkpoint.epochs, interrupted.stop.epochs) = (1, epochs);
+        train(&interrupted);
+        let resumed = train(&Run { workers: 3, resume: true, stop: run.stop.clone(), ..interrupted });
         assert!(resumed.history.len() < expected.history.len(), "the run did not resume");
         assert_eq!(weights(&resumed.model), weights(&expected.model), "after {epochs} epochs");
         assert_eq!(resumed.outcome.metrics, expected.outcome.metrics, "after {epochs} epochs");
@@ -229,28 +232,30 @@ fn assert_independent_of_workers_and_resuming(setting: (&str, &str), lanes: usiz
 #[test]
 fn resumes_under_the_other_rotation() {
     let optimum = many_classes_optimum("true");
-    for (before, after) in [("rotation", "rotation:async"), ("rotation:async", "rotation")] {
+    for (first_strategy, resumed_strategy) in [("rotation", "rotation:async"), ("rotation:async", "rotation")]
+    {
         let directory = TempDir::new("pcg").unwrap();
         let mut run = configure("ds-softmax", MANY_CLASSES, 3, &[("solver", "pcg")]);
-        (run.strategy, run.workers, run.out) = (before.parse().unwrap(), 3, Some(directory.path().into()));
+        (run.strategy, run.workers, run.out) =
+            (first_strategy.parse().unwrap(), 3, Some(directory.path().into()));
         (run.checkpoint.epochs, run.stop.epochs) = (1, 3);
         train(&run);
-        (run.strategy, run.resume, run.stop.epochs) = (after.parse().unwrap(), true, 16);
+        (run.strategy, run.resume, run.stop.epochs) = (resumed_strategy.parse().unwrap(), true, 16);
         train(&run).assert_converged(optimum, 1e-3);
     }
 }
 
-/// Without evaluations between them, fast lanes reach the next lap before the slow one has sent its sums.
+/// Without evaluations in between, fast lanes reach the next ring pass before the slow one sends its sums.
 #[test]
-fn asynchronous_lanes_wait_for_the_sums_of_the_previous_lap() {
+fn asynchronous_lanes_wait_for_the_sums_of_the_previous_ring_pass() {
     let mut run = configure("ds-softmax", MANY_CLASSES, 3, &[("solver", "pcg")]);
     (run.stop.epochs, run.eval_every) = (8, 8);
     let expected = train(&run).outcome.metrics["train_objective"];
     let (strategy, slow) = ("rotation:async".parse().unwrap(), vec![Slow::Rank { rank: 1, factor: 3.0 }]);
     let run = Run { workers: 3, strategy, slow, compute_ns: 1e5, ..run };
     let outcome = crate::train(&Cluster::Sim(SimConfig::new(3, 1)), &run, &load(&run)).unwrap();
-    let found = outcome.metrics["train_objective"];
-    assert!((found / expected - 1.0).abs() < 1e-5, "got {found}, expected {expected}");
+    let actual = outcome.metrics["train_objective"];
+    assert!((actual / expected - 1.0).abs() < 1e-5, "got {actual}, expected {expected}");
 }
 
 #[test]
@@ -336,18 +341,20 @@ fn line_searches_do_not_use_up_patience() {
 
 #[test]
 fn line_search_recovers_from_any_expected_step() {
-    for best in [1e-9, 0.3, 1e4] {
+    for optimal_step in [1e-9, 0.3, 1e4] {
         let mut search = Search::FIRST;
-        let mut taken = 0.0;
+        let mut step_taken = 0.0;
         for _ in 0..20 {
             // A parabola whose values overflow far from its minimum.
-            let offsets = search.steps().map(|step| f64::from(step) - best);
-            let values = offsets.map(|offset| if offset > 1e3 * best { f64::NAN } else { offset * offset });
-            let (choice, next) = search.choose(&Line { values, slopes: offsets.map(|offset| 2.0 * offset) });
-            assert!(values[choice] <= values[0], "{best}: {values:?}");
-            assert_eq!(next.is_restart(), choice == 0);
-            (taken, search) = (f64::from(search.steps()[choice]), next);
+            let offsets = search.steps().map(|step| f64::from(step) - optimal_step);
+            let values =
+                offsets.map(|offset| if offset > 1e3 * optimal_step { f64::NAN } else { offset * offset });
+            let (step_index, next) =
+                search.choose(&LineSamples { values, slopes: offsets.map(|offset| 2.0 * offset) });
+            assert!(values[step_index] <= values[0], "{optimal_step}: {values:?}");
+            assert_eq!(next.is_restart(), step_index == 0);
+            (step_taken, search) = (f64::from(search.steps()[step_index]), next);
         }
-        assert!((taken / best - 1.0).abs() < 0.05, "got {taken}, expected {best}");
+        assert!((step_taken / optimal_step - 1.0).abs() < 0.05, "got {step_taken}, expected {optimal_step}");
     }
 }

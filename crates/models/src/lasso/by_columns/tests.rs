@@ -27,7 +27,7 @@ fn train_on(
     customize: impl Fn(&mut Run),
 ) -> Outcome {
     let source = Source::new(data, None);
-    let mut run = Run { workers, lanes, ..crate::run("lasso", "synthetic").expect("known") };
+    let mut run = Run { workers, lanes, ..crate::run("lasso", "synthetic").expect("the model exists") };
     run.settings["standardise"] = json!(true);
     run.settings["lambda_fraction"] = json!(0.02);
     run.stop.epochs = 500;
@@ -35,8 +35,13 @@ fn train_on(
     crate::train(cluster, &run, &source).expect("trained")
 }
 
-fn train(data: &str, shape: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
-    train_on(&Cluster::Threads(shape[0]), read_blocks(data, shape[1]), shape, customize)
+fn train(data: &str, workers_and_lanes: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
+    train_on(
+        &Cluster::Threads(workers_and_lanes[0]),
+        read_blocks(data, workers_and_lanes[1]),
+        workers_and_lanes,
+        customize,
+    )
 }
 
 #[test]
@@ -60,19 +65,20 @@ fn reaches_the_single_lane_optimum() {
                     run.settings["cut"] = json!("columns");
                     run.settings["screening"] = json!(if lanes == 2 { "gap-safe" } else { "off" });
                 });
-                let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-                let excess = value / expected - 1.0;
-                let context =
-                    format!("{data}, {l1_ratio}, path {path}, {lanes} lanes: {excess:e}, gap {gap:e}");
+                let (objective, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
+                let relative_excess = objective / expected - 1.0;
+                let context = format!(
+                    "{data}, {l1_ratio}, path {path}, {lanes} lanes: {relative_excess:e}, gap {gap:e}"
+                );
                 assert_eq!(outcome.reason, "converged", "{context} after {} epochs", outcome.epochs);
-                assert!(gap <= 1e-6 && excess.abs() <= 1.1e-6, "{context}");
+                assert!(gap <= 1e-6 && relative_excess.abs() <= 1.1e-6, "{context}");
             }
         }
     }
 }
 
 /// Returns the sparse dataset with `extra_columns` all-zero columns appended.
-fn widened(extra_columns: usize) -> Data {
+fn with_zero_columns(extra_columns: usize) -> Data {
     let mut data = read_blocks(SPARSE, 2);
     data.shape = Shape { kind: Kind::Labelled, columns: data.shape.columns + extra_columns, ..data.shape };
     assert!(data.blocks.iter().all(|block| matches!(block.contents, Contents::Sparse(_))));
@@ -81,10 +87,10 @@ fn widened(extra_columns: usize) -> Data {
 
 #[test]
 fn traffic_per_round_is_independent_of_column_count() {
-    let per_clock = |extra_columns: usize| {
+    let bytes_per_clock = |extra_columns: usize| {
         let bytes = |epochs: usize| {
             let cluster = Cluster::Sim(SimConfig::new(2, 1));
-            let outcome = train_on(&cluster, widened(extra_columns), [2, 2], |run| {
+            let outcome = train_on(&cluster, with_zero_columns(extra_columns), [2, 2], |run| {
                 (run.stop.epochs, run.settings["tolerance"]) = (epochs, json!(1e-9));
             });
             (outcome.bytes_sent as f64, outcome.epochs as f64)
@@ -93,7 +99,7 @@ fn traffic_per_round_is_independent_of_column_count() {
         assert!(clocks > start_clocks + 4.0, "{clocks} clocks");
         (total - start) / (clocks - start_clocks)
     };
-    let (narrow, wide) = (per_clock(0), per_clock(40_000));
+    let (narrow, wide) = (bytes_per_clock(0), bytes_per_clock(40_000));
     // The traffic must not grow with the columns. A table with a value for each of 40,000 columns would take
     // 320 kB. A column has only 200 values and is sent once, with a header, its index and two coefficients.
     assert!(
@@ -104,15 +110,15 @@ fn traffic_per_round_is_independent_of_column_count() {
 
 #[test]
 fn incompatible_settings_are_rejected() {
-    let rejected = |strategy: &str, solver: &str| {
+    let error_for = |strategy: &str, solver: &str| {
         let source = Source::new(read_blocks(DENSE, 2), None);
-        let mut run = Run { lanes: 2, ..crate::run("lasso", DENSE).expect("known") };
+        let mut run = Run { lanes: 2, ..crate::run("lasso", DENSE).expect("the model exists") };
         run.strategy = strategy.parse().expect("a strategy");
         (run.settings["cut"], run.settings["solver"]) = (json!("columns"), json!(solver));
         crate::train(&Cluster::Threads(1), &run, &source).expect_err("rejected").to_string()
     };
     for (strategy, solver) in [("bsp", "auto"), ("allreduce", "proximal")] {
-        let error = rejected(strategy, solver);
+        let error = error_for(strategy, solver);
         assert!(
             error.contains("cut = columns: needs --strategy allreduce or scheduled"),
             "{strategy}: {error}"

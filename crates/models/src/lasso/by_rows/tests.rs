@@ -10,7 +10,7 @@ use serde_json::json;
 fn train(data: &str, fraction: f64, l1_ratio: f64, lanes: usize) -> Outcome {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
-    let mut run = crate::run("lasso", data).expect("known");
+    let mut run = crate::run("lasso", data).expect("the model exists");
     (run.workers, run.lanes, run.stop.epochs) = (lanes, lanes, 500);
     run.settings["lambda_fraction"] = json!(fraction);
     run.settings["l1_ratio"] = json!(l1_ratio);
@@ -35,12 +35,12 @@ fn the_gap_closes_at_small_penalties() {
             let single_lane = train(data, fraction, l1_ratio, 1).metrics["train_objective"];
             for lanes in [2, 3] {
                 let outcome = train(data, fraction, l1_ratio, lanes);
-                let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-                let (excess, epochs) = (value / single_lane - 1.0, outcome.epochs);
+                let (objective, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
+                let (relative_excess, epochs) = (objective / single_lane - 1.0, outcome.epochs);
                 let context = format!("{data}, {fraction}, {l1_ratio}, {lanes} lanes, {epochs} epochs");
-                let message = format!("{context}: gap {gap:e}, {excess:e} above one lane");
+                let message = format!("{context}: gap {gap:e}, {relative_excess:e} above one lane");
                 assert_eq!(outcome.reason, "converged", "{message}");
-                assert!(gap <= 1e-6 && excess.abs() <= 1.1e-6, "{message}");
+                assert!(gap <= 1e-6 && relative_excess.abs() <= 1.1e-6, "{message}");
             }
         }
     }

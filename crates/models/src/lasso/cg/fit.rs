@@ -20,14 +20,15 @@ const MAX_COARSE_PRODUCTS: usize = 300;
 const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
 /// Standardized gradients and curvatures below this value are rounding errors.
-const ROUNDING: f64 = 1e-13;
+const ROUNDING_THRESHOLD: f64 = 1e-13;
 
 /// Statistics of a column over all rows.
 pub(super) struct Column {
     /// The root mean square after centering; 0 for a column that cannot be used.
-    pub(super) deviation: f64,
+    pub(super) std_dev: f64,
     /// The root mean square before centering.
-    pub(super) magnitude: f64,
+    pub(super) rms: f64,
+    /// The offset that is subtracted from the column's values to prevent cancellation.
     pub(super) shift: f64,
     /// Whether the column has the moments of a 0/1 indicator.
     pub(super) is_indicator: bool,
@@ -52,11 +53,11 @@ impl Objective<'_> {
     }
 
     /// Returns the subgradient of least magnitude for one coefficient, given the gradient of the loss.
-    fn slope(&self, at: usize, weight: f64, gradient: f64) -> f64 {
-        let (Penalty { l1, l2 }, scale) = (self.penalty, self.scales[at]);
+    fn subgradient(&self, index: usize, weight: f64, gradient: f64) -> f64 {
+        let (Penalty { l1, l2 }, scale) = (self.penalty, self.scales[index]);
         if weight != 0.0 {
             gradient + scale * (l1 * weight.signum() + l2 * scale * weight)
-        } else if self.columns[at].deviation == 0.0 || (self.positive && gradient > 0.0) {
+        } else if self.columns[index].std_dev == 0.0 || (self.positive && gradient > 0.0) {
             0.0
         } else {
             soft_threshold(gradient, l1 * scale)
@@ -73,7 +74,7 @@ impl Objective<'_> {
 pub(super) struct Request {
     pub(super) vector: Vec<f64>,
     /// Whether the squared error on the held-out rows is needed too.
-    pub(super) is_scored: bool,
+    pub(super) needs_held_out_error: bool,
 }
 
 /// The purpose of the matrix product that a fit has requested.
@@ -102,17 +103,17 @@ pub(super) struct Fit {
     /// The mean of each column of Z over the training rows; zero without an intercept.
     means: Vec<f64>,
     phase: Phase,
-    products: usize,
-    projections: usize,
+    product_count: usize,
+    projection_count: usize,
     projection_length: f64,
     /// The squared preconditioned gradient norm of the previous step; 0 restarts conjugate gradients.
-    previous_norm: f64,
+    previous_norm_squared: f64,
     pub(super) total_weight: f64,
-    pub(super) target_deviation: f64,
+    pub(super) target_std_dev: f64,
     /// The mean squared error on the training rows.
     pub(super) train_error: f64,
     /// The weighted sum of squared errors on the held-out rows.
-    pub(super) held_out_squares: f64,
+    pub(super) held_out_squared_error: f64,
     pub(super) relative_gap: f64,
 }
 
@@ -128,21 +129,22 @@ impl Fit {
         }
     }
 
-    /// Passes the whole state to `visit`, which may read or overwrite it. The order is part of the checkpoint
-    /// format.
+    /// Passes the complete state to `visit`, which may read or overwrite it. The order is part of the
+    /// checkpoint format.
     pub(super) fn visit(&mut self, visit: &mut dyn FnMut(&mut [f64])) {
-        let mut counters = [self.phase as usize, self.products, self.projections].map(|count| count as f64);
+        let mut counters =
+            [self.phase as usize, self.product_count, self.projection_count].map(|count| count as f64);
         visit(&mut counters);
         let phases = [Phase::Means, Phase::Evaluate, Phase::Step, Phase::Project];
         self.phase = phases.get(counters[0] as usize).copied().unwrap_or(Phase::Idle);
-        (self.products, self.projections) = (counters[1] as usize, counters[2] as usize);
+        (self.product_count, self.projection_count) = (counters[1] as usize, counters[2] as usize);
         for value in [
             &mut self.projection_length,
-            &mut self.previous_norm,
+            &mut self.previous_norm_squared,
             &mut self.total_weight,
-            &mut self.target_deviation,
+            &mut self.target_std_dev,
             &mut self.train_error,
-            &mut self.held_out_squares,
+            &mut self.held_out_squared_error,
             &mut self.relative_gap,
         ] {
             visit(std::slice::from_mut(value));
@@ -165,7 +167,7 @@ impl Fit {
     /// Starts minimizing from the current coefficients, until the relative gap is at most `tolerance`.
     /// Without a tolerance, it uses the coarse stopping rule of cross-validation.
     pub(super) fn start(&mut self, objective: &Objective, tolerance: Option<f64>) {
-        (self.products, self.previous_norm) = (0, 0.0);
+        (self.product_count, self.previous_norm_squared) = (0, 0.0);
         self.choose_direction(objective, tolerance);
     }
 
@@ -181,7 +183,7 @@ impl Fit {
         };
         vector.extend(tail);
         vector[width] -= dot(&vector, &self.means); // Sets the intercept's entry to its optimum.
-        Some(Request { vector, is_scored: self.phase == Phase::Evaluate })
+        Some(Request { vector, needs_held_out_error: self.phase == Phase::Evaluate })
     }
 
     /// Consumes the requested product.
@@ -191,7 +193,7 @@ impl Fit {
             self.total_weight = sums[width].max(f64::MIN_POSITIVE);
         }
         let product: Vec<f64> = sums.iter().take(width + 2).map(|sum| sum / self.total_weight).collect();
-        self.products += 1;
+        self.product_count += 1;
         match self.phase {
             Phase::Means => {
                 if objective.intercept {
@@ -202,8 +204,8 @@ impl Fit {
             Phase::Evaluate => {
                 self.gradient.copy_from_slice(&product[..width]);
                 self.train_error = (dot(&self.weights, &product) - product[width + 1]).max(0.0);
-                self.target_deviation = self.target_deviation.max(self.train_error.sqrt());
-                self.held_out_squares = sums[width + 2].max(0.0);
+                self.target_std_dev = self.target_std_dev.max(self.train_error.sqrt());
+                self.held_out_squared_error = sums[width + 2].max(0.0);
                 self.phase = Phase::Idle;
             }
             Phase::Step => self.line_search(objective, tolerance, &product),
@@ -212,15 +214,20 @@ impl Fit {
         }
     }
 
-    fn slopes(&self, objective: &Objective) -> Vec<f64> {
-        (0..self.weights.len()).map(|at| objective.slope(at, self.weights[at], self.gradient[at])).collect()
+    fn subgradients(&self, objective: &Objective) -> Vec<f64> {
+        (0..self.weights.len())
+            .map(|index| objective.subgradient(index, self.weights[index], self.gradient[index]))
+            .collect()
     }
 
     /// Returns the first and second derivative of the objective along `step`.
     fn derivatives(&self, objective: &Objective, step: &[f64], product: &[f64]) -> [f64; 2] {
-        let scaled: f64 =
+        let scaled_norm_squared: f64 =
             step.iter().zip(&objective.scales).map(|(step, scale)| (step * scale).powi(2)).sum();
-        [dot(&self.slopes(objective), step), dot(step, product) + objective.penalty.l2 * scaled]
+        [
+            dot(&self.subgradients(objective), step),
+            dot(step, product) + objective.penalty.l2 * scaled_norm_squared,
+        ]
     }
 
     /// Adds `step` to the coefficients and updates the gradient and the training error. The product of the
@@ -234,35 +241,37 @@ impl Fit {
 
     fn line_search(&mut self, objective: &Objective, tolerance: Option<f64>, product: &[f64]) {
         let [slope, curvature] = self.derivatives(objective, &self.direction, product);
-        let to_zero = |at: usize| {
-            let length = -self.weights[at] / self.direction[at];
+        let step_to_zero = |index: usize| {
+            let length = -self.weights[index] / self.direction[index];
             if objective.stops_at_zero() && length > 0.0 { length } else { f64::INFINITY }
         };
-        let limit = (0..self.weights.len()).map(to_zero).fold(f64::INFINITY, f64::min);
+        let max_length = (0..self.weights.len()).map(step_to_zero).fold(f64::INFINITY, f64::min);
         let standardized = self
             .direction
             .iter()
             .zip(objective.columns)
-            .map(|(step, column)| (step * column.deviation).powi(2));
-        let min_curvature = ROUNDING * standardized.sum::<f64>();
-        if curvature <= min_curvature && limit.is_infinite() {
+            .map(|(step, column)| (step * column.std_dev).powi(2));
+        let min_curvature = ROUNDING_THRESHOLD * standardized.sum::<f64>();
+        if curvature <= min_curvature && max_length.is_infinite() {
             // The columns are collinear along this direction, so following it would only fit their rounding
             // errors.
             self.relative_gap = 0.0;
             self.phase = Phase::Evaluate;
             return;
         }
-        let optimum = (-slope / curvature.max(min_curvature)).max(0.0);
-        let length = optimum.min(limit);
-        let change =
-            |at: usize| if to_zero(at) <= length { -self.weights[at] } else { length * self.direction[at] };
+        let optimal_length = (-slope / curvature.max(min_curvature)).max(0.0);
+        let length = optimal_length.min(max_length);
+        let change = |index: usize| {
+            if step_to_zero(index) <= length { -self.weights[index] } else { length * self.direction[index] }
+        };
         let step: Vec<f64> = (0..self.weights.len()).map(change).collect();
         self.apply(&step, product, length);
-        if optimum == 0.0 || optimum >= limit {
-            self.previous_norm = 0.0;
+        if optimal_length == 0.0 || optimal_length >= max_length {
+            self.previous_norm_squared = 0.0;
         }
-        if optimum > limit {
-            (self.phase, self.projections, self.projection_length) = (Phase::Project, 0, optimum - limit);
+        if optimal_length > max_length {
+            (self.phase, self.projection_count, self.projection_length) =
+                (Phase::Project, 0, optimal_length - max_length);
         } else {
             self.choose_direction(objective, tolerance);
         }
@@ -284,89 +293,102 @@ impl Fit {
         if is_better {
             self.apply(&step, product, 1.0);
         }
-        self.projections += 1;
+        self.projection_count += 1;
         self.projection_length /= 4.0;
-        if is_better || self.projections == MAX_PROJECTIONS {
+        if is_better || self.projection_count == MAX_PROJECTIONS {
             self.choose_direction(objective, tolerance);
         }
     }
 
     /// Chooses the next search direction, or finishes if the fit has converged.
     fn choose_direction(&mut self, objective: &Objective, tolerance: Option<f64>) {
-        let slopes = self.slopes(objective);
+        let subgradients = self.subgradients(objective);
         let (mut nonzero_norm, mut zero_norm, mut penalty_norm) = (0.0, 0.0, 0.0);
-        for (at, (slope, diagonal)) in slopes.iter().zip(&objective.preconditioner).enumerate() {
-            if self.weights[at] == 0.0 && objective.stops_at_zero() {
-                zero_norm += slope * slope / diagonal;
+        for (index, (subgradient, diagonal)) in subgradients.iter().zip(&objective.preconditioner).enumerate()
+        {
+            if self.weights[index] == 0.0 && objective.stops_at_zero() {
+                zero_norm += subgradient * subgradient / diagonal;
             } else {
-                nonzero_norm += slope * slope / diagonal;
-                penalty_norm += objective.slope(at, self.weights[at], 0.0).powi(2) / diagonal;
+                nonzero_norm += subgradient * subgradient / diagonal;
+                penalty_norm += objective.subgradient(index, self.weights[index], 0.0).powi(2) / diagonal;
             }
         }
         let has_converged = match tolerance {
             Some(tolerance) => {
-                self.relative_gap = self.gap(objective, &slopes);
+                self.relative_gap = self.gap(objective, &subgradients);
                 self.relative_gap <= tolerance
             }
             None => {
                 nonzero_norm + zero_norm <= COARSE_GRADIENT.powi(2) * penalty_norm
-                    || self.max_correlation(objective, &slopes, |_| 1.0) <= COARSE_CORRELATION
-                    || self.products >= MAX_COARSE_PRODUCTS
+                    || self.max_correlation(objective, &subgradients, |_| 1.0) <= COARSE_CORRELATION
+                    || self.product_count >= MAX_COARSE_PRODUCTS
             }
         };
         if has_converged {
-            self.phase = if self.products == 0 { Phase::Idle } else { Phase::Evaluate };
+            self.phase = if self.product_count == 0 { Phase::Idle } else { Phase::Evaluate };
             return;
         }
         let releases_zeros = zero_norm > nonzero_norm;
-        let momentum =
-            if releases_zeros || self.previous_norm == 0.0 { 0.0 } else { nonzero_norm / self.previous_norm };
-        for (at, direction) in self.direction.iter_mut().enumerate() {
-            let is_free = releases_zeros || self.weights[at] != 0.0 || !objective.stops_at_zero();
-            *direction =
-                if is_free { momentum * *direction - slopes[at] / objective.preconditioner[at] } else { 0.0 };
+        let momentum = if releases_zeros || self.previous_norm_squared == 0.0 {
+            0.0
+        } else {
+            nonzero_norm / self.previous_norm_squared
+        };
+        for (index, direction) in self.direction.iter_mut().enumerate() {
+            let is_free = releases_zeros || self.weights[index] != 0.0 || !objective.stops_at_zero();
+            *direction = if is_free {
+                momentum * *direction - subgradients[index] / objective.preconditioner[index]
+            } else {
+                0.0
+            };
         }
-        self.previous_norm = nonzero_norm + if releases_zeros { zero_norm } else { 0.0 };
+        self.previous_norm_squared = nonzero_norm + if releases_zeros { zero_norm } else { 0.0 };
         self.phase = Phase::Step;
     }
 
     /// Returns the largest correlation coefficient between a column and the residual, computed from the
-    /// subgradients `slopes`. Each coefficient is first divided by the `unit` of its column.
-    fn max_correlation(&self, objective: &Objective, slopes: &[f64], unit: impl Fn(&Column) -> f64) -> f64 {
-        let residual = self.train_error.sqrt();
-        let pairs = slopes.iter().zip(objective.columns);
+    /// `subgradients`. Each coefficient is first divided by the `unit` of its column.
+    fn max_correlation(
+        &self,
+        objective: &Objective,
+        subgradients: &[f64],
+        unit: impl Fn(&Column) -> f64,
+    ) -> f64 {
+        let residual_rms = self.train_error.sqrt();
+        let pairs = subgradients.iter().zip(objective.columns);
         pairs
-            .filter(|(slope, column)| slope.abs() > ROUNDING * column.deviation * self.target_deviation)
-            .map(|(slope, column)| slope.abs() / (column.deviation * residual * unit(column)))
+            .filter(|(subgradient, column)| {
+                subgradient.abs() > ROUNDING_THRESHOLD * column.std_dev * self.target_std_dev
+            })
+            .map(|(subgradient, column)| subgradient.abs() / (column.std_dev * residual_rms * unit(column)))
             .fold(0.0, f64::max)
     }
 
     /// Returns the largest gradient of the smooth part of the objective with respect to a scaled coefficient.
     /// At zero coefficients this is the smallest L1 penalty that keeps them zero.
     pub(super) fn max_gradient(&self, objective: &Objective) -> f64 {
-        let magnitude = |at: usize| {
-            let scale = objective.scales[at];
-            let gradient = self.gradient[at] / scale + objective.penalty.l2 * scale * self.weights[at];
+        let magnitude = |index: usize| {
+            let scale = objective.scales[index];
+            let gradient = self.gradient[index] / scale + objective.penalty.l2 * scale * self.weights[index];
             if objective.positive { -gradient } else { gradient.abs() }
         };
         (0..self.weights.len())
-            .filter(|at| objective.columns[*at].deviation > 0.0)
+            .filter(|index| objective.columns[*index].std_dev > 0.0)
             .map(magnitude)
             .fold(0.0, f64::max)
     }
 
     /// Returns the smaller of the relative duality gap, which needs an L1 penalty, and the relative gradient.
-    fn gap(&self, objective: &Objective, slopes: &[f64]) -> f64 {
+    fn gap(&self, objective: &Objective, subgradients: &[f64]) -> f64 {
         // The unit is chosen so that a relative gradient of 1e-6 is about the correlation caused by rounding
         // a column to single precision.
-        let unit = |column: &Column| {
-            0.1 * (column.magnitude / column.deviation).min(100.0) / (objective.rows as f64).sqrt()
-        };
-        let relative_gradient = self.max_correlation(objective, slopes, unit).min(1.0);
+        let unit =
+            |column: &Column| 0.1 * (column.rms / column.std_dev).min(100.0) / (objective.rows as f64).sqrt();
+        let relative_gradient = self.max_correlation(objective, subgradients, unit).min(1.0);
         if objective.penalty.l1 == 0.0 {
             return relative_gradient;
         }
-        let point = Point {
+        let gap_terms = Point {
             rows: 1.0,
             square: self.train_error,
             with_target: self.train_error - dot(&self.weights, &self.gradient),
@@ -379,6 +401,6 @@ impl Fit {
             penalty: objective.penalty_of(&self.weights),
             greatest: self.max_gradient(objective),
         };
-        relative_gradient.min(point.relative_gap(objective.penalty))
+        relative_gradient.min(gap_terms.relative_gap(objective.penalty))
     }
 }

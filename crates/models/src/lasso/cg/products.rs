@@ -40,10 +40,10 @@ impl Design<'_> {
 /// Computes the same results as [`Design::multiply`], from the stacked Gram matrices of all fits.
 pub(super) fn multiply_grams(isa: Isa, grams: Table<f64>, requests: &[Option<Request>]) -> Vec<Vec<f64>> {
     let multiply = |(fit, request): (usize, &Option<Request>)| {
-        let Some(Request { vector, is_scored }) = request else { return Vec::new() };
+        let Some(Request { vector, needs_held_out_error }) = request else { return Vec::new() };
         let product_of = |fit| run_at(isa, MultiplyGram { grams: &grams, fit, vector });
         let mut product = product_of(fit);
-        product.push(if *is_scored {
+        product.push(if *needs_held_out_error {
             dot_f64(vector, &product_of(0)) - dot_f64(vector, &product)
         } else {
             0.0
@@ -118,6 +118,7 @@ impl Row {
     }
 }
 
+/// The kernel of [`Design::gram`]. Its second field is the fold.
 struct Gram<'a>(&'a Design<'a>, usize);
 
 impl Kernel for Gram<'_> {
@@ -130,8 +131,8 @@ impl Kernel for Gram<'_> {
         let mut buffer = Row::new(design);
         for row in (0..design.block.rows()).filter(|row| design.fold(*row) == fold) {
             buffer.load(design, row);
-            for (at, value) in buffer.values.iter().enumerate().filter(|(_, value)| **value != 0.0) {
-                let column = buffer.columns.get(at).copied().unwrap_or(at);
+            for (index, value) in buffer.values.iter().enumerate().filter(|(_, value)| **value != 0.0) {
+                let column = buffer.columns.get(index).copied().unwrap_or(index);
                 buffer.add_to(&mut gram[column], design.block.weight(row) * value);
             }
         }
@@ -139,6 +140,7 @@ impl Kernel for Gram<'_> {
     }
 }
 
+/// The kernel of [`Design::multiply`].
 struct Multiply<'a>(&'a Design<'a>, &'a [Option<Request>]);
 
 impl Kernel for Multiply<'_> {
@@ -155,10 +157,10 @@ impl Kernel for Multiply<'_> {
             buffer.load(design, row);
             let (weight, held_out_by) = (design.block.weight(row), design.fold(row) + 1);
             for (fit, (request, product)) in requests.iter().zip(&mut products).enumerate() {
-                let Some(Request { vector, is_scored }) = request else { continue };
+                let Some(Request { vector, needs_held_out_error }) = request else { continue };
                 if fit != held_out_by {
                     buffer.add_to(product, weight * buffer.dot(vector));
-                } else if *is_scored {
+                } else if *needs_held_out_error {
                     product[size] += weight * buffer.dot(vector).powi(2);
                 }
             }
@@ -167,6 +169,7 @@ impl Kernel for Multiply<'_> {
     }
 }
 
+/// A kernel that multiplies the stored Gram matrix of `fit` by `vector`.
 struct MultiplyGram<'a> {
     grams: &'a Table<'a, f64>,
     fit: usize,

@@ -38,8 +38,7 @@ pub(super) struct Problem<'a> {
 impl Problem<'_> {
     /// Returns the scalings to compare.
     fn scalings(&self) -> &[Scaling] {
-        let has_indicators =
-            || self.columns.iter().any(|column| column.is_indicator && column.deviation > 0.0);
+        let has_indicators = || self.columns.iter().any(|column| column.is_indicator && column.std_dev > 0.0);
         match &self.settings.standardise {
             Scaling::Auto if !self.settings.selects_penalty() => &[Scaling::None],
             Scaling::Auto if has_indicators() => &[Scaling::Numeric, Scaling::All],
@@ -54,16 +53,16 @@ impl Problem<'_> {
         let (scaling, penalty) = (self.scalings()[scaling], Penalty::new(lambda, l1_ratio));
         let scale = |column: &Column| {
             let is_scaled = scaling == Scaling::All || (scaling == Scaling::Numeric && !column.is_indicator);
-            if is_scaled && column.deviation > 0.0 { column.deviation } else { 1.0 }
+            if is_scaled && column.std_dev > 0.0 { column.std_dev } else { 1.0 }
         };
         // Least squares has many solutions if there are one-hot columns or too few rows. With equal entries
         // in the preconditioner, conjugate gradients converge to the solution of minimum norm.
         let diagonal = |column: &Column| {
             let is_underdetermined =
                 lambda == 0.0 && (column.is_indicator || self.columns.len() >= self.rows);
-            match is_underdetermined || column.deviation == 0.0 {
+            match is_underdetermined || column.std_dev == 0.0 {
                 true => 1.0,
-                false => column.deviation.powi(2) + penalty.l2 * scale(column).powi(2),
+                false => column.std_dev.powi(2) + penalty.l2 * scale(column).powi(2),
             }
         };
         let (scales, preconditioner) =
@@ -115,7 +114,7 @@ pub(super) struct Search {
     lambda: f64,
     /// The minimum held-out error with the current scaling, and the number of λs tried since that minimum.
     min_error: f64,
-    since_min: usize,
+    lambdas_since_min: usize,
     pub(super) best: Candidate,
 }
 
@@ -125,12 +124,12 @@ impl Search {
         Search { fits: vec![Fit::new(width); fits], best, ..Search::default() }
     }
 
-    /// Passes the whole state to `visit`, which may read or overwrite it. The order is part of the checkpoint
-    /// format.
+    /// Passes the complete state to `visit`, which may read or overwrite it. The order is part of the
+    /// checkpoint format.
     fn visit(&mut self, visit: &mut dyn FnMut(&mut [f64])) {
         let mut stage = self.stage as usize;
         let Candidate { weights, scaling, lambda, train_error, held_out_error } = &mut self.best;
-        for counter in [&mut stage, &mut self.scaling, &mut self.since_min, scaling] {
+        for counter in [&mut stage, &mut self.scaling, &mut self.lambdas_since_min, scaling] {
             let mut value = [*counter as f64];
             visit(&mut value);
             *counter = value[0] as usize;
@@ -155,24 +154,24 @@ impl Search {
     }
 
     pub(super) fn load(width: usize, fits: usize, stored: &[f64]) -> Search {
-        let (mut search, mut at) = (Search::new(width, fits), 0);
+        let (mut search, mut offset) = (Search::new(width, fits), 0);
         search.visit(&mut |values| {
-            values.copy_from_slice(&stored[at..at + values.len()]);
-            at += values.len();
+            values.copy_from_slice(&stored[offset..offset + values.len()]);
+            offset += values.len();
         });
         search
     }
 
     pub(super) fn store(mut self, stored: &mut [f64]) {
-        let mut at = 0;
+        let mut offset = 0;
         self.visit(&mut |values| {
-            stored[at..at + values.len()].copy_from_slice(values);
-            at += values.len();
+            stored[offset..offset + values.len()].copy_from_slice(values);
+            offset += values.len();
         });
     }
 
     /// Returns whether the penalty is final.
-    pub(super) fn has_penalty(&self) -> bool {
+    pub(super) fn is_penalty_final(&self) -> bool {
         matches!(self.stage, Stage::Refit | Stage::Finished)
     }
 
@@ -181,7 +180,7 @@ impl Search {
     }
 
     pub(super) fn relative_gap(&self) -> f64 {
-        if self.has_penalty() { self.fits[0].relative_gap } else { 1.0 }
+        if self.is_penalty_final() { self.fits[0].relative_gap } else { 1.0 }
     }
 
     /// Returns the vector that each fit needs multiplied.
@@ -192,7 +191,7 @@ impl Search {
     /// Consumes the requested products, and continues until more are needed.
     pub(super) fn advance(&mut self, problem: &Problem, products: &[Vec<f64>]) {
         let objective = problem.objective(self.scaling, self.lambda);
-        let tolerance = self.has_penalty().then_some(problem.settings.tolerance);
+        let tolerance = self.is_penalty_final().then_some(problem.settings.tolerance);
         for (fit, product) in self.fits.iter_mut().zip(products).filter(|(fit, _)| !fit.is_idle()) {
             fit.advance(&objective, tolerance, product);
         }
@@ -209,7 +208,7 @@ impl Search {
                 Stage::Finished => break,
             }
         }
-        if self.has_penalty() {
+        if self.is_penalty_final() {
             self.save_best(self.best.held_out_error);
         }
     }
@@ -218,10 +217,7 @@ impl Search {
         let (settings, objective) = (problem.settings, problem.objective(self.scaling, 0.0));
         let max_lambda = match settings.l1_ratio > 0.0 {
             true => (self.fits[0].max_gradient(&objective) / settings.l1_ratio).min(f64::MAX),
-            false => {
-                RIDGE_START
-                    * scaled_deviations(&objective).map(|deviation| deviation * deviation).sum::<f64>()
-            }
+            false => RIDGE_START * scaled_std_devs(&objective).map(|std_dev| std_dev * std_dev).sum::<f64>(),
         };
         if let Some(lambda) =
             settings.lambda.or(settings.lambda_fraction.map(|fraction| fraction * max_lambda))
@@ -241,13 +237,13 @@ impl Search {
 
     /// Scores the current λ and moves on to the next λ, the next scaling or the final fit.
     fn finish_lambda(&mut self, problem: &Problem) {
-        let error =
-            self.fits[1..].iter().map(|fit| fit.held_out_squares).sum::<f64>() / self.fits[0].total_weight;
+        let error = self.fits[1..].iter().map(|fit| fit.held_out_squared_error).sum::<f64>()
+            / self.fits[0].total_weight;
         let is_first = self.scaling == 0 && self.min_error == f64::MAX;
         if is_first || error < self.best.held_out_error {
             self.save_best(error);
         }
-        self.since_min = if error < self.min_error { 0 } else { self.since_min + 1 };
+        self.lambdas_since_min = if error < self.min_error { 0 } else { self.lambdas_since_min + 1 };
         self.min_error = self.min_error.min(error);
         if !self.ends_sequence(problem, error) {
             let ratio = if problem.settings.l1_ratio > 0.0 { LASSO_RATIO } else { RIDGE_RATIO };
@@ -265,15 +261,15 @@ impl Search {
     fn ends_sequence(&self, problem: &Problem, error: f64) -> bool {
         let (objective, fit) = (problem.objective(self.scaling, self.lambda), &self.fits[0]);
         let Penalty { l1, l2 } = objective.penalty;
-        let has_effect = |deviation: f64| {
-            l1 > MIN_PENALTY * deviation * fit.target_deviation || l2 > MIN_PENALTY * deviation * deviation
+        let has_effect = |std_dev: f64| {
+            l1 > MIN_PENALTY * std_dev * fit.target_std_dev || l2 > MIN_PENALTY * std_dev * std_dev
         };
         let nonzeros = fit.weights.iter().filter(|weight| **weight != 0.0).count();
         let is_saturated = l1 > 0.0 && 2 * nonzeros > problem.columns.len().min(problem.rows);
         let overfits =
-            self.since_min >= PATIENCE && (is_saturated || error > OVERFIT_FACTOR * self.min_error);
+            self.lambdas_since_min >= PATIENCE && (is_saturated || error > OVERFIT_FACTOR * self.min_error);
         let interpolates = problem.columns.len() >= problem.rows && fit.train_error < INTERPOLATION * error;
-        let is_penalized = fit.target_deviation > 0.0 && scaled_deviations(&objective).any(has_effect);
+        let is_penalized = fit.target_std_dev > 0.0 && scaled_std_devs(&objective).any(has_effect);
         !is_penalized || interpolates || (overfits && problem.columns.len() > MAX_GRAM_COLUMNS)
     }
 
@@ -285,9 +281,9 @@ impl Search {
     }
 }
 
-/// Returns the deviations of the usable columns after scaling.
-fn scaled_deviations(objective: &Objective) -> impl Iterator<Item = f64> {
+/// Returns the standard deviations of the usable columns after scaling.
+fn scaled_std_devs(objective: &Objective) -> impl Iterator<Item = f64> {
     let deviations =
-        objective.columns.iter().zip(&objective.scales).map(|(column, scale)| column.deviation / scale);
-    deviations.filter(|deviation| *deviation > 0.0)
+        objective.columns.iter().zip(&objective.scales).map(|(column, scale)| column.std_dev / scale);
+    deviations.filter(|std_dev| *std_dev > 0.0)
 }

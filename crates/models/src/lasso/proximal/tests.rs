@@ -17,7 +17,8 @@ const DENSE: &str = "synth:lasso?n=150&columns=60&correlation=0.5&support=6";
 fn run(data: &str, [workers, lanes]: [usize; 2]) -> (Run, Source) {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
-    let mut run = Run { workers, lanes, eval_every: 20, ..crate::run("lasso", data).expect("known") };
+    let mut run =
+        Run { workers, lanes, eval_every: 20, ..crate::run("lasso", data).expect("the model exists") };
     run.settings["standardise"] = json!(true);
     run.settings["lambda_fraction"] = json!(0.1);
     run.stop.epochs = 10_000;
@@ -35,10 +36,10 @@ fn proximal(
     cluster: &Cluster,
     data: &str,
     strategy: &str,
-    shape: [usize; 2],
+    workers_and_lanes: [usize; 2],
     customize: impl Fn(&mut Run),
 ) -> Outcome {
-    let (mut run, source) = run(data, shape);
+    let (mut run, source) = run(data, workers_and_lanes);
     run.strategy = strategy.parse().expect("a strategy");
     if strategy == "allreduce" {
         run.settings["solver"] = json!("proximal"); // It is the default under the other strategies.
@@ -106,16 +107,16 @@ fn reference_problem(data: &str) -> (Vec<Vec<f64>>, Vec<f64>, f64) {
         .map(|column| rows.values.iter().skip(column).step_by(rows.width).map(|v| f64::from(*v)).collect())
         .collect();
     let targets: Vec<f64> = rows.targets.iter().map(|target| f64::from(*target)).collect();
-    let (mut vector, mut value) = (vec![1.0; columns.len()], 0.0);
+    let (mut vector, mut eigenvalue) = (vec![1.0; columns.len()], 0.0);
     for _ in 0..2000 {
-        let fit = |row: usize| columns.iter().zip(&vector).map(|(x, v)| x[row] * v).sum::<f64>();
-        let scores: Vec<f64> = (0..targets.len()).map(fit).collect();
-        let inner = |x: &Vec<f64>| x.iter().zip(&scores).map(|(a, b)| a * b).sum::<f64>();
-        vector = columns.iter().map(|x| inner(x) / targets.len() as f64).collect();
-        value = vector.iter().map(|v| v * v).sum::<f64>().sqrt();
-        vector.iter_mut().for_each(|v| *v /= value);
+        let predict = |row: usize| columns.iter().zip(&vector).map(|(x, v)| x[row] * v).sum::<f64>();
+        let scores: Vec<f64> = (0..targets.len()).map(predict).collect();
+        let dot_with_scores = |x: &Vec<f64>| x.iter().zip(&scores).map(|(a, b)| a * b).sum::<f64>();
+        vector = columns.iter().map(|x| dot_with_scores(x) / targets.len() as f64).collect();
+        eigenvalue = vector.iter().map(|v| v * v).sum::<f64>().sqrt();
+        vector.iter_mut().for_each(|v| *v /= eigenvalue);
     }
-    (columns, targets, value)
+    (columns, targets, eigenvalue)
 }
 
 /// One lane takes textbook steps of size 1 / L, where L is a tight upper bound on the largest eigenvalue.
@@ -149,32 +150,33 @@ fn one_lane_matches_a_reference_loop() {
     let mut weights = vec![0.0; columns.len()];
     for _ in 0..30 {
         serial.epoch().expect("no divergence");
-        let fit = |row: usize| columns.iter().zip(&weights).map(|(x, w)| x[row] * w).sum::<f64>();
-        let residual: Vec<f64> = targets.iter().enumerate().map(|(row, target)| target - fit(row)).collect();
+        let predict = |row: usize| columns.iter().zip(&weights).map(|(x, w)| x[row] * w).sum::<f64>();
+        let residual: Vec<f64> =
+            targets.iter().enumerate().map(|(row, target)| target - predict(row)).collect();
         let step = |(x, w): (&Vec<f64>, &f64)| {
             soft_threshold(w + correlation(x, &residual) / estimate, lambda / estimate)
         };
         weights = columns.iter().zip(&weights).map(step).collect();
     }
     assert!(weights.iter().any(|weight| *weight != 0.0) && source.shape().rows == rows);
-    let found = serial.params.table::<f64>(crate::lasso::COEFFICIENTS);
+    let coefficients = serial.params.table::<f64>(crate::lasso::COEFFICIENTS);
     for (column, weight) in weights.iter().enumerate() {
-        let actual = found.row(column)[0];
+        let actual = coefficients.row(column)[0];
         assert!((actual - weight).abs() < 1e-5, "column {column}: got {actual}, expected {weight}");
     }
 }
 
 #[test]
 fn incompatible_settings_are_rejected() {
-    let rejected = |strategy: &str, solver: &str, path: usize| {
+    let error_for = |strategy: &str, solver: &str, path: usize| {
         let (mut run, source) = run(DENSE, [1, 1]);
         run.strategy = strategy.parse().expect("a strategy");
         (run.settings["solver"], run.settings["path"]) = (json!(solver), json!(path));
         crate::train(&Cluster::Threads(1), &run, &source).expect_err("rejected").to_string()
     };
-    assert!(rejected("ssp:2", "workingset", 1).contains("solver = workingset needs synchronous sums"));
-    assert!(rejected("scheduled", "proximal", 1).contains("remove solver = proximal"));
-    assert!(rejected("bsp", "proximal", 3).contains("path = 3 with solver = proximal; allowed: 1"));
+    assert!(error_for("ssp:2", "workingset", 1).contains("solver = workingset needs synchronous sums"));
+    assert!(error_for("scheduled", "proximal", 1).contains("remove solver = proximal"));
+    assert!(error_for("bsp", "proximal", 3).contains("path = 3 with solver = proximal; allowed: 1"));
 }
 
 #[test]

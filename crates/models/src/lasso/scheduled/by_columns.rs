@@ -6,12 +6,12 @@
 //! round needs a single reduction. The scheduler also needs the products of pairs of candidate columns, which
 //! may be on different lanes. Those columns are sent, and every worker multiplies them locally.
 //!
-//! A round's message has one part for the selected columns (*picks*) and one for the candidate pairs.
+//! A round's message has one part for the selected columns and one for the candidate pairs.
 //! `shift`, `sum` and `vector` are the parts of a [`Column`] or a [`ResidualView`]:
 //!
 //! ```text
-//! picks:  x̃ᵀ r of each │ change to the residual: shift, sum, vector
-//! pairs:  shift, vector │ shift, vector │ ...   for each column that occurs in a pair
+//! selected:  x̃ᵀ r of each │ change to the residual: shift, sum, vector
+//! pairs:     shift, vector │ shift, vector │ ...   for each column that occurs in a pair
 //! ```
 //!
 //! A vector is sent as row indices and values, or densely if that is shorter.
@@ -26,26 +26,26 @@ use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
 
 /// The position of the stored-value count among a column's statistics.
-const STORED: usize = 3;
+const STORED_COUNT: usize = 3;
 
 /// The number of statistics per column: the three in [`COLUMN_SUMS`] and the count of stored values.
 pub(in crate::lasso) const COLUMN_STATS: usize = 4;
 
-/// The wire format of a vector of `rows` values that is a linear combination of columns with `stored` values
-/// in total.
+/// The wire format of a vector of `rows` values that is a linear combination of columns with `stored_count`
+/// values in total.
 #[derive(Clone, Copy)]
-struct Packing {
+struct VectorEncoding {
     rows: usize,
-    stored: usize,
+    stored_count: usize,
 }
 
-impl Packing {
+impl VectorEncoding {
     fn is_dense(self) -> bool {
-        self.rows <= 2 * self.stored
+        self.rows <= 2 * self.stored_count
     }
 
     fn packed_len(self) -> usize {
-        if self.is_dense() { self.rows } else { 2 * self.stored }
+        if self.is_dense() { self.rows } else { 2 * self.stored_count }
     }
 
     /// Adds `factor` times the stored values of `column` to `out`. `offset` is the number of stored values in
@@ -61,7 +61,7 @@ impl Packing {
                 }
             }
             Column::Sparse { row_indices, values, .. } => {
-                let (rows, out) = out.split_at_mut(self.stored);
+                let (rows, out) = out.split_at_mut(self.stored_count);
                 let entries = rows.iter_mut().zip(out).skip(offset);
                 for ((row, out), (row_index, value)) in entries.zip(row_indices.iter().zip(*values)) {
                     (*row, *out) = (f64::from(*row_index), factor * f64::from(*value));
@@ -76,7 +76,7 @@ impl Packing {
             packed.iter().enumerate().for_each(|(row, value)| visit(row, *value));
             return;
         }
-        let (rows, values) = packed.split_at(self.stored.min(packed.len()));
+        let (rows, values) = packed.split_at(self.stored_count.min(packed.len()));
         rows.iter().zip(values).for_each(|(row, value)| visit(*row as usize, *value));
     }
 }
@@ -96,22 +96,22 @@ fn stored_counts(block: &Block, width: usize) -> Vec<f64> {
     let dunlin::data::Contents::Sparse(rows) = &block.contents else {
         return vec![block.rows() as f64; width];
     };
-    let mut stored = vec![0.0; width];
-    rows.columns.iter().for_each(|column| stored[*column as usize] += 1.0);
-    stored
+    let mut stored_count = vec![0.0; width];
+    rows.columns.iter().for_each(|column| stored_count[*column as usize] += 1.0);
+    stored_count
 }
 
 /// Returns a view of the residual table for data with `rows` rows.
 pub(in crate::lasso) fn residual(params: &Params, rows: usize) -> ResidualView<'_> {
-    let (stored, scalars) = params.table::<f64>(RESIDUAL_TABLE).flat().split_at(rows);
-    ResidualView { stored, shift: scalars[0], sum: scalars[1] }
+    let (unshifted, scalars) = params.table::<f64>(RESIDUAL_TABLE).flat().split_at(rows);
+    ResidualView { unshifted, shift: scalars[0], sum: scalars[1] }
 }
 
 /// Counts the stored values of a lane's columns, which start at `first`, in the first round of `begin`.
 pub(in crate::lasso) fn count_stored_values(block: &Block, first: usize, width: usize, params: &mut Params) {
-    let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
-    for (column, stored) in (first..).zip(stored_counts(block, width)) {
-        squares.row_mut(column)[STORED] += stored;
+    let mut column_sums = params.table_mut::<f64>(COLUMN_SUMS);
+    for (column, stored_count) in (first..).zip(stored_counts(block, width)) {
+        column_sums.row_mut(column)[STORED_COUNT] += stored_count;
     }
 }
 
@@ -124,10 +124,11 @@ pub(in crate::lasso) fn init_residual(target: &[f64], params: &mut Params) {
 }
 
 impl Lasso {
-    fn packing(&self, variables: &[u32], params: &Params) -> Packing {
-        let squares = params.table::<f64>(COLUMN_SUMS);
-        let stored = |variable: &u32| (squares.row(*variable as usize)[STORED] as usize).min(self.rows);
-        Packing { rows: self.rows, stored: variables.iter().map(stored).sum() }
+    fn encoding(&self, variables: &[u32], params: &Params) -> VectorEncoding {
+        let column_sums = params.table::<f64>(COLUMN_SUMS);
+        let stored_count =
+            |variable: &u32| (column_sums.row(*variable as usize)[STORED_COUNT] as usize).min(self.rows);
+        VectorEncoding { rows: self.rows, stored_count: variables.iter().map(stored_count).sum() }
     }
 
     /// Adds x̃ᵀ r and the resulting change to the residual, for the selected columns that this lane holds.
@@ -136,27 +137,27 @@ impl Lasso {
         variables: &[u32],
         block: &Block,
         params: &Params,
-        prepared: &PreparedBlock,
+        prepared_block: &PreparedBlock,
         out: &mut [f64],
     ) {
         let (range, penalty) = (self.column_range(block.id as usize), self.current_penalty(params));
         let residual = residual(params, self.rows);
         let (products, change) = out.split_at_mut(variables.len().min(out.len()));
         let [shift, sum, vector @ ..] = change else { return };
-        let (packing, mut offset) = (self.packing(variables, params), 0);
+        let (encoding, mut offset) = (self.encoding(variables, params), 0);
         for (variable, product) in variables.iter().zip(products) {
             let index = *variable as usize;
             if range.contains(&index) {
-                let column = prepared.columns.column((index - range.start) as u32);
+                let column = prepared_block.columns.column((index - range.start) as u32);
                 *product += residual.product(&column);
                 let [old, new] = coordinate_update(self, penalty, params, index, *product);
                 if new != old {
-                    packing.add(&column, old - new, offset, vector);
+                    encoding.add(&column, old - new, offset, vector);
                     *shift += (new - old) * column.shift();
-                    *sum -= (new - old) * column.total(self.rows);
+                    *sum -= (new - old) * column.centered_sum(self.rows);
                 }
             }
-            offset += self.packing(&[*variable], params).stored;
+            offset += self.encoding(&[*variable], params).stored_count;
         }
     }
 
@@ -166,18 +167,18 @@ impl Lasso {
         pairs: &[Pair],
         block: &Block,
         params: &Params,
-        prepared: &PreparedBlock,
+        prepared_block: &PreparedBlock,
         mut out: &mut [f64],
     ) {
         let range = self.column_range(block.id as usize);
         for variable in paired_variables(pairs) {
-            let packing = self.packing(&[variable], params);
-            let (record, rest) = out.split_at_mut((1 + packing.packed_len()).min(out.len()));
+            let encoding = self.encoding(&[variable], params);
+            let (record, rest) = out.split_at_mut((1 + encoding.packed_len()).min(out.len()));
             out = rest;
             if let (true, [shift, vector @ ..]) = (range.contains(&(variable as usize)), record) {
-                let column = prepared.columns.column((variable as usize - range.start) as u32);
+                let column = prepared_block.columns.column((variable as usize - range.start) as u32);
                 *shift += column.shift();
-                packing.add(&column, 1.0, 0, vector);
+                encoding.add(&column, 1.0, 0, vector);
             }
         }
     }
@@ -185,7 +186,7 @@ impl Lasso {
 
 /// A column received from another lane.
 struct ReceivedColumn<'a> {
-    packing: Packing,
+    encoding: VectorEncoding,
     packed: &'a [f64],
     shift: f64,
     /// The sum of its stored values.
@@ -197,13 +198,13 @@ pub(super) struct ColumnExchange(pub(super) Lasso);
 
 impl ColumnExchange {
     /// Applies the change to the residual, summed over all lanes.
-    fn apply_change(&self, picks: &[u32], change: &[f64], params: &mut Params) {
+    fn apply_change(&self, selected: &[u32], change: &[f64], params: &mut Params) {
         let [shift, sum, vector @ ..] = change else { return };
-        let packing = self.0.packing(picks, params);
+        let encoding = self.0.encoding(selected, params);
         let mut table = params.table_mut::<f64>(RESIDUAL_TABLE);
-        let (stored, scalars) = table.flat_mut().split_at_mut(self.0.rows);
-        packing.for_each_entry(vector, |row, value| {
-            if let Some(residual) = stored.get_mut(row) {
+        let (unshifted, scalars) = table.flat_mut().split_at_mut(self.0.rows);
+        encoding.for_each_entry(vector, |row, value| {
+            if let Some(residual) = unshifted.get_mut(row) {
                 *residual += value;
             }
         });
@@ -215,25 +216,25 @@ impl ColumnExchange {
         let variables = paired_variables(pairs);
         let mut columns = Vec::with_capacity(variables.len());
         for variable in &variables {
-            let packing = self.0.packing(&[*variable], params);
-            let (record, rest) = buffer.split_at((1 + packing.packed_len()).min(buffer.len()));
+            let encoding = self.0.encoding(&[*variable], params);
+            let (record, rest) = buffer.split_at((1 + encoding.packed_len()).min(buffer.len()));
             buffer = rest;
             let (shift, vector) = record.split_first().unwrap_or((&0.0, &[]));
             let mut sum = 0.0;
-            packing.for_each_entry(vector, |_, value| sum += value);
-            columns.push(ReceivedColumn { packing, packed: vector, shift: *shift, sum });
+            encoding.for_each_entry(vector, |_, value| sum += value);
+            columns.push(ReceivedColumn { encoding, packed: vector, shift: *shift, sum });
         }
         let mut out = vec![0.0; pairs.len()];
         let position = |variable| variables.partition_point(|other| *other < variable);
-        let square = |variable: u32| {
+        let norm_squared = |variable: u32| {
             let factor = self.0.scale(params, variable as usize).factor;
             params.table::<f64>(COLUMN_SUMS).row(variable as usize)[1] * factor * factor
         };
         let mut distinct_pairs = Vec::with_capacity(pairs.len());
-        for (at, (left, right)) in pairs.iter().enumerate() {
+        for (index, (left, right)) in pairs.iter().enumerate() {
             match left == right {
-                true => out[at] = square(*left),
-                false => distinct_pairs.push((position(*left), position(*right), at)),
+                true => out[index] = norm_squared(*left),
+                false => distinct_pairs.push((position(*left), position(*right), index)),
             }
         }
         run_at(
@@ -245,19 +246,20 @@ impl ColumnExchange {
 }
 
 impl Exchange for ColumnExchange {
+    /// Returns the lengths of the two parts of a round's message.
     fn numbers(&self, round: &Round, params: &Params) -> [usize; 2] {
-        let picks = match round.picks.len() {
+        let selected_len = match round.picks.len() {
             0 => 0,
-            count => count + 2 + self.0.packing(&round.picks, params).packed_len(),
+            count => count + 2 + self.0.encoding(&round.picks, params).packed_len(),
         };
-        let record = |variable: u32| 1 + self.0.packing(&[variable], params).packed_len();
-        [picks, paired_variables(&round.pairs).into_iter().map(record).sum()]
+        let record_len = |variable: u32| 1 + self.0.encoding(&[variable], params).packed_len();
+        [selected_len, paired_variables(&round.pairs).into_iter().map(record_len).sum()]
     }
 
     fn receive(&self, round: &Round, sums: &[f64], params: &mut Params) -> Vec<f64> {
-        let [picked, _] = self.numbers(round, params);
-        let (picked, columns) = sums.split_at(picked.min(sums.len()));
-        let (products, change) = picked.split_at(round.picks.len().min(picked.len()));
+        let [selected_len, _] = self.numbers(round, params);
+        let (selected_part, columns) = sums.split_at(selected_len.min(sums.len()));
+        let (products, change) = selected_part.split_at(round.picks.len().min(selected_part.len()));
         self.apply_change(&round.picks, change, params);
         let mut out = products.to_vec();
         out.extend(self.products(&round.pairs, columns, params));
@@ -282,26 +284,26 @@ impl Kernel for Products<'_> {
         let mut dense_left = vec![0.0; self.rows];
         for pairs in self.pairs.chunk_by(|(one, ..), (other, ..)| one == other) {
             let left = &self.columns[pairs[0].0];
-            left.packing.for_each_entry(left.packed, |row, value| {
+            left.encoding.for_each_entry(left.packed, |row, value| {
                 if let Some(dense_left) = dense_left.get_mut(row) {
                     *dense_left += value;
                 }
             });
-            for (_, right, at) in pairs {
+            for (_, right, index) in pairs {
                 let right = &self.columns[*right];
-                let uncentered = match right.packing.is_dense() {
+                let uncentered = match right.encoding.is_dense() {
                     true => dot_f64(&dense_left, right.packed),
                     false => {
                         let mut sum = 0.0;
                         let dense_left = &dense_left;
-                        right.packing.for_each_entry(right.packed, |row, value| {
+                        right.encoding.for_each_entry(right.packed, |row, value| {
                             sum += value * dense_left.get(row).copied().unwrap_or(0.0);
                         });
                         sum
                     }
                 };
                 let (a, b) = (left.shift, right.shift);
-                self.out[*at] = uncentered - a * right.sum - b * left.sum + self.rows as f64 * a * b;
+                self.out[*index] = uncentered - a * right.sum - b * left.sum + self.rows as f64 * a * b;
             }
             dense_left.fill(0.0);
         }

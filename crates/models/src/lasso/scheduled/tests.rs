@@ -14,7 +14,7 @@ const DENSE: &str = "synth:lasso?n=150&columns=60&correlation=0.8&support=6";
 fn train(data: &str, strategy: &str, [workers, lanes]: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
-    let mut run = Run { workers, lanes, ..crate::run("lasso", data).expect("known") };
+    let mut run = Run { workers, lanes, ..crate::run("lasso", data).expect("the model exists") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings["standardise"] = json!(true);
     run.settings["tolerance"] = json!(1e-10);
@@ -51,9 +51,12 @@ fn reaches_the_working_set_optimum() {
                     };
                     run.stop.until = Some(near_optimum);
                 });
-                let excess = outcome.metrics["train_objective"] / expected - 1.0;
+                let relative_excess = outcome.metrics["train_objective"] / expected - 1.0;
                 let context = format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes");
-                assert!(excess < 2e-8 && excess > -1e-8, "{context}: {excess:e} above the optimum");
+                assert!(
+                    relative_excess < 2e-8 && relative_excess > -1e-8,
+                    "{context}: {relative_excess:e} above the optimum"
+                );
             }
         }
     }
@@ -75,13 +78,16 @@ fn a_run_ends_on_the_duality_gap() {
         let expected = train(data, "allreduce", [1, 1], configure(1e-10)).metrics["train_objective"];
         for tolerance in [1e-2, 1e-6, 1e-9].into_iter().take(cases(2, 3)) {
             let outcome = train(data, "scheduled:dependency,want=16", [workers, lanes], configure(tolerance));
-            let excess = outcome.metrics["train_objective"] / expected - 1.0;
+            let relative_excess = outcome.metrics["train_objective"] / expected - 1.0;
             let gap = outcome.metrics["relative_gap"];
             let context =
-                format!("{data}, {l1_ratio}, {lanes} lanes, {tolerance:e}: {excess:e}, gap {gap:e}");
+                format!("{data}, {l1_ratio}, {lanes} lanes, {tolerance:e}: {relative_excess:e}, gap {gap:e}");
             assert_eq!(outcome.reason, "converged", "{context}");
             // The slack allows for columns being scaled in single precision.
-            assert!(gap <= tolerance && gap > 0.0 && excess <= gap + 2e-8 && excess > -2e-8, "{context}");
+            assert!(
+                gap <= tolerance && gap > 0.0 && relative_excess <= gap + 2e-8 && relative_excess > -2e-8,
+                "{context}"
+            );
         }
     }
 }
@@ -100,7 +106,7 @@ fn on_correlated_columns_unchecked_updates_diverge_where_checked_ones_descend() 
     let data = "synth:correlated?n=300&columns=600&nonzeros=25&keep=0.9&jitter=0.1&support=30";
     let options = ReadOptions { targets: true, blocks: 2, ..ReadOptions::default() };
     let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
-    let mut run = Run { lanes: 2, ..crate::run("lasso", data).expect("known") };
+    let mut run = Run { lanes: 2, ..crate::run("lasso", data).expect("the model exists") };
     run.settings["lambda_fraction"] = json!(0.1);
     run.stop.epochs = 60;
     run.strategy = "scheduled:random,want=300".parse().expect("a strategy");

@@ -12,7 +12,7 @@
 //! [`MAX_SCORE_CHANGE`] divided by the standard deviation of its feature. By convexity, if the optimum is k
 //! times as far away as the box allows, the estimate is too small by at most a factor of k.
 
-use super::{FEATURES, Plbfgs, Vector, coefficients};
+use super::{FEATURES, Plbfgs, Vector, penalty_coefficients};
 use crate::linear::dot;
 use dunlin::Params;
 
@@ -24,27 +24,31 @@ impl Plbfgs {
     /// Returns the largest possible decrease of the objective from the accepted point, whose summed loss is
     /// `loss`.
     pub(super) fn max_decrease(&self, params: &Params, loss: f64) -> f64 {
-        let slopes = self.centered_subgradient(params);
+        let subgradient = self.centered_subgradient(params);
         let features = params.table::<f64>(FEATURES);
         let (mut weight_decrease, mut intercept_decrease) = (0.0, 0.0);
-        for (output, slopes) in slopes.chunks_exact(self.inputs).enumerate() {
+        for (output, subgradient) in subgradient.chunks_exact(self.inputs).enumerate() {
             let [point, means, scatter] = [Vector::Point, Vector::Means, Vector::Scatter]
                 .map(|vector| &vector.get(params)[output * self.inputs..][..self.inputs]);
-            let total = self.total_curvature(params, output);
-            for (input, coefficient) in coefficients(params).take(self.penalized).enumerate() {
-                let slope = slopes[input].abs();
+            let total_curvature = self.total_curvature(params, output);
+            for (input, coefficient) in penalty_coefficients(params).take(self.penalized_inputs).enumerate() {
+                let slope = subgradient[input].abs();
                 if slope == 0.0 {
                     continue;
                 }
                 // One outlier inflates the standard deviation, which would shrink the box and hide possible
                 // progress on the other rows. The geometric mean of the magnitudes therefore caps it.
-                let spread = (scatter[input] / total).sqrt().min(features.row(input)[2]);
-                let in_box = slope * (point[input].abs() + MAX_SCORE_CHANGE / spread);
-                weight_decrease +=
-                    if self.objective.is_l1 { in_box } else { in_box.min(0.5 * slope * slope / coefficient) };
+                let feature_scale = (scatter[input] / total_curvature).sqrt().min(features.row(input)[2]);
+                let decrease_within_box = slope * (point[input].abs() + MAX_SCORE_CHANGE / feature_scale);
+                weight_decrease += if self.objective.is_l1 {
+                    decrease_within_box
+                } else {
+                    decrease_within_box.min(0.5 * slope * slope / coefficient)
+                };
             }
-            if let Some(intercept) = self.free_intercept() {
-                intercept_decrease += slopes[intercept].abs() * (dot(means, point).abs() + MAX_SCORE_CHANGE);
+            if let Some(intercept) = self.unpenalized_intercept() {
+                intercept_decrease +=
+                    subgradient[intercept].abs() * (dot(means, point).abs() + MAX_SCORE_CHANGE);
             }
         }
         if self.objective.is_l1 {
@@ -56,9 +60,11 @@ impl Plbfgs {
     /// Returns the gap to the dual point that results from shrinking the gradient until it is feasible.
     fn l1_duality_gap(&self, params: &Params, loss: f64) -> f64 {
         let (point, gradient) = (Vector::Point.get(params), self.centered_gradient(params));
-        let gradient = &gradient[..self.penalized];
-        let ratios =
-            gradient.iter().zip(coefficients(params)).map(|(slope, coefficient)| slope.abs() / coefficient);
+        let gradient = &gradient[..self.penalized_inputs];
+        let ratios = gradient
+            .iter()
+            .zip(penalty_coefficients(params))
+            .map(|(slope, coefficient)| slope.abs() / coefficient);
         loss + self.penalty(params, point) - (loss - dot(gradient, point)) / ratios.fold(1.0, f64::max)
     }
 }

@@ -48,7 +48,7 @@ impl Plbfgs {
         sums.add("rows", classes.len() as f64);
         sums.add("loss", loss.exact);
         sums.add("smooth_loss", loss.smooth);
-        sums.add("minorant", loss.minorant);
+        sums.add("minorant", loss.tangent_bound);
     }
 }
 
@@ -97,33 +97,36 @@ impl RowLosses<'_> {
             let overshoot = 10.0 * (deficit - hinge);
             return (2.0 * hinge, 2.0 / (1.0 + overshoot * overshoot));
         }
-        let State { smoothing, update_smoothing, .. } = self.state;
-        let (exact, quadratic, limit) = match self.loss {
+        let State { smoothing, multiplier_update_smoothing, .. } = self.state;
+        let (exact_loss, quadratic_coefficient, max_multiplier) = match self.loss {
             Loss::Hinge => (hinge, 0.0, 1.0),
             _ => (hinge * hinge, 0.5, f64::INFINITY),
         };
-        let maximizer =
-            |multiplier: f32, width: f64| (deficit + width * f64::from(multiplier)) / (width + quadratic);
+        let maximizer = |multiplier: f32, width: f64| {
+            (deficit + width * f64::from(multiplier)) / (width + quadratic_coefficient)
+        };
         let multiplier = &mut self.multipliers[index];
-        if update_smoothing > 0.0 {
-            *multiplier = maximizer(*multiplier, update_smoothing).clamp(0.0, limit) as f32;
+        if multiplier_update_smoothing > 0.0 {
+            *multiplier =
+                maximizer(*multiplier, multiplier_update_smoothing).clamp(0.0, max_multiplier) as f32;
         }
         let unclamped = maximizer(*multiplier, smoothing);
-        let slope = unclamped.clamp(0.0, limit);
+        let slope = unclamped.clamp(0.0, max_multiplier);
         let (change, overshoot) = (slope - f64::from(*multiplier), 5.0 * (unclamped - slope));
-        let minorant = slope * (deficit - 0.5 * quadratic * slope);
-        self.accumulate(c, [exact, minorant - 0.5 * smoothing * change * change, minorant]);
-        (slope, 1.0 / ((smoothing + quadratic) * (1.0 + overshoot * overshoot)))
+        let tangent_bound = slope * (deficit - 0.5 * quadratic_coefficient * slope);
+        self.accumulate(c, [exact_loss, tangent_bound - 0.5 * smoothing * change * change, tangent_bound]);
+        (slope, 1.0 / ((smoothing + quadratic_coefficient) * (1.0 + overshoot * overshoot)))
     }
 
     #[inline(always)]
-    fn accumulate(&mut self, c: f64, [exact, smooth, minorant]: [f64; 3]) {
+    fn accumulate(&mut self, c: f64, [exact, smooth, tangent_bound]: [f64; 3]) {
         self.total.exact += c * exact;
         self.total.smooth += c * smooth;
-        self.total.minorant += c * minorant;
+        self.total.tangent_bound += c * tangent_bound;
     }
 }
 
+/// The kernel that evaluates the trial point on the rows of one block.
 struct Pass<'a> {
     solver: &'a Plbfgs,
     rows: Rows<'a>,
@@ -152,7 +155,7 @@ impl Pass<'_> {
         let [trial, features, mut gradient, mut moments, table] =
             self.params.tables_mut::<f64, 5>([TRIAL, FEATURES, GRADIENT, MOMENTS, DENSE_BLOCK]);
         let mut products = OuterProducts::new(table, solver);
-        let (mut entries, mut in_block) = (Vec::new(), Vec::new());
+        let (mut entries, mut block_entries) = (Vec::new(), Vec::new());
         for (row, class) in self.classes.iter().enumerate() {
             let c = solver.objective.c * f64::from(self.rows.weight(row));
             let (columns, values) = self.rows.row(row);
@@ -172,16 +175,16 @@ impl Pass<'_> {
             if !self.losses.state.needs_curvature() {
                 continue;
             }
-            in_block.clear();
+            block_entries.clear();
             for &(input, value) in &entries {
-                let (first, second) = moments.row_mut(input).split_at_mut(outputs);
-                axpy(first, value, curvatures);
-                axpy(second, value * value, curvatures);
+                let (first_moments, second_moments) = moments.row_mut(input).split_at_mut(outputs);
+                axpy(first_moments, value, curvatures);
+                axpy(second_moments, value * value, curvatures);
                 if let Some(position) = (features.row(input)[1] as usize).checked_sub(1) {
-                    in_block.push((position, value));
+                    block_entries.push((position, value));
                 }
             }
-            products.add(&in_block, curvatures);
+            products.add(&block_entries, curvatures);
         }
         products.flush();
         self.losses.total
@@ -193,15 +196,15 @@ impl Pass<'_> {
 struct OuterProducts<'a> {
     table: TableMut<'a, f64>,
     size: usize,
-    pending: usize,
+    pending_rows: usize,
     values: Vec<f64>,
     curvatures: Vec<[f64; ROW_BATCH]>,
 }
 
 impl<'a> OuterProducts<'a> {
     fn new(table: TableMut<'a, f64>, solver: &Plbfgs) -> OuterProducts<'a> {
-        let (size, curvatures) = (solver.block, vec![[0.0; ROW_BATCH]; solver.outputs]);
-        OuterProducts { table, size, pending: 0, values: vec![0.0; ROW_BATCH * size], curvatures }
+        let (size, curvatures) = (solver.dense_block_size, vec![[0.0; ROW_BATCH]; solver.outputs]);
+        OuterProducts { table, size, pending_rows: 0, values: vec![0.0; ROW_BATCH * size], curvatures }
     }
 
     #[inline(always)]
@@ -213,24 +216,24 @@ impl<'a> OuterProducts<'a> {
             if is_sparse {
                 add_outer_product(entries, *curvature, sums);
             } else {
-                self.curvatures[output][self.pending] = *curvature;
+                self.curvatures[output][self.pending_rows] = *curvature;
             }
         }
         if is_sparse {
             return;
         }
         for (position, value) in entries {
-            self.values[self.pending * self.size + position] = *value;
+            self.values[self.pending_rows * self.size + position] = *value;
         }
-        self.pending += 1;
-        if self.pending == ROW_BATCH {
+        self.pending_rows += 1;
+        if self.pending_rows == ROW_BATCH {
             self.flush();
         }
     }
 
     #[inline(always)]
     fn flush(&mut self) {
-        if self.pending == 0 {
+        if self.pending_rows == 0 {
             return;
         }
         let rows = std::array::from_fn(|row| &self.values[row * self.size..][..self.size]);
@@ -238,6 +241,6 @@ impl<'a> OuterProducts<'a> {
             add_outer_products(rows, *curvatures, self.table.row_mut(output));
         }
         self.values.fill(0.0);
-        self.pending = 0;
+        self.pending_rows = 0;
     }
 }

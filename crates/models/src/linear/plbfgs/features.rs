@@ -12,7 +12,7 @@ const MAX_SPARSE_NUMERIC_FEATURES: usize = 256;
 const MIN_RELATIVE_VARIANCE: f64 = 1e-13;
 
 /// The statistics of one feature.
-pub(crate) struct Statistics {
+pub(crate) struct FeatureStatistics {
     pub(crate) variance: f64,
     /// The fraction of rows in which the feature is nonzero.
     density: f64,
@@ -20,39 +20,44 @@ pub(crate) struct Statistics {
     is_numeric: bool,
 }
 
-impl Statistics {
+impl FeatureStatistics {
     /// Creates the statistics from weighted sums over the rows: Σ x and Σ x², and the weights of the rows in
     /// which x is nonzero and in which it is neither 0 nor 1.
-    pub(crate) fn new(moments: [f64; 2], [nonzero, other]: [f64; 2], total_weight: f64) -> Statistics {
-        let [mean, square] = moments.map(|sum| sum / total_weight);
-        let variance = (square - mean * mean).max(0.0);
-        let is_numeric = other > 0.0 && variance > MIN_RELATIVE_VARIANCE * square;
-        Statistics { variance, density: nonzero / total_weight, is_numeric }
+    pub(crate) fn new(
+        moments: [f64; 2],
+        [nonzero_weight, non_binary_weight]: [f64; 2],
+        total_weight: f64,
+    ) -> FeatureStatistics {
+        let [mean, mean_square] = moments.map(|sum| sum / total_weight);
+        let variance = (mean_square - mean * mean).max(0.0);
+        let is_numeric = non_binary_weight > 0.0 && variance > MIN_RELATIVE_VARIANCE * mean_square;
+        FeatureStatistics { variance, density: nonzero_weight / total_weight, is_numeric }
     }
 
     /// Adds the feature to the number of numeric features, the sum of their densities and the number of them
     /// whose variance is far from 1.
-    pub(crate) fn add_to(&self, [count, density, unscaled]: &mut [f64; 3]) {
+    pub(crate) fn add_to(&self, [numeric_count, density_sum, unscaled_count]: &mut [f64; 3]) {
         if self.is_numeric {
-            *count += 1.0;
-            *density += self.density;
-            *unscaled += f64::from(!(0.25..=4.0).contains(&self.variance));
+            *numeric_count += 1.0;
+            *density_sum += self.density;
+            *unscaled_count += f64::from(!(0.25..=4.0).contains(&self.variance));
         }
     }
 
     /// Returns the square of the feature's scale in the penalty.
-    pub(crate) fn squared_scale(&self, standardizes: bool) -> f64 {
-        if standardizes && self.is_numeric { self.variance } else { 1.0 }
+    pub(crate) fn squared_scale(&self, should_standardize: bool) -> f64 {
+        if should_standardize && self.is_numeric { self.variance } else { 1.0 }
     }
 }
 
 impl Standardize {
-    /// Returns whether to standardize, given the totals of [`Statistics::add_to`] over all features. `auto`
-    /// standardizes features that look like unscaled tabular data.
-    pub(crate) fn resolve(self, [count, density, unscaled]: [f64; 3]) -> bool {
+    /// Returns whether to standardize, given the totals of [`FeatureStatistics::add_to`] over all features.
+    /// `auto` standardizes features that look like unscaled tabular data.
+    pub(crate) fn resolve(self, [numeric_count, density_sum, unscaled_count]: [f64; 3]) -> bool {
         match self {
             Standardize::Auto => {
-                (2.0 * density >= count || count <= MAX_SPARSE_NUMERIC_FEATURES as f64) && unscaled > 0.0
+                (2.0 * density_sum >= numeric_count || numeric_count <= MAX_SPARSE_NUMERIC_FEATURES as f64)
+                    && unscaled_count > 0.0
             }
             choice => choice == Standardize::Always,
         }
@@ -92,26 +97,26 @@ impl Plbfgs {
         let [mut moments, mut table] = params.tables_mut::<f64, 2>([MOMENTS, FEATURES]);
         let statistics = |input: usize| {
             let (moments, counts) = (moments.row(input), table.row(input));
-            Statistics::new([moments[0], moments[1]], [counts[0], counts[1]], total_weight)
+            FeatureStatistics::new([moments[0], moments[1]], [counts[0], counts[1]], total_weight)
         };
-        let features: Vec<Statistics> = (0..self.penalized).map(statistics).collect();
+        let features: Vec<FeatureStatistics> = (0..self.penalized_inputs).map(statistics).collect();
         moments.flat_mut().fill(0.0);
         let mut totals = [0.0; 3];
         features.iter().for_each(|feature| feature.add_to(&mut totals));
-        let standardizes = self.objective.standardize.resolve(totals);
+        let should_standardize = self.objective.standardize.resolve(totals);
         let mut ranking = Vec::with_capacity(features.len());
         for (input, feature) in features.iter().enumerate() {
-            let square = feature.squared_scale(standardizes);
-            let coefficient = if self.objective.is_l1 { square.sqrt() } else { square };
+            let squared_scale = feature.squared_scale(should_standardize);
+            let coefficient = if self.objective.is_l1 { squared_scale.sqrt() } else { squared_scale };
             let row = table.row_mut(input);
             let geometric_mean = (row[2] / row[0].max(f64::MIN_POSITIVE)).exp();
             row.copy_from_slice(&[coefficient, 0.0, geometric_mean]);
-            ranking.push((feature.variance / square, input));
+            ranking.push((feature.variance / squared_scale, input));
         }
         let total_variance = ranking.iter().map(|(variance, _)| variance).sum();
-        // Correlations matter most between the features that the penalty restrains least.
+        // Correlations matter most between the features with the weakest penalty relative to their variance.
         ranking.sort_by(|left, right| right.0.total_cmp(&left.0));
-        ranking.truncate(self.block);
+        ranking.truncate(self.dense_block_size);
         ranking.sort_by_key(|(_, input)| *input);
         for (position, (_, input)) in ranking.into_iter().enumerate() {
             table.row_mut(input)[1] = (position + 1) as f64;

@@ -3,7 +3,7 @@
 
 use super::{
     DENSE_BLOCK, GRADIENT, HISTORY, LossSums, MOMENTS, Plbfgs, State, TRIAL, VECTORS, Vector, WEIGHTS,
-    coefficients,
+    penalty_coefficients,
 };
 use crate::linear::{dot, parabola_minimizer};
 use dunlin::{Error, Params, Result, Sums};
@@ -17,7 +17,7 @@ const MAX_WOLFE_TRIALS: f64 = 8.0;
 /// After this many trials, the search restarts without its history.
 const MAX_TRIALS: f64 = 30.0;
 /// The relative rounding error of the objective.
-const ROUNDING: f64 = 1e-13;
+const RELATIVE_ROUNDING_ERROR: f64 = 1e-13;
 const INITIAL_DAMPING: f64 = 0.01;
 const MIN_DAMPING: f64 = 1e-10;
 const MIN_SMOOTHING: f64 = 1e-6;
@@ -32,17 +32,23 @@ impl Plbfgs {
             // Data with a few long rows is linearly separable, and its Lagrange multipliers are of the order
             // of 1 / (C ‖x‖²), so the smoothing is scaled up to match.
             let smoothing = if self.is_low_rank { (0.1 * self.objective.c * variance).max(1.0) } else { 1.0 };
-            let (best, last_slack) = (f64::MAX, f64::MAX);
-            state =
-                State { is_initialized: 1.0, best, last_slack, damping: INITIAL_DAMPING, smoothing, ..state };
+            let (best_objective, previous_slack) = (f64::MAX, f64::MAX);
+            state = State {
+                is_initialized: 1.0,
+                best_objective,
+                previous_slack,
+                damping: INITIAL_DAMPING,
+                smoothing,
+                ..state
+            };
         }
         state.rows_seen += sums.get("rows");
         state.loss.exact += sums.get("loss");
         state.loss.smooth += sums.get("smooth_loss");
-        state.loss.minorant += sums.get("minorant");
+        state.loss.tangent_bound += sums.get("minorant");
         if state.rows_seen >= state.rows {
             let had_curvature = state.needs_curvature();
-            state.update_smoothing = 0.0;
+            state.multiplier_update_smoothing = 0.0;
             self.process_trial(&mut state, params)?;
             self.set_trial(&state, params);
             self.clear_sums(had_curvature, params);
@@ -55,69 +61,81 @@ impl Plbfgs {
     fn process_trial(&self, state: &mut State, params: &mut Params) -> Result<()> {
         let [trial, mut gradient] = [TRIAL, GRADIENT].map(|table| {
             let table = params.table::<f64>(table);
-            self.collect(|input, output| table.row(input)[output])
+            self.build_vector(|input, output| table.row(input)[output])
         });
         if !self.objective.is_l1 {
-            for ((slope, weight), coefficient) in gradient.iter_mut().zip(&trial).zip(coefficients(params)) {
+            for ((slope, weight), coefficient) in
+                gradient.iter_mut().zip(&trial).zip(penalty_coefficients(params))
+            {
                 *slope += coefficient * weight;
             }
         }
         let penalty = self.penalty(params, &trial);
-        let (value, exact) = (state.loss.smooth + penalty, state.loss.exact + penalty);
+        let (trial_objective, exact_objective) = (state.loss.smooth + penalty, state.loss.exact + penalty);
         let slope = dot(&gradient, Vector::Direction.get(params));
-        if state.accepted == 0.0 && !(value + slope).is_finite() {
+        if state.accepted_points == 0.0 && !(trial_objective + slope).is_finite() {
             let (model, c) = (self.objective.model, self.objective.c);
             return Err(Error::Diverged(format!(
                 "{model}: the objective is not finite; scale the features down or lower `c` (it is {c})"
             )));
         }
-        if exact - ROUNDING * exact <= state.best {
-            state.best = exact;
+        if exact_objective - RELATIVE_ROUNDING_ERROR * exact_objective <= state.best_objective {
+            state.best_objective = exact_objective;
             self.publish(&trial, params);
         }
-        let armijo_bound =
-            state.value + SUFFICIENT_DECREASE * state.step * state.slope + ROUNDING * state.value.abs();
-        let may_extend = !self.objective.is_l1 && state.rejected < MAX_WOLFE_TRIALS;
-        let is_short = may_extend && slope < MAX_REMAINING_SLOPE * state.slope;
-        if state.step == 0.0 || (value <= armijo_bound && !is_short) {
-            state.value = value;
+        let armijo_bound = state.objective
+            + SUFFICIENT_DECREASE * state.step * state.slope
+            + RELATIVE_ROUNDING_ERROR * state.objective.abs();
+        let can_lengthen_step = !self.objective.is_l1 && state.rejected_trials < MAX_WOLFE_TRIALS;
+        let is_too_short = can_lengthen_step && slope < MAX_REMAINING_SLOPE * state.slope;
+        if state.step == 0.0 || (trial_objective <= armijo_bound && !is_too_short) {
+            state.objective = trial_objective;
             self.accept(&trial, &gradient, state, params);
             self.start_line_search(penalty, state, params);
         } else {
-            state.reject(value, value <= armijo_bound);
+            state.reject(trial_objective, trial_objective <= armijo_bound);
         }
         Ok(())
     }
 
     fn accept(&self, trial: &[f64], gradient: &[f64], state: &mut State, params: &mut Params) {
-        if state.step > 0.0 && self.history > 0 {
-            let first = HISTORY + 2 * (state.pairs as usize % self.history);
-            for (row, new, old) in [(first, trial, Vector::Point), (first + 1, gradient, Vector::Gradient)] {
+        if state.step > 0.0 && self.history_size > 0 {
+            let first_row = HISTORY + 2 * (state.history_pairs as usize % self.history_size);
+            for (row, new, old) in
+                [(first_row, trial, Vector::Point), (first_row + 1, gradient, Vector::Gradient)]
+            {
                 let change: Vec<f64> = new.iter().zip(old.get(params)).map(|(new, old)| new - old).collect();
                 params.table_mut(VECTORS).row_mut(row).copy_from_slice(&change);
             }
-            state.pairs += 1.0;
+            state.history_pairs += 1.0;
         }
         Vector::Point.set(params, trial);
         Vector::Gradient.set(params, gradient);
         if state.needs_curvature() {
             self.refresh_preconditioner(params);
             // Refresh more often at first, because the curvature changes fastest in the first steps.
-            state.next_refresh = state.accepted + self.refresh_period.min(state.accepted + 1.0);
+            state.next_refresh = state.accepted_points + self.refresh_period.min(state.accepted_points + 1.0);
         }
-        state.accepted += 1.0;
+        state.accepted_points += 1.0;
         state.damping =
-            (state.damping * if state.rejected > 0.0 { 8.0 } else { 0.25 }).clamp(MIN_DAMPING, 1.0);
+            (state.damping * if state.rejected_trials > 0.0 { 8.0 } else { 0.25 }).clamp(MIN_DAMPING, 1.0);
     }
 
     fn start_line_search(&self, penalty: f64, state: &mut State, params: &mut Params) {
         let (direction, slope) = self.direction(state, params);
         // The decrease that the quasi-Newton step predicts is also taken into account, because with nearly
         // collinear features the optimum can lie far outside the box that `max_decrease` assumes.
-        let decrease = self.max_decrease(params, state.loss.minorant).max(-0.5 * slope);
-        state.bound = (state.loss.minorant + penalty - decrease).max(0.0);
-        *state = State { slope, step: 1.0, too_short: 0.0, too_long: 0.0, rejected: 0.0, ..*state };
-        let slack = state.loss.exact - state.loss.minorant;
+        let decrease = self.max_decrease(params, state.loss.tangent_bound).max(-0.5 * slope);
+        state.lower_bound = (state.loss.tangent_bound + penalty - decrease).max(0.0);
+        *state = State {
+            slope,
+            step: 1.0,
+            too_short_step: 0.0,
+            too_long_step: 0.0,
+            rejected_trials: 0.0,
+            ..*state
+        };
+        let slack = state.loss.exact - state.loss.tangent_bound;
         if self.uses_multipliers() && decrease < slack {
             state.update_multipliers(slack);
         } else if slope < 0.0 && slope.is_finite() {
@@ -133,7 +151,7 @@ impl Plbfgs {
         let mut trial: Vec<f64> =
             point.iter().zip(direction).map(|(weight, change)| weight + state.step * change).collect();
         if self.objective.is_l1 {
-            for (input, weight) in point[..self.penalized].iter().enumerate() {
+            for (input, weight) in point[..self.penalized_inputs].iter().enumerate() {
                 if trial[input] * weight < 0.0 {
                     self.set_centered(&mut trial, means, input, 0.0);
                 }
@@ -143,7 +161,7 @@ impl Plbfgs {
         for (output, weights) in trial.chunks_exact(self.inputs).enumerate() {
             weights.iter().enumerate().for_each(|(input, weight)| *table.at_mut(input, output) = *weight);
         }
-        if state.accepted == 1.0 {
+        if state.accepted_points == 1.0 {
             // Publish the first trial point before it is evaluated, because it classifies better than zero
             // weights.
             self.publish(&trial, params);
@@ -173,37 +191,37 @@ impl Plbfgs {
 }
 
 impl State {
-    /// Chooses another step length after a trial whose objective was `value`.
-    fn reject(&mut self, value: f64, is_short: bool) {
-        self.rejected += 1.0;
-        if self.rejected > MAX_TRIALS {
+    /// Chooses another step length after a trial whose objective was `trial_objective`.
+    fn reject(&mut self, trial_objective: f64, is_too_short: bool) {
+        self.rejected_trials += 1.0;
+        if self.rejected_trials > MAX_TRIALS {
             return self.restart();
         }
-        *(if is_short { &mut self.too_short } else { &mut self.too_long }) = self.step;
-        self.step = if self.too_long == 0.0 {
+        *(if is_too_short { &mut self.too_short_step } else { &mut self.too_long_step }) = self.step;
+        self.step = if self.too_long_step == 0.0 {
             4.0 * self.step
-        } else if self.too_short > 0.0 {
-            (self.too_short * self.too_long).sqrt()
+        } else if self.too_short_step > 0.0 {
+            (self.too_short_step * self.too_long_step).sqrt()
         } else {
-            let minimum = parabola_minimizer([self.value, value], self.slope, self.step);
+            let minimum = parabola_minimizer([self.objective, trial_objective], self.slope, self.step);
             minimum.unwrap_or(0.0).clamp(0.1 * self.step, 0.5 * self.step)
         };
     }
 
     /// Evaluates the accepted point again, with a new preconditioner and no history.
     fn restart(&mut self) {
-        (self.step, self.pairs, self.next_refresh) = (0.0, 0.0, 0.0);
+        (self.step, self.history_pairs, self.next_refresh) = (0.0, 0.0, 0.0);
     }
 
     /// Schedules an update of the Lagrange multipliers, which starts the next smoothed hinge problem. `slack`
     /// is the exact loss minus its linear lower bound. The smoothing is halved unless the previous update at
     /// least halved the slack.
     fn update_multipliers(&mut self, slack: f64) {
-        (self.step, self.update_smoothing) = (0.0, self.smoothing);
-        if slack > 0.5 * self.last_slack {
+        (self.step, self.multiplier_update_smoothing) = (0.0, self.smoothing);
+        if slack > 0.5 * self.previous_slack {
             self.smoothing = (0.5 * self.smoothing).max(MIN_SMOOTHING);
             self.restart();
         }
-        self.last_slack = slack;
+        self.previous_slack = slack;
     }
 }

@@ -1,7 +1,7 @@
 //! Newton directions: minimizers of a quadratic model, with or without the penalty ‖w‖₁. Below, w is the
 //! weight vector, g the gradient and H the Hessian of the loss.
 
-use crate::linear::cholesky::{self, inner, row_start, solve_vector};
+use crate::linear::cholesky::{self, fma_dot, row_start, solve_vector};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
 /// A symmetric matrix, stored as its packed lower triangle in row-major order.
@@ -28,8 +28,8 @@ impl Hessian {
 }
 
 /// Returns the direction −(H + I)⁻¹ g and its dot product with g.
-pub(super) fn l2_direction(isa: Isa, curvature: Hessian, slopes: &[f64]) -> (Vec<f64>, f64) {
-    run_at(isa, L2Direction(curvature, slopes))
+pub(super) fn l2_direction(isa: Isa, packed_hessian: Hessian, gradient: &[f64]) -> (Vec<f64>, f64) {
+    run_at(isa, L2Direction(packed_hessian, gradient))
 }
 
 struct L2Direction<'a>(Hessian, &'a [f64]);
@@ -39,19 +39,19 @@ impl Kernel for L2Direction<'_> {
 
     #[inline(always)]
     fn run(self) -> (Vec<f64>, f64) {
-        let L2Direction(Hessian { size, mut triangle }, slopes) = self;
+        let L2Direction(Hessian { size, mut triangle }, gradient) = self;
         (0..size).for_each(|row| triangle[row_start(row) + row] += 1.0);
-        let direction = solve(&mut triangle, slopes);
-        let slope = inner(&direction, slopes);
+        let direction = solve(&mut triangle, gradient);
+        let slope = fma_dot(&direction, gradient);
         (direction, slope)
     }
 }
 
 /// Returns −A⁻¹ g and overwrites the triangle of A with its Cholesky factor.
 #[inline(always)]
-fn solve(triangle: &mut [f64], slopes: &[f64]) -> Vec<f64> {
-    let mut direction: Vec<f64> = slopes.iter().map(|slope| -slope).collect();
-    cholesky::factorize(triangle, slopes.len());
+fn solve(triangle: &mut [f64], gradient: &[f64]) -> Vec<f64> {
+    let mut direction: Vec<f64> = gradient.iter().map(|slope| -slope).collect();
+    cholesky::factorize(triangle, gradient.len());
     solve_vector(triangle, &mut direction);
     direction
 }
@@ -60,16 +60,16 @@ fn solve(triangle: &mut [f64], slopes: &[f64]) -> Vec<f64> {
 /// g·d + ‖w + d‖₁ − ‖w‖₁.
 pub(super) fn l1_direction(
     isa: Isa,
-    curvature: &Hessian,
-    slopes: &[f64],
+    packed_hessian: &Hessian,
+    gradient: &[f64],
     weights: &[f64],
 ) -> (Vec<f64>, f64) {
-    run_at(isa, L1Direction { curvature, slopes, weights })
+    run_at(isa, L1Direction { packed_hessian, gradient, weights })
 }
 
 struct L1Direction<'a> {
-    curvature: &'a Hessian,
-    slopes: &'a [f64],
+    packed_hessian: &'a Hessian,
+    gradient: &'a [f64],
     weights: &'a [f64],
 }
 
@@ -87,7 +87,7 @@ impl Kernel for L1Direction<'_> {
 
     #[inline(always)]
     fn run(self) -> (Vec<f64>, f64) {
-        let mut model = Quadratic::new(self.curvature, self.slopes, self.weights);
+        let mut model = Quadratic::new(self.packed_hessian, self.gradient, self.weights);
         let mut first_gain = 0.0;
         for sweep in 0..MAX_SWEEPS {
             let gain = model.sweep();
@@ -99,8 +99,8 @@ impl Kernel for L1Direction<'_> {
                 model.solve_on_support();
             }
         }
-        let pairs = || model.new.iter().zip(self.weights);
-        let slope = pairs().zip(self.slopes).map(|((new, old), slope)| slope * (new - old)).sum::<f64>();
+        let pairs = || model.iterate.iter().zip(self.weights);
+        let slope = pairs().zip(self.gradient).map(|((new, old), slope)| slope * (new - old)).sum::<f64>();
         let penalty = pairs().map(|(new, old)| new.abs() - old.abs()).sum::<f64>();
         (pairs().map(|(new, old)| new - old).collect(), slope + penalty)
     }
@@ -111,34 +111,34 @@ struct Quadratic {
     /// H as a full (size, size) matrix. The diagonal is slightly increased to avoid dividing by zero for a
     /// column without curvature.
     hessian: Vec<f64>,
-    /// The gradient of the quadratic at `new`, excluding the penalty.
-    slopes: Vec<f64>,
+    /// The gradient of the quadratic at `iterate`, excluding the penalty.
+    gradient: Vec<f64>,
     /// The current iterate: the weights w plus the direction d found so far.
-    new: Vec<f64>,
+    iterate: Vec<f64>,
 }
 
 impl Quadratic {
     #[inline(always)]
-    fn new(curvature: &Hessian, slopes: &[f64], weights: &[f64]) -> Quadratic {
+    fn new(packed_hessian: &Hessian, gradient: &[f64], weights: &[f64]) -> Quadratic {
         let size = weights.len();
         let mut hessian = vec![0.0; size * size];
         for row in 0..size {
             for column in 0..=row {
-                let value = curvature.triangle[row_start(row) + column];
+                let value = packed_hessian.triangle[row_start(row) + column];
                 hessian[row * size + column] = value;
                 hessian[column * size + row] = value;
             }
             let value = &mut hessian[row * (size + 1)];
             *value = value.mul_add(1.0 + 1e-9, 1e-12);
         }
-        Quadratic { hessian, slopes: slopes.to_vec(), new: weights.to_vec() }
+        Quadratic { hessian, gradient: gradient.to_vec(), iterate: weights.to_vec() }
     }
 
     /// Updates the gradient after one weight has changed by `change`.
     #[inline(always)]
-    fn update_slopes(&mut self, index: usize, change: f64) {
-        let size = self.new.len();
-        for (slope, value) in self.slopes.iter_mut().zip(&self.hessian[index * size..][..size]) {
+    fn update_gradient(&mut self, index: usize, change: f64) {
+        let size = self.iterate.len();
+        for (slope, value) in self.gradient.iter_mut().zip(&self.hessian[index * size..][..size]) {
             *slope = value.mul_add(change, *slope);
         }
     }
@@ -147,17 +147,17 @@ impl Quadratic {
     #[inline(always)]
     fn sweep(&mut self) -> f64 {
         let mut gain = 0.0;
-        for index in 0..self.new.len() {
-            let curvature = self.hessian[index * (self.new.len() + 1)];
-            let target = self.new[index] - self.slopes[index] / curvature;
-            let shrunk = (target.abs() - 1.0 / curvature).max(0.0).copysign(target);
-            let change = shrunk - self.new[index];
+        for index in 0..self.iterate.len() {
+            let curvature = self.hessian[index * (self.iterate.len() + 1)];
+            let unshrunk = self.iterate[index] - self.gradient[index] / curvature;
+            let shrunk = (unshrunk.abs() - 1.0 / curvature).max(0.0).copysign(unshrunk);
+            let change = shrunk - self.iterate[index];
             if change == 0.0 {
                 continue;
             }
-            self.new[index] = shrunk;
+            self.iterate[index] = shrunk;
             gain += curvature * change * change;
-            self.update_slopes(index, change);
+            self.update_gradient(index, change);
         }
         gain
     }
@@ -166,29 +166,32 @@ impl Quadratic {
     /// one reaches zero.
     #[inline(always)]
     fn solve_on_support(&mut self) {
-        let size = self.new.len();
-        let support: Vec<usize> = (0..size).filter(|index| self.new[*index] != 0.0).collect();
+        let size = self.iterate.len();
+        let support: Vec<usize> = (0..size).filter(|index| self.iterate[*index] != 0.0).collect();
         let mut triangle = Vec::with_capacity(row_start(support.len()));
         for (position, row) in support.iter().enumerate() {
             triangle.extend(support[..=position].iter().map(|column| self.hessian[row * size + column]));
         }
-        let slopes: Vec<f64> =
-            support.iter().map(|index| self.slopes[*index] + self.new[*index].signum()).collect();
-        let direction = solve(&mut triangle, &slopes);
+        let gradient: Vec<f64> =
+            support.iter().map(|index| self.gradient[*index] + self.iterate[*index].signum()).collect();
+        let direction = solve(&mut triangle, &gradient);
         let mut length = 1.0f64;
         let mut first_to_zero = None;
         for (index, change) in support.iter().zip(&direction) {
-            let to_zero = -self.new[*index] / change;
-            if to_zero > 0.0 && to_zero < length {
-                (length, first_to_zero) = (to_zero, Some(*index));
+            let step_to_zero = -self.iterate[*index] / change;
+            if step_to_zero > 0.0 && step_to_zero < length {
+                (length, first_to_zero) = (step_to_zero, Some(*index));
             }
         }
         for (index, change) in support.iter().zip(&direction) {
-            let new =
-                if first_to_zero == Some(*index) { 0.0 } else { length.mul_add(*change, self.new[*index]) };
-            let change = new - self.new[*index];
-            self.new[*index] = new;
-            self.update_slopes(*index, change);
+            let new_weight = if first_to_zero == Some(*index) {
+                0.0
+            } else {
+                length.mul_add(*change, self.iterate[*index])
+            };
+            let change = new_weight - self.iterate[*index];
+            self.iterate[*index] = new_weight;
+            self.update_gradient(*index, change);
         }
     }
 }

@@ -4,8 +4,8 @@ use super::RowState;
 use dunlin::sharding::LocalRows;
 use dunlin_math::isa::Kernel;
 
-/// A kernel that sets the rate x·d at which each row's score changes along the direction.
-pub(super) struct Rates<'a> {
+/// A kernel that computes the derivative x·d of each row's score along the direction d.
+pub(super) struct ScoreDerivatives<'a> {
     pub(super) rows: LocalRows<'a>,
     pub(super) direction: &'a [f32],
     /// The intercept's entry of the direction.
@@ -13,14 +13,14 @@ pub(super) struct Rates<'a> {
     pub(super) state: &'a mut RowState,
 }
 
-impl Kernel for Rates<'_> {
+impl Kernel for ScoreDerivatives<'_> {
     type Out = ();
 
     #[inline(always)]
     fn run(self) {
-        let Rates { rows, direction, intercept, state } = self;
-        state.rates.resize(state.scores.len(), 0.0);
-        for (row, rate) in state.rates.iter_mut().enumerate() {
+        let ScoreDerivatives { rows, direction, intercept, state } = self;
+        state.score_derivatives.resize(state.scores.len(), 0.0);
+        for (row, score_derivative) in state.score_derivatives.iter_mut().enumerate() {
             let (columns, values) = rows.row(row);
             let ((column_chunks, last_columns), (value_chunks, last_values)) =
                 (columns.as_chunks::<4>(), values.as_chunks::<4>());
@@ -32,16 +32,16 @@ impl Kernel for Rates<'_> {
                         f64::from(values[k]).mul_add(f64::from(direction[columns[k] as usize]), sums[k]);
                 }
             }
-            let mut rest = intercept;
+            let mut tail_sum = intercept;
             for (column, value) in last_columns.iter().zip(last_values) {
-                rest = f64::from(*value).mul_add(f64::from(direction[*column as usize]), rest);
+                tail_sum = f64::from(*value).mul_add(f64::from(direction[*column as usize]), tail_sum);
             }
-            *rate = (sums[0] + sums[2]) + (sums[1] + sums[3]) + rest;
+            *score_derivative = (sums[0] + sums[2]) + (sums[1] + sums[3]) + tail_sum;
         }
     }
 }
 
-/// A kernel that adds the gradient of the rows' loss to a local vector.
+/// A kernel that adds the gradient of the rows' loss to a vector over the lane's features.
 pub(super) struct Gradient<'a> {
     pub(super) rows: LocalRows<'a>,
     pub(super) residuals: &'a [f32],

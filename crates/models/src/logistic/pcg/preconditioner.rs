@@ -1,5 +1,5 @@
-//! The approximate Hessian M of `linear/plbfgs/preconditioner.rs`, on sharded features. With row curvatures h,
-//! their total T and the h-weighted feature means μ:
+//! The approximate Hessian M of `linear/plbfgs/preconditioner.rs`, on sharded features. With row curvatures
+//! h, their total T and the h-weighted feature means μ:
 //!
 //! ```text
 //! M = A + T μ μᵀ        A = penalty + S        S ≈ Σ h (x − μ)(x − μ)ᵀ
@@ -13,7 +13,7 @@ use super::{Epoch, Feature};
 use crate::linear::Bias;
 use crate::linear::cholesky::{factorize, rescale_to_diagonal, row_start, solve_vector};
 use crate::linear::pass::add_outer_product;
-use crate::linear::plbfgs::{MAX_SCORE_CHANGE, RIDGE, Statistics};
+use crate::linear::plbfgs::{FeatureStatistics, MAX_SCORE_CHANGE, RIDGE};
 use dunlin::Result;
 use dunlin::sharding::LocalRows;
 use dunlin_math::isa::{Isa, Kernel, run_at};
@@ -21,10 +21,10 @@ use dunlin_math::loops::ln;
 use serde::{Deserialize, Serialize};
 
 /// Number of sampled rows per feature of the dense block.
-pub(super) const SAMPLES_PER_MEMBER: usize = 64;
+pub(super) const SAMPLES_PER_BLOCK_FEATURE: usize = 64;
 /// The preconditioner is recomputed when the total curvature has changed by this factor. A feature's sampled
 /// scatter is replaced with the exact one when they differ by this factor.
-const MAX_RATIO: f64 = 2.0;
+const MAX_CURVATURE_RATIO: f64 = 2.0;
 /// Maximum number of iterations between two computations of the preconditioner.
 const MAX_AGE: u32 = 10;
 
@@ -32,10 +32,10 @@ const MAX_AGE: u32 = 10;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Preconditioner {
     /// The features of the dense block, in ascending order.
-    members: Vec<u32>,
+    block_features: Vec<u32>,
     /// The Cholesky factor of A within the block.
     factor: Vec<f64>,
-    /// T.
+    /// The total curvature T.
     total_curvature: f64,
     /// Number of iterations since it was computed.
     age: u32,
@@ -44,7 +44,7 @@ pub(super) struct Preconditioner {
 impl Preconditioner {
     /// Returns the number of features in the dense block.
     pub(super) fn size(&self) -> usize {
-        self.members.len()
+        self.block_features.len()
     }
 
     /// Records an iteration that ended at `trial`, and returns whether the preconditioner is out of date.
@@ -59,32 +59,34 @@ impl Preconditioner {
     }
 
     /// Returns the θ for which the preconditioned gradient of the weights is z = A⁻¹g − θ A⁻¹μ, and the
-    /// intercept's entry of z. The arguments are μᵀA⁻¹g, μᵀA⁻¹μ and the derivative by the intercept.
+    /// intercept's entry of z. The arguments are μᵀA⁻¹g, μᵀA⁻¹μ and the derivative with respect to the
+    /// intercept.
     pub(super) fn eliminate_intercept(
         &self,
         bias: Bias,
-        [product, square]: [f64; 2],
+        [mean_dot_gradient, mean_dot_mean]: [f64; 2],
         gradient: f64,
     ) -> (f64, f64) {
-        let total = self.total_curvature;
+        let total_curvature = self.total_curvature;
         // Eliminating the intercept leaves the matrix A + κ μ μᵀ, which the Sherman-Morrison formula inverts.
         let (inverse, kappa) = match bias {
-            Bias::Auto | Bias::Free => (1.0 / total, 0.0),
-            Bias::Costly => (1.0 / (total + 1.0), total / (total + 1.0)),
-            Bias::None => (0.0, total),
+            Bias::Auto | Bias::Free => (1.0 / total_curvature, 0.0),
+            Bias::Costly => (1.0 / (total_curvature + 1.0), total_curvature / (total_curvature + 1.0)),
+            Bias::None => (0.0, total_curvature),
         };
-        let shift = (total * inverse * gradient + kappa * product) / (1.0 + kappa * square);
-        (shift, inverse * (gradient - total * (product - shift * square)))
+        let shift = (total_curvature * inverse * gradient + kappa * mean_dot_gradient)
+            / (1.0 + kappa * mean_dot_mean);
+        (shift, inverse * (gradient - total_curvature * (mean_dot_gradient - shift * mean_dot_mean)))
     }
 }
 
 fn is_close(left: f64, right: f64) -> bool {
-    left <= MAX_RATIO * right && right <= MAX_RATIO * left
+    left <= MAX_CURVATURE_RATIO * right && right <= MAX_CURVATURE_RATIO * left
 }
 
 /// Returns Σ h (x − μ)² with a small ridge, given Σ h x, Σ h x² and Σ h.
-fn scatter([sum, square]: [f64; 2], total: f64) -> f64 {
-    (square - sum * sum / total).max(0.0) + RIDGE * square
+fn scatter([sum, sum_of_squares]: [f64; 2], total_curvature: f64) -> f64 {
+    (sum_of_squares - sum * sum / total_curvature).max(0.0) + RIDGE * sum_of_squares
 }
 
 /// Sorts `[score, feature]` pairs by descending score, and keeps the first `count`.
@@ -124,18 +126,18 @@ impl Kernel for Factorize<'_> {
     }
 }
 
-/// A kernel that accumulates the weighted statistics of the features. Indicators, which are most of them, touch
-/// only the small vector `ones`.
-struct Count<'a> {
+/// A kernel that accumulates the weighted statistics of the features. Indicators, which are the majority,
+/// touch only the small vector `ones`.
+struct CountFeatures<'a> {
     rows: LocalRows<'a>,
     /// The weight of the rows in which a feature is 1.
     ones: &'a mut [[f64; 1]],
     /// Σ 1, Σ x, Σ x² and Σ ln |x| over the other nonzero values.
-    others: &'a mut [[f64; 4]],
+    non_binary: &'a mut [[f64; 4]],
     count: usize,
 }
 
-impl Kernel for Count<'_> {
+impl Kernel for CountFeatures<'_> {
     type Out = ();
 
     #[inline(always)]
@@ -147,7 +149,8 @@ impl Kernel for Count<'_> {
                     self.ones[*column as usize][0] += weight;
                 } else if *value != 0.0 {
                     let (x, log) = (f64::from(*value), f64::from(ln(value.abs().max(f32::MIN_POSITIVE))));
-                    for (sum, term) in self.others[*column as usize].iter_mut().zip([1.0, x, x * x, log]) {
+                    for (sum, term) in self.non_binary[*column as usize].iter_mut().zip([1.0, x, x * x, log])
+                    {
                         *sum = weight.mul_add(term, *sum);
                     }
                 }
@@ -156,8 +159,8 @@ impl Kernel for Count<'_> {
     }
 }
 
-/// A kernel that adds h x xᵀ of the sampled rows to a triangle over the dense block and a last feature that is
-/// always 1.
+/// A kernel that adds h x xᵀ of the sampled rows to a triangle over the dense block and a last feature that
+/// is always 1.
 struct SampleBlock<'a> {
     rows: LocalRows<'a>,
     curvatures: &'a [f32],
@@ -195,74 +198,80 @@ impl Epoch<'_, '_> {
     /// Creates the owned features, chooses the dense block and computes the preconditioner at zero weights,
     /// where a row's curvature is C / 4 times its weight.
     pub(super) fn initialize_preconditioner(&mut self, total_curvature: f64) -> Result<()> {
-        let (mut ones, mut others) = (Vec::new(), Vec::new());
+        let (mut ones, mut non_binary) = (Vec::new(), Vec::new());
         for (lane, states) in self.rows.iter().enumerate() {
             let length = self.group.features(lane).len();
-            let (mut lane_ones, mut lane_others) = (vec![[0.0]; length], vec![[0.0; 4]; length]);
+            let (mut lane_ones, mut lane_non_binary) = (vec![[0.0]; length], vec![[0.0; 4]; length]);
             self.group.for_each_block(lane, &mut |block, rows| {
                 let count = states[block].scores.len();
                 run_at(
                     self.solver.isa,
-                    Count { rows, ones: &mut lane_ones, others: &mut lane_others, count },
+                    CountFeatures { rows, ones: &mut lane_ones, non_binary: &mut lane_non_binary, count },
                 );
             })?;
             ones.push(lane_ones);
-            others.push(lane_others);
+            non_binary.push(lane_non_binary);
         }
         self.group.reduce(&mut ones)?;
-        self.group.reduce(&mut others)?;
+        self.group.reduce(&mut non_binary)?;
         let curvature = 0.25 * self.solver.objective.c;
         let summarize = |lane: usize, index: usize| {
-            let ([ones], [count, sum, square, log]) = (ones[lane][index], others[lane][index]);
-            let moments = [ones + sum, ones + square];
+            let ([ones], [count, sum, sum_of_squares, log]) = (ones[lane][index], non_binary[lane][index]);
+            let moments = [ones + sum, ones + sum_of_squares];
             let magnitude = if count > 0.0 { libm::exp(log / (ones + count)) } else { 1.0 };
-            (Statistics::new(moments, [ones + count, count], total_curvature / curvature), moments, magnitude)
+            (
+                FeatureStatistics::new(moments, [ones + count, count], total_curvature / curvature),
+                moments,
+                magnitude,
+            )
         };
-        let tally = |lane: usize| {
+        let lane_totals = |lane: usize| {
             let mut totals = [0.0; 3];
-            let numeric = (0..self.group.owned(lane)).filter(|index| others[lane][*index][0] > 0.0);
+            let numeric = (0..self.group.owned(lane)).filter(|index| non_binary[lane][*index][0] > 0.0);
             numeric.for_each(|index| summarize(lane, index).0.add_to(&mut totals));
             totals.to_vec()
         };
-        let totals: Vec<_> = (0..self.lanes.len()).map(tally).collect();
+        let totals: Vec<_> = (0..self.lanes.len()).map(lane_totals).collect();
         let totals = self.group.sum(&totals)?;
-        let standardizes = self.solver.objective.standardize.resolve([totals[0], totals[1], totals[2]]);
+        let should_standardize = self.solver.objective.standardize.resolve([totals[0], totals[1], totals[2]]);
 
-        let (mut moments, mut nominees) = (Vec::new(), Vec::new());
+        let (mut moments, mut lane_candidates) = (Vec::new(), Vec::new());
         for (lane, state) in self.lanes.iter_mut().enumerate() {
             let owned = &self.group.features(lane)[..self.group.owned(lane)];
             let (mut lane_moments, mut candidates) = (Vec::with_capacity(owned.len()), Vec::new());
             state.features.reserve_exact(owned.len());
             for (index, feature) in owned.iter().enumerate() {
                 let (statistics, sums, magnitude) = summarize(lane, index);
-                let coefficient = statistics.squared_scale(standardizes);
+                let coefficient = statistics.squared_scale(should_standardize);
                 state.features.push(Feature {
-                    coefficient,
-                    magnitude: magnitude as f32,
+                    penalty_coefficient: coefficient,
+                    geometric_mean: magnitude as f32,
                     ..Feature::default()
                 });
                 lane_moments.push(sums.map(|sum| curvature * sum));
-                // Correlations matter most between the features that the penalty restrains least.
+                // Correlations matter most between the features with the weakest penalty relative to their
+                // variance.
                 candidates.push([statistics.variance / coefficient, f64::from(*feature)]);
-                if candidates.len() == 64 * self.solver.block {
-                    keep_highest(&mut candidates, self.solver.block);
+                if candidates.len() == 64 * self.solver.dense_block_size {
+                    keep_highest(&mut candidates, self.solver.dense_block_size);
                 }
             }
-            keep_highest(&mut candidates, self.solver.block);
+            keep_highest(&mut candidates, self.solver.dense_block_size);
             moments.push(lane_moments);
-            nominees.push(candidates.into_flattened());
+            lane_candidates.push(candidates.into_flattened());
         }
-        drop((ones, others));
-        let mut candidates = self.group.concatenate(&nominees)?.as_chunks::<2>().0.to_vec();
-        keep_highest(&mut candidates, self.solver.block);
-        let mut members: Vec<u32> = candidates.into_iter().map(|[_, feature]| feature as u32).collect();
-        members.sort_unstable();
+        drop((ones, non_binary));
+        let mut candidates = self.group.concatenate(&lane_candidates)?.as_chunks::<2>().0.to_vec();
+        keep_highest(&mut candidates, self.solver.dense_block_size);
+        let mut block_features: Vec<u32> =
+            candidates.into_iter().map(|[_, feature]| feature as u32).collect();
+        block_features.sort_unstable();
         for (lane, state) in self.lanes.iter_mut().enumerate() {
             let owned = &self.group.features(lane)[..self.group.owned(lane)];
             let locate = |(position, feature)| Some((owned.binary_search(feature).ok()?, position));
-            state.members = members.iter().enumerate().filter_map(locate).collect();
+            state.block_features = block_features.iter().enumerate().filter_map(locate).collect();
         }
-        self.search.preconditioner.members = members;
+        self.shared_state.preconditioner.block_features = block_features;
         self.set_preconditioner(&moments, total_curvature)
     }
 
@@ -275,9 +284,9 @@ impl Epoch<'_, '_> {
                 for (row, curvature) in states[block].curvatures.iter().enumerate() {
                     let ((columns, values), h) = (rows.row(row), c * f64::from(*curvature));
                     for (column, value) in columns.iter().zip(values) {
-                        let ([sum, square], x) = (&mut sums[*column as usize], f64::from(*value));
+                        let ([sum, sum_of_squares], x) = (&mut sums[*column as usize], f64::from(*value));
                         *sum += h * x;
-                        *square += h * x * x;
+                        *sum_of_squares += h * x * x;
                     }
                 }
             })?;
@@ -288,58 +297,63 @@ impl Epoch<'_, '_> {
     }
 
     /// Sets the preconditioner, given Σ h x and Σ h x² of each lane's owned features, and Σ h.
-    fn set_preconditioner(&mut self, moments: &[Vec<[f64; 2]>], total: f64) -> Result<()> {
-        let (isa, size) = (self.solver.isa, self.search.preconditioner.size());
-        let mut parts = Vec::new();
+    fn set_preconditioner(&mut self, moments: &[Vec<[f64; 2]>], total_curvature: f64) -> Result<()> {
+        let (isa, size) = (self.solver.isa, self.shared_state.preconditioner.size());
+        let mut lane_sums = Vec::new();
         for (lane, moments) in moments.iter().enumerate() {
-            let mut part = self.sample_block(lane)?;
+            let mut lane_sum = self.sample_block(lane)?;
             let state = &mut *self.lanes[lane];
             for (feature, moments) in state.features.iter_mut().zip(moments) {
-                let scatter = scatter(*moments, total);
-                feature.mean = moments[0] / total;
-                feature.inverse = 1.0 / (feature.coefficient + scatter);
-                feature.solved_mean = feature.inverse * feature.mean;
-                feature.reach =
-                    (MAX_SCORE_CHANGE / (scatter / total).sqrt().min(feature.magnitude.into())) as f32;
+                let scatter = scatter(*moments, total_curvature);
+                feature.mean = moments[0] / total_curvature;
+                feature.inverse_diagonal = 1.0 / (feature.penalty_coefficient + scatter);
+                feature.preconditioned_mean = feature.inverse_diagonal * feature.mean;
+                feature.search_radius = (MAX_SCORE_CHANGE
+                    / (scatter / total_curvature).sqrt().min(feature.geometric_mean.into()))
+                    as f32;
             }
             let mut exact = vec![[0.0; 3]; size];
-            for (index, position) in &state.members {
-                let Feature { mean, coefficient, .. } = state.features[*index];
-                exact[*position] = [mean, scatter(moments[*index], total), coefficient];
+            for (index, position) in &state.block_features {
+                let Feature { mean, penalty_coefficient: coefficient, .. } = state.features[*index];
+                exact[*position] = [mean, scatter(moments[*index], total_curvature), coefficient];
             }
-            part.extend(exact.into_flattened());
-            parts.push(part);
+            lane_sum.extend(exact.into_flattened());
+            lane_sums.push(lane_sum);
         }
-        let sums = self.group.sum(&parts)?;
+        let sums = self.group.sum(&lane_sums)?;
         let (sample, exact) = sums.split_at(row_start(size + 1));
         let exact = exact.as_chunks::<3>().0;
-        let mut factor = estimate_block(sample, exact, total);
+        let mut factor = estimate_block(sample, exact, total_curvature);
         run_at(isa, Factorize(&mut factor, size));
 
-        let preconditioner = &mut self.search.preconditioner;
-        (preconditioner.factor, preconditioner.total_curvature, preconditioner.age) = (factor, total, 0);
+        let preconditioner = &mut self.shared_state.preconditioner;
+        (preconditioner.factor, preconditioner.total_curvature, preconditioner.age) =
+            (factor, total_curvature, 0);
         let mut means: Vec<f64> = exact.iter().map(|[mean, ..]| *mean).collect();
         preconditioner.solve_block(isa, &mut means);
         for lane in &mut self.lanes {
-            lane.members
+            lane.block_features
                 .iter()
-                .for_each(|(index, position)| lane.features[*index].solved_mean = means[*position]);
+                .for_each(|(index, position)| lane.features[*index].preconditioned_mean = means[*position]);
         }
         Ok(())
     }
 
     /// Returns the sums of [`SampleBlock`] over the rows of a hosted lane.
     fn sample_block(&self, lane: usize) -> Result<Vec<f64>> {
-        let members = &self.search.preconditioner.members;
-        // Few features are members, so a small filter rules out most of them without a search.
-        let mut filter = [false; 1 << 14];
-        members.iter().for_each(|member| filter[*member as usize % filter.len()] = true);
-        let position = |feature: &u32| match filter[*feature as usize % filter.len()] {
-            true => members.binary_search(feature).map_or(0, |position| position as u16 + 1),
+        let block_features = &self.shared_state.preconditioner.block_features;
+        // Few features are in the dense block, so a one-hash Bloom filter rules out most of the others
+        // without a search.
+        let mut bloom_filter = [false; 1 << 14];
+        block_features
+            .iter()
+            .for_each(|block_feature| bloom_filter[*block_feature as usize % bloom_filter.len()] = true);
+        let position = |feature: &u32| match bloom_filter[*feature as usize % bloom_filter.len()] {
+            true => block_features.binary_search(feature).map_or(0, |position| position as u16 + 1),
             false => 0,
         };
         let positions: Vec<u16> = self.group.features(lane).iter().map(position).collect();
-        let (size, stride) = (members.len(), self.solver.sample_stride);
+        let (size, stride) = (block_features.len(), self.solver.sample_stride);
         let mut sums = vec![0.0; row_start(size + 1)];
         self.group.for_each_block(lane, &mut |block, rows| {
             let curvatures = &self.rows[lane][block].curvatures;
@@ -352,20 +366,23 @@ impl Epoch<'_, '_> {
 }
 
 /// Returns the triangle of A within the dense block. `sample` holds the sums of [`SampleBlock`], `exact` the
-/// mean, scatter and penalty coefficient of each member, and `total` the curvature of all rows.
-fn estimate_block(sample: &[f64], exact: &[[f64; 3]], total: f64) -> Vec<f64> {
+/// mean, scatter and penalty coefficient of each feature in the block, and `total_curvature` the curvature of
+/// all rows.
+fn estimate_block(sample: &[f64], exact: &[[f64; 3]], total_curvature: f64) -> Vec<f64> {
     let (products, last_row) = sample.split_at(row_start(exact.len()));
-    let sampled_total = last_row[exact.len()];
+    let sampled_curvature = last_row[exact.len()];
     let (mut triangle, mut diagonal) = (vec![0.0; products.len()], Vec::new());
     for (row, [_, exact_scatter, _]) in exact.iter().enumerate() {
         let start = row_start(row);
-        if sampled_total > 0.0 {
-            let scale = total / sampled_total;
+        if sampled_curvature > 0.0 {
+            let scale = total_curvature / sampled_curvature;
             for column in 0..row {
-                let centered = products[start + column] - last_row[row] * last_row[column] / sampled_total;
+                let centered =
+                    products[start + column] - last_row[row] * last_row[column] / sampled_curvature;
                 triangle[start + column] = scale * centered;
             }
-            triangle[start + row] = scale * scatter([last_row[row], products[start + row]], sampled_total);
+            triangle[start + row] =
+                scale * scatter([last_row[row], products[start + row]], sampled_curvature);
         }
         // Rescaling would break exact dependencies, such as those among the indicators of one column. It is
         // therefore reserved for features that the sample misrepresents.

@@ -1,4 +1,5 @@
-//! Tests of the sharded solver against scikit-learn and `plbfgs`, and with the engine's features.
+//! Tests of the sharded solver against scikit-learn and `plbfgs`, and with servers, data on disk and memory
+//! limits.
 
 use crate::linear::testing::data;
 use crate::logistic::tests::{OPTIMA, reference_data};
@@ -12,10 +13,10 @@ use dunlin::train::Source;
 use dunlin::util::temp_dir::TempDir;
 
 /// A dataset for which `auto` selects this solver. Most of its features occur in one lane or not at all.
-const WIDE: &str = "synth:softmax?n=2000&columns=40000&nonzeros=12&classes=2";
+const WIDE_DATA: &str = "synth:softmax?n=2000&columns=40000&nonzeros=12&classes=2";
 
 fn configure(lanes: usize, settings: &[(&str, &str)]) -> Run {
-    let mut run = Run { lanes, ..MODEL.run(WIDE).unwrap() };
+    let mut run = Run { lanes, ..MODEL.run(WIDE_DATA).unwrap() };
     run.settings = MODEL.settings(settings.iter().copied()).unwrap();
     (run.read.blocks, run.stop.epochs) = (lanes, 200);
     run
@@ -34,9 +35,9 @@ fn weights(model: &SavedModel) -> Vec<u32> {
 }
 
 fn assert_optimal(outcome: &Outcome, optimum: f64, tolerance: f64) {
-    let [found, bound] = ["train_objective", "dual_objective"].map(|name| outcome.metrics[name]);
+    let [actual, bound] = ["train_objective", "dual_objective"].map(|name| outcome.metrics[name]);
     assert_eq!(outcome.reason, "converged", "{:?}", outcome.metrics);
-    assert!((found / optimum - 1.0).abs() <= tolerance + 1e-6, "got {found}, expected {optimum}");
+    assert!((actual / optimum - 1.0).abs() <= tolerance + 1e-6, "got {actual}, expected {optimum}");
     assert!(bound <= optimum * (1.0 + 1e-6), "the bound {bound} is above {optimum}");
 }
 
@@ -67,7 +68,7 @@ fn auto_needs_the_same_epochs_on_any_number_of_lanes() {
 }
 
 #[test]
-fn only_the_latest_rules_select_it_and_l1_is_rejected() {
+fn only_the_latest_rules_select_pcg_and_l1_is_rejected() {
     let source = load(&configure(1, &[]));
     let tables = |settings: &[(&str, &str)]| MODEL.tables(&configure(1, settings).settings, source.shape());
     assert_eq!(tables(&[]).unwrap(), tables(&[("solver", "pcg")]).unwrap());
@@ -82,7 +83,7 @@ fn standardizes_weighted_rows_like_plbfgs() {
     for (index, row) in rows.iter_mut().enumerate() {
         (row[0], row[1], row[2]) = (1e4 * (3.0 + row[0]), 1e-3 * row[1], (index % 2) as f32);
     }
-    let [reference, found] = ["plbfgs", "pcg"].map(|solver| {
+    let [reference, actual] = ["plbfgs", "pcg"].map(|solver| {
         let mut data = data(&rows, &labels, 2, 3, false);
         for block in &mut data.blocks {
             let Contents::Sparse(rows) = &mut block.contents else { unreachable!() };
@@ -91,15 +92,15 @@ fn standardizes_weighted_rows_like_plbfgs() {
         data.shape.total_weight = 600.0;
         train(&configure(3, &[("solver", solver), ("tolerance", "1e-6")]), &Source::new(data, None)).0
     });
-    assert_optimal(&found, reference.metrics["train_objective"], 2e-6);
+    assert_optimal(&actual, reference.metrics["train_objective"], 2e-6);
 }
 
 /// Training metrics come from cached scores, and test metrics from the weights that each worker has fetched.
 #[test]
 fn metrics_match_the_saved_model() {
     let run = Run { workers: 2, ..configure(5, &[("c", "1")]) };
-    let [training, test] =
-        [WIDE.into(), format!("{WIDE}&part=test")].map(|name| read(&name, &run.read, None).unwrap());
+    let [training, test] = [WIDE_DATA.into(), format!("{WIDE_DATA}&part=test")]
+        .map(|name| read(&name, &run.read, None).unwrap());
     let (outcome, model) = train(&run, &Source::new(training.clone(), Some(test.clone())));
     let log_loss =
         |data| model.evaluate(data).unwrap().iter().find(|(name, _)| *name == "test_log_loss").unwrap().1;
@@ -116,8 +117,8 @@ fn servers_and_disk_storage_do_not_change_the_model() {
     run.stop.epochs = 6;
     let expected = weights(&train(&run, &load(&run)).1);
 
-    let served = Run { workers: 2, servers: 1, strategy: "bsp".parse().unwrap(), ..run.clone() };
-    let (_, model) = MODEL.fit(&Cluster::Threads(3), &served, &load(&run), &mut |_| {}).unwrap();
+    let with_server = Run { workers: 2, servers: 1, strategy: "bsp".parse().unwrap(), ..run.clone() };
+    let (_, model) = MODEL.fit(&Cluster::Threads(3), &with_server, &load(&run), &mut |_| {}).unwrap();
     assert!(weights(&model) == expected);
 
     for workers in [1, 2] {
@@ -166,15 +167,15 @@ fn features_that_only_one_lane_uses_are_not_exchanged() {
         let labels: Vec<u32> = (0..40).map(|row| u32::from(row % 3 == 0)).collect();
         let mut run = Run { workers: 2, ..configure(2, &[("solver", "pcg"), ("tolerance", "1e-300")]) };
         run.stop.epochs = 4;
-        let mut sent = Vec::new();
+        let mut cumulative_bytes = Vec::new();
         let mut record = |event: &Event| {
             if let Event::Evaluated { bytes_sent, .. } = event {
-                sent.push(*bytes_sent);
+                cumulative_bytes.push(*bytes_sent);
             }
         };
         let source = Source::new(data(&rows, &labels, 2, 2, false), None);
         MODEL.fit(&Cluster::Sim(SimConfig::new(2, 1)), &run, &source, &mut record).unwrap();
-        sent.windows(2).map(|pair| pair[1] - pair[0]).min().unwrap()
+        cumulative_bytes.windows(2).map(|pair| pair[1] - pair[0]).min().unwrap()
     };
     // A shared feature costs 8 bytes for its gradient and 4 for its direction.
     let (disjoint, shared) = (bytes_per_epoch(false), bytes_per_epoch(true));

@@ -24,7 +24,8 @@ fn train(
 ) -> Outcome {
     let options = ReadOptions { blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(DATA, &options, None).expect("synthetic data"), None);
-    let mut run = Run { workers, lanes, eval_every: 20, ..crate::run("logistic", DATA).expect("known") };
+    let mut run =
+        Run { workers, lanes, eval_every: 20, ..crate::run("logistic", DATA).expect("the name exists") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = 20_000;
@@ -121,9 +122,9 @@ fn one_lane_matches_serial_reference() {
                 };
             }
         }
-        let found = run.params.table::<f32>(WEIGHTS).flat();
+        let actual_weights = run.params.table::<f32>(WEIGHTS).flat();
         assert!(weights.iter().any(|weight| *weight != 0.0));
-        for (actual, weight) in found.iter().zip(&weights) {
+        for (actual, weight) in actual_weights.iter().zip(&weights) {
             assert!(
                 (f64::from(*actual) - weight).abs() < 1e-5,
                 "{penalty:?}: got {actual}, expected {weight}"
@@ -136,7 +137,7 @@ fn one_lane_matches_serial_reference() {
 fn incompatible_solver_and_strategy_are_rejected() {
     let error_message = |strategy: &str, solver: Solver| {
         let source = Source::new(read(DATA, &ReadOptions::default(), None).expect("synthetic data"), None);
-        let mut run = crate::run("logistic", DATA).expect("known");
+        let mut run = crate::run("logistic", DATA).expect("the name exists");
         run.strategy = strategy.parse().expect("a strategy");
         run.settings = serde_json::to_value(Config { solver, ..Config::default() }).expect("a value");
         crate::train(&Cluster::Threads(1), &run, &source).expect_err("must be rejected").to_string()

@@ -19,7 +19,7 @@ fn train(
 ) -> Outcome {
     let options = ReadOptions { blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(DATA, &options, None).expect("synthetic data"), None);
-    let mut run = Run { workers, lanes, ..crate::run("logistic", DATA).expect("known") };
+    let mut run = Run { workers, lanes, ..crate::run("logistic", DATA).expect("the name exists") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = 1_000;
@@ -43,8 +43,8 @@ fn coordinate_descent_matches_newton_optimum() {
         {
             let config = Config { tolerance: 1e-5, ..config.clone() };
             let outcome = train(strategy, [1, lanes], &config, |run| run.eval_every = 5);
-            let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-            let excess = value / expected - 1.0;
+            let (objective, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
+            let excess = objective / expected - 1.0;
             let context = format!("{penalty:?}, C {c}, {strategy}, {lanes} lanes: {excess:e}, gap {gap:e}");
             assert_eq!(outcome.reason, "converged", "{context} after {} epochs", outcome.epochs);
             assert!(excess < gap + 3e-6 && excess > -3e-6, "{context}");
@@ -58,16 +58,16 @@ fn coordinate_descent_matches_newton_optimum() {
 fn the_objective_never_rises() {
     for (c, want, lanes) in [(1.0, 8, 3), (1e4, 8, 2), (1e4, 1, 1)] {
         let config = Config { c, tolerance: 1e-7, ..Config::default() };
-        let mut last = f64::INFINITY;
+        let mut previous = f64::INFINITY;
         for epochs in 1..=12 {
             let strategy = format!("scheduled:dependency,want={want}");
             let outcome = train(&strategy, [1, lanes], &config, |run| run.stop.epochs = epochs);
-            let value = outcome.metrics["train_objective"];
+            let objective = outcome.metrics["train_objective"];
             assert!(
-                value <= last * (1.0 + 1e-6),
-                "C {c}, {lanes} lanes, epoch {epochs}: {value} after {last}"
+                objective <= previous * (1.0 + 1e-6),
+                "C {c}, {lanes} lanes, epoch {epochs}: {objective} after {previous}"
             );
-            last = value;
+            previous = objective;
         }
     }
 }
@@ -111,15 +111,15 @@ fn one_lane_matches_serial_reference() {
     };
     let config = Config { tolerance: 1e-9, ..Config::default() };
     let outcome = train("scheduled:roundrobin,want=5", [1, 1], &config, |run| run.stop.epochs = 3);
-    let (found, expected) = (outcome.metrics["train_objective"], objective(&weights));
-    assert!((found / expected - 1.0).abs() < 1e-5, "got {found}, expected {expected}");
+    let (actual, expected) = (outcome.metrics["train_objective"], objective(&weights));
+    assert!((actual / expected - 1.0).abs() < 1e-5, "got {actual}, expected {expected}");
 }
 
 #[test]
 fn incompatible_solver_and_strategy_are_rejected() {
     let error_message = |strategy: &str, solver: Solver| {
         let source = Source::new(read(DATA, &ReadOptions::default(), None).expect("synthetic data"), None);
-        let mut run = crate::run("logistic", DATA).expect("known");
+        let mut run = crate::run("logistic", DATA).expect("the name exists");
         run.strategy = strategy.parse().expect("a strategy");
         run.settings["solver"] = json!(solver);
         crate::train(&Cluster::Threads(1), &run, &source).expect_err("must be rejected").to_string()

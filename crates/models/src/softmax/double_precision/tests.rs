@@ -96,11 +96,11 @@ fn dual_ascent_converges_with_large_c() {
 fn dual_increases_on_several_lanes_with_large_c() {
     let config = softmax::Config { c: 1e6, solver: softmax::Solver::Dual, ..Default::default() };
     let mut run = Serial::<Softmax>::new(&config, pixels(3), 3, 1, 3).expect("valid");
-    let mut before = 0.0;
+    let mut previous_dual = 0.0;
     for epoch in 0..20 {
         run.epoch().expect("no divergence");
         let dual = metric(&run, "dual_objective");
-        assert!(dual > before, "epoch {epoch}: {before} to {dual}");
-        before = dual;
+        assert!(dual > previous_dual, "epoch {epoch}: {previous_dual} to {dual}");
+        previous_dual = dual;
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of scheduled coordinate descent on data partitioned by columns.
 
-use super::{Packing, paired_variables};
+use super::{VectorEncoding, paired_variables};
 use crate::lasso::columns::Column;
 use crate::lasso::{Config, Cut, Lasso};
 use dunlin::algorithm::{Algorithm, StrategyKind, TrainingContext};
@@ -21,7 +21,7 @@ fn source(data: &str, lanes: usize) -> Source {
 }
 
 fn run(data: &str, strategy: &str, [workers, lanes]: [usize; 2], customize: impl Fn(&mut Run)) -> Run {
-    let mut run = Run { workers, lanes, ..crate::run("lasso", data).expect("known") };
+    let mut run = Run { workers, lanes, ..crate::run("lasso", data).expect("the model exists") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings["standardise"] = json!(true);
     run.settings["lambda_fraction"] = json!(0.1);
@@ -30,9 +30,10 @@ fn run(data: &str, strategy: &str, [workers, lanes]: [usize; 2], customize: impl
     run
 }
 
-fn train(data: &str, strategy: &str, shape: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
-    let run = run(data, strategy, shape, customize);
-    crate::train(&Cluster::Threads(shape[0]), &run, &source(data, shape[1])).expect("trained")
+fn train(data: &str, strategy: &str, workers_and_lanes: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
+    let run = run(data, strategy, workers_and_lanes, customize);
+    crate::train(&Cluster::Threads(workers_and_lanes[0]), &run, &source(data, workers_and_lanes[1]))
+        .expect("trained")
 }
 
 #[test]
@@ -60,12 +61,13 @@ fn every_policy_converges_to_the_optimum() {
             ("scheduled:random,want=2", 3),
         ] {
             let outcome = train(data, strategy, [1, lanes], configure);
-            let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-            let excess = value / expected - 1.0;
-            let context = format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes: {excess:e}, gap {gap:e}");
+            let (objective, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
+            let relative_excess = objective / expected - 1.0;
+            let context =
+                format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes: {relative_excess:e}, gap {gap:e}");
             assert_eq!(outcome.reason, "converged", "{context} after {}", outcome.epochs);
             // The slack allows for columns being scaled in single precision.
-            assert!(gap <= 1e-6 && excess <= gap + 5e-8 && excess > -5e-8, "{context}");
+            assert!(gap <= 1e-6 && relative_excess <= gap + 5e-8 && relative_excess > -5e-8, "{context}");
         }
     }
 }
@@ -74,8 +76,8 @@ fn every_policy_converges_to_the_optimum() {
 #[test]
 fn training_error_matches_predictions() {
     for data in [DENSE, SPARSE] {
-        let shape = [2, 2];
-        let mut run = run(data, "scheduled", shape, |run| run.stop.epochs = 40);
+        let workers_and_lanes = [2, 2];
+        let mut run = run(data, "scheduled", workers_and_lanes, |run| run.stop.epochs = 40);
         run.test = Some(data.into());
         let options = ReadOptions { targets: true, blocks: 2, ..ReadOptions::default() };
         let [train_data, test_data] = [(); 2].map(|()| read(data, &options, None).expect("synthetic data"));
@@ -115,9 +117,9 @@ fn round_sends_only_the_residual_change() {
         ("synth:lasso?n=60&columns=640&correlation=0.6&support=7", 8 + 2 + 60),
     ] {
         let bytes = |epochs: usize| {
-            let shape = [2, 2];
+            let workers_and_lanes = [2, 2];
             let configure = |run: &mut Run| (run.stop.epochs, run.eval_every) = (epochs, 100);
-            let run = run(data, "scheduled:random,want=8", shape, configure);
+            let run = run(data, "scheduled:random,want=8", workers_and_lanes, configure);
             let cluster = Cluster::Sim(SimConfig::new(2, 1));
             let outcome = crate::train(&cluster, &run, &source(data, 2)).expect("trained");
             outcome.bytes_sent as f64
@@ -142,8 +144,8 @@ fn unsupported_column_partitioning_is_rejected() {
     assert!(error.contains("cut = columns: 3 columns for 4 lanes; use fewer --lanes"), "{error}");
     let config = Config { cut: Cut::Columns, ..Config::default() };
     let source = source(DENSE, 2);
-    let alone = TrainingContext::alone(StrategyKind::Scheduled, source.shape());
-    let on_disk = TrainingContext { lanes: 2, at_hand: false, ..alone };
+    let single_lane_context = TrainingContext::alone(StrategyKind::Scheduled, source.shape());
+    let on_disk = TrainingContext { lanes: 2, at_hand: false, ..single_lane_context };
     let error = Lasso::new(&config, &on_disk).expect_err("rejected").to_string();
     assert!(error.contains("needs all rows in memory; remove --memory"), "{error}");
 }
@@ -153,17 +155,17 @@ fn packed_vectors_round_trip() {
     let (row_indices, values) = ([1, 4, 7], [0.5f32, -2.0, 3.0]);
     let sparse = Column::Sparse { row_indices: &row_indices, values: &values, shift: 0.25, sum: 1.5 };
     for (rows, packed_len) in [(8, 8), (20, 10)] {
-        let packing = Packing { rows, stored: 5 };
-        assert_eq!(packing.packed_len(), packed_len);
+        let encoding = VectorEncoding { rows, stored_count: 5 };
+        assert_eq!(encoding.packed_len(), packed_len);
         let mut packed = vec![0.0; packed_len];
-        packing.add(&sparse, 2.0, 2, &mut packed);
+        encoding.add(&sparse, 2.0, 2, &mut packed);
         let mut actual = vec![0.0; rows];
-        packing.for_each_entry(&packed, |row, value| actual[row] += value);
+        encoding.for_each_entry(&packed, |row, value| actual[row] += value);
         let mut expected = vec![0.0; rows];
         (expected[1], expected[4], expected[7]) = (1.0, -4.0, 6.0);
         assert_eq!(actual, expected);
     }
     let dense = Column::Dense(&values);
-    assert_eq!((dense.shift(), dense.total(3), sparse.total(8)), (0.0, 1.5, 1.5 - 2.0));
+    assert_eq!((dense.shift(), dense.centered_sum(3), sparse.centered_sum(8)), (0.0, 1.5, 1.5 - 2.0));
     assert_eq!(paired_variables(&[(3, 3), (2, 5), (1, 5)]), [1, 2, 5]);
 }
