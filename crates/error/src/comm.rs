@@ -13,6 +13,7 @@ pub struct RankFailure {
     /// The cause, such as "its connection closed" or "no heartbeat for 3.0 s".
     pub cause: String,
     /// The rank's last status, as set by `Comm::describe`. May be empty.
+    #[doc(alias = "last_status")]
     pub held: String,
     /// The exit status for all ranks: [`RankFailure::GONE`], or the status of the error that the job
     /// returned.
@@ -25,6 +26,7 @@ impl RankFailure {
     #[doc(hidden)]
     pub const JOB_FAILED_PREFIX: &str = "its work failed: ";
     /// The exit status when a rank died or became unreachable without reporting an error.
+    #[doc(alias = "RANK_FAILED")]
     pub const GONE: u8 = 4;
     /// The exit status when no rank failed, but one was interrupted.
     pub const INTERRUPTED: u8 = 3;
@@ -49,12 +51,14 @@ impl std::fmt::Display for RankFailure {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A rank failed. Every pending wait on every other rank returns the first failure.
+    #[doc(alias = "RankFailed")]
     #[error("{0}")]
     Lost(RankFailure),
     /// A wait timed out.
     #[error("timed out after {seconds:.1} s waiting for {whom} ({what}){standing}")]
     Timeout {
         /// The awaited peer, such as "rank 3" or "any rank".
+        #[doc(alias = "peer")]
         whom: String,
         /// The awaited operation, such as "barrier" or "channel 5".
         what: String,
@@ -62,6 +66,7 @@ pub enum Error {
         seconds: f64,
         /// The likely cause, if known, such as "; rank 3 (lane 5 at clock 12) last made progress 120.0 s
         /// ago".
+        #[doc(alias = "diagnosis")]
         standing: String,
     },
     /// A peer sent an invalid message.
@@ -76,6 +81,7 @@ pub enum Error {
     #[error("bad frame: {0}")]
     BadFrame(String),
     /// The cluster could not be formed.
+    #[doc(alias = "Rendezvous")]
     #[error("cannot form the cluster: {0}")]
     Launch(String),
     /// A system call failed.
@@ -87,6 +93,7 @@ pub enum Error {
         source: std::io::Error,
     },
     /// This rank's job failed with the given message.
+    #[doc(alias = "JobFailed")]
     #[error("{0}")]
     Body(String),
     /// A job failed and specified the exit status of the program.

@@ -35,6 +35,7 @@ pub enum Error {
         source: std::io::Error,
     },
     /// A file written by Dunlin is corrupt or has an incompatible version.
+    #[doc(alias = "Corrupt")]
     #[error("{0}")]
     Damaged(String),
 }

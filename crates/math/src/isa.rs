@@ -61,8 +61,7 @@ impl Isa {
     }
 
     /// Returns the level's lowercase name, such as `avx2`.
-    #[doc(alias = "name")]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Isa::Portable => "portable",
             Isa::Avx2 => "avx2",
@@ -92,8 +91,8 @@ pub trait Kernel {
     /// Runs the computation.
     fn run(self) -> Self::Out;
 
-    /// Runs the computation on an x86-64 CPU without AVX2. Such CPUs are rare, so a kernel that specializes for
-    /// many sizes can shorten the build by using fewer here. The result must be bitwise identical.
+    /// Runs the computation on an x86-64 CPU without AVX2. Such CPUs are rare, so a kernel that specializes
+    /// for many sizes can shorten the build by using fewer here. The result must be bitwise identical.
     #[inline(always)]
     fn run_fallback(self) -> Self::Out
     where
@@ -106,15 +105,15 @@ pub trait Kernel {
 /// Runs `kernel` at the process's level, capped at AVX2. Use it for auto-vectorized loops, which gain little
 /// from wider vectors.
 pub fn run<K: Kernel>(kernel: K) -> K::Out {
-    run_narrow(level(), kernel).unwrap_or_else(run_fallback)
+    try_run_at(level(), kernel).unwrap_or_else(run_fallback)
 }
 
-/// Runs `kernel` like [`run_vectorised`], but with at most AVX2.
+/// Runs `kernel` like [`try_run_wide`], but with at most AVX2.
 ///
 /// # Errors
 /// Returns the kernel without running it if, on x86-64, `level` or the CPU allows only [`Isa::Portable`].
 #[cfg_attr(target_arch = "x86_64", allow(unsafe_code))]
-pub fn run_narrow<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
+pub fn try_run_at<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
     #[cfg(target_arch = "x86_64")]
     match level.min(Isa::detected()) {
         Isa::Portable => Err(kernel),
@@ -130,13 +129,13 @@ pub fn run_narrow<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
 
 /// Runs `kernel` at `level`, capped at AVX2 and at what the CPU supports.
 pub fn run_at<K: Kernel>(level: Isa, kernel: K) -> K::Out {
-    run_narrow(level, kernel).unwrap_or_else(run_fallback)
+    try_run_at(level, kernel).unwrap_or_else(run_fallback)
 }
 
 /// Runs `kernel` at `level`, up to AVX-512. This compiles an additional AVX-512 copy of the kernel, so use it
 /// only for kernels that process at least sixteen values at a time and measurably benefit.
 pub fn run_wide<K: Kernel>(level: Isa, kernel: K) -> K::Out {
-    run_vectorised(level, kernel).unwrap_or_else(run_fallback)
+    try_run_wide(level, kernel).unwrap_or_else(run_fallback)
 }
 
 /// Runs `kernel` with the vector instructions of `level`. On architectures other than x86-64, it always runs
@@ -145,7 +144,7 @@ pub fn run_wide<K: Kernel>(level: Isa, kernel: K) -> K::Out {
 /// # Errors
 /// Returns the kernel without running it if, on x86-64, `level` or the CPU allows only [`Isa::Portable`].
 #[cfg_attr(target_arch = "x86_64", allow(unsafe_code))]
-pub fn run_vectorised<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
+pub fn try_run_wide<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
     #[cfg(target_arch = "x86_64")]
     // SAFETY: the level is at most `Isa::detected`, which checked every required CPU feature.
     match level.min(Isa::detected()) {
@@ -178,3 +177,7 @@ fn run_avx2<K: Kernel>(kernel: K) -> K::Out {
 fn run_avx512<K: Kernel>(kernel: K) -> K::Out {
     kernel.run()
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{try_run_at as run_narrow, try_run_wide as run_vectorised};

@@ -3,10 +3,11 @@
 /// Returns exp(x) to about 1 ulp. The result is 0 below −87 and is capped at exp(88).
 #[inline(always)]
 pub fn exp(x: f32) -> f32 {
-    const ROUND: f32 = 12_582_912.0; // 1.5 x 2^23: adding it leaves the nearest integer in the low bits
+    // Adding 1.5 x 2^23 leaves the nearest integer in the low bits.
+    const ROUNDING_BIAS: f32 = 12_582_912.0;
     let clamped = x.clamp(-87.0, 88.0);
-    let shifted = clamped.mul_add(std::f32::consts::LOG2_E, ROUND);
-    let exponent = shifted - ROUND;
+    let shifted = clamped.mul_add(std::f32::consts::LOG2_E, ROUNDING_BIAS);
+    let exponent = shifted - ROUNDING_BIAS;
     // ln 2 is split into two terms. The first has so few bits that its product with `exponent` is exact.
     let remainder = exponent.mul_add(-355.0 / 512.0, clamped);
     let remainder = exponent.mul_add(2.121_944_4e-4, remainder);
@@ -49,29 +50,27 @@ pub fn sum(values: &[f32]) -> f32 {
 /// Returns the L1 distance Σ |left − right| between slices of equal length, summed in the same order as
 /// [`sum`].
 #[inline(always)]
-#[doc(alias = "l1_distance")]
-pub fn distance(left: &[f32], right: &[f32]) -> f32 {
+pub fn l1_distance(left: &[f32], right: &[f32]) -> f32 {
     let mut sums = [0.0f32; 8];
-    let (mut lefts, mut rights) = (left.chunks_exact(8), right.chunks_exact(8));
-    for (left, right) in (&mut lefts).zip(&mut rights) {
+    let (mut left_chunks, mut right_chunks) = (left.chunks_exact(8), right.chunks_exact(8));
+    for (left, right) in (&mut left_chunks).zip(&mut right_chunks) {
         for (sum, (left, right)) in sums.iter_mut().zip(left.iter().zip(right)) {
             *sum += (left - right).abs();
         }
     }
-    let rest = lefts.remainder().iter().zip(rights.remainder());
+    let rest = left_chunks.remainder().iter().zip(right_chunks.remainder());
     reduce_pairwise(sums) + rest.map(|(left, right)| (left - right).abs()).sum::<f32>()
 }
 
 #[inline(always)]
 fn reduce_pairwise(sums: [f32; 8]) -> f32 {
-    let fours = [sums[0] + sums[4], sums[1] + sums[5], sums[2] + sums[6], sums[3] + sums[7]];
-    (fours[0] + fours[2]) + (fours[1] + fours[3])
+    let partial_sums = [sums[0] + sums[4], sums[1] + sums[5], sums[2] + sums[6], sums[3] + sums[7]];
+    (partial_sums[0] + partial_sums[2]) + (partial_sums[1] + partial_sums[3])
 }
 
 /// Returns the maximum of `values`, ignoring NaN.
 #[inline(always)]
-#[doc(alias = "max")]
-pub fn greatest(values: &[f32]) -> f32 {
+pub fn max_value(values: &[f32]) -> f32 {
     let mut maxima = [f32::NEG_INFINITY; 8];
     let mut blocks = values.chunks_exact(8);
     for block in &mut blocks {
@@ -79,13 +78,17 @@ pub fn greatest(values: &[f32]) -> f32 {
             *max = if *value > *max { *value } else { *max };
         }
     }
-    let all = maxima.into_iter().chain(blocks.remainder().iter().copied());
-    all.fold(f32::NEG_INFINITY, |max, value| if value > max { value } else { max })
+    let candidates = maxima.into_iter().chain(blocks.remainder().iter().copied());
+    candidates.fold(f32::NEG_INFINITY, |max, value| if value > max { value } else { max })
 }
 
-/// Adds `values` to the start of `sums`, element by element. It is never inlined, so it is vectorized even if the
-/// calling crate is optimized for size.
+/// Adds `values` to the start of `sums`, element by element. It is never inlined, so it is vectorized even if
+/// the calling crate is optimized for size.
 #[inline(never)]
 pub fn accumulate(sums: &mut [f32], values: &[f32]) {
     sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{l1_distance as distance, max_value as greatest};

@@ -50,10 +50,10 @@ impl PackedMatrix {
                     }
                 }
             } else {
-                for (at, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
+                for (block, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
                     for l in 0..W {
                         let line = if l < count {
-                            &source[l * line_stride + at * PACK_BLOCK * depth_stride..]
+                            &source[l * line_stride + block * PACK_BLOCK * depth_stride..]
                         } else {
                             &[]
                         };
@@ -148,21 +148,21 @@ impl Tiles<'_> {
     fn multiply<S: Simd, const R: usize, const V: usize>(self, simd: S) {
         let Tiles { left, right, out, stride } = self;
         let depth = left.depth;
-        let lefts = left.values.as_chunks::<R>().0;
-        let rights = right.values.as_chunks::<16>().0.as_chunks::<V>().0;
+        let left_panels = left.values.as_chunks::<R>().0;
+        let right_panels = right.values.as_chunks::<16>().0.as_chunks::<V>().0;
         for depth_start in (0..depth).step_by(DEPTH_BLOCK) {
             let depth_end = (depth_start + DEPTH_BLOCK).min(depth);
             for block in (0..left.lines).step_by(ROW_BLOCK) {
                 for column in (0..right.lines).step_by(16 * V) {
                     let offset = column / (16 * V) * depth;
-                    let right_panel = &rights[offset + depth_start..offset + depth_end];
+                    let right_panel = &right_panels[offset + depth_start..offset + depth_end];
                     for row in (block..(block + ROW_BLOCK).min(left.lines)).step_by(R) {
                         let offset = row / R * depth;
-                        let left_panel = &lefts[offset + depth_start..offset + depth_end];
+                        let left_panel = &left_panels[offset + depth_start..offset + depth_end];
                         let out_tile = &mut out[row * stride + column..];
                         let size = [(left.lines - row).min(R), (right.lines - column).min(16 * V)];
                         if size == [R, 16 * V] {
-                            tile::<S, R, V>(simd, left_panel, right_panel, out_tile, stride);
+                            multiply_tile::<S, R, V>(simd, left_panel, right_panel, out_tile, stride);
                             continue;
                         }
                         let mut padded_tile = [[[0.0; 16]; V]; R];
@@ -170,7 +170,7 @@ impl Tiles<'_> {
                         for r in 0..size[0] {
                             flat[r * 16 * V..][..size[1]].copy_from_slice(&out_tile[r * stride..][..size[1]]);
                         }
-                        tile::<S, R, V>(simd, left_panel, right_panel, flat, 16 * V);
+                        multiply_tile::<S, R, V>(simd, left_panel, right_panel, flat, 16 * V);
                         for r in 0..size[0] {
                             out_tile[r * stride..][..size[1]].copy_from_slice(&flat[r * 16 * V..][..size[1]]);
                         }
@@ -183,7 +183,7 @@ impl Tiles<'_> {
 
 /// Adds the product of two panels to a tile, whose sums stay in registers.
 #[inline(always)]
-fn tile<S: Simd, const R: usize, const V: usize>(
+fn multiply_tile<S: Simd, const R: usize, const V: usize>(
     simd: S,
     left: &[[f32; R]],
     right: &[[[f32; 16]; V]],
@@ -247,7 +247,7 @@ mod tests {
                 }
             }
             let transpose = |values: &[f32], rows: usize, width: usize| -> Vec<f32> {
-                (0..rows * width).map(|at| values[at % rows * width + at / rows]).collect()
+                (0..rows * width).map(|index| values[index % rows * width + index / rows]).collect()
             };
             let (left_transposed, right_transposed) =
                 (transpose(&left, lines, depth), transpose(&right, depth, columns));

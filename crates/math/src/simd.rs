@@ -30,11 +30,11 @@ pub trait Kernel {
 pub fn run<K: Kernel>(level: Isa, kernel: K) -> K::Out {
     #[cfg(target_arch = "x86_64")]
     match level.min(Isa::detected()) {
-        Isa::Portable => with_fallback(kernel),
+        Isa::Portable => run_fallback(kernel),
         // SAFETY: the level is at most `Isa::detected`, which checked every required CPU feature.
-        Isa::Avx2 => unsafe { with_avx2(kernel) },
+        Isa::Avx2 => unsafe { run_avx2(kernel) },
         // SAFETY: as above.
-        Isa::Avx512 => unsafe { with_avx512(kernel) },
+        Isa::Avx512 => unsafe { run_avx512(kernel) },
     }
     #[cfg(not(target_arch = "x86_64"))]
     {
@@ -46,21 +46,21 @@ pub fn run<K: Kernel>(level: Isa, kernel: K) -> K::Out {
 #[cfg(target_arch = "x86_64")]
 #[cold]
 #[inline(never)]
-fn with_fallback<K: Kernel>(kernel: K) -> K::Out {
+fn run_fallback<K: Kernel>(kernel: K) -> K::Out {
     kernel.run(Portable)
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt,lzcnt")]
 #[inline(never)]
-fn with_avx2<K: Kernel>(kernel: K) -> K::Out {
+fn run_avx2<K: Kernel>(kernel: K) -> K::Out {
     kernel.run(avx2::Avx2::enabled())
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,bmi1,bmi2,popcnt,lzcnt")]
 #[inline(never)]
-fn with_avx512<K: Kernel>(kernel: K) -> K::Out {
+fn run_avx512<K: Kernel>(kernel: K) -> K::Out {
     kernel.run(avx512::Avx512::enabled())
 }
 
@@ -70,11 +70,12 @@ pub trait Simd: Copy {
     type Floats: Copy;
     /// Whether the registers can hold at least eight vectors.
     const WIDE: bool;
-    /// Whether this level is so rarely used that kernels need not specialize by size.
+    /// Whether this is a rarely used fallback, for which kernels need not specialize by size.
+    #[doc(alias = "IS_FALLBACK")]
     const IS_RARE: bool = false;
 
-    /// Runs `kernel` at this level in a function of its own. Use it for each size that a kernel specializes for,
-    /// because compilation time grows faster than the length of a function.
+    /// Runs `kernel` at this level in a function of its own. Use it for each size that a kernel specializes
+    /// for, because compilation time grows faster than the length of a function.
     #[inline(always)]
     fn run_outlined<K: Kernel>(self, kernel: K) -> K::Out {
         kernel.run(self)
@@ -113,9 +114,9 @@ pub trait Simd: Copy {
     fn scan(self, floats: Self::Floats) -> (Self::Floats, Self::Floats);
     /// Returns the first lane.
     fn first(self, floats: Self::Floats) -> f32;
-    /// Sets element `at` of the concatenated vectors.
+    /// Sets element `index` of the concatenated vectors.
     #[doc(alias = "insert")]
-    fn put(self, vectors: &mut [Self::Floats], at: usize, value: f32);
+    fn put(self, vectors: &mut [Self::Floats], index: usize, value: f32);
     /// Finds the index that a random draw selects from two-level cumulative sums, and returns it as
     /// `16 * vector + lane`. `lane` is the first lane in which `prefix_sums > threshold`, capped at `last`.
     /// `vector` is the number of `sums` that are at most `remainder` in that lane.
@@ -130,8 +131,8 @@ pub trait Simd: Copy {
     ) -> usize;
 }
 
-/// The scalar implementation. On x86-64, where it is rarely used, the larger operations are not inlined, which
-/// shortens the build.
+/// The scalar implementation. On x86-64, where it is rarely used, the larger operations are not inlined,
+/// which shortens the build.
 #[derive(Clone, Copy)]
 pub struct Portable;
 
@@ -197,10 +198,10 @@ impl Simd for Portable {
     fn scan(self, floats: [f32; 16]) -> ([f32; 16], [f32; 16]) {
         let mut sums = floats;
         for step in [1, 2, 4, 8] {
-            let before = sums;
+            let previous_sums = sums;
             for i in 0..16 {
                 if i & step != 0 {
-                    sums[i] = before[i] + before[(i & !(2 * step - 1)) + step - 1];
+                    sums[i] = previous_sums[i] + previous_sums[(i & !(2 * step - 1)) + step - 1];
                 }
             }
         }
@@ -211,8 +212,8 @@ impl Simd for Portable {
         floats[0]
     }
     #[inline(always)]
-    fn put(self, vectors: &mut [[f32; 16]], at: usize, value: f32) {
-        vectors.as_flattened_mut()[at] = value;
+    fn put(self, vectors: &mut [[f32; 16]], index: usize, value: f32) {
+        vectors.as_flattened_mut()[index] = value;
     }
     #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn hit(

@@ -1,5 +1,5 @@
-//! Portable operating system services: clocks, durable files, file locks, temporary directories, memory limits
-//! and process signals.
+//! Portable operating system services: clocks, durable files, file locks, temporary directories, memory
+//! limits and process signals.
 //!
 //! Dunlin supports Linux and macOS. Most differences between the two are confined to this crate.
 

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 /// Returns the memory available to this process in bytes: the machine's, or its cgroup's limit if that is
 /// lower, as in a container or batch job. Returns `None` if it is unknown.
 pub fn physical_limit() -> Option<u64> {
-    let machine = system::installed()?;
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let files = groups.lines().flat_map(cgroup_limit_files);
+    let machine_bytes = system::total_bytes()?;
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let files = cgroups.lines().flat_map(cgroup_limit_files);
     let limits = files.filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
-    Some(limits.fold(machine, u64::min))
+    Some(limits.fold(machine_bytes, u64::min))
 }
 
 /// Returns the limit that `ulimit -v` sets for this process, in bytes. Batch schedulers often set one.
@@ -53,8 +53,8 @@ fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
         }
         _ => return Vec::new(),
     };
-    let groups = Path::new(path.trim_start_matches('/')).ancestors();
-    groups.map(|group| Path::new(root).join(group).join(name)).collect()
+    let cgroups = Path::new(path.trim_start_matches('/')).ancestors();
+    cgroups.map(|group| Path::new(root).join(group).join(name)).collect()
 }
 
 /// The size of a huge page on x86-64 in bytes. It is a multiple of the base page size on every platform.
@@ -84,7 +84,7 @@ pub fn with_huge_pages(count: usize) -> Vec<f32> {
 mod system {
     use super::Usage;
 
-    pub(super) fn installed() -> Option<u64> {
+    pub(super) fn total_bytes() -> Option<u64> {
         size_field(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
     }
 
@@ -115,7 +115,7 @@ mod system {
     use super::Usage;
     use std::mem::MaybeUninit;
 
-    pub(super) fn installed() -> Option<u64> {
+    pub(super) fn total_bytes() -> Option<u64> {
         // SAFETY: `sysconf` has no preconditions.
         let [pages, size] =
             [libc::_SC_PHYS_PAGES, libc::_SC_PAGESIZE].map(|name| unsafe { libc::sysconf(name) });

@@ -10,15 +10,16 @@ pub fn host_name() -> String {
 }
 
 /// Returns whether no process with this ID exists on this host. A zombie still exists.
-pub fn has_exited(process: u32) -> bool {
-    let pid = i32::try_from(process).ok().and_then(Pid::from_raw);
+pub fn has_exited(process_id: u32) -> bool {
+    let pid = i32::try_from(process_id).ok().and_then(Pid::from_raw);
     pid.is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
 /// Returns whether this process ignores `signal`, as it ignores `SIGHUP` under `nohup`.
 #[expect(unsafe_code, reason = "no safe interface reads a signal's disposition")]
 pub fn ignores_signal(signal: i32) -> bool {
-    // SAFETY: an all-zero `sigaction` is valid, and with a null new action the call only reads the current one.
+    // SAFETY: an all-zero `sigaction` is valid, and with a null new action the call only reads the current
+    // one.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(signal, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN

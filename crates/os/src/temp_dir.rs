@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Number of directories that this process has created.
-static COUNT: AtomicU64 = AtomicU64::new(0);
+static DIRECTORY_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// A temporary directory that is deleted when this value is dropped.
 #[derive(Debug)]
@@ -16,30 +16,31 @@ pub struct TempDir(PathBuf);
 
 /// Returns the unique suffix of a directory name. It includes the host, because several hosts may share the
 /// scratch directory.
-fn name_suffix(process: u32, number: u64) -> String {
-    format!("-{}-{process}-{number}", host_name())
+fn name_suffix(pid: u32, number: u64) -> String {
+    format!("-{}-{pid}-{number}", host_name())
 }
 
 impl TempDir {
-    /// Creates a directory whose name includes `purpose`, and removes those left by killed processes.
+    /// Creates a directory whose name includes `purpose`, and removes the directories that killed processes
+    /// left behind.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the directory cannot be created.
     pub fn new(purpose: &str) -> Result<TempDir> {
         let scratch = scratch_dir();
-        for old in std::fs::read_dir(&scratch).into_iter().flatten().flatten() {
-            let name = old.file_name().to_string_lossy().into_owned();
+        for entry in std::fs::read_dir(&scratch).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
             let mut parts = name.rsplit('-').map(|part| part.parse::<u64>().ok());
-            let (Some(Some(number)), Some(Some(process))) = (parts.next(), parts.next()) else { continue };
-            let process = process as u32;
-            let is_from_this_host =
-                name.starts_with("dunlin-") && name.ends_with(&name_suffix(process, number));
-            if is_from_this_host && has_exited(process) {
-                let _ = std::fs::remove_dir_all(old.path()); // This fails for another user's directory, which is fine.
+            let (Some(Some(number)), Some(Some(pid))) = (parts.next(), parts.next()) else { continue };
+            let pid = pid as u32;
+            let is_from_this_host = name.starts_with("dunlin-") && name.ends_with(&name_suffix(pid, number));
+            if is_from_this_host && has_exited(pid) {
+                // This fails for another user's directory, which is fine.
+                let _ = std::fs::remove_dir_all(entry.path());
             }
         }
         // The time distinguishes this process from an earlier one with the same ID.
-        let number = unix_seconds() * 1_000_000 + COUNT.fetch_add(1, Ordering::Relaxed);
+        let number = unix_seconds() * 1_000_000 + DIRECTORY_COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = scratch.join(format!("dunlin-{purpose}{}", name_suffix(std::process::id(), number)));
         let io_error = Error::io(format!("cannot create {}", dir.display()));
         std::fs::create_dir_all(&dir).map_err(io_error)?;
@@ -64,12 +65,12 @@ mod tests {
 
     #[test]
     fn directory_is_removed_on_drop_or_after_its_process_exits() {
-        let old = scratch_dir().join(format!("dunlin-test{}", name_suffix(u32::MAX, 7)));
-        std::fs::create_dir_all(&old).unwrap();
+        let orphaned = scratch_dir().join(format!("dunlin-test{}", name_suffix(u32::MAX, 7)));
+        std::fs::create_dir_all(&orphaned).unwrap();
         let dir = TempDir::new("test").unwrap();
         let path = dir.path().to_path_buf();
         assert!(path.is_dir());
-        assert!(!old.exists());
+        assert!(!orphaned.exists());
         drop(dir);
         assert!(!path.exists());
     }

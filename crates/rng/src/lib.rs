@@ -87,8 +87,8 @@ impl Lanes {
     /// Seeds the lanes from `stream`.
     pub fn new(stream: &mut Stream) -> Lanes {
         // An all-zero state would stay zero, so force one word to be odd.
-        let mut word = |odd: u32| std::array::from_fn(|_| (stream.next() >> 32) as u32 | odd);
-        Lanes([word(1), word(0), word(0), word(0)])
+        let mut random_words = |low_bit: u32| std::array::from_fn(|_| (stream.next() >> 32) as u32 | low_bit);
+        Lanes([random_words(1), random_words(0), random_words(0), random_words(0)])
     }
 
     /// Returns the next number of each lane.

@@ -43,18 +43,18 @@ impl Avx2 {
     /// Performs steps 1 and 2 of the prefix sum. Inactive lanes add 0, which leaves nonnegative values
     /// bitwise unchanged.
     #[inline(always)]
-    fn scan_fours(self, floats: __m256) -> __m256 {
+    fn scan_groups_of_four(self, floats: __m256) -> __m256 {
         with_features!({
             let evens = _mm256_castsi256_ps(_mm256_slli_epi64::<32>(_mm256_castps_si256(floats)));
-            let one = _mm256_add_ps(floats, evens);
-            let second = _mm256_shuffle_ps::<0b01_01_00_00>(_mm256_setzero_ps(), one);
-            _mm256_add_ps(one, second)
+            let step_1 = _mm256_add_ps(floats, evens);
+            let carry = _mm256_shuffle_ps::<0b01_01_00_00>(_mm256_setzero_ps(), step_1);
+            _mm256_add_ps(step_1, carry)
         })
     }
 
     /// Loads max(count, 0) as floats.
     #[inline(always)]
-    fn count(self, counts: &[i32; 8]) -> __m256 {
+    fn load_half_counts(self, counts: &[i32; 8]) -> __m256 {
         with_features!({
             let counts = _mm256_loadu_si256(counts.as_ptr().cast());
             _mm256_cvtepi32_ps(_mm256_max_epi32(counts, _mm256_setzero_si256()))
@@ -69,7 +69,7 @@ impl Avx2 {
 
     /// Broadcasts lane `LANE`.
     #[inline(always)]
-    fn lane<const LANE: i32>(self, floats: __m256) -> __m256 {
+    fn broadcast_lane<const LANE: i32>(self, floats: __m256) -> __m256 {
         with_features!(_mm256_permutevar8x32_ps(floats, _mm256_set1_epi32(LANE)))
     }
 }
@@ -80,7 +80,7 @@ impl Simd for Avx2 {
 
     #[inline(always)]
     fn run_outlined<K: super::Kernel>(self, kernel: K) -> K::Out {
-        with_features!(super::with_avx2(kernel))
+        with_features!(super::run_avx2(kernel))
     }
 
     #[inline(always)]
@@ -91,7 +91,7 @@ impl Simd for Avx2 {
     #[inline(always)]
     fn counts(self, counts: &[i32; 16]) -> [__m256; 2] {
         let [low, high] = halves(counts);
-        [self.count(low), self.count(high)]
+        [self.load_half_counts(low), self.load_half_counts(high)]
     }
     #[inline(always)]
     fn store(self, floats: [__m256; 2], lanes: &mut [f32; 16]) {
@@ -128,19 +128,21 @@ impl Simd for Avx2 {
     #[inline(always)]
     fn least(self, a: [__m256; 2]) -> f32 {
         with_features!({
-            let eight = _mm256_min_ps(a[0], a[1]);
-            let four = _mm_min_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
-            let two = _mm_min_ps(four, _mm_movehl_ps(four, four));
-            _mm_cvtss_f32(_mm_min_ss(two, _mm_movehdup_ps(two)))
+            let eight_lanes = _mm256_min_ps(a[0], a[1]);
+            let four_lanes =
+                _mm_min_ps(_mm256_castps256_ps128(eight_lanes), _mm256_extractf128_ps::<1>(eight_lanes));
+            let two_lanes = _mm_min_ps(four_lanes, _mm_movehl_ps(four_lanes, four_lanes));
+            _mm_cvtss_f32(_mm_min_ss(two_lanes, _mm_movehdup_ps(two_lanes)))
         })
     }
     #[inline(always)]
     fn total(self, a: [__m256; 2]) -> f32 {
         with_features!({
-            let eight = _mm256_add_ps(a[0], a[1]);
-            let four = _mm_add_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
-            let two = _mm_add_ps(four, _mm_movehl_ps(four, four));
-            _mm_cvtss_f32(_mm_add_ss(two, _mm_movehdup_ps(two)))
+            let eight_lanes = _mm256_add_ps(a[0], a[1]);
+            let four_lanes =
+                _mm_add_ps(_mm256_castps256_ps128(eight_lanes), _mm256_extractf128_ps::<1>(eight_lanes));
+            let two_lanes = _mm_add_ps(four_lanes, _mm_movehl_ps(four_lanes, four_lanes));
+            _mm_cvtss_f32(_mm_add_ss(two_lanes, _mm_movehdup_ps(two_lanes)))
         })
     }
     #[inline(always)]
@@ -150,17 +152,17 @@ impl Simd for Avx2 {
     }
     #[inline(always)]
     fn scan(self, floats: [__m256; 2]) -> ([__m256; 2], [__m256; 2]) {
-        let (low, high) = (self.scan_fours(floats[0]), self.scan_fours(floats[1]));
+        let (low, high) = (self.scan_groups_of_four(floats[0]), self.scan_groups_of_four(floats[1]));
         // Broadcast the last lane of each group of four. Steps 4 and 8 add them in the order of Sklansky's
         // network.
-        let (third, seventh) = (self.lane::<3>(low), self.lane::<7>(low));
-        let (eleventh, fifteenth) = (self.lane::<3>(high), self.lane::<7>(high));
+        let (lane_3, lane_7) = (self.broadcast_lane::<3>(low), self.broadcast_lane::<7>(low));
+        let (lane_11, lane_15) = (self.broadcast_lane::<3>(high), self.broadcast_lane::<7>(high));
         with_features!({
-            let low_four = _mm256_blend_ps::<0xf0>(low, _mm256_add_ps(low, third));
-            let high_four = _mm256_blend_ps::<0xf0>(high, _mm256_add_ps(high, eleventh));
-            let low_sum = _mm256_add_ps(seventh, third);
-            let sum = _mm256_add_ps(_mm256_add_ps(fifteenth, eleventh), low_sum);
-            ([low_four, _mm256_add_ps(high_four, low_sum)], [sum; 2])
+            let low_step_4 = _mm256_blend_ps::<0xf0>(low, _mm256_add_ps(low, lane_3));
+            let high_step_4 = _mm256_blend_ps::<0xf0>(high, _mm256_add_ps(high, lane_11));
+            let low_sum = _mm256_add_ps(lane_7, lane_3);
+            let sum = _mm256_add_ps(_mm256_add_ps(lane_15, lane_11), low_sum);
+            ([low_step_4, _mm256_add_ps(high_step_4, low_sum)], [sum; 2])
         })
     }
     #[inline(always)]
@@ -168,9 +170,9 @@ impl Simd for Avx2 {
         with_features!(_mm256_cvtss_f32(floats[0]))
     }
     #[inline(always)]
-    fn put(self, vectors: &mut [[__m256; 2]], at: usize, value: f32) {
-        let half = &mut vectors.as_flattened_mut()[at / 8];
-        let Some(mask) = LANE_MASKS[7 - at % 8..].first_chunk::<8>() else { return };
+    fn put(self, vectors: &mut [[__m256; 2]], index: usize, value: f32) {
+        let half = &mut vectors.as_flattened_mut()[index / 8];
+        let Some(mask) = LANE_MASKS[7 - index % 8..].first_chunk::<8>() else { return };
         // Use bitwise operations: compilers turn a blend into a masked store, which stalls the next load.
         *half = with_features!({
             let mask = _mm256_castsi256_ps(_mm256_loadu_si256(mask.as_ptr().cast()));
@@ -189,7 +191,7 @@ impl Simd for Avx2 {
     ) -> usize {
         // For each lane, the negated count of sums that are at most `remainder`.
         let mut negated_counts = [[0i32; 8]; 2];
-        let mut above = 1 << last;
+        let mut above_mask = 1 << last;
         for half in 0..2 {
             with_features!({
                 let mut count = _mm256_setzero_si256();
@@ -200,10 +202,10 @@ impl Simd for Avx2 {
                 _mm256_storeu_si256(negated_counts[half].as_mut_ptr().cast(), count);
                 let lanes =
                     _mm256_movemask_ps(_mm256_cmp_ps::<_CMP_GT_OQ>(prefix_sums[half], threshold[half]));
-                above |= lanes << (8 * half);
+                above_mask |= lanes << (8 * half);
             });
         }
-        let lane = (above.trailing_zeros() & 15) as usize;
+        let lane = (above_mask.trailing_zeros() & 15) as usize;
         lane.wrapping_sub((16 * negated_counts.as_flattened()[lane]) as isize as usize)
     }
 }

@@ -28,12 +28,12 @@ macro_rules! with_features {
 }
 
 /// Element indices, by vector and lane, for the vectors that fit in registers.
-static ELEMENTS: [[i32; 16]; 8] = {
+static ELEMENT_INDICES: [[i32; 16]; 8] = {
     let mut elements = [[0; 16]; 8];
-    let mut at = 0;
-    while at < 128 {
-        elements[at / 16][at % 16] = at as i32;
-        at += 1;
+    let mut index = 0;
+    while index < 128 {
+        elements[index / 16][index % 16] = index as i32;
+        index += 1;
     }
     elements
 };
@@ -44,7 +44,7 @@ impl Simd for Avx512 {
 
     #[inline(always)]
     fn run_outlined<K: super::Kernel>(self, kernel: K) -> K::Out {
-        with_features!(super::with_avx512(kernel))
+        with_features!(super::run_avx512(kernel))
     }
 
     #[inline(always)]
@@ -93,10 +93,11 @@ impl Simd for Avx512 {
     #[inline(always)]
     fn total(self, a: __m512) -> f32 {
         with_features!({
-            let eight = _mm256_add_ps(_mm512_castps512_ps256(a), _mm512_extractf32x8_ps::<1>(a));
-            let four = _mm_add_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
-            let two = _mm_add_ps(four, _mm_movehl_ps(four, four));
-            _mm_cvtss_f32(_mm_add_ss(two, _mm_movehdup_ps(two)))
+            let eight_lanes = _mm256_add_ps(_mm512_castps512_ps256(a), _mm512_extractf32x8_ps::<1>(a));
+            let four_lanes =
+                _mm_add_ps(_mm256_castps256_ps128(eight_lanes), _mm256_extractf128_ps::<1>(eight_lanes));
+            let two_lanes = _mm_add_ps(four_lanes, _mm_movehl_ps(four_lanes, four_lanes));
+            _mm_cvtss_f32(_mm_add_ss(two_lanes, _mm_movehdup_ps(two_lanes)))
         })
     }
     #[inline(always)]
@@ -106,13 +107,16 @@ impl Simd for Avx512 {
     #[inline(always)]
     fn scan(self, floats: __m512) -> (__m512, __m512) {
         with_features!({
-            let one = _mm512_mask_add_ps(floats, 0xaaaa, floats, _mm512_permute_ps::<0b10_10_00_00>(floats));
-            let two = _mm512_mask_add_ps(one, 0xcccc, one, _mm512_permute_ps::<0b01_01_01_01>(one));
-            let halves = _mm512_setr_epi32(3, 3, 3, 3, 3, 3, 3, 3, 11, 11, 11, 11, 11, 11, 11, 11);
-            let four = _mm512_mask_add_ps(two, 0xf0f0, two, _mm512_permutexvar_ps(halves, two));
-            let seventh = _mm512_permutexvar_ps(_mm512_set1_epi32(7), four);
-            let eight = _mm512_mask_add_ps(four, 0xff00, four, seventh);
-            (eight, _mm512_permutexvar_ps(_mm512_set1_epi32(15), eight))
+            let step_1 =
+                _mm512_mask_add_ps(floats, 0xaaaa, floats, _mm512_permute_ps::<0b10_10_00_00>(floats));
+            let step_2 =
+                _mm512_mask_add_ps(step_1, 0xcccc, step_1, _mm512_permute_ps::<0b01_01_01_01>(step_1));
+            let carry_indices = _mm512_setr_epi32(3, 3, 3, 3, 3, 3, 3, 3, 11, 11, 11, 11, 11, 11, 11, 11);
+            let step_4 =
+                _mm512_mask_add_ps(step_2, 0xf0f0, step_2, _mm512_permutexvar_ps(carry_indices, step_2));
+            let lane_7 = _mm512_permutexvar_ps(_mm512_set1_epi32(7), step_4);
+            let step_8 = _mm512_mask_add_ps(step_4, 0xff00, step_4, lane_7);
+            (step_8, _mm512_permutexvar_ps(_mm512_set1_epi32(15), step_8))
         })
     }
     #[inline(always)]
@@ -120,17 +124,18 @@ impl Simd for Avx512 {
         with_features!(_mm512_cvtss_f32(floats))
     }
     #[inline(always)]
-    fn put(self, vectors: &mut [__m512], at: usize, value: f32) {
-        let (element, value) = (at as i32, self.splat(value));
-        for (vector, elements) in vectors.iter_mut().zip(&ELEMENTS) {
+    fn put(self, vectors: &mut [__m512], index: usize, value: f32) {
+        let (element, value) = (index as i32, self.splat(value));
+        for (vector, elements) in vectors.iter_mut().zip(&ELEMENT_INDICES) {
             *vector = with_features!({
                 let elements = _mm512_loadu_epi32(elements.as_ptr());
                 let mask = _mm512_cmpeq_epi32_mask(elements, _mm512_set1_epi32(element));
                 _mm512_mask_mov_ps(*vector, mask, value)
             });
         }
-        if at >= 128 {
-            vectors[at / 16] = with_features!(_mm512_mask_mov_ps(vectors[at / 16], 1 << (at % 16), value));
+        if index >= 128 {
+            vectors[index / 16] =
+                with_features!(_mm512_mask_mov_ps(vectors[index / 16], 1 << (index % 16), value));
         }
     }
     #[inline(always)]
@@ -148,8 +153,8 @@ impl Simd for Avx512 {
                 let not_above = _mm512_cmp_ps_mask::<_CMP_LE_OQ>(*sum, remainder);
                 indices = _mm512_mask_add_epi32(indices, not_above, indices, _mm512_set1_epi32(16));
             }
-            let above = _kor_mask16(_mm512_cmp_ps_mask::<_CMP_GT_OQ>(prefix_sums, threshold), 1 << last);
-            _mm512_cvtsi512_si32(_mm512_maskz_compress_epi32(above, indices)) as usize
+            let above_mask = _kor_mask16(_mm512_cmp_ps_mask::<_CMP_GT_OQ>(prefix_sums, threshold), 1 << last);
+            _mm512_cvtsi512_si32(_mm512_maskz_compress_epi32(above_mask, indices)) as usize
         })
     }
 }
