@@ -30,7 +30,7 @@
 //!
 //! The `closed` solver computes the metric from covariances (`dml/closed_form.rs`). The `nca` solver
 //! optimizes nearest-neighbor classification directly (`dml/nca.rs`). It is the default for labeled rows when
-//! the model is built through its entry in the model registry.
+//! the model is built through [`crate::MODELS`].
 
 mod closed_form;
 mod details;
@@ -48,10 +48,10 @@ use dunlin::rng::stream;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::Isa;
-use kernel::Pass;
+use kernel::PairPass;
 use nca::Nca;
 use pairs::Rows;
-pub use pairs::{Pairs, Source};
+pub use pairs::{PairSource, Pairs};
 use settings::Options;
 pub use settings::{Config, Solver};
 use std::ops::ControlFlow;
@@ -60,25 +60,25 @@ use std::ops::ControlFlow;
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Dml, Options>();
 
 /// The index of the table that holds Lᵀ.
-const MAP: usize = 0;
+const TRANSFORM: usize = 0;
 /// The index of the table with each feature's sum and sum of squares.
 const MOMENTS: usize = 1;
-/// The indices of the closed-form solver's tables. `SQUARES` holds XᵀX, and `CLASSES` holds the row sum and
-/// row count of each class.
-const SQUARES: usize = 2;
-const CLASSES: usize = 3;
+/// The indices of the closed-form solver's tables. `FEATURE_GRAM` holds XᵀX, and `CLASS_SUMS` holds the row
+/// sum and row count of each class.
+const FEATURE_GRAM: usize = 2;
+const CLASS_SUMS: usize = 3;
 
 /// Up to this many features, `nca` pads L with zeros to a square matrix, which is the shape that `rank = 0`
 /// requests.
 const MAX_PADDED_FEATURES: usize = 4096;
-/// The largest allowed fraction of rows that are alone in their block, which `descent` cannot pair.
-const MAX_UNPAIRED: f64 = 0.05;
+/// The maximum fraction of rows in single-row blocks. `descent` cannot pair such rows.
+const MAX_UNPAIRED_FRACTION: f64 = 0.05;
 
 /// The distance metric learning model; see the module documentation.
 #[derive(Clone, Debug)]
 pub struct Dml {
     config: Config,
-    level: Isa,
+    isa: Isa,
     rank: usize,
     shape: Shape,
     is_closed_form: bool,
@@ -138,8 +138,8 @@ impl Dml {
     }
 
     /// Returns this model with a different instruction set. Results are bitwise identical.
-    pub fn at_level(self, level: Isa) -> Dml {
-        Dml { level, ..self }
+    pub fn with_isa(self, isa: Isa) -> Dml {
+        Dml { isa, ..self }
     }
 
     /// Returns the factor that multiplies each feature before L is applied: 1 / (standard deviation · √(2d)),
@@ -155,8 +155,8 @@ impl Dml {
         let variances: Vec<f64> = (0..self.shape.columns).map(variance).collect();
         let non_constant_features =
             variances.iter().filter(|variance| **variance > 0.0).count().max(1) as f64;
-        let total = variances.iter().sum::<f64>();
-        let common_scale = if total > 0.0 { (2.0 * total).sqrt().recip() } else { 1.0 };
+        let total_variance = variances.iter().sum::<f64>();
+        let common_scale = if total_variance > 0.0 { (2.0 * total_variance).sqrt().recip() } else { 1.0 };
         let scale = |variance: &f64| match (self.config.standardise, *variance > 0.0) {
             (true, true) => (2.0 * non_constant_features * variance).sqrt().recip() as f32,
             (true, false) => 0.0,
@@ -167,20 +167,20 @@ impl Dml {
 
     /// Returns L with the feature scales folded in, as a row-major (rank, features) matrix. The learned
     /// squared distance is |L (x − y)|².
-    pub fn map(&self, params: &Params) -> Vec<f64> {
-        let (table, scales) = (params.table::<f32>(MAP), self.scales(params));
-        let element = |at: usize| {
-            let (i, feature) = (at / scales.len(), at % scales.len());
+    pub fn transform(&self, params: &Params) -> Vec<f64> {
+        let (table, scales) = (params.table::<f32>(TRANSFORM), self.scales(params));
+        let element = |index: usize| {
+            let (i, feature) = (index / scales.len(), index % scales.len());
             f64::from(table.row(feature)[i]) * f64::from(scales[feature])
         };
         (0..self.rank * scales.len()).map(element).collect()
     }
 
-    /// Returns the learned metric LᵀL, of shape (features, features), where L is [`Dml::map`].
+    /// Returns the learned metric LᵀL, of shape (features, features), where L is [`Dml::transform`].
     pub fn metric(&self, params: &Params) -> Vec<f64> {
-        let (map, features) = (self.map(params), self.shape.columns);
+        let (transform, features) = (self.transform(params), self.shape.columns);
         let mut metric = vec![0.0; features * features];
-        for row in map.chunks_exact(features) {
+        for row in transform.chunks_exact(features) {
             for (out, left) in metric.chunks_exact_mut(features).zip(row) {
                 out.iter_mut().zip(row).for_each(|(out, right)| *out += left * right);
             }
@@ -216,7 +216,7 @@ impl Dml {
                 .collect();
             let last = neighbors.min(nearest.len()) - 1;
             nearest.select_nth_unstable_by(last, |a, b| a.0.total_cmp(&b.0));
-            let mut votes: Vec<u32> = nearest[..=last].iter().map(|near| near.1).collect();
+            let mut votes: Vec<u32> = nearest[..=last].iter().map(|neighbor| neighbor.1).collect();
             votes.sort_unstable();
             let count = |class: u32| votes.iter().filter(|vote| **vote == class).count();
             let winner = votes.iter().copied().rev().max_by_key(|vote| count(*vote));
@@ -237,10 +237,16 @@ impl Dml {
         Ok(embeddings)
     }
 
-    fn pass<'a>(&self, rows: Rows<'a>, pairs: &'a Pairs, order: &'a [u32], scales: &'a [f32]) -> Pass<'a> {
+    fn pair_pass<'a>(
+        &self,
+        rows: Rows<'a>,
+        pairs: &'a Pairs,
+        order: &'a [u32],
+        scales: &'a [f32],
+    ) -> PairPass<'a> {
         let Config { lambda, margin, prior, batch, rate, .. } = self.config;
         let [rate, lambda, margin, prior] = [rate, lambda, margin, prior].map(|value| value as f32);
-        Pass { rows, pairs, order, scales, rank: self.rank, batch, rate, lambda, margin, prior }
+        PairPass { rows, pairs, order, scales, rank: self.rank, batch, rate, lambda, margin, prior }
     }
 
     /// Returns the training pairs of a block: its explicit pairs, or pairs sampled by label.
@@ -263,17 +269,18 @@ impl Dml {
     /// Returns [`Error::Data`] if a kind of pair is missing or too many rows cannot be paired, and
     /// [`Error::Usage`] if explicit pairs were requested but not read.
     fn check_pairs(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<()> {
-        let has_explicit_pairs = self.config.pairs_file.is_some() || self.config.source == Source::Adjacent;
-        let [mut similar, mut dissimilar] = [false; 2];
-        let mut seen = vec![false; self.shape.classes.len()];
+        let has_explicit_pairs =
+            self.config.pairs_file.is_some() || self.config.source == PairSource::Adjacent;
+        let [mut has_similar, mut has_dissimilar] = [false; 2];
+        let mut seen_classes = vec![false; self.shape.classes.len()];
         let (mut block_count, mut unpaired_rows, mut result) = (0, 0, Ok(()));
         let mut visit = |block: &Block| {
             block_count += 1;
             unpaired_rows += usize::from(block.rows() == 1);
-            if result.is_err() || (similar && dissimilar && !self.trains_on_pairs()) {
+            if result.is_err() || (has_similar && has_dissimilar && !self.trains_on_pairs()) {
                 return ControlFlow::Break(());
             }
-            if similar && dissimilar {
+            if has_similar && has_dissimilar {
                 return ControlFlow::Continue(());
             }
             let Some(rows) = Rows::of(block) else {
@@ -288,15 +295,15 @@ impl Dml {
             }
             if !self.trains_on_pairs() {
                 for class in rows.classes() {
-                    let Some(class_seen) = seen.get_mut(*class as usize) else { continue };
-                    similar |= std::mem::replace(class_seen, true);
+                    let Some(class_seen) = seen_classes.get_mut(*class as usize) else { continue };
+                    has_similar |= std::mem::replace(class_seen, true);
                 }
-                dissimilar = seen.iter().filter(|seen| **seen).count() > 1;
+                has_dissimilar = seen_classes.iter().filter(|is_seen| **is_seen).count() > 1;
             } else {
                 let pairs = self.training_pairs(block, &rows, seed);
-                let trained = &pairs.similar[..pairs.trained()];
-                similar |= trained.contains(&true);
-                dissimilar |= trained.contains(&false);
+                let train_labels = &pairs.similar[..pairs.train_count()];
+                has_similar |= train_labels.contains(&true);
+                has_dissimilar |= train_labels.contains(&false);
             }
             ControlFlow::Continue(())
         };
@@ -304,9 +311,10 @@ impl Dml {
             blocks(lane, &mut visit)?;
         }
         result?;
-        let kind = match (similar, dissimilar) {
+        let kind = match (has_similar, has_dissimilar) {
             (true, true)
-                if self.trains_on_pairs() && unpaired_rows as f64 > MAX_UNPAIRED * self.shape.rows as f64 =>
+                if self.trains_on_pairs()
+                    && unpaired_rows as f64 > MAX_UNPAIRED_FRACTION * self.shape.rows as f64 =>
             {
                 return Err(Error::Data(format!(
                     "dml: solver=descent draws pairs within blocks and would ignore {unpaired_rows} of {} rows, which are alone in theirs; \
@@ -335,15 +343,15 @@ impl Dml {
                 "{} must list both similar pairs (row row 1) and dissimilar pairs (row row -1)",
                 file.display()
             ),
-            (None, Source::Adjacent) => {
+            (None, PairSource::Adjacent) => {
                 "source=adjacent: rows 2r and 2r + 1 must have equal labels for some r and different \
                  labels for others"
                     .into()
             }
-            (None, Source::Labels) if !self.trains_on_pairs() => {
+            (None, PairSource::Labels) if !self.trains_on_pairs() => {
                 "the data needs at least two classes, one of them with at least two rows".into()
             }
-            (None, Source::Labels) => format!(
+            (None, PairSource::Labels) => format!(
                 "pairs are sampled by label within each of {blocks} blocks; add rows, increase pairs, \
                  use fewer --blocks or --lanes, use solver=nca, or list pairs with pairs_file"
             ),
@@ -352,8 +360,8 @@ impl Dml {
     }
 
     /// Returns tr(LᵀL) − log det(LᵀL) − d, which is infinite if L is singular.
-    fn divergence(&self, params: &Params) -> f64 {
-        let (table, rank) = (params.table::<f32>(MAP), self.rank);
+    fn logdet_divergence(&self, params: &Params) -> f64 {
+        let (table, rank) = (params.table::<f32>(TRANSFORM), self.rank);
         let mut gram = vec![0.0f64; rank * rank];
         let mut row = vec![0.0f64; rank];
         for feature in 0..self.shape.columns {
@@ -372,12 +380,12 @@ impl Dml {
 fn log_determinant(matrix: &mut [f64], size: usize) -> f64 {
     let mut sum = 0.0;
     for i in 0..size {
-        let (done, rest) = matrix.split_at_mut(i * size);
+        let (factored_rows, rest) = matrix.split_at_mut(i * size);
         let row = &mut rest[..size];
         for j in 0..i {
-            let earlier = &done[j * size..][..=j];
-            let product: f64 = row[..j].iter().zip(earlier).map(|(a, b)| a * b).sum();
-            row[j] = (row[j] - product) / earlier[j];
+            let factored_row = &factored_rows[j * size..][..=j];
+            let product: f64 = row[..j].iter().zip(factored_row).map(|(a, b)| a * b).sum();
+            row[j] = (row[j] - product) / factored_row[j];
         }
         let pivot = row[i] - row[..i].iter().map(|v| v * v).sum::<f64>();
         if pivot.is_nan() || pivot <= 0.0 {
@@ -415,7 +423,7 @@ impl Algorithm for Dml {
         }
         let model = Dml {
             config: config.clone(),
-            level: dunlin_math::isa::level(),
+            isa: dunlin_math::isa::level(),
             rank: config.rank_for(shape.columns),
             shape: shape.clone(),
             is_closed_form: is_sync && config.is_closed_form(shape),
@@ -453,7 +461,7 @@ impl Algorithm for Dml {
         let mut moments = params.table_mut::<f64>(MOMENTS);
         let mut is_valid = true;
         for row in row_indices {
-            rows.each(row as usize, |column, value| {
+            rows.for_each_value(row as usize, |column, value| {
                 is_valid &= value.is_finite() && column < self.shape.columns;
                 if is_valid && value != 0.0 {
                     let moments = moments.row_mut(column);
@@ -471,8 +479,8 @@ impl Algorithm for Dml {
             self.accumulate(&rows, params);
         } else if self.rank == self.shape.columns {
             // Every block writes the same values, so the mean over lanes is the identity too.
-            let mut map = params.table_mut::<f32>(MAP);
-            (0..self.rank).for_each(|i| map.row_mut(i)[i] = 1.0);
+            let mut transform = params.table_mut::<f32>(TRANSFORM);
+            (0..self.rank).for_each(|i| transform.row_mut(i)[i] = 1.0);
         }
         Ok(self.training_pairs(unit.block, &rows, unit.seed))
     }
@@ -485,11 +493,11 @@ impl Algorithm for Dml {
             nca.step(unit, &rows, pairs, params, sums);
             return Ok(());
         }
-        let (scales, order) = (self.scales(params), pairs::order(unit, pairs.trained()));
+        let (scales, order) = (self.scales(params), pairs::epoch_order(unit, pairs.train_count()));
         let rate = self.config.rate / (1.0 + self.config.decay * unit.epoch as f64);
-        let pass = Pass { rate: rate as f32, ..self.pass(rows, pairs, &order, &scales) };
-        let loss = kernel::run(self.level, &pass, &mut params.table_mut(MAP));
-        let count = pairs.trained() as f64;
+        let pass = PairPass { rate: rate as f32, ..self.pair_pass(rows, pairs, &order, &scales) };
+        let loss = kernel::train(self.isa, &pass, &mut params.table_mut(TRANSFORM));
+        let count = pairs.train_count() as f64;
         if !loss.is_finite() || loss > 1e6 * count.max(1.0) * (1.0 + self.config.margin) {
             return Err(Error::Diverged(format!(
                 "dml: the loss per pair is {:.3e} in epoch {} with rate = {rate}; reduce rate",
@@ -510,20 +518,21 @@ impl Algorithm for Dml {
         let Some(rows) = Rows::of(unit.block) else { return };
         let test_pairs = local.is_none().then(|| Pairs::for_test_block(unit.block));
         let Some(pairs) = local.or(test_pairs.as_ref()) else { return };
-        let (scales, mut table) = (self.scales(params), params.table::<f32>(MAP));
+        let (scales, mut table) = (self.scales(params), params.table::<f32>(TRANSFORM));
         if let Some(nca) = self.nca.filter(|_| local.is_some()) {
             nca.measure(unit.block, &rows, pairs, params, sums);
-            table = params.table(nca::COMPACT_MAP);
+            table = params.table(nca::COMPACT_TRANSFORM);
         }
-        let pass = self.pass(rows, pairs, &[], &scales);
-        let distances = kernel::distances(self.level, &pass, table);
-        for (at, (distance, similar)) in distances.into_iter().zip(&pairs.similar).enumerate() {
+        let pass = self.pair_pass(rows, pairs, &[], &scales);
+        let distances = kernel::distances(self.isa, &pass, table);
+        for (index, (distance, similar)) in distances.into_iter().zip(&pairs.similar).enumerate() {
             let loss = f64::from(pass.loss(distance, *similar).0);
             let correct = f64::from(u8::from((distance < pass.margin) == *similar));
-            let is_held_out = local.is_some() && at >= pairs.trained();
-            let names =
+            let is_held_out = local.is_some() && index >= pairs.train_count();
+            // The sums are the loss, the number of correctly classified pairs and the number of pairs.
+            let sum_names =
                 if is_held_out { ["held_loss", "held_right", "held"] } else { ["loss", "right", "pairs"] };
-            names.into_iter().zip([loss, correct, 1.0]).for_each(|(name, value)| sums.add(name, value));
+            sum_names.into_iter().zip([loss, correct, 1.0]).for_each(|(name, value)| sums.add(name, value));
         }
     }
 
@@ -535,7 +544,7 @@ impl Algorithm for Dml {
         let loss = mean(train, "loss", "pairs");
         let mut objective = loss;
         if self.config.prior > 0.0 && !self.is_closed_form {
-            objective += self.config.prior / (2.0 * self.rank as f64) * self.divergence(params);
+            objective += self.config.prior / (2.0 * self.rank as f64) * self.logdet_divergence(params);
         }
         let mut metrics = Vec::new();
         // Small blocks may hold no pairs. That is not an error for the solvers other than `descent`, so omit
@@ -573,8 +582,8 @@ impl Algorithm for Dml {
                 "dml: predictions need labeled rows, but the file contains other data".into(),
             ));
         };
-        let (scales, table) = (self.scales(params), params.table::<f32>(MAP));
-        kernel::embeddings(self.level, &rows, &scales, table, &mut |row, embedding| {
+        let (scales, table) = (self.scales(params), params.table::<f32>(TRANSFORM));
+        kernel::embeddings(self.isa, &rows, &scales, table, &mut |row, embedding| {
             out(row, &embedding[..self.rank])
         });
         Ok(())
@@ -589,8 +598,12 @@ impl Algorithm for Dml {
             values.chunks(features.max(1)).map(line).collect::<String>()
         };
         if self.rank.max(features).saturating_mul(features) <= 1_000_000 {
-            out("map.tsv", to_tsv(self.map(params)));
+            out("map.tsv", to_tsv(self.transform(params)));
             out("metric.tsv", to_tsv(self.metric(params)));
         }
     }
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::PairSource as Source;

@@ -39,12 +39,12 @@ use dunlin::data::{Kind, Names, Ratings};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
-use rows::{CountLists, Rows};
+use rows::{CountLists, PaddedRows};
 use serde::{Deserialize, Serialize};
 pub use settings::Config;
 use settings::Density;
 pub(crate) use settings::Options;
-use solve::{CG_STEPS, ItemStep, Part, PartialSums, SolveRows, WeightedLoss};
+use solve::{CG_STEPS, ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Implicit, Options>();
@@ -59,11 +59,12 @@ const ITEM_RESIDUAL: usize = 3;
 const ITEM_DIRECTION: usize = 4;
 /// The Gram matrix of the user factors, Σ p pᵀ.
 const USER_GRAM: usize = 5;
-/// The number of distinct pairs, if λ depends on it. It is saved because new users are solved with the same λ.
-const PAIRS: usize = 6;
+/// The number of distinct pairs, if λ depends on it. It is saved because new users are solved with the same
+/// λ.
+const PAIR_COUNT: usize = 6;
 
 /// The number of clocks per epoch.
-const CLOCKS: usize = 1 + CG_STEPS;
+const CLOCKS_PER_EPOCH: usize = 1 + CG_STEPS;
 
 /// Weighted alternating least squares. See the module documentation.
 #[derive(Clone, Debug)]
@@ -72,14 +73,14 @@ pub struct Implicit {
     users: usize,
     items: usize,
     shape: Shape,
-    /// Whether the table [`PAIRS`] exists.
-    counts_pairs: bool,
+    /// Whether the table [`PAIR_COUNT`] exists.
+    has_pair_count: bool,
 }
 
 /// A block's counts, indexed by user (relative to the block's first user) and by item. They are rebuilt on
 /// demand instead of being serialized.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Sides {
+pub struct BlockCounts {
     #[serde(skip)]
     by_user: CountLists,
     #[serde(skip)]
@@ -98,7 +99,7 @@ impl Implicit {
             TableSpec::new("item_along", self.items, rank).working(),
             TableSpec::new("user_gram", rank, rank).axis(Axis::Whole).working(),
         ];
-        if self.counts_pairs {
+        if self.has_pair_count {
             tables.push(TableSpec::new("pairs", 1, 1).axis(Axis::Whole).element(Type::F64));
         }
         Plan { in_parts: true, ..Plan::new(tables) }
@@ -106,39 +107,40 @@ impl Implicit {
 
     /// Returns the weight λ of the L2 penalty.
     pub(crate) fn penalty(&self, params: &Params) -> f32 {
-        let pairs = if self.counts_pairs {
-            params.table::<f64>(PAIRS).row(0)[0] as usize
+        let pairs = if self.has_pair_count {
+            params.table::<f64>(PAIR_COUNT).row(0)[0] as usize
         } else {
             self.shape.entries
         };
         self.config.penalty(&self.shape, pairs)
     }
 
-    fn sides(&self, block: &Block, ratings: &Ratings) -> Sides {
+    fn block_counts(&self, block: &Block, ratings: &Ratings) -> BlockCounts {
         let (first, alpha) = (block.first_row as u32, self.config.alpha as f32);
         let counts = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
         let by_user = counts.clone().map(|((user, item), count)| (*user - first, *item, *count));
         let by_item = counts.map(|((user, item), count)| (*item, *user - first, *count));
-        Sides {
+        BlockCounts {
             by_user: CountLists::new(block.rows(), by_user, alpha),
             by_item: CountLists::new(self.items, by_item, alpha),
         }
     }
 
-    /// Adds this lane's `part` of each item's system, evaluated at the rows `unknowns`, to the shared sums.
+    /// Adds this lane's terms of each item's residual or matrix-vector product, as `kind` selects, to the
+    /// shared sums. They are evaluated at the rows `unknowns`.
     fn add_item_sums(
         &self,
-        part: Part,
+        kind: SumKind,
         lists: &CountLists,
-        unknowns: &Rows,
-        users: &Rows,
+        unknowns: &PaddedRows,
+        users: &PaddedRows,
         params: &mut Params,
     ) {
         let mut sums = params.table_mut::<f32>(ITEM_SUMS);
         let out = |item: usize, partial_sums: &[f32]| {
             sums.row_mut(item).iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
         };
-        simd::run(isa::level(), PartialSums { lists, unknowns, fixed: users, part, out });
+        simd::run(isa::level(), PartialSums { lists, unknowns, fixed: users, kind, out });
     }
 }
 
@@ -156,7 +158,7 @@ impl Build<Implicit> for Options {
             users: shape.rows,
             items: shape.columns,
             shape: shape.clone(),
-            counts_pairs: self.density == Density::Pairs && self.config.regularisation == 0.0,
+            has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
         };
         let plan = model.plan();
         Ok((model, plan))
@@ -166,7 +168,7 @@ impl Build<Implicit> for Options {
 impl Algorithm for Implicit {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
-    type Local = Sides;
+    type Local = BlockCounts;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Implicit, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(context)
@@ -174,10 +176,10 @@ impl Algorithm for Implicit {
 
     /// Returns one clock for the users plus one per conjugate-gradient step of the items.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
-        Ok(CLOCKS)
+        Ok(CLOCKS_PER_EPOCH)
     }
 
-    fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Sides>) -> Result<Sides> {
+    fn begin(&self, unit: &Unit, params: &mut Params, _: Option<BlockCounts>) -> Result<BlockCounts> {
         let Some(ratings) = ratings(unit.block) else {
             return Err(Error::Data(format!("implicit: block {} contains no pairs", unit.block.id)));
         };
@@ -190,40 +192,40 @@ impl Algorithm for Implicit {
                 unit.block.id, self.users, self.items
             )));
         }
-        let sides = self.sides(unit.block, ratings);
-        if self.counts_pairs {
-            params.table_mut::<f64>(PAIRS).row_mut(0)[0] += sides.by_user.pairs() as f64;
+        let block_counts = self.block_counts(unit.block, ratings);
+        if self.has_pair_count {
+            params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] += block_counts.by_user.pair_count() as f64;
         }
-        Ok(sides)
+        Ok(block_counts)
     }
 
     /// Updates the users and adds to the items' residuals in the first clock of an epoch, and adds to the
     /// items' matrix-vector products in the other clocks. The sums `residual` and `product` tell `end_clock`
     /// which of the two was done, and `last` marks the last clock of the epoch.
-    fn step(&self, unit: &Unit, params: &mut Params, local: &mut Sides, sums: &mut Sums) -> Result<()> {
+    fn step(&self, unit: &Unit, params: &mut Params, local: &mut BlockCounts, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
-        if unit.visits != CLOCKS {
+        if unit.visits != CLOCKS_PER_EPOCH {
             return Err(Error::Usage(format!(
-                "implicit: requires one block per lane and {CLOCKS} clocks per epoch; omit --blocks and \
+                "implicit: requires one block per lane and {CLOCKS_PER_EPOCH} clocks per epoch; omit --blocks and \
                  --clocks-per-epoch"
             )));
         }
         if local.by_user.is_empty() {
             // The lists are not serialized, so they are rebuilt after a resume or a lane migration.
-            *local = self.sides(unit.block, ratings);
+            *local = self.block_counts(unit.block, ratings);
         }
         let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);
-        let mut users = Rows::from_table(params.table(USERS), range.clone(), rank);
+        let mut users = PaddedRows::from_table(params.table(USERS), range.clone(), rank);
         if unit.is_last_visit() {
             sums.add("last", 1.0);
         }
         if unit.visit > 0 {
-            let direction = Rows::from_table(params.table(ITEM_DIRECTION), 0..self.items, rank);
-            self.add_item_sums(Part::Product, &local.by_item, &direction, &users, params);
+            let direction = PaddedRows::from_table(params.table(ITEM_DIRECTION), 0..self.items, rank);
+            self.add_item_sums(SumKind::Product, &local.by_item, &direction, &users, params);
             sums.add("product", 1.0);
             return Ok(());
         }
-        let items = Rows::from_table(params.table(ITEMS), 0..self.items, rank);
+        let items = PaddedRows::from_table(params.table(ITEMS), 0..self.items, rank);
         let (lists, gram, penalty) = (&local.by_user, &items.gram(), self.penalty(params));
         simd::run(isa::level(), SolveRows { lists, unknowns: &mut users, fixed: &items, gram, penalty });
         users.copy_to(params.table_mut(USERS), range.start);
@@ -232,33 +234,33 @@ impl Algorithm for Implicit {
             let gram_row = gram.row(row).as_flattened();
             table.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
         }
-        self.add_item_sums(Part::Residual, &local.by_item, &items, &users, params);
+        self.add_item_sums(SumKind::Residual, &local.by_item, &items, &users, params);
         sums.add("residual", 1.0);
         Ok(())
     }
 
     /// Advances the items by one conjugate-gradient step, using the sums of all lanes.
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        let is_start = sums.get("residual") > 0.0;
-        if !is_start && sums.get("product") == 0.0 {
+        let is_first_clock = sums.get("residual") > 0.0;
+        if !is_first_clock && sums.get("product") == 0.0 {
             return Ok(()); // Only `begin` has run so far.
         }
         let rank = self.config.rank;
-        let read = |table: usize| Rows::from_table(params.table(table), 0..self.items, rank);
-        let [mut x, mut parts, mut residual, mut direction] =
+        let read = |table: usize| PaddedRows::from_table(params.table(table), 0..self.items, rank);
+        let [mut x, mut item_sums, mut residual, mut direction] =
             [ITEMS, ITEM_SUMS, ITEM_RESIDUAL, ITEM_DIRECTION].map(read);
-        let gram = Rows::from_table(params.table(USER_GRAM), 0..rank, rank);
+        let gram = PaddedRows::from_table(params.table(USER_GRAM), 0..rank, rank);
         let penalty = self.penalty(params);
         simd::run(
             isa::level(),
             ItemStep {
-                is_start,
+                is_first_clock,
                 gram: &gram,
                 penalty,
                 x: &mut x,
                 residual: &mut residual,
                 direction: &mut direction,
-                sums: &mut parts,
+                sums: &mut item_sums,
             },
         );
         if !x.is_finite() {
@@ -275,7 +277,7 @@ impl Algorithm for Implicit {
     }
 
     /// Computes the terms of the objective on training data, or ranking metrics on test data.
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&Sides>, sums: &mut Sums) {
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&BlockCounts>, sums: &mut Sums) {
         let Some(ratings) = ratings(unit.block) else { return };
         let (rank, users) = (self.config.rank, params.table::<f32>(USERS));
         let Some(local) = local else {
@@ -283,12 +285,12 @@ impl Algorithm for Implicit {
                 (0..self.items).flat_map(|item| params.table::<f32>(ITEMS).row(item)).copied().collect();
             let items = Factors { width: rank, values };
             let row = |user: u32| users.row(user as usize);
-            return ranking::measure((ratings, unit.beside), row, &items, self.config.k, sums);
+            return ranking::add_test_metrics((ratings, unit.beside), row, &items, self.config.k, sums);
         };
-        let rebuilt = local.by_user.is_empty().then(|| self.sides(unit.block, ratings));
+        let rebuilt = local.by_user.is_empty().then(|| self.block_counts(unit.block, ratings));
         let lists = &rebuilt.as_ref().unwrap_or(local).by_user;
-        let users = Rows::from_table(users, unit.block.first_row..unit.block.end_row, rank);
-        let items = Rows::from_table(params.table(ITEMS), 0..self.items, rank);
+        let users = PaddedRows::from_table(users, unit.block.first_row..unit.block.end_row, rank);
+        let items = PaddedRows::from_table(params.table(ITEMS), 0..self.items, rank);
         let gram = items.gram();
         sums.add(
             "objective",
@@ -304,8 +306,9 @@ impl Algorithm for Implicit {
         let objective = train.get("objective") + f64::from(self.penalty(params)) * train.get("squares");
         let mut metrics = vec![("train_objective", objective / self.users.max(1) as f64)];
         let names = ["test_precision", "test_recall", "test_ndcg", "test_map"];
-        metrics
-            .extend(test.and_then(ranking::means).into_iter().flat_map(|means| names.into_iter().zip(means)));
+        metrics.extend(
+            test.and_then(ranking::mean_metrics).into_iter().flat_map(|means| names.into_iter().zip(means)),
+        );
         metrics.into()
     }
 
@@ -318,7 +321,7 @@ impl Algorithm for Implicit {
             ));
         };
         let (users, items) = (params.table::<f32>(USERS), params.table::<f32>(ITEMS));
-        for (at, (user, item)) in ratings.users.iter().zip(&ratings.items).enumerate() {
+        for (index, (user, item)) in ratings.users.iter().zip(&ratings.items).enumerate() {
             let is_known = (*user as usize) < self.users && (*item as usize) < self.items;
             let score = match is_known {
                 true => {
@@ -326,7 +329,7 @@ impl Algorithm for Implicit {
                 }
                 false => 0.0,
             };
-            out(at, &[score]);
+            out(index, &[score]);
         }
         Ok(())
     }
@@ -347,3 +350,7 @@ impl Algorithm for Implicit {
         }
     }
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::BlockCounts as Sides;

@@ -52,14 +52,14 @@ use exact::distances;
 use kernel::{Nearest, accumulate, move_rows, nearest, nearest_for_rows};
 use serde::{Deserialize, Serialize};
 use settings::Options;
-pub use settings::{Config, Start};
+pub use settings::{Config, InitMethod};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Kmeans, Options>();
 
 /// The index of the table of centers, (features, clusters).
-pub const CENTRES: usize = 0;
+pub const CENTERS: usize = 0;
 /// The index of the table of cluster sizes, (1, clusters). With mini-batches, a size counts all rows ever
 /// assigned.
 pub const SIZES: usize = 1;
@@ -72,24 +72,24 @@ const PROPOSALS: usize = 3;
 /// The index of the table of rows that seed empty clusters in this clock, (1, clusters). Each entry is the
 /// row index + 1, or 0 for none.
 const RESEEDS: usize = 4;
-/// The index of the table of scalar state. Its columns are [`ROUND`], [`CHOSEN`] (later reused as
-/// [`TOTALS_AGE`]), [`MOVED`] and [`WITHIN_TOLERANCE`].
+/// The index of the table of scalar state. Its columns are [`ROUND`], [`CHOSEN_ROW`] (later reused as
+/// [`TOTALS_AGE`]), [`MOVED_FRACTION`] and [`WITHIN_TOLERANCE`].
 const STATE: usize = 5;
 /// The index of the table of candidates for the next center, (features, trials). It exists only with several
 /// trials.
 const CANDIDATES: usize = 6;
 /// The index of the table of statistics of those candidates, (3, trials); see `kmeans/greedy.rs`.
-const TRIALS: usize = 7;
+const TRIAL_STATS: usize = 7;
 
 /// The number of completed initialization rounds (calls of `begin`).
 const ROUND: usize = 0;
 /// The most recently sampled row, during initialization.
-const CHOSEN: usize = 1;
+const CHOSEN_ROW: usize = 1;
 /// The number of clocks since the totals were computed from scratch, or 0 if the next clock recomputes them.
-/// It reuses the column of [`CHOSEN`] after initialization.
+/// It reuses the column of [`CHOSEN_ROW`] after initialization.
 const TOTALS_AGE: usize = 1;
 /// The fraction of rows that changed cluster in the last clock.
-const MOVED: usize = 2;
+const MOVED_FRACTION: usize = 2;
 /// 1 if the squared movements of the centers in the last clock summed to at most `tolerance`. This column
 /// exists only if a tolerance is set.
 const WITHIN_TOLERANCE: usize = 3;
@@ -110,7 +110,7 @@ pub struct Kmeans {
     config: Config,
     trials: usize,
     tolerance: f64,
-    initial: Option<Vec<Vec<f32>>>,
+    initial_centers: Option<Vec<Vec<f32>>>,
     rows: usize,
     features: usize,
     isa: Isa,
@@ -123,9 +123,10 @@ pub struct Kmeans {
 
 /// The per-row state of a block.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Assigned {
+pub struct RowState {
     /// The squared norm ‖x‖² of every row.
-    squares: Vec<f64>,
+    #[serde(rename = "squares")]
+    squared_norms: Vec<f64>,
     /// The cluster index of every row. Before the first pass, it is the number of clusters, meaning
     /// unassigned.
     clusters: Vec<u32>,
@@ -161,7 +162,7 @@ impl Kmeans {
             tables.push(TableSpec::new("candidates", features, self.trials).working());
             tables.push(shared_table("trials", 3, self.trials).working());
         }
-        Plan { rounds: init::rounds(self), local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
+        Plan { rounds: init::round_count(self), local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
     }
 
     /// Returns how far the centers have moved since this model instance was created.
@@ -175,23 +176,23 @@ impl Kmeans {
 
     /// Returns the centers, prepared for the nearest-center search.
     fn prepare_centers(params: &Params) -> Centers<'_> {
-        Centers::new(params.table(CENTRES), params.table::<f64>(SIZES).row(0))
+        Centers::new(params.table(CENTERS), params.table::<f64>(SIZES).row(0))
     }
 
     /// Returns the center of `cluster`.
     fn center(params: &Params, cluster: usize) -> Vec<f32> {
-        let table = params.table::<f32>(CENTRES);
+        let table = params.table::<f32>(CENTERS);
         (0..table.rows()).map(|feature| table.row(feature)[cluster]).collect()
     }
 
-    /// Proposes the block's row that is farthest from its center, if it is the lane's farthest so far. `row_distances`
-    /// holds the squared distances.
+    /// Proposes the block's row that is farthest from its center, if it is the lane's farthest so far.
+    /// `row_distances` holds the squared distances.
     fn propose_farthest(
         &self,
         unit: &Unit,
         rows: Rows,
         params: &mut Params,
-        local: &Assigned,
+        local: &RowState,
         row_distances: &[f64],
     ) {
         let row = (0..row_distances.len())
@@ -206,28 +207,31 @@ impl Kmeans {
     /// Updates the centers and sizes from the totals, and returns each cluster's row count in the totals.
     fn update_centers(&self, params: &mut Params) -> Vec<f64> {
         let clusters = self.config.clusters;
-        let is_batch = self.config.batch > 0;
+        let is_mini_batch = self.config.batch > 0;
         let totals = params.table::<f64>(TOTALS);
         let counts: Vec<f64> = (0..clusters).map(|k| totals.row(k)[self.features]).collect();
         let mut sizes = params.table_mut::<f64>(SIZES);
         for (size, count) in sizes.row_mut(0).iter_mut().zip(&counts) {
-            *size = if is_batch { *size + count } else { *count };
+            *size = if is_mini_batch { *size + count } else { *count };
         }
         let sizes = sizes.row(0).to_vec();
         // The two tables have different element types and cannot be borrowed together, so the new centers go
         // through a buffer.
-        let (mut new, mut squared_shifts) = (vec![0.0f32; clusters], vec![0.0; clusters]);
+        let (mut new_values, mut squared_shifts) = (vec![0.0f32; clusters], vec![0.0; clusters]);
         for feature in 0..self.features {
-            let (totals, centers) = (params.table::<f64>(TOTALS), params.table::<f32>(CENTRES));
-            new.copy_from_slice(centers.row(feature));
-            for (k, center) in new.iter_mut().enumerate().filter(|(k, _)| counts[*k] > 0.0) {
+            let (totals, centers) = (params.table::<f64>(TOTALS), params.table::<f32>(CENTERS));
+            new_values.copy_from_slice(centers.row(feature));
+            for (k, center) in new_values.iter_mut().enumerate().filter(|(k, _)| counts[*k] > 0.0) {
                 let (old, total) = (f64::from(*center), totals.row(k)[feature]);
-                let mean =
-                    if is_batch { old + (total - counts[k] * old) / sizes[k] } else { total / counts[k] };
+                let mean = if is_mini_batch {
+                    old + (total - counts[k] * old) / sizes[k]
+                } else {
+                    total / counts[k]
+                };
                 *center = mean as f32;
                 squared_shifts[k] += (f64::from(*center) - old).powi(2);
             }
-            params.table_mut::<f32>(CENTRES).row_mut(feature).copy_from_slice(&new);
+            params.table_mut::<f32>(CENTERS).row_mut(feature).copy_from_slice(&new_values);
         }
         self.drifts().add(&squared_shifts);
         if self.tolerance > 0.0 {
@@ -241,14 +245,14 @@ impl Kmeans {
     /// Assigns the farthest proposed rows to the empty clusters, and returns how many were assigned.
     fn reseed(&self, params: &mut Params) -> usize {
         let sizes = params.table::<f64>(SIZES).row(0);
-        let empty: Vec<usize> = (0..sizes.len()).filter(|k| sizes[*k] == 0.0).collect();
+        let empty_clusters: Vec<usize> = (0..sizes.len()).filter(|k| sizes[*k] == 0.0).collect();
         let rows = take_proposals(params, 0);
         let mut reseeds = params.table_mut::<f64>(RESEEDS);
         if reseeds.row(0).iter().any(|row| *row != 0.0) {
             reseeds.row_mut(0).fill(0.0);
         }
         let mut reseeded = 0;
-        for (cluster, (_, row)) in empty.iter().zip(rows) {
+        for (cluster, (_, row)) in empty_clusters.iter().zip(rows) {
             reseeds.row_mut(0)[*cluster] = row as f64 + 1.0;
             reseeded += 1;
         }
@@ -299,12 +303,12 @@ impl Build<Kmeans> for Options {
         if let Err(text) = self.check(features) {
             return usage(text);
         }
-        let is_plusplus = self.config.start == Start::Plusplus && self.initial.is_none();
+        let is_plusplus = self.config.start == InitMethod::Plusplus && self.initial_centers.is_none();
         let model = Kmeans {
             config: self.config.clone(),
             trials: if is_plusplus { self.trials } else { 1 },
             tolerance: self.tolerance,
-            initial: self.initial.clone(),
+            initial_centers: self.initial_centers.clone(),
             rows,
             features,
             isa: isa::level(),
@@ -320,7 +324,7 @@ impl Build<Kmeans> for Options {
 impl Algorithm for Kmeans {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
-    type Local = Assigned;
+    type Local = RowState;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Kmeans, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(context)
@@ -341,7 +345,7 @@ impl Algorithm for Kmeans {
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
 
-    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Assigned>) -> Result<Assigned> {
+    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<RowState>) -> Result<RowState> {
         if unit.lanes > MAX_LANES {
             let lanes = unit.lanes;
             return Err(Error::Usage(format!("kmeans: --lanes {lanes}; at most {MAX_LANES} are allowed")));
@@ -350,16 +354,16 @@ impl Algorithm for Kmeans {
             Some(local) => local,
             None => {
                 check_rows(unit.block, "kmeans", self.features, f32::is_finite, "finite numbers")?;
-                let squares = Rows::of(unit.block).map(|rows| rows.squares()).unwrap_or_default();
-                let clusters = vec![self.config.clusters as u32; squares.len()];
-                Assigned { squares, clusters, ..Assigned::default() }
+                let squared_norms = Rows::of(unit.block).map(|rows| rows.squares()).unwrap_or_default();
+                let clusters = vec![self.config.clusters as u32; squared_norms.len()];
+                RowState { squared_norms, clusters, ..RowState::default() }
             }
         };
-        init::round(self, unit, params, &mut local);
+        init::run_round(self, unit, params, &mut local);
         Ok(local)
     }
 
-    fn step(&self, unit: &Unit, params: &mut Params, local: &mut Assigned, sums: &mut Sums) -> Result<()> {
+    fn step(&self, unit: &Unit, params: &mut Params, local: &mut RowState, sums: &mut Sums) -> Result<()> {
         if self.config.batch == 0 && unit.clock != unit.epoch {
             return Err(Error::Usage(
                 "kmeans: batch = 0 processes all rows in one clock; leave --clocks-per-epoch at 1, or \
@@ -369,52 +373,60 @@ impl Algorithm for Kmeans {
         }
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
         let centers = Kmeans::prepare_centers(params);
-        let has_empty = self.config.batch == 0 && params.table::<f64>(SIZES).row(0).contains(&0.0);
-        if has_empty {
+        let has_empty_cluster = self.config.batch == 0 && params.table::<f64>(SIZES).row(0).contains(&0.0);
+        if has_empty_cluster {
             // Reseeding needs every row's distance, and the bounds do not cover the center that will be
             // reseeded.
             local.bounds.clear();
         }
-        let (selected, assignments) = match local.cached_nearest.take(params, &[CENTRES, SIZES]) {
+        let (selected, assignments) = match local.cached_nearest.take(params, &[CENTERS, SIZES]) {
             Some(assignments) => ((0..assignments.len() as u32).collect(), assignments),
             None => {
                 let selected = local.bounds.rows_to_check(&local.clusters, &self.drifts());
-                let assignments = nearest_for_rows(self.isa, rows, &selected, &local.squares, &centers);
+                let assignments = nearest_for_rows(self.isa, rows, &selected, &local.squared_norms, &centers);
                 (selected, assignments)
             }
         };
-        let distance = |(row, nearest)| centers.distance(rows, row, local.squares[row], nearest);
+        let distance = |(row, nearest)| centers.distance(rows, row, local.squared_norms[row], nearest);
         let row_distances: Vec<f64> =
-            assignments.iter().enumerate().filter(|_| has_empty).map(distance).collect();
+            assignments.iter().enumerate().filter(|_| has_empty_cluster).map(distance).collect();
         if assignments.iter().any(|nearest| !nearest.score.is_finite()) {
             return Err(self.overflow_error(unit.block));
         }
-        let first = unit.block.first_row;
+        let first_row = unit.block.first_row;
         let reseeds: Vec<(u32, usize)> = params
             .table::<f64>(RESEEDS)
             .row(0)
             .iter()
             .enumerate()
-            .filter_map(|(k, row)| Some((k as u32, (*row as usize).checked_sub(first + 1)?)))
+            .filter_map(|(k, row)| Some((k as u32, (*row as usize).checked_sub(first_row + 1)?)))
             .filter(|(_, row)| *row < rows.count())
             .collect();
-        if !has_empty {
-            local.bounds.update((rows, &local.squares), (&selected, &assignments), &centers, &self.drifts());
+        if !has_empty_cluster {
+            local.bounds.update(
+                (rows, &local.squared_norms),
+                (&selected, &assignments),
+                &centers,
+                &self.drifts(),
+            );
         }
-        let mut new = local.clusters.clone();
-        selected.iter().zip(&assignments).for_each(|(row, nearest)| new[*row as usize] = nearest.cluster);
-        reseeds.iter().for_each(|(cluster, row)| new[*row] = *cluster);
-        let old = std::mem::replace(&mut local.clusters, new);
-        let pairs = old.into_iter().zip(&local.clusters).enumerate();
+        let mut new_clusters = local.clusters.clone();
+        selected
+            .iter()
+            .zip(&assignments)
+            .for_each(|(row, nearest)| new_clusters[*row as usize] = nearest.cluster);
+        reseeds.iter().for_each(|(cluster, row)| new_clusters[*row] = *cluster);
+        let old_clusters = std::mem::replace(&mut local.clusters, new_clusters);
+        let pairs = old_clusters.into_iter().zip(&local.clusters).enumerate();
         let changed: Vec<(usize, u32, u32)> =
             pairs.filter(|(_, (old, new))| old != *new).map(|(row, (old, new))| (row, old, *new)).collect();
         local.min_distances = Vec::new();
-        if has_empty {
+        if has_empty_cluster {
             self.propose_farthest(unit, rows, params, local, &row_distances);
         }
-        let recomputes = params.table::<f64>(STATE).row(0)[TOTALS_AGE] == 0.0;
+        let recomputes_totals = params.table::<f64>(STATE).row(0)[TOTALS_AGE] == 0.0;
         let mut totals = params.table_mut(TOTALS);
-        match recomputes {
+        match recomputes_totals {
             true => accumulate(rows, unit.block.weights(), &local.clusters, self.features, &mut totals),
             false => move_rows(rows, &changed, self.features, &mut totals),
         }
@@ -426,16 +438,16 @@ impl Algorithm for Kmeans {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let rows = sums.get("rows");
         if rows == 0.0 {
-            return init::end_of_round(self, params);
+            return init::finish_round(self, params);
         }
         let counts = self.update_centers(params);
         let reseeded = if self.config.batch == 0 { self.reseed(params) } else { 0 };
-        let moved = (sums.get("moved") + reseeded as f64) / rows;
+        let moved_fraction = (sums.get("moved") + reseeded as f64) / rows;
         let age = params.table::<f64>(STATE).row(0)[TOTALS_AGE] + 1.0;
         // With sample weights, the totals are always recomputed, because subtracting weights would leave a
         // rounding residue in a cluster that has lost all its rows.
         let can_reuse_totals = self.config.batch == 0 && !self.is_weighted && !counts.contains(&0.0);
-        let reuses_totals = can_reuse_totals && moved <= MAX_MOVED_FRACTION && age < MAX_TOTALS_AGE;
+        let reuses_totals = can_reuse_totals && moved_fraction <= MAX_MOVED_FRACTION && age < MAX_TOTALS_AGE;
         if !reuses_totals {
             let mut totals = params.table_mut::<f64>(TOTALS);
             for k in (0..counts.len()).filter(|k| counts[*k] > 0.0 || age > 1.0) {
@@ -443,36 +455,36 @@ impl Algorithm for Kmeans {
             }
         }
         let mut state = params.table_mut::<f64>(STATE);
-        (state.row_mut(0)[MOVED], state.row_mut(0)[TOTALS_AGE]) =
-            (moved, if reuses_totals { age } else { 0.0 });
+        (state.row_mut(0)[MOVED_FRACTION], state.row_mut(0)[TOTALS_AGE]) =
+            (moved_fraction, if reuses_totals { age } else { 0.0 });
         Ok(())
     }
 
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&Assigned>, sums: &mut Sums) {
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&RowState>, sums: &mut Sums) {
         let Some(rows) = Rows::of(unit.block) else { return };
         let test_norms = if local.is_none() { rows.squares() } else { Vec::new() };
-        let squares = local.map_or(&test_norms[..], |local| &local.squares);
+        let squared_norms = local.map_or(&test_norms[..], |local| &local.squared_norms);
         let centers = Kmeans::prepare_centers(params);
-        let assignments = nearest(self.isa, rows, squares, &centers);
+        let assignments = nearest(self.isa, rows, squared_norms, &centers);
         let distances = assignments.iter().enumerate().map(|(row, assignment)| {
-            unit.block.weight(row) * centers.distance(rows, row, squares[row], assignment)
+            unit.block.weight(row) * centers.distance(rows, row, squared_norms[row], assignment)
         });
         sums.add("distance", distances.sum());
         sums.add("rows", (0..assignments.len()).map(|row| unit.block.weight(row)).sum());
         if let Some(local) = local {
-            local.cached_nearest.put(params, &[CENTRES, SIZES], assignments);
+            local.cached_nearest.put(params, &[CENTERS, SIZES], assignments);
         }
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let mean = |sums: &Sums| mean_per_row(sums, "distance");
-        let moved = params.table::<f64>(STATE).row(0)[MOVED];
-        let mut metrics = vec![("train_objective", mean(train)), ("moved", moved)];
+        let moved_fraction = params.table::<f64>(STATE).row(0)[MOVED_FRACTION];
+        let mut metrics = vec![("train_objective", mean(train)), ("moved", moved_fraction)];
         metrics.extend(test.map(|test| ("test_objective", mean(test))));
         let is_within_tolerance = params.table::<f64>(STATE).row(0).get(WITHIN_TOLERANCE) == Some(&1.0);
         Measured {
             metrics,
-            converged: (self.config.batch == 0).then_some(moved == 0.0 || is_within_tolerance),
+            converged: (self.config.batch == 0).then_some(moved_fraction == 0.0 || is_within_tolerance),
         }
     }
 
@@ -510,3 +522,7 @@ impl Algorithm for Kmeans {
         out("centres.tsv", text + "\n");
     }
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{CENTERS as CENTRES, InitMethod as Start, RowState as Assigned};

@@ -37,7 +37,7 @@ pub(crate) mod tests;
 
 use crate::plateau::Plateau;
 pub use assignments::{Assignments, Cell};
-use assignments::{DocumentCounts, by_document};
+use assignments::{DocumentCounts, split_by_document};
 use dense::{Dense, Sweep};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Measured, Plan, Settings, TrainingContext};
@@ -46,11 +46,11 @@ use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use dunlin_math::simd;
-use mh::Order;
+use mh::TokensByWord;
 use prior::Prior;
 use quality::LogRisingFactorial;
 use serde::{Deserialize, Serialize};
-use sparse::{Lists, Sparse, visits};
+use sparse::{Sparse, TopicLists, word_entries};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Lda>();
@@ -72,12 +72,13 @@ pub enum Sampler {
     ByTopics,
     /// Computes the weights of all topics for every token.
     Dense,
-    /// Like `Dense`, but prepares the next token while sampling the current one.
+    /// The pipelined variant of `Dense`, which prepares the next token while sampling the current one.
+    #[doc(alias = "Pipelined")]
     Ahead,
     /// Visits the topics that occur in the document.
     Sparse,
-    /// Proposes the topics of other tokens of the same document or word. Its cost is independent of the
-    /// number of topics.
+    /// Metropolis-Hastings, which proposes the topics of other tokens of the same document or word. Its cost
+    /// is independent of the number of topics.
     Mh,
 }
 
@@ -172,7 +173,7 @@ impl Algorithm for Lda {
             .windows(2)
             .map(|range| documents.counts[range[0] as usize..range[1] as usize].iter().sum());
         let cell = Cell { topics, lengths: lengths.collect(), ..Cell::default() };
-        self.count(documents, &cell, params);
+        self.add_counts(documents, &cell, params);
         let mut local = local.unwrap_or_default();
         local.cells.resize(unit.visits, Cell::default());
         local.cells[unit.row_block] = cell;
@@ -187,8 +188,8 @@ impl Algorithm for Lda {
         if unit.visit == 0 && unit.epoch.is_multiple_of(HISTORY_INTERVAL) {
             local.history.push(self.documents_loglik(local));
         }
-        let starts = match self.sampler() {
-            Sampler::Mh => local.starts(unit.row_block),
+        let document_starts = match self.sampler() {
+            Sampler::Mh => local.document_starts(unit.row_block),
             _ => Vec::new(),
         };
         let Assignments { cells, document_counts, .. } = local;
@@ -204,28 +205,38 @@ impl Algorithm for Lda {
         };
         match self.sampler() {
             Sampler::Mh => {
-                if !cell.order.has_len(sweep.topics.len()) {
-                    cell.order = Order::new(documents, &starts);
+                if !cell.tokens_by_word.has_len(sweep.topics.len()) {
+                    cell.tokens_by_word = TokensByWord::new(documents, &document_starts);
                 }
                 let full_documents = match document_counts {
                     DocumentCounts::Mh(full_documents) => Some(full_documents),
                     _ => None,
                 };
-                mh::sweep(self.isa, sweep, &cell.order, &starts, &cell.lengths, full_documents);
+                mh::sweep(
+                    self.isa,
+                    sweep,
+                    &cell.tokens_by_word,
+                    &document_starts,
+                    &cell.lengths,
+                    full_documents,
+                );
             }
             Sampler::Sparse => {
-                if cell.visits.len() != documents.words.len() {
-                    cell.visits = visits(documents);
+                if cell.word_entries.len() != documents.words.len() {
+                    cell.word_entries = word_entries(documents);
                 }
                 let mut cell_lists;
                 let lists = match document_counts {
                     DocumentCounts::Sparse(lists) => lists,
                     _ => {
-                        cell_lists = Lists::new(by_document(sweep.topics, &cell.lengths), self.config.topics);
+                        cell_lists = TopicLists::new(
+                            split_by_document(sweep.topics, &cell.lengths),
+                            self.config.topics,
+                        );
                         &mut cell_lists
                     }
                 };
-                simd::run(self.isa, Sparse { sweep, visits: &cell.visits, lists });
+                simd::run(self.isa, Sparse { sweep, word_entries: &cell.word_entries, lists });
             }
             sampler @ (Sampler::Auto | Sampler::ByTopics | Sampler::Dense | Sampler::Ahead) => {
                 let counts = match document_counts {
@@ -234,7 +245,7 @@ impl Algorithm for Lda {
                 };
                 simd::run(
                     self.isa,
-                    Dense { sweep, lengths: &cell.lengths, counts, ahead: sampler == Sampler::Ahead },
+                    Dense { sweep, lengths: &cell.lengths, counts, is_pipelined: sampler == Sampler::Ahead },
                 );
             }
         }
@@ -256,7 +267,7 @@ impl Algorithm for Lda {
                 sums.add("tokens", local.tokens() as f64);
                 local.history.add_to(sums);
             }
-            None => self.fit(params).add_completion(unit.block, documents, sums),
+            None => self.document_fitter(params).add_held_out_loglik(unit.block, documents, sums),
         }
     }
 
@@ -288,7 +299,7 @@ impl Algorithm for Lda {
 
     /// Predicts each document's topic proportions, with the topics held fixed.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
-        self.fit(params).proportions(documents(block)?, out);
+        self.document_fitter(params).proportions(documents(block)?, out);
         Ok(())
     }
 
@@ -335,13 +346,13 @@ impl Lda {
         Prior {
             alpha: self.config.alpha as f32,
             beta: self.config.beta as f32,
-            words_beta: (self.words as f64 * self.config.beta) as f32,
+            beta_sum: (self.words as f64 * self.config.beta) as f32,
         }
     }
 
     /// Resolves the configured sampler to a concrete one.
     fn sampler(&self) -> Sampler {
-        let (dense_up_to, dense) = match self.config.sampler {
+        let (max_dense_topics, dense_sampler) = match self.config.sampler {
             Sampler::Auto => (
                 (DENSE_BASE_TOPICS + self.tokens / self.documents.max(1) / 2).min(DENSE_MAX_TOPICS),
                 Sampler::Ahead,
@@ -350,14 +361,14 @@ impl Lda {
             sampler => return sampler,
         };
         match self.config.topics {
-            topics if topics <= dense_up_to => dense,
+            topics if topics <= max_dense_topics => dense_sampler,
             topics if topics <= SPARSE_MAX_TOPICS => Sampler::Sparse,
             _ => Sampler::Mh,
         }
     }
 
     /// Adds the counts of `cell` to the tables.
-    fn count(&self, documents: &Documents, cell: &Cell, params: &mut Params) {
+    fn add_counts(&self, documents: &Documents, cell: &Cell, params: &mut Params) {
         let [mut word_topic, mut totals] = params.tables_mut::<i32, 2>([WORD_TOPIC, TOTALS]);
         let totals = totals.row_mut(0);
         let mut token = 0;
@@ -377,9 +388,9 @@ impl Lda {
 /// Unnamed words are shown by their zero-based index, and words never assigned to the topic are omitted.
 /// Ties go to the lower index.
 pub fn top_words(params: &Params, names: &Names, n: usize) -> Vec<Vec<String>> {
-    let named =
+    let to_names =
         |words: Vec<(i32, usize)>| words.into_iter().map(|(_, word)| names.column_name(word)).collect();
-    top_word_counts(params, n).into_iter().map(named).collect()
+    top_word_counts(params, n).into_iter().map(to_names).collect()
 }
 
 /// Returns (count, word index) for the `n` most frequent words of each topic.

@@ -31,7 +31,7 @@ mod topics;
 
 use crate::lda::quality::DocumentFitter;
 use crate::plateau::{History, Plateau};
-use document::{EStepOptions, Posterior, Step};
+use document::{EStep, EStepOptions, Posterior};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
@@ -52,13 +52,13 @@ const STATISTICS: usize = 2;
 /// The index of the table of word weights, with shape (words, topics + 1). Each row holds a word's exp E[log
 /// β], divided by a scale factor, followed by the logarithm of that factor.
 const WEIGHTS: usize = 3;
-/// The index of the table of scalar state, whose columns are [`CLOCKS`] and [`STARTED`].
+/// The index of the table of scalar state, whose columns are [`CLOCK_COUNT`] and [`INITIALIZED`].
 const STATE: usize = 4;
 
 /// The column that holds t, the number of completed batches.
-const CLOCKS: usize = 0;
+const CLOCK_COUNT: usize = 0;
 /// The column that is 1 once λ has been initialized.
-const STARTED: usize = 1;
+const INITIALIZED: usize = 1;
 
 /// Settings of [`LdaVb`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -83,7 +83,7 @@ pub struct Config {
     /// at least 0. Default 0.001.
     pub tolerance: f64,
     /// Initialization of a document's γ: `cold` or `warm`. Default `cold`.
-    pub start: Start,
+    pub start: GammaInit,
     /// Convergence threshold in nats per token. Training stops when the mean log-likelihood of the last 5
     /// epochs exceeds that of the previous 5 by less than this; 0 runs all epochs. Default 0.01, after which
     /// held-out likelihood barely improves.
@@ -94,7 +94,7 @@ pub struct Config {
 /// The initialization of a document's E-step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Start {
+pub enum GammaInit {
     /// Always starts at γ = 1.
     #[default]
     Cold,
@@ -113,7 +113,7 @@ impl Default for Config {
             batch: 256,
             e_step_rounds: 100,
             tolerance: 1e-3,
-            start: Start::Cold,
+            start: GammaInit::Cold,
             least_gain: 0.01,
         }
     }
@@ -130,7 +130,7 @@ pub struct LdaVb {
 
 /// Per-block state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Proportions {
+pub struct BlockState {
     /// The documents' γ for warm starts, with shape (documents, topics). Empty before the first visit.
     gamma: Vec<f32>,
     /// The block's log-likelihood in recent passes, estimated from a sample of its documents.
@@ -175,20 +175,20 @@ impl LdaVb {
 
     /// Initializes λ by shifting the table's initial Gaussian noise to mean 1, so that it approximates the
     /// distribution Gamma(100, 1 / 100).
-    fn start(params: &mut Params) {
+    fn initialize_lambda(params: &mut Params) {
         let mut lambda = params.table_mut::<f32>(LAMBDA);
         for word in 0..lambda.rows() {
             lambda.row_mut(word).iter_mut().for_each(|value| *value = (1.0 + *value).max(0.1));
         }
-        topics::refresh(params);
-        params.table_mut::<f64>(STATE).row_mut(0)[STARTED] = 1.0;
+        topics::update_totals_and_weights(params);
+        params.table_mut::<f64>(STATE).row_mut(0)[INITIALIZED] = 1.0;
     }
 
     /// Returns (probability, word index) for the `n` most probable words of each topic, in descending order.
     /// Words never assigned to the topic are omitted, and ties go to the lower index.
     fn top_word_probabilities(&self, params: &Params, n: usize) -> Vec<Vec<(f32, usize)>> {
         let (lambda, totals) = (params.table::<f32>(LAMBDA), params.table::<f64>(TOTALS).row(0));
-        let rank = |topic: usize| {
+        let top_words = |topic: usize| {
             let words = (0..lambda.rows()).map(|word| (lambda.row(word)[topic], word));
             let mut words: Vec<(f32, usize)> =
                 words.filter(|(value, _)| *value > self.config.beta as f32).collect();
@@ -197,7 +197,7 @@ impl LdaVb {
             words.iter_mut().for_each(|(value, _)| *value = (f64::from(*value) / totals[topic]) as f32);
             words
         };
-        (0..self.config.topics).map(rank).collect()
+        (0..self.config.topics).map(top_words).collect()
     }
 }
 
@@ -206,7 +206,7 @@ impl Settings for Config {}
 impl Algorithm for LdaVb {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
-    type Local = Proportions;
+    type Local = BlockState;
 
     fn new(config: &Config, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(LdaVb, Plan)> {
         check(config, shape)?;
@@ -221,7 +221,7 @@ impl Algorithm for LdaVb {
         Ok(if self.config.batch == 0 { 1 } else { self.documents.div_ceil(self.config.batch) })
     }
 
-    fn begin(&self, unit: &Unit, _: &mut Params, _: Option<Proportions>) -> Result<Proportions> {
+    fn begin(&self, unit: &Unit, _: &mut Params, _: Option<BlockState>) -> Result<BlockState> {
         let documents = documents(unit.block)?;
         if let Some(word) = documents.words.iter().find(|word| **word as usize >= self.words) {
             let (block, last) = (unit.block.id, self.words - 1);
@@ -229,24 +229,24 @@ impl Algorithm for LdaVb {
                 "block {block}: word ID {word} is out of range; expected 0 to {last}"
             )));
         }
-        Ok(Proportions::default())
+        Ok(BlockState::default())
     }
 
-    fn step(&self, unit: &Unit, params: &mut Params, local: &mut Proportions, sums: &mut Sums) -> Result<()> {
+    fn step(&self, unit: &Unit, params: &mut Params, local: &mut BlockState, sums: &mut Sums) -> Result<()> {
         let documents = documents(unit.block)?;
         let count = unit.block.rows();
-        let Proportions { gamma, history } = local;
-        let started = !gamma.is_empty();
-        if self.config.start == Start::Warm {
+        let BlockState { gamma, history } = local;
+        let is_gamma_initialized = !gamma.is_empty();
+        if self.config.start == GammaInit::Warm {
             gamma.resize(count * self.config.topics, 0.0);
         }
         let [statistics, weights] = params.tables_mut([STATISTICS, WEIGHTS]);
         let posterior = self.posterior();
-        history.push(isa::run(Step {
+        history.push(isa::run(EStep {
             documents,
             posterior,
             warm_gamma: gamma,
-            started,
+            is_gamma_initialized,
             statistics,
             weights,
         }));
@@ -257,14 +257,14 @@ impl Algorithm for LdaVb {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let documents = sums.get("documents");
         if documents == 0.0 {
-            if params.table::<f64>(STATE).row(0)[STARTED] == 0.0 {
-                LdaVb::start(params);
+            if params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
+                LdaVb::initialize_lambda(params);
             }
             return Ok(());
         }
         let corpus_size = self.documents as f64;
         let mut state = params.table_mut::<f64>(STATE);
-        let clocks = &mut state.row_mut(0)[CLOCKS];
+        let clocks = &mut state.row_mut(0)[CLOCK_COUNT];
         let rho = if documents >= corpus_size {
             1.0
         } else {
@@ -272,20 +272,20 @@ impl Algorithm for LdaVb {
         };
         *clocks += 1.0;
         topics::blend(params, rho, self.config.beta, corpus_size / documents);
-        topics::refresh(params);
+        topics::update_totals_and_weights(params);
         Ok(())
     }
 
     /// Adds the documents' term of the bound for a training block, or the log-likelihood of half of each
     /// document given the other half for a test block.
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&Proportions>, sums: &mut Sums) {
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&BlockState>, sums: &mut Sums) {
         let Contents::Documents(documents) = &unit.block.contents else { return };
         match local {
             Some(local) => {
                 self.add_documents_bound(documents, &local.gamma, params, sums);
                 local.history.add_to(sums);
             }
-            None => self.document_fitter(params).add_completion(unit.block, documents, sums),
+            None => self.document_fitter(params).add_held_out_loglik(unit.block, documents, sums),
         }
     }
 
@@ -363,3 +363,7 @@ fn check(config: &Config, shape: &Shape) -> Result<()> {
     }
     Ok(())
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{BlockState as Proportions, GammaInit as Start};

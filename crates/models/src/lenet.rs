@@ -4,12 +4,12 @@
 //! and 500 follow Caffe's example.
 
 use crate::details::setting;
-use crate::nn::convolution::{Convolution, Image};
+use crate::nn::convolution::{Convolution, ImageShape};
 use crate::nn::dense::Dense;
-use crate::nn::details::{about, with_training_settings};
+use crate::nn::details::{base_model_info, with_training_settings};
 use crate::nn::layers::Layer;
-use crate::nn::pool::Pool;
-use crate::nn::settings::{self, Config, Training, text};
+use crate::nn::pool::MaxPool2d;
+use crate::nn::settings::{self, Config, TrainingConfig, deserialize_text};
 use crate::nn::{Architecture, Network};
 use dunlin::algorithm::metadata::{ModelInfo, Setting};
 use dunlin::{Error, Result};
@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LeNet>();
 
-/// The `lenet` model, which is a [`Network`] of the layers in [`Layers`].
-pub(crate) type LeNet = Network<Layers>;
+/// The `lenet` model, which is a [`Network`] with the layers of [`LeNetArchitecture`].
+pub(crate) type LeNet = Network<LeNetArchitecture>;
 
 /// The architecture of `lenet`.
-pub(crate) struct Layers;
+pub(crate) struct LeNetArchitecture;
 
 /// The settings specific to `lenet`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub(crate) struct Layers;
 pub(crate) struct ModelSettings {
     /// Image height, width and optional channel count, such as `28x28` or `32x32x3`. Default `auto`: square
     /// images.
-    #[serde(deserialize_with = "text")]
+    #[serde(deserialize_with = "deserialize_text")]
     pub(crate) image: String,
 }
 
@@ -50,14 +50,14 @@ const KERNEL_SIZE: usize = 5;
 const MIN_IMAGE_SIDE: usize = 16;
 
 /// Parses the `image` setting and checks it against rows of `columns` values.
-fn image(text: &str, columns: usize) -> Result<Image> {
+fn parse_image_shape(text: &str, columns: usize) -> Result<ImageShape> {
     let invalid = |reason: String| Err(Error::Usage(format!("lenet: image = {text}; {reason}")));
-    let parsed = if text == "auto" {
-        let square = |channels: usize| {
+    let image_shape = if text == "auto" {
+        let square_shape = |channels: usize| {
             let side = (columns / channels).isqrt();
-            (side * side * channels == columns).then_some(Image { channels, height: side, width: side })
+            (side * side * channels == columns).then_some(ImageShape { channels, height: side, width: side })
         };
-        match square(1).or(square(3)) {
+        match square_shape(1).or(square_shape(3)) {
             Some(image) => image,
             None => {
                 return invalid(format!(
@@ -69,8 +69,10 @@ fn image(text: &str, columns: usize) -> Result<Image> {
     } else {
         let sizes: Option<Vec<usize>> = text.split('x').map(|size| size.trim().parse().ok()).collect();
         match sizes.as_deref() {
-            Some([height, width]) => Image { channels: 1, height: *height, width: *width },
-            Some([height, width, channels]) => Image { channels: *channels, height: *height, width: *width },
+            Some([height, width]) => ImageShape { channels: 1, height: *height, width: *width },
+            Some([height, width, channels]) => {
+                ImageShape { channels: *channels, height: *height, width: *width }
+            }
             _ => {
                 return invalid(
                     "allowed: auto, height x width or height x width x channels, such as 28x28".into(),
@@ -78,18 +80,18 @@ fn image(text: &str, columns: usize) -> Result<Image> {
             }
         }
     };
-    let value_count = [parsed.height, parsed.width]
+    let value_count = [image_shape.height, image_shape.width]
         .iter()
-        .try_fold(parsed.channels, |product, size| product.checked_mul(*size));
+        .try_fold(image_shape.channels, |product, size| product.checked_mul(*size));
     if value_count != Some(columns) {
         return invalid(format!("this size does not match rows of {columns} values"));
     }
-    match parsed.height.min(parsed.width) {
-        MIN_IMAGE_SIDE.. => Ok(parsed),
+    match image_shape.height.min(image_shape.width) {
+        MIN_IMAGE_SIDE.. => Ok(image_shape),
         _ => invalid(format!(
             "the images have {} x {} pixels; at least {MIN_IMAGE_SIDE} x {MIN_IMAGE_SIDE} are required (use mlp for \
              smaller ones)",
-            parsed.height, parsed.width
+            image_shape.height, image_shape.width
         )),
     }
 }
@@ -100,26 +102,33 @@ const SETTINGS: &[Setting] = &with_training_settings(setting(
     "height, width and channels of the images, stored channel by channel; auto: square images",
 ));
 
-impl Architecture for Layers {
+impl Architecture for LeNetArchitecture {
     const ABOUT: &'static ModelInfo = &ModelInfo {
         settings: SETTINGS,
         epochs: 10,
         example: "dunlin train lenet --train 'synth:softmax?n=2000&columns=256&classes=4' --epochs 2",
-        ..about("lenet", "convolutional network for small images, 20-50-500, by stochastic gradients")
+        ..base_model_info(
+            "lenet",
+            "convolutional network for small images, 20-50-500, by stochastic gradients",
+        )
     };
     type Config = Config<ModelSettings>;
     const IS_IMAGE: bool = true;
 
-    fn training(config: &Config<ModelSettings>) -> &Training {
+    fn training(config: &Config<ModelSettings>) -> &TrainingConfig {
         &config.training
     }
 
     fn layers(config: &Config<ModelSettings>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {
-        let first =
-            Convolution { input_shape: image(&config.model.image, columns)?, outputs: 20, side: KERNEL_SIZE };
-        let first_pool = Pool { input_shape: first.output_shape() };
-        let second = Convolution { input_shape: first_pool.output_shape(), outputs: 50, side: KERNEL_SIZE };
-        let second_pool = Pool { input_shape: second.output_shape() };
+        let first = Convolution {
+            input_shape: parse_image_shape(&config.model.image, columns)?,
+            outputs: 20,
+            kernel_size: KERNEL_SIZE,
+        };
+        let first_pool = MaxPool2d { input_shape: first.output_shape() };
+        let second =
+            Convolution { input_shape: first_pool.output_shape(), outputs: 50, kernel_size: KERNEL_SIZE };
+        let second_pool = MaxPool2d { input_shape: second.output_shape() };
         let inputs = second_pool.output_shape().len();
         Ok(vec![
             Box::new(first),

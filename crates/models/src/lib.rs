@@ -7,6 +7,7 @@
 //! lanes' updates to the shared parameter *tables* are combined. In SIMD kernels, `lane` has its usual
 //! meaning: one element of a vector.
 
+mod compat;
 mod details;
 pub mod dml;
 pub mod ds_softmax;

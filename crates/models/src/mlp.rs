@@ -2,9 +2,9 @@
 
 use crate::details::{metric, setting, test_metric};
 use crate::nn::dense::Dense;
-use crate::nn::details::{self, about, with_training_settings};
+use crate::nn::details::{self, base_model_info, with_training_settings};
 use crate::nn::layers::Layer;
-use crate::nn::settings::{self, Config, Training};
+use crate::nn::settings::{self, Config, TrainingConfig};
 use crate::nn::task::Task;
 use crate::nn::{Architecture, Network};
 use dunlin::algorithm::metadata::{MetricNote, ModelInfo, Setting};
@@ -15,18 +15,18 @@ use serde::{Deserialize, Serialize};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mlp>();
 
-/// The `mlp` model, which is a [`Network`] of the layers in [`Layers`].
-pub(crate) type Mlp = Network<Layers>;
+/// The `mlp` model, which is a [`Network`] with the layers of [`MlpArchitecture`].
+pub(crate) type Mlp = Network<MlpArchitecture>;
 
 /// The architecture of `mlp`.
-pub(crate) struct Layers;
+pub(crate) struct MlpArchitecture;
 
 /// The settings specific to `mlp`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct ModelSettings {
     /// Widths of the hidden layers, such as `512,512`. Default `256,128`.
-    pub(crate) hidden: Hidden,
+    pub(crate) hidden: HiddenSizes,
     /// `auto`, `classification` or `regression`. Default `auto`.
     pub(crate) task: Task,
 }
@@ -43,30 +43,30 @@ impl settings::ModelSettings for ModelSettings {
 
 impl Default for ModelSettings {
     fn default() -> ModelSettings {
-        ModelSettings { hidden: Hidden(vec![256, 128]), task: Task::Auto }
+        ModelSettings { hidden: HiddenSizes(vec![256, 128]), task: Task::Auto }
     }
 }
 
 /// A comma-separated list of layer widths.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "serde_json::Value", into = "String")]
-pub(crate) struct Hidden(pub(crate) Vec<usize>);
+pub(crate) struct HiddenSizes(pub(crate) Vec<usize>);
 
-impl TryFrom<serde_json::Value> for Hidden {
+impl TryFrom<serde_json::Value> for HiddenSizes {
     type Error = String;
 
-    fn try_from(value: serde_json::Value) -> std::result::Result<Hidden, String> {
+    fn try_from(value: serde_json::Value) -> std::result::Result<HiddenSizes, String> {
         let text = value.as_str().map_or_else(|| value.to_string(), String::from);
         let size = |text: &str| text.trim().parse().ok().filter(|size| (1..=1_000_000).contains(size));
         let sizes: Option<Vec<usize>> = text.split(',').filter(|text| !text.is_empty()).map(size).collect();
-        sizes.filter(|sizes| sizes.len() <= 100).map(Hidden).ok_or_else(|| {
+        sizes.filter(|sizes| sizes.len() <= 100).map(HiddenSizes).ok_or_else(|| {
             format!("{text:?} is not a list such as 512,512 of at most 100 sizes from 1 to 1000000")
         })
     }
 }
 
-impl From<Hidden> for String {
-    fn from(hidden: Hidden) -> String {
+impl From<HiddenSizes> for String {
+    fn from(hidden: HiddenSizes) -> String {
         hidden.0.iter().map(usize::to_string).collect::<Vec<_>>().join(",")
     }
 }
@@ -104,18 +104,21 @@ const SETTINGS: &[Setting] = &{
     [hidden, TASK, a, b, c, d, e, f, g, h, i, j]
 };
 
-impl Architecture for Layers {
+impl Architecture for MlpArchitecture {
     const ABOUT: &'static ModelInfo = &ModelInfo {
         settings: SETTINGS,
         metrics: METRICS,
         predicts: "the probability of each class, in the order of the labels; with task=regression, the target",
         example: "dunlin train mlp --train sample:digits --test sample:digits-test --epochs 10",
-        ..about("mlp", "multilayer perceptron for classification or regression, by stochastic gradients")
+        ..base_model_info(
+            "mlp",
+            "multilayer perceptron for classification or regression, by stochastic gradients",
+        )
     };
     type Config = Config<ModelSettings>;
     const IS_IMAGE: bool = false;
 
-    fn training(config: &Config<ModelSettings>) -> &Training {
+    fn training(config: &Config<ModelSettings>) -> &TrainingConfig {
         &config.training
     }
 

@@ -39,7 +39,7 @@ use product::{add_products, products};
 use serde::{Deserialize, Serialize};
 use settings::Options;
 pub use settings::{Config, Solver};
-use sweep::{Problem, sweep};
+use sweep::{Subproblem, sweep};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Nmf, Options>();
@@ -47,11 +47,11 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Nmf, 
 /// The index of the table of components, Hᵀ, of shape (features, K).
 pub const COMPONENTS: usize = 0;
 /// The table that accumulates XᵀW during a clock, of shape (features, K).
-const TOTALS: usize = 1;
+const WEIGHT_DATA_PRODUCTS: usize = 1;
 /// The table that accumulates WᵀW during a clock, of shape (K, K).
 const WEIGHT_GRAM: usize = 2;
 /// The table that holds H Hᵀ, of shape (K, K).
-const GRAM: usize = 3;
+const COMPONENT_GRAM: usize = 3;
 /// The table that holds the row that will replace an unused component, of shape (features, 1).
 const RESEED_ROW: usize = 4;
 /// The table of scalar state, whose columns are the constants below. They hold Σ X, ‖X‖², the objective, the
@@ -59,11 +59,11 @@ const RESEED_ROW: usize = 4;
 /// [`RESEED_ROW`], and a flag that is 1 after initialization.
 const STATE: usize = 5;
 
-const TOTAL: usize = 0;
+const DATA_SUM: usize = 0;
 const SQUARED_NORM: usize = 1;
 const OBJECTIVE: usize = 2;
-const ERROR: usize = 3;
-const UNUSED: usize = 4;
+const SQUARED_ERROR: usize = 3;
+const UNUSED_COUNT: usize = 4;
 const RESEED_ERROR: usize = 5;
 const INITIALIZED: usize = 6;
 
@@ -72,9 +72,9 @@ const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, e
 /// The maximum number of elements in the components, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
 /// The number of sweeps for fitting the weights of new rows.
-const TEST_SWEEPS: usize = 50;
+const INFERENCE_SWEEPS: usize = 50;
 /// The maximum number of components in the text output.
-const MAX_LISTED: usize = 10_000;
+const MAX_EXPORTED_COMPONENTS: usize = 10_000;
 /// A row counts as fitted if its squared error is below this fraction of its squared norm.
 const FIT_TOLERANCE: f64 = 1e-6;
 /// The smallest initial weight, as a fraction of the largest in its row. Weights must start positive, because
@@ -98,16 +98,16 @@ pub struct Weights(Vec<f32>);
 
 impl Nmf {
     fn plan(&self) -> Plan {
-        let (width, features) = (self.config.components, self.features);
+        let (rank, features) = (self.config.components, self.features);
         let working_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
         let working_f64 = |name: &str, rows, width| working_table(name, rows, width).element(Type::F64);
         let tables = vec![
-            TableSpec::new("components", features, width).init(Init::Normal { deviation: 1.0 }),
-            working_f64("nmf_totals", features, width).axis(Axis::Feature),
-            working_f64("nmf_squares", width, width),
+            TableSpec::new("components", features, rank).init(Init::Normal { deviation: 1.0 }),
+            working_f64("nmf_totals", features, rank).axis(Axis::Feature),
+            working_f64("nmf_squares", rank, rank),
             // This table is saved because predictions need it.
-            TableSpec::new("gram", width, width).axis(Axis::Whole).element(Type::F64),
+            TableSpec::new("gram", rank, rank).axis(Axis::Whole).element(Type::F64),
             working_table("nmf_seed", features, 1).axis(Axis::Feature),
             working_f64("nmf_state", 1, 7),
         ];
@@ -115,43 +115,45 @@ impl Nmf {
     }
 
     /// Returns the subproblem for W or H, given the Gram matrix of the other factor.
-    fn problem<'a>(&self, gram: &'a [f32], solver: Solver, sweeps: usize) -> Problem<'a> {
+    fn subproblem<'a>(&self, gram: &'a [f32], solver: Solver, sweeps: usize) -> Subproblem<'a> {
         let (l1, l2) = (self.config.l1 as f32, self.config.l2 as f32);
-        Problem { gram, width: self.config.components, solver, sweeps, l1, l2 }
+        Subproblem { gram, rank: self.config.components, solver, sweeps, l1, l2 }
     }
 
     /// Fits weights to `rows` for fixed H. Returns the weights, of shape (rows, K), and the product H x for
     /// each row x, of shape (rows, stride).
-    fn fit(&self, rows: Rows, params: &Params) -> (Vec<f32>, Vec<f32>) {
-        let width = self.config.components;
-        let linear = products(rows, params.table(COMPONENTS), width);
-        let mut weights = vec![0.0; rows.count() * width];
-        let gram = to_f32(&flat(params.table(GRAM)));
-        let problem = self.problem(&gram, Solver::Hals, TEST_SWEEPS);
-        sweep(&problem, &linear, params.table::<f32>(COMPONENTS).stride(), &mut weights, width);
-        (weights, linear)
+    fn fit_weights(&self, rows: Rows, params: &Params) -> (Vec<f32>, Vec<f32>) {
+        let rank = self.config.components;
+        let linear_terms = products(rows, params.table(COMPONENTS), rank);
+        let mut weights = vec![0.0; rows.count() * rank];
+        let gram = to_f32(&flat(params.table(COMPONENT_GRAM)));
+        let subproblem = self.subproblem(&gram, Solver::Hals, INFERENCE_SWEEPS);
+        sweep(&subproblem, &linear_terms, params.table::<f32>(COMPONENTS).stride(), &mut weights, rank);
+        (weights, linear_terms)
     }
 
-    /// Returns the squared error ‖x − wH‖² of every row x with weights w. `linear` holds the products H x,
-    /// and `gram` is H Hᵀ.
-    fn errors<'a>(
+    /// Returns the squared error ‖x − wH‖² of every row x with weights w. `linear_terms` holds the products H
+    /// x, and `gram` is H Hᵀ.
+    fn squared_errors<'a>(
         &self,
         rows: Rows<'a>,
         weights: &'a [f32],
-        linear: &'a [f32],
+        linear_terms: &'a [f32],
         gram: &'a [f64],
     ) -> impl Iterator<Item = f64> + use<'a> {
-        let width = self.config.components;
-        let stride = linear.len() / rows.count().max(1);
+        let rank = self.config.components;
+        let stride = linear_terms.len() / rows.count().max(1);
         (0..rows.count()).map(move |row| {
-            let (row_weights, linear) = (&weights[row * width..][..width], &linear[row * stride..]);
+            let (row_weights, linear_terms) = (&weights[row * rank..][..rank], &linear_terms[row * stride..]);
             let mut error = rows.square(row);
-            for ((weight, linear), gram) in row_weights.iter().zip(linear).zip(gram.chunks_exact(width)) {
+            for ((weight, linear_term), gram) in
+                row_weights.iter().zip(linear_terms).zip(gram.chunks_exact(rank))
+            {
                 let weight = f64::from(*weight);
                 if weight != 0.0 {
                     let quadratic: f64 =
                         gram.iter().zip(row_weights).map(|(gram, other)| gram * f64::from(*other)).sum();
-                    error += weight * (quadratic - 2.0 * f64::from(*linear));
+                    error += weight * (quadratic - 2.0 * f64::from(*linear_term));
                 }
             }
             error.max(0.0)
@@ -160,7 +162,7 @@ impl Nmf {
 
     /// Sets the initial components, or scales the noise to the data, after the first round of `begin`.
     fn initialize(&self, params: &mut Params) {
-        let scale = self.scale(params) as f32;
+        let scale = self.initial_scale(params) as f32;
         let mut components = params.table_mut::<f32>(COMPONENTS);
         for feature in 0..self.features {
             for (component, value) in components.row_mut(feature).iter_mut().enumerate() {
@@ -172,60 +174,63 @@ impl Nmf {
         let squared_norm = params.table::<f64>(STATE).row(0)[SQUARED_NORM];
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
-        (state[OBJECTIVE], state[ERROR], state[INITIALIZED]) = (0.5 * squared_norm, squared_norm, 1.0);
+        (state[OBJECTIVE], state[SQUARED_ERROR], state[INITIALIZED]) =
+            (0.5 * squared_norm, squared_norm, 1.0);
     }
 
     /// Returns the scale of the random initial values, √(mean(X) / K).
-    fn scale(&self, params: &Params) -> f64 {
-        let total = params.table::<f64>(STATE).row(0)[TOTAL];
+    fn initial_scale(&self, params: &Params) -> f64 {
+        let total = params.table::<f64>(STATE).row(0)[DATA_SUM];
         (total / self.rows as f64 / self.features as f64 / self.config.components as f64).sqrt()
     }
 
     fn update_gram(&self, params: &mut Params) {
-        let (table, width) = (params.table::<f32>(COMPONENTS), self.config.components);
-        let mut values = Vec::with_capacity(self.features * width);
+        let (table, rank) = (params.table::<f32>(COMPONENTS), self.config.components);
+        let mut values = Vec::with_capacity(self.features * rank);
         for feature in 0..self.features {
             values.extend_from_slice(table.row(feature));
         }
-        let mut gram = params.table_mut::<f64>(GRAM);
+        let mut gram = params.table_mut::<f64>(COMPONENT_GRAM);
         gram.flat_mut().fill(0.0);
-        add_products(Rows::Dense { width, values: &values, count: self.features }, &values, &mut gram);
+        add_products(Rows::Dense { width: rank, values: &values, count: self.features }, &values, &mut gram);
     }
 
     /// Updates H from WᵀX and WᵀW.
     fn update_components(&self, params: &mut Params) {
-        let totals = params.table::<f64>(TOTALS);
-        let (stride, weight_gram) = (totals.stride(), to_f32(&flat(params.table(WEIGHT_GRAM))));
-        let linear = to_f32(totals.flat());
+        let weight_data_products = params.table::<f64>(WEIGHT_DATA_PRODUCTS);
+        let (stride, weight_gram) = (weight_data_products.stride(), to_f32(&flat(params.table(WEIGHT_GRAM))));
+        let linear_terms = to_f32(weight_data_products.flat());
         let [l1, l2] = self.component_penalties.map(|penalty| penalty as f32);
-        let problem = Problem { l1, l2, ..self.problem(&weight_gram, self.config.solver, self.config.inner) };
+        let subproblem =
+            Subproblem { l1, l2, ..self.subproblem(&weight_gram, self.config.solver, self.config.inner) };
         let mut components = params.table_mut::<f32>(COMPONENTS);
-        let width = components.stride();
-        sweep(&problem, &linear, stride, components.flat_mut(), width);
+        let component_stride = components.stride();
+        sweep(&subproblem, &linear_terms, stride, components.flat_mut(), component_stride);
     }
 
     /// Stores the objective for W and the updated H.
     fn update_objective(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        let (totals, components) = (params.table::<f64>(TOTALS), params.table::<f32>(COMPONENTS));
-        let (mut product, mut total) = (0.0, 0.0);
+        let (weight_data_products, components) =
+            (params.table::<f64>(WEIGHT_DATA_PRODUCTS), params.table::<f32>(COMPONENTS));
+        let (mut cross_term, mut component_sum) = (0.0, 0.0);
         for feature in 0..self.features {
-            for (sum, value) in totals.row(feature).iter().zip(components.row(feature)) {
-                product += sum * f64::from(*value);
-                total += f64::from(*value);
+            for (sum, value) in weight_data_products.row(feature).iter().zip(components.row(feature)) {
+                cross_term += sum * f64::from(*value);
+                component_sum += f64::from(*value);
             }
         }
-        let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(GRAM)));
+        let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(COMPONENT_GRAM)));
         let quadratic: f64 = weight_gram.iter().zip(&gram).map(|(left, right)| left * right).sum();
         let diagonal_step = self.config.components + 1;
         let penalty = |[l1, l2]: [f64; 2], sum: f64, gram: &[f64]| {
             l1 * sum + 0.5 * l2 * gram.iter().step_by(diagonal_step).sum::<f64>()
         };
         let penalties = penalty([self.config.l1, self.config.l2], sums.get("weights"), &weight_gram)
-            + penalty(self.component_penalties, total, &gram);
+            + penalty(self.component_penalties, component_sum, &gram);
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
-        state[ERROR] = (state[SQUARED_NORM] - 2.0 * product + quadratic).max(0.0);
-        state[OBJECTIVE] = 0.5 * state[ERROR] + penalties;
+        state[SQUARED_ERROR] = (state[SQUARED_NORM] - 2.0 * cross_term + quadratic).max(0.0);
+        state[OBJECTIVE] = 0.5 * state[SQUARED_ERROR] + penalties;
         match state[OBJECTIVE].is_finite() {
             true => Ok(()),
             false => Err(Error::Diverged("nmf: the objective is not finite".into())),
@@ -235,15 +240,17 @@ impl Nmf {
     /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored.
     fn reseed(&self, params: &mut Params) {
         let diagonal_step = self.config.components + 1;
-        let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(GRAM)));
+        let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(COMPONENT_GRAM)));
         let diagonals = weight_gram.iter().step_by(diagonal_step).zip(gram.iter().step_by(diagonal_step));
         let unused: Vec<usize> =
             diagonals.enumerate().filter(|(_, (w, h))| **w <= 0.0 || **h <= 0.0).map(|(k, _)| k).collect();
-        params.table_mut::<f64>(STATE).row_mut(0)[UNUSED] = unused.len() as f64;
+        params.table_mut::<f64>(STATE).row_mut(0)[UNUSED_COUNT] = unused.len() as f64;
         let Some(row) = RESEED.take(params) else { return };
-        let Some(first) = unused.first() else { return };
+        let Some(first_unused) = unused.first() else { return };
         let mut components = params.table_mut::<f32>(COMPONENTS);
-        row.iter().enumerate().for_each(|(feature, value)| components.row_mut(feature)[*first] = *value);
+        row.iter()
+            .enumerate()
+            .for_each(|(feature, value)| components.row_mut(feature)[*first_unused] = *value);
         self.update_gram(params);
     }
 }
@@ -317,7 +324,7 @@ impl Algorithm for Nmf {
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Weights>) -> Result<Weights> {
         let mut rng = unit.rng("nmf weights");
         if let Some(rows) = Rows::of(unit.block).filter(|_| local.is_some() && self.initial.is_some()) {
-            let (mut weights, _) = self.fit(rows, params);
+            let (mut weights, _) = self.fit_weights(rows, params);
             if self.config.solver == Solver::Multiplicative {
                 for row in weights.chunks_exact_mut(self.config.components) {
                     let floor = MIN_INITIAL_WEIGHT * row.iter().copied().fold(0.0, f32::max);
@@ -327,20 +334,20 @@ impl Algorithm for Nmf {
             return Ok(Weights(weights));
         }
         if local.is_some() {
-            let (scale, count) = (self.scale(params), unit.block.rows() * self.config.components);
+            let (scale, count) = (self.initial_scale(params), unit.block.rows() * self.config.components);
             return Ok(Weights((0..count).map(|_| (scale * rng.normal().abs()) as f32).collect()));
         }
         let is_valid = |value: f32| value.is_finite() && value >= 0.0;
         check_rows(unit.block, "nmf", self.features, is_valid, "finite numbers of at least 0")?;
         if let Some(rows) = Rows::of(unit.block) {
-            let (mut total, mut square) = (0.0, 0.0);
+            let (mut total, mut squared_norm) = (0.0, 0.0);
             for row in 0..rows.count() {
                 rows.each(row, |_, value| total += f64::from(value));
-                square += rows.square(row);
+                squared_norm += rows.square(row);
             }
             let mut state = params.table_mut::<f64>(STATE);
-            state.row_mut(0)[TOTAL] += total;
-            state.row_mut(0)[SQUARED_NORM] += square;
+            state.row_mut(0)[DATA_SUM] += total;
+            state.row_mut(0)[SQUARED_NORM] += squared_norm;
         }
         Ok(Weights::default())
     }
@@ -352,24 +359,25 @@ impl Algorithm for Nmf {
             ));
         }
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
-        let width = self.config.components;
+        let rank = self.config.components;
         let stride = params.table::<f32>(COMPONENTS).stride();
-        let linear = products(rows, params.table(COMPONENTS), width);
-        let gram_f64 = flat(params.table(GRAM));
+        let linear_terms = products(rows, params.table(COMPONENTS), rank);
+        let gram_f64 = flat(params.table(COMPONENT_GRAM));
         let gram_f32 = to_f32(&gram_f64);
-        let problem = self.problem(&gram_f32, self.config.solver, self.config.inner);
-        sweep(&problem, &linear, stride, &mut local.0, width);
-        if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
+        let subproblem = self.subproblem(&gram_f32, self.config.solver, self.config.inner);
+        sweep(&subproblem, &linear_terms, stride, &mut local.0, rank);
+        if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED_COUNT] > 0.0 {
             let min_error = RESEED.error(params);
-            let candidate = worst_row(self.errors(rows, &local.0, &linear, &gram_f64), min_error);
+            let candidate =
+                worst_row(self.squared_errors(rows, &local.0, &linear_terms, &gram_f64), min_error);
             if let Some((row, error)) =
                 candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
             {
                 RESEED.store(params, rows, row, error);
             }
         }
-        add_products(rows, &local.0, &mut params.table_mut(TOTALS));
-        let weights = Rows::Dense { width, values: &local.0, count: rows.count() };
+        add_products(rows, &local.0, &mut params.table_mut(WEIGHT_DATA_PRODUCTS));
+        let weights = Rows::Dense { width: rank, values: &local.0, count: rows.count() };
         add_products(weights, &local.0, &mut params.table_mut(WEIGHT_GRAM));
         sums.add("rows", rows.count() as f64);
         sums.add("weights", local.0.iter().map(|weight| f64::from(*weight)).sum());
@@ -388,7 +396,7 @@ impl Algorithm for Nmf {
         self.update_gram(params);
         self.update_objective(sums, params)?;
         self.reseed(params);
-        params.table_mut::<f64>(TOTALS).flat_mut().fill(0.0);
+        params.table_mut::<f64>(WEIGHT_DATA_PRODUCTS).flat_mut().fill(0.0);
         params.table_mut::<f64>(WEIGHT_GRAM).flat_mut().fill(0.0);
         Ok(())
     }
@@ -396,21 +404,23 @@ impl Algorithm for Nmf {
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Weights>, sums: &mut Sums) {
         // The last clock already computed the metrics of the training rows.
         let (None, Some(rows)) = (local, Rows::of(unit.block)) else { return };
-        let (weights, linear) = self.fit(rows, params);
-        let gram_f64 = flat(params.table(GRAM));
+        let (weights, linear_terms) = self.fit_weights(rows, params);
+        let gram_f64 = flat(params.table(COMPONENT_GRAM));
         let Config { l1, l2, .. } = self.config;
         let penalties = weights.iter().map(|w| f64::from(*w)).map(|w| l1 * w + 0.5 * l2 * w * w);
-        let errors: f64 = self.errors(rows, &weights, &linear, &gram_f64).sum();
-        sums.add("objective", 0.5 * errors + penalties.sum::<f64>());
+        let squared_errors: f64 = self.squared_errors(rows, &weights, &linear_terms, &gram_f64).sum();
+        sums.add("objective", 0.5 * squared_errors + penalties.sum::<f64>());
         sums.add("rows", rows.count() as f64);
     }
 
     fn metrics(&self, _: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let state = params.table::<f64>(STATE).row(0);
-        let relative =
-            if state[SQUARED_NORM] > 0.0 { (state[ERROR] / state[SQUARED_NORM]).sqrt() } else { 0.0 };
-        let mut metrics =
-            vec![("train_objective", state[OBJECTIVE] / self.rows as f64), ("relative_error", relative)];
+        let relative_error =
+            if state[SQUARED_NORM] > 0.0 { (state[SQUARED_ERROR] / state[SQUARED_NORM]).sqrt() } else { 0.0 };
+        let mut metrics = vec![
+            ("train_objective", state[OBJECTIVE] / self.rows as f64),
+            ("relative_error", relative_error),
+        ];
         metrics
             .extend(test.map(|test| ("test_objective", test.get("objective") / test.get("rows").max(1.0))));
         metrics.into()
@@ -420,15 +430,16 @@ impl Algorithm for Nmf {
         let is_valid = |value: f32| value.is_finite() && value >= 0.0;
         check_rows(block, "nmf", self.features, is_valid, "finite numbers of at least 0")?;
         let Some(rows) = Rows::of(block) else { return Ok(()) };
-        let (weights, _) = self.fit(rows, params);
+        let (weights, _) = self.fit_weights(rows, params);
         weights.chunks_exact(self.config.components).enumerate().for_each(|(row, weights)| out(row, weights));
         Ok(())
     }
 
     /// Writes `components.tsv`, with the norm and the ten largest features of one component per line.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let count = self.config.components.min(MAX_LISTED);
-        let norms = (0..count).map(|component| params.table::<f64>(GRAM).row(component)[component].sqrt());
+        let count = self.config.components.min(MAX_EXPORTED_COMPONENTS);
+        let norms =
+            (0..count).map(|component| params.table::<f64>(COMPONENT_GRAM).row(component)[component].sqrt());
         out("components.tsv", components_tsv("component", params.table(COMPONENTS), norms, names));
     }
 }

@@ -35,12 +35,12 @@ use dunlin::algorithm::{LaneBlocks, Measured, Plan, Replicated, Settings, Traini
 use dunlin::data::{ClassWeights, Kind, Names};
 use dunlin::placement::share;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
-use input::{Input, Scale};
+use input::{Input, InputScale};
 use layers::Layer;
-use optimizer::Step;
+use optimizer::OptimizerStep;
 use pass::{BatchStats, Pass};
 use serde::{Deserialize, Serialize};
-use settings::Training;
+use settings::TrainingConfig;
 use std::marker::PhantomData;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use task::{TargetMoments, TargetScale, Task};
@@ -51,11 +51,11 @@ pub(crate) const PARAMETERS: usize = 0;
 const GRADIENT: usize = 1;
 /// The index of the input scaling table: row 0 is subtracted from each column, and row 1 is the multiplier.
 /// For regression, an extra column holds the target's mean and standard deviation.
-const INPUT: usize = 2;
+const INPUT_SCALE: usize = 2;
 /// The index of the table that counts optimizer steps.
-const PROGRESS: usize = 3;
+const STEP_COUNT: usize = 3;
 /// The index of the first optimizer state table. The averaged parameters, if enabled, are the last table.
-const MOMENTS: usize = 4;
+const OPTIMIZER_STATE: usize = 4;
 
 /// The number of rows per evaluation batch.
 const EVAL_BATCH_ROWS: usize = 128;
@@ -70,7 +70,7 @@ pub(crate) trait Architecture: Send + Sync + 'static {
     const IS_IMAGE: bool;
 
     /// Returns the training hyperparameters.
-    fn training(config: &Self::Config) -> &Training;
+    fn training(config: &Self::Config) -> &TrainingConfig;
 
     /// Returns what the network predicts.
     fn task(_config: &Self::Config) -> Task {
@@ -87,16 +87,16 @@ pub(crate) trait Architecture: Send + Sync + 'static {
 /// The [`Algorithm`] that trains an [`Architecture`].
 pub(crate) struct Network<A> {
     layers: Vec<Box<dyn Layer>>,
-    training: Training,
+    training: TrainingConfig,
     /// The global batch size, summed over all lanes.
-    batch: usize,
+    batch_size: usize,
     epochs: usize,
     /// The width of the last layer: the number of classes, or 1 for regression.
     outputs: usize,
     is_regression: bool,
     columns: usize,
     /// The input scale, target scale and initialization seed, set by `survey`.
-    start: OnceLock<(Scale, TargetScale, u64)>,
+    initialization: OnceLock<(InputScale, TargetScale, u64)>,
     /// Reusable buffers from finished passes.
     pass_pool: Mutex<Vec<Pass>>,
     architecture: PhantomData<A>,
@@ -112,25 +112,28 @@ pub(crate) struct EpochStats {
 
 impl<A: Architecture> Network<A> {
     fn tables(&self) -> Vec<TableSpec> {
-        let length = layers::length(&self.layers);
-        let working = |name: &str, width: usize| TableSpec::new(name, 1, width).axis(Axis::Whole).working();
-        let parameters = TableSpec::new("parameters", 1, length).axis(Axis::Whole);
+        let parameter_count = layers::total_parameters(&self.layers);
+        let working_table =
+            |name: &str, width: usize| TableSpec::new(name, 1, width).axis(Axis::Whole).working();
+        let parameters = TableSpec::new("parameters", 1, parameter_count).axis(Axis::Whole);
         let mut tables = vec![
-            parameters.parts(layers::parts(&self.layers)),
-            working("gradient", length + 2),
+            parameters.parts(layers::named_shapes(&self.layers)),
+            working_table("gradient", parameter_count + 2),
             TableSpec::new("input", 2, self.columns + usize::from(self.is_regression)).axis(Axis::Whole),
-            working("progress", 1).element(dunlin::table::Type::F64),
+            working_table("progress", 1).element(dunlin::table::Type::F64),
         ];
-        tables.extend(self.training.moments().iter().map(|name| working(name, length)));
+        tables.extend(
+            self.training.state_table_names().iter().map(|name| working_table(name, parameter_count)),
+        );
         if self.training.average > 0.0 {
-            tables.push(TableSpec::new("average", 1, length).axis(Axis::Whole));
+            tables.push(TableSpec::new("average", 1, parameter_count).axis(Axis::Whole));
         }
         tables
     }
 
     /// Returns the scale of the target, or `None` for classification.
     fn target_scale(&self, params: &Params) -> Option<TargetScale> {
-        let value = |row| params.table::<f32>(INPUT).row(row)[self.columns];
+        let value = |row| params.table::<f32>(INPUT_SCALE).row(row)[self.columns];
         self.is_regression.then(|| TargetScale { mean: value(0), deviation: value(1) })
     }
 
@@ -144,7 +147,7 @@ impl<A: Architecture> Network<A> {
     ) -> BatchStats {
         match scale {
             Some(scale) => pass.squared_loss(block, rows, scale),
-            None => pass.loss(block, rows, self.outputs),
+            None => pass.cross_entropy_loss(block, rows, self.outputs),
         }
     }
 
@@ -153,9 +156,9 @@ impl<A: Architecture> Network<A> {
         let lock = || self.pass_pool.lock().unwrap_or_else(PoisonError::into_inner);
         let pooled = lock().pop();
         let mut pass = pooled.unwrap_or_else(|| Pass::new(&self.layers));
-        let out = work(&mut pass);
+        let result = work(&mut pass);
         lock().push(pass);
-        out
+        result
     }
 
     /// Returns the parameters used for evaluation and prediction: the moving average, if enabled.
@@ -171,7 +174,7 @@ impl<A: Architecture> Network<A> {
         params: &Params,
         mut on_batch: impl FnMut(&mut Pass, std::ops::Range<usize>),
     ) {
-        let input = Input::new(block, params.table(INPUT), self.columns);
+        let input = Input::new(block, params.table(INPUT_SCALE), self.columns);
         self.with_pass(|pass| {
             for start in (0..block.rows()).step_by(EVAL_BATCH_ROWS) {
                 let rows = start..(start + EVAL_BATCH_ROWS).min(block.rows());
@@ -184,7 +187,7 @@ impl<A: Architecture> Network<A> {
 
     /// Returns the row indices of this step's batch. A block is visited several times per epoch, and each
     /// visit trains on another slice of its rows, which are reshuffled every epoch.
-    fn batch(unit: &Unit) -> Vec<usize> {
+    fn batch_rows(unit: &Unit) -> Vec<usize> {
         let mut order: Vec<usize> = (0..unit.block.rows()).collect();
         unit.rng("network batches").shuffle(&mut order);
         order[share(unit.block.rows(), unit.visits, unit.visit)].to_vec()
@@ -213,13 +216,13 @@ impl<A: Architecture> Algorithm for Network<A> {
         }
         let network = Network {
             layers: A::layers(config, *columns, outputs)?,
-            batch: training.batch.batch_size(name, *rows)?,
+            batch_size: training.batch.batch_size(name, *rows)?,
             training,
             epochs: context.epochs,
             outputs,
             is_regression: task == Task::Regression,
             columns: *columns,
-            start: OnceLock::new(),
+            initialization: OnceLock::new(),
             pass_pool: Mutex::default(),
             architecture: PhantomData,
         };
@@ -229,7 +232,7 @@ impl<A: Architecture> Algorithm for Network<A> {
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        let (mut scale, mut max_rows) = (Scale::new(self.columns), 0);
+        let (mut scale, mut max_rows) = (InputScale::new(self.columns), 0);
         let mut targets = TargetMoments::default();
         for lane in 0..lanes {
             let mut rows = 0;
@@ -243,8 +246,8 @@ impl<A: Architecture> Algorithm for Network<A> {
         }
         scale.finish(A::IS_IMAGE);
         // If `survey` is called again, it computes the same values, so the first result can stay.
-        let _ = self.start.set((scale, targets.scale(), seed));
-        Ok(max_rows.div_ceil((self.batch / lanes).max(1)))
+        let _ = self.initialization.set((scale, targets.scale(), seed));
+        Ok(max_rows.div_ceil((self.batch_size / lanes).max(1)))
     }
 
     fn begin(&self, unit: &Unit, _: &mut Params, _: Option<EpochStats>) -> Result<EpochStats> {
@@ -265,13 +268,13 @@ impl<A: Architecture> Algorithm for Network<A> {
         epoch_stats: &mut EpochStats,
         sums: &mut Sums,
     ) -> Result<()> {
-        let rows = Self::batch(unit);
+        let rows = Self::batch_rows(unit);
         if epoch_stats.epoch != unit.epoch || unit.visit == 0 {
             *epoch_stats = EpochStats { epoch: unit.epoch, stats: BatchStats::default() };
         }
         let scale = self.target_scale(params);
         let stats = self.with_pass(|pass| {
-            Input::new(unit.block, params.table(INPUT), self.columns)
+            Input::new(unit.block, params.table(INPUT_SCALE), self.columns)
                 .fill(&mut pass.input, rows.iter().copied());
             let [parameters, mut gradient] = params.tables_mut([PARAMETERS, GRADIENT]);
             let gradient = gradient.row_mut(0);
@@ -281,7 +284,9 @@ impl<A: Architecture> Algorithm for Network<A> {
                 (*samples, *loss) = (*samples + stats.rows as f32, *loss + stats.loss as f32);
             }
             let release_bucket = |gradient: &[f32], start| {
-                unit.leaving.into_iter().for_each(|leaving| leaving.release_from(gradient, start));
+                unit.leaving
+                    .into_iter()
+                    .for_each(|bucket_sender| bucket_sender.release_from(gradient, start));
             };
             pass.backward(&self.layers, parameters.row(0), gradient, rows.len(), release_bucket);
             stats
@@ -301,17 +306,17 @@ impl<A: Architecture> Algorithm for Network<A> {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        let samples = params.table::<f32>(GRADIENT).row(0)[layers::length(&self.layers)];
+        let samples = params.table::<f32>(GRADIENT).row(0)[layers::total_parameters(&self.layers)];
         if samples > 0.0 {
             let epoch = sums.get("epoch") / sums.get("units").max(1.0);
-            return Step { training: &self.training, epoch, epochs: self.epochs }
+            return OptimizerStep { training: &self.training, epoch, epochs: self.epochs }
                 .apply(A::ABOUT.name, params);
         }
         // Initialize before the first step. A resumed run restores these tables from its checkpoint.
         if let Some((scale, target, seed)) =
-            self.start.get().filter(|_| params.table::<f64>(PROGRESS).row(0)[0] == 0.0)
+            self.initialization.get().filter(|_| params.table::<f64>(STEP_COUNT).row(0)[0] == 0.0)
         {
-            let mut input = params.table_mut::<f32>(INPUT);
+            let mut input = params.table_mut::<f32>(INPUT_SCALE);
             input.row_mut(0)[..self.columns].copy_from_slice(&scale.offsets);
             input.row_mut(1)[..self.columns].copy_from_slice(&scale.factors);
             if self.is_regression {
@@ -334,10 +339,10 @@ impl<A: Architecture> Algorithm for Network<A> {
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&EpochStats>, sums: &mut Sums) {
         let mut stats = BatchStats::default();
-        let is_first = unit.epoch + unit.clock == 0;
+        let is_before_training = unit.epoch + unit.clock == 0;
         match local {
             // Use the statistics of the current or just-finished epoch. A skipped block contributes nothing.
-            Some(epoch_stats) if !is_first => {
+            Some(epoch_stats) if !is_before_training => {
                 let current_epoch = unit.epoch - usize::from(unit.clock == 0);
                 stats.add(&if epoch_stats.epoch == current_epoch {
                     epoch_stats.stats
@@ -349,10 +354,13 @@ impl<A: Architecture> Algorithm for Network<A> {
                 stats.add(&self.loss(pass, unit.block, rows, self.target_scale(params)));
             }),
         }
-        let score = if self.is_regression { "squares" } else { "correct" };
-        for (name, value) in
-            [("rows", stats.rows), ("known", stats.known), (score, stats.score), ("loss", stats.loss)]
-        {
+        let score_name = if self.is_regression { "squares" } else { "correct" };
+        for (name, value) in [
+            ("rows", stats.rows),
+            ("known", stats.known_class_rows),
+            (score_name, stats.score),
+            ("loss", stats.loss),
+        ] {
             sums.add(name, value);
         }
     }
@@ -376,7 +384,9 @@ impl<A: Architecture> Algorithm for Network<A> {
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         self.evaluate(block, params, |pass, rows| {
             if let Some(scale) = self.target_scale(params) {
-                return rows.zip(pass.output()).for_each(|(row, output)| out(row, &[scale.restore(*output)]));
+                return rows
+                    .zip(pass.output())
+                    .for_each(|(row, output)| out(row, &[scale.unstandardize(*output)]));
             }
             let probabilities = pass.probabilities(self.outputs);
             rows.zip(probabilities.chunks(self.outputs))

@@ -12,80 +12,79 @@ use std::convert::Infallible;
 const ITEMS_PER_BLOCK: usize = 512;
 /// The maximum number of users that share a pass over the items.
 const MAX_USERS_PER_BATCH: usize = 1024;
-/// The maximum total length of the lists of a batch of several users.
+/// The maximum total length of the top-k lists in a batch of users. A single user's list may be longer.
 const MAX_LISTED_ITEMS: usize = 1 << 20;
 
 /// An item and its score, ordered by score. On a tie, the lower item index compares greater.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Scored {
+pub struct ScoredItem {
     /// The item's index.
     pub item: u32,
     /// The item's score.
     pub score: f32,
 }
 
-impl Eq for Scored {}
+impl Eq for ScoredItem {}
 
-impl PartialOrd for Scored {
-    fn partial_cmp(&self, other: &Scored) -> Option<Ordering> {
+impl PartialOrd for ScoredItem {
+    fn partial_cmp(&self, other: &ScoredItem) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Scored {
-    fn cmp(&self, other: &Scored) -> Ordering {
+impl Ord for ScoredItem {
+    fn cmp(&self, other: &ScoredItem) -> Ordering {
         self.score.total_cmp(&other.score).then(other.item.cmp(&self.item))
     }
 }
 
 /// Returns the `n` highest `scores` in descending order, excluding scores of −∞.
-#[doc(alias = "top_k")]
-pub fn best_of(scores: &[f32], n: usize) -> Vec<Scored> {
-    let mut best = TopItems::new(n);
-    best.add(0, scores);
-    best.finish()
+pub fn top_k(scores: &[f32], n: usize) -> Vec<ScoredItem> {
+    let mut top = TopItems::new(n);
+    top.add(0, scores);
+    top.finish()
 }
 
 /// The `n` items with the highest scores so far.
 #[derive(Clone, Debug)]
 pub(crate) struct TopItems {
-    best: BinaryHeap<Reverse<Scored>>,
+    heap: BinaryHeap<Reverse<ScoredItem>>,
     n: usize,
     /// The lowest score that can still enter the list.
-    floor: f32,
+    threshold: f32,
 }
 
 impl TopItems {
     pub(crate) fn new(n: usize) -> TopItems {
-        TopItems { best: BinaryHeap::new(), n, floor: f32::MIN }
+        TopItems { heap: BinaryHeap::new(), n, threshold: f32::MIN }
     }
 
-    /// Considers the items from `first` on, except those with a score of −∞.
-    pub(crate) fn add(&mut self, first: u32, scores: &[f32]) {
-        let (best, n) = (&mut self.best, self.n);
-        for (first, chunk) in (first..).step_by(32).zip(scores.chunks(32)) {
-            let floor = self.floor;
+    /// Considers the items from `first_item` on, except those with a score of −∞.
+    pub(crate) fn add(&mut self, first_item: u32, scores: &[f32]) {
+        let (heap, n) = (&mut self.heap, self.n);
+        for (chunk_start, chunk) in (first_item..).step_by(32).zip(scores.chunks(32)) {
+            let threshold = self.threshold;
             // Most chunks have no candidate, which a vectorized test detects.
-            if !chunk.iter().fold(false, |found, score| found | (*score >= floor)) {
+            if !chunk.iter().fold(false, |has_candidate, score| has_candidate | (*score >= threshold)) {
                 continue;
             }
-            for (item, score) in (first..).zip(chunk).filter(|(_, score)| **score >= floor) {
-                let next = Scored { item, score: *score };
-                if best.len() < n {
-                    best.push(Reverse(next));
-                } else if let Some(mut worst) = best.peek_mut()
-                    && next > worst.0
+            for (item, score) in (chunk_start..).zip(chunk).filter(|(_, score)| **score >= threshold) {
+                let candidate = ScoredItem { item, score: *score };
+                if heap.len() < n {
+                    heap.push(Reverse(candidate));
+                } else if let Some(mut worst) = heap.peek_mut()
+                    && candidate > worst.0
                 {
-                    *worst = Reverse(next);
+                    *worst = Reverse(candidate);
                 }
             }
-            self.floor = best.peek().filter(|_| best.len() == n).map_or(floor, |worst| worst.0.score);
+            self.threshold = heap.peek().filter(|_| heap.len() == n).map_or(threshold, |worst| worst.0.score);
         }
     }
 
     /// Returns the items in descending order.
-    pub(crate) fn finish(self) -> Vec<Scored> {
-        self.best.into_sorted_vec().into_iter().map(|Reverse(scored)| scored).collect()
+    pub(crate) fn finish(self) -> Vec<ScoredItem> {
+        self.heap.into_sorted_vec().into_iter().map(|Reverse(scored)| scored).collect()
     }
 }
 
@@ -160,37 +159,37 @@ impl Factors {
     }
 }
 
-/// Calls `visit(user, top_items)` for each row of `users` with the `n` items that have the highest dot
+/// Calls `visit(user, list)` for each row of `users` with the `n` items that have the highest dot
 /// product, excluding the items in `seen(user)`.
-#[doc(alias = "top_items")]
-pub fn best<'a>(
+pub fn top_items<'a>(
     users: &Factors,
     items: &Factors,
     n: usize,
     seen: impl Fn(usize) -> &'a [u32],
-    mut visit: impl FnMut(usize, Vec<Scored>),
+    mut visit: impl FnMut(usize, Vec<ScoredItem>),
 ) {
     rank_in_memory(users, items, n, &seen, &mut visit);
 }
 
-/// Implements [`best`] without generics, so that it is compiled once and with this crate's optimization level.
+/// Implements [`top_items`] without generics, so that it is compiled once and with this crate's optimization
+/// level.
 fn rank_in_memory<'a>(
     users: &Factors,
     items: &Factors,
     n: usize,
     seen: &dyn Fn(usize) -> &'a [u32],
-    visit: &mut dyn FnMut(usize, Vec<Scored>),
+    visit: &mut dyn FnMut(usize, Vec<ScoredItem>),
 ) {
-    let Ok(()) = rank(users, items, n, seen, visit);
+    let Ok(()) = rank_items(users, items, n, seen, visit);
 }
 
-/// Does the work of [`best`] with one pass over `items` per batch of users.
-pub(crate) fn rank<'a, E>(
+/// Implements [`top_items`] for any [`RowSource`], with one pass over `items` per batch of users.
+pub(crate) fn rank_items<'a, E>(
     users: &Factors,
     items: &dyn RowSource<Error = E>,
     n: usize,
     seen: &dyn Fn(usize) -> &'a [u32],
-    visit: &mut dyn FnMut(usize, Vec<Scored>),
+    visit: &mut dyn FnMut(usize, Vec<ScoredItem>),
 ) -> Result<(), E> {
     let (item_count, width) = items.shape();
     let (mut product, mut scores) = (Product::new(isa::level()), Vec::new());
@@ -226,12 +225,13 @@ pub(crate) fn users_per_batch(n: usize) -> usize {
     (MAX_LISTED_ITEMS / n.max(1)).clamp(1, MAX_USERS_PER_BATCH)
 }
 
-/// Returns the memory that [`rank`] needs for `users` and items of this shape, excluding the seen items.
+/// Returns the memory that [`rank_items`] needs for `users` and items of this shape, excluding the seen
+/// items.
 pub(crate) fn working_bytes(users: usize, (items, width): (usize, usize), n: usize) -> usize {
     let (users, block) = (users.min(users_per_batch(n.min(items))), items.min(ITEMS_PER_BLOCK));
     // Rows are read, copied and packed. A heap's capacity can be twice its length.
     (users * block + 3 * (users + block) * width) * size_of::<f32>()
-        + 2 * users * n.min(items) * size_of::<Scored>()
+        + 2 * users * n.min(items) * size_of::<ScoredItem>()
 }
 
 /// Returns the items of `user`. `ratings` must be sorted by user.
@@ -242,7 +242,7 @@ pub fn items_of(ratings: &Ratings, user: u32) -> &[u32] {
 }
 
 /// Returns the precision, recall, normalized discounted cumulative gain and average precision of the first
-/// `k` items of `best`. `relevant` lists the relevant items and must be sorted and non-empty.
+/// `k` items of `ranked`. `relevant` lists the relevant items and must be sorted and non-empty.
 ///
 /// ```text
 /// precision = hits / k
@@ -253,32 +253,31 @@ pub fn items_of(ratings: &Ratings, user: u32) -> &[u32] {
 ///
 /// Positions i run from 1 to k, hit_i is 1 if the item at position i is relevant and 0 otherwise, and m is
 /// the smaller of k and the number of relevant items.
-#[doc(alias = "ranking_metrics")]
-pub fn quality(best: &[Scored], relevant: &[u32], k: usize) -> [f64; 4] {
-    let gain = |position: usize| 1.0 / (position as f64 + 2.0).log2();
+pub fn ranking_metrics(ranked: &[ScoredItem], relevant: &[u32], k: usize) -> [f64; 4] {
+    let discount = |position: usize| 1.0 / (position as f64 + 2.0).log2();
     let max_hits = k.min(relevant.len());
-    let (mut hits, mut dcg, mut precisions) = (0.0, 0.0, 0.0);
-    for (position, scored) in best.iter().take(k).enumerate() {
+    let (mut hits, mut dcg, mut precision_sum) = (0.0, 0.0, 0.0);
+    for (position, scored) in ranked.iter().take(k).enumerate() {
         if relevant.binary_search(&scored.item).is_ok() {
             hits += 1.0;
-            dcg += gain(position);
-            precisions += hits / (position as f64 + 1.0);
+            dcg += discount(position);
+            precision_sum += hits / (position as f64 + 1.0);
         }
     }
-    let ideal: f64 = (0..max_hits).map(gain).sum();
-    [hits / k as f64, hits / relevant.len() as f64, dcg / ideal, precisions / max_hits as f64]
+    let ideal_dcg: f64 = (0..max_hits).map(discount).sum();
+    [hits / k as f64, hits / relevant.len() as f64, dcg / ideal_dcg, precision_sum / max_hits as f64]
 }
 
-/// Names of the sums of [`measure`], in the order of [`quality`].
-const SUMS: [&str; 4] = ["precision", "recall", "ndcg", "map"];
+/// Names of the sums of [`add_test_metrics`], in the order of [`ranking_metrics`].
+const METRIC_NAMES: [&str; 4] = ["precision", "recall", "ndcg", "map"];
 
-/// Adds the [`quality`] of each test user's recommendations to `sums`, and the user count as `users`.
+/// Adds the [`ranking_metrics`] of each test user's recommendations to `sums`, and the user count as `users`.
 ///
 /// A user is included if one of their test items is known to the model and absent from their training ratings
-/// in `train_block`. `row(user)` returns a user's factors.
-pub fn measure<'a>(
+/// in `train_block`. `user_factors(user)` returns a user's factors.
+pub fn add_test_metrics<'a>(
     (test, train_block): (&Ratings, Option<&Block>),
-    row: impl Fn(u32) -> &'a [f32],
+    user_factors: impl Fn(u32) -> &'a [f32],
     items: &Factors,
     k: usize,
     sums: &mut Sums,
@@ -289,15 +288,16 @@ pub fn measure<'a>(
         _ => &no_ratings,
     };
     let pairs = test.users.iter().zip(&test.items).zip(&test.ratings);
-    let known = pairs.filter(|((user, item), _)| **user != UNKNOWN && **item != UNKNOWN);
+    let known_pairs = pairs.filter(|((user, item), _)| **user != UNKNOWN && **item != UNKNOWN);
     let mut counts: Vec<(u32, u32, f32)> =
-        known.map(|((user, item), count)| (*user, *item, *count)).collect();
+        known_pairs.map(|((user, item), count)| (*user, *item, *count)).collect();
     counts.sort_by_key(|(user, item, _)| (*user, *item));
     // A pair whose counts cancel, such as a returned purchase, is not relevant.
     let duplicates = counts.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
-    let positive =
+    let positive_pairs =
         duplicates.filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
-    let relevant: Vec<(u32, u32)> = positive.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
+    let relevant: Vec<(u32, u32)> =
+        positive_pairs.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
     let (mut test_users, mut relevant_by_user) = (Vec::new(), Vec::new());
     for user_pairs in relevant.chunk_by(|a, b| a.0 == b.0) {
         let seen_items = items_of(seen, user_pairs[0].0);
@@ -308,30 +308,37 @@ pub fn measure<'a>(
             relevant_by_user.push(unseen_items);
         }
     }
-    let values = test_users.iter().flat_map(|user| row(*user)).copied().collect();
+    let values = test_users.iter().flat_map(|user| user_factors(*user)).copied().collect();
     let users = Factors { width: items.width, values };
     let mut totals = [0.0; 4];
-    best(
+    top_items(
         &users,
         items,
         k,
-        |at| items_of(seen, test_users[at]),
-        |at, best| {
+        |index| items_of(seen, test_users[index]),
+        |index, ranked| {
             totals
                 .iter_mut()
-                .zip(quality(&best, &relevant_by_user[at], k))
+                .zip(ranking_metrics(&ranked, &relevant_by_user[index], k))
                 .for_each(|(total, value)| *total += value);
         },
     );
-    SUMS.iter().zip(totals).for_each(|(name, total)| sums.add(name, total));
+    METRIC_NAMES.iter().zip(totals).for_each(|(name, total)| sums.add(name, total));
     sums.add("users", test_users.len() as f64);
 }
 
-/// Returns the per-user means of the sums added by [`measure`], or `None` if there were no users.
-pub fn means(sums: &Sums) -> Option<[f64; 4]> {
+/// Returns the per-user means of the sums added by [`add_test_metrics`], or `None` if there were no users.
+pub fn mean_metrics(sums: &Sums) -> Option<[f64; 4]> {
     let users = sums.get("users");
-    (users > 0.0).then(|| SUMS.map(|name| sums.get(name) / users))
+    (users > 0.0).then(|| METRIC_NAMES.map(|name| sums.get(name) / users))
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{
+    ScoredItem as Scored, add_test_metrics as measure, mean_metrics as means, ranking_metrics as quality,
+    top_items as best, top_k as best_of,
+};
 
 #[cfg(test)]
 mod tests {
@@ -341,14 +348,15 @@ mod tests {
     /// position 3.
     #[test]
     fn ranking_metrics_match_their_definitions() {
-        let list: Vec<Scored> = [7, 5, 3, 9, 4].map(|item| Scored { item, score: 1.0 / item as f32 }).into();
-        let actual = quality(&list, &[3, 4, 7], 4);
+        let list: Vec<ScoredItem> =
+            [7, 5, 3, 9, 4].map(|item| ScoredItem { item, score: 1.0 / item as f32 }).into();
+        let actual = ranking_metrics(&list, &[3, 4, 7], 4);
         let dcg = 1.0 + 0.5; // 1 / log₂ 2 and 1 / log₂ 4
-        let ideal = 1.0 + 1.0 / 3f64.log2() + 0.5;
-        let expected = [2.0 / 4.0, 2.0 / 3.0, dcg / ideal, (1.0 + 2.0 / 3.0) / 3.0];
+        let ideal_dcg = 1.0 + 1.0 / 3f64.log2() + 0.5;
+        let expected = [2.0 / 4.0, 2.0 / 3.0, dcg / ideal_dcg, (1.0 + 2.0 / 3.0) / 3.0];
         actual.iter().zip(expected).for_each(|(actual, expected)| assert!((actual - expected).abs() < 1e-12));
-        assert_eq!(quality(&list, &[5, 7], 2), [1.0; 4]);
-        assert_eq!(quality(&[], &[5], 2), [0.0; 4]);
+        assert_eq!(ranking_metrics(&list, &[5, 7], 2), [1.0; 4]);
+        assert_eq!(ranking_metrics(&[], &[5], 2), [0.0; 4]);
     }
 
     #[test]
@@ -357,7 +365,7 @@ mod tests {
         let items = Factors { width: 2, values: vec![1.0, 5.0, 3.0, 5.0, 2.0, 1.0, 9.0, 0.0] };
         let seen: [&[u32]; 2] = [&[3], &[]];
         let mut actual = Vec::new();
-        best(
+        top_items(
             &users,
             &items,
             3,
@@ -380,12 +388,12 @@ mod tests {
         // Small integers make the products exact, and give many ties.
         let factors = |count: usize, modulus: usize| Factors {
             width: 2,
-            values: (0..2 * count).map(|at| (at * at % modulus) as f32 - 9.0).collect(),
+            values: (0..2 * count).map(|index| (index * index % modulus) as f32 - 9.0).collect(),
         };
         let (users, items) = (factors(user_count, 23), factors(item_count, 1021));
         let seen: Vec<u32> = (0..item_count as u32).rev().step_by(2).chain([UNKNOWN, 0, 511, 512]).collect();
         let mut visited = 0;
-        let check = |user: usize, list: Vec<Scored>| {
+        let check = |user: usize, list: Vec<ScoredItem>| {
             assert_eq!(user, visited);
             visited += 1;
             if user.is_multiple_of(64) {
@@ -394,12 +402,13 @@ mod tests {
                         + 0.0
                 };
                 let unseen = (0..item_count as u32).filter(|item| !seen[user % 3..].contains(item));
-                let mut expected: Vec<_> = unseen.map(|item| Scored { item, score: score(item) }).collect();
+                let mut expected: Vec<_> =
+                    unseen.map(|item| ScoredItem { item, score: score(item) }).collect();
                 expected.sort_by(|a, b| b.cmp(a));
                 assert_eq!(list, expected[..20]);
             }
         };
-        best(&users, &items, 20, |user| &seen[user % 3..], check);
+        top_items(&users, &items, 20, |user| &seen[user % 3..], check);
         assert_eq!(visited, user_count);
     }
 }

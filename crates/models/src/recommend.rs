@@ -4,7 +4,7 @@ mod history;
 mod streamed;
 
 use crate::mf::als::{Layout, solve};
-use crate::ranking::{self, Factors, RowSource, Scored, TopItems};
+use crate::ranking::{self, Factors, RowSource, ScoredItem, TopItems};
 use crate::{implicit, mf};
 use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::model::SavedModel;
@@ -28,7 +28,7 @@ pub struct Recommender {
     items: Factors,
     scorer: Scorer,
     /// The result of [`Scorer::initial_sums`].
-    sums: Vec<f32>,
+    initial_sums: Vec<f32>,
 }
 
 /// The settings that turn rows of users and items into scores.
@@ -44,9 +44,9 @@ struct Scorer {
 #[derive(Clone, Copy, Debug)]
 enum Objective {
     /// Squared rating errors, with these per-rating penalties on factors and biases.
-    Explicit([f64; 2]),
+    Explicit { penalties: [f64; 2] },
     /// Confidence-weighted errors over all pairs, with the confidence scale α and the L2 penalty λ.
-    Implicit([f64; 2]),
+    Implicit { alpha: f64, penalty: f64 },
 }
 
 impl Recommender {
@@ -62,43 +62,42 @@ impl Recommender {
             Factors { width: saved.params.replicas[index].spec.width, values }
         };
         let (users, items) = (table(USERS), table(ITEMS));
-        let Ok(sums) = scorer.initial_sums(&items);
-        Ok(Recommender { users, items, scorer, sums })
+        let Ok(initial_sums) = scorer.initial_sums(&items);
+        Ok(Recommender { users, items, scorer, initial_sums })
     }
 
-    /// Returns the rows of the given training users, for use with [`Recommender::best`].
-    pub fn rows(&self, users: &[u32]) -> Factors {
+    /// Returns the factors of the given training users, for use with [`Recommender::recommend`].
+    pub fn user_factors(&self, users: &[u32]) -> Factors {
         let Ok(rows) = self.users.select(users);
         rows
     }
 
-    /// Returns the row of a new user with the given ratings or counts, solved exactly with the items fixed.
-    #[doc(alias = "fold_in")]
-    pub fn row_of(&self, ratings: &[(u32, f32)]) -> Vec<f32> {
-        let Ok(row) = self.scorer.fold_in(&self.items, &self.sums, ratings);
+    /// Returns the factors of a new user with the given ratings or counts, solved exactly with the items
+    /// fixed.
+    pub fn fold_in(&self, ratings: &[(u32, f32)]) -> Vec<f32> {
+        let Ok(row) = self.scorer.fold_in(&self.items, &self.initial_sums, ratings);
         row
     }
 
-    /// Calls `visit(index, top_items)` with the `n` best items for each user in `rows`, excluding the items in
-    /// `seen(index)`.
-    #[doc(alias = "recommend")]
-    pub fn best<'a>(
+    /// Calls `visit(index, top_items)` with the `n` best items for each user in `rows`, excluding the items
+    /// in `seen(index)`.
+    pub fn recommend<'a>(
         &self,
         rows: &Factors,
         n: usize,
         seen: impl Fn(usize) -> &'a [u32],
-        mut visit: impl FnMut(usize, Vec<Scored>),
+        mut visit: impl FnMut(usize, Vec<ScoredItem>),
     ) {
         let (users, offsets) = self.scorer.split_offsets(rows.clone());
-        ranking::best(&users, &self.items, n, seen, |index, best| {
-            visit(index, shifted(best, offsets[index]))
+        ranking::top_items(&users, &self.items, n, seen, |index, top_items| {
+            visit(index, add_offset(top_items, offsets[index]))
         });
     }
 
     /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
-    pub fn similar(&self, item: u32, n: usize) -> Vec<Scored> {
-        let Ok(best) = self.scorer.similar(&self.items, item, n);
-        best
+    pub fn similar_items(&self, item: u32, n: usize) -> Vec<ScoredItem> {
+        let Ok(top_items) = self.scorer.similar_items(&self.items, item, n);
+        top_items
     }
 }
 
@@ -110,13 +109,13 @@ impl Scorer {
                 let config: mf::Config = settings(saved)?;
                 let unit = if config.unit > 0.0 { config.unit } else { f64::from(mf::unit(shape)) };
                 let penalties = [config.regularisation * unit, config.regularisation];
-                (config.rank, shape.mean_target as f32, Objective::Explicit(penalties))
+                (config.rank, shape.mean_target as f32, Objective::Explicit { penalties })
             }
             "implicit" => {
                 let options: implicit::Options = settings(saved)?;
                 let (model, _) = options.build(&TrainingContext::alone(StrategyKind::AllReduce, shape))?;
                 let penalty = f64::from(model.penalty(&saved.params));
-                (options.config.rank, 0.0, Objective::Implicit([options.config.alpha, penalty]))
+                (options.config.rank, 0.0, Objective::Implicit { alpha: options.config.alpha, penalty })
             }
             other => {
                 let text =
@@ -127,12 +126,12 @@ impl Scorer {
         Ok(Scorer { rank, mean, objective })
     }
 
-    /// Returns the initial normal-equation sums of every new user. For [`Objective::Implicit`], they contain the
-    /// Gram matrix of the item factors; otherwise they are 0.
+    /// Returns the initial normal-equation sums of every new user. For [`Objective::Implicit`], they contain
+    /// the Gram matrix of the item factors; otherwise they are 0.
     fn initial_sums<E>(&self, items: &dyn RowSource<Error = E>) -> std::result::Result<Vec<f32>, E> {
         let layout = Layout::new(self.rank, items.shape().1 > self.rank);
         let mut sums = vec![0.0; layout.width()];
-        if let Objective::Implicit(_) = self.objective {
+        if let Objective::Implicit { .. } = self.objective {
             let mut gram = vec![0.0; self.rank * self.rank];
             items.for_each_block(&mut |_, block| block.add_gram_to(&mut gram))?;
             for (i, row) in gram.chunks_exact(self.rank).enumerate() {
@@ -154,14 +153,14 @@ impl Scorer {
         let layout = Layout::new(self.rank, has_bias);
         let (mut sums, mut row) = (initial_sums.to_vec(), vec![0.0; width]);
         let mut add = |item: &[f32], weight: f32, target: f32| {
-            let x = |at: usize| if at == self.rank { 1.0 } else { item[at] };
+            let x = |index: usize| if index == self.rank { 1.0 } else { item[index] };
             for i in 0..item.len() {
                 (0..=i).for_each(|j| sums[layout.at(i, j)] += weight * x(i) * x(j));
                 sums[layout.right() + i] += target * x(i);
             }
         };
         let penalties = match self.objective {
-            Objective::Explicit(penalties) => {
+            Objective::Explicit { penalties } => {
                 for (item, rating) in ratings {
                     let item = items.select(&[*item])?.values;
                     let bias = if has_bias { item[self.rank] } else { 0.0 };
@@ -170,7 +169,7 @@ impl Scorer {
                 sums[layout.count()] = ratings.len() as f32;
                 penalties
             }
-            Objective::Implicit([alpha, penalty]) => {
+            Objective::Implicit { alpha, penalty } => {
                 let mut counts: BTreeMap<u32, f32> = BTreeMap::new();
                 ratings.iter().for_each(|(item, count)| *counts.entry(*item).or_default() += count);
                 for (item, count) in counts.into_iter().filter(|(_, count)| *count > 0.0) {
@@ -185,8 +184,9 @@ impl Scorer {
         Ok(row)
     }
 
-    /// Replaces each user's bias by 1, so that the product with an item's row adds the item's bias. Also returns
-    /// the rest of each user's scores, which does not affect their order.
+    /// Replaces each user's bias by 1, so that the product with an item's row adds the item's bias. Also
+    /// returns each user's score offset (the global mean plus the user's bias), which does not affect the
+    /// ranking.
     fn split_offsets(&self, mut users: Factors) -> (Factors, Vec<f32>) {
         let rows = users.values.chunks_exact_mut(users.width.max(1));
         let bias = |row: &mut [f32]| row.get_mut(self.rank).map_or(0.0, |bias| std::mem::replace(bias, 1.0));
@@ -194,29 +194,29 @@ impl Scorer {
         (users, offsets)
     }
 
-    fn similar<E>(
+    fn similar_items<E>(
         &self,
         items: &dyn RowSource<Error = E>,
         item: u32,
         n: usize,
-    ) -> std::result::Result<Vec<Scored>, E> {
+    ) -> std::result::Result<Vec<ScoredItem>, E> {
         let dot = |left: &[f32], right: &[f32]| left.iter().zip(right).map(|(l, r)| l * r).sum::<f32>();
         let query = &items.select(&[item])?.values[..self.rank];
-        let (length, mut best) = (dot(query, query).sqrt().max(1e-30), TopItems::new(n));
+        let (query_norm, mut top_items) = (dot(query, query).sqrt().max(1e-30), TopItems::new(n));
         items.for_each_block(&mut |first, block| {
             let similarity = |row: usize| {
                 let other = &block.row(row)[..self.rank];
-                let cosine = dot(query, other) / (length * dot(other, other).sqrt().max(1e-30));
+                let cosine = dot(query, other) / (query_norm * dot(other, other).sqrt().max(1e-30));
                 if first + row as u32 == item { f32::NEG_INFINITY } else { cosine.min(1.0) }
             };
-            best.add(first, &(0..block.count()).map(similarity).collect::<Vec<_>>());
+            top_items.add(first, &(0..block.count()).map(similarity).collect::<Vec<_>>());
         })?;
-        Ok(best.finish())
+        Ok(top_items.finish())
     }
 }
 
 /// Adds `offset` to all scores.
-fn shifted(mut items: Vec<Scored>, offset: f32) -> Vec<Scored> {
+fn add_offset(mut items: Vec<ScoredItem>, offset: f32) -> Vec<ScoredItem> {
     items.iter_mut().for_each(|scored| scored.score += offset);
     items
 }

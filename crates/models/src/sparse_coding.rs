@@ -33,7 +33,7 @@ use crate::factors::{
     ReseedSlot, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products,
     sample_distinct, sparsify, worst_row,
 };
-use code::{Codes, codes};
+use code::{Codes, encode};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::Rows;
@@ -49,19 +49,19 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<SparseCodi
 /// The index of the table of atoms, of shape (features, K).
 pub const ATOMS: usize = 0;
 /// The table that holds B = Σ x aᵀ, of shape (features, K).
-const TOTALS: usize = 1;
+const DATA_CODE_PRODUCTS: usize = 1;
 /// The table that holds A = Σ a aᵀ, of shape (K, K).
 const CODE_GRAM: usize = 2;
 /// The table that holds DᵀD, of shape (K, K).
-const GRAM: usize = 3;
+const ATOM_GRAM: usize = 3;
 /// The table that holds the row that will replace an unused atom, of shape (features, 1).
 const RESEED_ROW: usize = 4;
 /// The table of scalar state, whose columns are the constants below. They hold the clock count, the number of
 /// unused atoms and the error of the row in [`RESEED_ROW`].
 const STATE: usize = 5;
 
-const CLOCKS: usize = 0;
-const UNUSED: usize = 1;
+const CLOCK_COUNT: usize = 0;
+const UNUSED_COUNT: usize = 1;
 const RESEED_ERROR: usize = 2;
 
 const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, error_column: RESEED_ERROR };
@@ -69,7 +69,7 @@ const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, e
 /// The maximum number of elements in the atoms, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
 /// The maximum number of atoms in the text output.
-const MAX_LISTED: usize = 10_000;
+const MAX_EXPORTED_ATOMS: usize = 10_000;
 /// A row counts as fitted if its squared error is below this fraction of its squared norm.
 const FIT_TOLERANCE: f64 = 1e-6;
 /// An atom is unused if its diagonal entry of A is below this fraction of the largest.
@@ -109,16 +109,16 @@ pub struct SparseCoding {
 
 impl SparseCoding {
     fn plan(&self) -> Plan {
-        let (width, features) = (self.config.atoms, self.features);
+        let (atom_count, features) = (self.config.atoms, self.features);
         let working_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
         let working_f64 = |name: &str, rows, width| working_table(name, rows, width).element(Type::F64);
         Plan::new(vec![
-            TableSpec::new("atoms", features, width),
-            working_f64("code_totals", features, width).axis(Axis::Feature),
-            working_f64("code_squares", width, width),
+            TableSpec::new("atoms", features, atom_count),
+            working_f64("code_totals", features, atom_count).axis(Axis::Feature),
+            working_f64("code_squares", atom_count, atom_count),
             // This table is saved because predictions need it.
-            TableSpec::new("gram", width, width).axis(Axis::Whole).element(Type::F64),
+            TableSpec::new("gram", atom_count, atom_count).axis(Axis::Whole).element(Type::F64),
             working_table("code_seed", features, 1).axis(Axis::Feature),
             working_f64("code_state", 1, 3),
         ])
@@ -127,9 +127,9 @@ impl SparseCoding {
     /// Returns the codes of all rows under the current dictionary.
     fn codes(&self, rows: Rows, params: &Params) -> Codes {
         let atoms = params.table::<f32>(ATOMS);
-        let gram: Vec<f32> = flat(params.table(GRAM)).iter().map(|value| *value as f32).collect();
+        let gram: Vec<f32> = flat(params.table(ATOM_GRAM)).iter().map(|value| *value as f32).collect();
         let Config { lambda, tolerance, .. } = self.config;
-        codes(
+        encode(
             &products(rows, atoms),
             atoms.stride(),
             &gram,
@@ -141,11 +141,11 @@ impl SparseCoding {
 
     /// Adds the objective, the number of nonzeros and the number of rows to `sums`.
     fn add_metrics(&self, rows: Rows, codes: &Codes, sums: &mut Sums) {
-        let width = self.config.atoms;
+        let atom_count = self.config.atoms;
         let (mut objective, mut nonzeros) = (0.0, 0usize);
-        for (row, code) in codes.values.chunks_exact(width).enumerate() {
+        for (row, code) in codes.values.chunks_exact(atom_count).enumerate() {
             let l1_norm: f64 = code.iter().map(|value| f64::from(value.abs())).sum();
-            objective += 0.5 * codes.error(row, rows.square(row)) + self.config.lambda * l1_norm;
+            objective += 0.5 * codes.squared_error(row, rows.square(row)) + self.config.lambda * l1_norm;
             nonzeros += code.iter().filter(|value| **value != 0.0).count();
         }
         sums.add("objective", objective);
@@ -155,26 +155,34 @@ impl SparseCoding {
 
     /// Updates the atoms one at a time, in a transposed (K, features) copy. Returns the unused atoms.
     fn update_atoms(&self, params: &mut Params) -> Vec<usize> {
-        let (width, features) = (self.config.atoms, self.features);
+        let (atom_count, features) = (self.config.atoms, self.features);
         let code_gram = flat(params.table(CODE_GRAM));
-        let largest = code_gram.iter().step_by(width + 1).copied().fold(0.0, f64::max);
-        let mut atoms = vec![0.0f64; width * features];
-        let mut totals = vec![0.0f64; width * features];
+        let largest = code_gram.iter().step_by(atom_count + 1).copied().fold(0.0, f64::max);
+        let mut atoms = vec![0.0f64; atom_count * features];
+        let mut data_code_products = vec![0.0f64; atom_count * features];
         for feature in 0..features {
-            let (atom, total) =
-                (params.table::<f32>(ATOMS).row(feature), params.table::<f64>(TOTALS).row(feature));
-            for k in 0..width {
+            let (atom, product_row) = (
+                params.table::<f32>(ATOMS).row(feature),
+                params.table::<f64>(DATA_CODE_PRODUCTS).row(feature),
+            );
+            for k in 0..atom_count {
                 atoms[k * features + feature] = f64::from(atom[k]);
-                totals[k * features + feature] = total[k];
+                data_code_products[k * features + feature] = product_row[k];
             }
         }
         let mut unused = Vec::new();
-        for (k, code_gram) in code_gram.chunks_exact(width).enumerate() {
+        for (k, code_gram) in code_gram.chunks_exact(atom_count).enumerate() {
             if code_gram[k] <= UNUSED_THRESHOLD * largest {
                 unused.push(k);
                 continue;
             }
-            code::update_atom(k, code_gram, &totals[k * features..][..features], &mut atoms, features);
+            code::update_atom(
+                k,
+                code_gram,
+                &data_code_products[k * features..][..features],
+                &mut atoms,
+                features,
+            );
         }
         let mut table = params.table_mut::<f32>(ATOMS);
         for feature in 0..features {
@@ -187,25 +195,25 @@ impl SparseCoding {
     /// Replaces the first unused atom with the row in [`RESEED_ROW`], if one is stored, and clears the atom's
     /// entries in A and B.
     fn reseed(&self, params: &mut Params, unused: &[usize]) {
-        params.table_mut::<f64>(STATE).row_mut(0)[UNUSED] = unused.len() as f64;
+        params.table_mut::<f64>(STATE).row_mut(0)[UNUSED_COUNT] = unused.len() as f64;
         let Some(row) = RESEED.take(params) else { return };
-        let Some(first) = unused.first().copied() else { return };
-        let length = row.iter().map(|value| f64::from(*value).powi(2)).sum::<f64>().sqrt();
+        let Some(first_unused) = unused.first().copied() else { return };
+        let norm = row.iter().map(|value| f64::from(*value).powi(2)).sum::<f64>().sqrt();
         let mut atoms = params.table_mut::<f32>(ATOMS);
         for (feature, value) in row.iter().enumerate() {
-            atoms.row_mut(feature)[first] = (f64::from(*value) / length) as f32;
+            atoms.row_mut(feature)[first_unused] = (f64::from(*value) / norm) as f32;
         }
-        let mut totals = params.table_mut::<f64>(TOTALS);
-        (0..self.features).for_each(|feature| totals.row_mut(feature)[first] = 0.0);
+        let mut totals = params.table_mut::<f64>(DATA_CODE_PRODUCTS);
+        (0..self.features).for_each(|feature| totals.row_mut(feature)[first_unused] = 0.0);
         let mut code_gram = params.table_mut::<f64>(CODE_GRAM);
-        (0..self.config.atoms).for_each(|other| code_gram.row_mut(other)[first] = 0.0);
-        code_gram.row_mut(first).fill(0.0);
+        (0..self.config.atoms).for_each(|other| code_gram.row_mut(other)[first_unused] = 0.0);
+        code_gram.row_mut(first_unused).fill(0.0);
     }
 
     fn update_gram(&self, params: &mut Params) {
         let atoms = params.table::<f32>(ATOMS);
         let gram = gram(atoms.flat(), atoms.stride(), self.config.atoms);
-        let mut table = params.table_mut::<f64>(GRAM);
+        let mut table = params.table_mut::<f64>(ATOM_GRAM);
         for (row, gram) in gram.chunks_exact(self.config.atoms).enumerate() {
             table.row_mut(row).copy_from_slice(gram);
         }
@@ -272,17 +280,17 @@ impl Algorithm for SparseCoding {
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<()>) -> Result<()> {
         check_rows(unit.block, "sparse-coding", self.features, f32::is_finite, "finite numbers")?;
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
-        let first = unit.block.first_row;
+        let first_row = unit.block.first_row;
         let mut atoms = params.table_mut::<f32>(ATOMS);
         let rng = stream(unit.seed, "sparse-coding rows", &[]);
         for (atom, row) in sample_distinct(rng, self.rows, self.config.atoms).into_iter().enumerate() {
-            if !(first..unit.block.end_row).contains(&row) {
+            if !(first_row..unit.block.end_row).contains(&row) {
                 continue;
             }
-            let length = rows.square(row - first).sqrt();
-            rows.each(row - first, |feature, value| {
+            let norm = rows.square(row - first_row).sqrt();
+            rows.each(row - first_row, |feature, value| {
                 if value != 0.0 {
-                    atoms.row_mut(feature)[atom] = (f64::from(value) / length) as f32;
+                    atoms.row_mut(feature)[atom] = (f64::from(value) / norm) as f32;
                 }
             });
         }
@@ -296,8 +304,8 @@ impl Algorithm for SparseCoding {
             let id = unit.block.id;
             return Err(Error::Diverged(format!("sparse-coding: the codes of block {id} are not finite")));
         }
-        if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
-            let errors = (0..rows.count()).map(|row| codes.error(row, rows.square(row)));
+        if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED_COUNT] > 0.0 {
+            let errors = (0..rows.count()).map(|row| codes.squared_error(row, rows.square(row)));
             let candidate = worst_row(errors, RESEED.error(params));
             if let Some((row, error)) =
                 candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
@@ -305,10 +313,12 @@ impl Algorithm for SparseCoding {
                 RESEED.store(params, rows, row, error);
             }
         }
-        add_products(rows, &codes.values, &mut params.table_mut(TOTALS));
-        let width = self.config.atoms;
+        add_products(rows, &codes.values, &mut params.table_mut(DATA_CODE_PRODUCTS));
+        let atom_count = self.config.atoms;
         let mut code_gram = params.table_mut::<f64>(CODE_GRAM);
-        for (row, gram_row) in gram(&codes.values, width, width).chunks_exact(width).enumerate() {
+        for (row, gram_row) in
+            gram(&codes.values, atom_count, atom_count).chunks_exact(atom_count).enumerate()
+        {
             code_gram.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
         }
         sums.add("rows", rows.count() as f64);
@@ -320,10 +330,10 @@ impl Algorithm for SparseCoding {
             let unused = self.update_atoms(params);
             self.reseed(params, &unused);
             let mut state = params.table_mut::<f64>(STATE);
-            state.row_mut(0)[CLOCKS] += 1.0;
-            let decay = 1.0 - 1.0 / (state.row(0)[CLOCKS] + 1.0);
+            state.row_mut(0)[CLOCK_COUNT] += 1.0;
+            let decay = 1.0 - 1.0 / (state.row(0)[CLOCK_COUNT] + 1.0);
             let decay = libm::pow(decay, self.config.forgetting);
-            for table in [TOTALS, CODE_GRAM] {
+            for table in [DATA_CODE_PRODUCTS, CODE_GRAM] {
                 params.table_mut::<f64>(table).flat_mut().iter_mut().for_each(|value| *value *= decay);
             }
         }
@@ -358,8 +368,8 @@ impl Algorithm for SparseCoding {
 
     /// Writes `atoms.tsv`, with the norm and the ten largest features of one atom per line.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let count = self.config.atoms.min(MAX_LISTED);
-        let norms = (0..count).map(|atom| params.table::<f64>(GRAM).row(atom)[atom].sqrt());
+        let count = self.config.atoms.min(MAX_EXPORTED_ATOMS);
+        let norms = (0..count).map(|atom| params.table::<f64>(ATOM_GRAM).row(atom)[atom].sqrt());
         out("atoms.tsv", components_tsv("atom", params.table(ATOMS), norms, names));
     }
 }

@@ -13,7 +13,7 @@ use dunlin::run::Run;
 use dunlin::train::Source;
 use std::collections::BTreeSet;
 
-fn samples(model: &str) -> [&'static str; 2] {
+fn sample_datasets(model: &str) -> [&'static str; 2] {
     match model {
         "mf" | "implicit" => ["sample:ratings", "sample:ratings-test"],
         "logistic" => ["synth:softmax?classes=2", "synth:softmax?classes=2&part=test"],
@@ -24,11 +24,11 @@ fn samples(model: &str) -> [&'static str; 2] {
 }
 
 fn run(model: &str, lanes: usize) -> (Run, Source) {
-    let mut run = crate::run(model, samples(model)[0]).unwrap();
+    let mut run = crate::run(model, sample_datasets(model)[0]).unwrap();
     (run.lanes, run.stop.epochs) = (lanes, 1);
     run.read.blocks = lanes * find(model).unwrap().blocks_per_lane.unwrap_or(run.read.blocks);
     let train = read(&run.train, &run.read, None).unwrap();
-    let test = read(samples(model)[1], &run.read, Some(&train)).unwrap();
+    let test = read(sample_datasets(model)[1], &run.read, Some(&train)).unwrap();
     (run, Source::new(train, Some(test)))
 }
 
@@ -69,7 +69,7 @@ fn documented_tables_match_actual_tables() {
     for model in MODELS {
         let shape = run(model.name, 1).1.shape().clone();
         // Settings that add tables beyond the default ones.
-        let sets: &[&[(&str, &str)]] = match model.name {
+        let override_sets: &[&[(&str, &str)]] = match model.name {
             "dml" => &[&[("solver", "closed")], &[("solver", "nca")]],
             "logistic" => {
                 &[&[("solver", "newton"), ("bias", "false")], &[("solver", "newton"), ("bias", "free")], &[]]
@@ -81,8 +81,8 @@ fn documented_tables_match_actual_tables() {
             _ => &[&[]],
         };
         let mut actual: Vec<String> = Vec::new();
-        for set in sets {
-            let settings = model.settings(set.iter().copied()).unwrap();
+        for overrides in override_sets {
+            let settings = model.settings(overrides.iter().copied()).unwrap();
             for table in model.tables(&settings, &shape).unwrap() {
                 if !actual.contains(&table.name) {
                     actual.push(table.name);

@@ -11,7 +11,7 @@
 //! ten steps.
 
 use super::pairs::Rows;
-use super::{CLASSES, Dml, MAP, MOMENTS, SQUARES, log_determinant};
+use super::{CLASS_SUMS, Dml, FEATURE_GRAM, MOMENTS, TRANSFORM, log_determinant};
 use crate::factors::flat;
 use crate::nmf::product::add_products;
 use dunlin::{Error, Params, Result};
@@ -27,20 +27,20 @@ const MIN_WITHIN_VARIANCE: f64 = 1e-4;
 /// The maximum number of iterations. Each divides the largest eigenvalue ratio of the two matrices by four.
 const MAX_ITERATIONS: usize = 60;
 /// The number of rows that are eliminated together.
-const PIVOTS: usize = 8;
+const PIVOT_BLOCK_ROWS: usize = 8;
 
 impl Dml {
     /// Adds the labeled rows to the sums that the closed form needs.
     pub(super) fn accumulate(&self, rows: &Rows, params: &mut Params) {
         let (features, mut values) = (self.shape.columns, Vec::new());
-        let mut classes = params.table_mut::<f64>(CLASSES);
+        let mut classes = params.table_mut::<f64>(CLASS_SUMS);
         for (row, class) in rows.classes().iter().enumerate() {
             if *class as usize >= self.shape.classes.len() {
                 continue; // The class is unknown.
             }
             let (start, sums) = (values.len(), classes.row_mut(*class as usize));
             values.resize(start + features, 0.0f32);
-            rows.each(row, |column, value| {
+            rows.for_each_value(row, |column, value| {
                 values[start + column] = value;
                 sums[column] += f64::from(value);
             });
@@ -48,13 +48,13 @@ impl Dml {
         }
         let rows =
             dunlin::data::Rows::Dense { width: features, values: &values, count: values.len() / features };
-        add_products(rows, &values, &mut params.table_mut(SQUARES));
+        add_products(rows, &values, &mut params.table_mut(FEATURE_GRAM));
     }
 
     /// Returns the within-class and total covariances of the scaled features.
     fn covariances(&self, params: &Params) -> [Vec<f64>; 2] {
-        let (size, table) = (self.shape.columns, params.table::<f64>(CLASSES));
-        let mut within = flat(params.table(SQUARES));
+        let (size, table) = (self.shape.columns, params.table::<f64>(CLASS_SUMS));
+        let mut within = flat(params.table(FEATURE_GRAM));
         let mut total = within.clone();
         let mut overall_sums = vec![0.0; size + 1];
         let subtract_mean = |scatter: &mut [f64], sums: &[f64]| {
@@ -81,8 +81,9 @@ impl Dml {
     /// Returns the within-class variance of L x divided by its total variance.
     pub(super) fn scatter_ratio(&self, params: &Params) -> f64 {
         let (size, rows) = (self.shape.columns, self.shape.rows as f64);
-        let (map, moments) = (params.table::<f32>(MAP), params.table::<f64>(MOMENTS));
-        let (scales, classes, mut between) = (self.scales(params), params.table::<f64>(CLASSES), 0.0);
+        let (transform, moments) = (params.table::<f32>(TRANSFORM), params.table::<f64>(MOMENTS));
+        let (scales, classes, mut between_variance) =
+            (self.scales(params), params.table::<f64>(CLASS_SUMS), 0.0);
         for sums in classes.range().map(|class| classes.row(class)).filter(|sums| sums[size] > 0.0) {
             let mut embedding = vec![0.0; size];
             for (feature, scale) in scales.iter().enumerate() {
@@ -90,21 +91,21 @@ impl Dml {
                     (sums[feature] / sums[size] - moments.row(feature)[0] / rows) * f64::from(*scale);
                 embedding
                     .iter_mut()
-                    .zip(map.row(feature))
+                    .zip(transform.row(feature))
                     .for_each(|(sum, value)| *sum += offset * f64::from(*value));
             }
-            between += sums[size] / rows * embedding.iter().map(|value| value * value).sum::<f64>();
+            between_variance += sums[size] / rows * embedding.iter().map(|value| value * value).sum::<f64>();
         }
         // `solve` scales L so that the within-class and total variances sum to the margin. Their difference
         // is the between-class variance.
-        (self.config.margin - between).max(0.0) / (self.config.margin + between)
+        (self.config.margin - between_variance).max(0.0) / (self.config.margin + between_variance)
     }
 
     /// Sets L to the closed-form solution, scaled so that the margin is halfway between the mean squared
     /// distances of similar and of random pairs.
     pub(super) fn solve(&self, params: &mut Params) -> Result<()> {
         let (size, [within, total]) = (self.shape.columns, self.covariances(params));
-        let solution = metric(within.clone(), total.clone(), size);
+        let solution = geometric_mean_metric(within.clone(), total.clone(), size);
         let mut metric = solution.ok_or_else(|| {
             Error::Data(
                 "dml: the feature covariances are all 0 or not finite; check that at least one feature \
@@ -112,16 +113,17 @@ impl Dml {
                     .into(),
             )
         })?;
-        let distance =
+        let mean_squared_distance =
             |covariance: &[f64]| metric.iter().zip(covariance).map(|(m, c)| 2.0 * m * c).sum::<f64>();
-        let scale = 2.0 * self.config.margin / (distance(&within) + distance(&total));
+        let scale =
+            2.0 * self.config.margin / (mean_squared_distance(&within) + mean_squared_distance(&total));
         metric.iter_mut().for_each(|value| *value *= scale);
         if !log_determinant(&mut metric, size).is_finite() {
             return Err(Error::Data("dml: the closed-form metric is singular; use solver=descent".into()));
         }
-        let mut map = params.table_mut::<f32>(MAP);
+        let mut transform = params.table_mut::<f32>(TRANSFORM);
         for (feature, factor) in metric.chunks_exact(size).enumerate() {
-            let row = &mut map.row_mut(feature)[..=feature];
+            let row = &mut transform.row_mut(feature)[..=feature];
             row.iter_mut().zip(factor).for_each(|(value, factor)| *value = *factor as f32);
         }
         Ok(())
@@ -130,38 +132,44 @@ impl Dml {
 
 /// Returns S⁻¹ # T for two (`size`, `size`) covariances after adding their ridges, or `None` if there is no
 /// finite solution.
-pub(super) fn metric(mut within: Vec<f64>, mut total: Vec<f64>, size: usize) -> Option<Vec<f64>> {
-    let mean = |matrix: &[f64]| matrix.iter().step_by(size + 1).sum::<f64>() / size as f64;
-    let (mean_within, mean_total) = (mean(&within), mean(&total));
+pub(super) fn geometric_mean_metric(
+    mut within: Vec<f64>,
+    mut total: Vec<f64>,
+    size: usize,
+) -> Option<Vec<f64>> {
+    let mean_diagonal = |matrix: &[f64]| matrix.iter().step_by(size + 1).sum::<f64>() / size as f64;
+    let (mean_within, mean_total) = (mean_diagonal(&within), mean_diagonal(&total));
     within
         .iter_mut()
         .step_by(size + 1)
         .for_each(|value| *value += RIDGE * mean_within.max(MIN_WITHIN_VARIANCE * mean_total));
     total.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * mean_total);
-    // The iteration tracks both matrices and their inverses.
-    let (mut left, mut right) = (inverse(&within, size)?, total);
-    let (mut left_inverse, mut right_inverse) = (within, inverse(&right, size)?);
+    // The two means start at S⁻¹ and T and converge to each other. Their inverses are tracked too.
+    let (mut arithmetic_mean, mut harmonic_mean) = (inverse(&within, size)?, total);
+    let (mut arithmetic_inverse, mut harmonic_inverse) = (within, inverse(&harmonic_mean, size)?);
     // For any c > 0, the matrices c · S⁻¹ and T / c have the same geometric mean. Choosing c to equalize
     // their traces brings them closer together.
-    let balance = (mean(&right) / mean(&left)).sqrt();
+    let balance = (mean_diagonal(&harmonic_mean) / mean_diagonal(&arithmetic_mean)).sqrt();
     for (matrix, factor) in [
-        (&mut left, balance),
-        (&mut right, 1.0 / balance),
-        (&mut left_inverse, 1.0 / balance),
-        (&mut right_inverse, balance),
+        (&mut arithmetic_mean, balance),
+        (&mut harmonic_mean, 1.0 / balance),
+        (&mut arithmetic_inverse, 1.0 / balance),
+        (&mut harmonic_inverse, balance),
     ] {
         matrix.iter_mut().for_each(|value| *value *= factor);
     }
     for _ in 0..MAX_ITERATIONS {
-        let squared_difference: f64 = left.iter().zip(&right).map(|(a, b)| (a - b) * (a - b)).sum();
-        let squared_norm: f64 = left.iter().map(|a| a * a).sum();
-        left.iter_mut().zip(&right).for_each(|(a, b)| *a = 0.5 * (*a + b));
+        let squared_difference: f64 =
+            arithmetic_mean.iter().zip(&harmonic_mean).map(|(a, b)| (a - b) * (a - b)).sum();
+        let squared_norm: f64 = arithmetic_mean.iter().map(|a| a * a).sum();
+        arithmetic_mean.iter_mut().zip(&harmonic_mean).for_each(|(a, b)| *a = 0.5 * (*a + b));
         // Convergence is quadratic, so the error of this mean is below single precision.
         if squared_difference <= 1e-9 * squared_norm {
-            return Some(left);
+            return Some(arithmetic_mean);
         }
-        right_inverse.iter_mut().zip(&left_inverse).for_each(|(a, b)| *a = 0.5 * (*a + b));
-        (left_inverse, right) = (inverse(&left, size)?, inverse(&right_inverse, size)?);
+        harmonic_inverse.iter_mut().zip(&arithmetic_inverse).for_each(|(a, b)| *a = 0.5 * (*a + b));
+        (arithmetic_inverse, harmonic_mean) =
+            (inverse(&arithmetic_mean, size)?, inverse(&harmonic_inverse, size)?);
     }
     None
 }
@@ -172,7 +180,7 @@ fn inverse(matrix: &[f64], size: usize) -> Option<Vec<f64>> {
     run_at(isa::level(), Invert { matrix: &mut inverse, size }).then_some(inverse)
 }
 
-/// In-place Gauss-Jordan elimination, [`PIVOTS`] rows at a time.
+/// In-place Gauss-Jordan elimination, [`PIVOT_BLOCK_ROWS`] rows at a time.
 struct Invert<'a> {
     matrix: &'a mut [f64],
     size: usize,
@@ -183,10 +191,10 @@ impl Kernel for Invert<'_> {
     #[inline(always)]
     fn run(self) -> bool {
         let Invert { matrix, size } = self;
-        let mut panel = vec![0.0f64; PIVOTS * size];
-        for first in (0..size).step_by(PIVOTS) {
-            let count = PIVOTS.min(size - first);
-            let mut pivot_block = [[0.0f64; PIVOTS]; PIVOTS];
+        let mut panel = vec![0.0f64; PIVOT_BLOCK_ROWS * size];
+        for first in (0..size).step_by(PIVOT_BLOCK_ROWS) {
+            let count = PIVOT_BLOCK_ROWS.min(size - first);
+            let mut pivot_block = [[0.0f64; PIVOT_BLOCK_ROWS]; PIVOT_BLOCK_ROWS];
             for (row, pivot_block) in pivot_block[..count].iter_mut().enumerate() {
                 pivot_block[..count].copy_from_slice(&matrix[(first + row) * size + first..][..count]);
             }
@@ -205,12 +213,12 @@ impl Kernel for Invert<'_> {
                 }
                 out[first..first + count].copy_from_slice(&pivot_block[..count]);
             }
-            for (at, row) in matrix.chunks_exact_mut(size).enumerate() {
-                if (first..first + count).contains(&at) {
-                    row.copy_from_slice(&panel[(at - first) * size..][..size]);
+            for (index, row) in matrix.chunks_exact_mut(size).enumerate() {
+                if (first..first + count).contains(&index) {
+                    row.copy_from_slice(&panel[(index - first) * size..][..size]);
                     continue;
                 }
-                let mut factors = [0.0f64; PIVOTS];
+                let mut factors = [0.0f64; PIVOT_BLOCK_ROWS];
                 for (factor, value) in factors.iter_mut().zip(&mut row[first..first + count]) {
                     *factor = -std::mem::take(value);
                 }
@@ -223,21 +231,21 @@ impl Kernel for Invert<'_> {
 
 /// Adds the rows of `panel`, weighted by `factors`, to `row`.
 #[inline(always)]
-fn add_panel(row: &mut [f64], factors: &[f64; PIVOTS], panel: &[f64]) {
+fn add_panel(row: &mut [f64], factors: &[f64; PIVOT_BLOCK_ROWS], panel: &[f64]) {
     let size = row.len();
-    let rows: [&[f64]; PIVOTS] = std::array::from_fn(|at| &panel[at * size..][..size]);
-    for at in 0..size {
-        let mut sum = row[at];
-        for k in 0..PIVOTS {
-            sum = factors[k].mul_add(rows[k][at], sum);
+    let rows: [&[f64]; PIVOT_BLOCK_ROWS] = std::array::from_fn(|index| &panel[index * size..][..size]);
+    for index in 0..size {
+        let mut sum = row[index];
+        for k in 0..PIVOT_BLOCK_ROWS {
+            sum = factors[k].mul_add(rows[k][index], sum);
         }
-        row[at] = sum;
+        row[index] = sum;
     }
 }
 
 /// Inverts the leading `count` x `count` block in place. Returns false if a pivot is not positive.
 #[inline(always)]
-fn invert_pivot_block(pivot_block: &mut [[f64; PIVOTS]; PIVOTS], count: usize) -> bool {
+fn invert_pivot_block(pivot_block: &mut [[f64; PIVOT_BLOCK_ROWS]; PIVOT_BLOCK_ROWS], count: usize) -> bool {
     for k in 0..count {
         let pivot = std::mem::replace(&mut pivot_block[k][k], 1.0);
         if !(pivot > 0.0 && pivot.is_finite()) {
@@ -245,7 +253,7 @@ fn invert_pivot_block(pivot_block: &mut [[f64; PIVOTS]; PIVOTS], count: usize) -
         }
         pivot_block[k].iter_mut().for_each(|value| *value /= pivot);
         let pivot_row = pivot_block[k];
-        for (_, row) in pivot_block.iter_mut().enumerate().filter(|(at, _)| *at != k) {
+        for (_, row) in pivot_block.iter_mut().enumerate().filter(|(index, _)| *index != k) {
             let factor = std::mem::take(&mut row[k]);
             row.iter_mut().zip(&pivot_row).for_each(|(value, entry)| *value -= factor * entry);
         }
@@ -259,7 +267,8 @@ mod tests {
     use dunlin::rng::stream;
 
     fn product(a: &[f64], b: &[f64], size: usize) -> Vec<f64> {
-        let element = |at: usize| (0..size).map(|k| a[at / size * size + k] * b[k * size + at % size]).sum();
+        let element =
+            |index: usize| (0..size).map(|k| a[index / size * size + k] * b[k * size + index % size]).sum();
         (0..size * size).map(element).collect()
     }
 
@@ -267,8 +276,9 @@ mod tests {
     fn covariance(size: usize, seed: u64) -> Vec<f64> {
         let mut rng = stream(seed, "closed-test", &[]);
         let rows: Vec<f64> =
-            (0..3 * size * size).map(|at| rng.normal() * 10f64.powi((at % size % 4) as i32)).collect();
-        let element = |at: usize| rows.chunks_exact(size).map(|row| row[at / size] * row[at % size]).sum();
+            (0..3 * size * size).map(|index| rng.normal() * 10f64.powi((index % size % 4) as i32)).collect();
+        let element =
+            |index: usize| rows.chunks_exact(size).map(|row| row[index / size] * row[index % size]).sum();
         (0..size * size).map(element).collect()
     }
 
@@ -277,9 +287,9 @@ mod tests {
         for size in [1, 7, 8, 9, 30] {
             let matrix = covariance(size, 1);
             let identity = product(&matrix, &inverse(&matrix, size).expect("definite"), size);
-            for (at, value) in identity.iter().enumerate() {
-                let expected = f64::from(u8::from(at / size == at % size));
-                assert!((value - expected).abs() < 1e-6, "{size}: {value} at {at}");
+            for (index, value) in identity.iter().enumerate() {
+                let expected = f64::from(u8::from(index / size == index % size));
+                assert!((value - expected).abs() < 1e-6, "{size}: {value} at {index}");
             }
         }
         assert_eq!(inverse(&[1.0, 2.0, 2.0, 1.0], 2), None);
@@ -290,7 +300,8 @@ mod tests {
     fn geometric_mean_maps_one_covariance_to_the_other() {
         for size in [1, 5, 20] {
             let (within, total) = (covariance(size, 1), covariance(size, 2));
-            let solution = metric(within.clone(), total.clone(), size).expect("the geometric mean exists");
+            let solution = geometric_mean_metric(within.clone(), total.clone(), size)
+                .expect("the geometric mean exists");
             let add_ridge = |mut matrix: Vec<f64>| {
                 let mean = matrix.iter().step_by(size + 1).sum::<f64>() / size as f64;
                 matrix.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * mean);

@@ -13,7 +13,7 @@ const MAX_STEP_NORM: f32 = 0.7;
 
 /// The inputs and hyperparameters of a pass over pairs.
 #[derive(Clone, Copy)]
-pub(super) struct Pass<'a> {
+pub(super) struct PairPass<'a> {
     pub(super) rows: Rows<'a>,
     pub(super) pairs: &'a Pairs,
     /// The order in which pairs are visited.
@@ -42,11 +42,11 @@ pub(super) struct Differences {
 
 /// Trains on all batches and returns the summed loss, measured before each batch's update. Stops early and
 /// returns NaN if the loss or gradient is not finite.
-pub(super) fn run(level: Isa, pass: &Pass, table: &mut TableMut<f32>) -> f64 {
-    run_at(level, TrainBatches(pass, table))
+pub(super) fn train(isa: Isa, pass: &PairPass, table: &mut TableMut<f32>) -> f64 {
+    run_at(isa, TrainBatches(pass, table))
 }
 
-struct TrainBatches<'a, 't>(&'a Pass<'a>, &'a mut TableMut<'t, f32>);
+struct TrainBatches<'a, 't>(&'a PairPass<'a>, &'a mut TableMut<'t, f32>);
 
 impl Kernel for TrainBatches<'_, '_> {
     type Out = f64;
@@ -58,11 +58,11 @@ impl Kernel for TrainBatches<'_, '_> {
 }
 
 /// Returns the squared distance |L δ|² of each pair, in order.
-pub(super) fn distances(level: Isa, pass: &Pass, table: Table<f32>) -> Vec<f32> {
-    run_at(level, Distances(pass, table))
+pub(super) fn distances(isa: Isa, pass: &PairPass, table: Table<f32>) -> Vec<f32> {
+    run_at(isa, Distances(pass, table))
 }
 
-struct Distances<'a, 't>(&'a Pass<'a>, Table<'t, f32>);
+struct Distances<'a, 't>(&'a PairPass<'a>, Table<'t, f32>);
 
 impl Kernel for Distances<'_, '_> {
     type Out = Vec<f32>;
@@ -81,8 +81,8 @@ impl Kernel for Distances<'_, '_> {
 }
 
 /// Passes L x for each row to `out`, in order and padded to the table's stride.
-pub(super) fn embeddings(level: Isa, rows: &Rows, scales: &[f32], table: Table<f32>, out: EmbeddingSink) {
-    run_at(level, Embeddings { rows, scales, table, out });
+pub(super) fn embeddings(isa: Isa, rows: &Rows, scales: &[f32], table: Table<f32>, out: EmbeddingSink) {
+    run_at(isa, Embeddings { rows, scales, table, out });
 }
 
 /// A callback that receives a row index and L x.
@@ -104,7 +104,7 @@ impl Kernel for Embeddings<'_, '_> {
         let mut embedding = vec![0.0; table.stride()];
         for row in 0..rows.classes().len() {
             embedding.fill(0.0);
-            rows.each(row, |column, value| {
+            rows.for_each_value(row, |column, value| {
                 if let Some(scale) = scales.get(column) {
                     add_scaled(&mut embedding, value * scale, table.padded(column));
                 }
@@ -115,17 +115,17 @@ impl Kernel for Embeddings<'_, '_> {
 }
 
 #[inline(always)]
-fn train_batches(pass: &Pass, table: &mut TableMut<f32>) -> f64 {
+fn train_batches(pass: &PairPass, table: &mut TableMut<f32>) -> f64 {
     let (mut loss, mut batch) = (0.0, Differences::default());
-    let mut gram = vec![0.0; pass.rank * table.stride()];
+    let mut gradient = vec![0.0; pass.rank * table.stride()];
     for order in pass.order.chunks(pass.batch) {
-        batch.fill(pass, order.iter().map(|at| pass.pairs.rows[*at as usize]));
+        batch.fill(pass, order.iter().map(|index| pass.pairs.rows[*index as usize]));
         batch.project(table.stride(), |row| table.padded(row));
         let batch_loss = batch.compute_loss(pass, order, table.stride());
         let is_finite = if pass.prior > 0.0 {
-            relative_step(pass, &batch, table, &mut gram)
+            relative_gradient_step(pass, &batch, table, &mut gradient)
         } else {
-            plain_step(pass, &batch, table);
+            sgd_step(pass, &batch, table);
             true
         };
         if !is_finite || !batch_loss.is_finite() {
@@ -139,7 +139,7 @@ fn train_batches(pass: &Pass, table: &mut TableMut<f32>) -> f64 {
 impl Differences {
     /// Computes the scaled differences of `pairs`, omitting the entries that are 0.
     #[inline(always)]
-    fn fill(&mut self, pass: &Pass, pairs: impl Iterator<Item = [u32; 2]>) {
+    fn fill(&mut self, pass: &PairPass, pairs: impl Iterator<Item = [u32; 2]>) {
         self.columns.clear();
         self.values.clear();
         self.offsets.clear();
@@ -161,9 +161,9 @@ impl Differences {
     fn project<'t>(&mut self, stride: usize, row: impl Fn(usize) -> &'t [f32]) {
         self.embeddings.clear();
         self.embeddings.resize((self.offsets.len() - 1) * stride, 0.0);
-        for (embedding, ends) in self.embeddings.chunks_exact_mut(stride).zip(self.offsets.windows(2)) {
-            let columns = self.columns[ends[0]..ends[1]].chunks(4);
-            for (columns, values) in columns.zip(self.values[ends[0]..ends[1]].chunks(4)) {
+        for (embedding, bounds) in self.embeddings.chunks_exact_mut(stride).zip(self.offsets.windows(2)) {
+            let columns = self.columns[bounds[0]..bounds[1]].chunks(4);
+            for (columns, values) in columns.zip(self.values[bounds[0]..bounds[1]].chunks(4)) {
                 if let (&[a, b, c, d], &[v, w, x, y]) = (columns, values) {
                     let rows = [a, b, c, d].map(|column| row(column as usize));
                     add_four_scaled(embedding, [v, w, x, y], rows);
@@ -177,11 +177,11 @@ impl Differences {
 
     /// Computes the derivatives in `weights` and returns the summed loss.
     #[inline(always)]
-    fn compute_loss(&mut self, pass: &Pass, order: &[u32], stride: usize) -> f64 {
+    fn compute_loss(&mut self, pass: &PairPass, order: &[u32], stride: usize) -> f64 {
         let mut loss = 0.0;
         self.weights.clear();
-        for (embedding, at) in self.embeddings.chunks_exact(stride).zip(order) {
-            let (pair_loss, weight) = pass.loss(squared_norm(embedding), pass.pairs.similar[*at as usize]);
+        for (embedding, index) in self.embeddings.chunks_exact(stride).zip(order) {
+            let (pair_loss, weight) = pass.loss(squared_norm(embedding), pass.pairs.similar[*index as usize]);
             loss += f64::from(pair_loss);
             self.weights.push(weight);
         }
@@ -189,7 +189,7 @@ impl Differences {
     }
 }
 
-impl Pass<'_> {
+impl PairPass<'_> {
     /// Returns a pair's loss and its derivative with respect to the squared distance.
     #[inline(always)]
     pub(super) fn loss(&self, distance: f32, similar: bool) -> (f32, f32) {
@@ -205,12 +205,13 @@ impl Pass<'_> {
 /// Applies L ← L − η · 2/b Σ w z δᵀ for a batch of b pairs, where η = rate · features and w is a pair's entry
 /// in `batch.weights`.
 #[inline(always)]
-fn plain_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>) {
+fn sgd_step(pass: &PairPass, batch: &Differences, table: &mut TableMut<f32>) {
     let stride = table.stride();
     let step = -pass.rate * table.rows() as f32 * 2.0 / batch.weights.len() as f32;
-    for (at, (embedding, weight)) in batch.embeddings.chunks_exact(stride).zip(&batch.weights).enumerate() {
+    for (index, (embedding, weight)) in batch.embeddings.chunks_exact(stride).zip(&batch.weights).enumerate()
+    {
         if *weight != 0.0 {
-            for entry in batch.offsets[at]..batch.offsets[at + 1] {
+            for entry in batch.offsets[index]..batch.offsets[index + 1] {
                 let row = table.padded_mut(batch.columns[entry] as usize);
                 add_scaled(row, step * weight * batch.values[entry], embedding);
             }
@@ -227,31 +228,37 @@ fn plain_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>) {
 /// μ is `pass.prior`, and w is a pair's entry in `batch.weights`. The step is clipped so that the norm of η G
 /// is at most [`MAX_STEP_NORM`]. Returns false if G is not finite.
 #[inline(always)]
-fn relative_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>, gram: &mut [f32]) -> bool {
+fn relative_gradient_step(
+    pass: &PairPass,
+    batch: &Differences,
+    table: &mut TableMut<f32>,
+    gradient: &mut [f32],
+) -> bool {
     let (stride, features) = (table.stride(), table.rows());
     let (rank, prior_weight) = (pass.rank, pass.prior / (1.0 + pass.prior));
     let pair_weight = 2.0 * features as f32 / (batch.weights.len() as f32 * (1.0 + pass.prior));
-    gram.fill(0.0);
+    gradient.fill(0.0);
     let embeddings = batch.embeddings.chunks_exact(stride);
-    add_outer(gram, rank, embeddings.zip(batch.weights.iter().map(|weight| weight * pair_weight)));
-    add_outer(gram, rank, (0..features).map(|row| (table.padded(row), prior_weight)));
-    (0..rank).for_each(|i| gram[i * stride + i] -= prior_weight);
-    let norm = squared_norm(gram).sqrt();
+    add_outer(gradient, rank, embeddings.zip(batch.weights.iter().map(|weight| weight * pair_weight)));
+    add_outer(gradient, rank, (0..features).map(|row| (table.padded(row), prior_weight)));
+    (0..rank).for_each(|i| gradient[i * stride + i] -= prior_weight);
+    let norm = squared_norm(gradient).sqrt();
     if !norm.is_finite() {
         return false;
     }
     let step = if pass.rate * norm > MAX_STEP_NORM { MAX_STEP_NORM / norm } else { pass.rate };
-    let mut old = vec![0.0; stride];
+    let mut old_row = vec![0.0; stride];
     for feature in 0..features {
         let row = table.padded_mut(feature);
-        old.copy_from_slice(row);
-        for (old, gram) in old[..rank].chunks(4).zip(gram.chunks(4 * stride)) {
-            if let &[a, b, c, d] = old {
-                let four = [gram, &gram[stride..], &gram[2 * stride..], &gram[3 * stride..]];
-                add_four_scaled(row, [a, b, c, d].map(|value| -step * value), four);
+        old_row.copy_from_slice(row);
+        for (old_values, gradient) in old_row[..rank].chunks(4).zip(gradient.chunks(4 * stride)) {
+            if let &[a, b, c, d] = old_values {
+                let gradient_rows =
+                    [gradient, &gradient[stride..], &gradient[2 * stride..], &gradient[3 * stride..]];
+                add_four_scaled(row, [a, b, c, d].map(|value| -step * value), gradient_rows);
             } else {
-                let rest = old.iter().zip(gram.chunks_exact(stride));
-                rest.for_each(|(value, gram)| add_scaled(row, -step * value, gram));
+                let rest = old_values.iter().zip(gradient.chunks_exact(stride));
+                rest.for_each(|(value, gradient)| add_scaled(row, -step * value, gradient));
             }
         }
     }
@@ -294,9 +301,9 @@ fn add_scaled(out: &mut [f32], factor: f32, row: &[f32]) {
 fn add_four_scaled(out: &mut [f32], factors: [f32; 4], rows: [&[f32]; 4]) {
     let count = out.len();
     let [a, b, c, d] = rows.map(|row| &row[..count]);
-    for at in 0..count {
-        let first = factors[1].mul_add(b[at], factors[0].mul_add(a[at], out[at]));
-        out[at] = factors[3].mul_add(d[at], factors[2].mul_add(c[at], first));
+    for index in 0..count {
+        let partial_sum = factors[1].mul_add(b[index], factors[0].mul_add(a[index], out[index]));
+        out[index] = factors[3].mul_add(d[index], factors[2].mul_add(c[index], partial_sum));
     }
 }
 
@@ -311,8 +318,8 @@ fn squared_norm(values: &[f32]) -> f32 {
     }
     let mut half = 8;
     while half > 0 {
-        for at in 0..half {
-            sums[at] += sums[at + half];
+        for index in 0..half {
+            sums[index] += sums[index + half];
         }
         half /= 2;
     }

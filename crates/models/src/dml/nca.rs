@@ -20,7 +20,7 @@ mod loss;
 mod matrix;
 
 use super::pairs::{Pairs, Rows};
-use super::{Dml, MAP, MOMENTS};
+use super::{Dml, MOMENTS, TRANSFORM};
 use dunlin::table::Type;
 use dunlin::{Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use loss::{Neighbors, Query};
@@ -40,11 +40,11 @@ const EMBEDDINGS: usize = 8;
 const EMBEDDING_GRADIENT: usize = 9;
 const STATE: usize = 10;
 /// L without its zero padding, which makes the training pairs cheaper to evaluate.
-pub(super) const COMPACT_MAP: usize = 11;
+pub(super) const COMPACT_TRANSFORM: usize = 11;
 
 /// Columns of [`STATE`]: the number of completed clocks, including initialization, and the current scatter
 /// ratio (the within-class variance of the embeddings divided by their total variance).
-const CLOCKS: usize = 0;
+const CLOCK_COUNT: usize = 0;
 const SCATTER_RATIO: usize = 1;
 
 /// The number of dimensions that are learned unless `rank` is set.
@@ -58,8 +58,9 @@ const CHUNK_ROWS: usize = 256;
 
 /// The weight decay coefficient γ.
 const WEIGHT_DECAY: f64 = 0.1;
-/// The step length relative to |A|, before momentum. Step t has the length `STEP / (1 + STEP_DECAY · t)`.
-const STEP: f64 = 0.07;
+/// The step length relative to |A|, before momentum. Step t has the length
+/// `RELATIVE_STEP_SIZE / (1 + STEP_DECAY · t)`.
+const RELATIVE_STEP_SIZE: f64 = 0.07;
 const STEP_DECAY: f64 = 0.15;
 const MOMENTUM: f32 = 0.6;
 
@@ -105,7 +106,7 @@ impl Nca {
     }
 
     /// Returns the index of a block's row among the references, or `None` if the row is not a reference.
-    fn reference(&self, block: &Block, row: usize) -> Option<usize> {
+    fn reference_index(&self, block: &Block, row: usize) -> Option<usize> {
         let index = |row: usize| (block.first_row + row) * self.references / self.rows;
         (index(row + 1) > index(row)).then(|| index(row))
     }
@@ -113,11 +114,11 @@ impl Nca {
     /// Copies the block's reference rows into the shared tables.
     pub(super) fn copy_references(&self, block: &Block, rows: &Rows, params: &mut Params) {
         for (row, class) in rows.classes().iter().enumerate() {
-            let Some(index) = self.reference(block, row) else { continue };
+            let Some(index) = self.reference_index(block, row) else { continue };
             params.table_mut::<i32>(LABELS).row_mut(index)[0] = *class as i32;
             let mut table = params.table_mut::<f32>(REFERENCES);
             let values = table.row_mut(index);
-            rows.each(row, |column, value| values[column] = value);
+            rows.for_each_value(row, |column, value| values[column] = value);
         }
     }
 
@@ -130,7 +131,7 @@ impl Nca {
     fn inputs(&self, rows: &Rows, selected: &[usize], params: &Params) -> Matrix {
         let mut inputs = Matrix::zeros(selected.len(), self.features);
         for (values, row) in inputs.rows_mut().zip(selected) {
-            rows.each(*row, |column, value| values[column] = value);
+            rows.for_each_value(*row, |column, value| values[column] = value);
         }
         inputs.center(&self.means(params));
         inputs.scale_columns(params.table(SCALES).flat());
@@ -142,12 +143,13 @@ impl Nca {
     fn queries(&self, block: &Block, rows: &Rows, selected: &[usize], pairs: &Pairs) -> Vec<Query> {
         let query = |row: &usize| Query {
             label: rows.classes()[*row] as i32,
-            excluded: self.reference(block, *row).into_iter().collect(),
+            excluded: self.reference_index(block, *row).into_iter().collect(),
         };
         let mut queries: Vec<Query> = selected.iter().map(query).collect();
-        for [row, partner] in pairs.rows[pairs.trained()..].iter().flat_map(|[a, b]| [[*a, *b], [*b, *a]]) {
-            if let Ok(at) = selected.binary_search(&(row as usize)) {
-                queries[at].excluded.extend(self.reference(block, partner as usize));
+        for [row, partner] in pairs.rows[pairs.train_count()..].iter().flat_map(|[a, b]| [[*a, *b], [*b, *a]])
+        {
+            if let Ok(position) = selected.binary_search(&(row as usize)) {
+                queries[position].excluded.extend(self.reference_index(block, partner as usize));
             }
         }
         queries
@@ -163,8 +165,8 @@ impl Nca {
             let inputs = self.inputs(rows, chunk, params);
             let queries = self.queries(unit.block, rows, chunk, pairs);
             let [query_gradients, reference_gradients] =
-                neighbors.gradients(&inputs.times(&weights), &queries);
-            inputs.transposed_times(&query_gradients).add_to(params, GRADIENT);
+                neighbors.gradients(&inputs.matmul(&weights), &queries);
+            inputs.transpose_matmul(&query_gradients).add_to(params, GRADIENT);
             reference_gradients.add_to(params, EMBEDDING_GRADIENT);
         }
         sums.add("nca_rows", selected.len() as f64);
@@ -179,11 +181,11 @@ impl Nca {
         params: &Params,
         sums: &mut Sums,
     ) {
-        let is_reference = |row: &usize| self.reference(block, *row).is_some();
+        let is_reference = |row: &usize| self.reference_index(block, *row).is_some();
         let selected: Vec<usize> = (0..rows.classes().len()).filter(is_reference).collect();
         let (weights, neighbors) = (Matrix::read(params, WEIGHTS), neighbors(params));
         for chunk in selected.chunks(CHUNK_ROWS) {
-            let mut logits = neighbors.logits(&self.inputs(rows, chunk, params).times(&weights));
+            let mut logits = neighbors.logits(&self.inputs(rows, chunk, params).matmul(&weights));
             sums.add("nca_loss", neighbors.loss(&mut logits, &self.queries(block, rows, chunk, pairs)));
         }
     }
@@ -202,61 +204,62 @@ impl Nca {
 
     /// Initializes A after the first clock, and takes a step after each later one.
     pub(super) fn end_clock(&self, model: &Dml, sums: &Sums, params: &mut Params) -> Result<()> {
-        let (clocks, rows) = (params.table::<f64>(STATE).row(0)[CLOCKS], sums.get("nca_rows"));
+        let (clocks, rows) = (params.table::<f64>(STATE).row(0)[CLOCK_COUNT], sums.get("nca_rows"));
         let mut references = Matrix::read(params, REFERENCES);
         let weights = if clocks == 0.0 {
             references.center(&self.means(params));
-            let (labels, standard) = (params.table(LABELS).flat(), model.scales(params));
-            let (scales, gain) =
-                init::select_scaling(&references, labels, &standard, model.config.standardise)?;
+            let (labels, standard_scales) = (params.table(LABELS).flat(), model.scales(params));
+            let (scales, global_scale) =
+                init::select_scaling(&references, labels, &standard_scales, model.config.standardise)?;
             references.scale_columns(&scales);
             references.write(params, REFERENCES);
             params.table_mut(SCALES).flat_mut().copy_from_slice(&scales);
-            init::principal_axes(&references, self.rank).scaled(gain)
+            init::principal_axes(&references, self.rank).scaled(global_scale)
         } else if rows > 0.0 {
-            self.descend(&references, rows, clocks - 1.0, params)
+            self.gradient_step(&references, rows, clocks - 1.0, params)
         } else {
             return Ok(());
         };
-        params.table_mut::<f64>(STATE).row_mut(0)[CLOCKS] += 1.0;
+        params.table_mut::<f64>(STATE).row_mut(0)[CLOCK_COUNT] += 1.0;
         weights.write(params, WEIGHTS);
-        references.times(&weights).write(params, EMBEDDINGS);
-        self.update_map(model, weights, params)
+        references.matmul(&weights).write(params, EMBEDDINGS);
+        self.update_transform(model, weights, params)
     }
 
     /// Consumes the gradient that was summed over `rows` rows and returns the next A.
-    fn descend(&self, references: &Matrix, rows: f64, steps: f64, params: &mut Params) -> Matrix {
+    fn gradient_step(&self, references: &Matrix, rows: f64, steps: f64, params: &mut Params) -> Matrix {
         let weights = Matrix::read(params, WEIGHTS);
         let gradient = references
-            .transposed_times(&Matrix::read(params, EMBEDDING_GRADIENT))
-            .plus(1.0, &Matrix::read(params, GRADIENT))
-            .plus(rows * self.weight_decay(), &weights);
+            .transpose_matmul(&Matrix::read(params, EMBEDDING_GRADIENT))
+            .plus_scaled(1.0, &Matrix::read(params, GRADIENT))
+            .plus_scaled(rows * self.weight_decay(), &weights);
         for table in [GRADIENT, EMBEDDING_GRADIENT] {
             params.table_mut::<f32>(table).flat_mut().fill(0.0);
         }
         let velocity = Matrix::read(params, VELOCITY).scaled(MOMENTUM);
-        let velocity = velocity.plus(1.0 / gradient.norm().max(1e-30), &gradient);
+        let velocity = velocity.plus_scaled(1.0 / gradient.norm().max(1e-30), &gradient);
         velocity.write(params, VELOCITY);
-        let length = STEP / (1.0 + STEP_DECAY * steps) * weights.norm();
-        weights.plus(-length, &velocity)
+        let step_size = RELATIVE_STEP_SIZE / (1.0 + STEP_DECAY * steps) * weights.norm();
+        weights.plus_scaled(-step_size, &velocity)
     }
 
-    /// Sets L to A, scaled so that `margin` is halfway between the mean squared distances of similar and of random pairs.
-    fn update_map(&self, model: &Dml, mut map: Matrix, params: &mut Params) -> Result<()> {
+    /// Sets L to A, scaled so that `margin` is halfway between the mean squared distances of similar and of
+    /// random pairs.
+    fn update_transform(&self, model: &Dml, mut transform: Matrix, params: &mut Params) -> Result<()> {
         let [within, total] = neighbors(params).variances();
         if !(total.is_finite() && total > 0.0) {
             return Err(Error::Diverged(format!("dml: the variance of the embeddings is {total}")));
         }
         params.table_mut::<f64>(STATE).row_mut(0)[SCATTER_RATIO] = within / total;
-        let gain = (model.config.margin / (within + total)).sqrt() as f32;
+        let global_scale = (model.config.margin / (within + total)).sqrt() as f32;
         let scales = params.table::<f32>(SCALES).flat().iter().zip(model.scales(params));
-        for (row, (nca_scale, standard)) in map.rows_mut().zip(scales) {
+        for (row, (nca_scale, standard_scale)) in transform.rows_mut().zip(scales) {
             // L is applied to features that already have the model's standard scales, so divide by those.
-            let factor = if standard > 0.0 { gain * nca_scale / standard } else { 0.0 };
+            let factor = if standard_scale > 0.0 { global_scale * nca_scale / standard_scale } else { 0.0 };
             row.iter_mut().for_each(|value| *value *= factor);
         }
-        map.write(params, MAP);
-        map.write(params, COMPACT_MAP);
+        transform.write(params, TRANSFORM);
+        transform.write(params, COMPACT_TRANSFORM);
         Ok(())
     }
 }

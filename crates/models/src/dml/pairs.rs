@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// The source of the training pairs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Source {
+pub enum PairSource {
     /// Sampled at random within each block, half similar and half dissimilar.
     Labels,
     /// Rows 2r and 2r + 1 form a pair, which is similar if their labels are equal.
@@ -30,7 +30,7 @@ pub struct Pairs {
 
 impl Pairs {
     /// Returns the number of training pairs.
-    pub fn trained(&self) -> usize {
+    pub fn train_count(&self) -> usize {
         self.rows.len() - self.held_out
     }
 
@@ -46,16 +46,16 @@ impl Pairs {
     /// The reader has already shuffled the pairs.
     pub(super) fn from_list(list: &RowPairs, first: usize, total: usize, fraction: f64, seed: u64) -> Pairs {
         let offset = stream(seed, "dml-held-out", &[]).below(total.max(1));
-        let is_held_out = |at: usize| {
-            let index = (first + at + offset) % total.max(1);
+        let is_held_out = |position: usize| {
+            let index = (first + position + offset) % total.max(1);
             (fraction * (index + 1) as f64).floor() > (fraction * index as f64).floor()
         };
         let (held_out_indices, mut order): (Vec<usize>, Vec<usize>) =
-            (0..list.pairs.len()).partition(|at| is_held_out(*at));
+            (0..list.pairs.len()).partition(|position| is_held_out(*position));
         order.extend(&held_out_indices);
         Pairs {
-            rows: order.iter().map(|at| list.pairs[*at]).collect(),
-            similar: order.iter().map(|at| list.similar[*at]).collect(),
+            rows: order.iter().map(|position| list.pairs[*position]).collect(),
+            similar: order.iter().map(|position| list.similar[*position]).collect(),
             held_out: held_out_indices.len(),
         }
     }
@@ -75,18 +75,18 @@ impl Pairs {
     /// draws, which occur if there is only one class or no class has two rows.
     pub(super) fn sample(rows: &Rows, count: usize, rng: &mut Stream) -> Pairs {
         let by_class = ClassIndex::new(rows.classes());
-        let paired: Vec<usize> = (0..by_class.len()).filter(|at| by_class.has_alike(*at)).collect();
+        let pairable: Vec<usize> = (0..by_class.len()).filter(|anchor| by_class.has_alike(*anchor)).collect();
         let mut pairs = Pairs::default();
         for draw in 0..count {
             let similar = draw % 2 == 0;
-            let at = match if similar { paired.len() } else { by_class.len() } {
+            let anchor = match if similar { pairable.len() } else { by_class.len() } {
                 0 => continue,
-                choices if similar => paired[rng.below(choices)],
+                choices if similar => pairable[rng.below(choices)],
                 choices => rng.below(choices),
             };
-            let other = if similar { by_class.alike(at, rng) } else { by_class.unlike(at, rng) };
-            if let Some(other) = other {
-                pairs.push(by_class.row(at), other, similar);
+            let partner = if similar { by_class.alike(anchor, rng) } else { by_class.unlike(anchor, rng) };
+            if let Some(partner) = partner {
+                pairs.push(by_class.row(anchor), partner, similar);
             }
         }
         pairs
@@ -97,8 +97,8 @@ impl Pairs {
         let mut order: Vec<usize> = (0..self.rows.len()).collect();
         rng.shuffle(&mut order);
         Pairs {
-            rows: order.iter().map(|at| self.rows[*at]).collect(),
-            similar: order.iter().map(|at| self.similar[*at]).collect(),
+            rows: order.iter().map(|index| self.rows[*index]).collect(),
+            similar: order.iter().map(|index| self.similar[*index]).collect(),
             held_out: (fraction * order.len() as f64) as usize,
         }
     }
@@ -110,7 +110,7 @@ pub(super) fn block_share(total: usize, block: &Block, shape: &Shape) -> usize {
 }
 
 /// Returns the order in which this epoch visits `count` pairs.
-pub(super) fn order(unit: &Unit, count: usize) -> Vec<u32> {
+pub(super) fn epoch_order(unit: &Unit, count: usize) -> Vec<u32> {
     let mut order: Vec<u32> = (0..count as u32).collect();
     unit.rng("dml-order").shuffle(&mut order);
     order
@@ -144,7 +144,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns the stored columns and values of a row. The column list of a dense row is empty.
-    fn stored(&self, row: usize) -> (&'a [u32], &'a [f32]) {
+    fn stored_entries(&self, row: usize) -> (&'a [u32], &'a [f32]) {
         match self {
             Rows::Sparse(rows) => {
                 let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
@@ -155,8 +155,8 @@ impl<'a> Rows<'a> {
     }
 
     /// Calls `visit(column, value)` for the stored values of a row, in column order.
-    pub(super) fn each(&self, row: usize, mut visit: impl FnMut(usize, f32)) {
-        let (columns, values) = self.stored(row);
+    pub(super) fn for_each_value(&self, row: usize, mut visit: impl FnMut(usize, f32)) {
+        let (columns, values) = self.stored_entries(row);
         match self {
             Rows::Sparse(_) => columns.iter().zip(values).for_each(|(c, value)| visit(*c as usize, *value)),
             Rows::Dense(_) => values.iter().enumerate().for_each(|(c, value)| visit(c, *value)),
@@ -165,24 +165,25 @@ impl<'a> Rows<'a> {
 
     /// Calls `visit(column, a − b)` for the columns that row a or row b stores, in column order.
     pub(super) fn difference(&self, [a, b]: [u32; 2], mut visit: impl FnMut(usize, f32)) {
-        let ((columns, a), (others, b)) = (self.stored(a as usize), self.stored(b as usize));
+        let ((columns, a), (other_columns, b)) =
+            (self.stored_entries(a as usize), self.stored_entries(b as usize));
         if let Rows::Dense(_) = self {
             return a.iter().zip(b).enumerate().for_each(|(c, (a, b))| visit(c, a - b));
         }
         let (mut i, mut j) = (0, 0);
-        while i < columns.len() || j < others.len() {
-            let left = columns.get(i).copied().unwrap_or(u32::MAX);
-            let right = others.get(j).copied().unwrap_or(u32::MAX);
+        while i < columns.len() || j < other_columns.len() {
+            let column_a = columns.get(i).copied().unwrap_or(u32::MAX);
+            let column_b = other_columns.get(j).copied().unwrap_or(u32::MAX);
             let mut value = 0.0;
-            if left <= right {
+            if column_a <= column_b {
                 value += a[i];
                 i += 1;
             }
-            if right <= left {
+            if column_b <= column_a {
                 value -= b[j];
                 j += 1;
             }
-            visit(left.min(right) as usize, value);
+            visit(column_a.min(column_b) as usize, value);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The settings of the `dml` model, their validation, and the rules by which `auto` chooses a solver.
 
-use super::Source;
+use super::PairSource;
 use dunlin::algorithm::Settings;
 use dunlin::data::{Pairing, ReadOptions};
 use dunlin::{Error, Result, Shape};
@@ -52,7 +52,7 @@ pub struct Config {
     /// Pairs per step, at least 1. Default 100.
     pub batch: usize,
     /// The source of the pairs if `pairs_file` is not set: `labels` or `adjacent`. Default `labels`.
-    pub source: Source,
+    pub source: PairSource,
     /// A file with one training pair per line: `row row 1` (similar) or `row row -1` (dissimilar), with rows
     /// numbered from 0. Default none.
     pub pairs_file: Option<PathBuf>,
@@ -75,7 +75,7 @@ impl Default for Config {
             margin: 1.0,
             prior: 1.0,
             batch: 100,
-            source: Source::Labels,
+            source: PairSource::Labels,
             pairs_file: None,
             pairs: 0,
             held_out: 0.1,
@@ -102,12 +102,12 @@ impl Config {
             return usage(format!("held_out = {}; it must be 0 to 0.5", self.held_out));
         }
         if let Some(file) =
-            self.pairs_file.as_ref().filter(|_| self.source != Source::Labels || self.pairs > 0)
+            self.pairs_file.as_ref().filter(|_| self.source != PairSource::Labels || self.pairs > 0)
         {
             let file = file.display();
             return usage(format!("pairs_file = {file} supports neither source=adjacent nor pairs"));
         }
-        let has_explicit_pairs = self.source != Source::Labels || self.pairs_file.is_some();
+        let has_explicit_pairs = self.source != PairSource::Labels || self.pairs_file.is_some();
         if self.solver == Solver::Closed && (has_explicit_pairs || ![0, features].contains(&self.rank)) {
             return usage(
                 "solver = closed requires labels instead of explicit pairs, and a square L (rank = 0)".into(),
@@ -152,8 +152,8 @@ impl Settings for Config {
     fn reading(&self, options: &mut ReadOptions) {
         options.pairing = match (&self.pairs_file, self.source) {
             (Some(file), _) => Pairing::File(file.clone()),
-            (None, Source::Adjacent) => Pairing::Adjacent,
-            (None, Source::Labels) => Pairing::Labels,
+            (None, PairSource::Adjacent) => Pairing::Adjacent,
+            (None, PairSource::Labels) => Pairing::Labels,
         };
     }
 
@@ -171,7 +171,7 @@ impl Settings for Config {
 /// breaking its users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Method {
+pub(super) enum SolverChoice {
     #[default]
     Auto,
     Descent,
@@ -188,7 +188,7 @@ pub(super) struct Options {
     #[serde(flatten)]
     config: Config,
     #[serde(default)]
-    solver: Method,
+    solver: SolverChoice,
     /// The maximum number of candidate neighbors. Saved settings that lack this key get the value 0, which
     /// keeps `auto` from selecting `nca`.
     #[serde(default)]
@@ -197,7 +197,7 @@ pub(super) struct Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), solver: Method::Auto, references: 2048 }
+        Options { config: Config::default(), solver: SolverChoice::Auto, references: 2048 }
     }
 }
 
@@ -205,9 +205,9 @@ impl Options {
     /// Returns the settings for the solvers other than `nca`.
     pub(super) fn config(&self) -> Config {
         let solver = match self.solver {
-            Method::Auto | Method::Nca => Solver::Auto,
-            Method::Descent => Solver::Descent,
-            Method::Closed => Solver::Closed,
+            SolverChoice::Auto | SolverChoice::Nca => Solver::Auto,
+            SolverChoice::Descent => Solver::Descent,
+            SolverChoice::Closed => Solver::Closed,
         };
         Config { solver, ..self.config.clone() }
     }
@@ -225,10 +225,10 @@ impl Options {
         } else if self.references < 2 {
             "references must be at least 2"
         } else {
-            return Ok(matches!(self.solver, Method::Auto | Method::Nca));
+            return Ok(matches!(self.solver, SolverChoice::Auto | SolverChoice::Nca));
         };
         match self.solver {
-            Method::Nca => Err(Error::Usage(format!("dml: solver = nca; {reason}"))),
+            SolverChoice::Nca => Err(Error::Usage(format!("dml: solver = nca; {reason}"))),
             _ => Ok(false),
         }
     }

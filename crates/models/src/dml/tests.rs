@@ -8,13 +8,13 @@ use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair_rows};
 use dunlin::placement::share;
 
 /// Returns the default settings with the `descent` solver.
-fn descent() -> Config {
+fn descent_config() -> Config {
     Config { solver: Solver::Descent, ..Config::default() }
 }
 
 /// Returns rows of three classes that differ only in features 0 and 1. The other features are stronger noise
 /// at various scales.
-fn synthetic(rows: usize, features: usize, blocks: usize, seed: u64) -> Data {
+fn synthetic_data(rows: usize, features: usize, blocks: usize, seed: u64) -> Data {
     let mut rng = stream(seed, "test-classes", &[]);
     let (mut values, mut classes) = (Vec::new(), Vec::new());
     for _ in 0..rows {
@@ -48,21 +48,21 @@ fn data(values: &[f32], classes: &[u32], blocks: usize) -> Data {
         mean_square: 0.0,
         total_weight: 0.0,
     };
-    let block = |at: usize| {
-        let range = share(rows, blocks, at);
+    let block = |index: usize| {
+        let range = share(rows, blocks, index);
         let contents = Contents::Dense(DenseRows {
             width,
             values: values[range.start * width..range.end * width].to_vec(),
             classes: classes[range.clone()].to_vec(),
             ..DenseRows::default()
         });
-        Block { id: at as u32, first_row: range.start, end_row: range.end, contents }
+        Block { id: index as u32, first_row: range.start, end_row: range.end, contents }
     };
     Data { shape, names: Names::default(), blocks: (0..blocks).map(block).collect() }
 }
 
 /// Converts the data to sparse rows, dropping zeros.
-fn sparse(mut data: Data) -> Data {
+fn to_sparse(mut data: Data) -> Data {
     for block in &mut data.blocks {
         let Contents::Dense(dense) = &block.contents else { continue };
         let mut rows = SparseRows { offsets: vec![0], classes: dense.classes.clone(), ..Default::default() };
@@ -83,7 +83,7 @@ fn new_model(config: &Config, data: Data, lanes: usize) -> Serial<Dml> {
 }
 
 fn table(model: &Serial<Dml>) -> Vec<f32> {
-    model.params.table::<f32>(MAP).flat().to_vec()
+    model.params.table::<f32>(TRANSFORM).flat().to_vec()
 }
 
 fn bits(values: &[f32]) -> Vec<u32> {
@@ -99,7 +99,7 @@ const FULL_RANK: Config = Config {
     margin: 0.8,
     prior: 1.5,
     batch: 10,
-    source: Source::Labels,
+    source: PairSource::Labels,
     pairs_file: None,
     pairs: 0,
     held_out: 0.0,
@@ -109,8 +109,8 @@ const FULL_RANK: Config = Config {
 #[test]
 fn training_lowers_the_objective_and_knn_error() {
     for lanes in [1, 2, 4] {
-        let (train, test) = (synthetic(600, 12, 4, 1), synthetic(200, 12, 1, 2));
-        let mut model = new_model(&descent(), train.clone(), lanes);
+        let (train, test) = (synthetic_data(600, 12, 4, 1), synthetic_data(200, 12, 1, 2));
+        let mut model = new_model(&descent_config(), train.clone(), lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &train.blocks, &test.blocks, 3).unwrap()
         };
@@ -126,10 +126,10 @@ fn training_lowers_the_objective_and_knn_error() {
 }
 
 #[test]
-fn low_rank_without_the_prior_learns_too() {
-    let config = Config { rank: 3, prior: 0.0, rate: 0.05, ..descent() };
+fn low_rank_training_without_a_prior_lowers_the_loss() {
+    let config = Config { rank: 3, prior: 0.0, rate: 0.05, ..descent_config() };
     for lanes in [1, 2, 4] {
-        let train = synthetic(600, 12, 4, 1);
+        let train = synthetic_data(600, 12, 4, 1);
         let mut model = new_model(&config, train.clone(), lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &train.blocks, &train.blocks, 4).unwrap()
@@ -146,28 +146,28 @@ fn low_rank_without_the_prior_learns_too() {
 fn sparse_and_dense_rows_train_identically() {
     for (rank, prior) in [(0, 1.0), (3, 0.0)] {
         let config = Config { rank, prior, ..FULL_RANK };
-        let mut with_zeros = synthetic(90, 7, 2, 5);
+        let mut with_zeros = synthetic_data(90, 7, 2, 5);
         for block in &mut with_zeros.blocks {
             if let Contents::Dense(rows) = &mut block.contents {
                 rows.values.iter_mut().step_by(3).for_each(|value| *value = 0.0);
             }
         }
         let (mut dense, mut sparse) =
-            (new_model(&config, with_zeros.clone(), 1), new_model(&config, sparse(with_zeros), 1));
+            (new_model(&config, with_zeros.clone(), 1), new_model(&config, to_sparse(with_zeros), 1));
         (0..2).for_each(|_| [&mut dense, &mut sparse].map(|model| model.epoch().unwrap()).fill(()));
         assert_eq!(bits(&table(&dense)), bits(&table(&sparse)));
         let block = &sparse.blocks()[0];
         let mut embeddings = Vec::new();
         let (algorithm, params) = (&sparse.algorithm, &sparse.params);
         algorithm.predict(block, params, &mut |_, embedding| embeddings.push(embedding.to_vec())).unwrap();
-        let (map, rows) = (algorithm.map(params), Rows::of(block).unwrap());
+        let (transform, rows) = (algorithm.transform(params), Rows::of(block).unwrap());
         for (row, embedding) in embeddings.iter().enumerate() {
             let mut expected = vec![0.0; embedding.len()];
-            rows.each(row, |column, value| {
+            rows.for_each_value(row, |column, value| {
                 expected
                     .iter_mut()
                     .enumerate()
-                    .for_each(|(i, z)| *z += map[i * 7 + column] * f64::from(value));
+                    .for_each(|(i, z)| *z += transform[i * 7 + column] * f64::from(value));
             });
             assert!(embedding.iter().zip(&expected).all(|(a, b)| (f64::from(*a) - b).abs() < 1e-4));
         }
@@ -175,13 +175,15 @@ fn sparse_and_dense_rows_train_identically() {
 }
 
 #[test]
-fn metric_is_the_gram_matrix_of_the_map_and_initial_distances_average_one() {
-    let config = Config { pairs: 20_000, held_out: 0.0, ..descent() };
-    let model = new_model(&config, synthetic(400, 6, 1, 9), 1);
-    let (map, metric) = (model.algorithm.map(&model.params), model.algorithm.metric(&model.params));
-    let direct = |i: usize, j: usize| (0..6).map(|k| map[k * 6 + i] * map[k * 6 + j]).sum::<f64>();
-    assert!((0..36).all(|at| (metric[at] - direct(at / 6, at % 6)).abs() < 1e-12));
-    let pairs = differences(&model);
+fn metric_is_the_gram_matrix_of_the_transform_and_initial_distances_average_one() {
+    let config = Config { pairs: 20_000, held_out: 0.0, ..descent_config() };
+    let model = new_model(&config, synthetic_data(400, 6, 1, 9), 1);
+    let (transform, metric) =
+        (model.algorithm.transform(&model.params), model.algorithm.metric(&model.params));
+    let gram_element =
+        |i: usize, j: usize| (0..6).map(|k| transform[k * 6 + i] * transform[k * 6 + j]).sum::<f64>();
+    assert!((0..36).all(|index| (metric[index] - gram_element(index / 6, index % 6)).abs() < 1e-12));
+    let pairs = scaled_differences(&model);
     let mean = |similar: bool| {
         let distances: Vec<f64> = pairs
             .iter()
@@ -190,58 +192,58 @@ fn metric_is_the_gram_matrix_of_the_map_and_initial_distances_average_one() {
             .collect();
         distances.iter().sum::<f64>() / distances.len() as f64
     };
-    let random = mean(true) / 3.0 + mean(false) * 2.0 / 3.0;
-    assert!((random - 1.0).abs() < 0.05, "{random}");
+    let mean_random_distance = mean(true) / 3.0 + mean(false) * 2.0 / 3.0;
+    assert!((mean_random_distance - 1.0).abs() < 0.05, "{mean_random_distance}");
 }
 
 #[test]
 fn divergence_error_reports_the_rate() {
-    let config = Config { rate: 500.0, decay: 0.0, prior: 0.0, lambda: 0.0, ..descent() };
-    let mut model = new_model(&config, synthetic(100, 4, 1, 2), 1);
+    let config = Config { rate: 500.0, decay: 0.0, prior: 0.0, lambda: 0.0, ..descent_config() };
+    let mut model = new_model(&config, synthetic_data(100, 4, 1, 2), 1);
     let error = (0..20).find_map(|_| model.epoch().err()).unwrap();
     assert!(matches!(&error, Error::Diverged(text) if text.contains("rate = 500")), "{error}");
-    let mut model = new_model(&Config { rate: 500.0, ..descent() }, synthetic(100, 4, 1, 2), 1);
+    let mut model = new_model(&Config { rate: 500.0, ..descent_config() }, synthetic_data(100, 4, 1, 2), 1);
     (0..20).for_each(|_| model.epoch().unwrap()); // The relative step is bounded.
     assert!(table(&model).iter().all(|value| value.is_finite()));
 }
 
 #[test]
 fn settings_and_data_are_checked() {
-    let train = synthetic(10, 4, 1, 1);
+    let train = synthetic_data(10, 4, 1, 1);
     let invalid_configs = [
-        Config { rank: 5, ..descent() },
-        Config { rank: 2, ..descent() },
-        Config { rate: f64::NAN, ..descent() },
-        Config { margin: 0.0, ..descent() },
-        Config { lambda: -1.0, ..descent() },
-        Config { prior: f64::INFINITY, ..descent() },
-        Config { batch: 0, ..descent() },
-        Config { held_out: 0.6, ..descent() },
-        Config { pairs_file: Some("p".into()), pairs: 5, ..descent() },
-        Config { pairs_file: Some("p".into()), source: Source::Adjacent, ..descent() },
+        Config { rank: 5, ..descent_config() },
+        Config { rank: 2, ..descent_config() },
+        Config { rate: f64::NAN, ..descent_config() },
+        Config { margin: 0.0, ..descent_config() },
+        Config { lambda: -1.0, ..descent_config() },
+        Config { prior: f64::INFINITY, ..descent_config() },
+        Config { batch: 0, ..descent_config() },
+        Config { held_out: 0.6, ..descent_config() },
+        Config { pairs_file: Some("p".into()), pairs: 5, ..descent_config() },
+        Config { pairs_file: Some("p".into()), source: PairSource::Adjacent, ..descent_config() },
     ];
     for config in invalid_configs {
         assert!(matches!(Dml::new(&config, &context(&train.shape)), Err(Error::Usage(_))), "{config:?}");
     }
     let huge = Shape { columns: 1 << 20, ..train.shape.clone() };
-    assert!(matches!(Dml::new(&descent(), &context(&huge)), Err(Error::Usage(_))));
+    assert!(matches!(Dml::new(&descent_config(), &context(&huge)), Err(Error::Usage(_))));
     let mut bad = train.clone();
     if let Contents::Dense(rows) = &mut bad.blocks[0].contents {
         rows.values[7] = f32::NAN;
     }
-    let error = Serial::<Dml>::new(&descent(), bad, 1, 1, 1).err().unwrap();
+    let error = Serial::<Dml>::new(&descent_config(), bad, 1, 1, 1).err().unwrap();
     assert!(matches!(error, Error::Data(_)), "{error}");
     assert!(serde_json::from_str::<Config>(r#"{"source":"adjacent","prior":0,"rank":2}"#).is_ok());
     assert!(serde_json::from_str::<Config>(r#"{"pair":3}"#).is_err());
 }
 
 #[test]
-fn a_constant_feature_is_left_out() {
-    let mut train = synthetic(60, 4, 1, 6);
+fn constant_feature_gets_zero_scale() {
+    let mut train = synthetic_data(60, 4, 1, 6);
     if let Contents::Dense(rows) = &mut train.blocks[0].contents {
         rows.values.iter_mut().skip(2).step_by(4).for_each(|value| *value = 7.0);
     }
-    let mut model = new_model(&descent(), train, 1);
+    let mut model = new_model(&descent_config(), train, 1);
     model.epoch().unwrap();
     assert_eq!(model.algorithm.scales(&model.params)[2], 0.0);
     assert!(metric(&model, "train_objective").is_finite());
@@ -249,35 +251,37 @@ fn a_constant_feature_is_left_out() {
 
 #[test]
 fn closed_form_is_independent_of_lanes_and_layout() {
-    let train = synthetic(300, 12, 60, 4);
-    let one = new_model(&Config::default(), train.clone(), 1);
-    assert!(one.algorithm.is_closed_form);
-    let expected = one.algorithm.metric(&one.params);
+    let train = synthetic_data(300, 12, 60, 4);
+    let single_lane = new_model(&Config::default(), train.clone(), 1);
+    assert!(single_lane.algorithm.is_closed_form);
+    let expected = single_lane.algorithm.metric(&single_lane.params);
     let largest = expected.iter().fold(0.0f64, |largest, value| largest.max(value.abs()));
-    for (data, lanes) in [(train.clone(), 8), (sparse(train.clone()), 1), (synthetic(300, 12, 1, 4), 1)] {
+    for (data, lanes) in
+        [(train.clone(), 8), (to_sparse(train.clone()), 1), (synthetic_data(300, 12, 1, 4), 1)]
+    {
         let other = new_model(&Config::default(), data, lanes);
         for (actual, expected) in other.algorithm.metric(&other.params).iter().zip(&expected) {
             assert!((actual - expected).abs() < 1e-5 * largest, "{lanes} lanes: {actual}, {expected}");
         }
     }
     let error = |model: &Serial<Dml>| {
-        let test = synthetic(200, 12, 1, 5).blocks;
+        let test = synthetic_data(200, 12, 1, 5).blocks;
         model.algorithm.knn_error(&model.params, model.blocks(), &test, 5).unwrap()
     };
-    let mut reference = new_model(&descent(), train, 1);
-    let (before, closed) = (error(&reference), error(&one));
+    let mut reference = new_model(&descent_config(), train, 1);
+    let (before, closed_form_error) = (error(&reference), error(&single_lane));
     (0..20).for_each(|_| reference.epoch().unwrap());
     assert!(
-        closed < 0.5 * before && closed <= error(&reference) + 0.01,
-        "{before} {closed} {}",
+        closed_form_error < 0.5 * before && closed_form_error <= error(&reference) + 0.01,
+        "{before} {closed_form_error} {}",
         error(&reference)
     );
-    assert!(metric(&one, "train_pair_accuracy") > 0.6); // Ten of the twelve features are noise.
+    assert!(metric(&single_lane, "train_pair_accuracy") > 0.6); // Ten of the twelve features are noise.
 }
 
 #[test]
 fn auto_selects_closed_form_for_few_rows_or_many_features() {
-    let shape = |rows, columns| Shape { rows, columns, ..synthetic(9, 2, 1, 1).shape };
+    let shape = |rows, columns| Shape { rows, columns, ..synthetic_data(9, 2, 1, 1).shape };
     let is_closed_form =
         |config: &Config, shape| Dml::new(config, &context(&shape)).unwrap().0.is_closed_form;
     let reference = Config::default();
@@ -287,7 +291,7 @@ fn auto_selects_closed_form_for_few_rows_or_many_features() {
         assert_eq!(is_closed_form(&reference, shape(rows, columns)), expected, "{rows} x {columns}");
     }
     assert!(!is_closed_form(&Config { rate: 0.2, ..reference.clone() }, shape(90, 2)));
-    let explicit_pairs = Config { solver: Solver::Closed, source: Source::Adjacent, ..reference.clone() };
+    let explicit_pairs = Config { solver: Solver::Closed, source: PairSource::Adjacent, ..reference.clone() };
     assert!(
         Dml::new(&explicit_pairs, &context(&shape(90, 2)))
             .unwrap_err()
@@ -312,7 +316,7 @@ fn eight_workers_match_one_on_a_tiny_dataset() {
     let metrics = |workers: usize| {
         let run = crate::run("dml", "rows").expect("known");
         let run = dunlin::run::Run { workers, lanes: workers, ..run };
-        let source = dunlin::train::Source::new(synthetic(90, 2, 90, 3), None);
+        let source = dunlin::train::Source::new(synthetic_data(90, 2, 90, 3), None);
         let outcome = crate::train(&dunlin::comm::Cluster::Threads(workers), &run, &source).expect("trained");
         outcome.metrics["train_objective"]
     };
@@ -320,32 +324,32 @@ fn eight_workers_match_one_on_a_tiny_dataset() {
 }
 
 /// Returns the scaled differences of the pairs of block 0, in the order of epoch 0.
-fn differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
+fn scaled_differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
     let block = &model.blocks()[0];
     let unit = Unit { seed: 4, ..Unit::alone(block) };
     let (pairs, rows) = (&model.locals[0], Rows::of(block).unwrap());
     let scales = model.algorithm.scales(&model.params);
-    let order = pairs::order(&unit, pairs.trained());
-    let scaled_difference = |at: &u32| {
+    let order = pairs::epoch_order(&unit, pairs.train_count());
+    let scaled_difference = |index: &u32| {
         let mut difference = vec![0.0; scales.len()];
-        rows.difference(pairs.rows[*at as usize], |column, value| {
+        rows.difference(pairs.rows[*index as usize], |column, value| {
             difference[column] = value * scales[column]
         });
-        (difference, pairs.similar[*at as usize])
+        (difference, pairs.similar[*index as usize])
     };
     order.iter().map(scaled_difference).collect()
 }
 
-/// Runs one epoch of the documented algorithm in scalar arithmetic. `map[j]` is column j of L.
-fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Config) {
-    let (features, rank) = (map.len(), map[0].len());
+/// Runs one epoch of the documented algorithm in scalar arithmetic. `transform[j]` is column j of L.
+fn scalar_epoch(transform: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Config) {
+    let (features, rank) = (transform.len(), transform[0].len());
     let [rate, lambda, margin, prior] =
         [config.rate, config.lambda, config.margin, config.prior].map(|value| value as f32);
     for batch in pairs.chunks(config.batch) {
         let mut embeddings = Vec::new();
         for (difference, similar) in batch {
             let mut embedding = vec![0.0f32; rank];
-            for (value, column) in difference.iter().zip(&*map).filter(|(value, _)| **value != 0.0) {
+            for (value, column) in difference.iter().zip(&*transform).filter(|(value, _)| **value != 0.0) {
                 embedding.iter_mut().zip(column).for_each(|(z, l)| *z = value.mul_add(*l, *z));
             }
             let distance = squared_norm(&embedding);
@@ -362,7 +366,7 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
         if prior == 0.0 {
             let step = -rate * features as f32 * 2.0 / size;
             for ((embedding, weight), (difference, _)) in embeddings.iter().zip(batch) {
-                for (value, column) in difference.iter().zip(&mut *map) {
+                for (value, column) in difference.iter().zip(&mut *transform) {
                     let delta = step * weight * value;
                     if delta != 0.0 {
                         column.iter_mut().zip(embedding).for_each(|(l, z)| *l = delta.mul_add(*z, *l));
@@ -378,7 +382,7 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
             .iter()
             .map(|(embedding, weight)| (embedding, weight * pair_weight))
             .filter(|row| row.1 != 0.0);
-        for (row, weight) in rows.chain(map.iter().map(|column| (column, prior_weight))) {
+        for (row, weight) in rows.chain(transform.iter().map(|column| (column, prior_weight))) {
             for (i, sums) in gram.iter_mut().enumerate() {
                 sums.iter_mut()
                     .zip(row)
@@ -391,7 +395,7 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
             gram.iter().flat_map(|row| row.iter().copied().chain(vec![0.0; stride - rank])).collect();
         let norm = squared_norm(&flat).sqrt();
         let step = if rate * norm > 0.7 { 0.7 / norm } else { rate };
-        for column in &mut *map {
+        for column in &mut *transform {
             for (value, row) in column.clone().iter().zip(&gram) {
                 column.iter_mut().zip(row).for_each(|(l, g)| *l = (-step * value).mul_add(*g, *l));
             }
@@ -401,42 +405,46 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
 
 fn squared_norm(values: &[f32]) -> f32 {
     let mut sums = vec![0.0f32; 16];
-    values.iter().enumerate().for_each(|(at, v)| sums[at % 16] = v.mul_add(*v, sums[at % 16]));
+    values.iter().enumerate().for_each(|(index, v)| sums[index % 16] = v.mul_add(*v, sums[index % 16]));
     while sums.len() > 1 {
         let half = sums.len() / 2;
-        sums = (0..half).map(|at| sums[at] + sums[at + half]).collect();
+        sums = (0..half).map(|index| sums[index] + sums[index + half]).collect();
     }
     sums[0]
 }
 
 #[test]
-fn one_lane_matches_a_scalar_loop_at_every_instruction_level() {
+fn one_lane_matches_a_scalar_loop_on_every_instruction_set() {
     for (features, rank, prior) in [(5, 0, 1.5), (12, 0, 0.3), (19, 0, 1.0), (12, 5, 0.0), (9, 0, 0.0)] {
         let config = Config { rank, prior, ..FULL_RANK };
-        let mut model = new_model(&config, synthetic(60, features, 1, 8), 1);
-        let map = model.params.table::<f32>(MAP);
-        let mut expected: Vec<Vec<f32>> = (0..features).map(|row| map.row(row).to_vec()).collect();
-        scalar_epoch(&mut expected, &differences(&model), &config);
+        let mut model = new_model(&config, synthetic_data(60, features, 1, 8), 1);
+        let transform = model.params.table::<f32>(TRANSFORM);
+        let mut expected: Vec<Vec<f32>> = (0..features).map(|row| transform.row(row).to_vec()).collect();
+        scalar_epoch(&mut expected, &scaled_differences(&model), &config);
         model.epoch().unwrap();
-        for level in Isa::available() {
-            let mut other = new_model(&config, synthetic(60, features, 1, 8), 1);
-            other.algorithm = other.algorithm.at_level(level);
+        for isa in Isa::available() {
+            let mut other = new_model(&config, synthetic_data(60, features, 1, 8), 1);
+            other.algorithm = other.algorithm.with_isa(isa);
             other.epoch().unwrap();
-            assert_eq!(bits(&table(&other)), bits(&table(&model)), "{level:?}");
+            assert_eq!(bits(&table(&other)), bits(&table(&model)), "{isa:?}");
         }
-        let map = model.params.table::<f32>(MAP);
+        let transform = model.params.table::<f32>(TRANSFORM);
         for (row, expected) in expected.iter().enumerate() {
-            assert_eq!(bits(map.row(row)), bits(expected), "{features} features, rank {rank}, prior {prior}");
+            assert_eq!(
+                bits(transform.row(row)),
+                bits(expected),
+                "{features} features, rank {rank}, prior {prior}"
+            );
             assert!(expected.iter().all(|value| value.is_finite()));
         }
     }
 }
 
-/// Returns the objective J in double precision. `map` is L in row-major order, (rank, features).
-fn objective(map: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features: usize) -> f64 {
+/// Returns the objective J in double precision. `transform` is L in row-major order, (rank, features).
+fn objective(transform: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features: usize) -> f64 {
     let mut sum = 0.0;
     for (difference, similar) in pairs {
-        let embedding = map
+        let embedding = transform
             .chunks(features)
             .map(|row| -> f64 { row.iter().zip(difference).map(|(l, v)| l * f64::from(*v)).sum() });
         let distance: f64 = embedding.map(|z| z * z).sum();
@@ -445,12 +453,12 @@ fn objective(map: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features:
     let mut objective = sum / pairs.len() as f64;
     if config.prior > 0.0 {
         let mut gram = vec![0.0; features * features];
-        for (i, left) in map.chunks(features).enumerate() {
-            for (j, right) in map.chunks(features).enumerate() {
+        for (i, left) in transform.chunks(features).enumerate() {
+            for (j, right) in transform.chunks(features).enumerate() {
                 gram[i * features + j] = left.iter().zip(right).map(|(a, b)| a * b).sum();
             }
         }
-        let trace: f64 = map.iter().map(|v| v * v).sum();
+        let trace: f64 = transform.iter().map(|v| v * v).sum();
         let divergence = trace - log_determinant(&mut gram, features) - features as f64;
         objective += config.prior / (2.0 * features as f64) * divergence;
     }
@@ -463,48 +471,52 @@ fn step_matches_the_numerical_gradient() {
     for prior in [0.0, 1.5] {
         let (features, rate) = (4, 1e-3);
         let config = Config { prior, rate, batch: 10_000, ..FULL_RANK };
-        let mut model = new_model(&config, synthetic(40, features, 1, 3), 1);
+        let mut model = new_model(&config, synthetic_data(40, features, 1, 3), 1);
         model.epoch().unwrap(); // Move away from the identity.
         let config = Config { rate: 0.1, ..config };
         model.algorithm.config = config.clone();
         (0..3).for_each(|_| model.epoch().unwrap());
         let config = Config { rate, ..config };
         model.algorithm.config = config.clone();
-        let pairs = differences(&model);
-        let map = |model: &Serial<Dml>| -> Vec<f64> {
-            let table = model.params.table::<f32>(MAP);
-            (0..16).map(|at| f64::from(table.row(at % 4)[at / 4])).collect()
+        let pairs = scaled_differences(&model);
+        let transform = |model: &Serial<Dml>| -> Vec<f64> {
+            let table = model.params.table::<f32>(TRANSFORM);
+            (0..16).map(|index| f64::from(table.row(index % 4)[index / 4])).collect()
         };
-        let before = map(&model);
+        let before = transform(&model);
         model.epoch().unwrap();
-        let after = map(&model);
+        let after = transform(&model);
         let gradient: Vec<f64> = (0..16)
-            .map(|at| {
+            .map(|index| {
                 let shifted = |delta: f64| {
-                    let mut map = before.clone();
-                    map[at] += delta;
-                    objective(&map, &pairs, &config, features)
+                    let mut transform = before.clone();
+                    transform[index] += delta;
+                    objective(&transform, &pairs, &config, features)
                 };
                 (shifted(1e-6) - shifted(-1e-6)) / 2e-6
             })
             .collect();
         let product = |a: &[f64], b: &[f64]| -> Vec<f64> {
-            (0..16).map(|at| (0..4).map(|k| a[at / 4 * 4 + k] * b[k * 4 + at % 4]).sum()).collect()
+            (0..16).map(|index| (0..4).map(|k| a[index / 4 * 4 + k] * b[k * 4 + index % 4]).sum()).collect()
         };
-        let transposed: Vec<f64> = (0..16).map(|at| before[at % 4 * 4 + at / 4]).collect();
+        let transposed: Vec<f64> = (0..16).map(|index| before[index % 4 * 4 + index / 4]).collect();
         let metric = product(&transposed, &before);
         let direction = if prior > 0.0 { product(&gradient, &metric) } else { gradient };
-        for at in 0..16 {
-            let actual = (before[at] - after[at]) / (rate * 4.0 / (1.0 + prior));
-            assert!((actual - direction[at]).abs() < 1e-3, "{prior} {at}: {actual} {}", direction[at]);
+        for index in 0..16 {
+            let actual = (before[index] - after[index]) / (rate * 4.0 / (1.0 + prior));
+            assert!(
+                (actual - direction[index]).abs() < 1e-3,
+                "{prior} {index}: {actual} {}",
+                direction[index]
+            );
         }
     }
 }
 
 #[test]
 fn pairs_follow_the_labels() {
-    let train = synthetic(100, 3, 2, 1);
-    let model = new_model(&Config { pairs: 101, held_out: 0.25, ..descent() }, train, 1);
+    let train = synthetic_data(100, 3, 2, 1);
+    let model = new_model(&Config { pairs: 101, held_out: 0.25, ..descent_config() }, train, 1);
     for (block, pairs) in model.blocks().iter().zip(&model.locals) {
         let classes = Rows::of(block).unwrap().classes();
         assert_eq!((pairs.rows.len(), pairs.held_out), (51, 12));
@@ -524,40 +536,46 @@ fn pairs_follow_the_labels() {
 }
 
 /// Pairs adjacent rows of `data` and partitions the pairs into `blocks` blocks.
-fn adjacent(data: Data, blocks: usize) -> Data {
+fn pair_adjacent_rows(data: Data, blocks: usize) -> Data {
     pair_rows(data, "test", &Pairing::Adjacent, blocks, false).unwrap()
 }
 
 #[test]
 fn held_out_pairs_are_independent_of_block_boundaries() {
-    let config = Config { source: Source::Adjacent, held_out: 0.15, ..descent() };
-    let held = |input_blocks: usize, blocks: usize| {
-        let model = new_model(&config, adjacent(synthetic(200, 3, input_blocks, 8), blocks), 1);
-        let mut held = Vec::new();
+    let config = Config { source: PairSource::Adjacent, held_out: 0.15, ..descent_config() };
+    let held_out_pairs = |input_blocks: usize, blocks: usize| {
+        let model =
+            new_model(&config, pair_adjacent_rows(synthetic_data(200, 3, input_blocks, 8), blocks), 1);
+        let mut held_out_pairs = Vec::new();
         for (block, pairs) in model.blocks().iter().zip(&model.locals) {
             let rows = Rows::of(block).unwrap();
-            for at in pairs.trained()..pairs.rows.len() {
+            for index in pairs.train_count()..pairs.rows.len() {
                 let mut difference = Vec::new();
-                rows.difference(pairs.rows[at], |_, value| difference.push(value.to_bits()));
-                held.push((difference, pairs.similar[at]));
+                rows.difference(pairs.rows[index], |_, value| difference.push(value.to_bits()));
+                held_out_pairs.push((difference, pairs.similar[index]));
             }
         }
-        held.sort();
-        held
+        held_out_pairs.sort();
+        held_out_pairs
     };
-    let (one, many) = (held(1, 1), held(3, 17));
-    assert_eq!((one.len(), &one), (15, &many));
-    let moments = |blocks| new_model(&config, adjacent(synthetic(200, 3, 2, 8), blocks), 1);
+    let (one_block, many_blocks) = (held_out_pairs(1, 1), held_out_pairs(3, 17));
+    assert_eq!((one_block.len(), &one_block), (15, &many_blocks));
+    let model_with_blocks =
+        |blocks| new_model(&config, pair_adjacent_rows(synthetic_data(200, 3, 2, 8), blocks), 1);
     let scales = |model: &Serial<Dml>| model.algorithm.scales(&model.params);
-    let (one, many) = (scales(&moments(1)), scales(&moments(17)));
-    assert!(one.iter().zip(&many).all(|(one, many)| (one / many - 1.0).abs() < 1e-6), "{one:?} {many:?}");
+    let (one_block, many_blocks) = (scales(&model_with_blocks(1)), scales(&model_with_blocks(17)));
+    assert!(
+        one_block.iter().zip(&many_blocks).all(|(a, b)| (a / b - 1.0).abs() < 1e-6),
+        "{one_block:?} {many_blocks:?}"
+    );
 }
 
 #[test]
 fn explicit_pairs_train_on_one_or_several_lanes() {
-    let config = Config { source: Source::Adjacent, ..descent() };
+    let config = Config { source: PairSource::Adjacent, ..descent_config() };
     for lanes in [1, 3] {
-        let (train, rows) = (adjacent(synthetic(800, 8, 1, 1), 6), synthetic(300, 8, 1, 2));
+        let (train, rows) =
+            (pair_adjacent_rows(synthetic_data(800, 8, 1, 1), 6), synthetic_data(300, 8, 1, 2));
         let mut model = new_model(&config, train, lanes);
         let error = |model: &Serial<Dml>| {
             model.algorithm.knn_error(&model.params, &rows.blocks, &rows.blocks, 4).unwrap()
@@ -572,28 +590,31 @@ fn explicit_pairs_train_on_one_or_several_lanes() {
 
 #[test]
 fn test_metrics_are_independent_of_block_boundaries() {
-    let mut model = new_model(&descent(), synthetic(300, 6, 3, 1), 1);
+    let mut model = new_model(&descent_config(), synthetic_data(300, 6, 3, 1), 1);
     (0..3).for_each(|_| model.epoch().unwrap());
     // Sort by class, so that a single block cannot form dissimilar pairs.
-    let mut order: Vec<(u32, Vec<f32>)> = Vec::new();
-    if let Contents::Dense(rows) = &synthetic(120, 6, 1, 7).blocks[0].contents {
-        order = rows.classes.iter().copied().zip(rows.values.chunks(6).map(<[f32]>::to_vec)).collect();
+    let mut sorted_rows: Vec<(u32, Vec<f32>)> = Vec::new();
+    if let Contents::Dense(rows) = &synthetic_data(120, 6, 1, 7).blocks[0].contents {
+        sorted_rows = rows.classes.iter().copied().zip(rows.values.chunks(6).map(<[f32]>::to_vec)).collect();
     }
-    order.sort_by_key(|row| row.0);
-    let classes: Vec<u32> = order.iter().map(|row| row.0).collect();
-    let values: Vec<f32> = order.into_iter().flat_map(|row| row.1).collect();
-    let measured = |input_blocks: usize, blocks: usize| {
+    sorted_rows.sort_by_key(|row| row.0);
+    let classes: Vec<u32> = sorted_rows.iter().map(|row| row.0).collect();
+    let values: Vec<f32> = sorted_rows.into_iter().flat_map(|row| row.1).collect();
+    let test_metrics = |input_blocks: usize, blocks: usize| {
         let test =
             pair_rows(data(&values, &classes, input_blocks), "test", &Pairing::Labels, blocks, true).unwrap();
         let metrics = model.metrics(Some(&test));
         ["test_pair_loss", "test_pair_accuracy"]
             .map(|name| metrics.iter().find(|metric| metric.0 == name).unwrap().1)
     };
-    let one = measured(1, 1);
+    let single_block = test_metrics(1, 1);
     for (input_blocks, blocks) in [(7, 1), (1, 20), (40, 240)] {
-        let other = measured(input_blocks, blocks);
-        assert!((other[0] / one[0] - 1.0).abs() < 1e-12, "{input_blocks} {blocks}: {one:?} {other:?}");
-        assert_eq!(other[1], one[1], "{input_blocks} {blocks}");
+        let other = test_metrics(input_blocks, blocks);
+        assert!(
+            (other[0] / single_block[0] - 1.0).abs() < 1e-12,
+            "{input_blocks} {blocks}: {single_block:?} {other:?}"
+        );
+        assert_eq!(other[1], single_block[1], "{input_blocks} {blocks}");
     }
 }
 
@@ -604,17 +625,17 @@ fn missing_similar_or_dissimilar_pairs_are_rejected() {
         assert_eq!(error.status(), 2);
         assert!(parts.iter().all(|part| error.to_string().contains(part)), "{error}");
     };
-    let values: Vec<f32> = (0..16).map(|at| at as f32).collect();
+    let values: Vec<f32> = (0..16).map(|index| index as f32).collect();
     let one_class = data(&values, &[1; 8], 1);
-    assert_rejected(&descent(), one_class.clone(), &["no dissimilar pair", "1 blocks", "pairs_file"]);
+    assert_rejected(&descent_config(), one_class.clone(), &["no dissimilar pair", "1 blocks", "pairs_file"]);
     let one_row_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 8);
-    assert_rejected(&descent(), one_row_per_block, &["no pair to train on", "8 blocks", "--blocks"]);
+    assert_rejected(&descent_config(), one_row_per_block, &["no pair to train on", "8 blocks", "--blocks"]);
     let distinct_classes_per_block = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 4);
-    assert_rejected(&descent(), distinct_classes_per_block, &["no similar pair", "4 blocks"]);
-    let explicit_pairs = Config { source: Source::Adjacent, ..descent() };
+    assert_rejected(&descent_config(), distinct_classes_per_block, &["no similar pair", "4 blocks"]);
+    let explicit_pairs = Config { source: PairSource::Adjacent, ..descent_config() };
     assert_rejected(
         &explicit_pairs,
-        adjacent(one_class.clone(), 2),
+        pair_adjacent_rows(one_class.clone(), 2),
         &["no dissimilar pair", "source=adjacent", "held out (0.1"],
     );
     assert_rejected(&explicit_pairs, one_class, &["read without pairs", "Model::reading"]);

@@ -12,7 +12,7 @@ pub(super) type Chunk = [f32; CHUNK_LEN];
 
 /// Rows of factors, zero-padded to a multiple of the chunk size.
 #[derive(Clone, Debug)]
-pub(super) struct Rows {
+pub(super) struct PaddedRows {
     /// The row length without padding.
     rank: usize,
     /// The number of chunks per row.
@@ -20,15 +20,15 @@ pub(super) struct Rows {
     values: Vec<Chunk>,
 }
 
-impl Rows {
-    pub(super) fn new(count: usize, rank: usize) -> Rows {
+impl PaddedRows {
+    pub(super) fn new(count: usize, rank: usize) -> PaddedRows {
         let chunks = rank.div_ceil(CHUNK_LEN);
-        Rows { rank, chunks, values: vec![[0.0; CHUNK_LEN]; count * chunks] }
+        PaddedRows { rank, chunks, values: vec![[0.0; CHUNK_LEN]; count * chunks] }
     }
 
     /// Copies rows `range` of a table with `rank` columns.
-    pub(super) fn from_table(table: Table<f32>, range: Range<usize>, rank: usize) -> Rows {
-        let mut rows = Rows::new(range.len(), rank);
+    pub(super) fn from_table(table: Table<f32>, range: Range<usize>, rank: usize) -> PaddedRows {
+        let mut rows = PaddedRows::new(range.len(), rank);
         for (index, row) in range.enumerate() {
             rows.row_mut(index).as_flattened_mut()[..rank].copy_from_slice(table.row(row));
         }
@@ -66,9 +66,9 @@ impl Rows {
     }
 
     /// Returns the Gram matrix Σ y yᵀ, summed over all rows y.
-    pub(super) fn gram(&self) -> Rows {
+    pub(super) fn gram(&self) -> PaddedRows {
         let (stride, count) = (self.chunks * CHUNK_LEN, self.count());
-        let (values, mut gram) = (self.values.as_flattened(), Rows::new(self.rank, self.rank));
+        let (values, mut gram) = (self.values.as_flattened(), PaddedRows::new(self.rank, self.rank));
         let mut product = Product::new(isa::level());
         product.left(values, [1, stride], self.rank, count).right(values, [1, stride], self.rank, count);
         product.add_to(gram.values.as_flattened_mut(), stride);
@@ -121,7 +121,7 @@ impl CountLists {
     }
 
     /// Returns the number of distinct pairs with a positive count.
-    pub(super) fn pairs(&self) -> usize {
+    pub(super) fn pair_count(&self) -> usize {
         self.ids.len()
     }
 

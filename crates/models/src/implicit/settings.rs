@@ -51,8 +51,8 @@ impl Config {
             return usage(format!("alpha = {}; it must be a finite number above 0", self.alpha));
         }
         if !(self.regularisation.is_finite() && self.regularisation >= 0.0) {
-            let given = self.regularisation;
-            return usage(format!("regularisation = {given}; it must be a finite number of at least 0"));
+            let penalty = self.regularisation;
+            return usage(format!("regularisation = {penalty}; it must be a finite number of at least 0"));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 //! chunks, which stay in registers. Sums have a fixed order and multiply-adds are fused, so results are
 //! bitwise identical on all instruction sets.
 
-use super::rows::{CHUNK_LEN, Chunk, CountLists, Rows};
+use super::rows::{CHUNK_LEN, Chunk, CountLists, PaddedRows};
 use dunlin_math::simd::{Kernel, Simd};
 
 /// The maximum number of chunks in a panel.
@@ -16,7 +16,7 @@ const MAX_PANEL_CHUNKS: usize = 4;
 pub(super) const CG_STEPS: usize = 3;
 
 /// Calls `$function::<C>` for a panel of C chunks.
-macro_rules! by_chunks {
+macro_rules! dispatch_panel_width {
     ($count:expr, $function:ident($($argument:expr),*)) => {
         match $count {
             1 => $function::<S, 1>($($argument),*),
@@ -29,10 +29,10 @@ macro_rules! by_chunks {
 
 /// Sets `out[n]` to the dot product of `x` with row `ids[n]` of `rows`, for every n.
 #[inline(always)]
-fn dots<S: Simd>(simd: S, rows: &Rows, ids: &[u32], x: &[Chunk], out: &mut [f32]) {
+fn dot_rows<S: Simd>(simd: S, rows: &PaddedRows, ids: &[u32], x: &[Chunk], out: &mut [f32]) {
     let mut start = 0;
     for panel in x.chunks(MAX_PANEL_CHUNKS) {
-        by_chunks!(panel.len(), dots_panel(simd, rows, start, ids, panel, out));
+        dispatch_panel_width!(panel.len(), dot_rows_panel(simd, rows, start, ids, panel, out));
         start += MAX_PANEL_CHUNKS;
     }
 }
@@ -40,9 +40,9 @@ fn dots<S: Simd>(simd: S, rows: &Rows, ids: &[u32], x: &[Chunk], out: &mut [f32]
 /// Computes the dot products over C chunks starting at `start`. The first panel overwrites `out`, and later
 /// panels add to it.
 #[inline(always)]
-fn dots_panel<S: Simd, const C: usize>(
+fn dot_rows_panel<S: Simd, const C: usize>(
     simd: S,
-    rows: &Rows,
+    rows: &PaddedRows,
     start: usize,
     ids: &[u32],
     panel: &[Chunk],
@@ -59,8 +59,8 @@ fn dots_panel<S: Simd, const C: usize>(
         for c in 0..C {
             sum = simd.fma(simd.floats(&row[c]), x[c], sum);
         }
-        let before = if start == 0 { 0.0 } else { *out };
-        *out = before + simd.total(sum);
+        let partial_sum = if start == 0 { 0.0 } else { *out };
+        *out = partial_sum + simd.total(sum);
     }
 }
 
@@ -76,10 +76,10 @@ fn dot<S: Simd>(simd: S, left: &[Chunk], right: &[Chunk]) -> f32 {
 
 /// Adds `weights[n]` times row `ids[n]` of `rows` to `out`, for every n.
 #[inline(always)]
-fn add_weighted_rows<S: Simd>(simd: S, rows: &Rows, ids: &[u32], weights: &[f32], out: &mut [Chunk]) {
+fn add_weighted_rows<S: Simd>(simd: S, rows: &PaddedRows, ids: &[u32], weights: &[f32], out: &mut [Chunk]) {
     let mut start = 0;
     for panel in out.chunks_mut(MAX_PANEL_CHUNKS) {
-        by_chunks!(panel.len(), add_weighted_panel(simd, rows, start, ids, weights, panel));
+        dispatch_panel_width!(panel.len(), add_weighted_panel(simd, rows, start, ids, weights, panel));
         start += MAX_PANEL_CHUNKS;
     }
 }
@@ -88,7 +88,7 @@ fn add_weighted_rows<S: Simd>(simd: S, rows: &Rows, ids: &[u32], weights: &[f32]
 #[inline(always)]
 fn add_weighted_panel<S: Simd, const C: usize>(
     simd: S,
-    rows: &Rows,
+    rows: &PaddedRows,
     start: usize,
     ids: &[u32],
     weights: &[f32],
@@ -113,19 +113,20 @@ fn add_weighted_panel<S: Simd, const C: usize>(
 
 /// The kind of sum to compute over the observed pairs of a row x.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Part {
+pub(super) enum SumKind {
     /// Their contribution to the residual of the linear system, Σ (1 + w − w x·y) y.
     Residual,
     /// Their contribution to the product of the system matrix with x, Σ w (x·y) y.
     Product,
 }
 
-/// A kernel that passes the sum `part` to `out` for each row r that has counts, with x = row r of `unknowns`.
+/// A kernel that passes the sum that `kind` selects to `out` for each row r that has counts, with x = row r
+/// of `unknowns`.
 pub(super) struct PartialSums<'a, Out> {
     pub(super) lists: &'a CountLists,
-    pub(super) unknowns: &'a Rows,
-    pub(super) fixed: &'a Rows,
-    pub(super) part: Part,
+    pub(super) unknowns: &'a PaddedRows,
+    pub(super) fixed: &'a PaddedRows,
+    pub(super) kind: SumKind,
     pub(super) out: Out,
 }
 
@@ -139,7 +140,7 @@ impl<Out: FnMut(usize, &[f32])> Kernel for PartialSums<'_, Out> {
             sums.fill([0.0; CHUNK_LEN]);
             add_partial_sum(
                 simd,
-                self.part,
+                self.kind,
                 self.lists.row(row),
                 self.unknowns.row(row),
                 self.fixed,
@@ -154,19 +155,19 @@ impl<Out: FnMut(usize, &[f32])> Kernel for PartialSums<'_, Out> {
 #[inline(always)]
 fn add_partial_sum<S: Simd>(
     simd: S,
-    part: Part,
+    kind: SumKind,
     (ids, weights): (&[u32], &[f32]),
     x: &[Chunk],
-    fixed: &Rows,
+    fixed: &PaddedRows,
     scratch: &mut Vec<f32>,
     sums: &mut [Chunk],
 ) {
     scratch.resize(ids.len(), 0.0);
-    dots(simd, fixed, ids, x, scratch);
+    dot_rows(simd, fixed, ids, x, scratch);
     for (product, weight) in scratch.iter_mut().zip(weights) {
-        *product = match part {
-            Part::Residual => 1.0 + weight - weight * *product,
-            Part::Product => weight * *product,
+        *product = match kind {
+            SumKind::Residual => 1.0 + weight - weight * *product,
+            SumKind::Product => weight * *product,
         };
     }
     add_weighted_rows(simd, fixed, ids, scratch, sums);
@@ -181,9 +182,9 @@ fn add_partial_sum<S: Simd>(
 /// The sums are over the observed pairs of x. `gram` is G, the Gram matrix of all rows of `fixed`.
 pub(super) struct SolveRows<'a> {
     pub(super) lists: &'a CountLists,
-    pub(super) unknowns: &'a mut Rows,
-    pub(super) fixed: &'a Rows,
-    pub(super) gram: &'a Rows,
+    pub(super) unknowns: &'a mut PaddedRows,
+    pub(super) fixed: &'a PaddedRows,
+    pub(super) gram: &'a PaddedRows,
     pub(super) penalty: f32,
 }
 
@@ -203,7 +204,7 @@ impl Kernel for SolveRows<'_> {
                 continue;
             }
             residual.fill([0.0; CHUNK_LEN]);
-            add_partial_sum(simd, Part::Residual, lists, x, self.fixed, &mut scratch, &mut residual);
+            add_partial_sum(simd, SumKind::Residual, lists, x, self.fixed, &mut scratch, &mut residual);
             product.fill([0.0; CHUNK_LEN]);
             add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), &mut product);
             zip_apply(&mut residual, &product, |residual, product| residual - product);
@@ -214,7 +215,7 @@ impl Kernel for SolveRows<'_> {
                 product.fill([0.0; CHUNK_LEN]);
                 add_partial_sum(
                     simd,
-                    Part::Product,
+                    SumKind::Product,
                     lists,
                     &direction,
                     self.fixed,
@@ -225,18 +226,20 @@ impl Kernel for SolveRows<'_> {
                 zip_apply(&mut product, &direction, |product, direction| {
                     self.penalty.mul_add(direction, product)
                 });
-                let Some(next) = cg_step(simd, x, &mut residual, &mut direction, &product, squared_residual)
+                let Some(next_squared_residual) =
+                    cg_step(simd, x, &mut residual, &mut direction, &product, squared_residual)
                 else {
                     break;
                 };
-                squared_residual = next;
+                squared_residual = next_squared_residual;
             }
         }
     }
 }
 
-/// Takes one conjugate-gradient step from x. `product` is the system matrix times `direction`, and `squared_residual` is
-/// the squared norm of `residual`. Returns the new squared norm, or `None` if x has converged.
+/// Takes one conjugate-gradient step from x. `product` is the system matrix times `direction`, and
+/// `squared_residual` is the squared norm of `residual`. Returns the new squared norm, or `None` if x has
+/// converged.
 #[inline(always)]
 fn cg_step<S: Simd>(
     simd: S,
@@ -253,10 +256,10 @@ fn cg_step<S: Simd>(
     let step_size = squared_residual / curvature;
     zip_apply(x, direction, |x, direction| step_size.mul_add(direction, x));
     zip_apply(residual, product, |residual, product| (-step_size).mul_add(product, residual));
-    let next = dot(simd, residual, residual);
-    let beta = next / squared_residual;
+    let next_squared_residual = dot(simd, residual, residual);
+    let beta = next_squared_residual / squared_residual;
     zip_apply(direction, residual, |direction, residual| beta.mul_add(direction, residual));
-    Some(next)
+    Some(next_squared_residual)
 }
 
 #[inline(always)]
@@ -269,16 +272,16 @@ fn zip_apply(target: &mut [Chunk], operand: &[Chunk], op: impl Fn(f32, f32) -> f
 }
 
 /// A kernel that updates the items once `sums` holds the contributions of all lanes. The first clock
-/// (`is_start`) computes residuals and search directions, and later clocks take one step each. `gram` is the
-/// users' Gram matrix.
+/// (`is_first_clock`) computes residuals and search directions, and later clocks take one step each. `gram`
+/// is the users' Gram matrix.
 pub(super) struct ItemStep<'a> {
-    pub(super) is_start: bool,
-    pub(super) gram: &'a Rows,
+    pub(super) is_first_clock: bool,
+    pub(super) gram: &'a PaddedRows,
     pub(super) penalty: f32,
-    pub(super) x: &'a mut Rows,
-    pub(super) residual: &'a mut Rows,
-    pub(super) direction: &'a mut Rows,
-    pub(super) sums: &'a mut Rows,
+    pub(super) x: &'a mut PaddedRows,
+    pub(super) residual: &'a mut PaddedRows,
+    pub(super) direction: &'a mut PaddedRows,
+    pub(super) sums: &'a mut PaddedRows,
 }
 
 impl Kernel for ItemStep<'_> {
@@ -291,7 +294,7 @@ impl Kernel for ItemStep<'_> {
             let (x, residual, direction) =
                 (self.x.row_mut(item), self.residual.row_mut(item), self.direction.row_mut(item));
             let product = self.sums.row_mut(item);
-            if self.is_start {
+            if self.is_first_clock {
                 // An item without counts has a zero right-hand side, so it converges to 0.
                 direction.fill([0.0; CHUNK_LEN]);
                 add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), direction);
@@ -312,9 +315,9 @@ impl Kernel for ItemStep<'_> {
 /// `gram` = Σ y yᵀ, as if no pair were observed, and then corrects for the observed pairs.
 pub(super) struct WeightedLoss<'a> {
     pub(super) lists: &'a CountLists,
-    pub(super) users: &'a Rows,
-    pub(super) items: &'a Rows,
-    pub(super) gram: &'a Rows,
+    pub(super) users: &'a PaddedRows,
+    pub(super) items: &'a PaddedRows,
+    pub(super) gram: &'a PaddedRows,
 }
 
 impl Kernel for WeightedLoss<'_> {
@@ -331,7 +334,7 @@ impl Kernel for WeightedLoss<'_> {
             add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), &mut product);
             total += f64::from(dot(simd, x, &product));
             scores.resize(ids.len(), 0.0);
-            dots(simd, self.items, ids, x, &mut scores);
+            dot_rows(simd, self.items, ids, x, &mut scores);
             for (score, weight) in scores.iter().zip(weights) {
                 total += f64::from((1.0 + weight) * (1.0 - score) * (1.0 - score) - score * score);
             }

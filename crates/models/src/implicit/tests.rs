@@ -45,8 +45,9 @@ fn table(params: &Params, table: usize) -> Vec<Vec<f64>> {
 fn counts(data: &Data) -> Vec<Vec<f64>> {
     let mut matrix = vec![vec![0.0; data.shape.columns]; data.shape.rows];
     for ratings in data.blocks.iter().filter_map(ratings) {
-        for at in 0..ratings.users.len() {
-            matrix[ratings.users[at] as usize][ratings.items[at] as usize] += f64::from(ratings.ratings[at]);
+        for index in 0..ratings.users.len() {
+            matrix[ratings.users[index] as usize][ratings.items[index] as usize] +=
+                f64::from(ratings.ratings[index]);
         }
     }
     matrix
@@ -69,23 +70,23 @@ fn objective(counts: &[Vec<f64>], users: &[Vec<f64>], items: &[Vec<f64>], config
 fn converges_to_stationary_point_and_reports_exact_objective() {
     let (train, _) = clicks(40, 30, 1);
     let counts = counts(&train);
-    let mut model = Serial::<Implicit>::new(&config(), train, 1, CLOCKS, 1).unwrap();
-    let mut last = f64::INFINITY;
+    let mut model = Serial::<Implicit>::new(&config(), train, 1, CLOCKS_PER_EPOCH, 1).unwrap();
+    let mut last_objective = f64::INFINITY;
     for _ in 0..150 {
         model.epoch().unwrap();
         let actual = model.metrics(None)[0].1 * 40.0;
-        assert!(actual <= last * 1.0001, "{actual} after {last}");
-        last = actual;
+        assert!(actual <= last_objective * 1.0001, "{actual} after {last_objective}");
+        last_objective = actual;
     }
     let (users, items) = (table(&model.params, USERS), table(&model.params, ITEMS));
     let expected = objective(&counts, &users, &items, &config());
-    assert!((last / expected - 1.0).abs() < 1e-4, "{last} {expected}");
+    assert!((last_objective / expected - 1.0).abs() < 1e-4, "{last_objective} {expected}");
     for (row, factor) in [(0, 0), (7, 3), (29, 4)] {
-        let gradient = |side: usize| {
+        let gradient = |table_index: usize| {
             let shifted_objective = |change: f64| {
-                let mut sides = [users.clone(), items.clone()];
-                sides[side][row][factor] += change;
-                objective(&counts, &sides[0], &sides[1], &config())
+                let mut factors = [users.clone(), items.clone()];
+                factors[table_index][row][factor] += change;
+                objective(&counts, &factors[0], &factors[1], &config())
             };
             (shifted_objective(1e-4) - shifted_objective(-1e-4)) / 2e-4
         };
@@ -97,19 +98,20 @@ fn converges_to_stationary_point_and_reports_exact_objective() {
 fn three_lanes_match_one_lane() {
     let (train, test) = clicks(60, 30, 3);
     let (one_block, _) = clicks(60, 30, 1);
-    let mut one = Serial::<Implicit>::new(&config(), one_block, 1, CLOCKS, 1).unwrap();
-    let mut three = Serial::<Implicit>::new(&config(), train, 3, CLOCKS, 1).unwrap();
+    let mut one_lane = Serial::<Implicit>::new(&config(), one_block, 1, CLOCKS_PER_EPOCH, 1).unwrap();
+    let mut three_lanes = Serial::<Implicit>::new(&config(), train, 3, CLOCKS_PER_EPOCH, 1).unwrap();
     for _ in 0..4 {
-        one.epoch().unwrap();
-        three.epoch().unwrap();
+        one_lane.epoch().unwrap();
+        three_lanes.epoch().unwrap();
     }
-    for side in [USERS, ITEMS] {
-        let (one, three) = (table(&one.params, side), table(&three.params, side));
-        one.iter().flatten().zip(three.iter().flatten()).for_each(|(one, three)| {
-            assert!((one - three).abs() < 1e-3, "{side}: {one} {three}");
+    for table_index in [USERS, ITEMS] {
+        let (one_lane, three_lanes) =
+            (table(&one_lane.params, table_index), table(&three_lanes.params, table_index));
+        one_lane.iter().flatten().zip(three_lanes.iter().flatten()).for_each(|(expected, actual)| {
+            assert!((expected - actual).abs() < 1e-3, "{table_index}: {expected} {actual}");
         });
     }
-    assert!(three.metrics(Some(&test)).len() == 5);
+    assert!(three_lanes.metrics(Some(&test)).len() == 5);
 }
 
 /// Compares the ranking metrics with a full sort of every user's scores.
@@ -117,7 +119,7 @@ fn three_lanes_match_one_lane() {
 fn ranking_metrics_exclude_training_items() {
     let (train, test) = clicks(40, 30, 1);
     let (seen, held_out) = (counts(&train), counts(&test));
-    let mut model = Serial::<Implicit>::new(&config(), train, 1, CLOCKS, 1).unwrap();
+    let mut model = Serial::<Implicit>::new(&config(), train, 1, CLOCKS_PER_EPOCH, 1).unwrap();
     (0..5).for_each(|_| model.epoch().unwrap());
     let (users, items) = (table(&model.params, USERS), table(&model.params, ITEMS));
     let (mut sums, mut user_count) = ([0.0; 4], 0.0);
@@ -154,18 +156,18 @@ fn duplicate_pairs_are_summed_and_negative_counts_cancel() {
         let options = ReadOptions { blocks: 1, ..ReadOptions::default() };
         Data::from_ratings(ratings, names.clone(), &options, None).unwrap()
     };
-    let twice =
+    let with_duplicates =
         Ratings { users: vec![0, 1, 0, 0], items: vec![2, 1, 2, 0], ratings: vec![1.0, 1.0, 2.0, 0.0] };
-    let once = Ratings { users: vec![0, 1], items: vec![2, 1], ratings: vec![3.0, 1.0] };
-    let trained = |ratings| {
-        let mut model = Serial::<Implicit>::new(&config(), data(ratings), 1, CLOCKS, 1).unwrap();
+    let deduplicated = Ratings { users: vec![0, 1], items: vec![2, 1], ratings: vec![3.0, 1.0] };
+    let train_factors = |ratings| {
+        let mut model = Serial::<Implicit>::new(&config(), data(ratings), 1, CLOCKS_PER_EPOCH, 1).unwrap();
         (0..3).for_each(|_| model.epoch().unwrap());
         [table(&model.params, USERS), table(&model.params, ITEMS)]
     };
-    assert_eq!(trained(twice), trained(once.clone()));
+    assert_eq!(train_factors(with_duplicates), train_factors(deduplicated.clone()));
     let with_negative_count =
         Ratings { users: vec![0, 1, 0, 0], items: vec![2, 1, 0, 0], ratings: vec![3.0, 1.0, 1.0, -2.0] };
-    assert_eq!(trained(with_negative_count), trained(once));
+    assert_eq!(train_factors(with_negative_count), train_factors(deduplicated));
 }
 
 #[test]
@@ -177,7 +179,7 @@ fn settings_are_checked() {
         Config { alpha: 0.0, ..config() },
         Config { regularisation: f64::NAN, ..config() },
     ] {
-        let result = Serial::<Implicit>::new(&invalid, data.clone(), 1, CLOCKS, 1);
+        let result = Serial::<Implicit>::new(&invalid, data.clone(), 1, CLOCKS_PER_EPOCH, 1);
         assert!(matches!(result.err(), Some(Error::Usage(_))), "{invalid:?}");
     }
     let mut model = Serial::<Implicit>::new(&config(), data, 1, 1, 1).unwrap();

@@ -14,7 +14,7 @@ use super::kernel::Nearest;
 use dunlin::data::Rows;
 
 /// An upper bound on the relative rounding error of the cumulative drifts.
-const ROUNDING: f64 = 1e-12;
+const DRIFT_ROUNDING_ERROR: f64 = 1e-12;
 
 /// The distances that the centers have moved, summed over clocks.
 #[derive(Debug)]
@@ -22,12 +22,12 @@ pub(super) struct Drifts {
     /// The cumulative movement of each center.
     per_center: Vec<f64>,
     /// For each center, the sum over clocks of the largest movement of any other center.
-    others: Vec<f64>,
+    max_of_others: Vec<f64>,
 }
 
 impl Drifts {
     pub(super) fn new(clusters: usize) -> Drifts {
-        Drifts { per_center: vec![0.0; clusters], others: vec![0.0; clusters] }
+        Drifts { per_center: vec![0.0; clusters], max_of_others: vec![0.0; clusters] }
     }
 
     /// Adds one clock's movements, given their squares.
@@ -38,11 +38,12 @@ impl Drifts {
         let farthest_moved =
             (0..shifts.len()).reduce(|best, k| if shifts[k] > shifts[best] { k } else { best });
         let farthest_moved = farthest_moved.unwrap_or(0);
-        let others = shifts.iter().enumerate().filter(|(k, _)| *k != farthest_moved);
-        let second_largest = others.fold(0.0, |max, (_, shift)| shift.max(max));
+        let other_shifts = shifts.iter().enumerate().filter(|(k, _)| *k != farthest_moved);
+        let second_largest = other_shifts.fold(0.0, |max, (_, shift)| shift.max(max));
         for (k, shift) in shifts.iter().enumerate() {
             self.per_center[k] += shift;
-            self.others[k] += if k == farthest_moved { second_largest } else { shifts[farthest_moved] };
+            self.max_of_others[k] +=
+                if k == farthest_moved { second_largest } else { shifts[farthest_moved] };
         }
     }
 }
@@ -60,14 +61,14 @@ impl Bounds {
         }
         let may_have_changed = |row: &u32| {
             let (cluster, [upper, lower]) = (clusters[*row as usize] as usize, self.0[*row as usize]);
-            let (per_center, others) = (drifts.per_center[cluster], drifts.others[cluster]);
-            upper + per_center + ROUNDING * (per_center + others) >= lower - others
+            let (per_center, max_of_others) = (drifts.per_center[cluster], drifts.max_of_others[cluster]);
+            upper + per_center + DRIFT_ROUNDING_ERROR * (per_center + max_of_others) >= lower - max_of_others
         };
         rows.filter(may_have_changed).collect()
     }
 
-    /// Updates the bounds of the rows `selected` from the search results `results`. `squared_norms` holds ‖x‖² for the
-    /// whole block.
+    /// Updates the bounds of the rows `selected` from the search results `results`. `squared_norms` holds
+    /// ‖x‖² for the whole block.
     pub(super) fn update(
         &mut self,
         (rows, squared_norms): (Rows, &[f64]),
@@ -77,13 +78,15 @@ impl Bounds {
     ) {
         self.0.resize(squared_norms.len(), [f64::INFINITY, 0.0]);
         for (row, result) in selected.iter().map(|row| *row as usize).zip(results) {
-            let margin =
-                |score: f32| f64::from(centers.margin(squared_norms[row] as f32, score, rows.stored(row)));
+            let margin = |score: f32| {
+                f64::from(centers.rounding_margin(squared_norms[row] as f32, score, rows.stored(row)))
+            };
             let distance = |score: f64| (squared_norms[row] + 2.0 * score).max(0.0).sqrt();
             let (score, cluster) = (result.score, result.cluster as usize);
-            let nearest = distance(score + margin(score as f32));
-            let next = distance(f64::from(result.next) - margin(result.next));
-            self.0[row] = [nearest - drifts.per_center[cluster], next + drifts.others[cluster]];
+            let upper_bound = distance(score + margin(score as f32));
+            let lower_bound = distance(f64::from(result.runner_up_score) - margin(result.runner_up_score));
+            self.0[row] =
+                [upper_bound - drifts.per_center[cluster], lower_bound + drifts.max_of_others[cluster]];
         }
     }
 

@@ -45,14 +45,17 @@ impl<'a> Centers<'a> {
         };
         let mut half_norms = vec![[f32::INFINITY; 16]; stride / 16];
         isa::run(HalfNorms { flat: &flat, stride, half_norms: &mut half_norms });
-        for (at, half) in half_norms.as_flattened_mut().iter_mut().enumerate() {
-            if sizes.get(at).is_none_or(|size| *size <= 0.0) {
-                *half = f32::INFINITY;
+        for (index, half_norm) in half_norms.as_flattened_mut().iter_mut().enumerate() {
+            if sizes.get(index).is_none_or(|size| *size <= 0.0) {
+                *half_norm = f32::INFINITY;
             }
         }
         let relative_error = 2.0 * rounding_error(table.rows() / 4);
-        let largest =
-            half_norms.iter().flatten().filter(|half| half.is_finite()).fold(0.0f32, |a, b| a.max(*b));
+        let largest = half_norms
+            .iter()
+            .flatten()
+            .filter(|half_norm| half_norm.is_finite())
+            .fold(0.0f32, |a, b| a.max(*b));
         let max_absolute_error = relative_error * largest;
         Centers {
             flat,
@@ -79,19 +82,19 @@ impl<'a> Centers<'a> {
     /// Returns ½‖c‖² in double precision, infinite wherever `half_norms` is.
     pub(super) fn exact_half_norms(&self) -> &[f64] {
         self.exact_half_norms.get_or_init(|| {
-            let initial = |half: &f32| if half.is_finite() { 0.0 } else { f64::INFINITY };
-            let mut half_norms: Vec<f64> = self.half_norms.as_flattened().iter().map(initial).collect();
+            let initial_value = |half_norm: &f32| if half_norm.is_finite() { 0.0 } else { f64::INFINITY };
+            let mut half_norms: Vec<f64> = self.half_norms.as_flattened().iter().map(initial_value).collect();
             for feature_row in self.flat.chunks_exact(self.stride) {
-                for (half, center) in half_norms.iter_mut().zip(feature_row) {
-                    *half += 0.5 * f64::from(*center) * f64::from(*center);
+                for (half_norm, center) in half_norms.iter_mut().zip(feature_row) {
+                    *half_norm += 0.5 * f64::from(*center) * f64::from(*center);
                 }
             }
             half_norms
         })
     }
 
-    /// Returns the values of `feature` for `V` groups of 16 centers, starting at group `first`, or `None` if the feature is out of
-    /// range.
+    /// Returns the values of `feature` for `V` groups of 16 centers, starting at group `first`, or `None` if
+    /// the feature is out of range.
     #[inline(always)]
     pub(super) fn vectors<const V: usize>(&self, feature: usize, first: usize) -> Option<&[[f32; 16]; V]> {
         let start = feature * self.stride + first * 16;
@@ -110,7 +113,7 @@ impl<'a> Centers<'a> {
     /// ‖c‖ ≤ ‖x‖ + d        ‖c‖² ≤ 4 (‖x‖² + score)        ‖x‖ ‖c‖ ≤ 5/2 ‖x‖² + 2 score
     /// ```
     #[inline(always)]
-    pub(super) fn margin(&self, squared_norm: f32, score: f32, entries: usize) -> f32 {
+    pub(super) fn rounding_margin(&self, squared_norm: f32, score: f32, entries: usize) -> f32 {
         let score = if score > 0.0 { score } else { 0.0 };
         let half_norm_error = self.relative_error * 2.0 * (squared_norm + score);
         rounding_error(entries) * (5.0 * squared_norm + 4.0 * score)
@@ -134,7 +137,7 @@ impl isa::Kernel for HalfNorms<'_> {
     /// Computes the half norms with four accumulators per center, indexed by feature modulo four.
     #[inline(always)]
     fn run(self) {
-        for (vector, half) in self.half_norms.iter_mut().enumerate() {
+        for (vector, half_norm) in self.half_norms.iter_mut().enumerate() {
             let mut sums = [[0.0f32; 16]; 4];
             for rows in self.flat.chunks(4 * self.stride) {
                 for (row, sums) in rows.chunks_exact(self.stride).zip(&mut sums) {
@@ -142,7 +145,8 @@ impl isa::Kernel for HalfNorms<'_> {
                     (0..16).for_each(|lane| sums[lane] += row[lane] * row[lane]);
                 }
             }
-            *half = std::array::from_fn(|i| 0.5 * ((sums[0][i] + sums[1][i]) + (sums[2][i] + sums[3][i])));
+            *half_norm =
+                std::array::from_fn(|i| 0.5 * ((sums[0][i] + sums[1][i]) + (sums[2][i] + sums[3][i])));
         }
     }
 }

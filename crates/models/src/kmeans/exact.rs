@@ -20,11 +20,11 @@ pub(super) struct ApproximateNearest {
     /// The score ½‖c‖² − x·c of that center.
     pub(super) score: f32,
     /// The minimum score of the other centers.
-    pub(super) next: f32,
+    pub(super) runner_up_score: f32,
 }
 
-/// Returns the nearest center of each row in `selected`, repeating the search in double precision where rounding
-/// may have decided the result in `approximate`. `squared_norms` holds ‖x‖² for all rows.
+/// Returns the nearest center of each row in `selected`, repeating the search in double precision where
+/// rounding may have decided the result in `approximate`. `squared_norms` holds ‖x‖² for all rows.
 pub(super) fn resolve_ties(
     rows: Rows,
     selected: &[u32],
@@ -50,10 +50,11 @@ impl isa::Kernel for ResolveTies<'_> {
     fn run(self) -> Vec<Nearest> {
         let (mut scores, mut nearest) = (Vec::new(), Vec::with_capacity(self.approximate.len()));
         for (row, approximate) in self.selected.iter().map(|row| *row as usize).zip(self.approximate) {
-            let ApproximateNearest { cluster, score, next } = *approximate;
-            let margin = self.centers.margin(self.squared_norms[row] as f32, score, self.rows.stored(row));
-            if next > score + margin || !score.is_finite() {
-                nearest.push(Nearest { cluster, score: f64::from(score), next });
+            let ApproximateNearest { cluster, score, runner_up_score } = *approximate;
+            let margin =
+                self.centers.rounding_margin(self.squared_norms[row] as f32, score, self.rows.stored(row));
+            if runner_up_score > score + margin || !score.is_finite() {
+                nearest.push(Nearest { cluster, score: f64::from(score), runner_up_score });
                 continue;
             }
             scores.clear();
@@ -65,7 +66,7 @@ impl isa::Kernel for ResolveTies<'_> {
             });
             // Double precision may select a different center, so the single-precision winner's score must
             // bound the scores of the others.
-            let mut best = Nearest { cluster: 0, score: f64::INFINITY, next: score };
+            let mut best = Nearest { cluster: 0, score: f64::INFINITY, runner_up_score: score };
             for (cluster, score) in scores.iter().enumerate() {
                 if *score < best.score {
                     (best.cluster, best.score) = (cluster as u32, *score);
@@ -117,13 +118,14 @@ pub(super) fn distances(rows: Rows, row_range: Range<usize>, center: &[f32], vis
                         let range = offsets[row] as usize..offsets[row + 1] as usize;
                         let (sum, covered_norm, covered_nonzeros) =
                             sparse_sums(&columns[range.clone()], &values[range], &center);
-                        // Add the features in which only the center is nonzero.
-                        let rest = if covered_nonzeros == center_nonzeros {
+                        // Add the features that the row's entries do not cover, where only the center is
+                        // nonzero.
+                        let uncovered_norm = if covered_nonzeros == center_nonzeros {
                             0.0
                         } else {
                             (center_norm - covered_norm).max(f64::EPSILON * center_norm)
                         };
-                        visit(row, sum + rest);
+                        visit(row, sum + uncovered_norm);
                     }
                 }
             }

@@ -2,20 +2,22 @@
 //! every data block and then sums the lanes' updates.
 //!
 //! k-means++ samples center k + 1 with probability D² / Σ D², where D² is a row's squared distance from the
-//! nearest of the centers 0..=k. The sampling is distributed over blocks as a *race* between exponential
-//! random variables. In one round, every block updates its D², draws an exponential time with rate Σ D² from
-//! the random stream of (block, round), and proposes one of its rows, sampled in proportion to D². The
-//! proposal with the earliest time wins. This is equivalent to sampling among all rows, and the result
-//! depends on the block boundaries but not on the lanes. In the next round, the block that holds the winning
-//! row writes it to a shared table. With several trials there is one race per trial, and a third round
-//! compares the winners (`kmeans/greedy.rs`).
+//! nearest of the centers 0..=k. The sampling is distributed over blocks as a *race*: the minimum of
+//! independent exponential random variables is attained by each with a probability proportional to its rate.
+//! In one round, every block updates its D², draws an exponential time with rate Σ D² from the random stream
+//! of (block, round), and proposes one of its rows, sampled in proportion to D². The proposal with the
+//! earliest time wins. This is equivalent to sampling among all rows, and the result depends on the block
+//! boundaries but not on the lanes. In the next round, the block that holds the winning row writes it to a
+//! shared table. With several trials there is one race per trial, and a third round compares the winners
+//! (`kmeans/greedy.rs`).
 //!
 //! With sample weights v, D² becomes v D². The first center, or all centers of a random initialization, are
 //! sampled in proportion to v before the first round.
 
 use super::exact::distances;
 use super::{
-    Assigned, CENTRES, CHOSEN, Kmeans, MOVED, ROUND, SIZES, STATE, Start, greedy, propose, take_proposals,
+    CENTERS, CHOSEN_ROW, InitMethod, Kmeans, MOVED_FRACTION, ROUND, RowState, SIZES, STATE, greedy, propose,
+    take_proposals,
 };
 use crate::factors::sample_distinct;
 use dunlin::algorithm::LaneBlocks;
@@ -27,11 +29,11 @@ use std::ops::ControlFlow;
 /// The purpose of a round. The k-means++ phases carry the index of the center being chosen.
 enum Phase {
     /// Sets the first center, or all of them if they are random or given.
-    First,
+    SetInitial,
     /// Every block proposes rows, of which the earliest in each race wins.
-    Race(usize),
+    Propose(usize),
     /// The blocks that hold the winning rows write them to a shared table.
-    Share(usize),
+    Publish(usize),
     /// Every block scores the winners of all trials, so that the best can be kept.
     Score(usize),
 }
@@ -41,25 +43,25 @@ fn rounds_per_center(model: &Kmeans) -> usize {
 }
 
 /// Returns the number of rounds that initialization takes.
-pub(super) fn rounds(model: &Kmeans) -> usize {
-    match (&model.initial, model.config.start) {
-        (None, Start::Plusplus) => 1 + rounds_per_center(model) * (model.config.clusters - 1),
+pub(super) fn round_count(model: &Kmeans) -> usize {
+    match (&model.initial_centers, model.config.start) {
+        (None, InitMethod::Plusplus) => 1 + rounds_per_center(model) * (model.config.clusters - 1),
         _ => 1,
     }
 }
 
 fn phase(model: &Kmeans, round: usize) -> Phase {
-    let Some(round) = round.checked_sub(1) else { return Phase::First };
+    let Some(round) = round.checked_sub(1) else { return Phase::SetInitial };
     let cluster = 1 + round / rounds_per_center(model);
     match round % rounds_per_center(model) {
-        0 => Phase::Race(cluster),
-        1 => Phase::Share(cluster),
+        0 => Phase::Propose(cluster),
+        1 => Phase::Publish(cluster),
         _ => Phase::Score(cluster),
     }
 }
 
 /// Runs one initialization round for a block.
-pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mut Assigned) {
+pub(super) fn run_round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mut RowState) {
     let Some(rows) = Rows::of(unit.block) else { return };
     let write = |params: &mut Params, cluster: usize, row: usize| {
         if (unit.block.first_row..unit.block.end_row).contains(&row) {
@@ -67,36 +69,43 @@ pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mu
         }
     };
     match phase(model, unit.epoch) {
-        Phase::First if model.initial.is_some() => {}
-        Phase::First if model.config.start == Start::Random => {
+        Phase::SetInitial if model.initial_centers.is_some() => {}
+        Phase::SetInitial if model.config.start == InitMethod::Random => {
             let sampled_rows = model.sampled_rows.get().cloned();
             let sampled_rows = sampled_rows.unwrap_or_else(|| {
                 sample_distinct(stream(unit.seed, "kmeans rows", &[]), model.rows, model.config.clusters)
             });
             sampled_rows.iter().enumerate().for_each(|(cluster, row)| write(params, cluster, *row));
         }
-        Phase::First => {
+        Phase::SetInitial => {
             let sampled_rows =
                 model.sampled_rows.get().and_then(|sampled_rows| sampled_rows.first().copied());
             let first = || stream(unit.seed, "kmeans first", &[]).below(model.rows);
             write(params, 0, sampled_rows.unwrap_or_else(first));
         }
-        Phase::Race(cluster) => race(unit, rows, params, local, cluster - 1, model.trials),
-        Phase::Share(_) if model.trials > 1 => greedy::share(unit.block, rows, params, local),
-        Phase::Share(cluster) => {
-            let chosen = params.table::<f64>(STATE).row(0)[CHOSEN] as usize;
-            write(params, cluster, chosen);
+        Phase::Propose(cluster) => propose_rows(unit, rows, params, local, cluster - 1, model.trials),
+        Phase::Publish(_) if model.trials > 1 => greedy::publish_candidates(unit.block, rows, params, local),
+        Phase::Publish(cluster) => {
+            let chosen_row = params.table::<f64>(STATE).row(0)[CHOSEN_ROW] as usize;
+            write(params, cluster, chosen_row);
         }
-        Phase::Score(_) => greedy::score(unit.block, rows, params, local),
+        Phase::Score(_) => greedy::score_candidates(unit.block, rows, params, local),
     }
 }
 
-/// Updates D² for the center `newest`, and enters the block in each trial's race.
-fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newest: usize, trials: usize) {
-    let center = Kmeans::center(params, newest);
-    let Assigned { squares, min_distances, .. } = local;
-    min_distances.resize(squares.len(), f64::INFINITY);
-    distances(rows, 0..squares.len(), &center, |row, distance| {
+/// Updates D² for the center `newest_center`, and enters the block in each trial's race.
+fn propose_rows(
+    unit: &Unit,
+    rows: Rows,
+    params: &mut Params,
+    local: &mut RowState,
+    newest_center: usize,
+    trials: usize,
+) {
+    let center = Kmeans::center(params, newest_center);
+    let RowState { squared_norms, min_distances, .. } = local;
+    min_distances.resize(squared_norms.len(), f64::INFINITY);
+    distances(rows, 0..squared_norms.len(), &center, |row, distance| {
         min_distances[row] = min_distances[row].min(distance);
     });
     let mut total_weight = 0.0;
@@ -121,7 +130,7 @@ fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newe
 
 /// Sets a center to a row of the block, with size 1.
 fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
-    let mut centers = params.table_mut::<f32>(CENTRES);
+    let mut centers = params.table_mut::<f32>(CENTERS);
     rows.each(row, |column, value| {
         if value != 0.0 {
             centers.row_mut(column)[cluster] = value;
@@ -138,7 +147,7 @@ pub(super) fn sample_by_weight(
     seed: u64,
     blocks: &mut LaneBlocks,
 ) -> Result<Vec<usize>> {
-    let count = if model.config.start == Start::Random { model.config.clusters } else { 1 };
+    let count = if model.config.start == InitMethod::Random { model.config.clusters } else { 1 };
     let mut earliest: Vec<(f64, usize)> = Vec::new();
     for lane in 0..lanes {
         blocks(lane, &mut |block| {
@@ -157,37 +166,37 @@ pub(super) fn sample_by_weight(
 ///
 /// # Errors
 /// Returns [`Error::Data`] if every row equals an existing center.
-pub(super) fn end_of_round(model: &Kmeans, params: &mut Params) -> Result<()> {
+pub(super) fn finish_round(model: &Kmeans, params: &mut Params) -> Result<()> {
     let round = params.table::<f64>(STATE).row(0)[ROUND] as usize;
-    if round == rounds(model) {
+    if round == round_count(model) {
         return Ok(()); // This is a training clock without rows.
     }
-    let mut chosen = 0;
+    let mut chosen_row = 0;
     match phase(model, round) {
-        Phase::First => {
-            for (cluster, values) in model.initial.iter().flatten().enumerate() {
+        Phase::SetInitial => {
+            for (cluster, values) in model.initial_centers.iter().flatten().enumerate() {
                 write_center(params, cluster, Rows::Dense { width: values.len(), values, count: 1 }, 0);
             }
         }
-        Phase::Race(distinct) => {
+        Phase::Propose(distinct_rows) => {
             let winner = |trial| take_proposals(params, trial).first().map(|(_, row)| *row);
             let Some(winners) = (0..model.trials).map(winner).collect::<Option<Vec<usize>>>() else {
                 let clusters = model.config.clusters;
                 return Err(Error::Data(format!(
-                    "kmeans: clusters = {clusters}, but the training data has only {distinct} distinct \
-                     rows; use clusters = {distinct} or fewer"
+                    "kmeans: clusters = {clusters}, but the training data has only {distinct_rows} distinct \
+                     rows; use clusters = {distinct_rows} or fewer"
                 )));
             };
             match winners[..] {
-                [row] => chosen = row,
+                [row] => chosen_row = row,
                 _ => greedy::set_candidates(params, &winners),
             }
         }
-        Phase::Share(_) => {}
-        Phase::Score(cluster) => greedy::choose(params, cluster),
+        Phase::Publish(_) => {}
+        Phase::Score(cluster) => greedy::select_best_candidate(params, cluster),
     }
     let mut state = params.table_mut::<f64>(STATE);
     let state = state.row_mut(0);
-    (state[ROUND], state[CHOSEN], state[MOVED]) = (round as f64 + 1.0, chosen as f64, 1.0);
+    (state[ROUND], state[CHOSEN_ROW], state[MOVED_FRACTION]) = (round as f64 + 1.0, chosen_row as f64, 1.0);
     Ok(())
 }

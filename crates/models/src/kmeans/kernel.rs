@@ -38,19 +38,24 @@ pub(super) fn accumulate(
         }
         return;
     }
-    struct Accumulate<'a, 'b, 'c>(Rows<'a>, &'a [u32], usize, &'b mut TableMut<'c, f64>);
+    struct Accumulate<'a, 'b, 'c> {
+        rows: Rows<'a>,
+        clusters: &'a [u32],
+        features: usize,
+        totals: &'b mut TableMut<'c, f64>,
+    }
     impl isa::Kernel for Accumulate<'_, '_, '_> {
         type Out = ();
         #[inline(always)]
         fn run(self) {
-            for (row, cluster) in self.1.iter().enumerate() {
-                let (totals, count) = self.3.row_mut(*cluster as usize).split_at_mut(self.2);
-                self.0.add_to(row, totals);
+            for (row, cluster) in self.clusters.iter().enumerate() {
+                let (totals, count) = self.totals.row_mut(*cluster as usize).split_at_mut(self.features);
+                self.rows.add_to(row, totals);
                 count[0] += 1.0;
             }
         }
     }
-    isa::run(Accumulate(rows, clusters, features, totals));
+    isa::run(Accumulate { rows, clusters, features, totals });
 }
 
 /// Moves unweighted rows between cluster totals. Each entry of `changed` is (row, old cluster, new cluster).
@@ -81,26 +86,26 @@ pub(super) struct Nearest {
     /// The score ½‖c‖² − x·c of that center, which is not finite after an overflow.
     pub(super) score: f64,
     /// The minimum single-precision score of the other centers; infinite if there are none.
-    pub(super) next: f32,
+    pub(super) runner_up_score: f32,
 }
 
 /// Returns the nearest center of every row. `squared_norms` holds their ‖x‖².
-pub(super) fn nearest(level: Isa, rows: Rows, squared_norms: &[f64], centers: &Centers) -> Vec<Nearest> {
-    let all: Vec<u32> = (0..rows.count() as u32).collect();
-    nearest_for_rows(level, rows, &all, squared_norms, centers)
+pub(super) fn nearest(isa: Isa, rows: Rows, squared_norms: &[f64], centers: &Centers) -> Vec<Nearest> {
+    let all_rows: Vec<u32> = (0..rows.count() as u32).collect();
+    nearest_for_rows(isa, rows, &all_rows, squared_norms, centers)
 }
 
 /// Returns the nearest center of each row in `selected`. `squared_norms` holds ‖x‖² for all rows.
 pub(super) fn nearest_for_rows(
-    level: Isa,
+    isa: Isa,
     rows: Rows,
     selected: &[u32],
     squared_norms: &[f64],
     centers: &Centers,
 ) -> Vec<Nearest> {
-    let initial = ApproximateNearest { cluster: 0, score: f32::INFINITY, next: f32::INFINITY };
-    let mut best_so_far = vec![initial; selected.len()];
-    simd::run(level, Search { rows, selected, centers, best_so_far: &mut best_so_far });
+    let no_result = ApproximateNearest { cluster: 0, score: f32::INFINITY, runner_up_score: f32::INFINITY };
+    let mut best_so_far = vec![no_result; selected.len()];
+    simd::run(isa, Search { rows, selected, centers, best_so_far: &mut best_so_far });
     resolve_ties(rows, selected, squared_norms, centers, &best_so_far)
 }
 
@@ -174,17 +179,17 @@ impl Tile<'_, '_> {
         match self.rows {
             // With few accumulators per row, interleave several rows to keep the multipliers busy.
             Rows::Sparse { offsets, columns, values } => match V {
-                1 => self.sparse::<S, V, 4>(simd, offsets, columns, values),
-                2 => self.sparse::<S, V, 2>(simd, offsets, columns, values),
-                _ => self.sparse::<S, V, 1>(simd, offsets, columns, values),
+                1 => self.search_sparse::<S, V, 4>(simd, offsets, columns, values),
+                2 => self.search_sparse::<S, V, 2>(simd, offsets, columns, values),
+                _ => self.search_sparse::<S, V, 1>(simd, offsets, columns, values),
             },
             // Process as many rows at once as possible while leaving registers for a center vector and the
             // row values.
             Rows::Dense { width, values, .. } if const { S::WIDE && V > 4 } => {
-                self.dense::<S, V, 3>(simd, width, values)
+                self.search_dense::<S, V, 3>(simd, width, values)
             }
             Rows::Dense { width, values, .. } if const { S::WIDE || V == 1 } => {
-                self.dense::<S, V, 6>(simd, width, values)
+                self.search_dense::<S, V, 6>(simd, width, values)
             }
             // This is unreachable: without wide registers, dense tiles have one vector.
             Rows::Dense { .. } => {}
@@ -193,26 +198,26 @@ impl Tile<'_, '_> {
 
     /// Processes sparse rows, `R` at a time.
     #[inline(always)]
-    fn sparse<S: Simd, const V: usize, const R: usize>(
+    fn search_sparse<S: Simd, const V: usize, const R: usize>(
         mut self,
         simd: S,
         offsets: &[u32],
         columns: &[u32],
         values: &[f32],
     ) {
-        let grouped = self.selected.len() / R * R;
-        for at in (0..grouped).step_by(R) {
-            self.sparse_rows::<S, V, R>(simd, at, offsets, columns, values);
+        let grouped_rows = self.selected.len() / R * R;
+        for position in (0..grouped_rows).step_by(R) {
+            self.search_sparse_group::<S, V, R>(simd, position, offsets, columns, values);
         }
-        for at in grouped..self.selected.len() {
-            self.sparse_rows::<S, V, 1>(simd, at, offsets, columns, values);
+        for position in grouped_rows..self.selected.len() {
+            self.search_sparse_group::<S, V, 1>(simd, position, offsets, columns, values);
         }
     }
 
     /// Processes the `R` sparse rows at position `first` of `selected`: interleaved up to the length of the
     /// shortest, and then one by one.
     #[inline(always)]
-    fn sparse_rows<S: Simd, const V: usize, const R: usize>(
+    fn search_sparse_group<S: Simd, const V: usize, const R: usize>(
         &mut self,
         simd: S,
         first: usize,
@@ -228,9 +233,9 @@ impl Tile<'_, '_> {
             *entries = (&columns[range.clone()], &values[range]);
         }
         let mut sums = [[simd.splat(0.0); V]; R];
-        for at in 0..shortest {
+        for position in 0..shortest {
             for r in 0..R {
-                self.add_entry(simd, entries[r].0[at], entries[r].1[at], &mut sums[r]);
+                self.add_entry(simd, entries[r].0[position], entries[r].1[position], &mut sums[r]);
             }
         }
         for r in 0..R {
@@ -260,43 +265,48 @@ impl Tile<'_, '_> {
 
     /// Processes dense rows, `R` at a time.
     #[inline(always)]
-    fn dense<S: Simd, const V: usize, const R: usize>(mut self, simd: S, width: usize, values: &[f32]) {
-        let panel = PANEL_BYTES / (64 * V);
-        let mut partial = [[[0.0f32; 16]; V]; BUFFERED_ROWS];
+    fn search_dense<S: Simd, const V: usize, const R: usize>(
+        mut self,
+        simd: S,
+        width: usize,
+        values: &[f32],
+    ) {
+        let panel_features = PANEL_BYTES / (64 * V);
+        let mut partial_sums = [[[0.0f32; 16]; V]; BUFFERED_ROWS];
         for start in (0..self.selected.len()).step_by(BUFFERED_ROWS) {
             let selected = &self.selected[start..self.selected.len().min(start + BUFFERED_ROWS)];
-            partial.as_flattened_mut().fill([0.0; 16]);
-            for feature in (0..width).step_by(panel) {
-                let features = feature..(feature + panel).min(width);
+            partial_sums.as_flattened_mut().fill([0.0; 16]);
+            for feature in (0..width).step_by(panel_features) {
+                let features = feature..(feature + panel_features).min(width);
                 let row_panel = |row: u32| &values[row as usize * width..][features.clone()];
-                let (mut at, mut groups) = (0, partial[..selected.len()].chunks_exact_mut(R));
+                let (mut position, mut groups) = (0, partial_sums[..selected.len()].chunks_exact_mut(R));
                 for sums in &mut groups {
                     // Prefetch the next rows, which are too far apart for the hardware prefetcher.
-                    for next in &selected[at + R..selected.len().min(at + 2 * R)] {
-                        row_panel(*next).chunks(16).for_each(prefetch);
+                    for next_row in &selected[position + R..selected.len().min(position + 2 * R)] {
+                        row_panel(*next_row).chunks(16).for_each(prefetch);
                     }
                     if let (Some(sums), Some(rows)) =
-                        (sums.first_chunk_mut::<R>(), selected[at..].first_chunk::<R>())
+                        (sums.first_chunk_mut::<R>(), selected[position..].first_chunk::<R>())
                     {
                         self.multiply(simd, values, width, rows, features.clone(), sums);
                     }
-                    at += R;
+                    position += R;
                 }
-                for (sums, row) in groups.into_remainder().iter_mut().zip(&selected[at..]) {
+                for (sums, row) in groups.into_remainder().iter_mut().zip(&selected[position..]) {
                     self.multiply(simd, values, width, &[*row], features.clone(), std::array::from_mut(sums));
                 }
             }
-            for (at, sums) in (start..start + selected.len()).zip(&partial) {
+            for (position, sums) in (start..start + selected.len()).zip(&partial_sums) {
                 let mut products = [simd.splat(0.0); V];
                 for (product, sum) in products.iter_mut().zip(sums) {
                     *product = simd.floats(sum);
                 }
-                self.merge_scores(simd, &products, at);
+                self.merge_scores(simd, &products, position);
             }
         }
     }
 
-    /// Adds the products of the rows `selected` with the tile's centers, over `features`, to `partial`.
+    /// Adds the products of the rows `selected` with the tile's centers, over `features`, to `partial_sums`.
     #[inline(always)]
     fn multiply<S: Simd, const V: usize, const R: usize>(
         &self,
@@ -305,12 +315,12 @@ impl Tile<'_, '_> {
         width: usize,
         selected: &[u32; R],
         features: std::ops::Range<usize>,
-        partial: &mut [[[f32; 16]; V]; R],
+        partial_sums: &mut [[[f32; 16]; V]; R],
     ) {
         let mut sums = [[simd.splat(0.0); V]; R];
         for r in 0..R {
             for v in 0..V {
-                sums[r][v] = simd.floats(&partial[r][v]);
+                sums[r][v] = simd.floats(&partial_sums[r][v]);
             }
         }
         let count = features.len();
@@ -319,24 +329,24 @@ impl Tile<'_, '_> {
         let row_chunks: [&[[f32; 4]]; R] = rows.map(|row| row.as_chunks().0);
         let (feature_rows, stride) = self.centers.feature_rows(features);
         // Unroll the loop over four features, so that a larger share of the instructions are multiplications.
-        for (at, feature_rows) in feature_rows.chunks_exact(4 * stride).enumerate() {
+        for (position, feature_rows) in feature_rows.chunks_exact(4 * stride).enumerate() {
             for feature in 0..4 {
                 let mut values = [0.0; R];
                 for r in 0..R {
-                    values[r] = row_chunks[r][at][feature];
+                    values[r] = row_chunks[r][position][feature];
                 }
                 self.add_feature(simd, &feature_rows[feature * stride..][..stride], values, &mut sums);
             }
         }
-        for (at, feature_row) in feature_rows.chunks_exact(stride).enumerate().skip(count / 4 * 4) {
+        for (position, feature_row) in feature_rows.chunks_exact(stride).enumerate().skip(count / 4 * 4) {
             let mut values = [0.0; R];
             for r in 0..R {
-                values[r] = rows[r][at];
+                values[r] = rows[r][position];
             }
             self.add_feature(simd, feature_row, values, &mut sums);
         }
-        for (sums, partial) in sums.iter().zip(partial) {
-            for (sum, out) in sums.iter().zip(partial) {
+        for (sums, partial_sums) in sums.iter().zip(partial_sums) {
+            for (sum, out) in sums.iter().zip(partial_sums) {
                 simd.store(*sum, out);
             }
         }
@@ -361,18 +371,18 @@ impl Tile<'_, '_> {
         }
     }
 
-    /// Merges the tile's scores into the best result for position `at` of `selected`.
+    /// Merges the tile's scores into the best result for position `position` of `selected`.
     #[inline(always)]
-    fn merge_scores<S: Simd, const V: usize>(&mut self, simd: S, products: &[S::Floats; V], at: usize) {
+    fn merge_scores<S: Simd, const V: usize>(&mut self, simd: S, products: &[S::Floats; V], position: usize) {
         let half_norms = &self.centers.half_norms[self.first..][..V];
         let mut scores = [simd.splat(0.0); V];
         for (v, score) in scores.iter_mut().enumerate() {
             *score = simd.sub(simd.floats(&half_norms[v]), products[v]);
         }
-        let (score, best) = (min_element(simd, &scores), &mut self.best_so_far[at]);
+        let (score, best) = (min_element(simd, &scores), &mut self.best_so_far[position]);
         // On a tie, keep the earlier center, which has the lower index.
         if score >= best.score {
-            best.next = best.next.min(score);
+            best.runner_up_score = best.runner_up_score.min(score);
             return;
         }
         let mut index = 0;
@@ -383,8 +393,8 @@ impl Tile<'_, '_> {
             }
         }
         simd.put(&mut scores, index, f32::INFINITY);
-        let next = min_element(simd, &scores).min(best.score);
-        *best = ApproximateNearest { cluster: (self.first * 16 + index) as u32, score, next };
+        let runner_up_score = min_element(simd, &scores).min(best.score);
+        *best = ApproximateNearest { cluster: (self.first * 16 + index) as u32, score, runner_up_score };
     }
 }
 

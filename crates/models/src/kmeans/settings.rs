@@ -15,13 +15,13 @@ pub struct Config {
     /// rows in each clock. Default 0.
     pub batch: usize,
     /// `plusplus` or `random`. Default `plusplus`.
-    pub start: Start,
+    pub start: InitMethod,
 }
 
 /// The initialization method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Start {
+pub enum InitMethod {
     /// Greedy k-means++: each center is the best of several rows, drawn in proportion to their squared
     /// distance from the earlier centers. Initializing K centers takes 3 K − 2 clocks.
     Plusplus,
@@ -31,7 +31,7 @@ pub enum Start {
 
 impl Default for Config {
     fn default() -> Config {
-        Config { clusters: 8, batch: 0, start: Start::Plusplus }
+        Config { clusters: 8, batch: 0, start: InitMethod::Plusplus }
     }
 }
 
@@ -61,7 +61,8 @@ pub(super) struct Options {
     /// Training stops once the squared movements of all centers sum to at most this value.
     pub(super) tolerance: f64,
     /// Initial centers, which replace `start`.
-    pub(super) initial: Option<Vec<Vec<f32>>>,
+    #[serde(rename = "initial")]
+    pub(super) initial_centers: Option<Vec<Vec<f32>>>,
 }
 
 fn default_trials_for_saved_settings() -> usize {
@@ -70,7 +71,7 @@ fn default_trials_for_saved_settings() -> usize {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), trials: DEFAULT_TRIALS, tolerance: 0.0, initial: None }
+        Options { config: Config::default(), trials: DEFAULT_TRIALS, tolerance: 0.0, initial_centers: None }
     }
 }
 
@@ -84,7 +85,7 @@ impl Options {
         if !(tolerance.is_finite() && tolerance >= 0.0) || (tolerance > 0.0 && self.config.batch > 0) {
             return Err(format!("tolerance = {tolerance}; it must be at least 0, and 0 if batch is set"));
         }
-        let Some(centers) = &self.initial else { return Ok(()) };
+        let Some(centers) = &self.initial_centers else { return Ok(()) };
         check_initial(centers, self.config.clusters, features)?;
         let offsets = centers.iter().flat_map(|center| center.iter().zip(&centers[0]));
         let spread = offsets.map(|(value, first)| (value - first).abs()).fold(0.0, f32::max);
@@ -101,6 +102,6 @@ impl Settings for Options {
     fn reading(&self, options: &mut ReadOptions) {
         self.config.reading(options);
         // Initial centers are given in the coordinates of the file, so the reader must not shift the columns.
-        options.from_origins = self.initial.is_none();
+        options.from_origins = self.initial_centers.is_none();
     }
 }

@@ -14,8 +14,8 @@ fn blobs(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let points: Vec<Vec<f64>> =
         (0..groups).map(|_| (0..width).map(|_| 4.0 * rng.normal()).collect()).collect();
-    let mut row = |at: usize| -> Vec<f32> {
-        let values = points[at % groups].iter().map(|center| (center + rng.normal()) as f32);
+    let mut row = |index: usize| -> Vec<f32> {
+        let values = points[index % groups].iter().map(|center| (center + rng.normal()) as f32);
         values.collect::<Vec<_>>().into_iter().map(|v| if rng.below(3) == 0 { 0.0 } else { v }).collect()
     };
     (0..count).map(&mut row).collect()
@@ -29,7 +29,7 @@ fn config(clusters: usize) -> Config {
     Config { clusters, ..Config::default() }
 }
 
-fn serial(config: Config, data: Data, lanes: usize) -> Serial<Kmeans> {
+fn new_run(config: Config, data: Data, lanes: usize) -> Serial<Kmeans> {
     Serial::new(&config, data, lanes, 1, SEED).expect("valid settings")
 }
 
@@ -49,7 +49,7 @@ fn squared_distance(a: &[f32], b: &[f32]) -> f64 {
 #[test]
 fn finds_the_known_optimum_on_a_line() {
     let rows: Vec<Vec<f32>> = [0.0, 1.0, 2.0, 10.0, 11.0, 12.0, 50.0, 54.0].map(|x| vec![x]).to_vec();
-    let mut run = serial(config(3), data(&rows, 2, true), 1);
+    let mut run = new_run(config(3), data(&rows, 2, true), 1);
     train(&mut run, 10);
     let mut sorted_centers: Vec<f32> = centers(&run).concat();
     sorted_centers.sort_by(f32::total_cmp);
@@ -61,7 +61,7 @@ fn finds_the_known_optimum_on_a_line() {
 }
 
 #[test]
-fn instruction_levels_and_layouts_are_bitwise_identical() {
+fn instruction_sets_and_layouts_are_bitwise_identical() {
     // The sizes straddle the boundaries of tiles, panels and row groups.
     for (clusters, width, count) in [(1, 3, 9), (5, 16, 50), (17, 90, 101), (100, 130, 220), (140, 20, 199)] {
         let rows = blobs(count, width, 6);
@@ -73,19 +73,19 @@ fn instruction_levels_and_layouts_are_bitwise_identical() {
         };
         let mut rng = stream(SEED, "centres", &[]);
         for feature in 0..width {
-            let mut centers = params.table_mut::<f32>(CENTRES);
+            let mut centers = params.table_mut::<f32>(CENTERS);
             centers.row_mut(feature).iter_mut().for_each(|c| *c = (3.0 * rng.normal()) as f32);
         }
         let sizes: Vec<f64> = (0..clusters).map(|k| if k % 7 == 3 { 0.0 } else { 1.0 }).collect();
         let [dense, sparse] = [true, false].map(|dense| data(&rows, 1, dense));
-        let prepared = Centers::new(params.table(CENTRES), &sizes);
-        let find = |level: Isa, data: &Data| {
+        let prepared = Centers::new(params.table(CENTERS), &sizes);
+        let find = |isa: Isa, data: &Data| {
             let rows = Rows::of(&data.blocks[0]).expect("rows");
-            nearest(level, rows, &rows.squares(), &prepared)
+            nearest(isa, rows, &rows.squares(), &prepared)
         };
-        let first = find(Isa::Portable, &dense);
+        let expected = find(Isa::Portable, &dense);
         let center_rows: Vec<Vec<f32>> = (0..clusters).map(|k| Kmeans::center(&params, k)).collect();
-        for (row, assignment) in rows.iter().zip(&first) {
+        for (row, assignment) in rows.iter().zip(&expected) {
             let distance = squared_distance(row, &center_rows[assignment.cluster as usize]);
             let non_empty = (0..clusters).filter(|k| sizes[*k] > 0.0);
             let best =
@@ -96,9 +96,9 @@ fn instruction_levels_and_layouts_are_bitwise_identical() {
                 "{clusters} x {width}: distance {distance}, minimum {best}"
             );
         }
-        for level in [Isa::Portable, Isa::Avx2, Isa::Avx512] {
-            assert_eq!(first, find(level, &dense), "{level:?}, {clusters} x {width}, dense");
-            assert_eq!(first, find(level, &sparse), "{level:?}, {clusters} x {width}, sparse");
+        for isa in [Isa::Portable, Isa::Avx2, Isa::Avx512] {
+            assert_eq!(expected, find(isa, &dense), "{isa:?}, {clusters} x {width}, dense");
+            assert_eq!(expected, find(isa, &sparse), "{isa:?}, {clusters} x {width}, sparse");
         }
     }
 }
@@ -116,8 +116,8 @@ fn initialization_keeps_the_best_candidate() {
             first_at_zero += 1;
             second_at_three += usize::from(initial_centers[1] == 3.0);
         }
-        let lanes = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 2, 1, seed).expect("valid");
-        assert_eq!(initial_centers, centers(&lanes).concat(), "lanes do not change the draw");
+        let two_lanes = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 2, 1, seed).expect("valid");
+        assert_eq!(initial_centers, centers(&two_lanes).concat(), "lanes do not change the draw");
     }
     assert!((900..1100).contains(&first_at_zero), "{first_at_zero} of 2000 start at 0");
     assert_eq!(second_at_three, first_at_zero);
@@ -125,13 +125,13 @@ fn initialization_keeps_the_best_candidate() {
 
 #[test]
 fn empty_cluster_is_reseeded_with_the_farthest_row() {
-    let mut rows: Vec<Vec<f32>> = (0..20).map(|at| vec![(at % 4) as f32 * 0.1, 1.0]).collect();
+    let mut rows: Vec<Vec<f32>> = (0..20).map(|index| vec![(index % 4) as f32 * 0.1, 1.0]).collect();
     rows[13] = vec![50.0, 1.0];
     for (lanes, dense) in [(1, true), (1, false), (4, true)] {
-        let mut run = serial(config(2), data(&rows, 4, dense), lanes);
+        let mut run = new_run(config(2), data(&rows, 4, dense), lanes);
         // With two identical centers, the first gets all rows.
         for feature in 0..2 {
-            run.params.table_mut::<f32>(CENTRES).row_mut(feature).fill(1.0);
+            run.params.table_mut::<f32>(CENTERS).row_mut(feature).fill(1.0);
         }
         train(&mut run, 1);
         assert_eq!(sizes(&run), [20.0, 0.0]);
@@ -151,16 +151,16 @@ fn empty_cluster_is_reseeded_with_the_farthest_row() {
 
 #[test]
 fn more_clusters_than_distinct_rows_are_rejected_or_left_empty() {
-    let rows: Vec<Vec<f32>> = (0..12).map(|at| vec![(at % 3) as f32, 0.0, 2.0]).collect();
+    let rows: Vec<Vec<f32>> = (0..12).map(|index| vec![(index % 3) as f32, 0.0, 2.0]).collect();
     for lanes in [1, 2] {
         let error =
             Serial::<Kmeans>::new(&config(5), data(&rows, 4, true), lanes, 1, SEED).expect_err("rejected");
         assert!(error.to_string().contains("clusters = 5, but the training data has only 3"), "{error}");
-        let mut run = serial(config(3), data(&rows, 4, true), lanes);
+        let mut run = new_run(config(3), data(&rows, 4, true), lanes);
         train(&mut run, 3);
         assert_eq!(sizes(&run), [4.0; 3]);
         assert!(metric(&run, "train_objective") < 1e-6);
-        let mut run = serial(Config { start: Start::Random, ..config(8) }, data(&rows, 4, true), lanes);
+        let mut run = new_run(Config { start: InitMethod::Random, ..config(8) }, data(&rows, 4, true), lanes);
         train(&mut run, 12);
         assert!(metric(&run, "train_objective") < 1e-6 && metric(&run, "moved") == 0.0);
         assert_eq!(sizes(&run).iter().filter(|size| **size > 0.0).count(), 3);
@@ -171,12 +171,12 @@ fn more_clusters_than_distinct_rows_are_rejected_or_left_empty() {
 #[test]
 fn evaluation_does_not_affect_training() {
     let rows = blobs(120, 6, 4);
-    let [mut evaluated, mut reference] = [(); 2].map(|()| serial(config(5), data(&rows, 4, true), 2));
+    let [mut evaluated, mut reference] = [(); 2].map(|()| new_run(config(5), data(&rows, 4, true), 2));
     for epoch in 0..6 {
         metric(&evaluated, "train_objective");
         if epoch == 3 {
             for run in [&mut evaluated, &mut reference] {
-                run.params.table_mut::<f32>(CENTRES).row_mut(2).fill(0.5);
+                run.params.table_mut::<f32>(CENTERS).row_mut(2).fill(0.5);
                 run.locals.iter_mut().for_each(|local| local.bounds.clear());
             }
         }
@@ -192,7 +192,7 @@ fn skipping_rows_by_bounds_does_not_change_the_result() {
     for (clusters, width, dense) in [(2, 3, true), (7, 5, false), (20, 12, true), (20, 12, false)] {
         let rows = blobs(400, width, 5);
         let [mut with_bounds, mut reference] =
-            [(); 2].map(|()| serial(config(clusters), data(&rows, 3, dense), 2));
+            [(); 2].map(|()| new_run(config(clusters), data(&rows, 3, dense), 2));
         let mut skipped = 0;
         for epoch in 0..25 {
             for local in &with_bounds.locals {
@@ -214,19 +214,19 @@ fn skipping_rows_by_bounds_does_not_change_the_result() {
 fn clusters_data_far_from_the_origin() {
     for (origin, size) in [([52.52, 13.405], 3e-3), ([4.1e6, 5.8e6], 700.0), ([1.7e9, 1.2e9], 259_200.0)] {
         let mut rng = stream(SEED, "places", &[]);
-        let mut row = |at: usize| -> Vec<f32> {
-            origin.map(|o: f64| (o + size * ((at % 2) as f64 + 0.1 * rng.normal())) as f32).to_vec()
+        let mut row = |index: usize| -> Vec<f32> {
+            origin.map(|o: f64| (o + size * ((index % 2) as f64 + 0.1 * rng.normal())) as f32).to_vec()
         };
         let rows: Vec<Vec<f32>> = (0..60).map(&mut row).collect();
         for dense in [true, false] {
-            let mut run = serial(config(2), data(&rows, 3, dense), 2);
+            let mut run = new_run(config(2), data(&rows, 3, dense), 2);
             train(&mut run, 6);
             assert_eq!((sizes(&run), metric(&run, "moved")), (vec![30.0; 2], 0.0), "{origin:?}");
-            let (actual, exact) =
+            let (actual, expected) =
                 (metric(&run, "train_objective"), reference_objective(&rows, &centers(&run)));
             assert!(
-                (actual / exact - 1.0).abs() < 1e-3,
-                "{origin:?}, dense {dense}: {actual}, expected {exact}"
+                (actual / expected - 1.0).abs() < 1e-3,
+                "{origin:?}, dense {dense}: {actual}, expected {expected}"
             );
         }
     }
@@ -236,9 +236,9 @@ fn clusters_data_far_from_the_origin() {
 #[test]
 fn separates_neighbors_far_from_the_origin() {
     let rows: Vec<Vec<f32>> =
-        (0..12).map(|at| vec![5.8e6 + (at % 4) as f32, 4e6 + (at / 4) as f32]).collect();
+        (0..12).map(|index| vec![5.8e6 + (index % 4) as f32, 4e6 + (index / 4) as f32]).collect();
     for dense in [true, false] {
-        let mut run = serial(config(12), data(&rows, 2, dense), 1);
+        let mut run = new_run(config(12), data(&rows, 2, dense), 1);
         train(&mut run, 2);
         assert_eq!((sizes(&run), metric(&run, "train_objective")), (vec![1.0; 12], 0.0));
         let rejected =
@@ -256,14 +256,14 @@ fn handles_degenerate_rows() {
     rows[3].fill(0.0);
     rows[30].fill(0.0);
     for dense in [true, false] {
-        let mut run = serial(config(1), data(&rows, 4, dense), 2);
+        let mut run = new_run(config(1), data(&rows, 4, dense), 2);
         train(&mut run, 2);
         for (feature, center) in centers(&run)[0].iter().enumerate() {
             let mean = rows.iter().map(|row| f64::from(row[feature])).sum::<f64>() / 40.0;
             assert!((f64::from(*center) - mean).abs() < 1e-6, "one cluster is the mean");
         }
         let zeros = vec![vec![0.0; 3]; 10];
-        let mut run = serial(config(1), data(&zeros, 2, dense), 1);
+        let mut run = new_run(config(1), data(&zeros, 2, dense), 1);
         train(&mut run, 2);
         assert_eq!((metric(&run, "train_objective"), metric(&run, "moved")), (0.0, 0.0));
     }
@@ -304,7 +304,7 @@ fn mostly_zero_dense_rows_are_stored_sparsely() {
     let mut rows = blobs(30, 8, 2);
     rows.iter_mut().for_each(|row| row[2..].fill(0.0));
     let results = [true, false].map(|dense| {
-        let mut run = serial(config(3), data(&rows, 3, dense), 1);
+        let mut run = new_run(config(3), data(&rows, 3, dense), 1);
         assert!(run.blocks().iter().all(|block| !block.contents.is_dense()));
         train(&mut run, 3);
         (centers(&run), metric(&run, "train_objective"))
@@ -315,18 +315,18 @@ fn mostly_zero_dense_rows_are_stored_sparsely() {
 #[test]
 fn invalid_settings_and_data_are_rejected() {
     let rows = blobs(20, 4, 2);
-    let assert_rejected = |clusters: usize, rows: &[Vec<f32>], what: &str| {
+    let assert_rejected = |clusters: usize, rows: &[Vec<f32>], expected_message: &str| {
         for dense in [true, false] {
             let error = Serial::<Kmeans>::new(&config(clusters), data(rows, 2, dense), 1, 1, SEED);
             let error = error.expect_err("rejected").to_string();
-            assert!(error.contains(what), "{error}");
+            assert!(error.contains(expected_message), "{error}");
         }
     };
     assert_rejected(0, &rows, "clusters = 0; allowed: 1 to the number of rows, 20");
     assert_rejected(21, &rows, "clusters = 21;");
-    for (bad, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
+    for (invalid_value, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
         let mut rows = rows.clone();
-        rows[17][2] = bad;
+        rows[17][2] = invalid_value;
         assert_rejected(2, &rows, &format!("row 17, column 2 of 4 (from 0): value {text}"));
     }
     let mut too_narrow = data(&rows, 1, false);
@@ -338,14 +338,14 @@ fn invalid_settings_and_data_are_rejected() {
     let error = run.epoch().expect_err("two clocks per epoch").to_string();
     assert!(error.contains("--clocks-per-epoch"), "{error}");
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e30).collect()).collect();
-    let error = serial(config(2), data(&huge, 2, true), 1).epoch().expect_err("too large").to_string();
+    let error = new_run(config(2), data(&huge, 2, true), 1).epoch().expect_err("too large").to_string();
     assert!(error.contains("not finite"), "{error}");
 }
 
 #[test]
 fn predictions_are_the_nearest_cluster_and_its_distance() {
     let rows = blobs(60, 6, 3);
-    let mut run = serial(config(3), data(&rows, 2, true), 1);
+    let mut run = new_run(config(3), data(&rows, 2, true), 1);
     train(&mut run, 5);
     let (test, final_centers) = (blobs(25, 6, 3), centers(&run));
     for dense in [true, false] {
@@ -394,8 +394,8 @@ fn reference_lloyd(rows: &[Vec<f32>], centers: &mut [Vec<f32>]) {
 #[test]
 fn iterations_match_a_double_precision_reference() {
     let rows = blobs(300, 11, 4);
-    for (lanes, start) in [(1, Start::Plusplus), (3, Start::Random)] {
-        let mut run = serial(Config { start, ..config(5) }, data(&rows, 6, true), lanes);
+    for (lanes, start) in [(1, InitMethod::Plusplus), (3, InitMethod::Random)] {
+        let mut run = new_run(Config { start, ..config(5) }, data(&rows, 6, true), lanes);
         let mut reference = centers(&run);
         assert!(reference.iter().all(|center| rows.contains(center)), "centers start at rows");
         for iteration in 0..8 {
@@ -404,10 +404,11 @@ fn iterations_match_a_double_precision_reference() {
             for (center, reference) in centers(&run).iter().zip(&reference) {
                 assert!(squared_distance(center, reference) < 1e-10, "{lanes} lanes, iteration {iteration}");
             }
-            let (actual, exact) = (metric(&run, "train_objective"), reference_objective(&rows, &reference));
+            let (actual, expected) =
+                (metric(&run, "train_objective"), reference_objective(&rows, &reference));
             assert!(
-                (actual / exact - 1.0).abs() < 1e-5,
-                "{lanes} lanes, iteration {iteration}: {actual}, {exact}"
+                (actual / expected - 1.0).abs() < 1e-5,
+                "{lanes} lanes, iteration {iteration}: {actual}, {expected}"
             );
         }
     }
@@ -416,7 +417,7 @@ fn iterations_match_a_double_precision_reference() {
 #[test]
 fn one_lane_matches_a_serial_loop() {
     let rows = blobs(90, 7, 3);
-    let mut run = serial(config(4), data(&rows, 3, true), 1);
+    let mut run = new_run(config(4), data(&rows, 3, true), 1);
     let mut reference = centers(&run);
     train(&mut run, 3);
     for epoch in 0..3 {
@@ -424,7 +425,7 @@ fn one_lane_matches_a_serial_loop() {
             .iter()
             .map(|center| {
                 let mut sums = [0.0f32; 4];
-                center.iter().enumerate().for_each(|(at, c)| sums[at % 4] += c * c);
+                center.iter().enumerate().for_each(|(index, c)| sums[index % 4] += c * c);
                 0.5 * ((sums[0] + sums[1]) + (sums[2] + sums[3]))
             })
             .collect();
@@ -436,7 +437,7 @@ fn one_lane_matches_a_serial_loop() {
                         - row.iter().zip(&reference[k]).fold(0.0f32, |sum, (x, c)| x.mul_add(*c, sum))
                 };
                 let best = (0..4).fold(0, |best, k| if score(k) < score(best) { k } else { best });
-                (0..7).for_each(|at| totals[best][at] += f64::from(row[at]));
+                (0..7).for_each(|index| totals[best][index] += f64::from(row[index]));
                 totals[best][7] += 1.0;
             }
         }

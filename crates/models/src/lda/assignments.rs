@@ -2,8 +2,8 @@
 //! turn.
 
 use super::Sampler;
-use super::mh::{FullDocuments, Order};
-use super::sparse::{Lists, Visit};
+use super::mh::{FullDocuments, TokensByWord};
+use super::sparse::{TopicLists, WordEntry};
 use crate::plateau::History;
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 pub struct Assignments {
     /// One cell per rotating row block, or a single cell if all rows are local.
     pub cells: Vec<Cell>,
-    /// The documents' topic counts, cached from one cell to the next. Those whose layout depends on their
-    /// history are rebuilt before the first cell of every epoch, so a resumed run has the same state.
+    /// The documents' topic counts, cached from one cell to the next. The layout of sparse and hashed counts
+    /// depends on the order of earlier updates, so they are rebuilt before the first cell of every epoch. A
+    /// resumed run then has the same state.
     #[serde(skip)]
     pub(super) document_counts: DocumentCounts,
     /// The documents' log p(z), recorded every [`HISTORY_INTERVAL`](super::HISTORY_INTERVAL) sweeps.
@@ -31,10 +32,10 @@ pub struct Cell {
     pub(super) lengths: Vec<u32>,
     /// The cell's entries grouped by word, for the sparse sampler. Computed on first use.
     #[serde(skip)]
-    pub(super) visits: Vec<Visit>,
+    pub(super) word_entries: Vec<WordEntry>,
     /// The cell's tokens grouped by word, for the Metropolis-Hastings sampler. Computed on first use.
     #[serde(skip)]
-    pub(super) order: Order,
+    pub(super) tokens_by_word: TokensByWord,
 }
 
 /// The topic counts n_dk of a block's documents, summed over all cells of the block.
@@ -45,7 +46,7 @@ pub(super) enum DocumentCounts {
     Uncached,
     /// Counts in vectors of 16 topics, with shape (documents, ⌈topics / 16⌉, 16).
     Dense(Vec<[i32; 16]>),
-    Sparse(Lists),
+    Sparse(TopicLists),
     Mh(FullDocuments),
 }
 
@@ -58,7 +59,7 @@ pub(super) struct DocumentTopics {
 impl DocumentTopics {
     /// Returns the assignments of each document.
     pub(super) fn iter(&self) -> impl Iterator<Item = &[u16]> {
-        by_document(&self.topics, &self.lengths)
+        split_by_document(&self.topics, &self.lengths)
     }
 }
 
@@ -70,7 +71,7 @@ impl Assignments {
     /// Returns each document's topic assignments, concatenated over cells.
     pub(super) fn documents(&self) -> DocumentTopics {
         let mut cells: Vec<_> =
-            self.cells.iter().map(|cell| by_document(&cell.topics, &cell.lengths)).collect();
+            self.cells.iter().map(|cell| split_by_document(&cell.topics, &cell.lengths)).collect();
         let mut topics = Vec::with_capacity(self.tokens());
         let append_document = |_| {
             let start = topics.len();
@@ -89,7 +90,7 @@ impl Assignments {
     /// Prepares the documents' topic counts for a sweep over all cells.
     pub(super) fn cache_document_counts(&mut self, topics: usize, sampler: Sampler) {
         self.document_counts = match sampler {
-            Sampler::Sparse => DocumentCounts::Sparse(Lists::new(self.documents().iter(), topics)),
+            Sampler::Sparse => DocumentCounts::Sparse(TopicLists::new(self.documents().iter(), topics)),
             Sampler::Mh => DocumentCounts::Mh(FullDocuments::new(self.documents().iter(), topics)),
             // The dense samplers keep the counts current.
             _ if matches!(self.document_counts, DocumentCounts::Dense(_)) => return,
@@ -97,9 +98,11 @@ impl Assignments {
                 let vectors = topics.div_ceil(16);
                 let mut counts = vec![[0; 16]; self.document_count() * vectors];
                 for cell in &self.cells {
-                    let documents = by_document(&cell.topics, &cell.lengths);
-                    for (counts, assigned) in counts.chunks_exact_mut(vectors).zip(documents) {
-                        assigned.iter().for_each(|topic| counts.as_flattened_mut()[usize::from(*topic)] += 1);
+                    let documents = split_by_document(&cell.topics, &cell.lengths);
+                    for (counts, assignments) in counts.chunks_exact_mut(vectors).zip(documents) {
+                        assignments
+                            .iter()
+                            .for_each(|topic| counts.as_flattened_mut()[usize::from(*topic)] += 1);
                     }
                 }
                 DocumentCounts::Dense(counts)
@@ -109,21 +112,24 @@ impl Assignments {
 
     /// Returns the offset at which each document's tokens of `cell` start, in an array of all tokens that is
     /// ordered by document and then by cell.
-    pub(super) fn starts(&self, cell: usize) -> Vec<u32> {
+    pub(super) fn document_starts(&self, cell: usize) -> Vec<u32> {
         let mut start = 0;
         let documents = 0..self.document_count();
-        let mut next = |document: usize| {
+        let mut next_start = |document: usize| {
             let lengths = self.cells.iter().map(|cell| cell.lengths.get(document).copied().unwrap_or(0));
             let cell_start = start + lengths.clone().take(cell).sum::<u32>();
             start += lengths.sum::<u32>();
             cell_start
         };
-        documents.map(&mut next).collect()
+        documents.map(&mut next_start).collect()
     }
 }
 
 /// Splits `topics` into one slice per document, with the given `lengths`.
-pub(super) fn by_document<'a>(mut topics: &'a [u16], lengths: &'a [u32]) -> impl Iterator<Item = &'a [u16]> {
+pub(super) fn split_by_document<'a>(
+    mut topics: &'a [u16],
+    lengths: &'a [u32],
+) -> impl Iterator<Item = &'a [u16]> {
     lengths.iter().map(move |length| {
         let (document, rest) = topics.split_at(topics.len().min(*length as usize));
         topics = rest;

@@ -4,11 +4,11 @@
 //! the lanes; one uniform random number selects first the lane and then the vector. Each topic's *document
 //! factor* (n_dk + α) / (n_k + Vβ) is cached in vectors, and two of these factors change per token.
 //!
-//! Sampling is a long dependency chain, so the `ahead` variant overlaps it with the next token: that token is
-//! removed from the counts and its weights w are computed before the current token has a topic. Assigning
-//! topic k to the current token then increases w_k by some δ. The next token is therefore sampled from w plus
-//! one extra outcome of weight δ that also selects k. If α > Vβ, δ can be negative, and the weights are
-//! recomputed.
+//! Sampling is a long dependency chain, so the pipelined variant (`sampler=ahead`) overlaps it with the next
+//! token: that token is removed from the counts and its weights w are computed before the current token has a
+//! topic. Assigning topic k to the current token then increases w_k by some δ. The next token is therefore
+//! sampled from w plus one extra outcome of weight δ that also selects k. If α > Vβ, δ can be negative, and
+//! the weights are recomputed.
 //!
 //! Vectors are always written in full, because a narrow store followed by a wide load of the same address
 //! stalls.
@@ -49,7 +49,7 @@ pub(super) struct Dense<'a> {
     pub(super) counts: Option<&'a mut [[i32; 16]]>,
     /// Whether to prepare the next token while sampling the current one. This is faster and yields different
     /// samples from the same distribution.
-    pub(super) ahead: bool,
+    pub(super) is_pipelined: bool,
 }
 
 impl Kernel for Dense<'_> {
@@ -88,18 +88,18 @@ impl<const N: usize, const HAS_PARTIAL_VECTOR: bool> Kernel for FixedSweep<'_, N
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let zero = simd.splat(0.0);
-        let (mut factor, mut sums, mut row, mut topics) =
-            ([zero; N], [zero; N], [zero; N], [Topics::default(); N]);
-        sweep(simd, self.0, HAS_PARTIAL_VECTOR, [&mut factor, &mut sums, &mut row], &mut topics);
+        let (mut factor, mut sums, mut word_factors, mut topics) =
+            ([zero; N], [zero; N], [zero; N], [TopicVector::default(); N]);
+        sweep(simd, self.0, HAS_PARTIAL_VECTOR, [&mut factor, &mut sums, &mut word_factors], &mut topics);
     }
 }
 
 #[inline(always)]
 fn sweep_dynamic<S: Simd>(simd: S, kernel: Dense, vectors: usize, has_partial_vector: bool) {
     let zero = vec![simd.splat(0.0); vectors];
-    let (mut factor, mut sums, mut row, mut topics) =
-        (zero.clone(), zero.clone(), zero, vec![Topics::default(); vectors]);
-    sweep(simd, kernel, has_partial_vector, [&mut factor, &mut sums, &mut row], &mut topics);
+    let (mut factor, mut sums, mut word_factors, mut topics) =
+        (zero.clone(), zero.clone(), zero, vec![TopicVector::default(); vectors]);
+    sweep(simd, kernel, has_partial_vector, [&mut factor, &mut sums, &mut word_factors], &mut topics);
 }
 
 /// The counts of 16 topics for the current document, excluding the tokens being sampled.
@@ -107,12 +107,13 @@ fn sweep_dynamic<S: Simd>(simd: S, kernel: Dense, vectors: usize, has_partial_ve
 /// Each field is a vector, so that starting a document takes a few vector operations. That cost matters under
 /// rotation, where a document is started once per cell.
 #[derive(Clone, Copy, Default)]
-struct Topics {
+struct TopicVector {
     /// The topic's number of tokens, n_k.
     total: [i32; 16],
     /// The topic's number of tokens in the document, n_dk.
-    in_document: [i32; 16],
-    /// The reciprocal 1 / (n_k + Vβ), and 0 in the padding. It is kept so that starting a document needs no division.
+    document_count: [i32; 16],
+    /// The reciprocal 1 / (n_k + Vβ), and 0 in the padding. It is kept so that starting a document needs no
+    /// division.
     inverse: [f32; 16],
     /// The reciprocal with one more token.
     next_inverse: [f32; 16],
@@ -122,11 +123,11 @@ struct Topics {
     next_factor: [f32; 16],
 }
 
-impl Topics {
+impl TopicVector {
     /// Computes the document factor of topic `i` from its counts and reciprocal.
     #[inline(always)]
     fn update_factor(&mut self, i: usize, prior: Prior) {
-        self.factor[i] = (self.in_document[i] as f32 + prior.alpha) * self.inverse[i];
+        self.factor[i] = (self.document_count[i] as f32 + prior.alpha) * self.inverse[i];
     }
 
     /// Computes the document factor of topic `i` with one more token.
@@ -134,7 +135,7 @@ impl Topics {
     fn update_next_factor(&mut self, i: usize, prior: Prior) {
         // An overflow check would prevent vectorization.
         self.next_factor[i] =
-            (self.in_document[i].wrapping_add(1) as f32 + prior.alpha) * self.next_inverse[i];
+            (self.document_count[i].wrapping_add(1) as f32 + prior.alpha) * self.next_inverse[i];
     }
 }
 
@@ -145,10 +146,10 @@ struct DocumentSampler<'a, S: Simd> {
     /// The next token's weights, accumulated over the vectors.
     sums: &'a mut [S::Floats],
     /// The smoothed counts n_wk + β of the next token's word, excluding the tokens being sampled.
-    row: &'a mut [S::Floats],
-    topics: &'a mut [Topics],
+    word_factors: &'a mut [S::Floats],
+    topics: &'a mut [TopicVector],
     /// The number of topics.
-    count: usize,
+    topic_count: usize,
     prior: Prior,
 }
 
@@ -157,7 +158,7 @@ struct CumulativeWeights<S: Simd> {
     /// The inclusive prefix sums of the per-lane totals.
     inclusive: S::Floats,
     /// The exclusive prefix sums.
-    before: S::Floats,
+    exclusive: S::Floats,
     /// Sum of all weights.
     total: f32,
 }
@@ -165,7 +166,7 @@ struct CumulativeWeights<S: Simd> {
 impl<S: Simd> DocumentSampler<'_, S> {
     /// Starts a document whose counts are already set in `topics`.
     #[inline(always)]
-    fn begin(&mut self, simd: S) {
+    fn begin_document(&mut self, simd: S) {
         let prior = self.prior;
         for (v, topics) in self.topics.iter_mut().enumerate() {
             for i in 0..16 {
@@ -179,32 +180,32 @@ impl<S: Simd> DocumentSampler<'_, S> {
     /// Loads n_wk + β from a word's `counts`.
     #[inline(always)]
     fn load_word(&mut self, simd: S, counts: &[i32], has_partial_vector: bool) {
-        let counts = CountVectors::new(counts, self.row.len(), has_partial_vector);
-        for (v, row) in self.row.iter_mut().enumerate() {
-            *row = simd.add(simd.counts(counts.vector(v)), simd.splat(self.prior.beta));
+        let counts = CountVectors::new(counts, self.word_factors.len(), has_partial_vector);
+        for (v, word_factors) in self.word_factors.iter_mut().enumerate() {
+            *word_factors = simd.add(simd.counts(counts.vector(v)), simd.splat(self.prior.beta));
         }
     }
 
-    /// Removes a token of topic `old` from the counts and computes its topic weights. `count` is the word's
-    /// count for that topic.
+    /// Removes a token of topic `old_topic` from the counts and computes its topic weights. `count` is the
+    /// word's count for that topic.
     #[inline(always)]
-    fn remove_token(&mut self, simd: S, old: usize, count: &mut i32) -> CumulativeWeights<S> {
+    fn remove_token(&mut self, simd: S, old_topic: usize, count: &mut i32) -> CumulativeWeights<S> {
         let prior = self.prior;
-        let (topics, i) = (&mut self.topics[old / 16], old % 16);
-        topics.in_document[i] -= 1;
+        let (topics, i) = (&mut self.topics[old_topic / 16], old_topic % 16);
+        topics.document_count[i] -= 1;
         topics.total[i] -= 1;
         *count -= 1;
         (topics.next_factor[i], topics.next_inverse[i]) = (topics.factor[i], topics.inverse[i]);
-        topics.inverse[i] = prior.inverse(topics.total[i]);
+        topics.inverse[i] = prior.inverse_total(topics.total[i]);
         topics.update_factor(i, prior);
-        simd.put(self.factor, old, topics.factor[i]);
-        simd.put(self.row, old, prior.word(*count));
-        let (factor, sums, row) = (&*self.factor, &mut *self.sums, &*self.row);
+        simd.put(self.factor, old_topic, topics.factor[i]);
+        simd.put(self.word_factors, old_topic, prior.smoothed_count(*count));
+        let (factor, sums, word_factors) = (&*self.factor, &mut *self.sums, &*self.word_factors);
         // Accumulate in groups of four to shorten the dependency chain.
         for first in (0..sums.len()).step_by(4) {
             let mut sum = simd.splat(0.0);
             for v in first..sums.len().min(first + 4) {
-                let weight = simd.mul(factor[v], row[v]);
+                let weight = simd.mul(factor[v], word_factors[v]);
                 sum = if v == first { weight } else { simd.add(sum, weight) };
                 sums[v] = if first == 0 { sum } else { simd.add(sums[first - 1], sum) };
             }
@@ -212,39 +213,39 @@ impl<S: Simd> DocumentSampler<'_, S> {
         CumulativeWeights::new(simd, sums)
     }
 
-    /// Assigns a token of `assigned_word` to topic `new`. Returns the resulting change in that topic's weight
-    /// for `word`, the currently loaded word.
+    /// Assigns a token of `assigned_word` to topic `new_topic`. Returns the resulting change in that topic's
+    /// weight for `word`, the currently loaded word.
     #[inline(always)]
     fn assign(
         &mut self,
         simd: S,
-        new: usize,
+        new_topic: usize,
         counts: &mut TableMut<i32>,
         assigned_word: usize,
         word: usize,
     ) -> f32 {
         let prior = self.prior;
-        let (topics, i) = (&mut self.topics[new / 16], new % 16);
-        topics.in_document[i] += 1;
+        let (topics, i) = (&mut self.topics[new_topic / 16], new_topic % 16);
+        topics.document_count[i] += 1;
         topics.total[i] += 1;
-        let (before, after) = (topics.factor[i], topics.next_factor[i]);
-        (topics.factor[i], topics.inverse[i]) = (after, topics.next_inverse[i]);
-        topics.next_inverse[i] = prior.inverse(topics.total[i].wrapping_add(1));
+        let (old_factor, new_factor) = (topics.factor[i], topics.next_factor[i]);
+        (topics.factor[i], topics.inverse[i]) = (new_factor, topics.next_inverse[i]);
+        topics.next_inverse[i] = prior.inverse_total(topics.total[i].wrapping_add(1));
         topics.update_next_factor(i, prior);
-        simd.put(self.factor, new, after);
-        let word_factor = prior.word(*counts.at(word, new));
-        let word_count = counts.at_mut(assigned_word, new);
+        simd.put(self.factor, new_topic, new_factor);
+        let word_factor = prior.smoothed_count(*counts.at(word, new_topic));
+        let word_count = counts.at_mut(assigned_word, new_topic);
         *word_count += 1;
         if word != assigned_word {
-            return (after - before) * word_factor;
+            return (new_factor - old_factor) * word_factor;
         }
-        let incremented = prior.word(*word_count);
-        simd.put(self.row, new, incremented);
-        (after - before) * word_factor + after * (incremented - word_factor)
+        let incremented = prior.smoothed_count(*word_count);
+        simd.put(self.word_factors, new_topic, incremented);
+        (new_factor - old_factor) * word_factor + new_factor * (incremented - word_factor)
     }
 
-    /// Resamples the topics `assigned` of the current document. `words` and `counts` start at the document's
-    /// entries; later entries are used only for prefetching.
+    /// Resamples `assignments`, the topics of the current document's tokens. `words` and `counts` start at
+    /// the document's entries; later entries are used only for prefetching.
     #[inline(always)]
     fn resample(
         &mut self,
@@ -252,51 +253,51 @@ impl<S: Simd> DocumentSampler<'_, S> {
         word_topic: &mut TableMut<i32>,
         rng: &mut Stream,
         (words, counts): (&[u32], &[u32]),
-        assigned: &mut [u16],
-        [has_partial_vector, ahead]: [bool; 2],
+        assignments: &mut [u16],
+        [has_partial_vector, is_pipelined]: [bool; 2],
     ) {
-        let (topics, mut entry) = (self.count, 0);
+        let (topics, mut entry) = (self.topic_count, 0);
         let (mut word, mut remaining) = (words[entry] as usize, counts[entry]);
         prefetch_word(word_topic, words.get(PREFETCH_DISTANCE));
         let word_counts = word_topic.padded_mut(word);
         self.load_word(simd, word_counts, has_partial_vector);
-        let old = usize::from(assigned[0]);
-        let mut weights = self.remove_token(simd, old, &mut word_counts[old]);
+        let old_topic = usize::from(assignments[0]);
+        let mut weights = self.remove_token(simd, old_topic, &mut word_counts[old_topic]);
         // The last assigned topic, and the change in its weight since the next token's weights were computed.
-        let (mut last, mut delta) = (old, 0.0);
-        for at in 0..assigned.len() {
+        let (mut last_topic, mut delta) = (old_topic, 0.0);
+        for token in 0..assignments.len() {
             let threshold = rng.unit_f32() * (weights.total + delta);
-            let mut new = weights.hit(simd, self.sums, topics, threshold);
+            let mut new_topic = weights.select_topic(simd, self.sums, topics, threshold);
             if threshold >= weights.total {
-                new = last;
+                new_topic = last_topic;
             }
             if delta < 0.0 {
                 let counts = &word_topic.padded(word)[..topics];
-                new = sample_scalar(self.topics, counts, self.prior, rng.unit_f32());
+                new_topic = sample_scalar(self.topics, counts, self.prior, rng.unit_f32());
             }
-            assigned[at] = new as u16;
+            assignments[token] = new_topic as u16;
             let assigned_word = word;
-            let Some(old) = assigned.get(at + 1) else {
-                self.assign(simd, new, word_topic, assigned_word, word);
+            let Some(old_topic) = assignments.get(token + 1) else {
+                self.assign(simd, new_topic, word_topic, assigned_word, word);
                 break;
             };
-            let old = usize::from(*old);
+            let old_topic = usize::from(*old_topic);
             remaining -= 1;
             if remaining == 0 {
                 entry += 1;
                 (word, remaining) = (words[entry] as usize, counts[entry]);
             }
-            if !ahead {
-                self.assign(simd, new, word_topic, assigned_word, word);
+            if !is_pipelined {
+                self.assign(simd, new_topic, word_topic, assigned_word, word);
             }
             if word != assigned_word {
                 prefetch_word(word_topic, words.get(entry + PREFETCH_DISTANCE));
                 self.load_word(simd, word_topic.padded(word), has_partial_vector);
             }
-            weights = self.remove_token(simd, old, word_topic.at_mut(word, old));
-            if ahead {
-                delta = self.assign(simd, new, word_topic, assigned_word, word);
-                last = new;
+            weights = self.remove_token(simd, old_topic, word_topic.at_mut(word, old_topic));
+            if is_pipelined {
+                delta = self.assign(simd, new_topic, word_topic, assigned_word, word);
+                last_topic = new_topic;
             }
         }
     }
@@ -316,18 +317,19 @@ fn sweep<S: Simd>(
     simd: S,
     kernel: Dense,
     has_partial_vector: bool,
-    [factor, sums, row]: [&mut [S::Floats]; 3],
-    topic_buffer: &mut [Topics],
+    [factor, sums, word_factors]: [&mut [S::Floats]; 3],
+    topic_buffer: &mut [TopicVector],
 ) {
-    let Dense { sweep: mut kernel, lengths, counts: mut document_counts, ahead } = kernel;
-    let (prior, count) = (kernel.prior, kernel.totals.len());
-    let mut sampler = DocumentSampler::<S> { factor, sums, row, topics: topic_buffer, count, prior };
+    let Dense { sweep: mut kernel, lengths, counts: mut document_counts, is_pipelined } = kernel;
+    let (prior, topic_count) = (kernel.prior, kernel.totals.len());
+    let mut sampler =
+        DocumentSampler::<S> { factor, sums, word_factors, topics: topic_buffer, topic_count, prior };
     let vectors = sampler.factor.len();
     for (topics, totals) in sampler.topics.iter_mut().zip(kernel.totals.chunks(16)) {
         for (i, total) in totals.iter().enumerate() {
             topics.total[i] = *total;
-            topics.inverse[i] = prior.inverse(*total);
-            topics.next_inverse[i] = prior.inverse(total.wrapping_add(1));
+            topics.inverse[i] = prior.inverse_total(*total);
+            topics.next_inverse[i] = prior.inverse_total(total.wrapping_add(1));
         }
     }
     let (words, counts) = (&kernel.documents.words[..], &kernel.documents.counts[..]);
@@ -337,36 +339,36 @@ fn sweep<S: Simd>(
         if tokens == 0 {
             continue;
         }
-        let assigned = &mut kernel.topics[token..token + tokens];
+        let assignments = &mut kernel.topics[token..token + tokens];
         token += tokens;
         match &document_counts {
             Some(counts) => {
                 let next = counts.get((document + 1) * vectors..(document + 2) * vectors);
                 next.unwrap_or_default().iter().for_each(|line| prefetch(line));
                 for (topics, counts) in sampler.topics.iter_mut().zip(&counts[document * vectors..]) {
-                    topics.in_document = *counts;
+                    topics.document_count = *counts;
                 }
             }
             None => {
-                sampler.topics.iter_mut().for_each(|topics| topics.in_document = [0; 16]);
-                for topic in assigned.iter().map(|topic| usize::from(*topic)) {
-                    sampler.topics[topic / 16].in_document[topic % 16] += 1;
+                sampler.topics.iter_mut().for_each(|topics| topics.document_count = [0; 16]);
+                for topic in assignments.iter().map(|topic| usize::from(*topic)) {
+                    sampler.topics[topic / 16].document_count[topic % 16] += 1;
                 }
             }
         }
-        sampler.begin(simd);
+        sampler.begin_document(simd);
         let entries = (&words[entry..], &counts[entry..]);
         sampler.resample(
             simd,
             &mut kernel.word_topic,
             &mut kernel.rng,
             entries,
-            assigned,
-            [has_partial_vector, ahead],
+            assignments,
+            [has_partial_vector, is_pipelined],
         );
         if let Some(counts) = &mut document_counts {
             for (counts, topics) in counts[document * vectors..].iter_mut().zip(&*sampler.topics) {
-                *counts = topics.in_document;
+                *counts = topics.document_count;
             }
         }
     }
@@ -381,30 +383,31 @@ impl<S: Simd> CumulativeWeights<S> {
     fn new(simd: S, sums: &[S::Floats]) -> CumulativeWeights<S> {
         let sum = sums[sums.len() - 1];
         let (inclusive, total) = simd.scan(sum);
-        CumulativeWeights { inclusive, before: simd.sub(inclusive, sum), total: simd.first(total) }
+        CumulativeWeights { inclusive, exclusive: simd.sub(inclusive, sum), total: simd.first(total) }
     }
 
     /// Returns the topic selected by `threshold`, a value from 0 to `total`.
     #[inline(always)]
-    fn hit(&self, simd: S, sums: &[S::Floats], topics: usize, threshold: f32) -> usize {
+    fn select_topic(&self, simd: S, sums: &[S::Floats], topics: usize, threshold: f32) -> usize {
         let threshold = simd.splat(threshold);
         // Rounding must not select a padding lane or vector.
-        let last = topics.min(16) - 1;
-        let new = simd.hit(
+        let last_lane = topics.min(16) - 1;
+        let topic = simd.hit(
             &sums[..sums.len() - 1],
-            simd.sub(threshold, self.before),
+            simd.sub(threshold, self.exclusive),
             self.inclusive,
             threshold,
-            last,
+            last_lane,
         );
-        if new < topics { new } else { new - 16 }
+        if topic < topics { topic } else { topic - 16 }
     }
 }
 
 /// Samples a topic with weights `factor` · (n_wk + β), without SIMD.
 #[cold]
-fn sample_scalar(topics: &[Topics], counts: &[i32], prior: Prior, uniform: f32) -> usize {
-    let weight = |(topic, count): (usize, &i32)| topics[topic / 16].factor[topic % 16] * prior.word(*count);
+fn sample_scalar(topics: &[TopicVector], counts: &[i32], prior: Prior, uniform: f32) -> usize {
+    let weight =
+        |(topic, count): (usize, &i32)| topics[topic / 16].factor[topic % 16] * prior.smoothed_count(*count);
     let mut threshold = uniform * counts.iter().enumerate().map(weight).sum::<f32>();
     for (topic, count) in counts.iter().enumerate() {
         threshold -= weight((topic, count));
@@ -417,9 +420,9 @@ fn sample_scalar(topics: &[Topics], counts: &[i32], prior: Prior, uniform: f32) 
 
 /// Returns the topic selected by `uniform`, given weights accumulated over the vectors.
 #[inline(always)]
-pub(super) fn choose<S: Simd>(simd: S, sums: &[S::Floats], topics: usize, uniform: f32) -> usize {
+pub(super) fn sample_topic<S: Simd>(simd: S, sums: &[S::Floats], topics: usize, uniform: f32) -> usize {
     let weights = CumulativeWeights::new(simd, sums);
-    weights.hit(simd, sums, topics, uniform * weights.total)
+    weights.select_topic(simd, sums, topics, uniform * weights.total)
 }
 
 /// A row of counts viewed as vectors. If `has_partial_vector` is set, the last vector is zero-padded.
@@ -445,7 +448,7 @@ impl<'a> CountVectors<'a> {
     }
 
     #[inline(always)]
-    pub(super) fn vector(&self, at: usize) -> &[i32; 16] {
-        if at < self.full.len() { &self.full[at] } else { &self.last }
+    pub(super) fn vector(&self, index: usize) -> &[i32; 16] {
+        if index < self.full.len() { &self.full[index] } else { &self.last }
     }
 }

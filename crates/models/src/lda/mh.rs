@@ -29,37 +29,37 @@ mod plan;
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
 
-use super::by_document;
 use super::dense::Sweep;
 use super::prior::Prior;
+use super::split_by_document;
 use counts::Counts;
 use dunlin::data::Documents;
 use dunlin::table::prefetch;
 use dunlin_math::isa::Isa;
 use dunlin_math::simd::{self, Kernel, Simd};
-use plan::{Plan, Planner};
+use plan::{Planner, StepPlan};
 use std::ops::Range;
 
 /// The number of tokens planned together.
-const BATCH: usize = 16;
+const BATCH_TOKENS: usize = 16;
 
 /// A token and the document that contains it.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Token {
     /// The token's index in the assignments of the full documents.
-    token: u32,
+    index: u32,
     document: u32,
 }
 
-/// The *run* of one word: the range of [`Order::tokens`] that holds its tokens.
+/// The *run* of one word: the range of [`TokensByWord::tokens`] that holds its tokens.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Run {
+struct WordRun {
     word: u32,
     first: u32,
     end: u32,
 }
 
-impl Run {
+impl WordRun {
     fn range(&self) -> Range<usize> {
         self.first as usize..self.end as usize
     }
@@ -67,20 +67,21 @@ impl Run {
 
 /// A block's tokens, grouped by word.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Order {
+pub(super) struct TokensByWord {
     tokens: Vec<Token>,
-    runs: Vec<Run>,
+    runs: Vec<WordRun>,
 }
 
-impl Order {
+impl TokensByWord {
     /// Groups the tokens by word. `starts` holds the index of each document's first token.
-    pub(super) fn new(documents: &Documents, starts: &[u32]) -> Order {
+    pub(super) fn new(documents: &Documents, starts: &[u32]) -> TokensByWord {
         let mut all_tokens = Vec::new();
         for (document, (range, start)) in documents.offsets.windows(2).zip(starts).enumerate() {
             let mut token = *start;
             for entry in range[0] as usize..range[1] as usize {
                 for _ in 0..documents.counts[entry] {
-                    all_tokens.push((documents.words[entry], Token { token, document: document as u32 }));
+                    all_tokens
+                        .push((documents.words[entry], Token { index: token, document: document as u32 }));
                     token += 1;
                 }
             }
@@ -89,10 +90,10 @@ impl Order {
         let (mut runs, mut first) = (Vec::new(), 0);
         for run in all_tokens.chunk_by(|a, b| a.0 == b.0) {
             let end = first + run.len() as u32;
-            runs.push(Run { word: run[0].0, first, end });
+            runs.push(WordRun { word: run[0].0, first, end });
             first = end;
         }
-        Order { tokens: all_tokens.into_iter().map(|(_, token)| token).collect(), runs }
+        TokensByWord { tokens: all_tokens.into_iter().map(|(_, token)| token).collect(), runs }
     }
 
     /// Returns whether this order was built for a block of `tokens` tokens.
@@ -125,7 +126,7 @@ impl FullDocuments {
 pub(super) fn sweep(
     isa: Isa,
     sweep: Sweep,
-    order: &Order,
+    tokens_by_word: &TokensByWord,
     starts: &[u32],
     lengths: &[u32],
     full_documents: Option<&mut FullDocuments>,
@@ -134,14 +135,14 @@ pub(super) fn sweep(
     let full_documents = match full_documents {
         Some(full_documents) => full_documents,
         None => {
-            cell_documents = FullDocuments::new(by_document(sweep.topics, lengths), sweep.totals.len());
+            cell_documents = FullDocuments::new(split_by_document(sweep.topics, lengths), sweep.totals.len());
             &mut cell_documents
         }
     };
     let FullDocuments { topics, counts } = full_documents;
     let Sweep { topics: cell, documents, word_topic, totals, rng, prior } = sweep;
     let sweep = Sweep { topics, documents, word_topic, totals, rng, prior };
-    simd::run(isa, Mh { sweep, order, counts });
+    simd::run(isa, Mh { sweep, tokens_by_word, counts });
     copy_back(topics, starts, lengths, cell);
 }
 
@@ -157,7 +158,7 @@ fn copy_back(full_documents: &[u16], starts: &[u32], lengths: &[u32], mut cell: 
 /// The sampler over a [`Sweep`] whose assignments cover full documents.
 struct Mh<'a> {
     sweep: Sweep<'a>,
-    order: &'a Order,
+    tokens_by_word: &'a TokensByWord,
     counts: &'a mut Counts,
 }
 
@@ -166,15 +167,15 @@ impl Kernel for Mh<'_> {
 
     #[inline(always)]
     fn run<S: Simd>(self, _: S) {
-        let Mh { mut sweep, order, counts } = self;
-        let mut planner = Planner::new(&mut sweep, order);
-        let mut state = State::new(&sweep, counts, planner.word.weight);
-        let mut plans = [[Plan::default(); BATCH]; 3];
-        let batches = order.tokens.len().div_ceil(BATCH);
-        let batch_len = |batch: usize| BATCH.min(order.tokens.len() - BATCH * batch);
+        let Mh { mut sweep, tokens_by_word, counts } = self;
+        let mut planner = Planner::new(&mut sweep, tokens_by_word);
+        let mut state = SamplerState::new(&sweep, counts, planner.word_distribution.weight);
+        let mut plans = [[StepPlan::default(); BATCH_TOKENS]; 3];
+        let batches = tokens_by_word.tokens.len().div_ceil(BATCH_TOKENS);
+        let batch_len = |batch: usize| BATCH_TOKENS.min(tokens_by_word.tokens.len() - BATCH_TOKENS * batch);
         for batch in 0..batches + 2 {
             if batch < batches {
-                planner.plan(BATCH * batch, &state.counts.spans, sweep.topics, &mut plans[batch % 3]);
+                planner.plan(BATCH_TOKENS * batch, &state.counts.spans, sweep.topics, &mut plans[batch % 3]);
             }
             if (1..=batches).contains(&batch) {
                 state.prefetch_counts(&sweep, &plans[(batch - 1) % 3][..batch_len(batch - 1)]);
@@ -182,7 +183,7 @@ impl Kernel for Mh<'_> {
             if batch >= 2 {
                 for plan in &plans[(batch - 2) % 3][..batch_len(batch - 2)] {
                     if plan.run != state.run {
-                        state.begin_word(sweep.topics, order, plan.run);
+                        state.begin_word(sweep.topics, tokens_by_word, plan.run);
                     }
                     state.step(&mut sweep, plan);
                 }
@@ -196,7 +197,7 @@ impl Kernel for Mh<'_> {
 
 /// The cached values of one topic during a sweep.
 #[derive(Clone, Copy)]
-struct Topic {
+struct TopicState {
     /// The topic's number of tokens, n_k.
     total: i32,
     /// The reciprocal 1 / (n_k + Vβ).
@@ -204,42 +205,48 @@ struct Topic {
     /// The reciprocal with one token excluded, 1 / (n_k − 1 + Vβ).
     inverse_minus_one: f32,
     /// The number of the current word's tokens in this block that have this topic, l_wk.
-    local: u32,
+    block_count: u32,
 }
 
 /// The counts and the values derived from them.
-struct State<'a> {
+struct SamplerState<'a> {
     counts: &'a mut Counts,
-    by_topic: Vec<Topic>,
-    /// The index of the current word in [`Order::runs`]; `u32::MAX` initially.
+    by_topic: Vec<TopicState>,
+    /// The index of the current word in [`TokensByWord::runs`]; `u32::MAX` initially.
     run: u32,
     prior: Prior,
     /// The smoothing weight c of the word proposal.
-    weight: f32,
+    smoothing: f32,
 }
 
-impl<'a> State<'a> {
-    fn new(sweep: &Sweep, counts: &'a mut Counts, weight: f32) -> State<'a> {
+impl<'a> SamplerState<'a> {
+    fn new(sweep: &Sweep, counts: &'a mut Counts, smoothing: f32) -> SamplerState<'a> {
         let Sweep { prior, totals, .. } = sweep;
-        let topic = |total: &i32| Topic {
+        let topic = |total: &i32| TopicState {
             total: *total,
-            inverse: prior.inverse(*total),
-            inverse_minus_one: prior.inverse(*total - 1),
-            local: 0,
+            inverse: prior.inverse_total(*total),
+            inverse_minus_one: prior.inverse_total(*total - 1),
+            block_count: 0,
         };
-        State { counts, by_topic: totals.iter().map(topic).collect(), run: u32::MAX, prior: *prior, weight }
+        SamplerState {
+            counts,
+            by_topic: totals.iter().map(topic).collect(),
+            run: u32::MAX,
+            prior: *prior,
+            smoothing,
+        }
     }
 
     /// Prefetches the counts that the planned steps are likely to need.
     #[inline(always)]
-    fn prefetch_counts(&self, sweep: &Sweep, plans: &[Plan]) {
+    fn prefetch_counts(&self, sweep: &Sweep, plans: &[StepPlan]) {
         for plan in plans {
             let row = sweep.word_topic.padded(plan.word as usize);
-            let span = self.counts.spans[plan.token.1 as usize];
-            let current = sweep.topics[plan.token.0 as usize];
-            let (by_document, by_word) =
-                (plan.by_document.topic(sweep.topics), plan.by_word.topic(sweep.topics));
-            for topic in [current, by_document, by_word] {
+            let span = self.counts.spans[plan.token.document as usize];
+            let current = sweep.topics[plan.token.index as usize];
+            let (document_proposal, word_proposal) =
+                (plan.document_proposal.topic(sweep.topics), plan.word_proposal.topic(sweep.topics));
+            for topic in [current, document_proposal, word_proposal] {
                 prefetch(&row[usize::from(topic)..]);
                 self.counts.prefetch(span, topic);
             }
@@ -248,14 +255,14 @@ impl<'a> State<'a> {
 
     /// Counts the topics of a word's tokens.
     #[inline(always)]
-    fn begin_word(&mut self, topics: &[u16], order: &Order, run: u32) {
-        if let Some(before) = order.runs.get(self.run as usize) {
-            for token in &order.tokens[before.range()] {
-                self.by_topic[usize::from(topics[token.token as usize])].local = 0;
+    fn begin_word(&mut self, topics: &[u16], tokens_by_word: &TokensByWord, run: u32) {
+        if let Some(previous_run) = tokens_by_word.runs.get(self.run as usize) {
+            for token in &tokens_by_word.tokens[previous_run.range()] {
+                self.by_topic[usize::from(topics[token.index as usize])].block_count = 0;
             }
         }
-        for token in &order.tokens[order.runs[run as usize].range()] {
-            self.by_topic[usize::from(topics[token.token as usize])].local += 1;
+        for token in &tokens_by_word.tokens[tokens_by_word.runs[run as usize].range()] {
+            self.by_topic[usize::from(topics[token.index as usize])].block_count += 1;
         }
         self.run = run;
     }
@@ -264,55 +271,59 @@ impl<'a> State<'a> {
     /// one token is excluded from the counts.
     #[inline(always)]
     fn word_weights(&self, row: &[i32], topic: u16, exclude_one: bool) -> (f32, f32) {
-        let Topic { inverse, inverse_minus_one, local, .. } = self.by_topic[usize::from(topic)];
+        let TopicState { inverse, inverse_minus_one, block_count, .. } = self.by_topic[usize::from(topic)];
         let count = (row[usize::from(topic)] - i32::from(exclude_one)).max(0) as f32;
         let inverse = if exclude_one { inverse_minus_one } else { inverse };
-        ((count + self.prior.beta) * inverse, (local - u32::from(exclude_one)) as f32 + self.weight)
+        ((count + self.prior.beta) * inverse, (block_count - u32::from(exclude_one)) as f32 + self.smoothing)
     }
 
     /// Takes both steps for a token. The token stays in the counts unless it moves, so 1 is subtracted from
     /// each count of its current topic when read.
     #[inline(always)]
-    fn step(&mut self, sweep: &mut Sweep, plan: &Plan) {
+    fn step(&mut self, sweep: &mut Sweep, plan: &StepPlan) {
         let row = sweep.word_topic.row(plan.word as usize);
-        let (token, span) = (plan.token.0 as usize, self.counts.spans[plan.token.1 as usize]);
-        let old = sweep.topics[token];
+        let (token, span) = (plan.token.index as usize, self.counts.spans[plan.token.document as usize]);
+        let old_topic = sweep.topics[token];
 
-        let (weight, in_block) = self.word_weights(row, old, true);
-        let proposed = plan.by_document.topic(sweep.topics);
-        let (proposed_weight, proposed_in_block) = self.word_weights(row, proposed, proposed == old);
+        let (weight, block_weight) = self.word_weights(row, old_topic, true);
+        let proposed = plan.document_proposal.topic(sweep.topics);
+        let (proposed_weight, proposed_block_weight) =
+            self.word_weights(row, proposed, proposed == old_topic);
         let accepted = plan.uniforms[0] * weight < proposed_weight;
-        let topic = if accepted { proposed } else { old };
-        let (weight, in_block) =
-            if accepted { (proposed_weight, proposed_in_block) } else { (weight, in_block) };
+        let topic = if accepted { proposed } else { old_topic };
+        let (weight, block_weight) =
+            if accepted { (proposed_weight, proposed_block_weight) } else { (weight, block_weight) };
 
-        let proposed = plan.by_word.topic(sweep.topics);
-        let (proposed_weight, proposed_in_block) = self.word_weights(row, proposed, proposed == old);
-        let in_document =
-            |topic| (self.counts.get(span, topic) - u32::from(topic == old)) as f32 + self.prior.alpha;
-        let current_mass = in_document(topic) * weight * proposed_in_block;
-        let accepted = plan.uniforms[1] * current_mass < in_document(proposed) * proposed_weight * in_block;
+        let proposed = plan.word_proposal.topic(sweep.topics);
+        let (proposed_weight, proposed_block_weight) =
+            self.word_weights(row, proposed, proposed == old_topic);
+        let document_weight =
+            |topic| (self.counts.get(span, topic) - u32::from(topic == old_topic)) as f32 + self.prior.alpha;
+        let current_mass = document_weight(topic) * weight * proposed_block_weight;
+        let accepted =
+            plan.uniforms[1] * current_mass < document_weight(proposed) * proposed_weight * block_weight;
         let topic = if accepted { proposed } else { topic };
-        if topic != old {
-            self.move_token(sweep, plan, [old, topic]);
+        if topic != old_topic {
+            self.move_token(sweep, plan, [old_topic, topic]);
         }
     }
 
     /// Moves a token from one topic to another.
     #[inline(always)]
-    fn move_token(&mut self, sweep: &mut Sweep, plan: &Plan, [old, new]: [u16; 2]) {
-        let (token, span) = (plan.token.0 as usize, self.counts.spans[plan.token.1 as usize]);
-        sweep.topics[token] = new;
-        self.counts.decrement(span, old);
-        self.counts.increment(span, new);
+    fn move_token(&mut self, sweep: &mut Sweep, plan: &StepPlan, [old_topic, new_topic]: [u16; 2]) {
+        let (token, span) = (plan.token.index as usize, self.counts.spans[plan.token.document as usize]);
+        sweep.topics[token] = new_topic;
+        self.counts.decrement(span, old_topic);
+        self.counts.increment(span, new_topic);
         let row = sweep.word_topic.row_mut(plan.word as usize);
-        row[usize::from(old)] -= 1;
-        row[usize::from(new)] += 1;
-        let from = &mut self.by_topic[usize::from(old)];
-        (from.total, from.local, from.inverse) = (from.total - 1, from.local - 1, from.inverse_minus_one);
-        from.inverse_minus_one = self.prior.inverse(from.total - 1);
-        let to = &mut self.by_topic[usize::from(new)];
-        (to.total, to.local, to.inverse_minus_one) = (to.total + 1, to.local + 1, to.inverse);
-        to.inverse = self.prior.inverse(to.total);
+        row[usize::from(old_topic)] -= 1;
+        row[usize::from(new_topic)] += 1;
+        let from = &mut self.by_topic[usize::from(old_topic)];
+        (from.total, from.block_count, from.inverse) =
+            (from.total - 1, from.block_count - 1, from.inverse_minus_one);
+        from.inverse_minus_one = self.prior.inverse_total(from.total - 1);
+        let to = &mut self.by_topic[usize::from(new_topic)];
+        (to.total, to.block_count, to.inverse_minus_one) = (to.total + 1, to.block_count + 1, to.inverse);
+        to.inverse = self.prior.inverse_total(to.total);
     }
 }

@@ -8,19 +8,19 @@ pub(super) struct Prior {
     /// The pseudo-count β of each word in a topic.
     pub(super) beta: f32,
     /// The sum of β over the vocabulary, Vβ.
-    pub(super) words_beta: f32,
+    pub(super) beta_sum: f32,
 }
 
 impl Prior {
     /// Returns 1 / (count + Vβ), treating a negative count as 0.
     #[inline(always)]
-    pub(super) fn inverse(&self, count: i32) -> f32 {
-        1.0 / (count.max(0) as f32 + self.words_beta)
+    pub(super) fn inverse_total(&self, count: i32) -> f32 {
+        1.0 / (count.max(0) as f32 + self.beta_sum)
     }
 
     /// Returns count + β, treating a negative count as 0.
     #[inline(always)]
-    pub(super) fn word(&self, count: i32) -> f32 {
+    pub(super) fn smoothed_count(&self, count: i32) -> f32 {
         count.max(0) as f32 + self.beta
     }
 }

@@ -14,21 +14,21 @@ const EM_ITERATIONS: usize = 50;
 #[derive(Clone, Debug)]
 pub(super) struct LogRisingFactorial {
     prior: f64,
-    small: Vec<f64>,
+    lookup_table: Vec<f64>,
 }
 
 impl LogRisingFactorial {
     pub(super) fn new(prior: f64) -> LogRisingFactorial {
         LogRisingFactorial {
             prior,
-            small: (0..1024).map(|n| lgamma(n as f64 + prior) - lgamma(prior)).collect(),
+            lookup_table: (0..1024).map(|n| lgamma(n as f64 + prior) - lgamma(prior)).collect(),
         }
     }
 
     /// Evaluates the function. A negative count, which only a stale read can produce, gives 0.
     #[inline(always)]
     fn eval(&self, count: i32) -> f64 {
-        match self.small.get(count as usize) {
+        match self.lookup_table.get(count as usize) {
             Some(value) => *value,
             None => self.compute(count),
         }
@@ -41,10 +41,10 @@ impl LogRisingFactorial {
 
     /// Returns the sum over `counts`. Four accumulators hide the latency of the additions.
     fn sum(&self, counts: &[i32]) -> f64 {
-        let (fours, rest) = counts.as_chunks::<4>();
+        let (chunks, rest) = counts.as_chunks::<4>();
         let mut sums = [0.0; 4];
-        for four in fours {
-            sums.iter_mut().zip(four).for_each(|(sum, count)| *sum += self.eval(*count));
+        for chunk in chunks {
+            sums.iter_mut().zip(chunk).for_each(|(sum, count)| *sum += self.eval(*count));
         }
         rest.iter().fold(sums.iter().sum(), |sum: f64, count| sum + self.eval(*count))
     }
@@ -70,19 +70,20 @@ impl Lda {
             return documents
                 .fold(0.0, |total, counts| total + dense_terms(&counts.as_flattened()[..topics]));
         }
-        // A dense sampler's result must not depend on whether its counts are cached, so it sums in the same order.
+        // A dense sampler's result must not depend on whether its counts are cached, so it sums in the same
+        // order.
         let is_dense = matches!(self.sampler(), Sampler::Dense | Sampler::Ahead);
         let mut counts = vec![0i32; topics];
         let mut total = 0.0;
-        for assigned in local.documents().iter() {
-            assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
+        for assignments in local.documents().iter() {
+            assignments.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
             if is_dense {
                 total += dense_terms(&counts);
                 counts.fill(0);
                 continue;
             }
-            total += length_term(assigned.len());
-            for topic in assigned {
+            total += length_term(assignments.len());
+            for topic in assignments {
                 // `take` resets the count, so each topic is added only once.
                 total += self.document_terms.eval(std::mem::take(&mut counts[usize::from(*topic)]));
             }
@@ -112,7 +113,7 @@ impl Lda {
     }
 
     /// Returns a document fitter for φ_wk = (n_wk + β) / (n_k + Vβ).
-    pub(super) fn fit<'a>(
+    pub(super) fn document_fitter<'a>(
         &'a self,
         params: &'a Params,
     ) -> DocumentFitter<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
@@ -144,30 +145,31 @@ pub(crate) struct DocumentFitter<F> {
     /// The probabilities φ of the document's words that were seen in training, of shape (words, topics).
     phi: Vec<f32>,
     /// Positions of those words in the document.
-    known: Vec<usize>,
+    known_positions: Vec<usize>,
     theta: Vec<f32>,
-    next: Vec<f32>,
+    /// The sums Σ_w x_w φ_wk / Σ_j θ_j φ_wj of the current iteration.
+    accumulators: Vec<f32>,
 }
 
 impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
-    /// Creates a solver for `topics` topics over `words` words. `append_phi` appends a word's φ, one value per
-    /// topic.
+    /// Creates a solver for `topics` topics over `words` words. `append_phi` appends a word's φ, one value
+    /// per topic.
     pub(crate) fn new(words: usize, topics: usize, alpha: f64, append_phi: F) -> DocumentFitter<F> {
-        let (theta, next) = (vec![0.0; topics], vec![0.0; topics]);
+        let (theta, accumulators) = (vec![0.0; topics], vec![0.0; topics]);
         DocumentFitter {
             words,
             alpha: alpha as f32,
             append_phi,
             phi: Vec::new(),
-            known: Vec::new(),
+            known_positions: Vec::new(),
             theta,
-            next,
+            accumulators,
         }
     }
 
     /// Adds the log-likelihood of half of each document's tokens under the proportions fitted to the other
     /// half. The split depends only on the document's index.
-    pub(crate) fn add_completion(&mut self, block: &Block, documents: &Documents, sums: &mut Sums) {
+    pub(crate) fn add_held_out_loglik(&mut self, block: &Block, documents: &Documents, sums: &mut Sums) {
         let (mut observed, mut held_out) = (Vec::new(), Vec::new());
         let (mut total, mut tokens) = (0.0, 0.0);
         for (document, range) in documents.offsets.windows(2).enumerate() {
@@ -181,7 +183,7 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
                 held_out.push((count - observed_count) as f32);
             }
             self.fit(&documents.words[entries], &observed);
-            for (known_index, position) in self.known.iter().enumerate() {
+            for (known_index, position) in self.known_positions.iter().enumerate() {
                 let held_out_count = f64::from(held_out[*position]);
                 total += if held_out_count > 0.0 {
                     held_out_count * self.log_likelihood(known_index)
@@ -210,32 +212,38 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
     /// training.
     fn fit(&mut self, words: &[u32], counts: &[f32]) {
         let topics = self.theta.len();
-        self.known.clear();
+        self.known_positions.clear();
         self.phi.clear();
-        for (at, word) in words.iter().enumerate().filter(|(_, word)| (**word as usize) < self.words) {
+        for (index, word) in words.iter().enumerate().filter(|(_, word)| (**word as usize) < self.words) {
             (self.append_phi)(*word as usize, &mut self.phi);
-            self.known.push(at);
+            self.known_positions.push(index);
         }
         self.theta.fill(1.0 / topics as f32);
         for _ in 0..EM_ITERATIONS {
-            self.next.fill(0.0);
-            for (phi, at) in
-                self.phi.chunks_exact(topics).zip(&self.known).filter(|(_, at)| counts[**at] > 0.0)
+            self.accumulators.fill(0.0);
+            for (phi, index) in self
+                .phi
+                .chunks_exact(topics)
+                .zip(&self.known_positions)
+                .filter(|(_, index)| counts[**index] > 0.0)
             {
-                let scale = counts[*at] / (dot(&self.theta, phi) + f32::MIN_POSITIVE);
-                self.next.iter_mut().zip(phi).for_each(|(next, phi)| *next += scale * phi);
+                let scale = counts[*index] / (dot(&self.theta, phi) + f32::MIN_POSITIVE);
+                self.accumulators.iter_mut().zip(phi).for_each(|(sum, phi)| *sum += scale * phi);
             }
             let alpha = self.alpha;
-            self.theta.iter_mut().zip(&self.next).for_each(|(theta, next)| *theta = alpha + *theta * next);
+            self.theta
+                .iter_mut()
+                .zip(&self.accumulators)
+                .for_each(|(theta, sum)| *theta = alpha + *theta * sum);
             let sum: f32 = dot(&self.theta, &vec![1.0; topics]);
             self.theta.iter_mut().for_each(|theta| *theta /= sum);
         }
     }
 
-    /// Returns log Σ_k θ_k φ_wk for the word w at index `at` of `known`.
-    fn log_likelihood(&self, at: usize) -> f64 {
+    /// Returns log Σ_k θ_k φ_wk for the word w at `index` in `known_positions`.
+    fn log_likelihood(&self, index: usize) -> f64 {
         let topics = self.theta.len();
-        f64::from(dot(&self.theta, &self.phi[at * topics..][..topics]) + f32::MIN_POSITIVE).ln()
+        f64::from(dot(&self.theta, &self.phi[index * topics..][..topics]) + f32::MIN_POSITIVE).ln()
     }
 }
 

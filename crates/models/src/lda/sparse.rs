@@ -8,7 +8,7 @@
 //!
 //! Document counts are short (topic, count) lists that are rebuilt in each sweep.
 
-use super::dense::{CountVectors, Sweep, choose};
+use super::dense::{CountVectors, Sweep, sample_topic};
 use super::prior::Prior;
 use dunlin::data::Documents;
 use dunlin::rng::Stream;
@@ -21,9 +21,9 @@ const GROUP_VECTORS: usize = 8;
 /// The prefetch distance, in (document, word) pairs.
 const PREFETCH_DISTANCE: usize = 6;
 
-/// The occurrences of one word in one document, which the sampler visits together.
+/// The occurrences of one word in one document, which the sampler processes together.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Visit {
+pub(super) struct WordEntry {
     word: u32,
     document: u32,
     /// Position of its first occurrence among the block's tokens.
@@ -32,18 +32,18 @@ pub(super) struct Visit {
 }
 
 /// Returns a block's (word, document) pairs, sorted by word and then by document.
-pub(super) fn visits(documents: &Documents) -> Vec<Visit> {
-    let mut visits = Vec::with_capacity(documents.words.len());
+pub(super) fn word_entries(documents: &Documents) -> Vec<WordEntry> {
+    let mut word_entries = Vec::with_capacity(documents.words.len());
     let mut token = 0;
     for (document, range) in documents.offsets.windows(2).enumerate() {
         for entry in range[0] as usize..range[1] as usize {
             let (word, count) = (documents.words[entry], documents.counts[entry]);
-            visits.push(Visit { word, document: document as u32, token, count });
+            word_entries.push(WordEntry { word, document: document as u32, token, count });
             token += count;
         }
     }
-    visits.sort_by_key(|visit| visit.word);
-    visits
+    word_entries.sort_by_key(|entry| entry.word);
+    word_entries
 }
 
 /// The location of a document's list.
@@ -56,21 +56,21 @@ struct Span {
 /// The counts n_dk of all documents, as (topic, count) lists. Each list starts at a multiple of 16 and is
 /// padded with zero counts to the next one.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Lists {
+pub(super) struct TopicLists {
     spans: Vec<Span>,
     topics: Vec<u16>,
     counts: Vec<f32>,
 }
 
-impl Lists {
+impl TopicLists {
     /// Builds the lists from each document's assignments, for `topics` topics.
-    pub(super) fn new<'a>(documents: impl Iterator<Item = &'a [u16]>, topics: usize) -> Lists {
-        let mut lists = Lists::default();
+    pub(super) fn new<'a>(documents: impl Iterator<Item = &'a [u16]>, topics: usize) -> TopicLists {
+        let mut lists = TopicLists::default();
         let mut counts = vec![0u32; topics];
-        for assigned in documents {
-            assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
+        for assignments in documents {
+            assignments.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
             let start = lists.topics.len();
-            for topic in assigned {
+            for topic in assignments {
                 // `take` resets the count, so each topic is listed only once.
                 let count = std::mem::take(&mut counts[usize::from(*topic)]);
                 if count > 0 {
@@ -80,7 +80,7 @@ impl Lists {
             }
             lists.spans.push(Span { start: start as u32, length: (lists.topics.len() - start) as u32 });
             // Reserve space for the maximum number of topics that the document can have.
-            let end = start + assigned.len().min(topics).next_multiple_of(16);
+            let end = start + assignments.len().min(topics).next_multiple_of(16);
             lists.topics.resize(end, 0);
             lists.counts.resize(end, 0.0);
         }
@@ -100,37 +100,37 @@ impl Lists {
         let (start, length) = self.span(document);
         let chunks = self.topics[start..start + length.next_multiple_of(16)].as_chunks::<16>().0;
         for (chunk, topics) in chunks.iter().enumerate() {
-            let equal = (0..16).fold(0u32, |bits, i| bits | u32::from(topics[i] == topic) << i);
-            if equal != 0 {
-                let at = 16 * chunk + equal.trailing_zeros() as usize;
-                return (at < length).then_some(start + at);
+            let match_mask = (0..16).fold(0u32, |bits, i| bits | u32::from(topics[i] == topic) << i);
+            if match_mask != 0 {
+                let index = 16 * chunk + match_mask.trailing_zeros() as usize;
+                return (index < length).then_some(start + index);
             }
         }
         None
     }
 
-    /// Decrements the count at `at` and removes the entry if it reaches 0. Returns the new index of the entry
-    /// `tracked`, which the removal may move.
+    /// Decrements the count at `index` and removes the entry if it reaches 0. Returns the new index of the
+    /// entry `tracked`, which the removal may move.
     #[inline(always)]
-    fn decrement(&mut self, document: usize, at: usize, tracked: Option<usize>) -> Option<usize> {
-        self.counts[at] -= 1.0;
-        if self.counts[at] > 0.0 {
+    fn decrement(&mut self, document: usize, index: usize, tracked: Option<usize>) -> Option<usize> {
+        self.counts[index] -= 1.0;
+        if self.counts[index] > 0.0 {
             return tracked;
         }
         self.spans[document].length -= 1;
         let (start, length) = self.span(document);
         let last = start + length;
-        self.topics[at] = self.topics[last];
-        self.counts[at] = self.counts[last];
+        self.topics[index] = self.topics[last];
+        self.counts[index] = self.counts[last];
         self.counts[last] = 0.0;
-        if tracked == Some(last) { Some(at) } else { tracked }
+        if tracked == Some(last) { Some(index) } else { tracked }
     }
 
-    /// Increments the count of `topic`, whose index is `at` if it is already in the list.
+    /// Increments the count of `topic`, whose index is `index` if it is already in the list.
     #[inline(always)]
-    fn increment(&mut self, document: usize, topic: u16, at: Option<usize>) {
-        match at {
-            Some(at) => self.counts[at] += 1.0,
+    fn increment(&mut self, document: usize, topic: u16, index: Option<usize>) {
+        match index {
+            Some(index) => self.counts[index] += 1.0,
             None => {
                 let (start, length) = self.span(document);
                 self.topics[start + length] = topic;
@@ -174,31 +174,31 @@ impl DocumentSums {
 
     /// Returns the list index selected by `threshold`, a value in [0, total).
     #[inline(always)]
-    fn index(&self, threshold: f32) -> usize {
+    fn select_index(&self, threshold: f32) -> usize {
         let [a, b, c, _] = self.cumulative[self.used - 1];
         let (first_bound, second_bound, third_bound) = (a, a + b, (a + b) + c);
         let accumulator = usize::from(threshold >= first_bound)
             + usize::from(threshold >= second_bound)
             + usize::from(threshold >= third_bound);
-        let rest = threshold - [0.0, first_bound, second_bound, third_bound][accumulator];
-        let below = self.cumulative[..self.used - 1]
+        let remainder = threshold - [0.0, first_bound, second_bound, third_bound][accumulator];
+        let is_below = self.cumulative[..self.used - 1]
             .iter()
-            .map(|cumulative| usize::from(cumulative[accumulator] <= rest));
-        4 * below.sum::<usize>() + accumulator
+            .map(|cumulative| usize::from(cumulative[accumulator] <= remainder));
+        4 * is_below.sum::<usize>() + accumulator
     }
 }
 
 /// The sparse sampler over a [`Sweep`].
 pub(super) struct Sparse<'a> {
     pub(super) sweep: Sweep<'a>,
-    /// The block's [`visits`].
-    pub(super) visits: &'a [Visit],
+    /// The block's [`word_entries`].
+    pub(super) word_entries: &'a [WordEntry],
     /// The documents' topic counts over all their tokens.
-    pub(super) lists: &'a mut Lists,
+    pub(super) lists: &'a mut TopicLists,
 }
 
 /// The sampling state of the current word.
-struct Word<'a> {
+struct WordState<'a> {
     /// The word's count in each topic, n_wk.
     counts: &'a mut [i32],
     /// The sum of q_k over all topics.
@@ -206,8 +206,8 @@ struct Word<'a> {
 }
 
 /// State of a sweep beyond the [`Sweep`] itself.
-struct State<'a> {
-    lists: &'a mut Lists,
+struct SamplerState<'a> {
+    lists: &'a mut TopicLists,
     document_sums: DocumentSums,
     /// The weights q_k of the current word. The array covers every `u16`, so indexing needs no bounds check.
     q: Box<[f32; 65_536]>,
@@ -222,38 +222,38 @@ impl Kernel for Sparse<'_> {
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
-        let Sparse { mut sweep, visits, lists } = self;
-        let mut state = State::new(&sweep, lists);
+        let Sparse { mut sweep, word_entries, lists } = self;
+        let mut state = SamplerState::new(&sweep, lists);
         let has_partial_vector = !sweep.word_topic.stride().is_multiple_of(16);
         let mut sums = vec![simd.splat(0.0); state.groups.len()];
-        let mut at = 0;
-        for same_word in visits.chunk_by(|a, b| a.word == b.word) {
+        let mut entry_index = 0;
+        for same_word in word_entries.chunk_by(|a, b| a.word == b.word) {
             let word = same_word[0].word as usize;
             let mass = state.compute_weights(simd, &sweep, sweep.word_topic.padded(word), has_partial_vector);
             // Destructure the sweep to borrow the word's row and the other fields separately.
             let Sweep { word_topic, topics, totals, rng, prior, .. } = &mut sweep;
-            let mut word = Word { counts: word_topic.row_mut(word), mass };
+            let mut word = WordState { counts: word_topic.row_mut(word), mass };
             let mut sampler = TokenSampler { state: &mut state, totals, rng, prior: *prior };
-            for visit in same_word {
-                at += 1;
-                if let Some(next) = visits.get(at + PREFETCH_DISTANCE) {
+            for entry in same_word {
+                entry_index += 1;
+                if let Some(next) = word_entries.get(entry_index + PREFETCH_DISTANCE) {
                     sampler.state.lists.prefetch(next.document as usize);
                     prefetch(&topics[next.token as usize..]);
                 }
-                for topic in &mut topics[visit.token as usize..(visit.token + visit.count) as usize] {
-                    *topic = sampler.token(simd, &mut word, &mut sums, visit.document as usize, *topic);
+                for topic in &mut topics[entry.token as usize..(entry.token + entry.count) as usize] {
+                    *topic = sampler.resample(simd, &mut word, &mut sums, entry.document as usize, *topic);
                 }
             }
         }
     }
 }
 
-impl<'a> State<'a> {
-    fn new(sweep: &Sweep, lists: &'a mut Lists) -> State<'a> {
+impl<'a> SamplerState<'a> {
+    fn new(sweep: &Sweep, lists: &'a mut TopicLists) -> SamplerState<'a> {
         let vectors = sweep.totals.len().div_ceil(16);
         let mut inverse = vec![[0.0f32; 16]; vectors];
         for (inverse, total) in inverse.as_flattened_mut().iter_mut().zip(&*sweep.totals) {
-            *inverse = sweep.prior.inverse(*total);
+            *inverse = sweep.prior.inverse_total(*total);
         }
         let ends = lists
             .spans
@@ -266,7 +266,7 @@ impl<'a> State<'a> {
         let document_sums =
             DocumentSums { cumulative: vec![[0.0; 4]; longest.unwrap_or(0) as usize / 4 + 1], used: 1 };
         let (q, groups) = (bytemuck::zeroed_box(), vectors.div_ceil(GROUP_VECTORS));
-        State { lists, document_sums, q, groups: vec![[0.0; 16]; groups], inverse }
+        SamplerState { lists, document_sums, q, groups: vec![[0.0; 16]; groups], inverse }
     }
 
     /// Computes q for a word and returns Σ q_k.
@@ -299,10 +299,10 @@ impl<'a> State<'a> {
 
     /// Sets q of a topic and returns the change.
     #[inline(always)]
-    fn set(&mut self, topic: usize, q: f32) -> f64 {
-        let before = std::mem::replace(&mut self.q[topic], q);
-        self.groups[topic / (16 * GROUP_VECTORS)][topic % 16] += q - before;
-        f64::from(q) - f64::from(before)
+    fn set_weight(&mut self, topic: usize, q: f32) -> f64 {
+        let old_q = std::mem::replace(&mut self.q[topic], q);
+        self.groups[topic / (16 * GROUP_VECTORS)][topic % 16] += q - old_q;
+        f64::from(q) - f64::from(old_q)
     }
 
     /// Samples a topic with weights q: first the SIMD lane and group, then a vector within the group.
@@ -320,8 +320,8 @@ impl<'a> State<'a> {
             *slot = sum;
         }
         let full_groups = self.groups.len() - 1;
-        let in_use = 16 * full_groups + (topics - 16 * GROUP_VECTORS * full_groups).min(16);
-        let chosen = choose(simd, sums, in_use, rng.unit_f32());
+        let used_slots = 16 * full_groups + (topics - 16 * GROUP_VECTORS * full_groups).min(16);
+        let chosen = sample_topic(simd, sums, used_slots, rng.unit_f32());
         let first = 16 * GROUP_VECTORS * (chosen / 16) + chosen % 16;
         let mut cumulative = [0.0; GROUP_VECTORS];
         let mut sum = 0.0;
@@ -338,7 +338,7 @@ impl<'a> State<'a> {
 
 /// The word-independent state needed to sample a token.
 struct TokenSampler<'a, 's> {
-    state: &'a mut State<'s>,
+    state: &'a mut SamplerState<'s>,
     totals: &'a mut [i32],
     rng: &'a mut Stream,
     prior: Prior,
@@ -347,55 +347,58 @@ struct TokenSampler<'a, 's> {
 impl TokenSampler<'_, '_> {
     /// Resamples a token's topic and updates the counts.
     #[inline(always)]
-    fn token<S: Simd>(
+    fn resample<S: Simd>(
         &mut self,
         simd: S,
-        word: &mut Word,
+        word: &mut WordState,
         sums: &mut [S::Floats],
         document: usize,
         old_topic: u16,
     ) -> u16 {
         let old = usize::from(old_topic);
-        let State { lists, document_sums, q, .. } = &mut *self.state;
-        let Some(at) = lists.find(document, old_topic) else { return old_topic };
+        let SamplerState { lists, document_sums, q, .. } = &mut *self.state;
+        let Some(old_index) = lists.find(document, old_topic) else { return old_topic };
         // Exclude this token from the counts, and compute the weight of its old topic separately from those
         // of the document's other topics.
-        let inverse_without = self.prior.inverse(self.totals[old] - 1);
-        let q_without = ((word.counts[old] - 1).max(0) as f32 + self.prior.beta) * inverse_without;
+        let inverse_without_token = self.prior.inverse_total(self.totals[old] - 1);
+        let q_without_token =
+            ((word.counts[old] - 1).max(0) as f32 + self.prior.beta) * inverse_without_token;
         let q_before = std::mem::take(&mut q[old]);
-        let old_topic_weight = (lists.counts[at] - 1.0) * q_without;
+        let old_topic_weight = (lists.counts[old_index] - 1.0) * q_without_token;
         let (start, length) = lists.span(document);
         let list = start..start + length.next_multiple_of(4);
-        let others = document_sums.fill(&lists.topics[list.clone()], &lists.counts[list], q);
+        let other_topics_weight = document_sums.fill(&lists.topics[list.clone()], &lists.counts[list], q);
         q[old] = q_before;
-        let mass = word.mass - f64::from(q_before) + f64::from(q_without);
-        let threshold = self.rng.unit_f32() * (old_topic_weight + others + self.prior.alpha * mass as f32);
+        let mass = word.mass - f64::from(q_before) + f64::from(q_without_token);
+        let threshold =
+            self.rng.unit_f32() * (old_topic_weight + other_topics_weight + self.prior.alpha * mass as f32);
         if threshold < old_topic_weight {
             return old_topic;
         }
-        self.state.set(old, q_without);
-        let (new, index) = if threshold - old_topic_weight < others {
-            let index = start + self.state.document_sums.index(threshold - old_topic_weight).min(length - 1);
-            (usize::from(self.state.lists.topics[index]), Some(index))
+        self.state.set_weight(old, q_without_token);
+        let (new, new_index) = if threshold - old_topic_weight < other_topics_weight {
+            let new_index =
+                start + self.state.document_sums.select_index(threshold - old_topic_weight).min(length - 1);
+            (usize::from(self.state.lists.topics[new_index]), Some(new_index))
         } else {
             let new = self.state.sample_from_prior(simd, sums, self.totals.len(), self.rng);
             (new, self.state.lists.find(document, new as u16))
         };
         if new == old {
-            self.state.set(old, q_before);
+            self.state.set_weight(old, q_before);
             return old_topic;
         }
-        let index = self.state.lists.decrement(document, at, index);
-        self.state.lists.increment(document, new as u16, index);
+        let new_index = self.state.lists.decrement(document, old_index, new_index);
+        self.state.lists.increment(document, new as u16, new_index);
         word.counts[old] -= 1;
         word.counts[new] += 1;
         self.totals[old] -= 1;
         self.totals[new] += 1;
-        let inverse_with = self.prior.inverse(self.totals[new]);
-        self.state.inverse.as_flattened_mut()[old] = inverse_without;
-        self.state.inverse.as_flattened_mut()[new] = inverse_with;
-        let q_with = (word.counts[new].max(0) as f32 + self.prior.beta) * inverse_with;
-        word.mass = mass + self.state.set(new, q_with);
+        let inverse_with_token = self.prior.inverse_total(self.totals[new]);
+        self.state.inverse.as_flattened_mut()[old] = inverse_without_token;
+        self.state.inverse.as_flattened_mut()[new] = inverse_with_token;
+        let q_with_token = (word.counts[new].max(0) as f32 + self.prior.beta) * inverse_with_token;
+        word.mass = mass + self.state.set_weight(new, q_with_token);
         new as u16
     }
 }

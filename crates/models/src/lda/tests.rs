@@ -81,14 +81,14 @@ fn usage_error(config: &Config, data: &Data) -> String {
 }
 
 /// Asserts that the tables hold exactly the counts of the assignments.
-fn assert_conserved(serial: &Serial<Lda>, topics: usize) {
+fn assert_counts_match_assignments(serial: &Serial<Lda>, topics: usize) {
     let counts = serial.params.table::<i32>(WORD_TOPIC);
     let mut expected = vec![vec![0; topics]; counts.rows()];
     for (block, local) in serial.blocks().iter().zip(&serial.locals) {
         let documents = documents(block).unwrap();
-        let mut assigned = local.cells[0].topics.iter();
+        let mut assignments = local.cells[0].topics.iter();
         for (word, count) in documents.words.iter().zip(&documents.counts) {
-            assigned
+            assignments
                 .by_ref()
                 .take(*count as usize)
                 .for_each(|k| expected[*word as usize][usize::from(*k)] += 1);
@@ -109,9 +109,9 @@ fn counts_are_conserved_on_any_number_of_lanes() {
         for (topics, lanes, clocks) in [(7, 1, 1), (24, 2, 2), (100, 4, 1), (150, 3, 2)] {
             let serial = Serial::<Lda>::new(&config(topics, sampler), data(&rows, 60, 8), lanes, clocks, 5);
             let mut serial = serial.unwrap();
-            assert_conserved(&serial, topics);
+            assert_counts_match_assignments(&serial, topics);
             (0..3).for_each(|_| serial.epoch().unwrap());
-            assert_conserved(&serial, topics);
+            assert_counts_match_assignments(&serial, topics);
         }
     }
 }
@@ -122,24 +122,24 @@ fn counts_are_conserved_on_any_number_of_lanes() {
 fn joint_log_likelihood_matches_python_lda_package() {
     let rows = [vec![(0, 2), (1, 1), (3, 1)], vec![(1, 1), (2, 3), (4, 1)], vec![], vec![(0, 1), (4, 2)]];
     let topics = [0, 1, 0, 2, 2, 2, 0, 1, 1, 0, 1, 1];
-    for (alpha, beta, golden) in [(0.1, 0.01, -59.229_991_137_379_28), (0.5, 0.2, -39.448_922_103_583_7)] {
+    for (alpha, beta, expected) in [(0.1, 0.01, -59.229_991_137_379_28), (0.5, 0.2, -39.448_922_103_583_7)] {
         let config = Config { alpha, beta, ..config(3, Sampler::Auto) };
-        let metrics = fixed_metrics(data(&rows, 5, 1), &config, &topics);
+        let metrics = metrics_for_assignments(data(&rows, 5, 1), &config, &topics);
         let value = metric(&metrics, "train_loglik");
-        assert!((value - golden).abs() < 1e-9, "{value} is not {golden}");
+        assert!((value - expected).abs() < 1e-9, "{value} is not {expected}");
         assert_eq!(metric(&metrics, "train_loglik_per_token"), value / 12.0);
     }
 }
 
 /// Returns the metrics of a model whose tokens are assigned to `topics`.
-fn fixed_metrics(data: Data, config: &Config, topics: &[u16]) -> Vec<(&'static str, f64)> {
+fn metrics_for_assignments(data: Data, config: &Config, topics: &[u16]) -> Vec<(&'static str, f64)> {
     let mut serial = Serial::<Lda>::new(config, data, 1, 1, 1).unwrap();
     for (table, replica) in serial.algorithm.plan().tables.into_iter().zip(&mut serial.params.replicas) {
         *replica = dunlin::table::Replica::new(table, false);
     }
     serial.locals[0].cells[0].topics = topics.to_vec();
     let (block, local) = (&serial.blocks()[0].clone(), &serial.locals[0]);
-    serial.algorithm.count(documents(block).unwrap(), &local.cells[0], &mut serial.params);
+    serial.algorithm.add_counts(documents(block).unwrap(), &local.cells[0], &mut serial.params);
     serial.metrics(None)
 }
 
@@ -157,8 +157,8 @@ fn document_likelihood_does_not_depend_on_cached_counts() {
     let mut local = Assignments { cells, ..Assignments::default() };
     let expected = (0.1f64 * 0.1 * 1.1 / (2.1 * 3.1 * 4.1) * 0.1 * 0.1 / (2.1 * 3.1)).ln();
     let uncached = model(Sampler::Ahead).documents_loglik(&local);
-    for found in [uncached, model(Sampler::Sparse).documents_loglik(&local)] {
-        assert!((found - expected).abs() < 1e-12, "{found} instead of {expected}");
+    for actual in [uncached, model(Sampler::Sparse).documents_loglik(&local)] {
+        assert!((actual - expected).abs() < 1e-12, "{actual} instead of {expected}");
     }
     local.cache_document_counts(21, Sampler::Ahead);
     assert_eq!(model(Sampler::Ahead).documents_loglik(&local), uncached);
@@ -301,28 +301,28 @@ fn draw_dense(weights: &[f32], delta: f32, uniform: f32) -> Option<usize> {
 /// Dense counts as floats.
 struct Counts {
     /// The document-topic counts n_dk.
-    in_document: Vec<Vec<f32>>,
+    document_topic: Vec<Vec<f32>>,
     /// The word-topic counts n_wk.
-    in_word: Vec<Vec<f32>>,
+    word_topic: Vec<Vec<f32>>,
     /// The topic totals n_k.
     topic_totals: Vec<f32>,
     alpha: f32,
     beta: f32,
-    words_beta: f32,
+    beta_sum: f32,
 }
 
 impl Counts {
     fn add(&mut self, (document, word): (usize, usize), topic: usize, delta: f32) {
-        self.in_document[document][topic] += delta;
-        self.in_word[word][topic] += delta;
+        self.document_topic[document][topic] += delta;
+        self.word_topic[word][topic] += delta;
         self.topic_totals[topic] += delta;
     }
 
     /// Returns the document and word factors of a topic's weight.
     fn factors(&self, (document, word): (usize, usize), topic: usize) -> (f32, f32) {
-        let factor = (self.in_document[document][topic] + self.alpha)
-            * (1.0 / (self.topic_totals[topic] + self.words_beta));
-        (factor, self.in_word[word][topic] + self.beta)
+        let factor = (self.document_topic[document][topic] + self.alpha)
+            * (1.0 / (self.topic_totals[topic] + self.beta_sum));
+        (factor, self.word_topic[word][topic] + self.beta)
     }
 }
 
@@ -337,12 +337,12 @@ fn reference_gibbs(
 ) -> Vec<u16> {
     let topics = config.topics;
     let mut counts = Counts {
-        in_document: vec![vec![0.0; topics]; rows.len()],
-        in_word: vec![vec![0.0; topics]; words],
+        document_topic: vec![vec![0.0; topics]; rows.len()],
+        word_topic: vec![vec![0.0; topics]; words],
         topic_totals: vec![0.0; topics],
         alpha: config.alpha as f32,
         beta: config.beta as f32,
-        words_beta: (words as f64 * config.beta) as f32,
+        beta_sum: (words as f64 * config.beta) as f32,
     };
     let tokens: Vec<(usize, usize)> = rows
         .iter()
@@ -354,25 +354,26 @@ fn reference_gibbs(
     tokens.iter().zip(&z).for_each(|(token, k)| counts.add(*token, *k, 1.0));
     for sweep in 0..sweeps {
         let mut rng = stream(seed, "lda-sweep", &[0, sweep]);
-        for (at, token) in tokens.iter().enumerate() {
-            let previous_pending = at > 0 && tokens[at - 1].0 == token.0;
+        for (index, token) in tokens.iter().enumerate() {
+            let previous_pending = index > 0 && tokens[index - 1].0 == token.0;
             if previous_pending && config.sampler == Sampler::Dense {
-                counts.add(tokens[at - 1], z[at - 1], 1.0);
+                counts.add(tokens[index - 1], z[index - 1], 1.0);
             }
-            counts.add(*token, z[at], -1.0);
+            counts.add(*token, z[index], -1.0);
             let factors = (0..topics).map(|k| counts.factors(*token, k));
-            let weights: Vec<f32> = factors.map(|(factor, in_word)| factor * in_word).collect();
+            let weights: Vec<f32> =
+                factors.map(|(document_factor, word_factor)| document_factor * word_factor).collect();
             let mut delta = 0.0;
             if previous_pending && config.sampler == Sampler::Ahead {
-                let last = z[at - 1];
+                let last = z[index - 1];
                 let before = counts.factors(*token, last);
-                counts.add(tokens[at - 1], last, 1.0);
+                counts.add(tokens[index - 1], last, 1.0);
                 let after = counts.factors(*token, last);
                 delta = (after.0 - before.0) * before.1 + after.0 * (after.1 - before.1);
             }
-            z[at] = draw_dense(&weights, delta, rng.unit_f32()).unwrap_or_else(|| z[at - 1]);
-            if tokens.get(at + 1).is_none_or(|next| next.0 != token.0) {
-                counts.add(*token, z[at], 1.0);
+            z[index] = draw_dense(&weights, delta, rng.unit_f32()).unwrap_or_else(|| z[index - 1]);
+            if tokens.get(index + 1).is_none_or(|next| next.0 != token.0) {
+                counts.add(*token, z[index], 1.0);
             }
         }
     }
@@ -485,42 +486,42 @@ fn gibbs_samplers_draw_from_the_conditional_distribution() {
     for sampler in [Sampler::Ahead, Sampler::Sparse, Sampler::Dense].into_iter().take(cases(2, 3)) {
         let config = Config { beta: 0.5, ..config(topics, sampler) };
         let mut serial = Serial::<Lda>::new(&config, data(&rows, 40, 1), 1, 1, seed).unwrap();
-        let start = (serial.params.replicas.clone(), serial.locals[0].cells[0].topics.clone());
-        let weights = first_weights(&serial, &rows[0], &config);
-        let mut drawn = vec![0.0; topics];
+        let initial_state = (serial.params.replicas.clone(), serial.locals[0].cells[0].topics.clone());
+        let weights = first_token_weights(&serial, &rows[0], &config);
+        let mut topic_counts = vec![0.0; topics];
         for epoch in 0..trials {
             let block = &serial.blocks()[0].clone();
             let unit = Unit { epoch, clock: epoch, seed, ..Unit::alone(block) };
             let (params, local) = (&mut serial.params, &mut serial.locals[0]);
             serial.algorithm.step(&unit, params, local, &mut Sums::default()).unwrap();
-            drawn[usize::from(local.cells[0].topics[0])] += 1.0;
-            serial.params.replicas.clone_from(&start.0);
-            serial.locals[0].cells[0].topics.clone_from(&start.1);
+            topic_counts[usize::from(local.cells[0].topics[0])] += 1.0;
+            serial.params.replicas.clone_from(&initial_state.0);
+            serial.locals[0].cells[0].topics.clone_from(&initial_state.1);
         }
         let total_weight: f64 = weights.iter().sum();
         let expected = weights.iter().map(|weight| weight / total_weight * trials as f64);
-        let chi_square: f64 = drawn
+        let chi_square: f64 = topic_counts
             .iter()
             .zip(expected)
             .map(|(observed, mean)| (observed - mean) * (observed - mean) / mean)
             .sum();
         // With 19 degrees of freedom, 43.8 is exceeded with probability 0.001.
-        assert!(chi_square < 43.8, "{sampler:?}, seed {seed}: {chi_square}, {drawn:?}");
+        assert!(chi_square < 43.8, "{sampler:?}, seed {seed}: {chi_square}, {topic_counts:?}");
     }
 }
 
 /// Returns the topic weights of the first token, excluding it from the counts.
-fn first_weights(serial: &Serial<Lda>, row: &[(u32, u32)], config: &Config) -> Vec<f64> {
-    let local = &serial.locals[0].cells[0].topics;
+fn first_token_weights(serial: &Serial<Lda>, row: &[(u32, u32)], config: &Config) -> Vec<f64> {
+    let assignments = &serial.locals[0].cells[0].topics;
     let length = row.iter().map(|(_, count)| *count as usize).sum();
     let (words, totals) = (serial.params.table::<i32>(WORD_TOPIC), serial.params.table::<i32>(TOTALS));
     let weight = |k: usize| {
-        let excluded = f64::from(u8::from(usize::from(local[0]) == k));
-        let in_document =
-            local[..length].iter().filter(|topic| usize::from(**topic) == k).count() as f64 - excluded;
-        let in_word = f64::from(words.row(0)[k]) - excluded;
+        let excluded = f64::from(u8::from(usize::from(assignments[0]) == k));
+        let document_count =
+            assignments[..length].iter().filter(|topic| usize::from(**topic) == k).count() as f64 - excluded;
+        let word_count = f64::from(words.row(0)[k]) - excluded;
         let denominator = f64::from(totals.row(0)[k]) - excluded + words.rows() as f64 * config.beta;
-        (in_document + config.alpha) * (in_word + config.beta) / denominator
+        (document_count + config.alpha) * (word_count + config.beta) / denominator
     };
     (0..config.topics).map(weight).collect()
 }
@@ -553,7 +554,7 @@ fn reuters_likelihood_matches_python_package_on_one_two_and_four_lanes() {
     // The package starts token i at topic i mod 20; its published log-likelihood there is -1,051,748.
     let tokens: u32 = rows.iter().flatten().map(|(_, count)| *count).sum();
     let start: Vec<u16> = (0..tokens).map(|token| (token % 20) as u16).collect();
-    let loglik = metric(&fixed_metrics(data(&rows, words, 1), &config, &start), "train_loglik");
+    let loglik = metric(&metrics_for_assignments(data(&rows, words, 1), &config, &start), "train_loglik");
     assert!((loglik + 1_051_747.546_865_064_7).abs() < 1e-4, "{loglik}");
     // A Metropolis-Hastings sweep mixes more slowly than a Gibbs sweep.
     for (config, lanes, sweeps, tolerance) in [
@@ -593,9 +594,9 @@ fn rotation_preserves_the_posterior() {
         [(20, Sampler::Ahead), (40, Sampler::Sparse), (40, Sampler::Mh)].into_iter().take(cases(1, 3))
     {
         let config = config(topics, sampler);
-        let first = train_with_rotation(&config, 1);
-        let (error, count) = first.report.merge_error["totals"];
-        assert!(error > 0.0 && error < 0.5 * count as f64, "{error} over {count} laps and lanes");
+        let outcome = train_with_rotation(&config, 1);
+        let (error, count) = outcome.report.merge_error["totals"];
+        assert!(error > 0.0 && error < 0.5 * count as f64, "{error} over {count} rotations and lanes");
         // The mean log-likelihood must match single-lane training. Random variation is about 0.045 between
         // single runs, and 0.018 between means of twelve runs.
         let (mut mean, mut one_lane) = (0.0, 0.0);

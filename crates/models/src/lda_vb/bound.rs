@@ -26,7 +26,7 @@ impl LdaVb {
         params: &Params,
         sums: &mut Sums,
     ) {
-        let terms = DocumentBound::new(self, params);
+        let document_bound = DocumentBound::new(self, params);
         let mut bound = 0.0;
         isa::run(InferDocuments {
             documents,
@@ -35,7 +35,8 @@ impl LdaVb {
             weights: params.table(WEIGHTS),
             out: |document: usize, gamma: &[f32]| {
                 let range = documents.offsets[document] as usize..documents.offsets[document + 1] as usize;
-                bound += terms.document(&documents.words[range.clone()], &documents.counts[range], gamma);
+                bound +=
+                    document_bound.evaluate(&documents.words[range.clone()], &documents.counts[range], gamma);
             },
         });
         sums.add("documents_bound", bound);
@@ -66,7 +67,7 @@ struct DocumentBound<'a> {
     params: &'a Params,
     alpha: f64,
     /// The constants lgamma(α) and lgamma(topics · α).
-    priors: [f64; 2],
+    prior_log_gammas: [f64; 2],
     /// The digamma function of each topic's total, ψ(Σ_w λ_wk).
     digamma_totals: Vec<f64>,
 }
@@ -75,19 +76,19 @@ impl<'a> DocumentBound<'a> {
     fn new(model: &LdaVb, params: &'a Params) -> DocumentBound<'a> {
         let alpha = model.config.alpha;
         let digamma_totals = params.table::<f64>(TOTALS).row(0).iter().map(|total| digamma(*total)).collect();
-        let priors = [lgamma(alpha), lgamma(alpha * model.config.topics as f64)];
-        DocumentBound { params, alpha, priors, digamma_totals }
+        let prior_log_gammas = [lgamma(alpha), lgamma(alpha * model.config.topics as f64)];
+        DocumentBound { params, alpha, prior_log_gammas, digamma_totals }
     }
 
-    fn document(&self, words: &[u32], counts: &[u32], gamma: &[f32]) -> f64 {
+    fn evaluate(&self, words: &[u32], counts: &[u32], gamma: &[f32]) -> f64 {
         let total: f64 = gamma.iter().map(|gamma| f64::from(*gamma)).sum();
         let digamma_total = digamma(total);
         let log_theta: Vec<f64> =
             gamma.iter().map(|gamma| digamma(f64::from(*gamma)) - digamma_total).collect();
-        let mut bound = self.priors[1] - lgamma(total);
+        let mut bound = self.prior_log_gammas[1] - lgamma(total);
         for (gamma, log_term) in gamma.iter().zip(&log_theta) {
             let gamma = f64::from(*gamma);
-            bound += (self.alpha - gamma) * log_term + lgamma(gamma) - self.priors[0];
+            bound += (self.alpha - gamma) * log_term + lgamma(gamma) - self.prior_log_gammas[0];
         }
         let largest = log_theta.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let theta: Vec<f64> = log_theta.iter().map(|log_term| (log_term - largest).exp()).collect();

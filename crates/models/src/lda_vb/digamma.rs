@@ -38,8 +38,9 @@ pub(super) fn exp_digamma(x: f32) -> f32 {
     let shifted_value =
         x + 5.5 + reciprocal * (1.0 / 24.0 - square * (37.0 / 5760.0 - square * (10_313.0 / 2_903_040.0)));
     // Sum two reciprocals with a single division.
-    let pair = |a: f32, b: f32| (a + b) / (a * b);
-    let correction = pair(x, x + 1.0) + (pair(x + 2.0, x + 3.0) + pair(x + 4.0, x + 5.0));
+    let reciprocal_sum = |a: f32, b: f32| (a + b) / (a * b);
+    let correction =
+        reciprocal_sum(x, x + 1.0) + (reciprocal_sum(x + 2.0, x + 3.0) + reciprocal_sum(x + 4.0, x + 5.0));
     shifted_value * exp(-correction)
 }
 
@@ -47,17 +48,18 @@ pub(super) fn exp_digamma(x: f32) -> f32 {
 #[inline(always)]
 fn exp(x: f32) -> f32 {
     /// Adding this constant rounds to an integer, which ends up in the low bits of the sum.
-    const ROUND: f32 = 12_582_912.0;
+    const ROUNDING_BIAS: f32 = 12_582_912.0;
     let clamped = x.max(-86.0);
-    let shifted = clamped * std::f32::consts::LOG2_E + ROUND;
-    let exponent = shifted - ROUND;
+    let shifted = clamped * std::f32::consts::LOG2_E + ROUNDING_BIAS;
+    let exponent = shifted - ROUNDING_BIAS;
     // ln 2 is split into two terms. The first has so few bits that its product with `exponent` is exact.
-    let rest = (clamped - exponent * 0.693_359_4) + exponent * 2.121_944_4e-4;
+    let remainder = (clamped - exponent * 0.693_359_4) + exponent * 2.121_944_4e-4;
     let mut sum = 1.0 / 720.0;
     for term in [1.0 / 120.0, 1.0 / 24.0, 1.0 / 6.0, 0.5, 1.0, 1.0] {
-        sum = sum * rest + term;
+        sum = sum * remainder + term;
     }
-    let power = f32::from_bits(shifted.to_bits().wrapping_sub(ROUND.to_bits()).wrapping_add(127) << 23);
+    let power =
+        f32::from_bits(shifted.to_bits().wrapping_sub(ROUNDING_BIAS.to_bits()).wrapping_add(127) << 23);
     if x < -85.0 { 0.0 } else { sum * power }
 }
 
@@ -70,13 +72,13 @@ mod tests {
     fn digamma_has_its_known_values() {
         let gamma = 0.577_215_664_901_532_9;
         let (ln2, pi) = (std::f64::consts::LN_2, std::f64::consts::PI);
-        let known = [
+        let known_values = [
             (1.0, -gamma),
             (0.5, -gamma - 2.0 * ln2),
             (2.0, 1.0 - gamma),
             (0.25, -gamma - pi / 2.0 - 3.0 * ln2),
         ];
-        for (x, value) in known {
+        for (x, value) in known_values {
             assert!((digamma(x) - value).abs() < 1e-12, "{x}: {} is not {value}", digamma(x));
         }
         let harmonic: f64 = (1..1000).map(|n| 1.0 / f64::from(n)).sum();
@@ -89,10 +91,10 @@ mod tests {
         let mut x = 0.0125f32;
         while x < 1e7 {
             let exact = digamma(f64::from(x)).exp();
-            let relative = f64::from(exp_digamma(x)) / exact - 1.0;
+            let relative_error = f64::from(exp_digamma(x)) / exact - 1.0;
             // exp amplifies the rounding error of its argument, which is about −1 / x.
-            let allowed = 3e-6f64.max(2e-7 / f64::from(x));
-            assert!(relative.abs() < allowed, "{x}: off by {relative}");
+            let tolerance = 3e-6f64.max(2e-7 / f64::from(x));
+            assert!(relative_error.abs() < tolerance, "{x}: off by {relative_error}");
             x *= 1.013;
         }
         for x in [-84.9f32, -40.3, -1.0, -1e-3, 0.0] {

@@ -15,7 +15,7 @@ const WORDS_PER_GROUP: usize = 4;
 /// The threshold for the largest exp E[log θ] below which a document's values are rescaled.
 const RESCALE_THRESHOLD: f32 = 1e-6;
 /// The lower bound on exp E[log θ] and exp E[log β], which keeps every word's total weight positive.
-pub(super) const FLOOR: f32 = 1e-20;
+pub(super) const MIN_WEIGHT: f32 = 1e-20;
 
 /// The parameters of the fixed-point iteration.
 #[derive(Clone, Copy, Debug)]
@@ -37,9 +37,10 @@ pub(super) struct Posterior {
     gamma: Vec<f32>,
     /// The topic weights exp ψ(γ), up to a constant factor.
     theta: Vec<f32>,
-    next: Vec<f32>,
+    /// The sums Σ_w x_w β_wk / Σ_j θ_j β_wj of the current iteration.
+    accumulators: Vec<f32>,
     /// The weights exp E[log β] of the document's words, padded with zeros to whole vectors and groups.
-    words: Vec<f32>,
+    word_weights: Vec<f32>,
     /// The counts of those words.
     counts: Vec<f32>,
 }
@@ -56,8 +57,8 @@ impl Posterior {
             prior,
             gamma: zeros(),
             theta: zeros(),
-            next: zeros(),
-            words: Vec::new(),
+            accumulators: zeros(),
+            word_weights: Vec::new(),
             counts: Vec::new(),
         }
     }
@@ -71,9 +72,9 @@ impl Posterior {
     #[inline(always)]
     fn load<'a>(&mut self, words: &[u32], counts: &[u32], weights: impl Fn(usize) -> &'a [f32]) {
         let (width, padded) = (self.theta.len(), words.len().next_multiple_of(WORDS_PER_GROUP));
-        self.words.clear();
-        self.words.resize(padded * width, 0.0);
-        for (row, word) in self.words.chunks_exact_mut(width).zip(words) {
+        self.word_weights.clear();
+        self.word_weights.resize(padded * width, 0.0);
+        for (row, word) in self.word_weights.chunks_exact_mut(width).zip(words) {
             row[..self.topics].copy_from_slice(&weights(*word as usize)[..self.topics]);
         }
         self.counts.clear();
@@ -81,11 +82,11 @@ impl Posterior {
         self.counts.resize(padded, 0.0);
     }
 
-    /// Fits γ, from `start` if it is given, else from all ones.
+    /// Fits γ, from `initial_gamma` if it is given, else from all ones.
     #[inline(always)]
-    fn fit(&mut self, start: Option<&[f32]>) {
-        match start {
-            Some(start) => self.gamma[..self.topics].copy_from_slice(start),
+    fn fit(&mut self, initial_gamma: Option<&[f32]>) {
+        match initial_gamma {
+            Some(initial_gamma) => self.gamma[..self.topics].copy_from_slice(initial_gamma),
             None => self.gamma[..self.topics].fill(1.0),
         }
         self.update_theta();
@@ -102,29 +103,34 @@ impl Posterior {
     #[inline(always)]
     fn iterate(&mut self) -> f32 {
         let width = self.theta.len();
-        self.next.fill(0.0);
-        for (rows, counts) in
-            self.words.chunks_exact(WORDS_PER_GROUP * width).zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0)
+        self.accumulators.fill(0.0);
+        for (rows, counts) in self
+            .word_weights
+            .chunks_exact(WORDS_PER_GROUP * width)
+            .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0)
         {
-            let scales = scales(rows, counts, &self.theta);
-            let (next, _) = self.next.as_chunks_mut::<SIMD_WIDTH>();
-            let rows = split(rows, width);
-            for (at, next) in next.iter_mut().enumerate() {
-                let part = rows.map(|row| row[at]);
+            let normalized_counts = normalized_counts(rows, counts, &self.theta);
+            let (accumulators, _) = self.accumulators.as_chunks_mut::<SIMD_WIDTH>();
+            let rows = split_into_vectors(rows, width);
+            for (index, accumulators) in accumulators.iter_mut().enumerate() {
+                let vectors = rows.map(|row| row[index]);
                 for lane in 0..SIMD_WIDTH {
-                    next[lane] += (scales[0] * part[0][lane] + scales[1] * part[1][lane])
-                        + (scales[2] * part[2][lane] + scales[3] * part[3][lane]);
+                    accumulators[lane] += (normalized_counts[0] * vectors[0][lane]
+                        + normalized_counts[1] * vectors[1][lane])
+                        + (normalized_counts[2] * vectors[2][lane] + normalized_counts[3] * vectors[3][lane]);
                 }
             }
         }
         let (gamma, _) = self.gamma.as_chunks_mut::<SIMD_WIDTH>();
         let (theta, _) = self.theta.as_chunks::<SIMD_WIDTH>();
-        let (next, _) = self.next.as_chunks::<SIMD_WIDTH>();
+        let (accumulators, _) = self.accumulators.as_chunks::<SIMD_WIDTH>();
         let (prior, _) = self.prior.as_chunks::<SIMD_WIDTH>();
         let mut change = [0.0f32; SIMD_WIDTH];
-        for (((gamma, theta), next), prior) in gamma.iter_mut().zip(theta).zip(next).zip(prior) {
+        for (((gamma, theta), accumulators), prior) in
+            gamma.iter_mut().zip(theta).zip(accumulators).zip(prior)
+        {
             for lane in 0..SIMD_WIDTH {
-                let new = prior[lane] + theta[lane] * next[lane];
+                let new = prior[lane] + theta[lane] * accumulators[lane];
                 change[lane] += (new - gamma[lane]).abs();
                 gamma[lane] = new;
             }
@@ -140,7 +146,7 @@ impl Posterior {
         let (theta, _) = self.theta.as_chunks_mut::<SIMD_WIDTH>();
         for (theta, gamma) in theta.iter_mut().zip(gamma) {
             for lane in 0..SIMD_WIDTH {
-                theta[lane] = exp_digamma(gamma[lane]).max(FLOOR);
+                theta[lane] = exp_digamma(gamma[lane]).max(MIN_WEIGHT);
                 largest[lane] = if theta[lane] > largest[lane] { theta[lane] } else { largest[lane] };
             }
         }
@@ -155,12 +161,12 @@ impl Posterior {
     fn add_statistics(&self, words: &[u32], statistics: &mut TableMut<f32>) {
         let width = self.theta.len();
         let groups = self
-            .words
+            .word_weights
             .chunks_exact(WORDS_PER_GROUP * width)
             .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0);
         for ((rows, counts), words) in groups.zip(words.chunks(WORDS_PER_GROUP)) {
-            let scales = scales(rows, counts, &self.theta);
-            for ((row, scale), word) in rows.chunks_exact(width).zip(scales).zip(words) {
+            let normalized_counts = normalized_counts(rows, counts, &self.theta);
+            for ((row, scale), word) in rows.chunks_exact(width).zip(normalized_counts).zip(words) {
                 let sums = statistics.row_mut(*word as usize);
                 for ((sum, weight), theta) in sums.iter_mut().zip(row).zip(&self.theta) {
                     *sum += scale * weight * theta;
@@ -173,13 +179,13 @@ impl Posterior {
     #[inline(always)]
     fn log_likelihood(&self) -> f64 {
         let groups = self
-            .words
+            .word_weights
             .chunks_exact(WORDS_PER_GROUP * self.gamma.len())
             .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0);
         let total: f32 = self.gamma.iter().sum();
         let mut sum = 0.0;
         for (rows, counts) in groups {
-            for (scale, count) in scales(rows, counts, &self.gamma).into_iter().zip(counts) {
+            for (scale, count) in normalized_counts(rows, counts, &self.gamma).into_iter().zip(counts) {
                 if *count > 0.0 {
                     sum += f64::from(*count) * f64::from(count / (scale * total)).ln();
                 }
@@ -189,38 +195,40 @@ impl Posterior {
     }
 }
 
-/// Writes exp(value − maximum), clamped to at least [`FLOOR`], to `out` and returns the maximum.
+/// Writes exp(value − maximum), clamped to at least [`MIN_WEIGHT`], to `out` and returns the maximum.
 #[cold]
 pub(super) fn scaled_exp(values: &[f64], out: &mut [f32]) -> f64 {
     let largest = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-    out.iter_mut().zip(values).for_each(|(out, value)| *out = ((value - largest).exp() as f32).max(FLOOR));
+    out.iter_mut()
+        .zip(values)
+        .for_each(|(out, value)| *out = ((value - largest).exp() as f32).max(MIN_WEIGHT));
     largest
 }
 
 /// Splits four rows of length `width` into vectors.
 #[inline(always)]
-fn split(rows: &[f32], width: usize) -> [&[[f32; SIMD_WIDTH]]; WORDS_PER_GROUP] {
-    let row = |at: usize| rows[at * width..][..width].as_chunks::<SIMD_WIDTH>().0;
+fn split_into_vectors(rows: &[f32], width: usize) -> [&[[f32; SIMD_WIDTH]]; WORDS_PER_GROUP] {
+    let row = |index: usize| rows[index * width..][..width].as_chunks::<SIMD_WIDTH>().0;
     [row(0), row(1), row(2), row(3)]
 }
 
 /// Returns x_w / Σ_k θ_k β_wk for four words, or 0 for padding.
 #[inline(always)]
-fn scales(rows: &[f32], counts: &[f32; WORDS_PER_GROUP], theta: &[f32]) -> [f32; WORDS_PER_GROUP] {
-    let rows = split(rows, theta.len());
+fn normalized_counts(rows: &[f32], counts: &[f32; WORDS_PER_GROUP], theta: &[f32]) -> [f32; WORDS_PER_GROUP] {
+    let rows = split_into_vectors(rows, theta.len());
     let mut sums = [[0.0f32; SIMD_WIDTH]; WORDS_PER_GROUP];
-    for (at, theta) in theta.as_chunks::<SIMD_WIDTH>().0.iter().enumerate() {
+    for (index, theta) in theta.as_chunks::<SIMD_WIDTH>().0.iter().enumerate() {
         for (sum, row) in sums.iter_mut().zip(rows) {
             for lane in 0..SIMD_WIDTH {
-                sum[lane] += theta[lane] * row[at][lane];
+                sum[lane] += theta[lane] * row[index][lane];
             }
         }
     }
-    let mut scales = [0.0; WORDS_PER_GROUP];
-    for ((scale, sum), count) in scales.iter_mut().zip(sums).zip(counts) {
+    let mut normalized_counts = [0.0; WORDS_PER_GROUP];
+    for ((scale, sum), count) in normalized_counts.iter_mut().zip(sums).zip(counts) {
         *scale = (count / (horizontal_sum(sum) + f32::MIN_POSITIVE)).min(1e30);
     }
-    scales
+    normalized_counts
 }
 
 #[inline(always)]
@@ -234,31 +242,32 @@ const SAMPLE_INTERVAL: usize = 8;
 
 /// A kernel that fits all documents of a block, adds their statistics and returns the estimated
 /// log-likelihood.
-pub(super) struct Step<'a> {
+pub(super) struct EStep<'a> {
     pub(super) documents: &'a Documents,
     pub(super) posterior: Posterior,
     /// Every document's γ for warm starts, updated in place. Empty for cold starts.
     pub(super) warm_gamma: &'a mut [f32],
     /// Whether `warm_gamma` has been initialized.
-    pub(super) started: bool,
+    pub(super) is_gamma_initialized: bool,
     pub(super) statistics: TableMut<'a, f32>,
     /// The weights exp E[log β], with one row per word.
     pub(super) weights: TableMut<'a, f32>,
 }
 
-impl Kernel for Step<'_> {
+impl Kernel for EStep<'_> {
     type Out = f64;
 
     #[inline(always)]
     fn run(self) -> f64 {
-        let Step { documents, mut posterior, warm_gamma, started, mut statistics, weights } = self;
+        let EStep { documents, mut posterior, warm_gamma, is_gamma_initialized, mut statistics, weights } =
+            self;
         let (topics, mut log_likelihood_sum) = (posterior.topics, 0.0);
         for (document, range) in documents.offsets.windows(2).enumerate() {
             let entries = range[0] as usize..range[1] as usize;
             let words = &documents.words[entries.clone()];
             posterior.load(words, &documents.counts[entries], |word| weights.row(word));
             let document_gamma = warm_gamma.get_mut(document * topics..(document + 1) * topics);
-            posterior.fit(document_gamma.as_deref().filter(|_| started));
+            posterior.fit(document_gamma.as_deref().filter(|_| is_gamma_initialized));
             if let Some(document_gamma) = document_gamma {
                 document_gamma.copy_from_slice(posterior.gamma());
             }

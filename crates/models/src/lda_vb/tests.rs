@@ -20,11 +20,11 @@ fn config(topics: usize) -> Config {
     Config { topics, ..Config::default() }
 }
 
-fn batch(topics: usize) -> Config {
-    Config { batch: 0, start: Start::Warm, ..config(topics) }
+fn full_batch_config(topics: usize) -> Config {
+    Config { batch: 0, start: GammaInit::Warm, ..config(topics) }
 }
 
-fn serial(config: &Config, data: Data, lanes: usize) -> Serial<LdaVb> {
+fn new_run(config: &Config, data: Data, lanes: usize) -> Serial<LdaVb> {
     let (model, _) = LdaVb::new(config, &context(&data.shape)).expect("valid");
     let clocks = model.survey(lanes, 0, &mut |_, _| Ok(())).expect("survey reads no blocks");
     Serial::new(config, data, lanes, clocks, SEED).expect("valid")
@@ -48,11 +48,11 @@ fn reference_log_beta(lambda: &[Vec<f64>]) -> Vec<Vec<f64>> {
 }
 
 /// Returns φ for every word of a document, and E[log θ].
-fn reference_phi(row: &[(u32, u32)], gamma: &[f64], logs: &[Vec<f64>]) -> (Vec<Vec<f64>>, Vec<f64>) {
+fn reference_phi(row: &[(u32, u32)], gamma: &[f64], log_beta: &[Vec<f64>]) -> (Vec<Vec<f64>>, Vec<f64>) {
     let digamma_total = digamma(gamma.iter().sum());
     let theta: Vec<f64> = gamma.iter().map(|gamma| digamma(*gamma) - digamma_total).collect();
     let phi = |(word, _): &(u32, u32)| {
-        let weights = logs[*word as usize].iter().zip(&theta).map(|(a, b)| (a + b).exp());
+        let weights = log_beta[*word as usize].iter().zip(&theta).map(|(a, b)| (a + b).exp());
         let weights: Vec<f64> = weights.collect();
         let sum: f64 = weights.iter().sum();
         weights.iter().map(|value| value / sum).collect()
@@ -61,10 +61,10 @@ fn reference_phi(row: &[(u32, u32)], gamma: &[f64], logs: &[Vec<f64>]) -> (Vec<V
 }
 
 /// Returns γ after all iterations, starting from ones.
-fn reference_gamma(row: &[(u32, u32)], logs: &[Vec<f64>], config: &Config) -> Vec<f64> {
+fn reference_gamma(row: &[(u32, u32)], log_beta: &[Vec<f64>], config: &Config) -> Vec<f64> {
     let mut gamma = vec![1.0; config.topics];
     for _ in 0..config.e_step_rounds {
-        let (phi, _) = reference_phi(row, &gamma, logs);
+        let (phi, _) = reference_phi(row, &gamma, log_beta);
         gamma.fill(config.alpha);
         for (phi, (_, count)) in phi.iter().zip(row) {
             gamma.iter_mut().zip(phi).for_each(|(gamma, phi)| *gamma += f64::from(*count) * phi);
@@ -81,11 +81,11 @@ fn reference_clock(
     config: &Config,
     rho: f64,
 ) {
-    let logs = reference_log_beta(lambda);
+    let log_beta = reference_log_beta(lambda);
     let scale = corpus_size as f64 / rows.len() as f64;
     lambda.iter_mut().flatten().for_each(|value| *value = (1.0 - rho) * *value + rho * config.beta);
     for row in rows {
-        let (phi, _) = reference_phi(row, &reference_gamma(row, &logs, config), &logs);
+        let (phi, _) = reference_phi(row, &reference_gamma(row, &log_beta, config), &log_beta);
         for (phi, (word, count)) in phi.iter().zip(*row) {
             let terms = lambda[*word as usize].iter_mut().zip(phi);
             terms.for_each(|(value, phi)| *value += rho * scale * f64::from(*count) * phi);
@@ -95,24 +95,25 @@ fn reference_clock(
 
 /// Returns the variational bound (Hoffman, Blei and Bach 2010, equation 4), computed with an explicit φ.
 fn reference_bound(rows: &Rows, lambda: &[Vec<f64>], config: &Config) -> f64 {
-    let (logs, topics) = (reference_log_beta(lambda), config.topics);
-    let dirichlet = |parameters: &[f64], logs: &[f64], prior: f64| {
+    let (log_beta, topics) = (reference_log_beta(lambda), config.topics);
+    let dirichlet = |parameters: &[f64], expected_logs: &[f64], prior: f64| {
         let terms = parameters
             .iter()
-            .zip(logs)
+            .zip(expected_logs)
             .map(|(parameters, log)| (prior - parameters) * log + lgamma(*parameters) - lgamma(prior));
         terms.sum::<f64>() + lgamma(prior * parameters.len() as f64) - lgamma(parameters.iter().sum())
     };
     let column = |rows: &[Vec<f64>], k: usize| -> Vec<f64> { rows.iter().map(|row| row[k]).collect() };
-    let topic = |k| dirichlet(&column(lambda, k), &column(&logs, k), config.beta);
+    let topic = |k| dirichlet(&column(lambda, k), &column(&log_beta, k), config.beta);
     let mut bound: f64 = (0..topics).map(topic).sum();
     for row in rows {
-        let gamma = reference_gamma(row, &logs, config);
-        let (phi, theta) = reference_phi(row, &gamma, &logs);
+        let gamma = reference_gamma(row, &log_beta, config);
+        let (phi, theta) = reference_phi(row, &gamma, &log_beta);
         bound += dirichlet(&gamma, &theta, config.alpha);
         for (phi, (word, count)) in phi.iter().zip(row) {
             let terms = (0..topics).filter(|k| phi[*k] > 0.0);
-            let sum: f64 = terms.map(|k| phi[k] * (theta[k] + logs[*word as usize][k] - phi[k].ln())).sum();
+            let sum: f64 =
+                terms.map(|k| phi[k] * (theta[k] + log_beta[*word as usize][k] - phi[k].ln())).sum();
             bound += f64::from(*count) * sum;
         }
     }
@@ -123,13 +124,13 @@ fn tokens(rows: &Rows) -> f64 {
     rows.iter().flatten().map(|(_, count)| f64::from(*count)).sum()
 }
 
-fn assert_close(run: &Serial<LdaVb>, reference: &[Vec<f64>], what: &str) {
+fn assert_close(run: &Serial<LdaVb>, reference: &[Vec<f64>], description: &str) {
     for (word, (actual, reference)) in lambda(run).iter().zip(reference).enumerate() {
         for (topic, (actual, reference)) in actual.iter().zip(reference).enumerate() {
             let error = (actual - reference).abs();
             assert!(
                 error < 2e-3 * reference + 1e-5,
-                "{what}, word {word}, topic {topic}: {actual}, expected {reference}"
+                "{description}, word {word}, topic {topic}: {actual}, expected {reference}"
             );
         }
     }
@@ -140,17 +141,17 @@ fn full_batch_matches_double_precision_reference() {
     let rows = synthetic_corpus(40, 60, 1);
     for (topics, lanes) in [(1, 1), (3, 1), (9, 3), (20, 1)] {
         let settings = Config { batch: 0, e_step_rounds: 12, tolerance: 0.0, topics, ..Config::default() };
-        let mut run = serial(&settings, data(&rows, 60, 6), lanes);
+        let mut run = new_run(&settings, data(&rows, 60, 6), lanes);
         let mut reference = lambda(&run);
         for epoch in 0..4 {
             run.epoch().expect("finite");
             reference_clock(&rows.iter().collect::<Vec<_>>(), 40, &mut reference, &settings, 1.0);
             assert_close(&run, &reference, &format!("{topics} topics, {lanes} lanes, epoch {epoch}"));
-            let exact = reference_bound(&rows, &reference, &settings) / tokens(&rows);
+            let expected = reference_bound(&rows, &reference, &settings) / tokens(&rows);
             let actual = bound(&run);
             assert!(
-                (actual - exact).abs() < 1e-4,
-                "{topics} topics, epoch {epoch}: {actual}, expected {exact}"
+                (actual - expected).abs() < 1e-4,
+                "{topics} topics, epoch {epoch}: {actual}, expected {expected}"
             );
         }
     }
@@ -161,7 +162,7 @@ fn mini_batch_updates_match_reference() {
     let rows = synthetic_corpus(48, 60, 2);
     let settings =
         Config { batch: 12, e_step_rounds: 10, tolerance: 0.0, tau0: 2.0, kappa: 0.8, ..config(7) };
-    let mut run = serial(&settings, data(&rows, 60, 8), 1);
+    let mut run = new_run(&settings, data(&rows, 60, 8), 1);
     let mut reference = lambda(&run);
     let mut clock = 0.0;
     for epoch in 0..2 {
@@ -183,20 +184,20 @@ fn the_bound_rises_in_every_batch_epoch() {
     for (topics, alpha, beta) in
         [(5, 0.1, 0.01), (12, 0.01, 0.01), (30, 0.5, 0.1), (1, 0.1, 0.01), (8, 1e-4, 1e-4)]
     {
-        let settings = Config { alpha, beta, ..batch(topics) };
-        let mut run = serial(&settings, data(&rows, 50, 4), 2);
+        let settings = Config { alpha, beta, ..full_batch_config(topics) };
+        let mut run = new_run(&settings, data(&rows, 50, 4), 2);
         let first = bound(&run);
-        let mut last = first;
+        let mut previous = first;
         for epoch in 0..25 {
             run.epoch().expect("finite");
-            let now = bound(&run);
+            let current = bound(&run);
             assert!(
-                now > last - 2e-6,
-                "{topics} topics, α {alpha}, seed {SEED}, epoch {epoch}: {now} after {last}"
+                current > previous - 2e-6,
+                "{topics} topics, α {alpha}, seed {SEED}, epoch {epoch}: {current} after {previous}"
             );
-            last = now;
+            previous = current;
         }
-        assert!(last > first + 0.1, "{first} to {last}");
+        assert!(previous > first + 0.1, "{first} to {previous}");
     }
 }
 
@@ -206,7 +207,7 @@ fn extreme_priors_stay_finite() {
     for (alpha, beta) in [(1e-6, 1e-6), (1e6, 1e6), (1e-6, 1e6), (1e6, 1e-6), (0.001, 0.001)] {
         for batch in [0, 10] {
             let settings = Config { alpha, beta, batch, ..config(40) };
-            let mut run = serial(&settings, data(&rows, 30, 4), 1);
+            let mut run = new_run(&settings, data(&rows, 30, 4), 1);
             (0..5).for_each(|_| run.epoch().expect("finite"));
             assert!(bound(&run).is_finite(), "α {alpha}, β {beta}");
             for row in lambda(&run) {
@@ -231,7 +232,7 @@ fn held_out_documents_are_predicted_about_as_well_as_by_sampling() {
     let options = Default::default();
     let train = read("sample:documents", &options, None).expect("shipped");
     let test = read("sample:documents-test", &options, Some(&train)).expect("shipped");
-    let held_out = |model: &str, overrides: serde_json::Value, epochs| {
+    let held_out_loglik = |model: &str, overrides: serde_json::Value, epochs| {
         let mut run = crate::run(model, "sample:documents").expect("known");
         overrides
             .as_object()
@@ -243,7 +244,7 @@ fn held_out_documents_are_predicted_about_as_well_as_by_sampling() {
         let outcome = crate::train(&Cluster::Threads(1), &run, &source).expect("trained");
         outcome.metrics["heldout_loglik_per_token"]
     };
-    let sampled = held_out("lda", serde_json::json!({"topics": 10}), 100);
+    let gibbs_loglik = held_out_loglik("lda", serde_json::json!({"topics": 10}), 100);
     for overrides in [
         serde_json::json!({"topics": 10, "batch": 64}),
         // With a warm start, full-batch training would stay near its initialization.
@@ -252,15 +253,18 @@ fn held_out_documents_are_predicted_about_as_well_as_by_sampling() {
     .into_iter()
     .take(cases(1, 2))
     {
-        let variational = held_out("lda-vb", overrides.clone(), 100);
-        assert!((variational - sampled).abs() < 0.15, "{overrides}: {variational}, sampled {sampled}");
+        let variational_loglik = held_out_loglik("lda-vb", overrides.clone(), 100);
+        assert!(
+            (variational_loglik - gibbs_loglik).abs() < 0.15,
+            "{overrides}: {variational_loglik}, sampled {gibbs_loglik}"
+        );
     }
 }
 
 #[test]
 fn single_topic_equals_word_counts() {
     let rows = synthetic_corpus(30, 20, 6);
-    let mut run = serial(&batch(1), data(&rows, 20, 2), 1);
+    let mut run = new_run(&full_batch_config(1), data(&rows, 20, 2), 1);
     run.epoch().expect("finite");
     let mut counts = [0.01f64; 20];
     rows.iter().flatten().for_each(|(word, count)| counts[*word as usize] += f64::from(*count));
@@ -277,15 +281,15 @@ fn handles_empty_documents_and_unknown_words() {
     let mut test = data(&[vec![(1, 2), (2, 4)], vec![]], 7, 1);
     let Contents::Documents(documents) = &mut test.blocks[0].contents else { panic!("documents") };
     documents.words[0] = UNKNOWN;
-    for settings in [batch(3), Config { batch: 2, ..config(3) }] {
-        let mut run = serial(&settings, data(&rows, 7, 3), 1);
+    for settings in [full_batch_config(3), Config { batch: 2, ..config(3) }] {
+        let mut run = new_run(&settings, data(&rows, 7, 3), 1);
         (0..3).for_each(|_| run.epoch().expect("finite"));
         let metrics = run.metrics(Some(&test));
         assert!(metrics.iter().all(|(_, value)| value.is_finite()), "{metrics:?}");
         assert!(metrics.iter().any(|(name, _)| name.starts_with("heldout")), "{metrics:?}");
         // Without held-out tokens, no held-out metric is reported.
-        let none = run.metrics(Some(&data(&[vec![], vec![]], 7, 1)));
-        assert!(none.iter().all(|(name, _)| !name.starts_with("heldout")), "{none:?}");
+        let empty_metrics = run.metrics(Some(&data(&[vec![], vec![]], 7, 1)));
+        assert!(empty_metrics.iter().all(|(name, _)| !name.starts_with("heldout")), "{empty_metrics:?}");
         let mut predicted_rows = 0;
         let mut out = |row: usize, theta: &[f32]| {
             assert_eq!((row, theta.len()), (predicted_rows, 3));
@@ -295,19 +299,19 @@ fn handles_empty_documents_and_unknown_words() {
         run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("documents");
         assert_eq!(predicted_rows, 2);
     }
-    let mut run = serial(&batch(2), data(&vec![vec![]; 3], 4, 1), 1);
+    let mut run = new_run(&full_batch_config(2), data(&vec![vec![]; 3], 4, 1), 1);
     run.epoch().expect("nothing to learn");
     assert!(bound(&run).is_finite());
 }
 
 #[test]
 fn topics_file_lists_top_words() {
-    let mut run = serial(&batch(2), data(&[vec![(0, 3), (1, 1), (2, 1)]], 3, 1), 1);
+    let mut run = new_run(&full_batch_config(2), data(&[vec![(0, 3), (1, 1), (2, 1)]], 3, 1), 1);
     let mut table = run.params.table_mut::<f32>(LAMBDA);
     for (word, row) in [[6.0, 0.01], [2.0, 1.0], [2.0, 3.0]].iter().enumerate() {
         table.row_mut(word).copy_from_slice(row);
     }
-    topics::refresh(&mut run.params);
+    topics::update_totals_and_weights(&mut run.params);
     let names = Names { rows: vec![], columns: vec!["tea".into(), "cup".into()], ..Names::default() };
     let mut files = Vec::new();
     let mut out = |name: &str, text: String| files.push((name.to_string(), text));
@@ -320,9 +324,9 @@ fn topics_file_lists_top_words() {
 #[test]
 fn errors_name_invalid_settings_and_data() {
     let valid = data(&synthetic_corpus(10, 20, 1), 20, 1);
-    let assert_rejected = |settings: Config, what: &str| {
+    let assert_rejected = |settings: Config, expected_message: &str| {
         let error = LdaVb::new(&settings, &context(&valid.shape)).expect_err("rejected").to_string();
-        assert!(error.contains(what), "{error}");
+        assert!(error.contains(expected_message), "{error}");
     };
     assert_rejected(config(0), "topics = 0; expected 1 to 65535");
     assert_rejected(Config { alpha: 0.0, ..config(2) }, "alpha = 0; expected 1e-6 to 1e6");
@@ -353,7 +357,7 @@ fn extreme_counts_keep_the_bound_finite() {
     rows.push((0..9).map(|word| (word, 100_000)).collect());
     for alpha in [0.001, 0.1] {
         let settings = Config { alpha, batch: 7, ..config(50) };
-        let mut run = serial(&settings, data(&rows, 9, 9), 1);
+        let mut run = new_run(&settings, data(&rows, 9, 9), 1);
         (0..4).for_each(|_| run.epoch().expect("finite"));
         assert!(bound(&run).is_finite(), "α {alpha}");
     }

@@ -9,11 +9,11 @@ use dunlin_math::isa::{self, Kernel};
 /// The threshold for the largest exp E[log β] below which a word's values are rescaled.
 const RESCALE_THRESHOLD: f32 = 1e-9;
 
-/// A kernel that sets λ to `keep · λ + prior + scale · statistics` and zeroes the statistics.
+/// A kernel that sets λ to `decay · λ + prior + scale · statistics` and zeroes the statistics.
 struct Blend<'a> {
     lambda: TableMut<'a, f32>,
     statistics: TableMut<'a, f32>,
-    keep: f32,
+    decay: f32,
     prior: f32,
     scale: f32,
 }
@@ -23,16 +23,16 @@ impl Kernel for Blend<'_> {
 
     #[inline(always)]
     fn run(mut self) {
-        let Blend { keep, prior, scale, .. } = self;
+        let Blend { decay, prior, scale, .. } = self;
         for word in 0..self.lambda.rows() {
             let lambda = self.lambda.row_mut(word);
             let word_row = self.statistics.row(word);
             if word_row.iter().all(|sum| *sum == 0.0) {
-                lambda.iter_mut().for_each(|lambda| *lambda = keep * *lambda + prior);
+                lambda.iter_mut().for_each(|lambda| *lambda = decay * *lambda + prior);
                 continue;
             }
             for (lambda, sum) in lambda.iter_mut().zip(self.statistics.row_mut(word)) {
-                *lambda = keep * *lambda + (prior + scale * *sum);
+                *lambda = decay * *lambda + (prior + scale * *sum);
                 *sum = 0.0;
             }
         }
@@ -42,8 +42,8 @@ impl Kernel for Blend<'_> {
 /// Blends a batch into λ with weight `rho`. `scale` is the corpus size divided by the batch size.
 pub(super) fn blend(params: &mut Params, rho: f64, beta: f64, scale: f64) {
     let [lambda, statistics] = params.tables_mut([LAMBDA, STATISTICS]);
-    let (keep, prior, scale) = ((1.0 - rho) as f32, (rho * beta) as f32, (rho * scale) as f32);
-    isa::run(Blend { lambda, statistics, keep, prior, scale });
+    let (decay, prior, scale) = ((1.0 - rho) as f32, (rho * beta) as f32, (rho * scale) as f32);
+    isa::run(Blend { lambda, statistics, decay, prior, scale });
 }
 
 /// A kernel that computes exp E[log β_wk] = exp ψ(λ_wk) / exp ψ(Σ_v λ_vk). A row of tiny values is rescaled
@@ -62,16 +62,17 @@ impl Kernel for ComputeWeights<'_> {
 
     #[inline(always)]
     fn run(mut self) {
-        let finite = self.inverse.iter().all(|inverse| inverse.is_finite());
+        let is_finite = self.inverse.iter().all(|inverse| inverse.is_finite());
         for word in 0..self.lambda.rows() {
             let lambda = self.lambda.row(word);
             let (word_row, log_scale) = self.weights.row_mut(word).split_at_mut(lambda.len());
             for ((weight, lambda), inverse) in word_row.iter_mut().zip(lambda).zip(self.inverse) {
                 let value = exp_digamma(*lambda) * inverse;
-                *weight = if value > super::document::FLOOR { value } else { super::document::FLOOR };
+                *weight =
+                    if value > super::document::MIN_WEIGHT { value } else { super::document::MIN_WEIGHT };
             }
             log_scale.fill(0.0);
-            if !finite || !word_row.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
+            if !is_finite || !word_row.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
                 log_scale.fill(rescaled_weights(lambda, self.digamma_totals, word_row) as f32);
             }
         }
@@ -90,7 +91,7 @@ fn rescaled_weights(lambda: &[f32], digamma_totals: &[f64], weights: &mut [f32])
 }
 
 /// Recomputes the totals and exp E[log β] from λ.
-pub(super) fn refresh(params: &mut Params) {
+pub(super) fn update_totals_and_weights(params: &mut Params) {
     let lambda = params.table::<f32>(LAMBDA);
     let mut totals = vec![0.0f64; params.table::<f64>(TOTALS).row(0).len()];
     for word in 0..lambda.rows() {

@@ -20,22 +20,22 @@ const CACHE_BYTES: usize = 512 << 10;
 /// Splits `width` columns into chunks and calls `$work::<W>` with the first column of each. Chunks are as
 /// wide as the registers allow, to minimize passes over the data. Dense rows are interleaved, so their chunks
 /// are narrower.
-macro_rules! chunks {
+macro_rules! for_each_chunk {
     ($width:expr, $self:ident . $work:ident) => {{
         let is_sparse = matches!($self.rows, Rows::Sparse { .. });
-        let mut at = 0;
-        while at < $width {
-            at += match $width - at {
-                64.. if is_sparse => $self.$work::<64>(at),
-                56.. if is_sparse => $self.$work::<56>(at),
-                48.. if is_sparse => $self.$work::<48>(at),
-                32.. if is_sparse => $self.$work::<32>(at),
-                24.. => $self.$work::<24>(at),
-                16.. => $self.$work::<16>(at),
-                8.. => $self.$work::<8>(at),
-                4.. => $self.$work::<4>(at),
-                2.. => $self.$work::<2>(at),
-                _ => $self.$work::<1>(at),
+        let mut first_column = 0;
+        while first_column < $width {
+            first_column += match $width - first_column {
+                64.. if is_sparse => $self.$work::<64>(first_column),
+                56.. if is_sparse => $self.$work::<56>(first_column),
+                48.. if is_sparse => $self.$work::<48>(first_column),
+                32.. if is_sparse => $self.$work::<32>(first_column),
+                24.. => $self.$work::<24>(first_column),
+                16.. => $self.$work::<16>(first_column),
+                8.. => $self.$work::<8>(first_column),
+                4.. => $self.$work::<4>(first_column),
+                2.. => $self.$work::<2>(first_column),
+                _ => $self.$work::<1>(first_column),
             };
         }
     }};
@@ -74,21 +74,21 @@ impl Kernel for Products<'_> {
     type Out = ();
     #[inline(always)]
     fn run(mut self) {
-        chunks!(self.width, self.chunk);
+        for_each_chunk!(self.width, self.process_chunk);
     }
 
     #[inline(always)]
     fn run_fallback(mut self) {
-        for at in 0..self.width {
-            self.chunk::<1>(at);
+        for first_column in 0..self.width {
+            self.process_chunk::<1>(first_column);
         }
     }
 }
 
 impl Products<'_> {
-    /// Computes columns `at..at + W` of the products, and returns W.
+    /// Computes `W` columns of the products, starting at `first_column`, and returns `W`.
     #[inline(always)]
-    fn chunk<const W: usize>(&mut self, at: usize) -> usize {
+    fn process_chunk<const W: usize>(&mut self, first_column: usize) -> usize {
         let count = self.rows.count();
         let needs_prefetch = size_of_val(self.factors) > CACHE_BYTES;
         match self.rows {
@@ -96,10 +96,10 @@ impl Products<'_> {
             Rows::Dense { width, values, .. } => {
                 let grouped_rows = count / 4 * 4;
                 for row in (0..grouped_rows).step_by(4) {
-                    self.dense::<W, 4>(at, row, &values[row * width..], width);
+                    self.process_dense::<W, 4>(first_column, row, &values[row * width..], width);
                 }
                 for row in grouped_rows..count {
-                    self.dense::<W, 1>(at, row, &values[row * width..], width);
+                    self.process_dense::<W, 1>(first_column, row, &values[row * width..], width);
                 }
             }
             Rows::Sparse { .. } => {
@@ -107,15 +107,16 @@ impl Products<'_> {
                 for row in (0..count).step_by(rows_per_step) {
                     let upcoming = row + rows_per_step..(row + 2 * rows_per_step).min(count);
                     for next in if needs_prefetch { upcoming } else { 0..0 } {
-                        for column in entries(self.rows, next).0 {
-                            prefetch_values::<W>(self.factors, *column as usize * self.stride + at);
+                        for column in sparse_entries(self.rows, next).0 {
+                            prefetch_values::<W>(self.factors, *column as usize * self.stride + first_column);
                         }
                     }
                     let is_pair = rows_per_step == 2 && row + 1 < count;
-                    let other = if is_pair { entries(self.rows, row + 1) } else { (&[][..], &[][..]) };
-                    let sums = self.pair::<W>(at, [entries(self.rows, row), other]);
+                    let other = if is_pair { sparse_entries(self.rows, row + 1) } else { (&[][..], &[][..]) };
+                    let sums =
+                        self.sparse_pair_products::<W>(first_column, [sparse_entries(self.rows, row), other]);
                     for (sums, row) in sums.iter().zip(row..count).take(rows_per_step) {
-                        self.out[row * self.stride + at..][..W].copy_from_slice(sums);
+                        self.out[row * self.stride + first_column..][..W].copy_from_slice(sums);
                     }
                 }
             }
@@ -125,55 +126,60 @@ impl Products<'_> {
 
     /// Returns the products of two sparse rows.
     #[inline(always)]
-    fn pair<const W: usize>(&self, at: usize, [left, right]: [(&[u32], &[f32]); 2]) -> [[f32; W]; 2] {
+    fn sparse_pair_products<const W: usize>(
+        &self,
+        first_column: usize,
+        [left, right]: [(&[u32], &[f32]); 2],
+    ) -> [[f32; W]; 2] {
         let (mut left_sums, mut right_sums) = ([0.0f32; W], [0.0f32; W]);
         let shortest = left.0.len().min(right.0.len());
-        let factor_of = |column: u32| {
-            self.factors.get(column as usize * self.stride + at..).and_then(<[f32]>::first_chunk)
+        let factor_chunk = |column: u32| {
+            self.factors.get(column as usize * self.stride + first_column..).and_then(<[f32]>::first_chunk)
         };
         for entry in 0..shortest {
-            add_scaled(&mut left_sums, factor_of(left.0[entry]), left.1[entry]);
-            add_scaled(&mut right_sums, factor_of(right.0[entry]), right.1[entry]);
+            add_scaled(&mut left_sums, factor_chunk(left.0[entry]), left.1[entry]);
+            add_scaled(&mut right_sums, factor_chunk(right.0[entry]), right.1[entry]);
         }
         for (column, value) in left.0[shortest..].iter().zip(&left.1[shortest..]) {
-            add_scaled(&mut left_sums, factor_of(*column), *value);
+            add_scaled(&mut left_sums, factor_chunk(*column), *value);
         }
         for (column, value) in right.0[shortest..].iter().zip(&right.1[shortest..]) {
-            add_scaled(&mut right_sums, factor_of(*column), *value);
+            add_scaled(&mut right_sums, factor_chunk(*column), *value);
         }
         [left_sums, right_sums]
     }
 
     /// Computes the products of the `R` dense rows at the start of `values`, the first of which is row
-    /// `first`.
+    /// `first_row`.
     #[inline(always)]
     #[expect(clippy::needless_range_loop, reason = "the same column is indexed in all rows")]
-    fn dense<const W: usize, const R: usize>(
+    fn process_dense<const W: usize, const R: usize>(
         &mut self,
-        at: usize,
-        first: usize,
+        first_column: usize,
+        first_row: usize,
         values: &[f32],
         width: usize,
     ) {
         let rows: [&[f32]; R] = std::array::from_fn(|row| &values[row * width..][..width]);
         let mut sums = [[0.0f32; W]; R];
         for column in 0..width {
-            let factor = self.factors.get(column * self.stride + at..).and_then(<[f32]>::first_chunk::<W>);
+            let factor =
+                self.factors.get(column * self.stride + first_column..).and_then(<[f32]>::first_chunk::<W>);
             for row in 0..R {
                 add_scaled(&mut sums[row], factor, rows[row][column]);
             }
         }
         for (row, sums) in sums.iter().enumerate() {
-            self.out[(first + row) * self.stride + at..][..W].copy_from_slice(sums);
+            self.out[(first_row + row) * self.stride + first_column..][..W].copy_from_slice(sums);
         }
     }
 }
 
-/// Prefetches `W` values starting at `at`.
+/// Prefetches `W` values starting at `start`.
 #[inline(always)]
-fn prefetch_values<const W: usize>(values: &[f32], at: usize) {
+fn prefetch_values<const W: usize>(values: &[f32], start: usize) {
     for line in (0..W).step_by(16) {
-        if let Some(line) = values.get(at + line..) {
+        if let Some(line) = values.get(start + line..) {
             prefetch(line);
         }
     }
@@ -181,7 +187,7 @@ fn prefetch_values<const W: usize>(values: &[f32], at: usize) {
 
 /// Returns the columns and values of a sparse row.
 #[inline(always)]
-fn entries(rows: Rows<'_>, row: usize) -> (&[u32], &[f32]) {
+fn sparse_entries(rows: Rows<'_>, row: usize) -> (&[u32], &[f32]) {
     let Rows::Sparse { offsets, columns, values } = rows else { return (&[], &[]) };
     let range = offsets[row] as usize..offsets[row + 1] as usize;
     (&columns[range.clone()], &values[range])
@@ -215,37 +221,38 @@ impl Kernel for AddProducts<'_, '_, '_> {
     #[inline(always)]
     fn run(mut self) {
         let width = padded_width(self.width, self.totals.stride());
-        chunks!(width, self.chunk);
+        for_each_chunk!(width, self.process_chunk);
     }
 
     #[inline(always)]
     fn run_fallback(mut self) {
-        for at in 0..padded_width(self.width, self.totals.stride()) {
-            self.chunk::<1>(at);
+        for first_column in 0..padded_width(self.width, self.totals.stride()) {
+            self.process_chunk::<1>(first_column);
         }
     }
 }
 
 impl AddProducts<'_, '_, '_> {
     #[inline(always)]
-    fn chunk<const W: usize>(&mut self, at: usize) -> usize {
+    fn process_chunk<const W: usize>(&mut self, first_column: usize) -> usize {
         let count = self.rows.count();
         let needs_prefetch = self.totals.rows() * self.totals.stride() * size_of::<f64>() > CACHE_BYTES;
         match self.rows {
             Rows::Sparse { .. } => {
                 for row in 0..count {
                     if needs_prefetch && row + 1 < count {
-                        for column in entries(self.rows, row + 1).0 {
+                        for column in sparse_entries(self.rows, row + 1).0 {
                             let totals = self.totals.padded(*column as usize);
-                            for line in (at..at + W).step_by(8) {
+                            for line in (first_column..first_column + W).step_by(8) {
                                 prefetch(&totals[line..]);
                             }
                         }
                     }
-                    let weights = self.weights_of::<W>(row, at);
-                    let (columns, values) = entries(self.rows, row);
+                    let weights = self.padded_weights::<W>(row, first_column);
+                    let (columns, values) = sparse_entries(self.rows, row);
                     for (column, value) in columns.iter().zip(values) {
-                        let totals = self.totals.padded_mut(*column as usize)[at..].first_chunk_mut::<W>();
+                        let totals =
+                            self.totals.padded_mut(*column as usize)[first_column..].first_chunk_mut::<W>();
                         add_scaled_f64(totals, &weights, *value);
                     }
                 }
@@ -253,24 +260,29 @@ impl AddProducts<'_, '_, '_> {
             Rows::Dense { .. } if const { W > MAX_DENSE_WIDTH } => unreachable!("dense chunks are narrower"),
             Rows::Dense { width, values, .. } => {
                 let mut tile = [[0.0f64; W]; TILE_ROWS];
-                for first in (0..count).step_by(TILE_ROWS) {
-                    let end = (first + TILE_ROWS).min(count);
-                    for (weights, row) in tile.iter_mut().zip(first..end) {
-                        *weights = self.weights_of::<W>(row, at);
+                for first_row in (0..count).step_by(TILE_ROWS) {
+                    let end = (first_row + TILE_ROWS).min(count);
+                    for (weights, row) in tile.iter_mut().zip(first_row..end) {
+                        *weights = self.padded_weights::<W>(row, first_column);
                     }
-                    self.dense(at, &values[first * width..], width, &tile[..end - first]);
+                    self.process_dense(
+                        first_column,
+                        &values[first_row * width..],
+                        width,
+                        &tile[..end - first_row],
+                    );
                 }
             }
         }
         W
     }
 
-    /// Returns a row's weights starting at `at`, padded with zeros.
+    /// Returns a row's weights starting at `first_column`, padded with zeros.
     #[inline(always)]
-    fn weights_of<const W: usize>(&self, row: usize, at: usize) -> [f64; W] {
+    fn padded_weights<const W: usize>(&self, row: usize, first_column: usize) -> [f64; W] {
         let mut weights = [0.0; W];
         let row_weights = &self.weights[row * self.width..][..self.width];
-        for (out, weight) in weights.iter_mut().zip(row_weights.get(at..).unwrap_or(&[])) {
+        for (out, weight) in weights.iter_mut().zip(row_weights.get(first_column..).unwrap_or(&[])) {
             *out = f64::from(*weight);
         }
         weights
@@ -278,40 +290,50 @@ impl AddProducts<'_, '_, '_> {
 
     /// Processes a tile of dense rows at the start of `values`.
     #[inline(always)]
-    fn dense<const W: usize>(&mut self, at: usize, values: &[f32], width: usize, tile: &[[f64; W]]) {
-        let pairs = width / 2 * 2;
-        for first in (0..pairs).step_by(2) {
-            self.features::<W, 2>(at, first, values, width, tile);
+    fn process_dense<const W: usize>(
+        &mut self,
+        first_column: usize,
+        values: &[f32],
+        width: usize,
+        tile: &[[f64; W]],
+    ) {
+        let paired_features = width / 2 * 2;
+        for first_feature in (0..paired_features).step_by(2) {
+            self.accumulate_features::<W, 2>(first_column, first_feature, values, width, tile);
         }
-        for feature in pairs..width {
-            self.features::<W, 1>(at, feature, values, width, tile);
+        for feature in paired_features..width {
+            self.accumulate_features::<W, 1>(first_column, feature, values, width, tile);
         }
     }
 
-    /// Processes `F` features starting at `first`.
+    /// Processes `F` features starting at `first_feature`.
     #[inline(always)]
-    fn features<const W: usize, const F: usize>(
+    fn accumulate_features<const W: usize, const F: usize>(
         &mut self,
-        at: usize,
-        first: usize,
+        first_column: usize,
+        first_feature: usize,
         values: &[f32],
         width: usize,
         tile: &[[f64; W]],
     ) {
         let mut sums = [[0.0f64; W]; F];
         for (feature, sums) in sums.iter_mut().enumerate() {
-            if let Some(totals) = self.totals.padded(first + feature)[at..].first_chunk::<W>() {
+            if let Some(totals) =
+                self.totals.padded(first_feature + feature)[first_column..].first_chunk::<W>()
+            {
                 *sums = *totals;
             }
         }
         for (row, weights) in values.chunks_exact(width).zip(tile) {
-            let Some(row) = row[first..].first_chunk::<F>() else { continue };
+            let Some(row) = row[first_feature..].first_chunk::<F>() else { continue };
             for (sums, value) in sums.iter_mut().zip(row) {
                 add_scaled_f64(Some(sums), weights, *value);
             }
         }
         for (feature, sums) in sums.iter().enumerate() {
-            if let Some(totals) = self.totals.padded_mut(first + feature)[at..].first_chunk_mut::<W>() {
+            if let Some(totals) =
+                self.totals.padded_mut(first_feature + feature)[first_column..].first_chunk_mut::<W>()
+            {
                 *totals = *sums;
             }
         }

@@ -5,42 +5,42 @@
 //! ```
 //!
 //! For the weights, G = H Hᵀ and b = H x for a data row x. For the components, G = WᵀW and b = Wᵀx for a
-//! feature column x. Rows are processed [`TILE`] at a time, transposed so that a vector holds the same
+//! feature column x. Rows are processed [`TILE_ROWS`] at a time, transposed so that a vector holds the same
 //! component of several rows. This avoids horizontal sums and hides the latency of each row's updates.
 
 use super::Solver;
 use dunlin_math::isa::{self, Kernel, run_at};
 
 /// The number of rows processed together, which is enough to keep the multipliers busy.
-const TILE: usize = 64;
+const TILE_ROWS: usize = 64;
 
 /// The parts of the subproblem that all rows share.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Problem<'a> {
-    /// The Gram matrix G, of shape (width, width).
+pub(super) struct Subproblem<'a> {
+    /// The Gram matrix G, of shape (rank, rank).
     pub(super) gram: &'a [f32],
-    pub(super) width: usize,
+    pub(super) rank: usize,
     pub(super) solver: Solver,
     pub(super) sweeps: usize,
     pub(super) l1: f32,
     pub(super) l2: f32,
 }
 
-/// Improves the rows of `solution`, which are `stride` apart. `linear` holds their vectors b, `linear_stride`
-/// apart.
+/// Improves the rows of `solution`, which are `stride` apart. `linear_terms` holds their vectors b,
+/// `linear_stride` apart.
 pub(super) fn sweep(
-    problem: &Problem,
-    linear: &[f32],
+    subproblem: &Subproblem,
+    linear_terms: &[f32],
     linear_stride: usize,
     solution: &mut [f32],
     stride: usize,
 ) {
-    run_at(isa::level(), Sweep { problem, linear, linear_stride, solution, stride });
+    run_at(isa::level(), Sweep { subproblem, linear_terms, linear_stride, solution, stride });
 }
 
 struct Sweep<'a> {
-    problem: &'a Problem<'a>,
-    linear: &'a [f32],
+    subproblem: &'a Subproblem<'a>,
+    linear_terms: &'a [f32],
     linear_stride: usize,
     solution: &'a mut [f32],
     stride: usize,
@@ -50,21 +50,23 @@ impl Kernel for Sweep<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let width = self.problem.width;
-        let mut linear = vec![[0.0f32; TILE]; width];
-        let mut tile = vec![[0.0f32; TILE]; width];
-        let mut next = vec![[0.0f32; TILE]; width];
-        let rows =
-            self.linear.chunks(TILE * self.linear_stride).zip(self.solution.chunks_mut(TILE * self.stride));
+        let rank = self.subproblem.rank;
+        let mut linear_terms = vec![[0.0f32; TILE_ROWS]; rank];
+        let mut tile = vec![[0.0f32; TILE_ROWS]; rank];
+        let mut next_tile = vec![[0.0f32; TILE_ROWS]; rank];
+        let rows = self
+            .linear_terms
+            .chunks(TILE_ROWS * self.linear_stride)
+            .zip(self.solution.chunks_mut(TILE_ROWS * self.stride));
         for (linear_rows, solution) in rows {
-            transpose(linear_rows, self.linear_stride, &mut linear);
+            transpose(linear_rows, self.linear_stride, &mut linear_terms);
             transpose(solution, self.stride, &mut tile);
-            for _ in 0..self.problem.sweeps {
-                match self.problem.solver {
-                    Solver::Hals => hals(self.problem, &linear, &mut tile),
+            for _ in 0..self.subproblem.sweeps {
+                match self.subproblem.solver {
+                    Solver::Hals => hals(self.subproblem, &linear_terms, &mut tile),
                     Solver::Multiplicative => {
-                        multiplicative(self.problem, &linear, &tile, &mut next);
-                        std::mem::swap(&mut tile, &mut next);
+                        multiplicative(self.subproblem, &linear_terms, &tile, &mut next_tile);
+                        std::mem::swap(&mut tile, &mut next_tile);
                     }
                 }
             }
@@ -79,11 +81,11 @@ impl Kernel for Sweep<'_> {
 
 /// Transposes `rows` into `out`, filling missing rows with zeros.
 #[inline(always)]
-fn transpose(rows: &[f32], stride: usize, out: &mut [[f32; TILE]]) {
-    if rows.len() < TILE * stride {
-        out.fill([0.0; TILE]);
+fn transpose(rows: &[f32], stride: usize, out: &mut [[f32; TILE_ROWS]]) {
+    if rows.len() < TILE_ROWS * stride {
+        out.fill([0.0; TILE_ROWS]);
     }
-    for (lane, row) in rows.chunks_exact(stride).enumerate().take(TILE) {
+    for (lane, row) in rows.chunks_exact(stride).enumerate().take(TILE_ROWS) {
         for (out, value) in out.iter_mut().zip(row) {
             out[lane] = *value;
         }
@@ -96,22 +98,22 @@ fn transpose(rows: &[f32], stride: usize, out: &mut [[f32; TILE]]) {
 /// w_k ← max(0, (b_k − l1 − Σ_{j≠k} G_kj w_j) / (G_kk + l2))
 /// ```
 #[inline(always)]
-fn hals(problem: &Problem, linear: &[[f32; TILE]], tile: &mut [[f32; TILE]]) {
-    for (k, gram) in problem.gram.chunks_exact(problem.width).enumerate() {
-        let curvature = gram[k] + problem.l2;
+fn hals(subproblem: &Subproblem, linear_terms: &[[f32; TILE_ROWS]], tile: &mut [[f32; TILE_ROWS]]) {
+    for (k, gram) in subproblem.gram.chunks_exact(subproblem.rank).enumerate() {
+        let curvature = gram[k] + subproblem.l2;
         if curvature <= 0.0 {
-            tile[k] = [0.0; TILE];
+            tile[k] = [0.0; TILE_ROWS];
             continue;
         }
-        let mut sums = linear[k];
+        let mut sums = linear_terms[k];
         for sum in &mut sums {
-            *sum -= problem.l1;
+            *sum -= subproblem.l1;
         }
         let (before, after) = tile.split_at(k);
-        subtract(&gram[..k], before, &mut sums);
-        subtract(&gram[k + 1..], &after[1..], &mut sums);
+        subtract_products(&gram[..k], before, &mut sums);
+        subtract_products(&gram[k + 1..], &after[1..], &mut sums);
         let inverse = 1.0 / curvature;
-        for lane in 0..TILE {
+        for lane in 0..TILE_ROWS {
             tile[k][lane] = (sums[lane] * inverse).max(0.0);
         }
     }
@@ -119,10 +121,10 @@ fn hals(problem: &Problem, linear: &[[f32; TILE]], tile: &mut [[f32; TILE]]) {
 
 /// Subtracts Σ_j G_j w_j from `sums`.
 #[inline(always)]
-fn subtract(gram: &[f32], tile: &[[f32; TILE]], sums: &mut [f32; TILE]) {
+fn subtract_products(gram: &[f32], tile: &[[f32; TILE_ROWS]], sums: &mut [f32; TILE_ROWS]) {
     let mut local_sums = *sums;
     for (gram, tile) in gram.iter().zip(tile) {
-        for lane in 0..TILE {
+        for lane in 0..TILE_ROWS {
             local_sums[lane] = (-gram).mul_add(tile[lane], local_sums[lane]);
         }
     }
@@ -131,17 +133,22 @@ fn subtract(gram: &[f32], tile: &[[f32; TILE]], sums: &mut [f32; TILE]) {
 
 /// Applies w_k ← w_k b_k / (Σ_j G_kj w_j + l2 w_k + l1) to all k at once. A component that is 0 stays 0.
 #[inline(always)]
-fn multiplicative(problem: &Problem, linear: &[[f32; TILE]], tile: &[[f32; TILE]], next: &mut [[f32; TILE]]) {
-    for (k, gram) in problem.gram.chunks_exact(problem.width).enumerate() {
-        let mut sums = [0.0f32; TILE];
-        for lane in 0..TILE {
-            sums[lane] = -problem.l1 - problem.l2 * tile[k][lane];
+fn multiplicative(
+    subproblem: &Subproblem,
+    linear_terms: &[[f32; TILE_ROWS]],
+    tile: &[[f32; TILE_ROWS]],
+    next_tile: &mut [[f32; TILE_ROWS]],
+) {
+    for (k, gram) in subproblem.gram.chunks_exact(subproblem.rank).enumerate() {
+        let mut sums = [0.0f32; TILE_ROWS];
+        for lane in 0..TILE_ROWS {
+            sums[lane] = -subproblem.l1 - subproblem.l2 * tile[k][lane];
         }
-        subtract(gram, tile, &mut sums);
-        for lane in 0..TILE {
+        subtract_products(gram, tile, &mut sums);
+        for lane in 0..TILE_ROWS {
             // The sums are the negated denominators. Clamp them to avoid dividing by 0.
             let divisor = (-sums[lane]).max(f32::EPSILON);
-            next[k][lane] = tile[k][lane] * (linear[k][lane].max(0.0) / divisor);
+            next_tile[k][lane] = tile[k][lane] * (linear_terms[k][lane].max(0.0) / divisor);
         }
     }
 }

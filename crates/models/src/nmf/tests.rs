@@ -10,7 +10,7 @@ const SEED: u64 = 5;
 
 /// Returns `count` rows of `width` columns, each a combination of `component_count` sparse components plus
 /// noise.
-fn synthetic(count: usize, width: usize, component_count: usize, noise: f64) -> Vec<Vec<f32>> {
+fn synthetic_rows(count: usize, width: usize, component_count: usize, noise: f64) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let mut sparse_value = |density: f64| if rng.unit() < density { 1.0 + rng.unit() } else { 0.0 };
     let components: Vec<Vec<f64>> =
@@ -19,9 +19,9 @@ fn synthetic(count: usize, width: usize, component_count: usize, noise: f64) -> 
         (0..count).map(|_| (0..component_count).map(|_| sparse_value(0.5)).collect()).collect();
     let mut rng = stream(SEED, "test noise", &[]);
     let mut value = |row: usize, column: usize| {
-        let exact: f64 =
+        let expected: f64 =
             weights[row].iter().zip(&components).map(|(weight, component)| weight * component[column]).sum();
-        if exact > 0.0 { (exact + noise * rng.unit()) as f32 } else { 0.0 }
+        if expected > 0.0 { (expected + noise * rng.unit()) as f32 } else { 0.0 }
     };
     (0..count).map(|row| (0..width).map(|column| value(row, column)).collect()).collect()
 }
@@ -34,7 +34,7 @@ fn config(components: usize) -> Config {
     Config { components, ..Config::default() }
 }
 
-fn serial(config: &Config, data: Data, lanes: usize) -> Serial<Nmf> {
+fn new_run(config: &Config, data: Data, lanes: usize) -> Serial<Nmf> {
     Serial::new(config, data, lanes, 1, SEED).expect("valid settings")
 }
 
@@ -92,7 +92,7 @@ fn reference_update(rows: &Matrix, config: &Config, left: &mut Matrix, right: &M
     }
 }
 
-fn variants() -> Vec<Config> {
+fn config_variants() -> Vec<Config> {
     let multiplicative = Config { solver: Solver::Multiplicative, ..config(3) };
     vec![
         config(3),
@@ -104,26 +104,26 @@ fn variants() -> Vec<Config> {
 
 #[test]
 fn clocks_match_a_double_precision_reference() {
-    let rows = synthetic(70, 13, 3, 0.3);
+    let rows = synthetic_rows(70, 13, 3, 0.3);
     let rows_f64: Matrix =
         rows.iter().map(|row| row.iter().map(|value| f64::from(*value)).collect()).collect();
-    for settings in variants() {
+    for settings in config_variants() {
         for (lanes, dense) in [(1, true), (1, false), (3, true)] {
-            let mut run = serial(&settings, data(&rows, 6, dense), lanes);
+            let mut run = new_run(&settings, data(&rows, 6, dense), lanes);
             let (mut weights, mut components) = factors(&run);
             for clock in 0..6 {
                 train(&mut run, 1);
                 reference_update(&rows_f64, &settings, &mut weights, &components);
                 reference_update(&transposed(&rows_f64), &settings, &mut components, &weights);
-                let exact = reference_objective(&rows, &settings, &weights, &components);
+                let expected = reference_objective(&rows, &settings, &weights, &components);
                 let actual = 70.0 * metric(&run, "train_objective");
                 let context = format!("{settings:?}, {lanes} lanes, clock {clock}");
-                assert!((actual / exact - 1.0).abs() < 1e-4, "{context}: {actual}, {exact}");
+                assert!((actual / expected - 1.0).abs() < 1e-4, "{context}: {actual}, {expected}");
                 let (trained_weights, trained_components) = factors(&run);
-                let exact = reference_objective(&rows, &settings, &trained_weights, &trained_components);
+                let expected = reference_objective(&rows, &settings, &trained_weights, &trained_components);
                 assert!(
-                    (actual / exact - 1.0).abs() < 1e-5,
-                    "{context}: reported {actual}, expected {exact}"
+                    (actual / expected - 1.0).abs() < 1e-5,
+                    "{context}: reported {actual}, expected {expected}"
                 );
             }
         }
@@ -132,15 +132,15 @@ fn clocks_match_a_double_precision_reference() {
 
 #[test]
 fn objective_decreases_to_a_stationary_point() {
-    let rows = synthetic(60, 12, 4, 0.5);
+    let rows = synthetic_rows(60, 12, 4, 0.5);
     for settings in [config(4), Config { l1: 0.5, l2: 0.1, ..config(4) }] {
-        let mut run = serial(&settings, data(&rows, 4, true), 2);
-        let mut last = metric(&run, "train_objective");
+        let mut run = new_run(&settings, data(&rows, 4, true), 2);
+        let mut previous = metric(&run, "train_objective");
         for epoch in 0..1500 {
             train(&mut run, 1);
-            let now = metric(&run, "train_objective");
-            assert!(now <= last * (1.0 + 1e-5), "epoch {epoch}: {now} after {last}");
-            last = now;
+            let current = metric(&run, "train_objective");
+            assert!(current <= previous * (1.0 + 1e-5), "epoch {epoch}: {current} after {previous}");
+            previous = current;
         }
         // The gradient with respect to W must be 0 where w > 0, and non-negative elsewhere.
         let (weights, components) = factors(&run);
@@ -166,14 +166,15 @@ fn objective_decreases_to_a_stationary_point() {
 /// The rank-one factorization of a non-negative matrix is its leading singular pair.
 #[test]
 fn one_component_is_the_first_singular_pair() {
-    let rows = synthetic(50, 9, 3, 0.2);
+    let rows = synthetic_rows(50, 9, 3, 0.2);
     let mut direction = vec![1.0f64; 9];
     let mut squared_singular_value = 0.0;
     for _ in 0..300 {
-        let image: Vec<f64> =
+        let projections: Vec<f64> =
             rows.iter().map(|row| row.iter().zip(&direction).map(|(x, v)| f64::from(*x) * v).sum()).collect();
-        let transposed_product =
-            |at: usize| rows.iter().zip(&image).map(|(row, value)| f64::from(row[at]) * value).sum();
+        let transposed_product = |index: usize| {
+            rows.iter().zip(&projections).map(|(row, value)| f64::from(row[index]) * value).sum()
+        };
         direction = (0..9).map(transposed_product).collect();
         let length = dot(&direction, &direction).sqrt();
         direction.iter_mut().for_each(|value| *value /= length);
@@ -181,18 +182,18 @@ fn one_component_is_the_first_singular_pair() {
     }
     let squared_norm: f64 = rows.iter().flatten().map(|value| f64::from(*value).powi(2)).sum();
     for solver in [Solver::Hals, Solver::Multiplicative] {
-        let mut run = serial(&Config { solver, ..config(1) }, data(&rows, 5, true), 2);
+        let mut run = new_run(&Config { solver, ..config(1) }, data(&rows, 5, true), 2);
         train(&mut run, 60);
-        let (actual, exact) =
+        let (actual, expected) =
             (metric(&run, "train_objective"), 0.5 * (squared_norm - squared_singular_value) / 50.0);
-        assert!((actual / exact - 1.0).abs() < 1e-4, "{solver:?}: {actual}, {exact}");
+        assert!((actual / expected - 1.0).abs() < 1e-4, "{solver:?}: {actual}, {expected}");
     }
 }
 
 #[test]
 fn recovers_an_exact_factorization() {
-    let rows = synthetic(120, 40, 4, 0.0);
-    let mut run = serial(&config(4), data(&rows, 6, false), 3);
+    let rows = synthetic_rows(120, 40, 4, 0.0);
+    let mut run = new_run(&config(4), data(&rows, 6, false), 3);
     assert_eq!(metric(&run, "relative_error"), 1.0);
     train(&mut run, 400);
     assert!(metric(&run, "relative_error") < 0.02, "{}", metric(&run, "relative_error"));
@@ -202,9 +203,9 @@ fn recovers_an_exact_factorization() {
 fn dense_and_sparse_layouts_agree() {
     // The sizes straddle the boundaries of panels and tiles.
     for (components, width, count) in [(1, 3, 9), (7, 20, 33), (35, 60, 70)] {
-        let rows = synthetic(count, width, 5, 0.1);
+        let rows = synthetic_rows(count, width, 5, 0.1);
         let objectives = [true, false].map(|dense| {
-            let mut run = serial(&config(components), data(&rows, 2, dense), 1);
+            let mut run = new_run(&config(components), data(&rows, 2, dense), 1);
             train(&mut run, 5);
             metric(&run, "train_objective")
         });
@@ -214,23 +215,23 @@ fn dense_and_sparse_layouts_agree() {
 
 #[test]
 fn unused_component_is_reseeded() {
-    let mut rows = synthetic(40, 10, 2, 0.0);
+    let mut rows = synthetic_rows(40, 10, 2, 0.0);
     rows[3] = vec![0.0; 10];
     rows[3][9] = 50.0;
     for lanes in [1, 4] {
-        let mut run = serial(&config(3), data(&rows, 4, true), lanes);
+        let mut run = new_run(&config(3), data(&rows, 4, true), lanes);
         for feature in 0..10 {
             run.params.table_mut::<f32>(COMPONENTS).row_mut(feature)[1] = 0.0;
         }
         run.algorithm.update_gram(&mut run.params);
         train(&mut run, 1);
-        assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED], 1.0);
+        assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED_COUNT], 1.0);
         train(&mut run, 1);
-        let squared_norm = run.params.table::<f64>(GRAM).row(1)[1];
+        let squared_norm = run.params.table::<f64>(COMPONENT_GRAM).row(1)[1];
         assert!(squared_norm > 0.0, "{lanes} lanes: the component was reseeded");
         let before = metric(&run, "train_objective");
         train(&mut run, 3);
-        assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED], 0.0);
+        assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED_COUNT], 0.0);
         assert!(metric(&run, "train_objective") < before);
     }
 }
@@ -238,13 +239,13 @@ fn unused_component_is_reseeded() {
 #[test]
 fn handles_degenerate_rows() {
     // Include a column of ones, a column of zeros and all-zero rows, and then an all-zero matrix.
-    let mut rows = synthetic(40, 6, 2, 0.0);
+    let mut rows = synthetic_rows(40, 6, 2, 0.0);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
     rows[30].fill(0.0);
     for dense in [true, false] {
-        for settings in variants().into_iter().filter(|settings| settings.components <= 6) {
-            let mut run = serial(&settings, data(&rows, 4, dense), 2);
+        for settings in config_variants().into_iter().filter(|settings| settings.components <= 6) {
+            let mut run = new_run(&settings, data(&rows, 4, dense), 2);
             train(&mut run, 20);
             assert!(metric(&run, "relative_error") < 0.7);
             let (weights, components) = factors(&run);
@@ -254,7 +255,7 @@ fn handles_degenerate_rows() {
                 "an all-zero column must have no weight in any component"
             );
             let zeros = vec![vec![0.0; 6]; 10];
-            let mut run = serial(&settings, data(&zeros, 2, dense), 1);
+            let mut run = new_run(&settings, data(&zeros, 2, dense), 1);
             train(&mut run, 3);
             assert_eq!((metric(&run, "train_objective"), metric(&run, "relative_error")), (0.0, 0.0));
         }
@@ -263,12 +264,12 @@ fn handles_degenerate_rows() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let rows = synthetic(20, 4, 2, 0.1);
-    let assert_rejected = |settings: &Config, rows: &[Vec<f32>], what: &str| {
+    let rows = synthetic_rows(20, 4, 2, 0.1);
+    let assert_rejected = |settings: &Config, rows: &[Vec<f32>], expected_message: &str| {
         for dense in [true, false] {
             let error = Serial::<Nmf>::new(settings, data(rows, 2, dense), 1, 1, SEED);
             let error = error.map(|_| ()).expect_err("rejected").to_string();
-            assert!(error.contains(what), "{error}");
+            assert!(error.contains(expected_message), "{error}");
         }
     };
     assert_rejected(&config(0), &rows, "components = 0; allowed: 1 to the smaller of 20 rows and 4 features");
@@ -277,9 +278,9 @@ fn invalid_settings_and_data_are_rejected() {
     assert_rejected(&Config { inner: 0, ..config(2) }, &rows, "inner = 0; allowed: 1 to 100");
     assert_rejected(&Config { l1: -1.0, ..config(2) }, &rows, "l1 = -1; allowed: finite, at least 0");
     assert_rejected(&Config { l2: f64::NAN, ..config(2) }, &rows, "l2 = NaN;");
-    for (bad, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf"), (-2.5, "-2.5")] {
+    for (invalid_value, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf"), (-2.5, "-2.5")] {
         let mut rows = rows.clone();
-        rows[17][2] = bad;
+        rows[17][2] = invalid_value;
         assert_rejected(
             &config(2),
             &rows,
@@ -287,7 +288,7 @@ fn invalid_settings_and_data_are_rejected() {
         );
     }
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e30).collect()).collect();
-    let error = serial(&config(2), data(&huge, 2, true), 1).epoch().expect_err("too large").to_string();
+    let error = new_run(&config(2), data(&huge, 2, true), 1).epoch().expect_err("too large").to_string();
     assert!(error.contains("not finite"), "{error}");
     let mut run = Serial::<Nmf>::new(&config(2), data(&rows, 4, true), 1, 2, SEED).expect("valid");
     assert!(run.epoch().expect_err("two clocks").to_string().contains("--clocks-per-epoch"));
@@ -295,8 +296,8 @@ fn invalid_settings_and_data_are_rejected() {
 
 #[test]
 fn predictions_are_the_optimal_weights() {
-    let rows = synthetic(60, 12, 3, 0.3);
-    let mut run = serial(&config(3), data(&rows, 2, true), 1);
+    let rows = synthetic_rows(60, 12, 3, 0.3);
+    let mut run = new_run(&config(3), data(&rows, 2, true), 1);
     train(&mut run, 300);
     let (weights, components) = factors(&run);
     for dense in [true, false] {
@@ -320,7 +321,7 @@ fn predictions_are_the_optimal_weights() {
 
 #[test]
 fn components_tsv_lists_the_largest_features() {
-    let mut run = serial(&config(1), data(&[vec![0.0, 2.0, 1.0], vec![0.0, 4.0, 2.0]], 1, true), 1);
+    let mut run = new_run(&config(1), data(&[vec![0.0, 2.0, 1.0], vec![0.0, 4.0, 2.0]], 1, true), 1);
     train(&mut run, 30);
     let names = Names { columns: ["wren", "knot", "rail"].map(String::from).to_vec(), ..Names::default() };
     let mut text = String::new();

@@ -4,52 +4,59 @@
 //! unfolded into one column per window (im2col), so that the convolution is the product of the weights, of
 //! shape (outputs, window), and the unfolded image, of shape (window, positions).
 
-use super::layers::{Layer, Tensor, Workspace};
+use super::layers::{Layer, TensorSpec, Workspace};
 
 /// The shape of an image in channel-major, then row-major order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Image {
+pub(crate) struct ImageShape {
     pub(crate) channels: usize,
     pub(crate) height: usize,
     pub(crate) width: usize,
 }
 
-impl Image {
+impl ImageShape {
     /// Returns the number of values in the image.
     pub(crate) fn len(self) -> usize {
         self.channels * self.height * self.width
     }
 }
 
-/// A convolution without padding. The weights have shape (outputs, channels, side, side) and are followed by
-/// one bias per output.
+/// A convolution without padding. The weights have shape (outputs, channels, kernel_size, kernel_size) and
+/// are followed by one bias per output.
 #[derive(Clone, Debug)]
 pub(crate) struct Convolution {
-    pub(crate) input_shape: Image,
+    pub(crate) input_shape: ImageShape,
     pub(crate) outputs: usize,
     /// The side length of the square kernel.
-    pub(crate) side: usize,
+    pub(crate) kernel_size: usize,
 }
 
 impl Convolution {
     /// Returns the output shape.
-    pub(crate) fn output_shape(&self) -> Image {
-        let Image { height, width, .. } = self.input_shape;
-        Image { channels: self.outputs, height: height + 1 - self.side, width: width + 1 - self.side }
+    pub(crate) fn output_shape(&self) -> ImageShape {
+        let ImageShape { height, width, .. } = self.input_shape;
+        ImageShape {
+            channels: self.outputs,
+            height: height + 1 - self.kernel_size,
+            width: width + 1 - self.kernel_size,
+        }
     }
 
-    fn window(&self) -> usize {
-        self.input_shape.channels * self.side * self.side
+    fn window_len(&self) -> usize {
+        self.input_shape.channels * self.kernel_size * self.kernel_size
     }
 
     /// Calls `visit` for every contiguous run of pixels, with its offset in the image, its offset in the
     /// unfolded (window, positions) matrix, and its length.
     fn for_each_run(&self, mut visit: impl FnMut(usize, usize, usize)) {
-        let (input_shape, output_shape, side) = (self.input_shape, self.output_shape(), self.side);
+        let (input_shape, output_shape, kernel_size) =
+            (self.input_shape, self.output_shape(), self.kernel_size);
         for channel in 0..input_shape.channels {
-            for position in 0..side * side {
-                let (dy, dx) = (position / side, position % side);
-                let row = (channel * side * side + position) * output_shape.height * output_shape.width;
+            for position in 0..kernel_size * kernel_size {
+                let (dy, dx) = (position / kernel_size, position % kernel_size);
+                let row = (channel * kernel_size * kernel_size + position)
+                    * output_shape.height
+                    * output_shape.width;
                 for y in 0..output_shape.height {
                     let pixel = (channel * input_shape.height + y + dy) * input_shape.width + dx;
                     visit(pixel, row + y * output_shape.width, output_shape.width);
@@ -60,7 +67,7 @@ impl Convolution {
 
     fn unfold(&self, image: &[f32], windows: &mut Vec<f32>) {
         let output_shape = self.output_shape();
-        windows.resize(self.window() * output_shape.height * output_shape.width, 0.0);
+        windows.resize(self.window_len() * output_shape.height * output_shape.width, 0.0);
         self.for_each_run(|pixel, position, count| {
             windows[position..position + count].copy_from_slice(&image[pixel..pixel + count])
         });
@@ -72,12 +79,12 @@ impl Layer for Convolution {
         "convolution"
     }
 
-    fn tensors(&self) -> Vec<Tensor> {
-        let init_bound = (6.0 / self.window() as f64).sqrt();
-        let sizes = vec![self.outputs, self.input_shape.channels, self.side, self.side];
+    fn tensors(&self) -> Vec<TensorSpec> {
+        let init_bound = (6.0 / self.window_len() as f64).sqrt();
+        let shape = vec![self.outputs, self.input_shape.channels, self.kernel_size, self.kernel_size];
         vec![
-            Tensor { name: "weight", sizes, init_bound },
-            Tensor { name: "bias", sizes: vec![self.outputs], init_bound: 0.0 },
+            TensorSpec { name: "weight", shape, init_bound },
+            TensorSpec { name: "bias", shape: vec![self.outputs], init_bound: 0.0 },
         ]
     }
 
@@ -86,17 +93,17 @@ impl Layer for Convolution {
     }
 
     fn forward(&self, workspace: &mut Workspace, parameters: &[f32], input: &[f32], output: &mut [f32]) {
-        let (window, output_shape) = (self.window(), self.output_shape());
+        let (window_len, output_shape) = (self.window_len(), self.output_shape());
         let positions = output_shape.height * output_shape.width;
-        let (weights, bias) = parameters.split_at(self.outputs * window);
+        let (weights, bias) = parameters.split_at(self.outputs * window_len);
         let Workspace { products: [product, _], unfolded, .. } = workspace;
-        product.left(weights, [window, 1], self.outputs, window);
+        product.left(weights, [window_len, 1], self.outputs, window_len);
         for (image, out) in
             input.chunks_exact(self.input_shape.len()).zip(output.chunks_exact_mut(output_shape.len()))
         {
             out.chunks_exact_mut(positions).zip(bias).for_each(|(out, bias)| out.fill(*bias));
             self.unfold(image, unfolded);
-            product.right(unfolded, [1, positions], positions, window).add_to(out, positions);
+            product.right(unfolded, [1, positions], positions, window_len).add_to(out, positions);
         }
     }
 
@@ -109,12 +116,12 @@ impl Layer for Convolution {
         gradient: &mut [f32],
         mut grad_input: Option<&mut [f32]>,
     ) {
-        let (window, output_shape) = (self.window(), self.output_shape());
+        let (window_len, output_shape) = (self.window_len(), self.output_shape());
         let positions = output_shape.height * output_shape.width;
-        let (grad_weights, grad_bias) = gradient.split_at_mut(self.outputs * window);
+        let (grad_weights, grad_bias) = gradient.split_at_mut(self.outputs * window_len);
         let Workspace { products: [weight_product, window_product], unfolded, grad_unfolded } = workspace;
-        window_product.left(parameters, [1, window], window, self.outputs);
-        for (at, (image, grad_output)) in input
+        window_product.left(parameters, [1, window_len], window_len, self.outputs);
+        for (index, (image, grad_output)) in input
             .chunks_exact(self.input_shape.len())
             .zip(grad_output.chunks_exact(output_shape.len()))
             .enumerate()
@@ -125,14 +132,16 @@ impl Layer for Convolution {
                 .for_each(|(sum, grad_output)| *sum += grad_output.iter().sum::<f32>());
             self.unfold(image, unfolded);
             weight_product.left(grad_output, [positions, 1], self.outputs, positions);
-            weight_product.right(unfolded, [positions, 1], window, positions).add_to(grad_weights, window);
+            weight_product
+                .right(unfolded, [positions, 1], window_len, positions)
+                .add_to(grad_weights, window_len);
             if let Some(grad_input) = &mut grad_input {
                 grad_unfolded.clear();
-                grad_unfolded.resize(window * positions, 0.0);
+                grad_unfolded.resize(window_len * positions, 0.0);
                 window_product
                     .right(grad_output, [1, positions], positions, self.outputs)
                     .add_to(grad_unfolded, positions);
-                let grad_input = &mut grad_input[at * self.input_shape.len()..][..self.input_shape.len()];
+                let grad_input = &mut grad_input[index * self.input_shape.len()..][..self.input_shape.len()];
                 grad_input.fill(0.0);
                 self.for_each_run(|pixel, position, count| {
                     let grads = &grad_unfolded[position..position + count];

@@ -1,6 +1,6 @@
 //! Fully connected layer, y = W x + b, with optional ReLU.
 
-use super::layers::{Layer, Tensor, Workspace};
+use super::layers::{Layer, TensorSpec, Workspace};
 use dunlin_math::isa::{self, Kernel};
 
 /// A dense layer. Its parameters are W, with shape (outputs, inputs), followed by b.
@@ -19,12 +19,12 @@ impl Layer for Dense {
 
     /// Returns the weight and bias tensors. A layer with ReLU uses He initialization (He et al. 2015). The
     /// last layer starts with small weights, so that no class is favored.
-    fn tensors(&self) -> Vec<Tensor> {
+    fn tensors(&self) -> Vec<TensorSpec> {
         let inputs = self.inputs as f64;
         let init_bound = if self.relu { (6.0 / inputs).sqrt() } else { 1.0 / inputs.sqrt() };
         vec![
-            Tensor { name: "weight", sizes: vec![self.outputs, self.inputs], init_bound },
-            Tensor { name: "bias", sizes: vec![self.outputs], init_bound: 0.0 },
+            TensorSpec { name: "weight", shape: vec![self.outputs, self.inputs], init_bound },
+            TensorSpec { name: "bias", shape: vec![self.outputs], init_bound: 0.0 },
         ]
     }
 

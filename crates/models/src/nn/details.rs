@@ -6,8 +6,8 @@ use dunlin::algorithm::StrategyKind;
 use dunlin::algorithm::metadata::{MetricNote, ModelInfo, Predicted, Setting, TableNote};
 use dunlin::data::Kind;
 
-/// The settings of [`super::settings::Training`], in their order.
-const TRAINING: [Setting; 10] = [
+/// The settings of [`super::settings::TrainingConfig`], in their order.
+const TRAINING_SETTINGS: [Setting; 10] = [
     setting(
         "batch",
         "auto, or 1 to the number of rows",
@@ -35,7 +35,7 @@ const TRAINING: [Setting; 10] = [
 
 /// Returns the model-specific setting `model_setting` followed by the shared training settings.
 pub(crate) const fn with_training_settings(model_setting: Setting) -> [Setting; 11] {
-    let [a, b, c, d, e, f, g, h, i, j] = TRAINING;
+    let [a, b, c, d, e, f, g, h, i, j] = TRAINING_SETTINGS;
     [model_setting, a, b, c, d, e, f, g, h, i, j]
 }
 
@@ -92,7 +92,7 @@ pub(crate) const METRICS: [MetricNote; 4] = [
 ];
 
 /// Returns the metadata of the network `name`, without its settings and example.
-pub(crate) const fn about(name: &'static str, summary: &'static str) -> ModelInfo {
+pub(crate) const fn base_model_info(name: &'static str, summary: &'static str) -> ModelInfo {
     ModelInfo {
         diverged_advice: "lower `rate`, or set clip=1",
         tables: &TABLES,

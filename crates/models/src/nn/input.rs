@@ -9,7 +9,7 @@ use dunlin::{Block, Table};
 /// or a border pixel, is not centered and is divided by the root mean square of its nonzero values. All
 /// pixels of an image share one scale.
 #[derive(Debug)]
-pub(super) struct Scale {
+pub(super) struct InputScale {
     pub(super) offsets: Vec<f32>,
     pub(super) factors: Vec<f32>,
     /// Each column's weighted count, sum and sum of squares of nonzero values.
@@ -17,9 +17,9 @@ pub(super) struct Scale {
     rows: f64,
 }
 
-impl Scale {
-    pub(super) fn new(columns: usize) -> Scale {
-        Scale {
+impl InputScale {
+    pub(super) fn new(columns: usize) -> InputScale {
+        InputScale {
             offsets: vec![0.0; columns],
             factors: vec![1.0; columns],
             moments: vec![[0.0; 3]; columns],
@@ -52,7 +52,7 @@ impl Scale {
         if is_image {
             let totals = moments
                 .iter()
-                .fold([0.0; 3], |totals, column| std::array::from_fn(|at| totals[at] + column[at]));
+                .fold([0.0; 3], |totals, column| std::array::from_fn(|index| totals[index] + column[index]));
             let scale = standardization(totals, self.rows * moments.len() as f64);
             columns.for_each(|(offset, factor)| (*offset, *factor) = scale);
             return;

@@ -21,11 +21,11 @@ impl Workspace {
 
 /// The description of a parameter tensor.
 #[derive(Clone, Debug)]
-pub(crate) struct Tensor {
+pub(crate) struct TensorSpec {
     /// The name suffix: `weight` or `bias`.
     pub(crate) name: &'static str,
     /// The shape, with outputs first as in PyTorch.
-    pub(crate) sizes: Vec<usize>,
+    pub(crate) shape: Vec<usize>,
     /// The bound b of the uniform initialization in [−b, b).
     pub(crate) init_bound: f64,
 }
@@ -37,7 +37,7 @@ pub(crate) trait Layer: Send + Sync + Debug {
     fn name(&self) -> &'static str;
 
     /// Returns the parameter tensors in storage order.
-    fn tensors(&self) -> Vec<Tensor>;
+    fn tensors(&self) -> Vec<TensorSpec>;
 
     /// Returns the input and output widths.
     fn widths(&self) -> [usize; 2];
@@ -59,32 +59,32 @@ pub(crate) trait Layer: Send + Sync + Debug {
     );
 }
 
-impl Tensor {
-    fn length(&self) -> usize {
-        self.sizes.iter().product()
+impl TensorSpec {
+    fn element_count(&self) -> usize {
+        self.shape.iter().product()
     }
 }
 
 /// Returns the number of parameters in a layer.
-pub(super) fn parameters(layer: &dyn Layer) -> usize {
-    layer.tensors().iter().map(Tensor::length).sum()
+pub(super) fn parameter_count(layer: &dyn Layer) -> usize {
+    layer.tensors().iter().map(TensorSpec::element_count).sum()
 }
 
 /// Returns the total number of parameters.
-pub(super) fn length(layers: &[Box<dyn Layer>]) -> usize {
-    layers.iter().map(|layer| parameters(&**layer)).sum()
+pub(super) fn total_parameters(layers: &[Box<dyn Layer>]) -> usize {
+    layers.iter().map(|layer| parameter_count(&**layer)).sum()
 }
 
 /// Returns the names and shapes of all parameter tensors, such as `dense1.weight`.
-pub(super) fn parts(layers: &[Box<dyn Layer>]) -> Vec<(String, Vec<usize>)> {
-    let mut parts = Vec::new();
-    for (at, layer) in layers.iter().enumerate() {
+pub(super) fn named_shapes(layers: &[Box<dyn Layer>]) -> Vec<(String, Vec<usize>)> {
+    let mut named_shapes = Vec::new();
+    for (index, layer) in layers.iter().enumerate() {
         let name = layer.name();
-        let number = layers[..=at].iter().filter(|other| other.name() == name).count();
+        let number = layers[..=index].iter().filter(|other| other.name() == name).count();
         let tensors = layer.tensors().into_iter();
-        parts.extend(tensors.map(|tensor| (format!("{name}{number}.{}", tensor.name), tensor.sizes)));
+        named_shapes.extend(tensors.map(|tensor| (format!("{name}{number}.{}", tensor.name), tensor.shape)));
     }
-    parts
+    named_shapes
 }
 
 /// Initializes all parameters.
@@ -102,11 +102,11 @@ pub(super) fn initialize(
         layer
             .tensors()
             .into_iter()
-            .map(move |tensor| if is_regression { Tensor { init_bound, ..tensor } } else { tensor })
+            .map(move |tensor| if is_regression { TensorSpec { init_bound, ..tensor } } else { tensor })
     });
     for (index, tensor) in tensors.enumerate() {
         let mut rng = stream(seed, "network start", &[index as u64]);
-        let (values, rest) = parameters.split_at_mut(tensor.length());
+        let (values, rest) = parameters.split_at_mut(tensor.element_count());
         values.iter_mut().for_each(|value| *value = (tensor.init_bound * (2.0 * rng.unit() - 1.0)) as f32);
         parameters = rest;
     }
@@ -117,8 +117,8 @@ pub(super) fn summary(layers: &[Box<dyn Layer>]) -> String {
     let mut text = String::new();
     for layer in layers {
         let [inputs, outputs] = layer.widths();
-        let count = parameters(&**layer);
+        let count = parameter_count(&**layer);
         text += &format!("{}: {inputs} numbers in, {outputs} out, {count} parameters\n", layer.name());
     }
-    text + &format!("{} parameters in all\n", length(layers))
+    text + &format!("{} parameters in all\n", total_parameters(layers))
 }

@@ -1,11 +1,11 @@
 //! The learning-rate schedule: a linear warmup, multiplied by a decay over the epochs.
 
-use super::settings::{Optimizer, Training};
+use super::settings::{Optimizer, TrainingConfig};
 
-impl Training {
+impl TrainingConfig {
     /// Returns the learning rate in `epoch` of `epochs`, after `steps` steps.
     pub(super) fn rate_at(&self, epoch: f64, epochs: usize, steps: f64) -> f64 {
-        let default_rate = if self.optimiser == Optimizer::Sgd { 0.05 } else { 1e-3 };
+        let default_rate = if self.optimizer == Optimizer::Sgd { 0.05 } else { 1e-3 };
         let warmup_factor = if self.warmup == 0 { 1.0 } else { (steps / self.warmup as f64).min(1.0) };
         self.rate.0.unwrap_or(default_rate) * warmup_factor * self.schedule_at(epoch, epochs).unwrap_or(1.0)
     }

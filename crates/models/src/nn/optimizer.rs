@@ -9,21 +9,21 @@
 //!
 //! After t steps, m̂ = m / (1 − 0.9^t) and ŝ = s / (1 − 0.999^t); ε = 1e-8. These rules match PyTorch.
 
-use super::settings::{Optimizer, Training};
-use super::{GRADIENT, MOMENTS, PARAMETERS, PROGRESS};
+use super::settings::{Optimizer, TrainingConfig};
+use super::{GRADIENT, OPTIMIZER_STATE, PARAMETERS, STEP_COUNT};
 use dunlin::{Error, Params, Result};
 use dunlin_math::isa::{self, Kernel};
 
 const EPSILON: f32 = 1e-8;
 
 /// One optimizer step.
-pub(super) struct Step<'a> {
-    pub(super) training: &'a Training,
+pub(super) struct OptimizerStep<'a> {
+    pub(super) training: &'a TrainingConfig,
     pub(super) epoch: f64,
     pub(super) epochs: usize,
 }
 
-impl Step<'_> {
+impl OptimizerStep<'_> {
     /// Updates the parameters and zeroes the gradient.
     ///
     /// # Errors
@@ -31,17 +31,17 @@ impl Step<'_> {
     pub(super) fn apply(&self, model: &str, params: &mut Params) -> Result<()> {
         let training = self.training;
         let steps = {
-            let mut progress = params.table_mut::<f64>(PROGRESS);
-            let steps = progress.at_mut(0, 0);
+            let mut step_count = params.table_mut::<f64>(STEP_COUNT);
+            let steps = step_count.at_mut(0, 0);
             *steps += 1.0;
             *steps
         };
-        let length = params.replicas[PARAMETERS].spec.width;
+        let parameter_count = params.replicas[PARAMETERS].spec.width;
         let rate = training.rate_at(self.epoch, self.epochs, steps);
-        let average = if training.average > 0.0 { params.replicas.len() - 1 } else { 0 };
-        let mut scale = 1.0 / f64::from(params.table::<f32>(GRADIENT).row(0)[length]);
+        let average_table = if training.average > 0.0 { params.replicas.len() - 1 } else { 0 };
+        let mut scale = 1.0 / f64::from(params.table::<f32>(GRADIENT).row(0)[parameter_count]);
         if training.clip > 0.0 {
-            let norm = scale * isa::run(Norm(&params.table::<f32>(GRADIENT).row(0)[..length]));
+            let norm = scale * isa::run(Norm(&params.table::<f32>(GRADIENT).row(0)[..parameter_count]));
             if !norm.is_finite() {
                 return Err(Error::Diverged(format!("{model}: the gradient norm is {norm}; lower `rate`")));
             }
@@ -51,34 +51,34 @@ impl Step<'_> {
             scale: scale as f32,
             rate: rate as f32,
             momentum: training.momentum as f32,
-            decay: training.weight_decay as f32,
+            weight_decay: training.weight_decay as f32,
             // Adam's bias corrections for the first and second moments.
-            corrections: [0.9, 0.999].map(|beta| (1.0 / (1.0 - libm::pow(beta, steps))) as f32),
+            bias_corrections: [0.9, 0.999].map(|beta| (1.0 / (1.0 - libm::pow(beta, steps))) as f32),
         };
-        if training.optimiser == Optimizer::AdamW {
-            let [mut parameters, mut gradient, mut first, mut second] =
-                params.tables_mut([PARAMETERS, GRADIENT, MOMENTS, MOMENTS + 1]);
-            let (parameters, gradient) = (parameters.row_mut(0), &mut gradient.row_mut(0)[..length]);
+        if training.optimizer == Optimizer::AdamW {
+            let [mut parameters, mut gradient, mut first_moment, mut second_moment] =
+                params.tables_mut([PARAMETERS, GRADIENT, OPTIMIZER_STATE, OPTIMIZER_STATE + 1]);
+            let (parameters, gradient) = (parameters.row_mut(0), &mut gradient.row_mut(0)[..parameter_count]);
             isa::run(AdamW {
                 parameters,
                 gradient,
-                first: first.row_mut(0),
-                second: second.row_mut(0),
+                first_moment: first_moment.row_mut(0),
+                second_moment: second_moment.row_mut(0),
                 coefficients,
             });
         } else {
             let [mut parameters, mut gradient, mut moment] =
-                params.tables_mut([PARAMETERS, GRADIENT, MOMENTS]);
-            let (parameters, gradient) = (parameters.row_mut(0), &mut gradient.row_mut(0)[..length]);
+                params.tables_mut([PARAMETERS, GRADIENT, OPTIMIZER_STATE]);
+            let (parameters, gradient) = (parameters.row_mut(0), &mut gradient.row_mut(0)[..parameter_count]);
             let moment = moment.row_mut(0);
-            match training.optimiser {
+            match training.optimizer {
                 Optimizer::RmsProp => isa::run(RmsProp { parameters, gradient, moment, coefficients }),
                 _ => isa::run(Sgd { parameters, gradient, moment, coefficients }),
             }
         }
-        params.table_mut::<f32>(GRADIENT).row_mut(0)[length..].fill(0.0);
-        if average > 0 {
-            let [parameters, mut mean] = params.tables_mut::<f32, 2>([PARAMETERS, average]);
+        params.table_mut::<f32>(GRADIENT).row_mut(0)[parameter_count..].fill(0.0);
+        if average_table > 0 {
+            let [parameters, mut mean] = params.tables_mut::<f32, 2>([PARAMETERS, average_table]);
             // Use the plain mean of all steps until there are enough to fill the averaging window.
             let weight = (1.0 - training.average).max(1.0 / steps) as f32;
             isa::run(MovingAverage { parameters: parameters.row(0), mean: mean.row_mut(0), weight });
@@ -92,8 +92,8 @@ struct Coefficients {
     scale: f32,
     rate: f32,
     momentum: f32,
-    decay: f32,
-    corrections: [f32; 2],
+    weight_decay: f32,
+    bias_corrections: [f32; 2],
 }
 
 /// A kernel that computes the gradient norm |g|.
@@ -124,11 +124,11 @@ impl Kernel for Sgd<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Coefficients { scale, rate, momentum, decay, .. } = self.coefficients;
+        let Coefficients { scale, rate, momentum, weight_decay, .. } = self.coefficients;
         for ((parameter, gradient), velocity) in
             self.parameters.iter_mut().zip(self.gradient).zip(self.moment)
         {
-            let grad = *gradient * scale + decay * *parameter;
+            let grad = *gradient * scale + weight_decay * *parameter;
             *velocity = momentum * *velocity + grad;
             *parameter -= rate * (grad + momentum * *velocity);
             *gradient = 0.0;
@@ -147,10 +147,10 @@ impl Kernel for RmsProp<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Coefficients { scale, rate, decay, .. } = self.coefficients;
+        let Coefficients { scale, rate, weight_decay, .. } = self.coefficients;
         for ((parameter, gradient), square) in self.parameters.iter_mut().zip(self.gradient).zip(self.moment)
         {
-            let grad = *gradient * scale + decay * *parameter;
+            let grad = *gradient * scale + weight_decay * *parameter;
             *square = 0.99 * *square + 0.01 * grad * grad;
             *parameter -= rate * grad / (square.sqrt() + EPSILON);
             *gradient = 0.0;
@@ -161,8 +161,8 @@ impl Kernel for RmsProp<'_> {
 struct AdamW<'a> {
     parameters: &'a mut [f32],
     gradient: &'a mut [f32],
-    first: &'a mut [f32],
-    second: &'a mut [f32],
+    first_moment: &'a mut [f32],
+    second_moment: &'a mut [f32],
     coefficients: Coefficients,
 }
 
@@ -170,17 +170,23 @@ impl Kernel for AdamW<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Coefficients { scale, rate, decay, corrections: [first_correction, second_correction], .. } =
-            self.coefficients;
-        let moments = self.first.iter_mut().zip(self.second);
-        for ((parameter, gradient), (first, second)) in
+        let Coefficients {
+            scale,
+            rate,
+            weight_decay,
+            bias_corrections: [first_correction, second_correction],
+            ..
+        } = self.coefficients;
+        let moments = self.first_moment.iter_mut().zip(self.second_moment);
+        for ((parameter, gradient), (first_moment, second_moment)) in
             self.parameters.iter_mut().zip(self.gradient).zip(moments)
         {
             let grad = *gradient * scale;
-            *first = 0.9 * *first + 0.1 * grad;
-            *second = 0.999 * *second + 0.001 * grad * grad;
-            let step = *first * first_correction / ((*second * second_correction).sqrt() + EPSILON);
-            *parameter = (1.0 - rate * decay) * *parameter - rate * step;
+            *first_moment = 0.9 * *first_moment + 0.1 * grad;
+            *second_moment = 0.999 * *second_moment + 0.001 * grad * grad;
+            let step =
+                *first_moment * first_correction / ((*second_moment * second_correction).sqrt() + EPSILON);
+            *parameter = (1.0 - rate * weight_decay) * *parameter - rate * step;
             *gradient = 0.0;
         }
     }

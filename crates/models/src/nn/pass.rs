@@ -1,10 +1,10 @@
 //! The forward pass, loss and backward pass for one batch.
 
-use super::layers::{Layer, Workspace, parameters};
+use super::layers::{Layer, Workspace, parameter_count};
 use super::task::TargetScale;
 use dunlin::Block;
 use dunlin_math::isa::{self, Kernel};
-use dunlin_math::loops::{exp, greatest};
+use dunlin_math::loops::{exp, max_value};
 use serde::{Deserialize, Serialize};
 
 /// Weighted sums of evaluation statistics over a set of rows.
@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub(super) struct BatchStats {
     pub(super) rows: f64,
     /// The total weight of the rows whose class occurred in training.
-    pub(super) known: f64,
+    #[serde(rename = "known")]
+    pub(super) known_class_rows: f64,
     /// The total weight of the correctly classified rows or, for regression, the weighted sum of squared
     /// errors in the target's original unit.
     pub(super) score: f64,
@@ -22,7 +23,7 @@ pub(super) struct BatchStats {
 impl BatchStats {
     pub(super) fn add(&mut self, other: &BatchStats) {
         self.rows += other.rows;
-        self.known += other.known;
+        self.known_class_rows += other.known_class_rows;
         self.score += other.score;
         self.loss += other.loss;
     }
@@ -47,15 +48,15 @@ impl Pass {
 
     /// Runs all layers on `rows` input rows.
     pub(super) fn forward(&mut self, layers: &[Box<dyn Layer>], mut all_parameters: &[f32], rows: usize) {
-        for (at, layer) in layers.iter().enumerate() {
-            let (before, rest) = self.outputs.split_at_mut(at);
-            let (layer_parameters, remaining) = all_parameters.split_at(parameters(&**layer));
-            rest[0].resize(rows * layer.widths()[1], 0.0);
+        for (index, layer) in layers.iter().enumerate() {
+            let (earlier_outputs, later_outputs) = self.outputs.split_at_mut(index);
+            let (layer_parameters, remaining) = all_parameters.split_at(parameter_count(&**layer));
+            later_outputs[0].resize(rows * layer.widths()[1], 0.0);
             layer.forward(
                 &mut self.workspace,
                 layer_parameters,
-                before.last().unwrap_or(&self.input),
-                &mut rest[0],
+                earlier_outputs.last().unwrap_or(&self.input),
+                &mut later_outputs[0],
             );
             all_parameters = remaining;
         }
@@ -71,7 +72,7 @@ impl Pass {
     }
 
     /// Computes the cross-entropy loss and its gradient for `rows` of `block`, given in batch order.
-    pub(super) fn loss(
+    pub(super) fn cross_entropy_loss(
         &mut self,
         block: &Block,
         rows: impl Iterator<Item = usize>,
@@ -84,9 +85,9 @@ impl Pass {
             stats.rows += weight;
             // Skip a row whose class did not occur in training (`UNKNOWN`).
             let Some(probability) = probabilities.get(labels[row] as usize).copied() else { continue };
-            stats.known += weight;
+            stats.known_class_rows += weight;
             // Ties go to the first class.
-            let max_probability = greatest(probabilities);
+            let max_probability = max_value(probabilities);
             let predicted = probabilities.iter().position(|probability| *probability == max_probability);
             stats.score += weight * f64::from(predicted == Some(labels[row] as usize));
             stats.loss -= weight * libm::log(f64::from(probability).max(f64::from(f32::MIN_POSITIVE)));
@@ -107,7 +108,7 @@ impl Pass {
     }
 
     /// Computes the squared-error loss and its gradient for `rows` of `block`. This is the regression
-    /// counterpart of [`Pass::loss`].
+    /// counterpart of [`Pass::cross_entropy_loss`].
     pub(super) fn squared_loss(
         &mut self,
         block: &Block,
@@ -121,14 +122,15 @@ impl Pass {
             let error = f64::from(output - scale.standardize(target));
             stats.rows += weight;
             stats.loss += 0.5 * weight * error * error;
-            stats.score += weight * f64::from(scale.restore(*output) - target).powi(2);
+            stats.score += weight * f64::from(scale.unstandardize(*output) - target).powi(2);
             self.grads[0].push((weight * error) as f32);
         }
         stats
     }
 
-    /// Adds the loss gradient to `gradient`. Must follow [`Pass::loss`] or [`Pass::squared_loss`]. After each
-    /// layer, calls `on_layer_done` with the offset from which the gradient is final.
+    /// Adds the loss gradient to `gradient`. Must follow [`Pass::cross_entropy_loss`] or
+    /// [`Pass::squared_loss`]. After each layer, calls `on_layer_done` with the offset from which the
+    /// gradient is final.
     pub(super) fn backward(
         &mut self,
         layers: &[Box<dyn Layer>],
@@ -137,22 +139,22 @@ impl Pass {
         rows: usize,
         on_layer_done: impl Fn(&[f32], usize),
     ) {
-        let mut end = layers.iter().map(|layer| parameters(&**layer)).sum::<usize>();
-        for (at, layer) in layers.iter().enumerate().rev() {
-            let start = end - parameters(&**layer);
-            let (before, rest) = self.outputs.split_at(at);
-            let input = before.last().unwrap_or(&self.input);
+        let mut end = layers.iter().map(|layer| parameter_count(&**layer)).sum::<usize>();
+        for (index, layer) in layers.iter().enumerate().rev() {
+            let start = end - parameter_count(&**layer);
+            let (earlier_outputs, later_outputs) = self.outputs.split_at(index);
+            let input = earlier_outputs.last().unwrap_or(&self.input);
             let [grad_output, grad_input] = &mut self.grads;
             grad_input.resize(rows * layer.widths()[0], 0.0);
-            let needed_gradient = (at > 0).then_some(&mut grad_input[..]);
+            let grad_input_if_needed = (index > 0).then_some(&mut grad_input[..]);
             let (layer_parameters, layer_gradient) = (&all_parameters[start..end], &mut gradient[start..end]);
             layer.backward(
                 &mut self.workspace,
                 layer_parameters,
-                [input, &rest[0]],
+                [input, &later_outputs[0]],
                 grad_output,
                 layer_gradient,
-                needed_gradient,
+                grad_input_if_needed,
             );
             std::mem::swap(grad_output, grad_input);
             on_layer_done(gradient, start);
@@ -172,7 +174,7 @@ impl Kernel for Softmax<'_> {
     #[inline(always)]
     fn run(self) {
         for row in self.values.chunks_exact_mut(self.classes) {
-            let max_logit = greatest(row);
+            let max_logit = max_value(row);
             let mut sum = 0.0;
             for value in row.iter_mut() {
                 *value = exp(*value - max_logit);

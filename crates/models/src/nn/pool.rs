@@ -1,28 +1,32 @@
 //! 2 x 2 max pooling, fused with ReLU.
 
-use super::convolution::Image;
-use super::layers::{Layer, Tensor, Workspace};
+use super::convolution::ImageShape;
+use super::layers::{Layer, TensorSpec, Workspace};
 use dunlin_math::isa::{self, Kernel};
 
 /// A pooling layer. A trailing odd row or column is dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct Pool {
-    pub(crate) input_shape: Image,
+pub(crate) struct MaxPool2d {
+    pub(crate) input_shape: ImageShape,
 }
 
-impl Pool {
+impl MaxPool2d {
     /// Returns the output shape.
-    pub(crate) fn output_shape(&self) -> Image {
-        Image { height: self.input_shape.height / 2, width: self.input_shape.width / 2, ..self.input_shape }
+    pub(crate) fn output_shape(&self) -> ImageShape {
+        ImageShape {
+            height: self.input_shape.height / 2,
+            width: self.input_shape.width / 2,
+            ..self.input_shape
+        }
     }
 }
 
-impl Layer for Pool {
+impl Layer for MaxPool2d {
     fn name(&self) -> &'static str {
         "pool"
     }
 
-    fn tensors(&self) -> Vec<Tensor> {
+    fn tensors(&self) -> Vec<TensorSpec> {
         Vec::new()
     }
 
@@ -31,7 +35,7 @@ impl Layer for Pool {
     }
 
     fn forward(&self, _: &mut Workspace, _: &[f32], input: &[f32], output: &mut [f32]) {
-        isa::run(MaxPool { input_shape: self.input_shape, input, output });
+        isa::run(MaxPoolForward { input_shape: self.input_shape, input, output });
     }
 
     fn backward(
@@ -68,17 +72,17 @@ impl Layer for Pool {
     }
 }
 
-struct MaxPool<'a> {
-    input_shape: Image,
+struct MaxPoolForward<'a> {
+    input_shape: ImageShape,
     input: &'a [f32],
     output: &'a mut [f32],
 }
 
-impl Kernel for MaxPool<'_> {
+impl Kernel for MaxPoolForward<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Image { height, width, .. } = self.input_shape;
+        let ImageShape { height, width, .. } = self.input_shape;
         let (out_height, out_width) = (height / 2, width / 2);
         let planes =
             self.input.chunks_exact(height * width).zip(self.output.chunks_exact_mut(out_height * out_width));
@@ -87,8 +91,8 @@ impl Kernel for MaxPool<'_> {
                 let (upper, lower) = pair.split_at(width);
                 let columns = upper.as_chunks::<2>().0.iter().zip(lower.as_chunks::<2>().0);
                 for (output, ([a, b], [c, d])) in output.iter_mut().zip(columns) {
-                    let greater = |a: f32, b: f32| if b > a || b.is_nan() { b } else { a };
-                    *output = greater(0.0, greater(greater(*a, *b), greater(*c, *d)));
+                    let max_or_nan = |a: f32, b: f32| if b > a || b.is_nan() { b } else { a };
+                    *output = max_or_nan(0.0, max_or_nan(max_or_nan(*a, *b), max_or_nan(*c, *d)));
                 }
             }
         }

@@ -9,13 +9,13 @@ use serde_json::{Map, Value};
 
 /// The settings of a neural network.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Config<O> {
+pub(crate) struct Config<M> {
     /// The model-specific settings.
     #[serde(flatten)]
-    pub(crate) model: O,
+    pub(crate) model: M,
     /// The shared training settings.
     #[serde(flatten)]
-    pub(crate) training: Training,
+    pub(crate) training: TrainingConfig,
 }
 
 /// The model-specific settings of a neural network.
@@ -30,12 +30,12 @@ pub(crate) trait ModelSettings: Serialize + DeserializeOwned + Default + Clone +
 
 /// Deserializes the flattened settings by routing each key to the struct that defines it, and rejects unknown
 /// keys. This is written by hand because serde cannot combine `deny_unknown_fields` with `flatten`.
-impl<'de, O: DeserializeOwned> Deserialize<'de> for Config<O> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Config<O>, D::Error> {
+impl<'de, M: DeserializeOwned> Deserialize<'de> for Config<M> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Config<M>, D::Error> {
         let entries = Map::deserialize(deserializer)?;
-        let known = serde_json::to_value(Training::default()).map_err(D::Error::custom)?;
+        let training_keys = serde_json::to_value(TrainingConfig::default()).map_err(D::Error::custom)?;
         let (training, model): (Map<_, _>, Map<_, _>) =
-            entries.into_iter().partition(|(name, _)| known.get(name).is_some());
+            entries.into_iter().partition(|(name, _)| training_keys.get(name).is_some());
         Ok(Config {
             model: serde_json::from_value(model.into()).map_err(D::Error::custom)?,
             training: serde_json::from_value(training.into()).map_err(D::Error::custom)?,
@@ -43,7 +43,7 @@ impl<'de, O: DeserializeOwned> Deserialize<'de> for Config<O> {
     }
 }
 
-impl<O: ModelSettings> Settings for Config<O> {
+impl<M: ModelSettings> Settings for Config<M> {
     /// Allows columns to be shifted and to have any units, because the network standardizes its inputs.
     fn reading(&self, options: &mut ReadOptions) {
         options.from_origins = true;
@@ -53,13 +53,15 @@ impl<O: ModelSettings> Settings for Config<O> {
     }
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
-        O::MIN_PARALLEL_ROWS.is_some_and(|rows| shape.is_none_or(|shape| shape.rows >= rows))
+        M::MIN_PARALLEL_ROWS.is_some_and(|rows| shape.is_none_or(|shape| shape.rows >= rows))
     }
 }
 
 /// Deserializes a string setting. A value such as `10`, which the settings parser turns into a number, is
 /// converted back to text.
-pub(crate) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<String, D::Error> {
+pub(crate) fn deserialize_text<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> std::result::Result<String, D::Error> {
     let value = Value::deserialize(deserializer)?;
     Ok(value.as_str().map_or_else(|| value.to_string(), String::from))
 }
@@ -124,15 +126,16 @@ pub(crate) enum Optimizer {
 /// Training hyperparameters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Training {
+pub(crate) struct TrainingConfig {
     /// Global batch size over all lanes. Default `auto`.
     pub(crate) batch: AutoNumber,
     /// `adamw`, `sgd` or `rmsprop`. Default `adamw`.
-    pub(crate) optimiser: Optimizer,
+    #[serde(rename = "optimiser")]
+    pub(crate) optimizer: Optimizer,
     /// Learning rate, above 0. Default `auto`: 0.001, or 0.05 for `sgd`.
     pub(crate) rate: AutoNumber,
     /// Learning-rate schedule. Default `linear`.
-    #[serde(deserialize_with = "text")]
+    #[serde(deserialize_with = "deserialize_text")]
     pub(crate) schedule: String,
     /// Number of steps over which the learning rate rises from 0. Default 0.
     pub(crate) warmup: u64,
@@ -148,11 +151,11 @@ pub(crate) struct Training {
     pub(crate) class_weight: ClassWeights,
 }
 
-impl Default for Training {
-    fn default() -> Training {
-        Training {
+impl Default for TrainingConfig {
+    fn default() -> TrainingConfig {
+        TrainingConfig {
             batch: AutoNumber(None),
-            optimiser: Optimizer::AdamW,
+            optimizer: Optimizer::AdamW,
             rate: AutoNumber(None),
             schedule: "linear".into(),
             warmup: 0,
@@ -165,7 +168,7 @@ impl Default for Training {
     }
 }
 
-impl Training {
+impl TrainingConfig {
     /// Validates the settings.
     ///
     /// # Errors
@@ -183,7 +186,7 @@ impl Training {
         if let Some(rate) = self.rate.0.filter(|rate| !(*rate > 0.0 && *rate < 1e3)) {
             return invalid(format!("rate = {rate}; allowed: auto, or above 0 and below 1000"));
         }
-        if self.momentum != Training::default().momentum && self.optimiser != Optimizer::Sgd {
+        if self.momentum != TrainingConfig::default().momentum && self.optimizer != Optimizer::Sgd {
             return invalid(format!(
                 "momentum = {}; this setting applies only to optimiser = sgd",
                 self.momentum
@@ -200,8 +203,8 @@ impl Training {
     }
 
     /// Returns the names of the optimizer's state tables, each as long as the parameters.
-    pub(super) fn moments(&self) -> &'static [&'static str] {
-        match self.optimiser {
+    pub(super) fn state_table_names(&self) -> &'static [&'static str] {
+        match self.optimizer {
             Optimizer::AdamW => &["first_moment", "second_moment"],
             Optimizer::RmsProp => &["second_moment"],
             Optimizer::Sgd => &["velocity"],

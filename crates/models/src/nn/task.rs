@@ -46,7 +46,7 @@ impl Task {
 pub(super) struct TargetMoments {
     weight: f64,
     mean: f64,
-    squares: f64,
+    squared_deviations: f64,
 }
 
 impl TargetMoments {
@@ -55,12 +55,15 @@ impl TargetMoments {
             let (weight, difference) = (block.weight(row), f64::from(*target) - self.mean);
             self.weight += weight;
             self.mean += difference * (weight / self.weight);
-            self.squares += weight * difference * (f64::from(*target) - self.mean);
+            self.squared_deviations += weight * difference * (f64::from(*target) - self.mean);
         }
     }
 
     pub(super) fn scale(&self) -> TargetScale {
-        TargetScale { mean: self.mean as f32, deviation: (self.squares / self.weight).max(0.0).sqrt() as f32 }
+        TargetScale {
+            mean: self.mean as f32,
+            deviation: (self.squared_deviations / self.weight).max(0.0).sqrt() as f32,
+        }
     }
 }
 
@@ -76,7 +79,7 @@ impl TargetScale {
         if self.deviation > 0.0 { (target - self.mean) / self.deviation } else { 0.0 }
     }
 
-    pub(super) fn restore(self, output: f32) -> f32 {
+    pub(super) fn unstandardize(self, output: f32) -> f32 {
         self.mean + self.deviation * output
     }
 }

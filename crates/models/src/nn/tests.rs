@@ -1,8 +1,8 @@
 //! Compares gradients and optimizer steps with PyTorch, and tests training end to end.
 
-use super::optimizer::Step;
+use super::optimizer::OptimizerStep;
 use super::pass::Pass;
-use super::settings::{AutoNumber, Config, Optimizer, Training};
+use super::settings::{AutoNumber, Config, Optimizer, TrainingConfig};
 use super::{Architecture, GRADIENT, Network, PARAMETERS, layers};
 use crate::testing::{context, data};
 use crate::{lenet, mlp};
@@ -15,7 +15,7 @@ use dunlin::{Algorithm, Block, Params};
 
 /// Generates the same pseudo-random values as `reference.py`.
 fn pseudo_random(count: usize, seed: usize) -> Vec<f32> {
-    (0..count).map(|at| ((7919 * at + 104_729 * seed) % 1009) as f32 / 1009.0 - 0.5).collect()
+    (0..count).map(|index| ((7919 * index + 104_729 * seed) % 1009) as f32 / 1009.0 - 0.5).collect()
 }
 
 fn checksum(values: &[f32], seed: usize) -> f64 {
@@ -33,11 +33,11 @@ fn block(classes: &[u32]) -> Block {
     Block { id: 0, first_row: 0, end_row: classes.len(), contents: Contents::Dense(rows) }
 }
 
-/// Returns PyTorch's reference value `what` for `network`.
-fn expected(network: &str, what: &str) -> f64 {
+/// Returns PyTorch's reference value for `key` and `network`.
+fn expected(network: &str, key: &str) -> f64 {
     let lines = include_str!("tests/reference.tsv").lines();
     let line =
-        lines.map(|line| line.split('\t').collect::<Vec<_>>()).find(|line| line[..2] == [network, what]);
+        lines.map(|line| line.split('\t').collect::<Vec<_>>()).find(|line| line[..2] == [network, key]);
     line.unwrap()[2].parse().unwrap()
 }
 
@@ -49,18 +49,18 @@ fn assert_near(actual: f64, expected: f64) {
 #[test]
 fn lenet_gradients_match_pytorch() {
     let config = Config::<lenet::ModelSettings>::default();
-    let layers = lenet::Layers::layers(&config, 256, 4).unwrap();
-    let parameters = initial_parameters(layers::length(&layers));
+    let layers = lenet::LeNetArchitecture::layers(&config, 256, 4).unwrap();
+    let parameters = initial_parameters(layers::total_parameters(&layers));
     let mut pass = Pass::new(&layers);
     pass.input = pseudo_random(3 * 256, 1);
     pass.forward(&layers, &parameters, 3);
-    let stats = pass.loss(&block(&[3, 2, 0]), [1, 2, 0].into_iter(), 4);
+    let stats = pass.cross_entropy_loss(&block(&[3, 2, 0]), [1, 2, 0].into_iter(), 4);
     assert_near(stats.loss, expected("lenet", "loss"));
     let mut gradient = vec![0.0; parameters.len()];
     pass.backward(&layers, &parameters, &mut gradient, 3, |_, _| {});
     let mut rest = &gradient[..];
-    for (index, (name, sizes)) in layers::parts(&layers).iter().enumerate() {
-        let (tensor_gradient, others) = rest.split_at(sizes.iter().product());
+    for (index, (name, shape)) in layers::named_shapes(&layers).iter().enumerate() {
+        let (tensor_gradient, others) = rest.split_at(shape.iter().product());
         assert!(tensor_gradient.iter().any(|value| *value != 0.0), "{name}");
         assert_near(checksum(tensor_gradient, index), expected("lenet", &index.to_string()));
         rest = others;
@@ -69,36 +69,38 @@ fn lenet_gradients_match_pytorch() {
 
 #[test]
 fn ten_steps_of_every_optimizer_match_pytorch() {
-    for (name, optimiser) in
+    for (name, optimizer) in
         [("sgd", Optimizer::Sgd), ("rmsprop", Optimizer::RmsProp), ("adamw", Optimizer::AdamW)]
     {
-        let training = Training {
-            optimiser,
+        let training = TrainingConfig {
+            optimizer,
             rate: AutoNumber(Some(0.02)),
             weight_decay: 0.01,
             schedule: "constant".into(),
-            ..Training::default()
+            ..TrainingConfig::default()
         };
         let config = Config {
-            model: mlp::ModelSettings { hidden: mlp::Hidden(vec![5]), ..Default::default() },
+            model: mlp::ModelSettings { hidden: mlp::HiddenSizes(vec![5]), ..Default::default() },
             training,
         };
         let rows = data(&vec![vec![0.0; 6]; 4], 1, true, &[0, 1, 2]);
-        let (network, plan) = Network::<mlp::Layers>::new(&config, &context(&rows.shape)).unwrap();
+        let (network, plan) = Network::<mlp::MlpArchitecture>::new(&config, &context(&rows.shape)).unwrap();
         let replicas = plan.tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
         let mut params = Params { replicas, lanes: 1 };
-        let length = layers::length(&network.layers);
+        let length = layers::total_parameters(&network.layers);
         params.table_mut::<f32>(PARAMETERS).row_mut(0).copy_from_slice(&initial_parameters(length));
         for step in 0..10 {
             network.with_pass(|pass| {
                 pass.input = pseudo_random(4 * 6, step);
                 let [parameters, mut gradient] = params.tables_mut([PARAMETERS, GRADIENT]);
                 pass.forward(&network.layers, parameters.row(0), 4);
-                pass.loss(&block(&[0, 1, 2, 1]), 0..4, 3);
+                pass.cross_entropy_loss(&block(&[0, 1, 2, 1]), 0..4, 3);
                 pass.backward(&network.layers, parameters.row(0), gradient.row_mut(0), 4, |_, _| {});
                 gradient.row_mut(0)[length] = 4.0;
             });
-            Step { training: &config.training, epoch: 0.0, epochs: 1 }.apply("mlp", &mut params).unwrap();
+            OptimizerStep { training: &config.training, epoch: 0.0, epochs: 1 }
+                .apply("mlp", &mut params)
+                .unwrap();
         }
         assert_near(checksum(params.table::<f32>(PARAMETERS).row(0), 9), expected(name, "parameters"));
     }

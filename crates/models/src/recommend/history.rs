@@ -37,7 +37,8 @@ pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> 
     read_history(run, predictor.model(), source, &predictor.like_by_user(), &read)
 }
 
-/// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in memory.
+/// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in
+/// memory.
 ///
 /// # Errors
 /// Fails like [`fitted_ratings`].
@@ -78,10 +79,10 @@ fn read_history<T>(
 /// Fails like [`training_ratings`]. Also returns [`Error::Usage`] if the data has changed, so that the split
 /// cannot be reproduced.
 pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
-    let (mut all, run) = (training_ratings(run, saved, None)?, stored_run(run)?);
-    let Some(split) = run.held_out() else { return Ok(all) };
-    all.shape.samples = all.blocks.iter().map(Block::samples).sum();
-    let (fitted, _) = hold_out(all, split, &run.read)?;
+    let (mut ratings, run) = (training_ratings(run, saved, None)?, stored_run(run)?);
+    let Some(split) = run.held_out() else { return Ok(ratings) };
+    ratings.shape.samples = ratings.blocks.iter().map(Block::samples).sum();
+    let (fitted, _) = hold_out(ratings, split, &run.read)?;
     if fitted.shape.samples != saved.card.shape.samples {
         return Err(Error::Usage(format!(
             "the training data {} have changed, so the validation split cannot be reproduced",

@@ -1,8 +1,8 @@
 //! Recommendations from the file of a saved model, whose users and items need not fit in memory.
 
-use super::{ITEMS, Scorer, USERS, shifted};
+use super::{ITEMS, Scorer, USERS, add_offset};
 use crate::mf;
-use crate::ranking::{self, Factors, RowSource, Scored, items_of};
+use crate::ranking::{self, Factors, RowSource, ScoredItem, items_of};
 use dunlin::data::Batches;
 use dunlin::model::Predictor;
 use dunlin::util::parallel::{Emit, map_in_order};
@@ -10,7 +10,7 @@ use dunlin::{Error, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The number of finished batches of lists that a thread may hold.
+/// The maximum number of finished batches that a thread may queue.
 const MAX_QUEUED_BATCHES: usize = 2;
 
 /// The rows of some users, and the items to exclude for each of them.
@@ -18,22 +18,26 @@ type Batch = (Factors, Vec<Vec<u32>>);
 
 /// A table in the model file.
 #[derive(Debug)]
-struct SavedRows<'a>(&'a Predictor, usize);
+struct SavedRows<'a> {
+    predictor: &'a Predictor,
+    table: usize,
+}
 
 impl RowSource for SavedRows<'_> {
     type Error = Error;
 
     fn shape(&self) -> (usize, usize) {
-        let spec = &self.0.model().params.replicas[self.1].spec;
+        let spec = &self.predictor.model().params.replicas[self.table].spec;
         (spec.rows, spec.width)
     }
 
     fn select(&self, rows: &[u32]) -> Result<Factors> {
-        Ok(Factors { width: self.shape().1, values: self.0.rows(self.1, rows)? })
+        Ok(Factors { width: self.shape().1, values: self.predictor.rows(self.table, rows)? })
     }
 }
 
-/// A recommender that gives the results of [`super::Recommender`] within the limits of a [`Predictor`].
+/// A recommender that gives the results of [`super::Recommender`] within the memory and thread limits of a
+/// [`Predictor`].
 ///
 /// Its methods fail if the model cannot be read or the budget is too small, and return the errors of `visit`.
 #[derive(Debug)]
@@ -50,47 +54,50 @@ impl StreamedRecommender<'_> {
     /// Returns [`Error::Usage`] if the model is neither `mf` nor `implicit`.
     pub fn new(predictor: &Predictor) -> Result<StreamedRecommender<'_>> {
         let scorer = Scorer::new(predictor.model())?;
-        Ok(StreamedRecommender { predictor, items: SavedRows(predictor, ITEMS), scorer })
+        Ok(StreamedRecommender { predictor, items: SavedRows { predictor, table: ITEMS }, scorer })
     }
 
     /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
     ///
     /// # Errors
     /// See [`StreamedRecommender`].
-    pub fn similar(&self, item: u32, n: usize) -> Result<Vec<Scored>> {
+    pub fn similar_items(&self, item: u32, n: usize) -> Result<Vec<ScoredItem>> {
         self.predictor.threads_for(ranking::working_bytes(1, self.items.shape(), n))?;
-        self.scorer.similar(&self.items, item, n)
+        self.scorer.similar_items(&self.items, item, n)
     }
 
-    /// Passes the `n` best items for each of the training `users` to `visit`, in order, excluding those in `seen`
-    /// ([`super::seen_batches`]).
+    /// Passes the `n` best items for each of the training `users` to `visit`, in order, excluding those in
+    /// `seen` ([`super::seen_batches`]).
     ///
     /// # Errors
     /// See [`StreamedRecommender`].
-    pub fn best_for_users(
+    pub fn recommend_for_users(
         &self,
         users: &[u32],
         n: usize,
         seen: &Batches,
-        visit: Emit<(usize, Vec<Scored>)>,
+        visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
         let load = |batch: Range<usize>| {
             let users = &users[batch];
-            Ok((SavedRows(self.predictor, USERS).select(users)?, seen_items(seen, users)?))
+            Ok((
+                SavedRows { predictor: self.predictor, table: USERS }.select(users)?,
+                seen_items(seen, users)?,
+            ))
         };
-        let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
-        self.rank(users.len(), n, 2 * largest, &load, visit)
+        let max_block_bytes = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
+        self.rank_in_batches(users.len(), n, 2 * max_block_bytes, &load, visit)
     }
 
     /// Passes the `n` best items for each new user to `visit`, in order, given their ratings or counts.
     ///
     /// # Errors
     /// See [`StreamedRecommender`].
-    pub fn best_for_new_users(
+    pub fn recommend_for_new_users(
         &self,
         users: &[Vec<(u32, f32)>],
         n: usize,
-        visit: Emit<(usize, Vec<Scored>)>,
+        visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
         let sums = self.scorer.initial_sums(&self.items)?;
         let load = |batch: Range<usize>| {
@@ -102,35 +109,38 @@ impl StreamedRecommender<'_> {
             }
             Ok((rows, seen))
         };
-        self.rank(users.len(), n, 2 * size_of_val(&sums[..]), &load, visit)
+        self.rank_in_batches(users.len(), n, 2 * size_of_val(&sums[..]), &load, visit)
     }
 
     /// Ranks the items for `count` users in parallel batches. `load` needs `load_bytes` of memory.
-    fn rank(
+    fn rank_in_batches(
         &self,
         count: usize,
         n: usize,
         load_bytes: usize,
         load: &(dyn Fn(Range<usize>) -> Result<Batch> + Sync),
-        visit: Emit<(usize, Vec<Scored>)>,
+        visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
         let n = n.min(self.items.shape().0);
-        let size = ranking::users_per_batch(n);
-        let queue_bytes = MAX_QUEUED_BATCHES * size.min(count) * n * size_of::<Scored>();
+        let batch_size = ranking::users_per_batch(n);
+        let queue_bytes = MAX_QUEUED_BATCHES * batch_size.min(count) * n * size_of::<ScoredItem>();
         let working_bytes = ranking::working_bytes(count, self.items.shape(), n);
         let threads = self.predictor.threads_for(working_bytes + queue_bytes + load_bytes)?;
-        let produce = |task: usize, emit: Emit<Vec<(usize, Vec<Scored>)>>| {
-            let first = task * size;
-            let (rows, seen) = load(first..count.min(first + size))?;
+        let produce = |task: usize, emit: Emit<Vec<(usize, Vec<ScoredItem>)>>| {
+            let first = task * batch_size;
+            let (rows, seen) = load(first..count.min(first + batch_size))?;
             let ((users, offsets), mut lists) = (self.scorer.split_offsets(rows), Vec::new());
-            ranking::rank(&users, &self.items, n, &|index| &seen[index], &mut |index, best| {
-                lists.push((first + index, shifted(best, offsets[index])));
+            ranking::rank_items(&users, &self.items, n, &|index| &seen[index], &mut |index, top_items| {
+                lists.push((first + index, add_offset(top_items, offsets[index])));
             })?;
             emit(lists)
         };
-        map_in_order(count.div_ceil(size), (threads, MAX_QUEUED_BATCHES), &produce, &mut |lists: Vec<_>| {
-            lists.into_iter().try_for_each(&mut *visit)
-        })
+        map_in_order(
+            count.div_ceil(batch_size),
+            (threads, MAX_QUEUED_BATCHES),
+            &produce,
+            &mut |lists: Vec<_>| lists.into_iter().try_for_each(&mut *visit),
+        )
     }
 }
 

@@ -24,37 +24,37 @@ pub(super) struct Codes {
     /// The coefficients, of shape (rows, K).
     pub(super) values: Vec<f32>,
     /// The part of each row's squared norm that its code explains, a·Dᵀx + a·r.
-    explained: Vec<f64>,
+    explained_squared_norms: Vec<f64>,
 }
 
 impl Codes {
     /// Returns ‖x − D a‖² for row `row`, given `squared_norm` = ‖x‖².
-    pub(super) fn error(&self, row: usize, squared_norm: f64) -> f64 {
-        (squared_norm - self.explained[row]).max(0.0)
+    pub(super) fn squared_error(&self, row: usize, squared_norm: f64) -> f64 {
+        (squared_norm - self.explained_squared_norms[row]).max(0.0)
     }
 }
 
-/// Returns the codes of the rows whose products Dᵀx are in `linear`, `stride` apart. `gram` is DᵀD, of shape
-/// (width, width).
-pub(super) fn codes(
-    linear: &[f32],
+/// Returns the codes of the rows whose products Dᵀx are in `correlations`, `stride` apart. `gram` is DᵀD, of
+/// shape (K, K), where K is `atom_count`.
+pub(super) fn encode(
+    correlations: &[f32],
     stride: usize,
     gram: &[f32],
-    width: usize,
+    atom_count: usize,
     lambda: f32,
     tolerance: f32,
 ) -> Codes {
-    let rows = linear.len() / stride.max(1);
-    let mut codes = Codes { values: vec![0.0; rows * width], explained: vec![0.0; rows] };
-    isa::run(Encode { linear, stride, gram, width, lambda, tolerance, codes: &mut codes });
+    let rows = correlations.len() / stride.max(1);
+    let mut codes = Codes { values: vec![0.0; rows * atom_count], explained_squared_norms: vec![0.0; rows] };
+    isa::run(Encode { correlations, stride, gram, atom_count, lambda, tolerance, codes: &mut codes });
     codes
 }
 
 struct Encode<'a> {
-    linear: &'a [f32],
+    correlations: &'a [f32],
     stride: usize,
     gram: &'a [f32],
-    width: usize,
+    atom_count: usize,
     lambda: f32,
     tolerance: f32,
     codes: &'a mut Codes,
@@ -64,15 +64,16 @@ impl Kernel for Encode<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Encode { linear, stride, gram, width, lambda, tolerance, codes } = self;
-        let mut lasso = Lasso { gram, width, lambda, residual: vec![0.0; width] };
-        let mut nonzeros = Vec::with_capacity(width);
-        let rows = linear.chunks_exact(stride).zip(codes.values.chunks_exact_mut(width));
-        for ((linear, code), explained) in rows.zip(&mut codes.explained) {
-            lasso.residual.copy_from_slice(&linear[..width]);
+        let Encode { correlations, stride, gram, atom_count, lambda, tolerance, codes } = self;
+        let mut lasso = Lasso { gram, atom_count, lambda, residual: vec![0.0; atom_count] };
+        let mut nonzeros = Vec::with_capacity(atom_count);
+        let rows = correlations.chunks_exact(stride).zip(codes.values.chunks_exact_mut(atom_count));
+        for ((correlations, code), explained) in rows.zip(&mut codes.explained_squared_norms) {
+            lasso.residual.copy_from_slice(&correlations[..atom_count]);
             lasso.solve(code, tolerance, &mut nonzeros);
-            for k in (0..width).filter(|k| code[*k] != 0.0) {
-                *explained += f64::from(code[k]) * (f64::from(linear[k]) + f64::from(lasso.residual[k]));
+            for k in (0..atom_count).filter(|k| code[*k] != 0.0) {
+                *explained +=
+                    f64::from(code[k]) * (f64::from(correlations[k]) + f64::from(lasso.residual[k]));
             }
         }
     }
@@ -80,7 +81,7 @@ impl Kernel for Encode<'_> {
 
 struct Lasso<'a> {
     gram: &'a [f32],
-    width: usize,
+    atom_count: usize,
     lambda: f32,
     /// The residual correlations r.
     residual: Vec<f32>,
@@ -91,21 +92,22 @@ impl Lasso<'_> {
     fn solve(&mut self, code: &mut [f32], tolerance: f32, nonzeros: &mut Vec<usize>) {
         for _ in 0..MAX_SWEEPS {
             let mut max_change = 0.0f32;
-            for k in 0..self.width {
+            for k in 0..self.atom_count {
                 // Skip coordinates that are zero and would stay zero, which is true of most.
                 if code[k] != 0.0 || self.residual[k].abs() > self.lambda {
-                    max_change = max_change.max(self.descend(k, code));
+                    max_change = max_change.max(self.update_coordinate(k, code));
                 }
             }
             nonzeros.clear();
-            nonzeros.extend((0..self.width).filter(|k| code[*k] != 0.0));
+            nonzeros.extend((0..self.atom_count).filter(|k| code[*k] != 0.0));
             let largest = nonzeros.iter().fold(0.0f32, |largest, k| largest.max(code[*k].abs()));
             if max_change <= tolerance * largest {
                 return;
             }
             for _ in 0..MAX_INNER_SWEEPS {
-                let max_change =
-                    nonzeros.iter().fold(0.0f32, |max_change, k| max_change.max(self.descend(*k, code)));
+                let max_change = nonzeros
+                    .iter()
+                    .fold(0.0f32, |max_change, k| max_change.max(self.update_coordinate(*k, code)));
                 if max_change <= tolerance * largest {
                     break;
                 }
@@ -115,8 +117,8 @@ impl Lasso<'_> {
 
     /// Optimizes a_k for fixed other coordinates, and returns the magnitude of the change.
     #[inline(always)]
-    fn descend(&mut self, k: usize, code: &mut [f32]) -> f32 {
-        let gram = &self.gram[k * self.width..][..self.width];
+    fn update_coordinate(&mut self, k: usize, code: &mut [f32]) -> f32 {
+        let gram = &self.gram[k * self.atom_count..][..self.atom_count];
         let (curvature, old) = (gram[k], code[k]);
         if curvature <= 0.0 {
             return 0.0;
@@ -136,21 +138,21 @@ impl Lasso<'_> {
 }
 
 /// Updates atom `k` as described in the parent module and projects it onto the unit ball. `atoms` has shape
-/// (K, features), `code_gram_row` is row k of A, and `total` is column k of B.
+/// (K, features), `code_gram_row` is row k of A, and `data_code_product` is column k of B.
 pub(super) fn update_atom(
     k: usize,
     code_gram_row: &[f64],
-    total: &[f64],
+    data_code_product: &[f64],
     atoms: &mut [f64],
     features: usize,
 ) {
-    isa::run(UpdateAtom { k, code_gram_row, total, atoms, features });
+    isa::run(UpdateAtom { k, code_gram_row, data_code_product, atoms, features });
 }
 
 struct UpdateAtom<'a> {
     k: usize,
     code_gram_row: &'a [f64],
-    total: &'a [f64],
+    data_code_product: &'a [f64],
     atoms: &'a mut [f64],
     features: usize,
 }
@@ -159,8 +161,8 @@ impl Kernel for UpdateAtom<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let UpdateAtom { k, code_gram_row, total, atoms, features } = self;
-        let mut residual = total.to_vec();
+        let UpdateAtom { k, code_gram_row, data_code_product, atoms, features } = self;
+        let mut residual = data_code_product.to_vec();
         for (atom, weight) in
             atoms.chunks_exact(features).zip(code_gram_row).filter(|(_, weight)| **weight != 0.0)
         {
@@ -175,9 +177,9 @@ impl Kernel for UpdateAtom<'_> {
         for values in atom.chunks(8) {
             sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value * value);
         }
-        let length = sums.iter().sum::<f64>().sqrt();
-        if length > 1.0 {
-            atom.iter_mut().for_each(|value| *value /= length);
+        let norm = sums.iter().sum::<f64>().sqrt();
+        if norm > 1.0 {
+            atom.iter_mut().for_each(|value| *value /= norm);
         }
     }
 }

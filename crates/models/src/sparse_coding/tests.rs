@@ -9,7 +9,7 @@ use dunlin::placement::{block_order, share};
 const SEED: u64 = 5;
 
 /// Returns `count` rows of `width` columns, each a sum of two or three of `atom_count` random directions.
-fn synthetic(count: usize, width: usize, atom_count: usize) -> Vec<Vec<f32>> {
+fn synthetic_rows(count: usize, width: usize, atom_count: usize) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let atoms: Vec<Vec<f64>> = (0..atom_count).map(|_| (0..width).map(|_| rng.normal()).collect()).collect();
     let mut row = || -> Vec<f32> {
@@ -31,7 +31,7 @@ fn config(atoms: usize) -> Config {
     Config { atoms, lambda: 0.5, batch: 0, tolerance: 1e-6, ..Config::default() }
 }
 
-fn serial(config: &Config, data: Data, lanes: usize, clocks: usize) -> Serial<SparseCoding> {
+fn new_run(config: &Config, data: Data, lanes: usize, clocks: usize) -> Serial<SparseCoding> {
     Serial::new(config, data, lanes, clocks, SEED).expect("valid settings")
 }
 
@@ -78,8 +78,8 @@ fn reference_objective(row: &[f32], atoms: &[Vec<f64>], code: &[f64], lambda: f6
 #[test]
 fn codes_satisfy_the_lasso_optimality_conditions() {
     for (count, width, atom_count) in [(40, 7, 20), (60, 33, 9)] {
-        let rows = synthetic(count, width, 6);
-        let mut run = serial(&config(atom_count), data(&rows, 4, true), 2, 1);
+        let rows = synthetic_rows(count, width, 6);
+        let mut run = new_run(&config(atom_count), data(&rows, 4, true), 2, 1);
         train(&mut run, 3);
         let atoms = atoms(&run);
         assert!(atoms.iter().all(|atom| dot(atom, atom) < 1.0 + 1e-5), "atoms must lie in the unit ball");
@@ -109,10 +109,10 @@ fn codes_satisfy_the_lasso_optimality_conditions() {
 
 #[test]
 fn clocks_match_a_double_precision_reference() {
-    let rows = synthetic(48, 9, 5);
+    let rows = synthetic_rows(48, 9, 5);
     for (lanes, clocks, forgetting) in [(1, 1, 2.0), (1, 4, 1.0), (2, 2, 0.0)] {
         let settings = Config { forgetting, ..config(6) };
-        let mut run = serial(&settings, data(&rows, 8, true), lanes, clocks);
+        let mut run = new_run(&settings, data(&rows, 8, true), lanes, clocks);
         let mut dictionary = atoms(&run);
         for (atom, length) in dictionary.iter().map(|atom| (atom, dot(atom, atom))) {
             assert!((length - 1.0).abs() < 1e-5, "initial atoms must have unit norm: {atom:?}");
@@ -129,28 +129,29 @@ fn clocks_match_a_double_precision_reference() {
                             let code = reference_code(row, &dictionary, 0.5);
                             for k in 0..6 {
                                 (0..6).for_each(|j| code_gram[k][j] += code[k] * code[j]);
-                                (0..9)
-                                    .for_each(|at| code_data_products[k][at] += code[k] * f64::from(row[at]));
+                                (0..9).for_each(|index| {
+                                    code_data_products[k][index] += code[k] * f64::from(row[index])
+                                });
                             }
                         }
                     }
                 }
                 for k in (0..6).filter(|k| code_gram[*k][*k] > 1e-9) {
                     let mut new = dictionary[k].clone();
-                    for at in 0..9 {
-                        let model: f64 = (0..6).map(|j| code_gram[k][j] * dictionary[j][at]).sum();
-                        new[at] += (code_data_products[k][at] - model) / code_gram[k][k];
+                    for index in 0..9 {
+                        let model: f64 = (0..6).map(|j| code_gram[k][j] * dictionary[j][index]).sum();
+                        new[index] += (code_data_products[k][index] - model) / code_gram[k][k];
                     }
                     let length = dot(&new, &new).sqrt().max(1.0);
                     dictionary[k] = new.into_iter().map(|value| value / length).collect();
                 }
                 clock += 1.0;
-                let keep = f64::powf(1.0 - 1.0 / (clock + 1.0), forgetting);
+                let decay = f64::powf(1.0 - 1.0 / (clock + 1.0), forgetting);
                 code_gram
                     .iter_mut()
                     .chain(&mut code_data_products)
                     .flatten()
-                    .for_each(|value| *value *= keep);
+                    .for_each(|value| *value *= decay);
             }
             train(&mut run, 1);
             for (atom, reference) in atoms(&run).iter().zip(&dictionary) {
@@ -176,39 +177,40 @@ fn clocks_match_a_double_precision_reference() {
 /// If all rows lie on one ray, a single atom is its direction and the codes are the soft-thresholded row
 /// norms.
 #[test]
-fn one_atom_finds_the_line() {
-    let rows: Vec<Vec<f32>> = (1..=20).map(|at| vec![0.6 * at as f32, 0.0, 0.8 * at as f32]).collect();
-    let mut run = serial(&config(1), data(&rows, 4, false), 2, 1);
+fn single_atom_matches_the_direction_of_collinear_rows() {
+    let rows: Vec<Vec<f32>> =
+        (1..=20).map(|index| vec![0.6 * index as f32, 0.0, 0.8 * index as f32]).collect();
+    let mut run = new_run(&config(1), data(&rows, 4, false), 2, 1);
     train(&mut run, 5);
     let atom = &atoms(&run)[0];
     assert!((atom[0] - 0.6).abs() < 1e-5 && (atom[2] - 0.8).abs() < 1e-5, "{atom:?}");
     // A row of norm t has the objective ½ λ² + λ (t − λ). The mean over t = 1..=20 is 10.5 λ − ½ λ².
-    let exact = 0.5 * 10.5 - 0.125;
+    let expected = 0.5 * 10.5 - 0.125;
     let actual = metric(&run, "train_objective");
-    assert!((actual / exact - 1.0).abs() < 1e-4, "{actual}, {exact}");
+    assert!((actual / expected - 1.0).abs() < 1e-4, "{actual}, {expected}");
     assert_eq!(metric(&run, "nonzeros"), 1.0);
 }
 
 #[test]
 fn objective_decreases() {
-    let rows = synthetic(200, 12, 8);
-    let mut run = serial(&config(8), data(&rows, 10, true), 2, 5);
+    let rows = synthetic_rows(200, 12, 8);
+    let mut run = new_run(&config(8), data(&rows, 10, true), 2, 5);
     let before = metric(&run, "train_objective");
     train(&mut run, 30);
     let after = metric(&run, "train_objective");
     assert!(after < 0.8 * before, "{after} after {before}");
-    let used = metric(&run, "nonzeros");
-    assert!(used > 1.0 && used < 6.0, "{used} non-zeros; rows are sums of two or three");
+    let nonzeros = metric(&run, "nonzeros");
+    assert!(nonzeros > 1.0 && nonzeros < 6.0, "{nonzeros} non-zeros; rows are sums of two or three");
 }
 
 #[test]
 fn unused_atom_is_reseeded() {
-    let mut rows = synthetic(40, 10, 3);
+    let mut rows = synthetic_rows(40, 10, 3);
     rows.iter_mut().for_each(|row| row[9] = 0.0);
     rows[3] = vec![0.0; 10];
     rows[3][9] = 50.0;
     for lanes in [1, 4] {
-        let mut run = serial(&config(3), data(&rows, 4, true), lanes, 1);
+        let mut run = new_run(&config(3), data(&rows, 4, true), lanes, 1);
         for feature in 0..10 {
             run.params.table_mut::<f32>(ATOMS).row_mut(feature)[1] = 0.0;
         }
@@ -217,7 +219,7 @@ fn unused_atom_is_reseeded() {
         train(&mut run, 2);
         assert!((atoms(&run)[1][9] - 1.0).abs() < 1e-6, "{lanes} lanes: {:?}", atoms(&run)[1]);
         train(&mut run, 2);
-        assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED], 0.0);
+        assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED_COUNT], 0.0);
         assert!(metric(&run, "train_objective") < 0.5 * before);
     }
 }
@@ -226,21 +228,21 @@ fn unused_atom_is_reseeded() {
 fn handles_degenerate_rows() {
     // Include a column of ones, a column of zeros, all-zero rows and duplicate rows, with more atoms than
     // features.
-    let mut rows = synthetic(40, 6, 2);
+    let mut rows = synthetic_rows(40, 6, 2);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
     rows[30].fill(0.0);
     rows[7] = rows[8].clone();
     for dense in [true, false] {
         for lambda in [0.5, 1e9] {
-            let mut run = serial(&Config { lambda, ..config(40) }, data(&rows, 4, dense), 2, 2);
+            let mut run = new_run(&Config { lambda, ..config(40) }, data(&rows, 4, dense), 2, 2);
             train(&mut run, 6);
             assert!(metric(&run, "train_objective").is_finite());
             assert_eq!(metric(&run, "nonzeros") == 0.0, lambda == 1e9);
             assert!(atoms(&run).iter().flatten().all(|value| value.is_finite()));
         }
         let zeros = vec![vec![0.0; 3]; 10];
-        let mut run = serial(&config(2), data(&zeros, 2, dense), 1, 1);
+        let mut run = new_run(&config(2), data(&zeros, 2, dense), 1, 1);
         train(&mut run, 2);
         assert_eq!((metric(&run, "train_objective"), metric(&run, "nonzeros")), (0.0, 0.0));
     }
@@ -248,12 +250,12 @@ fn handles_degenerate_rows() {
 
 #[test]
 fn invalid_settings_and_data_are_rejected() {
-    let rows = synthetic(20, 4, 2);
-    let assert_rejected = |settings: &Config, rows: &[Vec<f32>], what: &str| {
+    let rows = synthetic_rows(20, 4, 2);
+    let assert_rejected = |settings: &Config, rows: &[Vec<f32>], expected_message: &str| {
         for dense in [true, false] {
             let error = Serial::<SparseCoding>::new(settings, data(rows, 2, dense), 1, 1, SEED);
             let error = error.map(|_| ()).expect_err("rejected").to_string();
-            assert!(error.contains(what), "{error}");
+            assert!(error.contains(expected_message), "{error}");
         }
     };
     assert_rejected(&config(0), &rows, "atoms = 0; allowed: 1 to the number of rows, 20");
@@ -265,9 +267,9 @@ fn invalid_settings_and_data_are_rejected() {
         &rows,
         "tolerance = 1; allowed: above 0, below 1",
     );
-    for (bad, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
+    for (invalid_value, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
         let mut rows = rows.clone();
-        rows[17][2] = bad;
+        rows[17][2] = invalid_value;
         assert_rejected(
             &config(2),
             &rows,
@@ -275,9 +277,9 @@ fn invalid_settings_and_data_are_rejected() {
         );
     }
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e37).collect()).collect();
-    let mut run = serial(&config(4), data(&huge, 2, true), 1, 1);
-    let failed = (0..3).find_map(|_| run.epoch().err());
-    match failed {
+    let mut run = new_run(&config(4), data(&huge, 2, true), 1, 1);
+    let first_error = (0..3).find_map(|_| run.epoch().err());
+    match first_error {
         Some(error) => assert!(error.to_string().contains("not finite"), "{error}"),
         None => assert!(metric(&run, "train_objective").is_finite(), "overflow must not pass silently"),
     }
@@ -285,7 +287,7 @@ fn invalid_settings_and_data_are_rejected() {
 
 #[test]
 fn atoms_tsv_lists_the_largest_features() {
-    let run = serial(&config(1), data(&[vec![0.0, 2.0, -4.0]], 1, true), 1, 1);
+    let run = new_run(&config(1), data(&[vec![0.0, 2.0, -4.0]], 1, true), 1, 1);
     let names = Names { columns: ["wren", "knot", "rail"].map(String::from).to_vec(), ..Names::default() };
     let mut text = String::new();
     let shape = data(&[vec![0.0; 3]], 1, true).shape;

@@ -1,6 +1,6 @@
 //! Tests of in-memory models: fitting, prediction, saving and loading.
 
-use super::{run, samples};
+use super::{run, sample_datasets};
 use crate::{MODELS, find};
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, read};
@@ -25,7 +25,7 @@ fn saved_model_matches_in_memory_model() {
         });
         let (outcome, model) = fitted.unwrap();
         assert_eq!((outcome.epochs, ended_events), (1, 1), "{name}");
-        let test = read(samples(name)[1], &run.read, Some(&model.like())).unwrap();
+        let test = read(sample_datasets(name)[1], &run.read, Some(&model.like())).unwrap();
         let (metrics, expected) = (model.evaluate(&test).unwrap(), predictions(&model, &test));
         assert!(!metrics.is_empty() && expected.len() >= test.shape.rows.min(10), "{name}");
 
@@ -45,12 +45,12 @@ fn saved_model_matches_in_memory_model() {
 
 #[test]
 fn stop_token_affects_only_its_own_run() {
-    let train = |token: &StopToken, last: usize| {
+    let train = |token: &StopToken, stop_epoch: usize| {
         let (mut run, source) = run("mf", 1);
         run.stop.epochs = 30;
         let source = source.stopped_by(token);
         let mut on_event = |event: &Event| {
-            if matches!(event, Event::Evaluated { epochs, .. } if *epochs == last) {
+            if matches!(event, Event::Evaluated { epochs, .. } if *epochs == stop_epoch) {
                 token.stop();
             }
         };

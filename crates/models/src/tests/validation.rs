@@ -1,6 +1,6 @@
 //! Tests of validation splits and early stopping.
 
-use super::samples;
+use super::sample_datasets;
 use crate::{MODELS, find};
 use dunlin::algorithm::metadata::validation_name;
 use dunlin::comm::Cluster;
@@ -11,7 +11,7 @@ use dunlin::train::Source;
 use std::collections::BTreeMap;
 
 fn run(model: &str, workers: usize) -> (Run, Data) {
-    let mut run = crate::run(model, samples(model)[0]).unwrap();
+    let mut run = crate::run(model, sample_datasets(model)[0]).unwrap();
     (run.workers, run.lanes, run.stop.epochs, run.validation) = (workers, 4, 2, Some(0.2));
     run.read.blocks = find(model).unwrap().default_blocks(run.lanes, &run.strategy);
     let train = read(&run.train, &run.read, None).unwrap();
@@ -24,19 +24,20 @@ fn run(model: &str, workers: usize) -> (Run, Data) {
 fn validation_metrics_match_test_metrics_on_the_same_rows() {
     for model in MODELS {
         let metrics = |workers: usize, is_test: bool| {
-            let (run, all) = run(model.name, workers);
-            let (train, held_out) = hold_out(all, run.held_out().unwrap(), &run.read).unwrap();
-            let test = read(samples(model.name)[1], &run.read, Some(&train)).unwrap();
+            let (run, all_rows) = run(model.name, workers);
+            let (train, held_out) = hold_out(all_rows, run.held_out().unwrap(), &run.read).unwrap();
+            let test = read(sample_datasets(model.name)[1], &run.read, Some(&train)).unwrap();
             let source = match is_test {
                 true => Source::new(train, Some(held_out)),
                 false => Source::new(train, Some(test)).validated_on(held_out).unwrap(),
             };
             crate::train(&Cluster::Threads(workers), &run, &source).unwrap().metrics
         };
-        let (tested, validated) = (metrics(1, true), metrics(1, false));
+        let (test_metrics, validation_metrics) = (metrics(1, true), metrics(1, false));
         let notes = super::default_metrics(model).filter(|note| note.needs_test);
         for note in notes.clone() {
-            let (expected, actual) = (tested[note.name], validated[&validation_name(note.name)]);
+            let (expected, actual) =
+                (test_metrics[note.name], validation_metrics[&validation_name(note.name)]);
             assert_eq!(
                 expected.to_bits(),
                 actual.to_bits(),
@@ -45,12 +46,12 @@ fn validation_metrics_match_test_metrics_on_the_same_rows() {
                 note.name
             );
             assert_ne!(
-                expected, validated[note.name],
+                expected, validation_metrics[note.name],
                 "{} {}: the test set has different rows",
                 model.name, note.name
             );
         }
-        assert!(notes.count() > 0 && validated == metrics(4, false), "{}: on 4 workers", model.name);
+        assert!(notes.count() > 0 && validation_metrics == metrics(4, false), "{}: on 4 workers", model.name);
     }
 }
 
@@ -75,17 +76,21 @@ fn simulate_early_stopping(
     panic!("the metric never stopped improving: {best:?}");
 }
 
-type Trained = (Outcome, Vec<(usize, BTreeMap<String, f64>)>, BTreeMap<&'static str, f64>);
+type TrainingResult = (Outcome, Vec<(usize, BTreeMap<String, f64>)>, BTreeMap<&'static str, f64>);
 
-/// Trains with the run modified by `change`. Returns the outcome, all evaluations and the final model's
+/// Trains with the run modified by `configure`. Returns the outcome, all evaluations and the final model's
 /// metrics on the held-out rows.
-fn trained(model: &str, overrides: &[(&str, &str)], change: impl FnOnce(&mut Run)) -> Trained {
+fn train_with_history(
+    model: &str,
+    overrides: &[(&str, &str)],
+    configure: impl FnOnce(&mut Run),
+) -> TrainingResult {
     let (mut run, _) = run(model, 2);
     run.settings = find(model).unwrap().settings(overrides.iter().copied()).unwrap();
-    change(&mut run);
+    configure(&mut run);
     run.read.blocks = find(model).unwrap().default_blocks(run.lanes, &run.strategy);
-    let all = read(&run.train, &run.read, None).unwrap();
-    let (train, held_out) = hold_out(all, run.held_out().unwrap(), &run.read).unwrap();
+    let all_rows = read(&run.train, &run.read, None).unwrap();
+    let (train, held_out) = hold_out(all_rows, run.held_out().unwrap(), &run.read).unwrap();
     let source = Source::new(train, None).validated_on(held_out.clone()).unwrap();
     let mut history = Vec::new();
     let mut on_event = |event: &Event| {
@@ -121,15 +126,15 @@ fn early_stopping_keeps_the_best_model() {
     ];
     for (model, overrides, strategy, metric) in cases {
         let context = format!("{model} under {strategy}");
-        let (outcome, history, metrics) = trained(model, overrides, |run| {
+        let (outcome, history, metrics) = train_with_history(model, overrides, |run| {
             run.strategy = strategy.parse().unwrap();
             run.stop.epochs = 300;
             run.patience = Some("2".parse().unwrap());
         });
         let (best, value, end) = simulate_early_stopping(&history, &validation_name(metric), 2);
         assert_eq!((outcome.reason.as_str(), outcome.epochs), ("patience", end), "{context}");
-        let kept = outcome.kept.unwrap();
-        assert_eq!((kept.epochs, kept.metric), (best, validation_name(metric)), "{context}");
+        let saved_model = outcome.kept.unwrap();
+        assert_eq!((saved_model.epochs, saved_model.metric), (best, validation_name(metric)), "{context}");
         assert_eq!(
             outcome.metrics,
             history.iter().find(|(epochs, _)| *epochs == best).unwrap().1,
@@ -146,7 +151,7 @@ fn early_stopping_keeps_the_best_model() {
 
 #[test]
 fn keep_last_returns_the_final_model() {
-    let (outcome, history, metrics) = trained("mf", OVERFITTING_MF, |run| {
+    let (outcome, history, metrics) = train_with_history("mf", OVERFITTING_MF, |run| {
         (run.stop.epochs, run.patience, run.keep) =
             (300, Some("2,train_objective".parse().unwrap()), Some(Keep::Last));
         run.stop.until = Some("train_rmse<=0.25".parse().unwrap());

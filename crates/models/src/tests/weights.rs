@@ -79,26 +79,27 @@ fn train(
 fn predictions(model: &SavedModel, rows: &Rows) -> Vec<f32> {
     let options = ReadOptions { kind: Some(Kind::Labelled), any_labels: true, ..ReadOptions::default() };
     let data = Data::from_dense(&rows.values, COLUMNS, Labels::None, &options, Some(&model.like())).unwrap();
-    let mut all = Vec::new();
-    model.predict(&data, &mut |_, values| all.extend_from_slice(values)).unwrap();
-    all
+    let mut outputs = Vec::new();
+    model.predict(&data, &mut |_, values| outputs.extend_from_slice(values)).unwrap();
+    outputs
 }
 
 /// Asserts that weighted and repeated rows reach the same objective and predictions.
 #[track_caller]
 fn assert_weights_match_copies(case: &Case, rows: &Rows, tolerance: f32) {
     for layout in [Layout::Dense, Layout::Sparse] {
-        let (by_weight, model) = train(case, rows, true, layout);
-        let (by_copies, other) = train(case, &rows.repeated(), false, layout);
+        let (weighted_outcome, weighted_model) = train(case, rows, true, layout);
+        let (repeated_outcome, repeated_model) = train(case, &rows.repeated(), false, layout);
         let metrics = ["train_objective", "train_accuracy", "train_rmse"];
-        for metric in metrics.iter().filter(|metric| by_copies.metrics.contains_key(**metric)) {
-            let [actual, expected] = [&by_weight, &by_copies].map(|outcome| outcome.metrics[*metric]);
+        for metric in metrics.iter().filter(|metric| repeated_outcome.metrics.contains_key(**metric)) {
+            let [actual, expected] =
+                [&weighted_outcome, &repeated_outcome].map(|outcome| outcome.metrics[*metric]);
             assert!(
                 (actual / expected - 1.0).abs() < 2e-3,
                 "{case:?}, {layout:?}: {metric} is {actual}, expected {expected}"
             );
         }
-        let (actual, expected) = (predictions(&model, rows), predictions(&other, rows));
+        let (actual, expected) = (predictions(&weighted_model, rows), predictions(&repeated_model, rows));
         let max_abs = expected.iter().fold(0.0f32, |max_abs, value| max_abs.max(value.abs()));
         let max_error = actual
             .iter()
@@ -115,7 +116,7 @@ fn assert_weights_match_copies(case: &Case, rows: &Rows, tolerance: f32) {
 const TIGHT_TOLERANCE: (&str, &str) = ("tolerance", "1e-5");
 
 #[test]
-fn logistic() {
+fn logistic_weights_match_repeated_rows() {
     let rows = Rows::new(150, 2);
     let solvers: [Case; 8] = [
         ("logistic", &[TIGHT_TOLERANCE], "allreduce", 1),
@@ -131,7 +132,7 @@ fn logistic() {
 }
 
 #[test]
-fn softmax() {
+fn softmax_weights_match_repeated_rows() {
     let rows = Rows::new(150, 3);
     let solvers: [Case; 4] = [
         ("softmax", &[TIGHT_TOLERANCE], "allreduce", 2),
@@ -143,7 +144,7 @@ fn softmax() {
 }
 
 #[test]
-fn svm() {
+fn svm_weights_match_repeated_rows() {
     let rows = Rows::new(150, 3);
     let solvers: [Case; 3] = [
         ("svm", &[TIGHT_TOLERANCE], "allreduce", 2),
@@ -154,7 +155,7 @@ fn svm() {
 }
 
 #[test]
-fn lasso() {
+fn lasso_weights_match_repeated_rows() {
     // Cross-validation would put the copies of a row into different folds.
     const FRACTION: (&str, &str) = ("lambda_fraction", "0.1");
     let rows = Rows::new(150, 3);
@@ -173,7 +174,7 @@ fn lasso() {
 
 /// With full batches, the only randomness is the initialization, which is identical.
 #[test]
-fn mlp() {
+fn mlp_weights_match_repeated_rows() {
     let rows = Rows::new(150, 3);
     let [weighted_batch, repeated_batch] =
         [rows.weights.iter().filter(|weight| **weight > 0.0).count(), rows.repeated().classes.len()]
@@ -192,7 +193,7 @@ fn mlp() {
 
 /// Well-separated clusters are found from any initialization, and their centers are weighted means.
 #[test]
-fn kmeans() {
+fn kmeans_weights_match_repeated_rows() {
     let mut rows = Rows::new(90, 3);
     for (row, class) in rows.classes.iter().enumerate() {
         rows.values[row * COLUMNS + *class as usize] += 50.0;
@@ -203,18 +204,20 @@ fn kmeans() {
             let (outcome, model) = train(&case, rows, weighted, Layout::Auto);
             let (centers, sizes) = (model.params.table::<f32>(0), model.params.table::<f64>(1));
             let center = |k: usize| (0..COLUMNS).map(|feature| centers.row(feature)[k]).collect::<Vec<f32>>();
-            let mut all: Vec<(f64, Vec<f32>)> = (0..3).map(|k| (sizes.row(0)[k], center(k))).collect();
-            all.sort_by(|a, b| a.1.partial_cmp(&b.1).unwrap());
-            (outcome.metrics["train_objective"], all)
+            let mut clusters: Vec<(f64, Vec<f32>)> = (0..3).map(|k| (sizes.row(0)[k], center(k))).collect();
+            clusters.sort_by(|a, b| a.1.partial_cmp(&b.1).unwrap());
+            (outcome.metrics["train_objective"], clusters)
         });
-        let [(actual, centers), (expected, others)] = results;
+        let [(actual, centers), (expected, expected_centers)] = results;
         if start == "random" && (actual / expected - 1.0).abs() > 0.1 {
             continue; // Two of the three random centers started in the same cluster.
         }
         assert!((actual / expected - 1.0).abs() < 1e-5, "{start}: {actual}, expected {expected}");
-        for ((size, center), (count, other)) in centers.iter().zip(&others) {
-            assert_eq!(size, count);
-            assert!(center.iter().zip(other).all(|(actual, expected)| (actual - expected).abs() < 1e-4));
+        for ((size, center), (expected_size, expected_center)) in centers.iter().zip(&expected_centers) {
+            assert_eq!(size, expected_size);
+            assert!(
+                center.iter().zip(expected_center).all(|(actual, expected)| (actual - expected).abs() < 1e-4)
+            );
         }
     }
 }

@@ -9,19 +9,19 @@ use dunlin::{Error, Result};
 /// The maximum number of rows on which the scalings are compared.
 const MAX_ROWS: usize = 1024;
 /// Candidates for the mean squared distance between two rows, which sets the size of a neighborhood.
-const DISTANCES: [f32; 6] = [4.0, 8.0, 16.0, 32.0, 64.0, 128.0];
+const CANDIDATE_DISTANCES: [f32; 6] = [4.0, 8.0, 16.0, 32.0, 64.0, 128.0];
 const POWER_ITERATIONS: usize = 3;
 
 /// Returns the feature scales and the global multiplier that give the centered `rows` the lowest
 /// leave-one-out loss.
 ///
-/// `standard` holds the scales for unit variance. They suit columns in different units but amplify rarely
-/// used pixels and words. If `per_feature` is true, scaling to unit range and keeping the original units are
-/// therefore also tried.
+/// `standard_scales` holds the scales for unit variance. They suit columns in different units but amplify
+/// rarely used pixels and words. If `per_feature` is true, scaling to unit range and keeping the original
+/// units are therefore also tried.
 pub(super) fn select_scaling(
     rows: &Matrix,
     labels: &[i32],
-    standard: &[f32],
+    standard_scales: &[f32],
     per_feature: bool,
 ) -> Result<(Vec<f32>, f32)> {
     let mut bounds = vec![(f32::INFINITY, f32::NEG_INFINITY); rows.width];
@@ -30,17 +30,19 @@ pub(super) fn select_scaling(
             (*low, *high) = (low.min(*value), high.max(*value));
         }
     }
-    let options = |((low, high), standard): (&(f32, f32), &f32)| match high > low && *standard > 0.0 {
-        true => [*standard, 1.0 / (high - low), 1.0],
-        false => [0.0; 3],
-    };
-    let options: Vec<[f32; 3]> = bounds.iter().zip(standard).map(options).collect();
+    let candidates_for_feature =
+        |((low, high), standard_scale): (&(f32, f32), &f32)| match high > low && *standard_scale > 0.0 {
+            true => [*standard_scale, 1.0 / (high - low), 1.0],
+            false => [0.0; 3],
+        };
+    let candidate_scales: Vec<[f32; 3]> =
+        bounds.iter().zip(standard_scales).map(candidates_for_feature).collect();
     let labels = &labels[..labels.len().min(MAX_ROWS)];
     let queries: Vec<Query> =
         labels.iter().zip(0..).map(|(label, row)| Query { label: *label, excluded: vec![row] }).collect();
     let (mut best, mut best_loss) = (None, f64::INFINITY);
-    for option in 0..if per_feature { 3 } else { 1 } {
-        let scales: Vec<f32> = options.iter().map(|scales| scales[option]).collect();
+    for candidate in 0..if per_feature { 3 } else { 1 } {
+        let scales: Vec<f32> = candidate_scales.iter().map(|scales| scales[candidate]).collect();
         let mut sample = rows.clone();
         sample.scale_columns(&scales);
         // This factor makes the mean squared distance between two rows 1.
@@ -52,7 +54,7 @@ pub(super) fn select_scaling(
         let sample = sample.scaled(normalizer);
         let neighbors = Neighbors::new(sample.clone(), labels.to_vec());
         let logits = neighbors.logits(&sample);
-        for distance in DISTANCES {
+        for distance in CANDIDATE_DISTANCES {
             let loss = neighbors.loss(&mut logits.clone().scaled(distance), &queries);
             if loss < best_loss {
                 best_loss = loss;
@@ -63,7 +65,8 @@ pub(super) fn select_scaling(
     best.ok_or_else(|| Error::Data("dml: every feature is constant; at least one must vary".into()))
 }
 
-/// Returns a (features, `rank`) matrix whose columns approximately span the principal subspace of the centered `rows`.
+/// Returns a (features, `rank`) matrix whose columns approximately span the principal subspace of the
+/// centered `rows`.
 pub(super) fn principal_axes(rows: &Matrix, rank: usize) -> Matrix {
     let mut identity = Matrix::zeros(rank, rank);
     identity.values.iter_mut().step_by(rank + 1).for_each(|value| *value = 1.0);
@@ -73,20 +76,20 @@ pub(super) fn principal_axes(rows: &Matrix, rank: usize) -> Matrix {
     let (mut axes, mut rng) = (Matrix::zeros(rank, rows.width), stream(0, "nca-axes", &[]));
     axes.values.fill_with(|| rng.unit_f32() - 0.5);
     for _ in 0..POWER_ITERATIONS {
-        axes = axes.times_transposed(rows).times(rows);
+        axes = axes.matmul_transpose(rows).matmul(rows);
         orthonormalize(&mut axes);
     }
-    axes.transposed_times(&identity)
+    axes.transpose_matmul(&identity)
 }
 
 /// Orthonormalizes the rows by modified Gram-Schmidt. Linearly dependent rows become zero.
 fn orthonormalize(axes: &mut Matrix) {
     let width = axes.width;
-    for at in 0..axes.height() {
-        let (done, axis) = axes.values[..(at + 1) * width].split_at_mut(at * width);
+    for index in 0..axes.height() {
+        let (previous_axes, axis) = axes.values[..(index + 1) * width].split_at_mut(index * width);
         let norm_before = dot(axis, axis).sqrt();
         // A second pass removes the rounding errors of the first.
-        for other in done.chunks_exact(width).chain(done.chunks_exact(width)) {
+        for other in previous_axes.chunks_exact(width).chain(previous_axes.chunks_exact(width)) {
             let projection = dot(axis, other) as f32;
             add_scaled(axis, -projection, other);
         }

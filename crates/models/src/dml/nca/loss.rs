@@ -2,7 +2,7 @@
 
 use super::matrix::{Matrix, add_scaled, dot};
 use dunlin_math::isa::{self, Kernel};
-use dunlin_math::loops::{exp, greatest, sum};
+use dunlin_math::loops::{exp, max_value, sum};
 use std::collections::BTreeMap;
 
 /// The constant ε of the objective, which bounds the loss of an outlier or a mislabeled row.
@@ -32,7 +32,7 @@ impl Neighbors {
 
     /// Returns the negative squared distance of each embedding from each neighbor, up to a constant per row.
     pub(super) fn logits(&self, embeddings: &Matrix) -> Matrix {
-        let mut logits = embeddings.times_transposed(&self.embeddings).scaled(2.0);
+        let mut logits = embeddings.matmul_transpose(&self.embeddings).scaled(2.0);
         logits.center(&self.squared_norms);
         logits
     }
@@ -48,10 +48,10 @@ impl Neighbors {
         let mut derivatives = self.logits(embeddings);
         self.loss(&mut derivatives, queries);
         // Each row of derivatives sums to 0, so a query's own embedding drops out of its gradient.
-        let query_gradients = derivatives.times(&self.embeddings).scaled(-2.0);
+        let query_gradients = derivatives.matmul(&self.embeddings).scaled(-2.0);
         let mut totals = vec![0.0; self.labels.len()];
         derivatives.rows().for_each(|row| add_scaled(&mut totals, 2.0, row));
-        let mut neighbor_gradients = derivatives.transposed_times(embeddings).scaled(-2.0);
+        let mut neighbor_gradients = derivatives.transpose_matmul(embeddings).scaled(-2.0);
         for ((gradient, total), embedding) in
             neighbor_gradients.rows_mut().zip(totals).zip(self.embeddings.rows())
         {
@@ -85,25 +85,27 @@ impl Kernel for Softmax<'_> {
 
     #[inline(always)]
     fn run(self) -> f64 {
-        let (mut loss, mut matching) = (0.0, vec![0.0; self.labels.len()]);
+        let (mut loss, mut same_class_weights) = (0.0, vec![0.0; self.labels.len()]);
         for (row, query) in self.logits.rows_mut().zip(self.queries) {
             for neighbor in &query.excluded {
                 row[*neighbor] = f32::NEG_INFINITY;
             }
-            let (largest, query_label) = (greatest(row), query.label);
-            for ((value, matching), label) in row.iter_mut().zip(&mut matching).zip(self.labels) {
-                let logit = *value - largest;
+            let (max_logit, query_label) = (max_value(row), query.label);
+            for ((value, same_class_weight), label) in
+                row.iter_mut().zip(&mut same_class_weights).zip(self.labels)
+            {
+                let logit = *value - max_logit;
                 let weight = exp(logit.max(MIN_LOGIT));
                 *value = if logit > MIN_LOGIT { weight } else { 0.0 };
-                *matching = if *label == query_label { *value } else { 0.0 };
+                *same_class_weight = if *label == query_label { *value } else { 0.0 };
             }
             // The sum is at least 1, unless every neighbor is excluded.
             let total = sum(row).max(1.0);
-            let correct = sum(&matching) / total;
-            loss -= libm::log(f64::from((correct + SMOOTHING) / (1.0 + SMOOTHING)));
-            let factor = 1.0 / (total * (correct + SMOOTHING));
-            for (value, matching) in row.iter_mut().zip(&matching) {
-                *value = factor * (matching - correct * *value);
+            let same_class_probability = sum(&same_class_weights) / total;
+            loss -= libm::log(f64::from((same_class_probability + SMOOTHING) / (1.0 + SMOOTHING)));
+            let factor = 1.0 / (total * (same_class_probability + SMOOTHING));
+            for (value, same_class_weight) in row.iter_mut().zip(&same_class_weights) {
+                *value = factor * (same_class_weight - same_class_probability * *value);
             }
         }
         loss
@@ -124,10 +126,10 @@ mod tests {
         let queries: Vec<Query> =
             (0..4).map(|row| Query { label: row as i32, excluded: vec![row] }).collect();
         for (side, gradient) in neighbors(&points[1]).gradients(&points[0], &queries).iter().enumerate() {
-            for (at, derivative) in gradient.values.iter().enumerate() {
+            for (index, derivative) in gradient.values.iter().enumerate() {
                 let loss = |shift: f32| {
                     let mut points = points.clone();
-                    points[side].values[at] += shift;
+                    points[side].values[index] += shift;
                     let neighbors = neighbors(&points[1]);
                     neighbors.loss(&mut neighbors.logits(&points[0]), &queries)
                 };

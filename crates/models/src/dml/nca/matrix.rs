@@ -27,15 +27,15 @@ impl Matrix {
     /// Overwrites the leading columns of a table.
     pub(super) fn write(&self, params: &mut Params, table: usize) {
         let mut table = params.table_mut::<f32>(table);
-        for (at, row) in self.rows().enumerate() {
-            table.row_mut(at)[..self.width].copy_from_slice(row);
+        for (index, row) in self.rows().enumerate() {
+            table.row_mut(index)[..self.width].copy_from_slice(row);
         }
     }
 
     pub(super) fn add_to(&self, params: &mut Params, table: usize) {
         let mut table = params.table_mut::<f32>(table);
-        for (at, row) in self.rows().enumerate() {
-            add_scaled(table.row_mut(at), 1.0, row);
+        for (index, row) in self.rows().enumerate() {
+            add_scaled(table.row_mut(index), 1.0, row);
         }
     }
 
@@ -72,23 +72,23 @@ impl Matrix {
     }
 
     /// Returns `self + factor · other`.
-    pub(super) fn plus(mut self, factor: f64, other: &Matrix) -> Matrix {
+    pub(super) fn plus_scaled(mut self, factor: f64, other: &Matrix) -> Matrix {
         add_scaled(&mut self.values, factor as f32, &other.values);
         self
     }
 
     /// Returns `self · other`.
-    pub(super) fn times(&self, other: &Matrix) -> Matrix {
+    pub(super) fn matmul(&self, other: &Matrix) -> Matrix {
         product(self.by_rows(), other.by_columns())
     }
 
     /// Returns `selfᵀ · other`.
-    pub(super) fn transposed_times(&self, other: &Matrix) -> Matrix {
+    pub(super) fn transpose_matmul(&self, other: &Matrix) -> Matrix {
         product(self.by_columns(), other.by_columns())
     }
 
     /// Returns `self · otherᵀ`.
-    pub(super) fn times_transposed(&self, other: &Matrix) -> Matrix {
+    pub(super) fn matmul_transpose(&self, other: &Matrix) -> Matrix {
         product(self.by_rows(), other.by_rows())
     }
 

@@ -1,12 +1,12 @@
 //! The parts of a token's Metropolis-Hastings steps that can be computed in advance.
 
-use super::counts::{NONE, Span};
-use super::{BATCH, Order};
+use super::counts::{NO_TOPIC, Span};
+use super::{BATCH_TOKENS, Token, TokensByWord};
 use crate::lda::dense::Sweep;
 use dunlin::rng::Lanes;
 use dunlin::table::prefetch;
 
-/// A proposed topic. It is `topic`, unless that is [`NONE`], in which case it is the current topic of the
+/// A proposed topic. It is `topic`, unless that is [`NO_TOPIC`], in which case it is the current topic of the
 /// token at `index`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Proposal {
@@ -18,20 +18,19 @@ impl Proposal {
     #[inline(always)]
     pub(super) fn topic(&self, topics: &[u16]) -> u16 {
         let other = topics[self.index as usize];
-        if self.topic == NONE { other } else { self.topic }
+        if self.topic == NO_TOPIC { other } else { self.topic }
     }
 }
 
 /// The precomputed inputs of a token's two steps.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Plan {
-    /// The indices of the token and its document.
-    pub(super) token: (u32, u32),
+pub(super) struct StepPlan {
+    pub(super) token: Token,
     pub(super) word: u32,
-    /// The index of the word in `Order::runs`.
+    /// The index of the word in `TokensByWord::runs`.
     pub(super) run: u32,
-    pub(super) by_document: Proposal,
-    pub(super) by_word: Proposal,
+    pub(super) document_proposal: Proposal,
+    pub(super) word_proposal: Proposal,
     /// Uniform numbers in [0, 1) for the two acceptance tests.
     pub(super) uniforms: [f32; 2],
 }
@@ -41,89 +40,102 @@ pub(super) struct ProposalDistribution {
     /// The weight of one topic.
     pub(super) weight: f32,
     /// The total weight of all topics, in fixed point with 32 fractional bits.
-    mass: u64,
-    /// The number of topics divided by `mass`, in fixed point with 64 fractional bits.
-    per_mass: u64,
+    topic_mass: u64,
+    /// The number of topics divided by `topic_mass`, in fixed point with 64 fractional bits.
+    topics_per_mass: u64,
     topics: u32,
 }
 
 impl ProposalDistribution {
     /// Creates the distribution. Weights below 2⁻³¹ are rounded up to it.
     pub(super) fn new(weight: f32, topics: usize) -> ProposalDistribution {
-        let mass = ((f64::from(weight) * topics as f64 * 2f64.powi(32)) as u64).max(2 * topics as u64);
-        let per_mass = ((topics as u128) << 64) / u128::from(mass);
-        ProposalDistribution { weight, mass, per_mass: per_mass as u64, topics: topics as u32 }
+        let topic_mass = ((f64::from(weight) * topics as f64 * 2f64.powi(32)) as u64).max(2 * topics as u64);
+        let topics_per_mass = ((topics as u128) << 64) / u128::from(topic_mass);
+        ProposalDistribution {
+            weight,
+            topic_mass,
+            topics_per_mass: topics_per_mass as u64,
+            topics: topics as u32,
+        }
     }
 
-    /// Samples a proposal from random `bits`, for the token at index `current` among `others + 1` tokens.
-    /// Returns (index, [`NONE`]) if it picks another token, or (0, topic) if it picks a uniformly random
-    /// topic.
+    /// Samples a proposal from random `bits`, for the token at index `current` among `other_tokens + 1`
+    /// tokens. Returns (index, [`NO_TOPIC`]) if it picks another token, or (0, topic) if it picks a uniformly
+    /// random topic.
     #[inline(always)]
-    pub(super) fn draw(&self, bits: u32, others: u32, current: u32) -> (u32, u16) {
-        let others = u64::from(others) << 32;
-        let threshold = ((u128::from(others + self.mass) * u128::from(bits)) >> 32) as u64;
+    pub(super) fn draw(&self, bits: u32, other_tokens: u32, current: u32) -> (u32, u16) {
+        let other_tokens = u64::from(other_tokens) << 32;
+        let threshold = ((u128::from(other_tokens + self.topic_mass) * u128::from(bits)) >> 32) as u64;
         let index = (threshold >> 32) as u32;
-        let beyond = threshold.wrapping_sub(others);
-        let topic = ((u128::from(beyond) * u128::from(self.per_mass)) >> 64) as u32;
+        let topic_offset = threshold.wrapping_sub(other_tokens);
+        let topic = ((u128::from(topic_offset) * u128::from(self.topics_per_mass)) >> 64) as u32;
         let topic = topic.min(self.topics - 1) as u16;
-        if threshold < others { (index + u32::from(index >= current), NONE) } else { (0, topic) }
+        if threshold < other_tokens { (index + u32::from(index >= current), NO_TOPIC) } else { (0, topic) }
     }
 }
 
-/// A generator of [`Plan`]s for consecutive tokens.
+/// A generator of [`StepPlan`]s for consecutive tokens.
 pub(super) struct Planner<'a> {
-    order: &'a Order,
-    /// The index in `Order::runs` of the word whose token was planned last.
+    tokens_by_word: &'a TokensByWord,
+    /// The index in `TokensByWord::runs` of the word whose token was planned last.
     run: usize,
-    document: ProposalDistribution,
-    pub(super) word: ProposalDistribution,
-    random: Lanes,
+    document_distribution: ProposalDistribution,
+    pub(super) word_distribution: ProposalDistribution,
+    rng_lanes: Lanes,
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(sweep: &mut Sweep, order: &'a Order) -> Planner<'a> {
+    pub(super) fn new(sweep: &mut Sweep, tokens_by_word: &'a TokensByWord) -> Planner<'a> {
         let topics = sweep.totals.len();
         let tokens: f64 = sweep.totals.iter().map(|total| f64::from(*total)).sum();
         // A much smaller weight would be lost to rounding.
-        let weight = (f64::from(sweep.prior.beta) * order.tokens.len() as f64 / tokens.max(1.0)).max(1e-6);
+        let weight =
+            (f64::from(sweep.prior.beta) * tokens_by_word.tokens.len() as f64 / tokens.max(1.0)).max(1e-6);
         Planner {
-            order,
+            tokens_by_word,
             run: 0,
-            document: ProposalDistribution::new(sweep.prior.alpha, topics),
-            word: ProposalDistribution::new(weight as f32, topics),
-            random: Lanes::new(&mut sweep.rng),
+            document_distribution: ProposalDistribution::new(sweep.prior.alpha, topics),
+            word_distribution: ProposalDistribution::new(weight as f32, topics),
+            rng_lanes: Lanes::new(&mut sweep.rng),
         }
     }
 
     /// Plans a batch of tokens starting at `first` and prefetches the assignments that they will read.
     #[inline(always)]
-    pub(super) fn plan(&mut self, first: usize, spans: &[Span], topics: &[u16], plans: &mut [Plan; BATCH]) {
-        let Order { tokens, runs } = self.order;
-        let mut others = [[0; BATCH]; 2];
-        let mut current = [[0; BATCH]; 2];
+    pub(super) fn plan(
+        &mut self,
+        first: usize,
+        spans: &[Span],
+        topics: &[u16],
+        plans: &mut [StepPlan; BATCH_TOKENS],
+    ) {
+        let TokensByWord { tokens, runs } = self.tokens_by_word;
+        let mut other_tokens = [[0; BATCH_TOKENS]; 2];
+        let mut current = [[0; BATCH_TOKENS]; 2];
         for (i, (token, plan)) in tokens[first..].iter().zip(&mut *plans).enumerate() {
             if first + i >= runs[self.run].end as usize {
                 self.run += 1;
             }
             let (run, span) = (runs[self.run], spans[token.document as usize]);
-            (plan.token, plan.word, plan.run) = ((token.token, token.document), run.word, self.run as u32);
-            (plan.by_document.index, plan.by_word.index) = (span.start, run.first);
-            (others[0][i], current[0][i]) = (span.length - 1, token.token - span.start);
-            (others[1][i], current[1][i]) = (run.end - run.first - 1, (first + i) as u32 - run.first);
+            (plan.token, plan.word, plan.run) = (*token, run.word, self.run as u32);
+            (plan.document_proposal.index, plan.word_proposal.index) = (span.start, run.first);
+            (other_tokens[0][i], current[0][i]) = (span.length - 1, token.index - span.start);
+            (other_tokens[1][i], current[1][i]) = (run.end - run.first - 1, (first + i) as u32 - run.first);
         }
-        let bits = [self.random.next(), self.random.next(), self.random.next(), self.random.next()];
-        let mut drawn = [[(0, 0); BATCH]; 2];
-        for i in 0..BATCH {
-            drawn[0][i] = self.document.draw(bits[0][i], others[0][i], current[0][i]);
-            drawn[1][i] = self.word.draw(bits[1][i], others[1][i], current[1][i]);
+        let bits =
+            [self.rng_lanes.next(), self.rng_lanes.next(), self.rng_lanes.next(), self.rng_lanes.next()];
+        let mut draws = [[(0, 0); BATCH_TOKENS]; 2];
+        for i in 0..BATCH_TOKENS {
+            draws[0][i] = self.document_distribution.draw(bits[0][i], other_tokens[0][i], current[0][i]);
+            draws[1][i] = self.word_distribution.draw(bits[1][i], other_tokens[1][i], current[1][i]);
         }
         for (i, plan) in plans.iter_mut().enumerate().take(tokens.len() - first) {
-            plan.by_document =
-                Proposal { index: plan.by_document.index + drawn[0][i].0, topic: drawn[0][i].1 };
-            let occurrence = tokens[(plan.by_word.index + drawn[1][i].0) as usize];
-            plan.by_word = Proposal { index: occurrence.token, topic: drawn[1][i].1 };
+            plan.document_proposal =
+                Proposal { index: plan.document_proposal.index + draws[0][i].0, topic: draws[0][i].1 };
+            let occurrence = tokens[(plan.word_proposal.index + draws[1][i].0) as usize];
+            plan.word_proposal = Proposal { index: occurrence.index, topic: draws[1][i].1 };
             plan.uniforms = [to_uniform(bits[2][i]), to_uniform(bits[3][i])];
-            for index in [plan.token.0, plan.by_document.index, plan.by_word.index] {
+            for index in [plan.token.index, plan.document_proposal.index, plan.word_proposal.index] {
                 prefetch(&topics[index as usize..]);
             }
         }

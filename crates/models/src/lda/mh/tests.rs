@@ -1,7 +1,7 @@
 //! Tests of the Metropolis-Hastings sampler against the exact posterior, and of its data structures.
 
 use super::super::{Config, Lda, Sampler};
-use super::counts::NONE;
+use super::counts::NO_TOPIC;
 use super::*;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Block, Contents, Data, Kind, Names, Shape};
@@ -50,21 +50,21 @@ fn data(blocks: &[&[Row]], words: usize) -> Data {
 /// Returns log p(w, z) for the assignments `topics`, up to a constant.
 fn log_joint(rows: &[Row], words: usize, config: &Config, topics: &[u16]) -> f64 {
     let (alpha, beta, k) = (config.alpha, config.beta, config.topics);
-    let (mut in_word, mut token, mut sum) = (vec![vec![0.0; k]; words], 0, 0.0);
+    let (mut word_topic_counts, mut token, mut sum) = (vec![vec![0.0; k]; words], 0, 0.0);
     for row in rows {
-        let mut in_document = vec![0.0; k];
+        let mut document_counts = vec![0.0; k];
         for (word, count) in *row {
             for _ in 0..*count {
-                in_document[usize::from(topics[token])] += 1.0;
-                in_word[*word as usize][usize::from(topics[token])] += 1.0;
+                document_counts[usize::from(topics[token])] += 1.0;
+                word_topic_counts[*word as usize][usize::from(topics[token])] += 1.0;
                 token += 1;
             }
         }
-        sum += in_document.iter().map(|count| lgamma(count + alpha)).sum::<f64>();
+        sum += document_counts.iter().map(|count| lgamma(count + alpha)).sum::<f64>();
     }
     for topic in 0..k {
-        sum += in_word.iter().map(|row| lgamma(row[topic] + beta)).sum::<f64>();
-        let total: f64 = in_word.iter().map(|row| row[topic]).sum();
+        sum += word_topic_counts.iter().map(|row| lgamma(row[topic] + beta)).sum::<f64>();
+        let total: f64 = word_topic_counts.iter().map(|row| row[topic]).sum();
         sum -= lgamma(total + words as f64 * beta);
     }
     sum
@@ -85,7 +85,7 @@ fn posterior(rows: &[Row], words: usize, config: &Config) -> Vec<f64> {
 
 /// Asserts that each assignment's frequency is within five standard errors of its posterior. The errors are
 /// estimated from 100 batch means, because consecutive sweeps are correlated.
-fn assert_exact(blocks: &[&[Row]], words: usize, config: &Config) {
+fn assert_frequencies_match_posterior(blocks: &[&[Row]], words: usize, config: &Config) {
     let (seed, batches, sweeps) = (3, 100, dunlin::rng::cases(800, 2_500) as u32);
     let exact = posterior(&blocks.concat(), words, config);
     let mut serial = Serial::<Lda>::new(config, data(blocks, words), 1, 1, seed).unwrap();
@@ -127,14 +127,14 @@ fn config(topics: usize, alpha: f64, beta: f64) -> Config {
 #[test]
 fn three_topic_frequencies_match_posterior() {
     let block: &[Row] = &[&[(0, 2), (1, 1)], &[(1, 1), (2, 1)], &[(0, 1)]];
-    assert_exact(&[block], 3, &config(3, 0.5, 0.3));
+    assert_frequencies_match_posterior(&[block], 3, &config(3, 0.5, 0.3));
 }
 
 /// With two blocks, a word's counts within a block differ from those in the table.
 #[test]
 fn two_block_frequencies_match_posterior() {
     let blocks: [&[Row]; 2] = [&[&[(0, 2), (1, 1)], &[(0, 1), (1, 1)]], &[&[(0, 1), (1, 2)]]];
-    assert_exact(&blocks, 2, &config(2, 0.4, 0.6));
+    assert_frequencies_match_posterior(&blocks, 2, &config(2, 0.4, 0.6));
 }
 
 #[test]
@@ -142,20 +142,20 @@ fn hashed_counts_match_reference_for_any_length() {
     for topics in [1u16, 5, 900, 65_535] {
         let lengths = [40, 0, 1, 1600, 65_540];
         let mut rng = stream(5, "counts-test", &[u64::from(topics)]);
-        let mut assigned: Vec<u16> = (0..67_181).map(|_| rng.below(usize::from(topics)) as u16).collect();
-        let mut counts = Counts::new(&lengths, &assigned, usize::from(topics));
+        let mut assignments: Vec<u16> = (0..67_181).map(|_| rng.below(usize::from(topics)) as u16).collect();
+        let mut counts = Counts::new(&lengths, &assignments, usize::from(topics));
         let mut start = 0;
         for (document, length) in lengths.into_iter().enumerate() {
             let span = counts.spans[document];
             assert_eq!((span.start as usize, span.length as usize), (start, length));
             // Move each token once, as a sweep does.
-            for topic in assigned[start..start + length].iter_mut().take(1600) {
+            for topic in assignments[start..start + length].iter_mut().take(1600) {
                 counts.decrement(span, *topic);
                 *topic = rng.below(usize::from(topics)) as u16;
                 counts.increment(span, *topic);
             }
             let mut expected = vec![0; usize::from(topics)];
-            let document_topics = &assigned[start..start + length];
+            let document_topics = &assignments[start..start + length];
             document_topics.iter().for_each(|topic| expected[usize::from(*topic)] += 1);
             let actual: Vec<u32> = (0..topics).map(|topic| counts.get(span, topic)).collect();
             assert_eq!(actual, expected, "seed 5, document {document}, {topics} topics");
@@ -167,22 +167,26 @@ fn hashed_counts_match_reference_for_any_length() {
 #[test]
 fn proposals_follow_token_and_topic_weights() {
     let mut rng = stream(6, "source-test", &[]);
-    for (others, current, weight) in [(0, 0, 0.1f32), (1, 1, 0.5), (7, 3, 2.0), (9, 0, 0.001)] {
+    for (other_tokens, current, weight) in [(0, 0, 0.1f32), (1, 1, 0.5), (7, 3, 2.0), (9, 0, 0.001)] {
         let distribution = plan::ProposalDistribution::new(weight, 5);
-        let (mut token_frequencies, mut topics, draws) = (vec![0.0; others as usize + 1], [0.0; 5], 100_000);
+        let (mut token_frequencies, mut topics, draws) =
+            (vec![0.0; other_tokens as usize + 1], [0.0; 5], 100_000);
         for _ in 0..draws {
-            match distribution.draw((rng.next() >> 32) as u32, others, current) {
-                (index, NONE) => token_frequencies[index as usize] += 1.0 / f64::from(draws),
+            match distribution.draw((rng.next() >> 32) as u32, other_tokens, current) {
+                (index, NO_TOPIC) => token_frequencies[index as usize] += 1.0 / f64::from(draws),
                 (_, topic) => topics[usize::from(topic)] += 1.0 / f64::from(draws),
             }
         }
-        let total_weight = f64::from(others) + 5.0 * f64::from(weight);
-        let near = |frequency: f64, weight: f64| (frequency - weight / total_weight).abs() < 0.008;
+        let total_weight = f64::from(other_tokens) + 5.0 * f64::from(weight);
+        let is_close = |frequency: f64, weight: f64| (frequency - weight / total_weight).abs() < 0.008;
         for (index, frequency) in token_frequencies.iter().enumerate() {
             let weight = f64::from(u8::from(index != current as usize));
-            assert!(near(*frequency, weight), "seed 6, {others} others, index {index}: {frequency}");
+            assert!(
+                is_close(*frequency, weight),
+                "seed 6, {other_tokens} others, index {index}: {frequency}"
+            );
         }
-        assert!(topics.iter().all(|frequency| near(*frequency, f64::from(weight))), "seed 6: {topics:?}");
+        assert!(topics.iter().all(|frequency| is_close(*frequency, f64::from(weight))), "seed 6: {topics:?}");
     }
 }
 
@@ -190,10 +194,10 @@ fn proposals_follow_token_and_topic_weights() {
 fn order_groups_all_tokens_by_word() {
     let documents = documents(&[&[(0, 2), (2, 3)], &[(2, 1)], &[(0, 1), (1, 1), (2, 2)]]);
     // Other cells have two tokens of the first document.
-    let order = Order::new(&documents, &[0, 7, 8]);
+    let order = TokensByWord::new(&documents, &[0, 7, 8]);
     let runs: Vec<(u32, u32, u32)> = order.runs.iter().map(|run| (run.word, run.first, run.end)).collect();
     assert_eq!(runs, [(0, 0, 3), (1, 3, 4), (2, 4, 10)]);
-    let tokens: Vec<u32> = order.tokens.iter().map(|token| token.token).collect();
+    let tokens: Vec<u32> = order.tokens.iter().map(|token| token.index).collect();
     assert_eq!(tokens, [0, 1, 8, 9, 2, 3, 4, 7, 10, 11]);
     assert!(order.has_len(10) && !order.has_len(0));
 }
