@@ -1,8 +1,8 @@
 //! Formats the output of `dunlin audit`: whether every sample was trained on exactly once per epoch, how the
 //! machines spent their time, and what they cost.
 
-use crate::format::{plural, row};
-use crate::ledger::{RunLedger, facts};
+use crate::format::{append_row, plural};
+use crate::ledger::{RunLedger, summary_rows};
 use dunlin_pipeline::audit::{Baseline, Bill, Seconds};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
@@ -17,7 +17,7 @@ pub struct CostAnalysis {
     /// The cost of the run, if prices are known.
     pub bill: Option<Bill>,
     /// The simulated results of other policies over the same time.
-    pub instead: Vec<Baseline>,
+    pub baselines: Vec<Baseline>,
     /// Explanations of any missing results.
     pub notes: Vec<String>,
 }
@@ -26,17 +26,17 @@ pub struct CostAnalysis {
 pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
     let mut text = String::new();
     let audit = &ledger.audit;
-    row(&mut text, "proof", &audit.proof.to_string());
-    for (name, value) in facts(ledger) {
-        row(&mut text, &name, &value);
+    append_row(&mut text, "proof", &audit.proof.to_string());
+    for (name, value) in summary_rows(ledger) {
+        append_row(&mut text, &name, &value);
     }
     if !audit.decisions.is_empty() {
         let changes = audit.decisions.iter().filter(|decision| decision.from != decision.to).count();
-        let all = plural(audit.decisions.len(), "decision");
-        row(
+        let decision_count = plural(audit.decisions.len(), "decision");
+        append_row(
             &mut text,
             "planner",
-            &format!("{all}, {changes} of which changed the layout; see --json for the reasons"),
+            &format!("{decision_count}, {changes} of which changed the layout; see --json for the reasons"),
         );
     }
     // Runs of the built-in models have no plan in their ledger, and do not record when each machine was
@@ -53,11 +53,11 @@ pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
         ); // Writing to a `String` cannot fail.
         append_baselines(&mut text, ledger, costs);
     }
-    let notes = ledger.notes();
-    if !notes.is_empty() || !costs.notes.is_empty() {
+    let ledger_warnings = ledger.warnings();
+    if !ledger_warnings.is_empty() || !costs.notes.is_empty() {
         text.push('\n');
     }
-    for note in notes.iter().chain(&costs.notes) {
+    for note in ledger_warnings.iter().chain(&costs.notes) {
         let _ = writeln!(text, "{note}");
     }
     text
@@ -65,45 +65,45 @@ pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
 
 /// Appends the machine time by activity, as totals and percentages.
 fn append_machine_time(text: &mut String, seconds: Seconds) {
-    let sum = seconds.sum();
-    if sum <= 0.0 {
+    let total_seconds = seconds.sum();
+    if total_seconds <= 0.0 {
         return;
     }
     let (unit, name) =
-        if sum < HOURS_THRESHOLD { (1.0, "machine-seconds") } else { (3600.0, "machine-hours") };
+        if total_seconds < HOURS_THRESHOLD { (1.0, "machine-seconds") } else { (3600.0, "machine-hours") };
     let _ = writeln!(
         text,
         "\n{name:<17} {:>10} {:>10} {:>10} {:>10} {:>10}",
         "useful", "repeated", "migrating", "waiting", "all"
     );
-    let values = seconds.each().into_iter().chain([sum]);
+    let values = seconds.each().into_iter().chain([total_seconds]);
     let (amounts, shares): (String, String) = values
-        .map(|part| (format!(" {:>10.2}", part / unit), format!(" {:>9.1}%", 100.0 * part / sum)))
+        .map(|part| (format!(" {:>10.2}", part / unit), format!(" {:>9.1}%", 100.0 * part / total_seconds)))
         .unzip();
     let _ = writeln!(text, "{:<17}{amounts}\n{:<17}{shares}", "", "");
 }
 
 /// Appends a comparison of this run with what other policies would have trained in the same time.
 fn append_baselines(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis) {
-    let (Some(bill), false) = (&costs.bill, costs.instead.is_empty()) else { return };
+    let (Some(bill), false) = (&costs.bill, costs.baselines.is_empty()) else { return };
     let elapsed = ledger.audit.running_seconds(f64::INFINITY);
     let _ = writeln!(
         text,
         "\n{:<32} {:>12} {:>10} {:>10} {:>10}",
         "in the same time", "samples", "samples/s", "$", "$/million"
     );
-    let mut line = |name: &str, samples: f64, dollars: f64| {
+    let mut append_line = |name: &str, samples: f64, dollars: f64| {
         let per_million = if samples > 0.0 { format_dollars(1e6 * dollars / samples) } else { "-".into() };
-        let speed = if elapsed > 0.0 { samples / elapsed } else { 0.0 };
+        let throughput = if elapsed > 0.0 { samples / elapsed } else { 0.0 };
         let _ = writeln!(
             text,
-            "{name:<32} {samples:>12.0} {speed:>10.1} {:>10} {per_million:>10}",
+            "{name:<32} {samples:>12.0} {throughput:>10.1} {:>10} {per_million:>10}",
             format_dollars(dollars)
         );
     };
-    line("this run", ledger.audit.samples() as f64, bill.sum());
-    for baseline in &costs.instead {
-        line(&format!("{} ({})", baseline.about, baseline.policy), baseline.samples, baseline.dollars);
+    append_line("this run", ledger.audit.samples() as f64, bill.sum());
+    for baseline in &costs.baselines {
+        append_line(&format!("{} ({})", baseline.about, baseline.policy), baseline.samples, baseline.dollars);
     }
     let _ = writeln!(
         text,
@@ -121,6 +121,6 @@ fn format_dollars(dollars: f64) -> String {
 pub fn to_json(ledger: &RunLedger, costs: &CostAnalysis) -> Value {
     let mut object = ledger.to_json();
     object["dollars"] = json!(costs.bill);
-    object["instead"] = json!(costs.instead);
+    object["instead"] = json!(costs.baselines);
     object
 }

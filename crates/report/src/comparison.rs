@@ -27,7 +27,7 @@ pub struct Row {
 #[non_exhaustive]
 pub struct Target {
     metric: String,
-    at_most: bool,
+    lower_is_better: bool,
     /// The target value, or `None` if no strategy finished.
     value: Option<f64>,
 }
@@ -49,15 +49,15 @@ impl Row {
 }
 
 impl Target {
-    /// Creates a target that is reached when `metric` is at most `value`, or at least `value` if `at_most`
-    /// is false.
-    pub fn new(metric: String, at_most: bool, value: Option<f64>) -> Target {
-        Target { metric, at_most, value }
+    /// Creates a target that is reached when `metric` is at most `value`, or at least `value` if
+    /// `lower_is_better` is false.
+    pub fn new(metric: String, lower_is_better: bool, value: Option<f64>) -> Target {
+        Target { metric, lower_is_better, value }
     }
 
     /// Formats the target, such as "test_rmse <= 0.93".
     fn describe(&self) -> String {
-        let sign = if self.at_most { "<=" } else { ">=" };
+        let sign = if self.lower_is_better { "<=" } else { ">=" };
         match self.value {
             Some(value) => format!("{} {sign} {value:.6}", self.metric),
             None => self.metric.clone(),
@@ -65,9 +65,10 @@ impl Target {
     }
 
     /// Returns the seconds and epochs at the first evaluation that reaches the target.
-    fn reached(&self, run_state: &RunState) -> Option<(f64, usize)> {
+    fn first_reached(&self, run_state: &RunState) -> Option<(f64, usize)> {
         let value = self.value?;
-        let reaches_target = |actual: f64| if self.at_most { actual <= value } else { actual >= value };
+        let reaches_target =
+            |actual: f64| if self.lower_is_better { actual <= value } else { actual >= value };
         let mut evaluations = run_state.evaluations.iter();
         let first = evaluations
             .find(|evaluation| evaluation.metrics.get(&self.metric).is_some_and(|v| reaches_target(*v)))?;
@@ -76,12 +77,12 @@ impl Target {
 }
 
 /// Returns the mean staleness over the reads of all tables.
-fn staleness(outcome: &Outcome) -> Option<f64> {
-    let mut all = BTreeMap::<i64, u64>::new();
+fn mean_staleness(outcome: &Outcome) -> Option<f64> {
+    let mut histogram = BTreeMap::<i64, u64>::new();
     for (clocks, count) in outcome.report.staleness.values().flatten() {
-        *all.entry(*clocks).or_default() += count;
+        *histogram.entry(*clocks).or_default() += count;
     }
-    mean_and_variance(&all).map(|(mean, _)| mean)
+    mean_and_variance(&histogram).map(|(mean, _)| mean)
 }
 
 impl Comparison {
@@ -97,7 +98,7 @@ impl Comparison {
 
     /// Returns the comparison as an HTML document.
     pub fn to_html(&self) -> String {
-        html::page(self)
+        html::render(self)
     }
 
     /// Returns the column headers.
@@ -123,9 +124,11 @@ impl Comparison {
     /// Returns the table rows. A failed strategy has its error in the last column.
     fn cells(&self) -> Vec<Vec<String>> {
         let cells = |row: &Row| {
-            let time =
-                self.target.reached(&row.run_state).map_or("not reached".into(), |(s, _)| format!("{s:.3}"));
-            let rest = match &row.outcome {
+            let time = self
+                .target
+                .first_reached(&row.run_state)
+                .map_or("not reached".into(), |(seconds, _)| format!("{seconds:.3}"));
+            let result_cells = match &row.outcome {
                 Ok(outcome) => vec![
                     outcome
                         .metrics
@@ -135,27 +138,28 @@ impl Comparison {
                     format!("{:.3}", outcome.seconds),
                     format!("{:.3}", outcome.blocked_seconds),
                     format!("{:.3}", outcome.bytes_sent as f64 / 1e6),
-                    staleness(outcome).map_or("-".into(), |mean| format!("{mean:.3}")),
+                    mean_staleness(outcome).map_or("-".into(), |mean| format!("{mean:.3}")),
                     reason_in_words(&outcome.reason).to_string(),
                 ],
                 Err(error) => {
                     let (epochs, seconds) = row.run_state.elapsed();
-                    let mut rest = vec!["-".to_string(), format!("{epochs:.0}"), format!("{seconds:.3}")];
-                    rest.extend(["-", "-", "-"].map(String::from));
-                    rest.push(format!(
+                    let mut result_cells =
+                        vec!["-".to_string(), format!("{epochs:.0}"), format!("{seconds:.3}")];
+                    result_cells.extend(["-", "-", "-"].map(String::from));
+                    result_cells.push(format!(
                         "{}: {error}",
                         if matches!(error, Error::Diverged(_)) { "diverged" } else { "failed" }
                     ));
-                    rest
+                    result_cells
                 }
             };
-            [row.strategy.clone(), time].into_iter().chain(rest).collect()
+            [row.strategy.clone(), time].into_iter().chain(result_cells).collect()
         };
         self.rows.iter().map(cells).collect()
     }
 
     /// Returns the subtitle, which states the target.
-    fn describe(&self) -> String {
+    fn subtitle(&self) -> String {
         let time = if self.time_unit == "seconds" { "" } else { "; times are simulated" };
         format!("target: {}{time}", self.target.describe())
     }
@@ -178,22 +182,22 @@ impl Comparison {
             row.iter().enumerate().map(cell).collect::<Vec<_>>().join("  ") + "\n"
         };
         let lines: String = [&headers].into_iter().chain(&cells).map(line).collect();
-        format!("{}\n{}\n\n{lines}", self.title, self.describe())
+        format!("{}\n{}\n\n{lines}", self.title, self.subtitle())
     }
 
     /// Returns the comparison as one JSON object.
     pub fn to_json(&self) -> Value {
         let row = |row: &Row| {
-            let reached = self.target.reached(&row.run_state);
+            let first_reached = self.target.first_reached(&row.run_state);
             let mut object = json!({
                 "strategy": row.strategy,
-                "seconds_to_target": reached.map(|reached| reached.0),
-                "epochs_to_target": reached.map(|reached| reached.1),
+                "seconds_to_target": first_reached.map(|(seconds, _)| seconds),
+                "epochs_to_target": first_reached.map(|(_, epochs)| epochs),
             });
             match &row.outcome {
                 Ok(outcome) => {
                     object["outcome"] = json!(outcome);
-                    object["mean_staleness"] = json!(staleness(outcome));
+                    object["mean_staleness"] = json!(mean_staleness(outcome));
                 }
                 Err(error) => object["error"] = json!(error.to_string()),
             }
@@ -202,7 +206,7 @@ impl Comparison {
         json!({
             "about": self.title,
             "virtual_time": self.time_unit != "seconds",
-            "target": {"metric": self.target.metric, "at_most": self.target.at_most, "value": self.target.value},
+            "target": {"metric": self.target.metric, "at_most": self.target.lower_is_better, "value": self.target.value},
             "strategies": self.rows.iter().map(row).collect::<Vec<_>>(),
         })
     }
@@ -221,7 +225,7 @@ mod tests {
             outcome,
             run_state: RunState::default(),
         });
-        let target = Target { metric: "test_rmse".into(), at_most: true, value: Some(0.9) };
+        let target = Target { metric: "test_rmse".into(), lower_is_better: true, value: Some(0.9) };
         let comparison = Comparison { title: "t".into(), time_unit: "seconds", rows: rows.into(), target };
         let text = comparison.to_text();
         let lines: Vec<&str> = text.lines().collect();

@@ -37,7 +37,7 @@ pub fn lane_migration(
 }
 
 /// Formats a number with the SI prefix k, M or G.
-pub fn quantity(value: f64) -> String {
+pub fn with_si_prefix(value: f64) -> String {
     match value {
         v if v >= 1e9 => format!("{:.1} G", v / 1e9),
         v if v >= 1e6 => format!("{:.1} M", v / 1e6),
@@ -57,7 +57,7 @@ pub fn duration(seconds: f64) -> String {
 }
 
 /// Formats a metric with six decimals, or in scientific notation if it would round to zero.
-pub fn figure(value: f64) -> String {
+pub fn metric_value(value: f64) -> String {
     if value != 0.0 && value.abs() < 5e-7 { format!("{value:.2e}") } else { format!("{value:.6}") }
 }
 
@@ -67,7 +67,7 @@ pub fn file_list(source: &str) -> String {
 }
 
 /// Appends a row with a name and a value.
-pub(crate) fn row(text: &mut String, name: &str, value: &str) {
+pub(crate) fn append_row(text: &mut String, name: &str, value: &str) {
     let _ = writeln!(text, "{name:<28} {}", printable(value)); // writing to a String cannot fail
 }
 

@@ -57,7 +57,7 @@ impl Page {
     }
 
     /// Adds a paragraph.
-    pub(crate) fn text(&mut self, class: &str, text: &str) {
+    pub(crate) fn paragraph(&mut self, class: &str, text: &str) {
         let _ = write!(self.body, "<p class=\"{class}\">{}</p>", escape(text)); // writing to a String cannot fail
     }
 
@@ -93,7 +93,7 @@ impl Page {
     pub(crate) fn chart(&mut self, title: &str, curves: &[Curve]) {
         let chart = self.charts.len();
         let downsampled: Vec<Vec<(f64, f64, f64)>> = curves.iter().map(Curve::downsampled).collect();
-        let mut drawings = String::new();
+        let mut svgs = String::new();
         for (by_epochs, x) in [(false, "seconds"), (true, "epochs")] {
             let line = |(style, points): (usize, &Vec<(f64, f64, f64)>)| Line {
                 style,
@@ -102,7 +102,7 @@ impl Page {
             let lines: Vec<Line> = downsampled.iter().enumerate().map(line).collect();
             let x_name = if by_epochs { "epochs" } else { self.time_unit };
             for (log, y) in [(false, "linear"), (true, "log")] {
-                drawings += &svg::lines(&lines, x_name, log, &format!("x-{x} y-{y}"), chart);
+                svgs += &svg::line_chart(&lines, x_name, log, &format!("x-{x} y-{y}"), chart);
             }
         }
         let names: Vec<(&str, String)> = curves
@@ -112,27 +112,27 @@ impl Page {
             .collect();
         let _ = write!(
             self.body,
-            "<figure><figcaption>{}</figcaption>{}<div class=\"drawing\">{drawings}<div class=\"tip\" hidden></div></div></figure>",
+            "<figure><figcaption>{}</figcaption>{}<div class=\"drawing\">{svgs}<div class=\"tip\" hidden></div></div></figure>",
             escape(title),
             line_legend(&names)
         );
-        self.charts.push(data(curves, &downsampled));
+        self.charts.push(tooltip_data(curves, &downsampled));
     }
 
-    /// Adds a figure with a title and a legend. `parts` lists the legend entries in the order of their CSS
+    /// Adds a figure with a title and a legend. `legend_entries` must be in the order of their CSS
     /// classes.
-    pub(crate) fn figure(&mut self, title: &str, parts: &[&str], drawing: &str) {
+    pub(crate) fn figure(&mut self, title: &str, legend_entries: &[&str], svg_markup: &str) {
         let mut legend = String::new();
-        for (class, part) in parts.iter().enumerate() {
+        for (class, entry) in legend_entries.iter().enumerate() {
             let _ = write!(
                 legend,
                 "<span><svg class=\"key\" viewBox=\"0 0 12 12\"><rect class=\"b{class}\" width=\"12\" height=\"12\"></rect></svg>{}</span>",
-                escape(part)
+                escape(entry)
             );
         }
         let _ = write!(
             self.body,
-            "<figure><figcaption>{}</figcaption><div class=\"legend\">{legend}</div>{drawing}</figure>",
+            "<figure><figcaption>{}</figcaption><div class=\"legend\">{legend}</div>{svg_markup}</figure>",
             escape(title)
         );
     }
@@ -172,14 +172,14 @@ impl Page {
     /// Returns the complete HTML document.
     pub(crate) fn finish(self) -> String {
         // A script element ends at the first "</script", even inside a string.
-        let data = Value::Array(self.charts).to_string().replace('<', "\\u003c");
+        let tooltip_data = Value::Array(self.charts).to_string().replace('<', "\\u003c");
         format!(
             "<!doctype html>\n<html lang=\"en\" data-x=\"seconds\" data-y=\"linear\" data-unit=\"{}\" data-count=\"{}\"><head><meta charset=\"utf-8\">\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
              <meta name=\"color-scheme\" content=\"light dark\">\
              <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'\">\
              <title>{}</title>\n<style>\n{STYLE}</style></head>\n<body><main>{}</main>\n\
-             <script type=\"application/json\" id=\"charts\">{data}</script>\n<script>\n{SCRIPT}</script>\n</body></html>\n",
+             <script type=\"application/json\" id=\"charts\">{tooltip_data}</script>\n<script>\n{SCRIPT}</script>\n</body></html>\n",
             escape(self.coordinate_labels.0),
             escape(self.coordinate_labels.1),
             escape(&self.title),
@@ -201,9 +201,10 @@ fn line_legend(names: &[(&str, String)]) -> String {
 }
 
 /// Returns the chart data for the tooltip script. Non-finite numbers become null.
-fn data(curves: &[Curve], downsampled: &[Vec<(f64, f64, f64)>]) -> Value {
+fn tooltip_data(curves: &[Curve], downsampled: &[Vec<(f64, f64, f64)>]) -> Value {
     let curve = |(curve, points): (&Curve, &Vec<(f64, f64, f64)>)| {
-        let column = |pick: fn(&(f64, f64, f64)) -> f64| points.iter().map(pick).collect::<Vec<f64>>();
+        let column =
+            |coordinate: fn(&(f64, f64, f64)) -> f64| points.iter().map(coordinate).collect::<Vec<f64>>();
         json!({
             "name": curve.name,
             "seconds": column(|point| point.0),
@@ -225,7 +226,7 @@ mod tests {
     fn all_input_is_escaped() {
         let malicious = "</script><script>alert(1)</script>\"'&";
         let mut page = Page::new(malicious, "seconds");
-        page.text("note", malicious);
+        page.paragraph("note", malicious);
         page.heading(malicious);
         page.chart(
             malicious,
@@ -234,7 +235,7 @@ mod tests {
         page.figure(
             malicious,
             &["compute"],
-            &svg::stacked(&[(malicious.into(), vec![1.0])], &["compute"], "seconds"),
+            &svg::stacked_bars(&[(malicious.into(), vec![1.0])], &["compute"], "seconds"),
         );
         page.table(&[malicious], &[vec![malicious.into()]]);
         page.begin_details(malicious);

@@ -1,7 +1,7 @@
 //! Loads and formats the ledger of a spot run, which is the log of its machines, layouts and steps.
 //! Unreadable lines are skipped.
 
-use crate::format::{duration, figure, plural, row};
+use crate::format::{append_row, duration, metric_value, plural};
 use crate::html::Page;
 use crate::timeline::{self, activity_name};
 use dunlin::comm::time::unix_time;
@@ -20,7 +20,7 @@ pub struct RunLedger {
     /// The machines, steps and decisions reconstructed from the entries.
     pub audit: Audit,
     /// The one-based numbers of the unreadable lines.
-    damaged: Vec<usize>,
+    invalid_lines: Vec<usize>,
 }
 
 impl RunLedger {
@@ -30,25 +30,25 @@ impl RunLedger {
     /// Returns an error if the file cannot be read, and [`Error::Data`] if it has lines but none of them is
     /// valid.
     pub fn read(directory: &Path) -> Result<Option<RunLedger>> {
-        let Some(Read { lines, damaged }) = ledger::read(directory)? else { return Ok(None) };
-        if lines.is_empty() && !damaged.is_empty() {
+        let Some(Read { lines, damaged: invalid_lines }) = ledger::read(directory)? else { return Ok(None) };
+        if lines.is_empty() && !invalid_lines.is_empty() {
             return Err(Error::Data(format!(
                 "{}: none of its lines ({}) is a valid ledger entry for this version",
                 directory.join(ledger::FILE).display(),
-                damaged.len()
+                invalid_lines.len()
             )));
         }
-        Ok(Some(RunLedger { audit: Audit::of(&lines), lines, damaged }))
+        Ok(Some(RunLedger { audit: Audit::of(&lines), lines, invalid_lines }))
     }
 
     /// Returns warnings about unreadable lines.
-    pub(crate) fn notes(&self) -> Vec<String> {
-        let [first, ..] = self.damaged[..] else { return Vec::new() };
-        let lines = if self.damaged.len() == 1 { "line" } else { "lines" };
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let [first, ..] = self.invalid_lines[..] else { return Vec::new() };
+        let lines = if self.invalid_lines.len() == 1 { "line" } else { "lines" };
         vec![format!(
             "ledger.jsonl: skipped {} {lines}, starting at line {first}: truncated, still being \
              written, or from another version",
-            self.damaged.len()
+            self.invalid_lines.len()
         )]
     }
 
@@ -61,7 +61,7 @@ impl RunLedger {
     pub fn to_json(&self) -> Value {
         let mut object = json!(self.audit);
         object["machine_seconds"] = json!(self.audit.seconds());
-        object["damaged_lines"] = json!(self.damaged);
+        object["damaged_lines"] = json!(self.invalid_lines);
         object
     }
 }
@@ -72,38 +72,38 @@ const RECENT_EVENTS: usize = 10;
 const MAX_ROWS: usize = 2000;
 
 /// Returns the configuration and state of the run as name-value pairs.
-pub(crate) fn facts(ledger: &RunLedger) -> Vec<(String, String)> {
+pub(crate) fn summary_rows(ledger: &RunLedger) -> Vec<(String, String)> {
     let audit = &ledger.audit;
-    let mut facts = vec![("state".to_string(), state(ledger))];
-    let mut fact = |name: &str, value: String| facts.push((name.into(), value));
-    fact("time", duration(audit.running_seconds(f64::INFINITY)));
+    let mut summary_rows = vec![("state".to_string(), describe_status(ledger))];
+    let mut add_row = |name: &str, value: String| summary_rows.push((name.into(), value));
+    add_row("time", duration(audit.running_seconds(f64::INFINITY)));
     if let Some(plan) = &audit.plan {
         let seed = plan.seed.map_or("unshuffled".into(), |seed| format!("seed {seed}"));
-        fact("data", format!("{} samples, {} per step, {seed}", plan.samples, plan.batch));
+        add_row("data", format!("{} samples, {} per step, {seed}", plan.samples, plan.batch));
         let epochs = audit.steps.len() as f64 / plan.steps_per_epoch().max(1) as f64;
-        fact("steps", format!("{} of {}, {epochs:.1} epochs", audit.steps.len(), plan.steps));
+        add_row("steps", format!("{} of {}, {epochs:.1} epochs", audit.steps.len(), plan.steps));
     }
     if let Some(last) = audit.steps.last() {
-        fact("loss", figure(last.loss));
+        add_row("loss", metric_value(last.loss));
     }
     if let Some(last) = audit.layouts.last() {
-        fact("layout", format!("{}: {}", last.layout, last.why));
+        add_row("layout", format!("{}: {}", last.layout, last.why));
     }
     let active = audit.machines.iter().filter(|machine| machine.end == End::There).count();
     let departed = || audit.machines.iter().filter(|machine| matches!(machine.end, End::Gone { .. }));
-    let noticed = departed().filter(|machine| machine.noticed.is_some()).count();
+    let preempted = departed().filter(|machine| machine.noticed.is_some()).count();
     let joined = plural(audit.machines.len(), "machine");
-    fact(
+    add_row(
         "machines",
         format!(
-            "{active} active; {joined} joined, {} left ({noticed} after a preemption notice)",
+            "{active} active; {joined} joined, {} left ({preempted} after a preemption notice)",
             departed().count()
         ),
     );
-    facts
+    summary_rows
 }
 
-fn state(ledger: &RunLedger) -> String {
+fn describe_status(ledger: &RunLedger) -> String {
     match (ledger.audit.ended.as_deref(), ledger.lines.last()) {
         (Some("steps"), _) => "finished: all steps completed".into(),
         (Some("epochs" | "epochs_used_up"), _) => "finished: all epochs completed".into(),
@@ -111,26 +111,26 @@ fn state(ledger: &RunLedger) -> String {
         (Some(reason), _) => reason.into(),
         (None, None) => "no events yet".into(),
         (None, Some(last)) => {
-            let ago = duration((unix_time() - last.at).max(0.0));
-            format!("no end recorded: still running or killed; the last entry is {ago} old")
+            let age = duration((unix_time() - last.at).max(0.0));
+            format!("no end recorded: still running or killed; the last entry is {age} old")
         }
     }
 }
 
 /// Returns the text report for a run that has only a ledger.
-pub(crate) fn table(ledger: &RunLedger) -> String {
+pub(crate) fn to_text(ledger: &RunLedger) -> String {
     let mut text = String::new();
-    for (name, value) in facts(ledger) {
-        row(&mut text, &name, &value);
+    for (name, value) in summary_rows(ledger) {
+        append_row(&mut text, &name, &value);
     }
-    text + &machines(ledger)
+    text + &machines_to_text(ledger)
 }
 
 /// Formats ledger warnings, the active machines and the most recent events.
-pub(crate) fn machines(ledger: &RunLedger) -> String {
+pub(crate) fn machines_to_text(ledger: &RunLedger) -> String {
     let mut text = String::new();
-    for note in ledger.notes() {
-        row(&mut text, "warning", &note);
+    for warning in ledger.warnings() {
+        append_row(&mut text, "warning", &warning);
     }
     let active: Vec<_> = ledger.audit.machines.iter().filter(|machine| machine.end == End::There).collect();
     if !active.is_empty() {
@@ -140,7 +140,7 @@ pub(crate) fn machines(ledger: &RunLedger) -> String {
         let activity = machine.uses.last().map_or("just joined", |span| activity_name(span.on));
         let zone = machine.zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
         let preemption = if machine.noticed.is_some() { ", being preempted" } else { "" };
-        row(
+        append_row(
             &mut text,
             &format!("{:>6}", machine.worker),
             &format!("{}{zone}: {activity}{preemption}", machine.host),
@@ -151,7 +151,7 @@ pub(crate) fn machines(ledger: &RunLedger) -> String {
         text.push_str("\nrecent events\n");
     }
     for (time, description) in &events_by_time[events_by_time.len().saturating_sub(RECENT_EVENTS)..] {
-        row(&mut text, &format!("{time:>10}"), description);
+        append_row(&mut text, &format!("{time:>10}"), description);
     }
     text
 }
@@ -182,35 +182,38 @@ fn describe_event(ledger: &RunLedger, event: &Event) -> Option<String> {
 }
 
 /// Returns the HTML report for a run that has only a ledger.
-pub(crate) fn page(name: &str, ledger: &RunLedger) -> String {
+pub(crate) fn to_html(name: &str, ledger: &RunLedger) -> String {
     let mut page = Page::new(name, "seconds");
-    page.text("muted", &state(ledger));
-    page.text("muted", &format!("Proof: {}", ledger.audit.proof));
-    section(&mut page, ledger);
+    page.paragraph("muted", &describe_status(ledger));
+    page.paragraph("muted", &format!("Proof: {}", ledger.audit.proof));
+    add_activity_section(&mut page, ledger);
     page.heading("Run details");
-    page.table(&[], &facts(ledger).into_iter().map(|(name, value)| vec![name, value]).collect::<Vec<_>>());
+    page.table(
+        &[],
+        &summary_rows(ledger).into_iter().map(|(name, value)| vec![name, value]).collect::<Vec<_>>(),
+    );
     page.finish()
 }
 
 /// Adds the section on machine activity to an HTML report.
-pub(crate) fn section(page: &mut Page, ledger: &RunLedger) {
-    for note in ledger.notes() {
-        page.text("note", &note);
+pub(crate) fn add_activity_section(page: &mut Page, ledger: &RunLedger) {
+    for warning in ledger.warnings() {
+        page.paragraph("note", &warning);
     }
     page.heading("Machine activity");
     let seconds = ledger.audit.seconds();
     if seconds.sum() > 0.0 {
         let mut shares = String::from("Share of machine time:");
         for (activity, activity_seconds) in Use::ALL.into_iter().zip(seconds.each()) {
-            let comma = if activity == Use::Useful { "" } else { "," };
+            let separator = if activity == Use::Useful { "" } else { "," };
             let _ = write!(
                 shares,
-                "{comma} {:.1} % {}",
+                "{separator} {:.1} % {}",
                 100.0 * activity_seconds / seconds.sum(),
                 activity_name(activity)
             ); // Writing to a `String` cannot fail.
         }
-        page.text("muted", &shares);
+        page.paragraph("muted", &shares);
         let title = "Machines over time (▼ preemption notice, ✕ left or failed)";
         page.figure(title, &Use::ALL.map(activity_name), &timeline::draw(&ledger.audit));
     }

@@ -4,7 +4,8 @@
 //! finished runs. Start with [`RunReport`]. The other reports cover strategy comparisons
 //! ([`comparison`]), spot costs ([`audit`]), availability traces ([`trace`]), policy replays
 //! ([`replay`]), layout decisions ([`plan`]) and simulated throughput ([`profile`]).
-//! [`predictions`] prints the output of trained models. HTML reports are single files with no external resources.
+//! [`predictions`] prints the output of trained models. HTML reports are single files with no external
+//! resources.
 
 pub mod audit;
 pub mod comparison;

@@ -7,27 +7,27 @@ use serde_json::{Value, json};
 
 /// A layout decision with the settings that produced it.
 pub struct PlanReport<'a> {
-    next: &'a NextLayout,
+    next_layout: &'a NextLayout,
     policy: &'a str,
-    costs: &'a CostModel,
+    cost_model: &'a CostModel,
     notice: Notice,
 }
 
 impl<'a> PlanReport<'a> {
-    /// Creates a report on the decision `next` of the policy called `policy`.
+    /// Creates a report on the decision `next_layout` of the policy called `policy`.
     pub fn new(
-        next: &'a NextLayout,
+        next_layout: &'a NextLayout,
         policy: &'a str,
-        costs: &'a CostModel,
+        cost_model: &'a CostModel,
         notice: Notice,
     ) -> PlanReport<'a> {
-        PlanReport { next, policy, costs, notice }
+        PlanReport { next_layout, policy, cost_model, notice }
     }
 
     /// Returns the layout change, its reason and any forecast as lines of text.
     pub fn to_text(&self) -> String {
-        let NextLayout { current, machines, decision, .. } = self.next;
-        let profile = self.costs.profile();
+        let NextLayout { current, machines, decision, .. } = self.next_layout;
+        let profile = self.cost_model.profile();
         let rate = profile.samples_per_second(decision.layout);
         let gpu_layout = match profile.gpus() {
             1 => String::new(),
@@ -49,12 +49,12 @@ impl<'a> PlanReport<'a> {
 
     /// Returns the report as one JSON object.
     pub fn to_json(&self) -> Value {
-        let NextLayout { current, machines, decision, .. } = self.next;
-        let profile = self.costs.profile();
+        let NextLayout { current, machines, decision, .. } = self.next_layout;
+        let profile = self.cost_model.profile();
         json!({
             "model": profile.name,
             "notice": self.notice.word(),
-            "rules": self.costs.rules().word(),
+            "rules": self.cost_model.rules().word(),
             "policy": self.policy,
             "gpus": profile.gpus(),
             "machines": machines,

@@ -6,7 +6,7 @@ use dunlin::algorithm::metadata::Predicted;
 use dunlin::data::{Batches, IdRows, Notes, push_f32, tsv_cell};
 use dunlin::model::{EncodedRows, Predictor, SavedModel};
 use dunlin::{Error, Result};
-use dunlin_models::ranking::Scored;
+use dunlin_models::ranking::ScoredItem;
 use dunlin_os::fs::AtomicFile;
 use serde_json::json;
 use std::io::{BufWriter, Stdout, Write};
@@ -32,25 +32,25 @@ pub enum PredictionFormat {
 pub struct PredictionInput {
     data: Batches,
     /// The ascending indices of the input rows that were dropped.
-    dropped: Vec<u64>,
+    dropped_rows: Vec<u64>,
     ids: Option<IdRows>,
 }
 
 impl PredictionInput {
     /// Combines `data` with the `notes` from reading it and the `ids` to copy to the output.
     pub fn new(data: Batches, notes: Notes, ids: Option<IdRows>) -> PredictionInput {
-        PredictionInput { data, dropped: notes.left_out, ids }
+        PredictionInput { data, dropped_rows: notes.left_out, ids }
     }
 }
 
-/// Returns the index in the input file of the row with index `row` among those that were not `dropped`.
-fn input_row(dropped: &[u64], row: usize) -> u64 {
+/// Returns the index in the input file of the row with index `row` among those that were not `dropped_rows`.
+fn input_row(dropped_rows: &[u64], row: usize) -> u64 {
     // Binary search for the number of dropped rows that precede `row`. Dropped row k is preceded by
-    // `dropped[k] - k` rows that were kept.
-    let (mut low, mut high) = (0, dropped.len());
+    // `dropped_rows[k] - k` rows that were kept.
+    let (mut low, mut high) = (0, dropped_rows.len());
     while low < high {
         let middle = low.midpoint(high);
-        if dropped[middle] as usize - middle <= row { low = middle + 1 } else { high = middle }
+        if dropped_rows[middle] as usize - middle <= row { low = middle + 1 } else { high = middle }
     }
     (row + low) as u64
 }
@@ -65,27 +65,27 @@ pub struct PredictionFormatter<'a> {
     label_cells: Vec<String>,
     /// The offset that was subtracted from the targets for training, and is added back to the predictions. If
     /// it is not zero, the sums are computed and printed in double precision.
-    origin: f64,
+    target_offset: f64,
 }
 
 impl<'a> PredictionFormatter<'a> {
     /// Creates a formatter for the predictions of `predictor`.
     pub fn new(predictor: &'a Predictor) -> PredictionFormatter<'a> {
-        let (saved, shape) = (predictor.model(), &predictor.model().card.shape);
+        let (saved_model, shape) = (predictor.model(), &predictor.model().card.shape);
         let labels: Vec<String> =
-            (0..shape.classes.len()).map(|class| saved.names.class_name(shape, class)).collect();
+            (0..shape.classes.len()).map(|class| saved_model.names.class_name(shape, class)).collect();
         let label_cells = labels.iter().map(|label| tsv_cell(label).into_owned()).collect();
         PredictionFormatter {
             predictor,
-            predicted: saved.predicted(),
+            predicted: saved_model.predicted(),
             labels,
             label_cells,
-            origin: saved.target_origin(),
+            target_offset: saved_model.target_origin(),
         }
     }
 
-    /// Writes one row for each row of `input` to the file `output`, or to standard output. The file is Parquet if
-    /// its name ends in `.parquet`. A regular file appears only when it is complete.
+    /// Writes one row for each row of `input` to the file `output`, or to standard output. The file is
+    /// Parquet if its name ends in `.parquet`. A regular file appears only when it is complete.
     ///
     /// # Errors
     /// Returns the model's error, or [`Error::Io`] if the output cannot be written.
@@ -109,7 +109,7 @@ impl<'a> PredictionFormatter<'a> {
             false => self.write_text(input, format, file, &context),
         };
         // Write directly to a device, a pipe or a symbolic link, because an atomic rename would replace it.
-        if std::fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
+        if std::fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
             return write(&mut std::fs::File::create(path).map_err(Error::io(&context))?);
         }
         let mut file = AtomicFile::create(path).map_err(Error::io(&context))?;
@@ -124,16 +124,18 @@ impl<'a> PredictionFormatter<'a> {
         out: &mut dyn Write,
         context: &str,
     ) -> Result<()> {
-        let PredictionInput { data, dropped, mut ids } = input;
+        let PredictionInput { data, dropped_rows, mut ids } = input;
         let encode = |row: usize, values: &[f32], line: &mut Vec<u8>| {
             match format {
                 PredictionFormat::Labels => {
-                    line.extend(self.most_likely(values).replace(char::is_control, " ").bytes())
+                    line.extend(self.most_likely_label(values).replace(char::is_control, " ").bytes())
                 }
                 PredictionFormat::Json => {
                     // Writing to a vector cannot fail.
-                    let _ =
-                        serde_json::to_writer(&mut *line, &self.to_json(input_row(&dropped, row), values));
+                    let _ = serde_json::to_writer(
+                        &mut *line,
+                        &self.to_json(input_row(&dropped_rows, row), values),
+                    );
                 }
                 PredictionFormat::Table if self.predicted.is_of_classes() => {
                     let (class, score) = best_class(values);
@@ -169,15 +171,19 @@ impl<'a> PredictionFormatter<'a> {
             if index > 0 {
                 line.push(b'\t');
             }
-            match self.origin == 0.0 {
+            match self.target_offset == 0.0 {
                 true => push_f32(line, value + 0.0), // Adding zero removes the sign of −0.
-                false => line.extend((self.origin + f64::from(*value)).to_string().bytes()),
+                false => line.extend((self.target_offset + f64::from(*value)).to_string().bytes()),
             }
         }
     }
 
-    fn json(&self, value: f32) -> serde_json::Value {
-        if self.origin == 0.0 { f32_to_json(value + 0.0) } else { (self.origin + f64::from(value)).into() }
+    fn value_to_json(&self, value: f32) -> serde_json::Value {
+        if self.target_offset == 0.0 {
+            f32_to_json(value + 0.0)
+        } else {
+            (self.target_offset + f64::from(value)).into()
+        }
     }
 
     /// Lists the class labels in order, unless there are too many to read.
@@ -195,12 +201,12 @@ impl<'a> PredictionFormatter<'a> {
         match self.predicted {
             Predicted::Classes => vec!["label".into(), "probability".into()],
             Predicted::Margins => vec!["label".into(), "margin".into()],
-            _ => (0..count).map(|index| self.name(index, count)).collect(),
+            _ => (0..count).map(|index| self.value_name(index, count)).collect(),
         }
     }
 
     /// Returns the name of value `index` out of `count`.
-    fn name(&self, index: usize, count: usize) -> String {
+    fn value_name(&self, index: usize, count: usize) -> String {
         match self.predicted {
             Predicted::Classes | Predicted::Margins if count == self.labels.len() => {
                 self.labels[index].clone()
@@ -212,19 +218,19 @@ impl<'a> PredictionFormatter<'a> {
         }
     }
 
-    fn most_likely(&self, values: &[f32]) -> &str {
+    fn most_likely_label(&self, values: &[f32]) -> &str {
         self.labels.get(best_class(values).0).map_or("", String::as_str)
     }
 
     fn to_json(&self, row: u64, values: &[f32]) -> serde_json::Value {
         let mut values_by_name = serde_json::Map::new();
         for (index, value) in values.iter().enumerate() {
-            values_by_name.insert(self.name(index, values.len()), self.json(*value));
+            values_by_name.insert(self.value_name(index, values.len()), self.value_to_json(*value));
         }
         let mut object = json!({"row": row});
         object["values"] = values_by_name.into();
         if self.predicted.is_of_classes() {
-            object["label"] = self.most_likely(values).into();
+            object["label"] = self.most_likely_label(values).into();
         }
         object
     }
@@ -282,7 +288,7 @@ fn f32_to_json(value: f32) -> serde_json::Value {
 
 /// A printer of recommendation lists to standard output.
 pub struct RecommendationPrinter<'a> {
-    saved: &'a SavedModel,
+    saved_model: &'a SavedModel,
     is_json: bool,
     out: BufWriter<Stdout>,
     /// The first write error, after which nothing more is written.
@@ -291,8 +297,8 @@ pub struct RecommendationPrinter<'a> {
 
 impl<'a> RecommendationPrinter<'a> {
     /// Creates a printer of tab-separated lines, or of one JSON object per list if `is_json` is set.
-    pub fn new(saved: &'a SavedModel, is_json: bool) -> RecommendationPrinter<'a> {
-        RecommendationPrinter { saved, is_json, out: BufWriter::new(std::io::stdout()), result: Ok(()) }
+    pub fn new(saved_model: &'a SavedModel, is_json: bool) -> RecommendationPrinter<'a> {
+        RecommendationPrinter { saved_model, is_json, out: BufWriter::new(std::io::stdout()), result: Ok(()) }
     }
 
     /// Flushes the output.
@@ -304,23 +310,25 @@ impl<'a> RecommendationPrinter<'a> {
     }
 
     /// Writes the list for `name`, whose `kind` is "user" or "item".
-    pub fn write(&mut self, kind: &str, name: &str, best: &[Scored]) {
+    pub fn write(&mut self, kind: &str, name: &str, top_items: &[ScoredItem]) {
         if self.result.is_err() {
             return;
         }
-        let item = |scored: &Scored| self.saved.names.column_name(scored.item as usize);
+        let item = |scored: &ScoredItem| self.saved_model.names.column_name(scored.item as usize);
         self.result = if self.is_json {
-            let items = best.iter().map(|best| json!({"item": item(best), "score": f32_to_json(best.score)}));
+            let items = top_items
+                .iter()
+                .map(|scored| json!({"item": item(scored), "score": f32_to_json(scored.score)}));
             writeln!(self.out, "{}", json!({kind: name, "items": items.collect::<Vec<_>>()}))
         } else {
             let name = tsv_cell(name);
             let mut lines = Vec::new();
-            for best in best {
-                for cell in [&name, &tsv_cell(&item(best))] {
+            for scored in top_items {
+                for cell in [&name, &tsv_cell(&item(scored))] {
                     lines.extend_from_slice(cell.as_bytes());
                     lines.push(b'\t');
                 }
-                push_f32(&mut lines, best.score);
+                push_f32(&mut lines, scored.score);
                 lines.push(b'\n');
             }
             self.out.write_all(&lines)

@@ -8,22 +8,22 @@ use serde_json::json;
 pub struct ProfileReport<'a> {
     table: &'a LayerTable,
     settings: &'a Settings,
-    fit: Option<&'a Fit>,
+    calibration: Option<&'a Fit>,
     entries: &'a [Entry],
     machines: u32,
 }
 
 impl<'a> ProfileReport<'a> {
-    /// Creates a report on `entries`, the layouts of `table` on up to `machines` machines. `fit` describes
-    /// the calibration of `settings`, if they were fitted to measurements.
+    /// Creates a report on `entries`, the layouts of `table` on up to `machines` machines. `calibration`
+    /// describes the calibration of `settings`, if they were fitted to measurements.
     pub fn new(
         table: &'a LayerTable,
         settings: &'a Settings,
-        fit: Option<&'a Fit>,
+        calibration: Option<&'a Fit>,
         entries: &'a [Entry],
         machines: u32,
     ) -> ProfileReport<'a> {
-        ProfileReport { table, settings, fit, entries, machines }
+        ProfileReport { table, settings, calibration, entries, machines }
     }
 
     /// Returns the layouts that fit in memory, as CSV that [`dunlin_spot::profile::Profile::read`] accepts.
@@ -43,7 +43,7 @@ impl<'a> ProfileReport<'a> {
 
     /// Returns the report as one JSON object.
     pub fn to_json(&self) -> serde_json::Value {
-        let ProfileReport { table, settings, fit, entries, machines } = *self;
+        let ProfileReport { table, settings, calibration, entries, machines } = *self;
         let best = pipeline::best(entries, machines);
         let rate = |entry: &Entry| entry.samples_per_second(table.global_batch);
         let layouts = entries.iter().map(|entry| {
@@ -57,23 +57,23 @@ impl<'a> ProfileReport<'a> {
             let layout = entry.map(|entry| [entry.layout.pipelines, entry.layout.stages]);
             json!({"machines": machines, "layout": layout, "samples_per_second": entry.map_or(0.0, rate)})
         });
-        let fit = fit.map(|fit| {
+        let calibration = calibration.map(|calibration| {
             json!({
-                "median_error": fit.median_error, "worst_error": fit.worst_error,
-                "rank_correlation": fit.rank_correlation, "rank_correlation_by_dp": fit.by_pipelines,
-                "regret_by_machines": fit.regret,
+                "median_error": calibration.median_error, "worst_error": calibration.worst_error,
+                "rank_correlation": calibration.rank_correlation, "rank_correlation_by_dp": calibration.by_pipelines,
+                "regret_by_machines": calibration.regret,
             })
         });
         json!({
             "model": table.model, "global_batch": table.global_batch, "micro_batch": table.micro_batch,
-            "compute_scale": settings.compute_scale, "fit": fit,
+            "compute_scale": settings.compute_scale, "fit": calibration,
             "layouts": layouts.collect::<Vec<_>>(), "best": best.collect::<Vec<_>>(),
         })
     }
 
     /// Returns the report as text.
     pub fn to_text(&self) -> String {
-        let ProfileReport { table, settings, fit, entries, machines } = *self;
+        let ProfileReport { table, settings, calibration, entries, machines } = *self;
         let best = pipeline::best(entries, machines);
         let mut lines = vec![format!(
             "{}: {} layers, {:.3} billion parameters, batch {} in micro-batches of {}, {} GiB per machine, \
@@ -86,16 +86,16 @@ impl<'a> ProfileReport<'a> {
             table.memory_gib,
             settings.compute_scale
         )];
-        if let Some(fit) = fit {
+        if let Some(calibration) = calibration {
             lines.push(format!(
                 "fitted: median error {:.1} %, worst {:.1} %, rank correlation {:.3}",
-                fit.median_error * 100.0,
-                fit.worst_error * 100.0,
-                fit.rank_correlation
+                calibration.median_error * 100.0,
+                calibration.worst_error * 100.0,
+                calibration.rank_correlation
             ));
         }
         lines.push(format!("\n{:>3} {:>3} {:>12} {:>11} {:>7}", "D", "P", "iter ms", "samples/s", "GiB"));
-        lines.extend(entries.iter().map(|entry| row(table, entry)));
+        lines.extend(entries.iter().map(|entry| format_layout_row(table, entry)));
         lines.push("\nmachines  best layout (D x P)  samples/s".into());
         lines.extend((1..).zip(best).map(|(machines, entry): (u32, _)| match entry {
             Some(entry) => {
@@ -108,7 +108,7 @@ impl<'a> ProfileReport<'a> {
     }
 }
 
-fn row(table: &LayerTable, entry: &Entry) -> String {
+fn format_layout_row(table: &LayerTable, entry: &Entry) -> String {
     let (pipelines, stages) = (entry.layout.pipelines, entry.layout.stages);
     let (time, rate) = match entry.iteration_ms {
         Some(ms) => (format!("{ms:.1}"), format!("{:.3}", entry.samples_per_second(table.global_batch))),

@@ -86,7 +86,7 @@ impl<'a> ReplayReport<'a> {
 
     /// Returns the report as an HTML document.
     pub fn to_html(&self) -> String {
-        html::page(self)
+        html::render(self)
     }
 
     /// Returns the report as one JSON object.
@@ -199,10 +199,10 @@ impl<'a> ReplayReport<'a> {
         let footnote_mark = if is_modeled(replay.policy) { " *" } else { "" };
         vec![
             format!("{}{footnote_mark}", replay.policy),
-            significant(replay.samples_per_second),
+            format_significant(replay.samples_per_second),
             format!("{:.1}%", 100.0 * self.comparison.fraction_of_ideal(replay)),
             self.comparison.gap_closed(replay).map_or("-".into(), |fraction| format!("{fraction:.2}")),
-            replay.dollars_per_million_samples.map_or("-".into(), significant),
+            replay.dollars_per_million_samples.map_or("-".into(), format_significant),
             format!("{:.1}", hours.useful),
             format!("{:.1}", hours.redone),
             format!("{:.1}", hours.migrating),
@@ -236,13 +236,13 @@ impl<'a> ReplayReport<'a> {
         let price = self.experiment.costs.profile().dollars_per_hour;
         let spot = match self.price_file {
             Some(file) => format!("from {file}"),
-            None => format!("at {} per machine-hour", significant(price.spot)),
+            None => format!("at {} per machine-hour", format_significant(price.spot)),
         };
         let mut notes = vec![
             "ideal: fraction of the throughput of the best layout in each interval with free migration. \
              gap: 0 is parcae, 1 is parcae with a perfect forecast."
                 .into(),
-            format!("Hours are machine-hours; $ {spot}, {} on demand.", significant(price.on_demand)),
+            format!("Hours are machine-hours; $ {spot}, {} on demand.", format_significant(price.on_demand)),
         ];
         if self.comparison.replays.iter().any(|replay| is_modeled(replay.policy)) {
             notes.push(format!(
@@ -295,11 +295,11 @@ fn describe_ablation(ablation: &Ablation) -> String {
 
 /// Returns whether `policy` is a model of another system that has not been measured on a comparable profile.
 fn is_modeled(policy: &str) -> bool {
-    POLICIES.iter().any(|known| known.word == policy && known.about.contains(LABEL))
+    POLICIES.iter().any(|registered| registered.word == policy && registered.about.contains(LABEL))
 }
 
 /// Formats a number with four significant digits, in scientific notation if it is very large or small.
-fn significant(value: f64) -> String {
+fn format_significant(value: f64) -> String {
     let power = if value == 0.0 { 0 } else { value.abs().log10().floor() as i32 };
     match power {
         _ if value == 0.0 => "0".into(),
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn formats_four_significant_digits() {
-        let texts = [0.0, 1e-320, 0.01234, 11.5, 555.71, 2324.4, 1e9].map(significant);
+        let texts = [0.0, 1e-320, 0.01234, 11.5, 555.71, 2324.4, 1e9].map(format_significant);
         assert_eq!(texts[..1], ["0"]);
         assert_eq!(texts[2..6], ["0.01234", "11.50", "555.7", "2324"]);
         assert!(texts.iter().all(|text| text.len() <= 10), "{texts:?}");

@@ -63,30 +63,30 @@ impl RunReport {
     /// Returns the report as a text table.
     pub fn to_text(&self) -> String {
         match &self.logs {
-            Logs::Model(state, None) => text::table(state),
-            Logs::Model(state, Some(ledger)) => text::table(state) + &ledger::machines(ledger),
-            Logs::Ledger(ledger) => ledger::table(ledger),
+            Logs::Model(state, None) => text::render(state),
+            Logs::Model(state, Some(ledger)) => text::render(state) + &ledger::machines_to_text(ledger),
+            Logs::Ledger(ledger) => ledger::to_text(ledger),
         }
     }
 
     /// Returns the report as an HTML document, with `name` in its title.
     pub fn to_html(&self, name: &str) -> String {
         match &self.logs {
-            Logs::Model(state, ledger) => html::page(name, state, ledger.as_ref()),
-            Logs::Ledger(ledger) => ledger::page(name, ledger),
+            Logs::Model(state, ledger) => html::render(name, state, ledger.as_ref()),
+            Logs::Ledger(ledger) => ledger::to_html(name, ledger),
         }
     }
 }
 
 /// Returns the run state as JSON. Non-finite numbers become null.
 fn state_to_json(run_state: &RunState) -> Value {
-    let (state, reason) = match &run_state.end {
+    let (state, reason) = match &run_state.status {
         Status::Ended(outcome) => ("ended", Some(outcome.reason.clone())),
         Status::Failed(text) => ("failed", Some(text.clone())),
-        Status::Open => ("open", None),
+        Status::Unfinished => ("open", None),
     };
     let (epochs, seconds) = run_state.elapsed();
-    let staleness = run_state.report.staleness.iter().map(|(table, histogram)| {
+    let staleness = run_state.strategy_stats.staleness.iter().map(|(table, histogram)| {
         let (mean, variance) = dunlin::strategy::mean_and_variance(histogram).unwrap_or((0.0, 0.0));
         (table.clone(), json!({"mean": mean, "variance": variance, "histogram": histogram}))
     });
@@ -94,7 +94,7 @@ fn state_to_json(run_state: &RunState) -> Value {
     let checkpoints = run_state
         .checkpoints
         .iter()
-        .map(|saved| json!({"epochs": saved.epochs, "folder": saved.directory, "seconds": saved.seconds}));
+        .map(|checkpoint| json!({"epochs": checkpoint.epochs, "folder": checkpoint.directory, "seconds": checkpoint.seconds}));
     let evaluations = run_state.evaluations.iter().map(|evaluation| {
         json!({"epochs": evaluation.epochs, "seconds": evaluation.seconds, "metrics": evaluation.metrics})
     });
@@ -114,11 +114,11 @@ fn state_to_json(run_state: &RunState) -> Value {
         "metrics": run_state.metrics(),
         "workers": run_state.workers,
         "staleness": staleness,
-        "merge_errors": run_state.report.mean_merge_errors().collect::<std::collections::BTreeMap<_, _>>(),
-        "blocked_seconds": run_state.report.blocked_seconds,
-        "update_bytes": run_state.report.update_bytes,
-        "left_out": run_state.report.left_out,
-        "managed": run_state.report.managed,
+        "merge_errors": run_state.strategy_stats.mean_merge_errors().collect::<std::collections::BTreeMap<_, _>>(),
+        "blocked_seconds": run_state.strategy_stats.blocked_seconds,
+        "update_bytes": run_state.strategy_stats.update_bytes,
+        "left_out": run_state.strategy_stats.left_out,
+        "managed": run_state.strategy_stats.managed,
         "bytes_sent": run_state.bytes_sent,
         "resumes": run_state.resumes,
         "checkpoints": checkpoints.collect::<Vec<_>>(),

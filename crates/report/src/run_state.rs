@@ -18,7 +18,7 @@ use std::path::Path;
 pub(crate) enum Status {
     /// No end was recorded: the run is still active or was killed.
     #[default]
-    Open,
+    Unfinished,
     /// The run ended with an error.
     Failed(String),
     /// The run ended normally.
@@ -27,7 +27,7 @@ pub(crate) enum Status {
 
 /// The contents of a run's start event.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Start {
+pub(crate) struct StartInfo {
     pub(crate) run: Run,
     pub(crate) version: String,
     pub(crate) isa: String,
@@ -60,20 +60,20 @@ pub(crate) struct CheckpointInfo {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RunState {
-    pub(crate) start: Option<Start>,
+    pub(crate) start: Option<StartInfo>,
     pub(crate) resumes: usize,
     /// The failures from which the run recovered.
     pub(crate) recovered_from: Vec<String>,
     pub(crate) evaluations: Vec<Evaluation>,
     pub(crate) workers: Vec<WorkerTimes>,
-    pub(crate) report: Report,
+    pub(crate) strategy_stats: Report,
     pub(crate) bytes_sent: u64,
     pub(crate) evaluation_seconds: f64,
     pub(crate) checkpoints: Vec<CheckpointInfo>,
     pub(crate) warnings: Vec<String>,
     /// The seconds and epochs of the last progress event since the last evaluation.
     pub(crate) progress: Option<(f64, f64)>,
-    pub(crate) end: Status,
+    pub(crate) status: Status,
     /// Descriptions of all events except evaluations and progress.
     pub(crate) log: Vec<String>,
     /// The one-based numbers of lines that are not valid events.
@@ -143,8 +143,13 @@ impl RunState {
                 ..
             } => {
                 self.resume(resumed_epochs);
-                self.log.push(format!("{} started{}", date(unix_seconds), resume_suffix(resumed_epochs)));
-                self.start = Some(Start { run: *run, version, isa, unix_seconds, clocks_per_epoch, samples });
+                self.log.push(format!(
+                    "{} started{}",
+                    format_date(unix_seconds),
+                    resume_suffix(resumed_epochs)
+                ));
+                self.start =
+                    Some(StartInfo { run: *run, version, isa, unix_seconds, clocks_per_epoch, samples });
             }
             Event::Progress { seconds, epochs, .. } => self.progress = Some((seconds, epochs)),
             Event::Evaluated {
@@ -159,15 +164,23 @@ impl RunState {
             } => {
                 self.evaluations.push(Evaluation { seconds, epochs, metrics });
                 self.evaluation_seconds = evaluation_seconds;
-                (self.workers, self.report, self.bytes_sent) = (workers, report, bytes_sent);
+                (self.workers, self.strategy_stats, self.bytes_sent) = (workers, report, bytes_sent);
                 self.progress = None;
             }
-            Event::Checkpoint { epochs, folder, seconds, .. } => {
-                self.log.push(format!("epoch {epochs}: checkpoint {folder} in {seconds:.3} s"));
-                self.checkpoints.push(CheckpointInfo { epochs, directory: folder, seconds });
+            Event::Checkpoint { epochs, folder: directory, seconds, .. } => {
+                self.log.push(format!("epoch {epochs}: checkpoint {directory} in {seconds:.3} s"));
+                self.checkpoints.push(CheckpointInfo { epochs, directory, seconds });
             }
-            Event::Rehosted { epochs, worker, slower, had, lanes, cuts, seconds } => {
-                let description = lane_migration(worker, slower, had, lanes, &cuts);
+            Event::Rehosted {
+                epochs,
+                worker,
+                slower: slowdown,
+                had: previous_lanes,
+                lanes,
+                cuts: boundaries,
+                seconds,
+            } => {
+                let description = lane_migration(worker, slowdown, previous_lanes, lanes, &boundaries);
                 self.log.push(format!("epoch {epochs}: rebalanced lanes in {seconds:.3} s: {description}"));
             }
             Event::Remark { text } => self.log.push(text),
@@ -177,13 +190,13 @@ impl RunState {
             }
             Event::Failed { text } => {
                 self.log.push(format!("failed: {text}"));
-                self.end = Status::Failed(text);
+                self.status = Status::Failed(text);
             }
             Event::Ended { reason, outcome } => {
                 self.log.push(format!("epoch {}: ended by {}", outcome.epochs, reason_in_words(&reason)));
-                (self.report, self.bytes_sent) = (outcome.report.clone(), outcome.bytes_sent);
+                (self.strategy_stats, self.bytes_sent) = (outcome.report.clone(), outcome.bytes_sent);
                 self.evaluation_seconds = outcome.evaluation_seconds;
-                self.end = Status::Ended(outcome);
+                self.status = Status::Ended(outcome);
             }
         }
     }
@@ -195,12 +208,12 @@ impl RunState {
             return;
         }
         self.resumes += 1;
-        if let Status::Failed(text) = std::mem::take(&mut self.end) {
+        if let Status::Failed(text) = std::mem::take(&mut self.status) {
             self.recovered_from.push(text);
         }
         self.evaluations.retain(|evaluation| evaluation.epochs <= epochs);
-        self.checkpoints.retain(|saved| saved.epochs <= epochs);
-        (self.workers, self.report, self.bytes_sent) = (Vec::new(), Report::default(), 0);
+        self.checkpoints.retain(|checkpoint| checkpoint.epochs <= epochs);
+        (self.workers, self.strategy_stats, self.bytes_sent) = (Vec::new(), Report::default(), 0);
         self.progress = None;
     }
 
@@ -211,7 +224,7 @@ impl RunState {
 
     /// Returns the latest metrics.
     pub(crate) fn metrics(&self) -> BTreeMap<String, f64> {
-        match &self.end {
+        match &self.status {
             Status::Ended(outcome) => outcome.metrics.clone(),
             _ => self.evaluations.last().map(|last| last.metrics.clone()).unwrap_or_default(),
         }
@@ -229,7 +242,7 @@ impl RunState {
     /// Returns the epochs and seconds of training so far.
     pub(crate) fn elapsed(&self) -> (f64, f64) {
         let last = self.evaluations.last().map_or((0.0, 0.0), |last| (last.epochs as f64, last.seconds));
-        match &self.end {
+        match &self.status {
             Status::Ended(outcome) => (outcome.epochs as f64, outcome.seconds),
             _ => self.progress.map_or(last, |(seconds, epochs)| (epochs, seconds)),
         }
@@ -244,36 +257,36 @@ impl RunState {
     }
 
     /// Describes why the run ended, or that no end was recorded.
-    pub(crate) fn describe_end(&self) -> String {
-        match &self.end {
+    pub(crate) fn describe_status(&self) -> String {
+        match &self.status {
             Status::Ended(outcome) => {
                 format!("ended by {}", describe_stop_reason(&outcome.reason, self.start.as_ref()))
             }
             Status::Failed(text) => format!("failed: {text}"),
-            Status::Open if self.is_running => "running".into(),
-            Status::Open => "no end recorded: still running or killed".into(),
+            Status::Unfinished if self.is_running => "running".into(),
+            Status::Unfinished => "no end recorded: still running or killed".into(),
         }
     }
 
     /// Returns warnings about invalid or incomplete lines in the event log.
     pub(crate) fn log_warnings(&self) -> Vec<String> {
-        let mut notes = Vec::new();
+        let mut warnings = Vec::new();
         if let [first, ..] = self.invalid_lines[..] {
             let count = self.invalid_lines.len();
             let lines = if count == 1 { "line" } else { "lines" };
-            notes.push(format!("events.jsonl: skipped {count} invalid {lines}, starting at line {first}"));
+            warnings.push(format!("events.jsonl: skipped {count} invalid {lines}, starting at line {first}"));
         }
         if self.is_last_line_incomplete {
-            notes.push(
+            warnings.push(
                 "events.jsonl: the last line is incomplete (still being written, or the process was killed)"
                     .into(),
             );
         }
-        notes
+        warnings
     }
 }
 
-fn describe_stop_reason(reason: &str, start: Option<&Start>) -> String {
+fn describe_stop_reason(reason: &str, start: Option<&StartInfo>) -> String {
     let stop = start.map(|start| &start.run.stop);
     match (reason, stop) {
         ("until", Some(dunlin::run::Stop { until: Some(until), .. })) => format!("--until {until}"),
@@ -317,7 +330,7 @@ fn take_nulls(metrics: Option<&mut Value>) -> BTreeMap<String, f64> {
 }
 
 /// Formats a Unix timestamp as a date and time in UTC.
-pub(crate) fn date(unix_seconds: u64) -> String {
+pub(crate) fn format_date(unix_seconds: u64) -> String {
     let time = i64::try_from(unix_seconds).ok().and_then(chrono::DateTime::from_timestamp_secs);
     time.map_or_else(|| "an invalid time".into(), |time| time.format("%Y-%m-%d %H:%M:%S UTC").to_string())
 }
@@ -344,7 +357,7 @@ mod tests {
             (1_735_689_599, "2024-12-31 23:59:59 UTC"),
             (4_107_542_400, "2100-03-01 00:00:00 UTC"),
         ] {
-            assert_eq!(date(seconds), text);
+            assert_eq!(format_date(seconds), text);
         }
     }
 

@@ -29,7 +29,7 @@ struct Timeline<'a> {
 }
 
 /// A group of consecutive steps.
-struct Point {
+struct StepGroup {
     from: f64,
     to: f64,
     steps: (u64, u64),
@@ -46,22 +46,22 @@ pub(crate) fn draw(audit: &Audit) -> String {
         s if s < 10_800.0 => (60.0, "minutes"),
         _ => (3600.0, "hours"),
     };
-    let x = Scale::covering([0.0, seconds / unit.0].into_iter(), X_RANGE.0, X_RANGE.1, false);
+    let x = Scale::from_values([0.0, seconds / unit.0].into_iter(), X_RANGE.0, X_RANGE.1, false);
     let mut timeline = Timeline { audit, x, unit, svg: String::new(), top: 4.0 };
-    timeline.layouts();
-    timeline.machines();
-    timeline.training_curves();
+    timeline.draw_layouts();
+    timeline.draw_machines();
+    timeline.draw_training_curves();
     timeline.finish()
 }
 
 impl Timeline<'_> {
     /// Returns the x coordinate of a ledger timestamp.
     fn x_at(&self, seconds: f64) -> f64 {
-        self.x.at(self.audit.running_seconds(seconds) / self.unit.0)
+        self.x.position(self.audit.running_seconds(seconds) / self.unit.0)
     }
 
     /// Formats a ledger timestamp as running time.
-    fn time(&self, seconds: f64) -> String {
+    fn format_time(&self, seconds: f64) -> String {
         format!("{:.1} {}", self.audit.running_seconds(seconds) / self.unit.0, self.unit.1)
     }
 
@@ -69,24 +69,27 @@ impl Timeline<'_> {
         let _ = self.svg.write_fmt(text); // writing to a String cannot fail
     }
 
-    fn row_label(&mut self, middle: f64, name: &str) {
-        let short = match name.chars().count() {
+    fn draw_row_label(&mut self, middle: f64, name: &str) {
+        let truncated = match name.chars().count() {
             0..=MAX_LABEL_CHARS => name.to_string(),
             _ => name.chars().take(MAX_LABEL_CHARS - 1).chain(['…']).collect(),
         };
         let (x, y) = (X_RANGE.0 - 8.0, middle + 4.0);
-        self.write(format_args!("<text class=\"tick end\" x=\"{x}\" y=\"{y:.1}\">{}</text>", escape(&short)));
+        self.write(format_args!(
+            "<text class=\"tick end\" x=\"{x}\" y=\"{y:.1}\">{}</text>",
+            escape(&truncated)
+        ));
     }
 
     /// Draws one bar per layout, with the reason for the layout as its tooltip.
-    fn layouts(&mut self) {
+    fn draw_layouts(&mut self) {
         const HEIGHT: f64 = 18.0;
         let layouts = &self.audit.layouts;
         if layouts.is_empty() {
             return;
         }
         let top = self.top;
-        self.row_label(top + HEIGHT / 2.0, "layout");
+        self.draw_row_label(top + HEIGHT / 2.0, "layout");
         for (index, layout) in layouts.iter().enumerate() {
             let until = layouts.get(index + 1).map_or(f64::INFINITY, |next| next.at);
             let (from, to) = (self.x_at(layout.at), self.x_at(until));
@@ -97,7 +100,7 @@ impl Timeline<'_> {
                 "{} from step {}, at {}: {}\n{:.1} s of training repeated, {:.1} s paused, {:.1} MB moved",
                 layout.layout,
                 layout.step,
-                self.time(layout.at),
+                self.format_time(layout.at),
                 layout.why,
                 layout.repeated_seconds,
                 layout.paused_seconds,
@@ -120,26 +123,26 @@ impl Timeline<'_> {
         self.top += HEIGHT + 8.0;
     }
 
-    fn machines(&mut self) {
+    fn draw_machines(&mut self) {
         let machines = &self.audit.machines;
-        let rows = rows(machines);
+        let rows = assign_rows(machines);
         let count = rows.iter().max().map_or(0, |last| last + 1);
         let (thickness, gap) = if count <= MAX_ROWS { (14.0, 4.0) } else { (5.0, 1.0) };
         let top = self.top;
         for (machine, row) in machines.iter().zip(rows) {
             let y = top + row as f64 * (thickness + gap);
             if machines.len() <= MAX_ROWS {
-                self.row_label(y + thickness / 2.0, &format!("{} {}", machine.worker, machine.host));
+                self.draw_row_label(y + thickness / 2.0, &format!("{} {}", machine.worker, machine.host));
             }
-            self.machine(machine, y, thickness);
+            self.draw_machine(machine, y, thickness);
         }
         if machines.len() > MAX_ROWS {
-            self.row_label(top + 8.0, &format!("{} machines", machines.len()));
+            self.draw_row_label(top + 8.0, &format!("{} machines", machines.len()));
         }
         self.top += count as f64 * (thickness + gap) + 10.0;
     }
 
-    fn machine(&mut self, machine: &Machine, y: f64, thickness: f64) {
+    fn draw_machine(&mut self, machine: &Machine, y: f64, thickness: f64) {
         let zone = machine.zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
         let name = escape(&format!("machine {} ({}{zone})", machine.worker, machine.host));
         for span in &machine.uses {
@@ -147,51 +150,55 @@ impl Timeline<'_> {
             if to - from < MIN_BAR_WIDTH {
                 continue;
             }
-            let tooltip =
-                format!("{} from {} to {}", activity_name(span.on), self.time(span.from), self.time(span.to));
+            let tooltip = format!(
+                "{} from {} to {}",
+                activity_name(span.on),
+                self.format_time(span.from),
+                self.format_time(span.to)
+            );
             self.write(format_args!(
                 "<rect class=\"b{}\" x=\"{from:.1}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"{thickness}\"><title>{name}: {tooltip}</title></rect>",
                 span.on as usize,
                 to - from
             ));
         }
-        if let Some(noticed) = machine.noticed {
-            let (x, when) = (self.x_at(noticed) - 4.0, self.time(noticed));
+        if let Some(noticed_at) = machine.noticed {
+            let (x, notice_time) = (self.x_at(noticed_at) - 4.0, self.format_time(noticed_at));
             self.write(format_args!(
                 "<path class=\"f3\" d=\"M{x:.1} {y:.1}h8l-4 7z\"><title>{name}: preemption notice at \
-                 {when}</title></path>"
+                 {notice_time}</title></path>"
             ));
         }
-        if let End::Gone { handed_over, why } = &machine.end {
+        if let End::Gone { handed_over: was_drained, why: reason } = &machine.end {
             let size = thickness.min(8.0);
             let (x, top) = (self.x_at(machine.to) - size / 2.0, y + (thickness - size) / 2.0);
-            let handed_over = if *handed_over { "; it had been drained" } else { "" };
+            let drain_note = if *was_drained { "; it had been drained" } else { "" };
             self.write(format_args!(
                 "<path class=\"line s3\" d=\"M{x:.1} {top:.1}l{size} {size}m0 -{size}l-{size} \
-                 {size}\"><title>{name}: left at {}: {}{handed_over}</title></path>",
-                self.time(machine.to),
-                escape(why)
+                 {size}\"><title>{name}: left at {}: {}{drain_note}</title></path>",
+                self.format_time(machine.to),
+                escape(reason)
             ));
         }
     }
 
     /// Draws the loss and throughput, if the ledger has steps.
-    fn training_curves(&mut self) {
-        let points = points(self.audit);
+    fn draw_training_curves(&mut self) {
+        let points = group_steps(self.audit);
         if points.is_empty() {
             return;
         }
         let top = self.top;
-        self.curve("loss", 0, None, points.iter().map(|point| (point.to, point.loss)).collect());
-        self.curve(
+        self.draw_curve("loss", 0, None, points.iter().map(|point| (point.to, point.loss)).collect());
+        self.draw_curve(
             "samples/s",
             4,
             Some(0.0),
             points.iter().map(|point| (point.to, point.throughput)).collect(),
         );
         let height = self.top - top;
-        for Point { from, to, steps: (first, last), loss, throughput } in points {
-            let (from, to) = (self.x.at(from / self.unit.0), self.x.at(to / self.unit.0));
+        for StepGroup { from, to, steps: (first, last), loss, throughput } in points {
+            let (from, to) = (self.x.position(from / self.unit.0), self.x.position(to / self.unit.0));
             let steps =
                 if first == last { format!("step {first}") } else { format!("steps {first} to {last}") };
             self.write(format_args!(
@@ -203,10 +210,10 @@ impl Timeline<'_> {
     }
 
     /// Draws a curve over running time. The y axis extends down to `y_min` if it is given.
-    fn curve(&mut self, name: &str, style: usize, y_min: Option<f64>, points: Vec<(f64, f64)>) {
+    fn draw_curve(&mut self, name: &str, style: usize, y_min: Option<f64>, points: Vec<(f64, f64)>) {
         const HEIGHT: f64 = 90.0;
         let (top, bottom) = (self.top + 6.0, self.top + HEIGHT);
-        let y = Scale::covering(points.iter().map(|point| point.1).chain(y_min), bottom, top, false);
+        let y = Scale::from_values(points.iter().map(|point| point.1).chain(y_min), bottom, top, false);
         self.svg.push_str(&horizontal_grid(&y, X_RANGE.0, X_RANGE.1));
         let middle = (top + bottom) / 2.0;
         self.write(format_args!("<text class=\"name\" x=\"2\" y=\"{middle}\">{name}</text>"));
@@ -231,22 +238,25 @@ impl Timeline<'_> {
 }
 
 /// Assigns a row to each machine. If there are too many, a machine reuses the row of one that has left.
-fn rows(machines: &[Machine]) -> Vec<usize> {
+fn assign_rows(machines: &[Machine]) -> Vec<usize> {
     if machines.len() <= MAX_ROWS {
         return (0..machines.len()).collect();
     }
-    let mut free_from: Vec<f64> = Vec::new();
+    let mut row_end_times: Vec<f64> = Vec::new();
     let row = |machine: &Machine| {
-        let row = free_from.iter().position(|free| *free <= machine.from).unwrap_or(free_from.len());
-        free_from.resize(free_from.len().max(row + 1), 0.0);
-        free_from[row] = machine.to;
+        let row = row_end_times
+            .iter()
+            .position(|end_time| *end_time <= machine.from)
+            .unwrap_or(row_end_times.len());
+        row_end_times.resize(row_end_times.len().max(row + 1), 0.0);
+        row_end_times[row] = machine.to;
         row
     };
     machines.iter().map(row).collect()
 }
 
 /// Aggregates the steps into at most [`MAX_POINTS`] groups.
-fn points(audit: &Audit) -> Vec<Point> {
+fn group_steps(audit: &Audit) -> Vec<StepGroup> {
     let first = audit.layouts.first().map_or(0.0, |first| first.at);
     let mut from = audit.running_seconds(first);
     let group = |steps: &[Step]| {
@@ -255,7 +265,7 @@ fn points(audit: &Audit) -> Vec<Point> {
         let loss: f64 = steps.iter().map(|step| f64::from(step.samples) * step.loss).sum();
         let to = audit.running_seconds(last.at).max(from);
         let throughput = if to > from { samples / (to - from) } else { f64::NAN };
-        let point = Point { from, to, steps: (first.step, last.step), loss: loss / samples, throughput };
+        let point = StepGroup { from, to, steps: (first.step, last.step), loss: loss / samples, throughput };
         from = to;
         point
     };
@@ -288,8 +298,8 @@ mod tests {
         }
         lines.sort_by(|a, b| a.at.total_cmp(&b.at));
         let machines = Audit::of(&lines).machines;
-        assert_eq!(rows(&machines[..40]).last(), Some(&39));
-        assert_eq!(rows(&machines).iter().max(), Some(&0));
+        assert_eq!(assign_rows(&machines[..40]).last(), Some(&39));
+        assert_eq!(assign_rows(&machines).iter().max(), Some(&0));
         let svg = draw(&Audit::of(&lines));
         assert!(svg.contains(">60 machines</text>") && !svg.contains("NaN"), "{svg}");
     }

@@ -22,7 +22,7 @@ const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '
 #[non_exhaustive]
 pub struct TraceReport {
     name: String,
-    form: &'static str,
+    format_name: &'static str,
     notes: Vec<String>,
     availability: Availability,
     statistics: Statistics,
@@ -40,18 +40,18 @@ impl TraceReport {
         statistics: Statistics,
         benchmark: Option<Benchmark>,
     ) -> TraceReport {
-        let Source { form, notes, .. } = source;
-        TraceReport { name: name.into(), form, notes, availability, statistics, benchmark }
+        let Source { form: format_name, notes, .. } = source;
+        TraceReport { name: name.into(), format_name, notes, availability, statistics, benchmark }
     }
 
     /// Returns the report as text.
     pub fn to_text(&self) -> String {
-        text(self)
+        render_text(self)
     }
 
     /// Returns the report as an HTML document.
     pub fn to_html(&self) -> String {
-        html::page(self)
+        html::render(self)
     }
 
     /// Returns the report as one JSON object.
@@ -74,7 +74,7 @@ impl TraceReport {
             });
         json!({
             "trace": self.name,
-            "form": self.form,
+            "form": self.format_name,
             "notes": self.notes,
             "statistics": self.statistics,
             "forecasts": forecasts.collect::<Vec<_>>(),
@@ -82,12 +82,12 @@ impl TraceReport {
     }
 }
 
-fn text(report: &TraceReport) -> String {
+fn render_text(report: &TraceReport) -> String {
     let mut text = String::new();
     for (name, value) in statistics_rows(report) {
         let _ = writeln!(text, "{name:<28} {value}"); // Writing to a `String` cannot fail, here and below.
     }
-    plot(&mut text, &report.availability.intervals, report.availability.interval_ms);
+    append_plot(&mut text, &report.availability.intervals, report.availability.interval_ms);
     if let Some(benchmark) = &report.benchmark {
         let _ = writeln!(text, "\n{}", scores_caption(benchmark));
         let rows = score_rows(benchmark);
@@ -104,7 +104,7 @@ fn text(report: &TraceReport) -> String {
 fn statistics_rows(report: &TraceReport) -> Vec<(String, String)> {
     let stats = &report.statistics;
     let mut rows = vec![
-        ("trace", format!("{} ({})", report.name, report.form)),
+        ("trace", format!("{} ({})", report.name, report.format_name)),
         ("intervals", {
             let seconds = stats.interval_ms as f64 / 1000.0;
             format!("{} of {seconds} s: {}", stats.intervals, duration(seconds * stats.intervals as f64))
@@ -120,9 +120,9 @@ fn statistics_rows(report: &TraceReport) -> Vec<(String, String)> {
         ),
         ("intervals with additions", format!("{}, excluding the first", stats.addition_intervals)),
         ("intervals with removals", stats.removal_intervals.to_string()),
-        ("sizes of additions", sizes(&stats.addition_sizes)),
-        ("sizes of removals", sizes(&stats.removal_sizes)),
-        ("intervals between removals", gaps(&stats.removal_gaps)),
+        ("sizes of additions", format_sizes(&stats.addition_sizes)),
+        ("sizes of removals", format_sizes(&stats.removal_sizes)),
+        ("intervals between removals", format_gaps(&stats.removal_gaps)),
         ("autocorrelation of changes", {
             stats
                 .autocorrelation
@@ -138,7 +138,7 @@ fn statistics_rows(report: &TraceReport) -> Vec<(String, String)> {
 }
 
 /// Formats a histogram of sizes, such as "39 of 1, 13 of 2".
-fn sizes(sizes: &BTreeMap<u32, u64>) -> String {
+fn format_sizes(sizes: &BTreeMap<u32, u64>) -> String {
     let parts: Vec<String> =
         sizes.iter().take(12).map(|(size, count)| format!("{count} of {size}")).collect();
     match (parts.is_empty(), sizes.len() > 12) {
@@ -149,7 +149,7 @@ fn sizes(sizes: &BTreeMap<u32, u64>) -> String {
 }
 
 /// Formats the median, mean and maximum of a histogram of gaps.
-fn gaps(gaps: &BTreeMap<u32, u64>) -> String {
+fn format_gaps(gaps: &BTreeMap<u32, u64>) -> String {
     let total: u64 = gaps.values().sum();
     let Some((longest, _)) = gaps.last_key_value() else { return "fewer than two removals".into() };
     let mut cumulative = 0;
@@ -162,7 +162,7 @@ fn gaps(gaps: &BTreeMap<u32, u64>) -> String {
 }
 
 /// Appends a plot in which each character shows the minimum machine count over a group of intervals.
-fn plot(text: &mut String, intervals: &[Interval], interval_ms: u64) {
+fn append_plot(text: &mut String, intervals: &[Interval], interval_ms: u64) {
     let group_size = intervals.len().div_ceil(WIDTH * MAX_ROWS).max(1);
     let minima: Vec<u32> = intervals
         .chunks(group_size)
@@ -215,12 +215,15 @@ fn scores_caption(benchmark: &Benchmark) -> String {
 
 /// Returns the score table, with one row per forecaster.
 fn score_rows(benchmark: &Benchmark) -> Vec<Vec<String>> {
-    let row = |(name, [short, long]): &(&'static str, [Score; 2])| {
-        let (coverage_50, coverage_90) = long.mean_coverage();
-        let width = long.width_90.iter().sum::<f64>() / long.width_90.len() as f64;
-        let percent = |share: f64| format!("{:.1} %", 100.0 * share);
+    let row = |(name, [short_horizon, long_horizon]): &(&'static str, [Score; 2])| {
+        let (coverage_50, coverage_90) = long_horizon.mean_coverage();
+        let width = long_horizon.width_90.iter().sum::<f64>() / long_horizon.width_90.len() as f64;
+        let percent = |fraction: f64| format!("{:.1} %", 100.0 * fraction);
         let mut cells = vec![name.to_string()];
-        cells.extend([short.error, long.error, long.mean_crps()].map(|value| format!("{value:.3}")));
+        cells.extend(
+            [short_horizon.error, long_horizon.error, long_horizon.mean_crps()]
+                .map(|value| format!("{value:.3}")),
+        );
         cells.extend([percent(coverage_50), percent(coverage_90), format!("{width:.2}")]);
         cells
     };
@@ -239,10 +242,11 @@ mod tests {
     #[test]
     fn plot_height_is_bounded() {
         for length in [1usize, 60, 61, 1440, 1441, 100_000] {
-            let intervals: Vec<Interval> =
-                (0..length as u32).map(|at| Interval { before: at % 9, added: 0, removed: 0 }).collect();
+            let intervals: Vec<Interval> = (0..length as u32)
+                .map(|index| Interval { before: index % 9, added: 0, removed: 0 })
+                .collect();
             let mut text = String::new();
-            plot(&mut text, &intervals, 60_000);
+            append_plot(&mut text, &intervals, 60_000);
             assert!(text.lines().count() <= MAX_ROWS + 2, "{length}: {text}");
         }
         assert_eq!([0, 1, 4, 31, 32].map(|count| bar(count, 32)), [' ', '▁', '▁', '█', '█']);

@@ -7,12 +7,12 @@ use crate::svg;
 use std::collections::BTreeSet;
 
 /// Returns the HTML report.
-pub(super) fn page(comparison: &Comparison) -> String {
+pub(super) fn render(comparison: &Comparison) -> String {
     let mut page = Page::new(&format!("Strategies compared: {}", comparison.title), comparison.time_unit);
-    page.text("muted", &comparison.describe());
+    page.paragraph("muted", &comparison.subtitle());
     for row in &comparison.rows {
         if let Err(error) = &row.outcome {
-            page.text("note", &format!("{}: {error}", row.strategy));
+            page.paragraph("note", &format!("{}: {error}", row.strategy));
         }
     }
     let headers = comparison.headers();
@@ -20,11 +20,11 @@ pub(super) fn page(comparison: &Comparison) -> String {
     page.heading(&comparison.target.metric);
     page.axis_toggles();
     chart(&mut page, comparison, &comparison.target.metric);
-    let others: BTreeSet<String> =
+    let metric_names: BTreeSet<String> =
         comparison.rows.iter().flat_map(|row| row.run_state.metric_names()).collect();
     page.heading("Other metrics and time breakdown");
     page.begin_grid();
-    for metric in others.iter().filter(|metric| **metric != comparison.target.metric) {
+    for metric in metric_names.iter().filter(|metric| **metric != comparison.target.metric) {
         chart(&mut page, comparison, metric);
     }
     time_breakdown_chart(&mut page, comparison);
@@ -43,8 +43,8 @@ fn time_breakdown_chart(page: &mut Page, comparison: &Comparison) {
         .rows
         .iter()
         .map(|row| {
-            let sum = |part: fn(&dunlin::run::event::WorkerTimes) -> f64| {
-                row.run_state.workers.iter().map(part).sum()
+            let sum = |category: fn(&dunlin::run::event::WorkerTimes) -> f64| {
+                row.run_state.workers.iter().map(category).sum()
             };
             let parts = vec![
                 sum(|times| times.compute_seconds),
@@ -55,5 +55,5 @@ fn time_breakdown_chart(page: &mut Page, comparison: &Comparison) {
         })
         .collect();
     let title = format!("Total time of all workers, {}", comparison.time_unit);
-    page.figure(&title, &TIME_CATEGORIES, &svg::stacked(&rows, &TIME_CATEGORIES, comparison.time_unit));
+    page.figure(&title, &TIME_CATEGORIES, &svg::stacked_bars(&rows, &TIME_CATEGORIES, comparison.time_unit));
 }

@@ -17,8 +17,8 @@ const BATCH_BYTES: usize = 1 << 20;
 /// The memory that the writer may hold before it ends a row group.
 const ROW_GROUP_BYTES: usize = 16 << 20;
 
-/// Writes the ID columns, `label` for a classifier, and the values that `format` selects. `context` starts error
-/// messages.
+/// Writes the ID columns, `label` for a classifier, and the values that `format` selects. `context` starts
+/// error messages.
 pub(super) fn write(
     formatter: &PredictionFormatter,
     input: PredictionInput,
@@ -88,7 +88,7 @@ impl Output<'_> {
         };
         let name = |index: usize| match width == formatter.labels.len() {
             true => format!("{kind}_{}", formatter.labels[index]),
-            false => formatter.name(index, width),
+            false => formatter.value_name(index, width),
         };
         match self.format {
             PredictionFormat::Labels => vec!["label".into()],
@@ -119,7 +119,8 @@ impl Output<'_> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let (names, formatter, saved) = (self.names(), self.formatter, self.formatter.predictor.model());
+        let (names, formatter, saved_model) =
+            (self.names(), self.formatter, self.formatter.predictor.model());
         let stride = names.len();
         let mut columns = self.id_columns(self.pending.len() / (4 * stride))?;
         if let Some((name, ..)) = columns.iter().find(|(name, ..)| names.contains(name)) {
@@ -132,15 +133,17 @@ impl Output<'_> {
             let classes = words.clone().map(|word| u32::from_le_bytes(*word) as usize);
             let values = words.map(|word| f32::from_le_bytes(*word));
             let is_label = index == 0 && formatter.predicted.is_of_classes();
-            let array: ArrayRef = if is_label && saved.names.classes.is_empty() {
-                Arc::new(Int64Array::from_iter_values(classes.map(|class| saved.card.shape.classes[class])))
+            let array: ArrayRef = if is_label && saved_model.names.classes.is_empty() {
+                Arc::new(Int64Array::from_iter_values(
+                    classes.map(|class| saved_model.card.shape.classes[class]),
+                ))
             } else if is_label {
                 Arc::new(StringArray::from_iter_values(classes.map(|class| &formatter.labels[class])))
             } else if name == "cluster" {
                 Arc::new(Int64Array::from_iter_values(values.map(|value| value as i64)))
-            } else if formatter.origin != 0.0 {
+            } else if formatter.target_offset != 0.0 {
                 Arc::new(Float64Array::from_iter_values(
-                    values.map(|value| formatter.origin + f64::from(value)),
+                    values.map(|value| formatter.target_offset + f64::from(value)),
                 ))
             } else {
                 Arc::new(Float32Array::from_iter_values(values))

@@ -1,7 +1,7 @@
 //! Renders a training run as an HTML report.
 
-use super::text::facts;
-use crate::format::figure;
+use super::text::summary_rows;
+use crate::format::metric_value;
 use crate::html::{Curve, Page, TIME_CATEGORIES};
 use crate::ledger::{self, RunLedger};
 use crate::run_state::{RunState, Status, curve};
@@ -14,21 +14,21 @@ const MAX_BINS: usize = 40;
 const MAX_ROWS: usize = 1000;
 
 /// Returns the HTML report for the run called `name`, with a section on machines if it has a ledger.
-pub(crate) fn page(name: &str, run_state: &RunState, ledger: Option<&RunLedger>) -> String {
+pub(crate) fn render(name: &str, run_state: &RunState, ledger: Option<&RunLedger>) -> String {
     let model = run_state.start.as_ref().map_or("a run", |start| start.run.model.as_str());
     let mut page = Page::new(&format!("{model}: {name}"), run_state.time_unit());
     let (epochs, seconds) = run_state.elapsed();
-    page.text(
+    page.paragraph(
         "muted",
         &format!(
             "{}; {epochs:.1} epochs in {seconds:.3} {}",
-            run_state.describe_end(),
+            run_state.describe_status(),
             run_state.time_unit()
         ),
     );
-    let failure = matches!(run_state.end, Status::Failed(_)).then(|| run_state.describe_end());
+    let failure = matches!(run_state.status, Status::Failed(_)).then(|| run_state.describe_status());
     for note in failure.iter().chain(&run_state.log_warnings()).chain(&run_state.warnings) {
-        page.text("note", note);
+        page.paragraph("note", note);
     }
     add_metric_charts(&mut page, run_state);
     page.heading("Time breakdown and staleness");
@@ -37,12 +37,12 @@ pub(crate) fn page(name: &str, run_state: &RunState, ledger: Option<&RunLedger>)
     add_staleness(&mut page, run_state);
     page.end_grid();
     if let Some(ledger) = ledger {
-        ledger::section(&mut page, ledger);
+        ledger::add_activity_section(&mut page, ledger);
     }
     page.heading("Run details");
-    let metrics = run_state.metrics().into_iter().map(|(name, value)| vec![name, figure(value)]);
-    let facts = facts(run_state).into_iter().map(|(name, value)| vec![name, value]);
-    page.table(&[], &facts.chain(metrics).collect::<Vec<_>>());
+    let metrics = run_state.metrics().into_iter().map(|(name, value)| vec![name, metric_value(value)]);
+    let summary_rows = summary_rows(run_state).into_iter().map(|(name, value)| vec![name, value]);
+    page.table(&[], &summary_rows.chain(metrics).collect::<Vec<_>>());
     add_history(&mut page, run_state);
     page.finish()
 }
@@ -91,12 +91,12 @@ fn add_time_breakdown(page: &mut Page, run_state: &RunState) {
     page.figure(
         &format!("Time per worker, {unit}"),
         &TIME_CATEGORIES,
-        &svg::stacked(&rows, &TIME_CATEGORIES, unit),
+        &svg::stacked_bars(&rows, &TIME_CATEGORIES, unit),
     );
 }
 
 fn add_staleness(page: &mut Page, run_state: &RunState) {
-    for (table, histogram) in &run_state.report.staleness {
+    for (table, histogram) in &run_state.strategy_stats.staleness {
         let Some((mean, variance)) = mean_and_variance(histogram) else { continue };
         let title = format!("Staleness of {table}: mean {mean:.3}, variance {variance:.3} clocks");
         page.figure(

@@ -1,7 +1,7 @@
 //! Formats a training run as a text table.
 
-use crate::format::{epoch_structure, figure, file_list, plural, quantity, row};
-use crate::run_state::{RunState, Start, Status, date};
+use crate::format::{append_row, epoch_structure, file_list, metric_value, plural, with_si_prefix};
+use crate::run_state::{RunState, StartInfo, Status, format_date};
 use crate::svg::bins;
 use dunlin::run::event::{Outcome, WorkerTimes, reason_in_words};
 use dunlin::strategy::mean_and_variance;
@@ -16,88 +16,93 @@ const MAX_BAR_WIDTH: f64 = 40.0;
 const MAX_ROWS: usize = 16;
 
 /// Returns the full text report.
-pub(crate) fn table(run_state: &RunState) -> String {
+pub(crate) fn render(run_state: &RunState) -> String {
     let mut text = String::new();
-    for (name, value) in facts(run_state) {
-        row(&mut text, &name, &value);
+    for (name, value) in summary_rows(run_state) {
+        append_row(&mut text, &name, &value);
     }
     for (name, value) in run_state.metrics() {
-        row(&mut text, &name, &figure(value));
+        append_row(&mut text, &name, &metric_value(value));
     }
-    for saved in &run_state.checkpoints {
-        let (epochs, directory, seconds) = (saved.epochs, &saved.directory, saved.seconds);
-        row(&mut text, "checkpoint", &format!("{directory}, epoch {epochs}, written in {seconds:.3} s"));
+    for checkpoint in &run_state.checkpoints {
+        let (epochs, directory, seconds) = (checkpoint.epochs, &checkpoint.directory, checkpoint.seconds);
+        append_row(
+            &mut text,
+            "checkpoint",
+            &format!("{directory}, epoch {epochs}, written in {seconds:.3} s"),
+        );
     }
     for note in run_state.warnings.iter().chain(&run_state.log_warnings()) {
-        row(&mut text, "warning", note);
+        append_row(&mut text, "warning", note);
     }
     append_worker_times(&mut text, run_state);
-    for (table, histogram) in &run_state.report.staleness {
+    for (table, histogram) in &run_state.strategy_stats.staleness {
         append_staleness(&mut text, table, histogram);
     }
     text
 }
 
 /// Returns the configuration and results as name-value pairs, for both the text and the HTML report.
-pub(crate) fn facts(run_state: &RunState) -> Vec<(String, String)> {
-    let mut facts = run_state.start.as_ref().map(configuration).unwrap_or_default();
-    let mut fact = |name: &str, value: String| facts.push((name.into(), value));
-    fact("state", run_state.describe_end());
+pub(crate) fn summary_rows(run_state: &RunState) -> Vec<(String, String)> {
+    let mut summary_rows = run_state.start.as_ref().map(configuration).unwrap_or_default();
+    let mut add_row = |name: &str, value: String| summary_rows.push((name.into(), value));
+    add_row("state", run_state.describe_status());
     let (epochs, seconds) = run_state.elapsed();
     let decimals = if epochs.fract() == 0.0 { 0 } else { 1 };
-    fact("epochs", format!("{epochs:.decimals$}"));
-    fact(run_state.time_unit(), format!("{seconds:.3}"));
-    fact("evaluation seconds", format!("{:.3}", run_state.evaluation_seconds));
-    if let Status::Ended(outcome) = &run_state.end {
-        if let Some(kept) = &outcome.kept {
-            fact("saved model", kept.describe());
+    add_row("epochs", format!("{epochs:.decimals$}"));
+    add_row(run_state.time_unit(), format!("{seconds:.3}"));
+    add_row("evaluation seconds", format!("{:.3}", run_state.evaluation_seconds));
+    if let Status::Ended(outcome) = &run_state.status {
+        if let Some(saved_model) = &outcome.kept {
+            add_row("saved model", saved_model.describe());
         }
         let data = &outcome.data;
         if !data.labels.is_empty() {
-            let more = if data.classes > data.labels.len() { ", ..." } else { "" };
-            fact("classes", format!("{}{more}", data.labels.join(", ")));
+            let ellipsis = if data.classes > data.labels.len() { ", ..." } else { "" };
+            add_row("classes", format!("{}{ellipsis}", data.labels.join(", ")));
         }
-        fact("samples per second", quantity(outcome.samples_per_second).trim_end().into());
-        fact("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
+        add_row("samples per second", with_si_prefix(outcome.samples_per_second).trim_end().into());
+        add_row("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
     }
-    fact("seconds blocked, all workers", format!("{:.3}", run_state.report.blocked_seconds));
-    for (table, error) in run_state.report.mean_merge_errors() {
+    add_row("seconds blocked, all workers", format!("{:.3}", run_state.strategy_stats.blocked_seconds));
+    for (table, error) in run_state.strategy_stats.mean_merge_errors() {
         if table == REPLICAS {
-            fact("replica divergence", format!("{:.2} %, mean over lanes and evaluations", 100.0 * error));
+            add_row("replica divergence", format!("{:.2} %, mean over lanes and evaluations", 100.0 * error));
             continue;
         }
         let text = format!("{:.4} % after a full rotation, mean over lanes and rotations", 100.0 * error);
-        fact(&format!("merge error of {table}"), text);
+        add_row(&format!("merge error of {table}"), text);
     }
-    if run_state.report.left_out > 0 {
-        fact("clocks skipped by slow lanes", run_state.report.left_out.to_string());
+    if run_state.strategy_stats.left_out > 0 {
+        add_row("clocks skipped by slow lanes", run_state.strategy_stats.left_out.to_string());
     }
-    if let Some(description) = run_state.report.managed.describe() {
-        fact("updates", description);
+    if let Some(description) = run_state.strategy_stats.managed.describe() {
+        add_row("updates", description);
     }
-    fact("bytes sent", format!("{}B", quantity(run_state.bytes_sent as f64)));
+    add_row("bytes sent", format!("{}B", with_si_prefix(run_state.bytes_sent as f64)));
     if run_state.resumes > 0 {
         let times = plural(run_state.resumes, "time");
-        fact("resumed", format!("{times}; timings, bytes and staleness count from the last resume"));
+        add_row("resumed", format!("{times}; timings, bytes and staleness count from the last resume"));
     }
     for text in &run_state.recovered_from {
-        facts.push(("recovered from".into(), text.clone()));
+        summary_rows.push(("recovered from".into(), text.clone()));
     }
-    facts
+    summary_rows
 }
 
-fn configuration(start: &Start) -> Vec<(String, String)> {
+fn configuration(start: &StartInfo) -> Vec<(String, String)> {
     let run = &start.run;
     let settings = run.settings.as_object().into_iter().flatten();
     let settings: Vec<String> = settings.map(|(key, value)| format!("{key}={value}")).collect();
     let test = run.test.as_ref().map(|test| format!(", tested on {test}")).unwrap_or_default();
-    let held_out = run.validation.map(|share| format!(", fraction {share} held out")).unwrap_or_default();
+    let held_out =
+        run.validation.map(|fraction| format!(", fraction {fraction} held out")).unwrap_or_default();
     let servers = match run.servers {
         0 => String::new(),
         servers => format!(", {}", plural(servers, "server")),
     };
     let samples = plural(start.samples, "sample");
-    let mut facts = vec![
+    let mut summary_rows = vec![
         ("model", format!("{} ({})", run.model, settings.join(", "))),
         ("data", file_list(&format!("{}{held_out}{test}; {samples}", run.train))),
         ("cluster", format!("{}, {}{servers}", run.cluster, plural(run.workers, "worker"))),
@@ -106,30 +111,32 @@ fn configuration(start: &Start) -> Vec<(String, String)> {
         ("seed", run.seed.to_string()),
         ("isa", start.isa.clone()),
         ("version", start.version.clone()),
-        ("started", date(start.unix_seconds)),
+        ("started", format_date(start.unix_seconds)),
     ];
     if let Some(bandwidth) = run.bandwidth {
-        facts.push(("bandwidth", format!("{}/s per worker", format_bytes(bandwidth as f64))));
+        summary_rows.push(("bandwidth", format!("{}/s per worker", format_bytes(bandwidth as f64))));
     }
     if !run.transfer.is_exact() {
-        facts.push(("update compression", run.transfer.to_string()));
+        summary_rows.push(("update compression", run.transfer.to_string()));
     }
     if !run.slow.is_empty() {
-        let slow: Vec<String> = run.slow.iter().map(ToString::to_string).collect();
-        facts.push(("injected stragglers", slow.join(", ")));
+        let stragglers: Vec<String> = run.slow.iter().map(ToString::to_string).collect();
+        summary_rows.push(("injected stragglers", stragglers.join(", ")));
     }
-    facts.into_iter().map(|(name, value)| (name.to_string(), value)).collect()
+    summary_rows.into_iter().map(|(name, value)| (name.to_string(), value)).collect()
 }
 
 fn append_worker_times(text: &mut String, run_state: &RunState) {
-    let parts = |times: &WorkerTimes| [times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
-    let longest = run_state.workers.iter().map(|times| parts(times).iter().sum()).fold(0.0f64, f64::max);
+    let seconds_by_category =
+        |times: &WorkerTimes| [times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
+    let longest =
+        run_state.workers.iter().map(|times| seconds_by_category(times).iter().sum()).fold(0.0f64, f64::max);
     if run_state.workers.is_empty() {
         return;
     }
     let _ = writeln!(text, "\nworker   # compute     . wait + exchange   ({})", run_state.time_unit());
     for (rank, times) in run_state.workers.iter().enumerate() {
-        let [compute, wait, exchange] = parts(times);
+        let [compute, wait, exchange] = seconds_by_category(times);
         let bar: String = [(compute, '#'), (wait, '.'), (exchange, '+')]
             .into_iter()
             .flat_map(|(seconds, mark)| std::iter::repeat_n(mark, bar_length(seconds, longest)))
@@ -149,7 +156,11 @@ fn bar_length(value: f64, longest: f64) -> usize {
 fn append_staleness(text: &mut String, table: &str, histogram: &BTreeMap<i64, u64>) {
     let Some((mean, variance)) = mean_and_variance(histogram) else { return };
     text.push('\n');
-    row(text, &format!("staleness of {table}"), &format!("mean {mean:.3}, variance {variance:.3} clocks"));
+    append_row(
+        text,
+        &format!("staleness of {table}"),
+        &format!("mean {mean:.3}, variance {variance:.3} clocks"),
+    );
     let bins = bins(histogram, MAX_ROWS);
     let max_count = bins.iter().map(|bin| bin.1).max().unwrap_or(0);
     for (name, count) in bins {
@@ -165,16 +176,16 @@ pub fn outcome_table(outcome: &Outcome) -> String {
         let _ = writeln!(text, "{name:<28} {value}"); // writing to a String cannot fail
     };
     for (name, value) in &outcome.metrics {
-        row(name, figure(*value));
+        row(name, metric_value(*value));
     }
     row("epochs", format!("{} (ended by: {})", outcome.epochs, reason_in_words(&outcome.reason)));
-    if let Some(kept) = &outcome.kept {
-        row("model", kept.describe());
+    if let Some(saved_model) = &outcome.kept {
+        row("model", saved_model.describe());
     }
     row("seconds", format!("{:.3}", outcome.seconds));
-    row("samples per second", quantity(outcome.samples_per_second));
+    row("samples per second", with_si_prefix(outcome.samples_per_second));
     row("seconds blocked, all workers", format!("{:.3}", outcome.blocked_seconds));
-    row("bytes sent", format!("{}B", quantity(outcome.bytes_sent as f64)));
+    row("bytes sent", format!("{}B", with_si_prefix(outcome.bytes_sent as f64)));
     if let Some(description) = outcome.report.managed.describe() {
         row("updates", description);
     }

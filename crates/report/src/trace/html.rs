@@ -8,33 +8,33 @@ use std::collections::BTreeMap;
 /// The maximum number of histogram bins.
 const MAX_BINS: usize = 40;
 
-pub(super) fn page(report: &TraceReport) -> String {
+pub(super) fn render(report: &TraceReport) -> String {
     let mut page = Page::with_axes(&format!("Trace: {}", report.name), "hours", ("h", "interval"));
     let statistics = &report.statistics;
-    page.text(
+    page.paragraph(
         "muted",
         &format!(
             "{:.2} machines on average, {} to {}",
             statistics.time_average, statistics.lowest, statistics.highest
         ),
     );
-    report.notes.iter().for_each(|note| page.text("note", note));
+    report.notes.iter().for_each(|note| page.paragraph("note", note));
     page.heading("Machines");
-    page.chart("machines at the end of each interval", &[machines(report)]);
+    page.chart("machines at the end of each interval", &[machine_curve(report)]);
     page.heading("Additions and removals");
     page.begin_grid();
-    histogram(&mut page, "Machines per removal", &statistics.removal_sizes, "machines");
-    histogram(
+    add_histogram(&mut page, "Machines per removal", &statistics.removal_sizes, "machines");
+    add_histogram(
         &mut page,
         "Machines per addition, excluding the first interval",
         &statistics.addition_sizes,
         "machines",
     );
-    histogram(&mut page, "Time between removals", &statistics.removal_gaps, "intervals");
+    add_histogram(&mut page, "Time between removals", &statistics.removal_gaps, "intervals");
     page.end_grid();
     if let Some(benchmark) = &report.benchmark {
         page.heading("Forecasts");
-        page.text("muted", &scores_caption(benchmark));
+        page.paragraph("muted", &scores_caption(benchmark));
         page.table(&SCORE_COLUMNS, &score_rows(benchmark));
         page.begin_details("Forecaster descriptions");
         page.table(&[], &forecasters());
@@ -46,7 +46,7 @@ pub(super) fn page(report: &TraceReport) -> String {
     page.finish()
 }
 
-fn machines(report: &TraceReport) -> Curve {
+fn machine_curve(report: &TraceReport) -> Curve {
     let hours = report.availability.interval_ms as f64 / 3_600_000.0;
     let points = report.availability.intervals.iter().enumerate();
     let points =
@@ -54,7 +54,7 @@ fn machines(report: &TraceReport) -> Curve {
     Curve { name: "machines".into(), points: points.collect() }
 }
 
-fn histogram(page: &mut Page, title: &str, sizes: &BTreeMap<u32, u64>, x_name: &str) {
+fn add_histogram(page: &mut Page, title: &str, sizes: &BTreeMap<u32, u64>, x_name: &str) {
     if sizes.is_empty() {
         return;
     }
