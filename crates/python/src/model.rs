@@ -255,8 +255,8 @@ impl Trained {
         check_indices(&seen, self.saved.card.shape.columns)?;
         let (model, mut best) = (self.recommender()?, Vec::new());
         py.detach(|| {
-            let values = model.row_of(&ratings);
-            model.best(&Factors { width: values.len(), values }, n, |_| &seen, |_, items| best = items);
+            let values = model.fold_in(&ratings);
+            model.recommend(&Factors { width: values.len(), values }, n, |_| &seen, |_, items| best = items);
         });
         Ok(to_arrays(py, &best))
     }
@@ -265,7 +265,7 @@ impl Trained {
     fn similar<'py>(&self, py: Python<'py>, item: u32, n: usize) -> PyResult<Ranking<'py>> {
         check_indices(&[item], self.saved.card.shape.columns)?;
         let model = self.recommender()?;
-        Ok(to_arrays(py, &py.detach(|| model.similar(item, n))))
+        Ok(to_arrays(py, &py.detach(|| model.similar_items(item, n))))
     }
 }
 

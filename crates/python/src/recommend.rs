@@ -1,7 +1,7 @@
 //! Rankings and ID matching for `dunlin.Recommender`, computed by the code behind `dunlin recommend`.
 
 use dunlin::data::Names;
-use dunlin_models::ranking::Scored;
+use dunlin_models::ranking::ScoredItem;
 use dunlin_models::recommend::Recommender;
 use numpy::PyArray1;
 use pyo3::exceptions::{PyMemoryError, PyValueError};
@@ -33,7 +33,7 @@ pub(crate) fn best_items(
     users: &[u32],
     n: usize,
     (starts, items): (&[i64], &[u32]),
-) -> PyResult<Vec<Scored>> {
+) -> PyResult<Vec<ScoredItem>> {
     let seen_by = |user: &u32| match starts.get(*user as usize..) {
         Some([start, end, ..]) => items.get(*start as usize..*end as usize),
         _ => starts.is_empty().then_some(&[][..]),
@@ -46,22 +46,22 @@ pub(crate) fn best_items(
         let seen: Option<Vec<&[u32]>> = users.iter().map(seen_by).collect();
         let seen =
             seen.ok_or_else(|| PyValueError::new_err("the stored seen items do not match the model"))?;
-        let append = |position: usize, best: Vec<Scored>| {
+        let append = |position: usize, best: Vec<ScoredItem>| {
             let missing = n - best.len();
             output.extend(best);
             if missing > 0 {
                 let padding = BTreeSet::from_iter(seen[position]).into_iter().take(missing);
-                output.extend(padding.map(|item| Scored { item: *item, score: f32::NEG_INFINITY }));
+                output.extend(padding.map(|item| ScoredItem { item: *item, score: f32::NEG_INFINITY }));
             }
         };
-        py.detach(|| model.best(&model.rows(users), n, |position| seen[position], append));
+        py.detach(|| model.recommend(&model.user_factors(users), n, |position| seen[position], append));
         py.check_signals()?;
     }
     Ok(output)
 }
 
 /// Converts scored items to arrays.
-pub(crate) fn to_arrays<'py>(py: Python<'py>, best: &[Scored]) -> Ranking<'py> {
+pub(crate) fn to_arrays<'py>(py: Python<'py>, best: &[ScoredItem]) -> Ranking<'py> {
     let (items, scores) = best.iter().map(|scored| (scored.item, scored.score)).unzip();
     (PyArray1::from_vec(py, items), PyArray1::from_vec(py, scores))
 }

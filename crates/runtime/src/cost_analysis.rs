@@ -53,7 +53,7 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
     // The ledger of `dunlin train` does not record the samples of each step, which the baselines need.
     if let (Some(profile), Some(_)) = (profile, &audit.plan) {
         match audit.baselines(&profile, &bill) {
-            Ok(baselines) => costs.instead = baselines,
+            Ok(baselines) => costs.baselines = baselines,
             Err(error) => costs.notes.push(format!("comparison unavailable: {error}")),
         }
     }

@@ -3,7 +3,7 @@
 use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
 use dunlin::data::{IdColumns, Reader};
 use dunlin::{Error, Result};
-use dunlin_report::format::figure;
+use dunlin_report::format::metric_value;
 use dunlin_report::predictions::{PredictionFormat, PredictionFormatter, PredictionInput, is_parquet};
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::train::log_data_warnings;
@@ -131,6 +131,8 @@ impl Eval {
             let metrics: std::collections::BTreeMap<_, _> = metrics.into_iter().collect();
             return print_line(&serde_json::json!({"model": model, "metrics": metrics}));
         }
-        metrics.iter().try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", figure(*value))))
+        metrics
+            .iter()
+            .try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", metric_value(*value))))
     }
 }

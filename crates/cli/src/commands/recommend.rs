@@ -63,17 +63,17 @@ impl Recommend {
         if let Some(item) = &self.similar {
             let index = saved.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
-            lists.write("item", item, &model.similar(index, self.n)?);
+            lists.write("item", item, &model.similar_items(index, self.n)?);
         } else if let Some(file) = &self.new {
             let (names, ratings): (Vec<_>, Vec<_>) = self.read_new_users(saved, file)?.into_iter().unzip();
-            model.best_for_new_users(&ratings, self.n, &mut |(index, best)| {
+            model.recommend_for_new_users(&ratings, self.n, &mut |(index, best)| {
                 lists.write("user", &names[index], &best);
                 Ok(())
             })?;
         } else {
             let (names, users) = self.requested_users(saved)?;
             let seen = self.seen.read_all(&self.run, &predictor)?;
-            model.best_for_users(&users, self.n, &seen, &mut |(index, best)| {
+            model.recommend_for_users(&users, self.n, &seen, &mut |(index, best)| {
                 lists.write("user", &names[index], &best);
                 Ok(())
             })?;

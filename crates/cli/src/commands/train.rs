@@ -74,7 +74,7 @@ fn to_json(run: &Run, outcome: &Outcome) -> serde_json::Value {
         "workers": run.workers,
         "lanes": run.lanes,
         "row_blocks": run.rotates().then_some(outcome.clocks_per_epoch),
-        "isa": isa::level().word(),
+        "isa": isa::level().name(),
         "seed": run.seed,
         "validation": run.validation,
         "settings": run.settings,

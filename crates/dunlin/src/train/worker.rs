@@ -190,7 +190,7 @@ impl<'a> Worker<'a> {
         let event = Event::Started {
             run: Box::new(state.run.clone()),
             version: env!("CARGO_PKG_VERSION").into(),
-            isa: dunlin_math::isa::level().word().into(),
+            isa: dunlin_math::isa::level().name().into(),
             unix_seconds: dunlin_comm::time::unix_seconds(),
             clocks_per_epoch: state.plan.clocks_per_epoch,
             samples: state.source.shape.samples,

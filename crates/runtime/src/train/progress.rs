@@ -5,7 +5,9 @@ use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::strategy::{Report, mean_and_variance};
 use dunlin::train::INTERRUPTED;
-use dunlin_report::format::{duration, epoch_structure, figure, lane_migration, plural, quantity};
+use dunlin_report::format::{
+    duration, epoch_structure, lane_migration, metric_value, plural, with_si_prefix,
+};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _};
@@ -47,7 +49,7 @@ impl ProgressPrinter {
             }
             Event::Progress { seconds, epochs, samples_per_second } => {
                 let remaining = (self.epochs as f64 - epochs) * seconds / epochs.max(1e-9);
-                let rate = quantity(*samples_per_second);
+                let rate = with_si_prefix(*samples_per_second);
                 self.status(&format!(
                     "{} epoch {epochs:.1}/{}  {rate} samples/s  {} left",
                     self.last_metrics,
@@ -148,5 +150,9 @@ impl ProgressPrinter {
 }
 
 fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
-    metrics.iter().map(|(name, value)| format!("{name} {}", figure(*value))).collect::<Vec<_>>().join("  ")
+    metrics
+        .iter()
+        .map(|(name, value)| format!("{name} {}", metric_value(*value)))
+        .collect::<Vec<_>>()
+        .join("  ")
 }

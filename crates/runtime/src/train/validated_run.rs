@@ -194,7 +194,7 @@ fn single_evaluation_warning(run: &Run) -> String {
 fn limit_isa(name: Option<&str>) -> Result<()> {
     let Some(name) = name else { return Ok(()) };
     let levels = [Isa::Portable, Isa::Avx2, Isa::Avx512];
-    let level = levels.into_iter().find(|level| level.word() == name);
+    let level = levels.into_iter().find(|level| level.name() == name);
     let level = level.ok_or_else(|| {
         Error::Usage(format!("invalid value '{name}' for --isa: expected portable, avx2 or avx512"))
     })?;

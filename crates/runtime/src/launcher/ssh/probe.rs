@@ -83,7 +83,7 @@ pub fn run_probe(rank: usize) -> Result<()> {
         cores: std::thread::available_parallelism().map_or(1, usize::from),
         memory: limit().map(|bytes| bytes as f64),
         disk,
-        isa: isa::level().word().into(),
+        isa: isa::level().name().into(),
         clock: unix_seconds(),
         listen_error,
     };
