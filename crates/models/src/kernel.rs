@@ -3,7 +3,7 @@
 
 use dunlin::data::{Block, Contents};
 use dunlin::{Table, TableMut};
-use dunlin_math::isa::{Isa, Kernel, run_at, run_narrow, run_vectorised};
+use dunlin_math::isa::{Isa, Kernel, run_at, try_run_at, try_run_wide};
 
 /// A view of a block's rows as (columns, values). Zeros of dense rows are skipped, so dense and sparse input
 /// give bitwise identical results.
@@ -292,9 +292,9 @@ pub(crate) fn dispatch_width<W: WidthKernel>(isa: Isa, stride: usize, kernel: W)
 }
 
 fn run_up_to_avx2<const N: usize, W: WidthKernel>(isa: Isa, kernel: W) -> Result<W::Out, W> {
-    run_narrow(isa, WithWidth(FixedWidth::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
+    try_run_at(isa, WithWidth(FixedWidth::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
 }
 
 fn run_up_to_avx512<const N: usize, W: WidthKernel>(isa: Isa, kernel: W) -> Result<W::Out, W> {
-    run_vectorised(isa, WithWidth(FixedWidth::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
+    try_run_wide(isa, WithWidth(FixedWidth::<N>, kernel)).map_err(|WithWidth(_, kernel)| kernel)
 }

@@ -28,7 +28,7 @@ use crate::kernel::{DynamicWidth, Rows};
 use crate::softmax::double_precision;
 use crate::softmax::dual::{Scratch, solve, solve_with};
 use dunlin_math::isa::Kernel;
-use dunlin_math::loops::{distance, greatest, sum};
+use dunlin_math::loops::{l1_distance, max_value, sum};
 
 /// A kernel that makes passes over a data block with the resident classes. It returns whether any dual
 /// variable changed, or `None` if a margin is not finite.
@@ -193,14 +193,14 @@ fn solve_with_reserve<R: AsMut<[f32]>>(
 fn drop_small_changes(old: &[f32], new: &mut [f32], min_change: f32) -> bool {
     let mut has_changes = false;
     for (old, new) in old.chunks(16).zip(new.chunks_mut(16)) {
-        match distance(old, new) <= min_change {
+        match l1_distance(old, new) <= min_change {
             true => new.copy_from_slice(old),
             false => has_changes = true,
         }
     }
     if has_changes {
         let lost_mass = sum(old) - sum(new);
-        let max = greatest(new);
+        let max = max_value(new);
         let greatest = new.iter_mut().find(|new| **new == max);
         greatest.into_iter().for_each(|new| *new = (*new + lost_mass).max(0.0));
     }

@@ -9,7 +9,7 @@ use crate::softmax::double_precision;
 use dunlin::data::UNKNOWN;
 use dunlin::{Block, Params, Sums};
 use dunlin_math::isa::{Kernel, run_at};
-use dunlin_math::loops::{exp, greatest, ln, sum};
+use dunlin_math::loops::{exp, ln, max_value, sum};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -119,7 +119,7 @@ impl Kernel for Visit<'_> {
                 }
             }
             margins[self.classes..].fill(f32::NEG_INFINITY);
-            let max = greatest(&margins);
+            let max = max_value(&margins);
             if let Some(margin) =
                 margins[..self.classes].get((self.labels[row] as usize).wrapping_sub(self.first))
             {

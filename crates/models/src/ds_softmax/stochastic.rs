@@ -7,7 +7,7 @@ use super::{DsSoftmax, WEIGHTS};
 use crate::kernel::Rows;
 use dunlin::{Params, Result, Unit};
 use dunlin_math::isa::{Kernel, run_at};
-use dunlin_math::loops::{exp, greatest, ln, sum};
+use dunlin_math::loops::{exp, ln, max_value, sum};
 
 /// One pass over a data block with the resident classes.
 pub(super) struct Pass<'a> {
@@ -55,7 +55,7 @@ impl Kernel for Pass<'_> {
             self.tile.dot(columns, values, self.bias, &mut margins);
             margins.iter_mut().for_each(|margin| *margin *= scale);
             margins[self.classes..].fill(f32::NEG_INFINITY);
-            let max = greatest(&margins);
+            let max = max_value(&margins);
             for (step, margin) in step.iter_mut().zip(&margins) {
                 *step = exp(margin - max);
             }

@@ -27,7 +27,7 @@ use crate::kernel::{Rows, Width, WidthKernel};
 use crate::linear::squared_norms;
 use dunlin::TableMut;
 use dunlin::table::prefetch;
-use dunlin_math::loops::{distance, exp, greatest, ln, sum};
+use dunlin_math::loops::{exp, l1_distance, ln, max_value, sum};
 use serde::{Deserialize, Serialize};
 
 /// The dual variables of a block.
@@ -125,7 +125,7 @@ impl WidthKernel for Pass<'_, '_> {
                 if !solve(scores, old, curvature, self.classes, new, &mut scratch) {
                     return None;
                 }
-                if distance(old, new) <= self.min_change {
+                if l1_distance(old, new) <= self.min_change {
                     continue;
                 }
                 for k in 0..stride {
@@ -158,7 +158,7 @@ pub(super) fn softmax(scores: &mut [f32], classes: usize, new: &mut [f32]) -> f3
     for padding in &mut scores[classes..] {
         *padding = f32::NEG_INFINITY;
     }
-    let max = greatest(scores);
+    let max = max_value(scores);
     for padding in &mut scores[classes..] {
         *padding = max - 1e4;
     }
@@ -247,7 +247,7 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
         target[k] = a(k).mul_add(old[k], scores[k]);
         logs[k] = scores[k];
     }
-    if max_curvature * distance(old, new) > 1.0 {
+    if max_curvature * l1_distance(old, new) > 1.0 {
         start_above(old, &a, total, logs, new);
     }
     for _ in 0..MAX_ITERATIONS {

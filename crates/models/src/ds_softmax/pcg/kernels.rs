@@ -8,7 +8,7 @@ use crate::kernel::Rows;
 use bytemuck::{Pod, Zeroable};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
-use dunlin_math::loops::{exp, greatest, ln, sum};
+use dunlin_math::loops::{exp, ln, max_value, sum};
 use std::mem::replace;
 use std::ops::Range;
 
@@ -61,7 +61,7 @@ impl RowState {
             for class in 0..count {
                 masses[class] = step.mul_add(rates[class], margins[class]);
             }
-            let (old_shift, largest) = (self.shifts[trial], greatest(masses));
+            let (old_shift, largest) = (self.shifts[trial], max_value(masses));
             if largest > old_shift {
                 let factor = probability(old_shift - largest);
                 self.shifts[trial] = largest;
