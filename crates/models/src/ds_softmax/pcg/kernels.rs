@@ -8,7 +8,7 @@ use crate::kernel::Rows;
 use bytemuck::{Pod, Zeroable};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
-use dunlin_math::loops::{exp, greatest, ln, sum};
+use dunlin_math::loops::{exp, ln, max_value, sum};
 use std::mem::replace;
 use std::ops::Range;
 
@@ -77,7 +77,7 @@ impl RowState {
             for class in 0..count {
                 exp_sums[class] = step.mul_add(margin_derivatives[class], margins[class]);
             }
-            let (old_max, largest) = (self.max_margins[trial], greatest(exp_sums));
+            let (old_max, largest) = (self.max_margins[trial], max_value(exp_sums));
             if largest > old_max {
                 let factor = exp_or_zero(old_max - largest);
                 self.max_margins[trial] = largest;
