@@ -84,12 +84,12 @@ pub fn all_reduce_table(
     geometry: &[Geometry],
 ) -> Result<()> {
     let table = &geometry[table_index];
-    let Replica { spec, values, base, left, .. } = &mut params.replicas[table_index];
+    let Replica { spec, values, base, left: pending_chunks, .. } = &mut params.replicas[table_index];
     let length = spec.rows * table.stride;
     with_type!(table.element, T => {
         let parts = densify::<T>(groups, table_index, length, geometry);
         let total = comm.all_reduce_tree::<T>(parts, lanes, length, Op::Sum)?;
-        left.clear(); // Every row is overwritten below.
+        pending_chunks.clear(); // Every row is overwritten below.
         if let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) {
             let total = total.slice::<T>(0, length).unwrap_or_default();
             let rows = values.as_mut_slice().iter_mut().zip(base.as_mut_slice()).zip(total);

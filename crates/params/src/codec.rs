@@ -23,7 +23,7 @@ pub mod update;
 mod writer;
 
 pub use counts::{pack_counts, unpack_counts};
-pub use sum::{add_neighbours, add_up};
+pub use sum::{sum_subtrees, tree_sum};
 pub use writer::Writer;
 
 use crate::codec::quantization::Format;
@@ -106,34 +106,34 @@ impl Part {
     /// # Errors
     /// Returns an error naming the sender and the problem.
     pub fn received(message: &mut Message, entries: Vec<Entry>, geometry: &[Geometry]) -> Result<Part> {
-        let mut last = None;
+        let mut previous_key = None;
         for entry in &entries {
             let table = geometry.get(usize::from(entry.table));
             if table.is_none_or(|table| entry.chunk as usize >= table.chunks) {
-                return Err(bad(message, entry, "no such chunk"));
+                return Err(invalid_chunk(message, entry, "no such chunk"));
             }
-            if last.replace(entry.key()).is_some_and(|last| last >= entry.key()) {
-                return Err(bad(message, entry, "chunks must be in ascending order"));
+            if previous_key.replace(entry.key()).is_some_and(|previous_key| previous_key >= entry.key()) {
+                return Err(invalid_chunk(message, entry, "chunks must be in ascending order"));
             }
         }
         let (entries, body) = packed::unpack_part(message, entries, geometry)?;
         for entry in &entries {
             let table = &geometry[usize::from(entry.table)];
             let is_valid = with_type!(table.element, T => {
-                Numbers::<T>::read(&body, entry, table).is_some_and(|numbers| {
+                ChunkView::<T>::read(&body, entry, table).is_some_and(|numbers| {
                     numbers.is_in_bounds(table.elements(entry.chunk as usize).len())
                 })
             });
             if !is_valid {
-                return Err(bad(message, entry, "its data is truncated or invalid"));
+                return Err(invalid_chunk(message, entry, "its data is truncated or invalid"));
             }
         }
         Ok(Part { entries, body })
     }
 
     /// Returns the elements of `entry`, if they have type `T` and are complete.
-    pub fn numbers<T: Element>(&self, entry: &Entry, geometry: &[Geometry]) -> Option<Numbers<'_, T>> {
-        Numbers::read(&self.body, entry, geometry.get(usize::from(entry.table))?)
+    pub fn numbers<T: Element>(&self, entry: &Entry, geometry: &[Geometry]) -> Option<ChunkView<'_, T>> {
+        ChunkView::read(&self.body, entry, geometry.get(usize::from(entry.table))?)
     }
 
     /// Returns the size in bytes that its chunks would have in the dense encoding.
@@ -146,14 +146,13 @@ impl Part {
     }
 }
 
-fn bad(message: &Message, entry: &Entry, what: &str) -> Error {
-    Error::Comm(message.bad(format!("chunk {} of table {}: {what}", entry.chunk, entry.table)))
+fn invalid_chunk(message: &Message, entry: &Entry, description: &str) -> Error {
+    Error::Comm(message.bad(format!("chunk {} of table {}: {description}", entry.chunk, entry.table)))
 }
 
 /// A view of the encoded elements of one chunk.
 #[derive(Clone, Copy, Debug)]
-#[doc(alias = "ChunkView")]
-pub enum Numbers<'a, T> {
+pub enum ChunkView<'a, T> {
     /// All elements.
     Dense(&'a [T]),
     /// One bit per row, the rows whose bit is set, and the row stride.
@@ -168,32 +167,35 @@ pub enum Numbers<'a, T> {
     Narrow16(&'a [i16]),
 }
 
-impl<'a, T: Element> Numbers<'a, T> {
+impl<'a, T: Element> ChunkView<'a, T> {
     #[inline(always)]
-    fn read(body: &'a Buffer, entry: &Entry, table: &Geometry) -> Option<Numbers<'a, T>> {
+    fn read(body: &'a Buffer, entry: &Entry, table: &Geometry) -> Option<ChunkView<'a, T>> {
         let (offset, count) = (entry.offset as usize, table.elements(entry.chunk as usize).len());
-        let integers = T::TYPE == Type::I32;
+        let is_integer = T::TYPE == Type::I32;
         if table.element != T::TYPE {
             return None;
         }
         let pairs = || {
-            let stored = *body.slice::<u32>(offset, 1)?.first()? as usize;
-            let values = (offset + 8).checked_add(stored.checked_mul(2)?)?.checked_next_multiple_of(8)?;
-            Some((body.slice::<u16>(offset + 8, stored)?, values, stored))
+            let stored_count = *body.slice::<u32>(offset, 1)?.first()? as usize;
+            let values =
+                (offset + 8).checked_add(stored_count.checked_mul(2)?)?.checked_next_multiple_of(8)?;
+            Some((body.slice::<u16>(offset + 8, stored_count)?, values, stored_count))
         };
         match entry.encoding {
-            Encoding::Dense => body.slice(offset, count).map(Numbers::Dense),
-            Encoding::Narrow8 if integers => body.slice(offset, count).map(Numbers::Narrow8),
-            Encoding::Narrow16 if integers => body.slice(offset, count).map(Numbers::Narrow16),
-            Encoding::Pairs8 if integers => pairs()
-                .and_then(|(positions, offset, n)| Some(Numbers::Pairs8(positions, body.slice(offset, n)?))),
+            Encoding::Dense => body.slice(offset, count).map(ChunkView::Dense),
+            Encoding::Narrow8 if is_integer => body.slice(offset, count).map(ChunkView::Narrow8),
+            Encoding::Narrow16 if is_integer => body.slice(offset, count).map(ChunkView::Narrow16),
+            Encoding::Pairs8 if is_integer => pairs().and_then(|(positions, offset, n)| {
+                Some(ChunkView::Pairs8(positions, body.slice(offset, n)?))
+            }),
             Encoding::Pairs => pairs()
-                .and_then(|(positions, offset, n)| Some(Numbers::Pairs(positions, body.slice(offset, n)?))),
+                .and_then(|(positions, offset, n)| Some(ChunkView::Pairs(positions, body.slice(offset, n)?))),
             Encoding::Rows => {
                 let bits = body.slice::<u8>(offset, (count / table.stride).div_ceil(8))?;
-                let stored: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
-                let rows = body.slice((offset + bits.len()).next_multiple_of(8), stored * table.stride)?;
-                Some(Numbers::Rows(bits, rows, table.stride))
+                let stored_count: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
+                let rows =
+                    body.slice((offset + bits.len()).next_multiple_of(8), stored_count * table.stride)?;
+                Some(ChunkView::Rows(bits, rows, table.stride))
             }
             Encoding::Narrow8 | Encoding::Narrow16 | Encoding::Pairs8 | Encoding::Packed(..) => None,
         }
@@ -202,10 +204,10 @@ impl<'a, T: Element> Numbers<'a, T> {
     /// Returns whether all positions lie within a chunk of `count` elements. Lengths were checked by `read`.
     fn is_in_bounds(&self, count: usize) -> bool {
         match self {
-            Numbers::Pairs(positions, _) | Numbers::Pairs8(positions, _) => {
+            ChunkView::Pairs(positions, _) | ChunkView::Pairs8(positions, _) => {
                 usize::from(positions.iter().fold(0, |max, offset| max.max(*offset))) < count.max(1)
             }
-            Numbers::Rows(bits, _, stride) => {
+            ChunkView::Rows(bits, _, stride) => {
                 let rows = count / stride;
                 count.is_multiple_of(*stride)
                     && (rows.is_multiple_of(8) || bits.last().is_none_or(|last| last >> (rows % 8) == 0))
@@ -218,13 +220,13 @@ impl<'a, T: Element> Numbers<'a, T> {
     #[inline(always)]
     pub fn add_to(&self, sums: &mut [T]) {
         match self {
-            Numbers::Dense(numbers) => {
+            ChunkView::Dense(numbers) => {
                 sums.iter_mut().zip(*numbers).for_each(|(sum, number)| *sum = sum.plus(*number));
             }
-            Numbers::Narrow8(numbers) => add_narrow(sums, numbers),
-            Numbers::Narrow16(numbers) => add_narrow(sums, numbers),
+            ChunkView::Narrow8(numbers) => add_narrow(sums, numbers),
+            ChunkView::Narrow16(numbers) => add_narrow(sums, numbers),
             _ => {
-                self.each_run(|offset, numbers| {
+                self.for_each_run(|offset, numbers| {
                     let sums = sums.get_mut(offset..).unwrap_or_default();
                     sums.iter_mut().zip(numbers).for_each(|(sum, number)| *sum = sum.plus(*number));
                 });
@@ -236,12 +238,12 @@ impl<'a, T: Element> Numbers<'a, T> {
     #[inline(always)]
     pub fn copy_to(&self, values: &mut [T]) {
         match self {
-            Numbers::Dense(numbers) => values.copy_from_slice(numbers),
-            Numbers::Narrow8(numbers) => copy_narrow(values, numbers),
-            Numbers::Narrow16(numbers) => copy_narrow(values, numbers),
+            ChunkView::Dense(numbers) => values.copy_from_slice(numbers),
+            ChunkView::Narrow8(numbers) => copy_narrow(values, numbers),
+            ChunkView::Narrow16(numbers) => copy_narrow(values, numbers),
             _ => {
                 values.fill(T::zeroed());
-                self.each_run(|offset, numbers| {
+                self.for_each_run(|offset, numbers| {
                     if let Some(values) = values.get_mut(offset..offset + numbers.len()) {
                         values.copy_from_slice(numbers);
                     }
@@ -250,24 +252,24 @@ impl<'a, T: Element> Numbers<'a, T> {
         }
     }
 
-    /// For a sparse encoding, calls `out(position, elements)` for each stored run in ascending order and
+    /// For a sparse encoding, calls `visit(position, elements)` for each stored run in ascending order and
     /// returns true. Returns false for a dense encoding.
     #[inline(always)]
-    pub fn each_run(&self, mut out: impl FnMut(usize, &[T])) -> bool {
+    pub fn for_each_run(&self, mut visit: impl FnMut(usize, &[T])) -> bool {
         match self {
-            Numbers::Pairs(positions, numbers) => {
+            ChunkView::Pairs(positions, numbers) => {
                 let pairs = positions.iter().zip(numbers.chunks_exact(1));
-                pairs.for_each(|(offset, number)| out(usize::from(*offset), number));
+                pairs.for_each(|(offset, number)| visit(usize::from(*offset), number));
             }
-            Numbers::Pairs8(positions, numbers) => {
+            ChunkView::Pairs8(positions, numbers) => {
                 let pairs = positions.iter().zip(*numbers);
                 pairs.for_each(|(offset, number)| {
-                    out(usize::from(*offset), &[T::from_i32(i32::from(*number))])
+                    visit(usize::from(*offset), &[T::from_i32(i32::from(*number))])
                 });
             }
-            Numbers::Rows(bits, rows, stride) => {
+            ChunkView::Rows(bits, rows, stride) => {
                 let rows = set_bits(bits).zip(rows.chunks_exact(*stride));
-                rows.for_each(|(row, numbers)| out(row * stride, numbers));
+                rows.for_each(|(row, numbers)| visit(row * stride, numbers));
             }
             _ => return false,
         }
@@ -298,8 +300,12 @@ fn copy_narrow<T: Element, N: Copy + Into<i32>>(values: &mut [T], numbers: &[N])
 pub trait Sink {
     /// Consumes one chunk. Implementations should be `#[inline(always)]`, because they run inside a SIMD
     /// kernel.
-    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>);
+    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: ChunkView<'_, T>);
 }
+
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::{ChunkView as Numbers, sum_subtrees as add_neighbours, tree_sum as add_up};
 
 #[cfg(test)]
 mod tests;

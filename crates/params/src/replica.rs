@@ -7,8 +7,11 @@
 //! ```text
 //! batch ─▶ gradient ─ gradients() ─▶ optimizer ─ parameters() ─▶ next batch        messages from other lanes ─ hear()
 //! ```
+//!
+//! [`ReplicaSync::hear`] is the handler for incoming messages.
+//!
 //! An algorithm sees flat arrays, steps and lanes, but no layers, optimizers or machines; a neural network's
-//! parameters are one flat table for this reason. Per-lane state goes in [`Replica::kept`], which is
+//! parameters are one flat table for this reason. Per-lane state is stored in [`Replica::kept`], which is
 //! checkpointed and moves with the lane.
 //!
 //! Each algorithm has a module with its update rule and its invariant: [`allreduce`], [`local_sgd`],
@@ -74,9 +77,9 @@ pub trait ReplicaSync: Send {
     }
 
     /// Resets a lane's state after a worker failure, which drops all messages in flight and may change the
-    /// set of lanes. If `is_copy` is true, the lane's own state was lost and `kept` comes from another lane.
+    /// set of lanes. If `is_copy` is true, the lane's own state was lost and `state` comes from another lane.
     #[doc(alias = "reset")]
-    fn renew(&mut self, _kept: &mut Vec<f32>, _is_copy: bool) {}
+    fn renew(&mut self, _state: &mut Vec<f32>, _is_copy: bool) {}
 
     /// Handles a message from another lane. Called by [`handle_pending`], including for messages still in
     /// flight after all lanes have stopped.
@@ -115,7 +118,7 @@ pub fn handle_pending(
 pub fn drain(sync: &mut dyn ReplicaSync, group: &mut LaneGroup, replicas: &mut [Replica]) -> Result<()> {
     loop {
         handle_pending(sync, group, replicas)?;
-        if group.is_quiet()? {
+        if group.is_quiescent()? {
             return Ok(());
         }
     }

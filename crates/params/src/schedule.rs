@@ -11,7 +11,7 @@
 //!      └── x_j'x_k of candidates of a later round, in the same sums ──▶ Independence
 //! ```
 //! Throughout this module, x_j is the data column of variable j, and x_j'x_k is the dot product of two
-//! columns. A *stretch* is the sequence of rounds between two points at which the run can stop.
+//! columns. A *segment* is the sequence of rounds between two points at which the run can stop.
 //!
 //! Correlated variables overshoot when updated together. Under the policies `dependency` and `workingset`,
 //! the picks therefore have pairwise correlations below a threshold θ, and each pick's correlations with all
@@ -106,6 +106,7 @@ pub trait Scheduled<Local> {
 
     /// Returns the number of statistics that each evaluation sums over all blocks for [`Scheduled::judge`].
     /// The default is 0.
+    #[doc(alias = "statistics_len")]
     fn survey_numbers(&self) -> usize {
         0
     }
@@ -113,11 +114,13 @@ pub trait Scheduled<Local> {
     /// Adds the contribution of `block` to the statistics counted by [`Scheduled::survey_numbers`]. They hold
     /// what an optimality bound needs from all variables at once, such as the dot product of every column
     /// with the residual for the duality gap of the lasso.
+    #[doc(alias = "add_statistics")]
     fn survey(&self, _block: &Block, _params: &Params, _local: &Local, _out: &mut [f64]) {}
 
     /// Derives training metrics from `sums`, the statistics of [`Scheduled::survey`] summed over all lanes,
     /// and adds them to `train`. Called on every rank with bitwise identical input, before the model's
     /// metrics.
+    #[doc(alias = "add_optimality_metrics")]
     fn judge(&self, _sums: &[f64], _params: &Params, _train: &mut Sums) {}
 }
 

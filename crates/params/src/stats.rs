@@ -32,12 +32,14 @@ pub struct Report {
     pub merge_error: BTreeMap<String, (f64, u64)>,
     /// Use of the `--bandwidth` budget; all zero without one.
     #[serde(default)]
-    pub managed: Managed,
+    #[doc(alias = "bandwidth_usage")]
+    pub managed: BandwidthUsage,
     /// Descriptions of the strategy's automatic decisions.
     #[serde(default)]
     pub remarks: Vec<String>,
     /// Number of clocks that straggling lanes skipped, summed over the lanes.
     #[serde(default)]
+    #[doc(alias = "skipped_clocks")]
     pub left_out: u64,
     /// Bytes of rows held outside the tables at the last synchronization point.
     #[serde(skip)]
@@ -53,8 +55,8 @@ impl Report {
             histogram.iter().for_each(|(clocks, count)| *total.entry(*clocks).or_default() += count);
         }
         self.update_bytes.iter_mut().zip(other.update_bytes).for_each(|(total, other)| *total += other);
-        let new = other.remarks.iter().filter(|remark| !self.remarks.contains(remark));
-        self.remarks.extend(new.cloned().collect::<Vec<_>>());
+        let new_remarks = other.remarks.iter().filter(|remark| !self.remarks.contains(remark));
+        self.remarks.extend(new_remarks.cloned().collect::<Vec<_>>());
         self.left_out += other.left_out;
         self.managed.merge(&other.managed);
         for (table, (error, count)) in &other.merge_error {
@@ -93,13 +95,14 @@ fn deserialize_histograms<'de, D: Deserializer<'de>>(
 pub fn mean_and_variance(histogram: &BTreeMap<i64, u64>) -> Option<(f64, f64)> {
     let count: f64 = histogram.values().map(|n| *n as f64).sum();
     let mean = histogram.iter().map(|(x, n)| *x as f64 * *n as f64).sum::<f64>() / count;
-    let square = histogram.iter().map(|(x, n)| (*x as f64 - mean).powi(2) * *n as f64).sum::<f64>();
-    (count > 0.0).then_some((mean, square / count))
+    let squared_deviations =
+        histogram.iter().map(|(x, n)| (*x as f64 - mean).powi(2) * *n as f64).sum::<f64>();
+    (count > 0.0).then_some((mean, squared_deviations / count))
 }
 
 /// The use of a bandwidth budget, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Managed {
+pub struct BandwidthUsage {
     /// Updates sent before the end of their clock.
     pub early_bytes: u64,
     /// Updates sent at the end of their clock.
@@ -110,9 +113,9 @@ pub struct Managed {
     pub used_bytes: f64,
 }
 
-impl Managed {
+impl BandwidthUsage {
     /// Adds the statistics of another worker.
-    pub fn merge(&mut self, other: &Managed) {
+    pub fn merge(&mut self, other: &BandwidthUsage) {
         self.early_bytes += other.early_bytes;
         self.clock_bytes += other.clock_bytes;
         self.budget_bytes += other.budget_bytes;
@@ -121,7 +124,7 @@ impl Managed {
 
     /// Returns a summary, or `None` if there was no budget.
     pub fn describe(&self) -> Option<String> {
-        let Managed { early_bytes, clock_bytes, budget_bytes, used_bytes } = *self;
+        let BandwidthUsage { early_bytes, clock_bytes, budget_bytes, used_bytes } = *self;
         let summary = || {
             let size = |bytes: u64| format_bytes(bytes as f64);
             let used = 100.0 * used_bytes / budget_bytes;

@@ -172,16 +172,16 @@ impl TableSpec {
     /// assert_eq!([1, 3, 10, 20, 32, 100].map(stride), [1, 4, 16, 24, 32, 112]);
     /// ```
     pub fn stride(&self) -> usize {
-        let line = match self.element {
+        let elements_per_line = match self.element {
             Type::F32 | Type::I32 => 16,
             Type::F64 => 8,
         };
         if self.width <= 4 {
             return self.width.max(1).next_power_of_two();
         }
-        let full_lines = self.width.next_multiple_of(line);
+        let full_lines = self.width.next_multiple_of(elements_per_line);
         if (full_lines - self.width) * 4 > full_lines {
-            self.width.next_multiple_of(line / 2)
+            self.width.next_multiple_of(elements_per_line / 2)
         } else {
             full_lines
         }
@@ -204,6 +204,7 @@ pub struct Replica {
     pub touched: Vec<u8>,
     /// For each chunk of the table, whether `values` still holds an update that was extracted for sending and
     /// that the sum over all lanes will overwrite. Empty if no chunk does.
+    #[doc(alias = "pending_chunks")]
     pub left: Vec<bool>,
     /// Whether updates are tracked.
     pub tracked: bool,
@@ -222,8 +223,7 @@ impl Replica {
     /// Pre-faults a tracked table by writing to every page. Otherwise each page would be read first and
     /// written later, which interrupts the other CPU cores once per page when threads share the address
     /// space.
-    #[doc(alias = "prefault")]
-    pub fn map(&mut self) {
+    pub fn prefault(&mut self) {
         for storage in [&mut self.values, &mut self.base] {
             let bytes = std::hint::black_box(storage.bytes_mut());
             bytes.chunks_mut(4096).for_each(|page| page[0] = 0);
@@ -231,16 +231,14 @@ impl Replica {
     }
 
     /// Initializes the rows `rows`. Each depends only on (seed, table, row).
-    #[doc(alias = "initialize")]
-    pub fn initialise(&mut self, table: usize, seed: u64, rows: std::ops::Range<usize>) {
+    pub fn initialize(&mut self, table: usize, seed: u64, rows: std::ops::Range<usize>) {
         self.spec.init_into(table, seed, rows, self.first, &mut self.values);
     }
 }
 
 impl TableSpec {
     /// Returns the initial values of `rows`. `table` is the index of this table in the model.
-    #[doc(alias = "initial_values")]
-    pub fn started(&self, table: usize, seed: u64, rows: std::ops::Range<usize>) -> Storage {
+    pub fn initial_values(&self, table: usize, seed: u64, rows: std::ops::Range<usize>) -> Storage {
         let mut values = Storage::zeroed(self.element, rows.len() * self.stride());
         self.init_into(table, seed, rows.clone(), rows.start, &mut values);
         values
@@ -251,14 +249,14 @@ impl TableSpec {
         table: usize,
         seed: u64,
         rows: std::ops::Range<usize>,
-        first: usize,
+        first_row: usize,
         values: &mut Storage,
     ) {
         if self.init == Init::Zero {
             return;
         }
         let stream = |row: usize| crate::rng::stream(seed, "init", &[table as u64, row as u64]);
-        let row_streams = rows.map(|row| (row - first, stream(row)));
+        let row_streams = rows.map(|row| (row - first_row, stream(row)));
         match values {
             Storage::F32(array) => init_rows(array.as_mut_slice(), self, row_streams),
             Storage::F64(array) => init_rows(array.as_mut_slice(), self, row_streams),
@@ -301,11 +299,11 @@ impl Replica {
         &self.values.bytes()[rows.start * row_bytes..rows.end * row_bytes]
     }
 
-    /// Overwrites the rows starting at `first` with bytes from [`Replica::row_bytes`]. Returns false if they
-    /// do not fit.
-    pub fn set_row_bytes(&mut self, first: usize, bytes: &[u8]) -> bool {
+    /// Overwrites the rows starting at `first_row` with bytes from [`Replica::row_bytes`]. Returns false if
+    /// they do not fit.
+    pub fn set_row_bytes(&mut self, first_row: usize, bytes: &[u8]) -> bool {
         let row_bytes = self.spec.bytes_per_row();
-        let start = first.checked_mul(row_bytes).filter(|_| bytes.len().is_multiple_of(row_bytes));
+        let start = first_row.checked_mul(row_bytes).filter(|_| bytes.len().is_multiple_of(row_bytes));
         let range = start.and_then(|start| Some(start..start.checked_add(bytes.len())?));
         let target = range.and_then(|range| self.values.bytes_mut().get_mut(range));
         target.map(|target| target.copy_from_slice(bytes)).is_some()

@@ -43,8 +43,8 @@ const ENCODED: Entry = Entry { table: 0, chunk: 0, offset: 0, encoding: Encoding
 /// let part = codec::pack_counts(Type::I32, numbers.clone().into());
 /// assert!(part.body.len() < 32);
 /// let mut message = Message::shared(&(), part.body);
-/// let back = codec::unpack_counts(&mut message, part.entries, Type::I32, 4000, "row block 3").unwrap();
-/// assert_eq!(back.bytes(), numbers.bytes());
+/// let decoded = codec::unpack_counts(&mut message, part.entries, Type::I32, 4000, "row block 3").unwrap();
+/// assert_eq!(decoded.bytes(), numbers.bytes());
 /// ```
 pub fn pack_counts(element: Type, numbers: Arc<Buffer>) -> Part {
     if element != Type::I32 || numbers.is_empty() {
@@ -58,7 +58,7 @@ pub fn pack_counts(element: Type, numbers: Arc<Buffer>) -> Part {
 }
 
 /// Decodes `bytes` bytes of type `element` from `message`. Empty `entries` mean that they are unencoded.
-/// `what` describes them in errors.
+/// `description` describes them in errors.
 ///
 /// # Errors
 /// Returns an error naming the sender if the message has too little or too much data.
@@ -67,22 +67,24 @@ pub fn unpack_counts(
     entries: Vec<Entry>,
     element: Type,
     bytes: usize,
-    what: &str,
+    description: &str,
 ) -> Result<Arc<Buffer>> {
     if entries.is_empty() {
         if message.body.len() != bytes {
-            let given = message.body.len();
-            return Err(message.bad(format!("{what} in {given} bytes; expected {bytes}")).into());
+            let actual_bytes = message.body.len();
+            return Err(message
+                .bad(format!("{description} in {actual_bytes} bytes; expected {bytes}"))
+                .into());
         }
         return Ok(std::mem::take(&mut message.body));
     }
     if element != Type::I32 {
-        return Err(message.bad(format!("{what} with floats encoded as counts")).into());
+        return Err(message.bad(format!("{description} with floats encoded as counts")).into());
     }
     let mut numbers = Buffer::zeroed(bytes);
     let counts = bytemuck::cast_slice_mut(numbers.bytes_mut());
     if entries != [ENCODED] || isa::run(Unpack { encoded: message.body.bytes(), counts }).is_none() {
-        return Err(message.bad(format!("{what} with truncated or invalid counts")).into());
+        return Err(message.bad(format!("{description} with truncated or invalid counts")).into());
     }
     Ok(Arc::new(numbers))
 }
@@ -236,8 +238,10 @@ mod tests {
     fn random_counts_round_trip_and_never_grow() {
         for seed in 0..300 {
             let mut rng = stream(seed, "counts", &[]);
-            let (length, one_in, shift) = (rng.below(3 * SECTION), 1 << rng.below(12), rng.below(32));
-            let draw = |_| if rng.below(one_in) == 0 { (rng.next() as u32 >> shift) as i32 } else { 0 };
+            let (length, inverse_density, shift) =
+                (rng.below(3 * SECTION), 1 << rng.below(12), rng.below(32));
+            let draw =
+                |_| if rng.below(inverse_density) == 0 { (rng.next() as u32 >> shift) as i32 } else { 0 };
             let counts: Vec<i32> = (0..length).map(draw).collect();
             let part = pack(&counts);
             assert!(part.body.len() <= 4 * length, "seed {seed}");
@@ -247,7 +251,8 @@ mod tests {
 
     #[test]
     fn truncated_extended_and_out_of_range_counts_are_rejected() {
-        let counts: Vec<i32> = (0..SECTION as i32 + 70).map(|at| if at % 49 == 0 { at } else { 0 }).collect();
+        let counts: Vec<i32> =
+            (0..SECTION as i32 + 70).map(|index| if index % 49 == 0 { index } else { 0 }).collect();
         let Part { entries, body } = pack(&counts);
         for length in 0..body.len() {
             assert!(unpack(&body.bytes()[..length], &entries, counts.len()).is_err(), "{length} bytes");

@@ -3,7 +3,7 @@
 //! Only values that 16 bits represent exactly are packed, so this step is lossless. The rounding happens
 //! earlier, in [`crate::codec::update::ErrorFeedback`].
 
-use super::{Encoding, Entry, Layout, Numbers, Part, bad};
+use super::{ChunkView, Encoding, Entry, Layout, Part, invalid_chunk};
 use crate::Result;
 use crate::codec::quantization::{Bf16, F16, Format, HalfFloat};
 use crate::table::Type;
@@ -16,10 +16,10 @@ impl Part {
     /// Converts each chunk to its table's 16-bit format in `formats`, if that represents all of its values
     /// exactly.
     pub fn packed(self, formats: &[Format], geometry: &[Geometry]) -> Part {
-        let is_rounded = |entry: &Entry| {
+        let is_quantized = |entry: &Entry| {
             formats.get(usize::from(entry.table)).is_some_and(|format| *format != Format::F32)
         };
-        if !self.entries.iter().any(is_rounded) {
+        if !self.entries.iter().any(is_quantized) {
             return self;
         }
         let mut body = Buffer::new();
@@ -27,7 +27,7 @@ impl Part {
         let mut entries = Vec::with_capacity(self.entries.len());
         for entry in &self.entries {
             let format = formats[usize::from(entry.table)];
-            let packed = is_rounded(entry).then(|| self.pack(entry, format, geometry, &mut body)).flatten();
+            let packed = is_quantized(entry).then(|| self.pack(entry, format, geometry, &mut body)).flatten();
             let (encoding, offset) =
                 packed.unwrap_or_else(|| (entry.encoding, self.copy(entry, geometry, &mut body)));
             entries.push(Entry { encoding, offset: offset as u32, ..*entry });
@@ -44,9 +44,11 @@ impl Part {
         body: &mut Buffer,
     ) -> Option<(Encoding, usize)> {
         let (layout, index, numbers) = match self.numbers::<f32>(entry, geometry)? {
-            Numbers::Dense(numbers) => (Layout::Dense, ChunkIndex::Nothing, numbers),
-            Numbers::Rows(bits, rows, _) => (Layout::Rows, ChunkIndex::Bits(bits), rows),
-            Numbers::Pairs(positions, numbers) => (Layout::Pairs, ChunkIndex::Positions(positions), numbers),
+            ChunkView::Dense(numbers) => (Layout::Dense, ChunkIndex::None, numbers),
+            ChunkView::Rows(bits, rows, _) => (Layout::Rows, ChunkIndex::Bits(bits), rows),
+            ChunkView::Pairs(positions, numbers) => {
+                (Layout::Pairs, ChunkIndex::Positions(positions), numbers)
+            }
             _ => return None,
         };
         let mut bits = vec![0u16; numbers.len()];
@@ -61,12 +63,16 @@ impl Part {
     /// Copies a chunk unchanged.
     fn copy(&self, entry: &Entry, geometry: &[Geometry], body: &mut Buffer) -> usize {
         with_type!(geometry[usize::from(entry.table)].element, T => match self.numbers::<T>(entry, geometry) {
-            Some(Numbers::Dense(numbers)) => body.extend(numbers),
-            Some(Numbers::Narrow8(numbers)) => body.extend(numbers),
-            Some(Numbers::Narrow16(numbers)) => body.extend(numbers),
-            Some(Numbers::Rows(bits, rows, _)) => write_indexed(ChunkIndex::Bits(bits), rows, body),
-            Some(Numbers::Pairs(positions, numbers)) => write_indexed(ChunkIndex::Positions(positions), numbers, body),
-            Some(Numbers::Pairs8(positions, numbers)) => write_indexed(ChunkIndex::Positions(positions), numbers, body),
+            Some(ChunkView::Dense(numbers)) => body.extend(numbers),
+            Some(ChunkView::Narrow8(numbers)) => body.extend(numbers),
+            Some(ChunkView::Narrow16(numbers)) => body.extend(numbers),
+            Some(ChunkView::Rows(bits, rows, _)) => write_indexed(ChunkIndex::Bits(bits), rows, body),
+            Some(ChunkView::Pairs(positions, numbers)) => {
+                write_indexed(ChunkIndex::Positions(positions), numbers, body)
+            }
+            Some(ChunkView::Pairs8(positions, numbers)) => {
+                write_indexed(ChunkIndex::Positions(positions), numbers, body)
+            }
             None => body.len(), // The receiver reports the invalid chunk.
         })
     }
@@ -74,7 +80,7 @@ impl Part {
 
 /// The row bitmap or the positions that precede the elements of a sparse chunk.
 enum ChunkIndex<'a> {
-    Nothing,
+    None,
     Bits(&'a [u8]),
     Positions(&'a [u16]),
 }
@@ -82,7 +88,7 @@ enum ChunkIndex<'a> {
 impl ChunkIndex<'_> {
     fn write(self, body: &mut Buffer) -> Option<usize> {
         match self {
-            ChunkIndex::Nothing => None,
+            ChunkIndex::None => None,
             ChunkIndex::Bits(bits) => Some(body.extend(bits)),
             ChunkIndex::Positions(positions) => Some(super::writer::write_positions(body, positions)),
         }
@@ -116,7 +122,7 @@ pub(super) fn unpack_part(
         let problem = "its data is truncated or invalid";
         if let Encoding::Packed(format, layout) = entry.encoding {
             let offset = unpack(&received.body, entry, (format, layout), table, &mut body);
-            let Some(offset) = offset else { return Err(bad(message, entry, problem)) };
+            let Some(offset) = offset else { return Err(invalid_chunk(message, entry, problem)) };
             entry.offset = offset as u32;
             entry.encoding = match layout {
                 Layout::Dense => Encoding::Dense,
@@ -127,7 +133,7 @@ pub(super) fn unpack_part(
             let is_complete =
                 with_type!(table.element, T => received.numbers::<T>(entry, geometry).is_some());
             if !is_complete {
-                return Err(bad(message, entry, problem));
+                return Err(invalid_chunk(message, entry, problem));
             }
             entry.offset = received.copy(entry, geometry, &mut body) as u32;
         }
@@ -149,7 +155,7 @@ fn unpack(
     }
     let (chunk_offset, count) = (entry.offset as usize, table.elements(entry.chunk as usize).len());
     let (index, numbers) = match layout {
-        Layout::Dense => (ChunkIndex::Nothing, source.slice::<u16>(chunk_offset, count)?),
+        Layout::Dense => (ChunkIndex::None, source.slice::<u16>(chunk_offset, count)?),
         Layout::Rows => {
             let bits = source.slice::<u8>(chunk_offset, (count / table.stride).div_ceil(8))?;
             let stored: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
@@ -166,8 +172,8 @@ fn unpack(
     let offset = index.write(body);
     let start = body.len().next_multiple_of(8);
     body.resize(start + size_of_val(numbers) * 2);
-    let wide = body.slice_mut::<f32>(start, numbers.len())?;
-    isa::run(Convert { format, kernel: Widen { bits: numbers, numbers: wide } });
+    let widened = body.slice_mut::<f32>(start, numbers.len())?;
+    isa::run(Convert { format, kernel: Widen { bits: numbers, numbers: widened } });
     Some(offset.unwrap_or(start))
 }
 

@@ -41,8 +41,7 @@ pub enum Format {
 
 impl Format {
     /// Returns the format's name.
-    #[doc(alias = "name")]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Format::F32 => "f32",
             Format::Bf16 => "bf16",
@@ -52,9 +51,9 @@ impl Format {
         }
     }
 
-    fn parse(word: &str) -> Option<Format> {
+    fn parse(name: &str) -> Option<Format> {
         let all = [Format::F32, Format::Bf16, Format::F16, Format::Int8, Format::Top];
-        all.into_iter().find(|format| format.word() == word)
+        all.into_iter().find(|format| format.name() == name)
     }
 
     /// Returns `value` after quantization, which is never −0.
@@ -99,7 +98,7 @@ pub(crate) trait HalfFloat {
 
     /// Adds each residual to its update, quantizes the sum and stores the new residual.
     #[inline(always)]
-    fn round_all(updates: &mut [f32], residuals: &mut [f32]) {
+    fn quantize_with_feedback(updates: &mut [f32], residuals: &mut [f32]) {
         for (update, residual) in updates.iter_mut().zip(residuals) {
             let corrected = *update + *residual;
             *update = Self::round(corrected);
@@ -168,10 +167,9 @@ pub struct Transfer {
 
 impl Transfer {
     /// Returns whether the parameter server supports all of these formats.
-    #[doc(alias = "is_supported_by_parameter_server")]
-    pub fn suits_servers(&self) -> bool {
-        let suits = |format: &Format| !matches!(format, Format::Int8 | Format::Top);
-        suits(&self.format) && self.tables.values().all(suits)
+    pub fn is_supported_by_servers(&self) -> bool {
+        let is_supported = |format: &Format| !matches!(format, Format::Int8 | Format::Top);
+        is_supported(&self.format) && self.tables.values().all(is_supported)
     }
 
     /// Returns whether nothing is quantized.
@@ -181,7 +179,7 @@ impl Transfer {
 
     /// Returns the format of `table`. Integers and `f64` are never quantized: counts must be exact, and a
     /// model uses `f64` where 32 bits are too few.
-    pub fn of(&self, table: &TableSpec) -> Format {
+    pub fn format_of(&self, table: &TableSpec) -> Format {
         match table.element {
             Type::F32 => self.tables.get(&table.name).copied().unwrap_or(self.format),
             Type::F64 | Type::I32 => Format::F32,
@@ -194,7 +192,7 @@ impl Transfer {
     /// Returns [`Error::Usage`] if it names a table that does not exist or cannot be quantized, or if it
     /// would quantize no table.
     pub fn check(&self, model: &str, tables: &[TableSpec]) -> Result<()> {
-        let invalid = |what: String| Err(Error::Usage(format!("--transfer {self}: {what}")));
+        let invalid = |description: String| Err(Error::Usage(format!("--transfer {self}: {description}")));
         let names: Vec<String> = tables.iter().map(|table| table.name.clone()).collect();
         for (name, format) in &self.tables {
             let Some(table) = tables.iter().find(|table| table.name == *name) else {
@@ -204,13 +202,14 @@ impl Transfer {
                     names.join(", ")
                 ));
             };
-            if self.of(table) != *format {
+            if self.format_of(table) != *format {
                 return invalid(format!("table {name} of {model} {}", unquantized_reason(table.element)));
             }
         }
-        let shared = || tables.iter().filter(|table| table.axis != crate::table::Axis::Example);
-        if !self.is_exact() && shared().all(|table| self.of(table) == Format::F32) {
-            let reason = shared().next().map_or("is not shared", |table| unquantized_reason(table.element));
+        let shared_tables = || tables.iter().filter(|table| table.axis != crate::table::Axis::Example);
+        if !self.is_exact() && shared_tables().all(|table| self.format_of(table) == Format::F32) {
+            let reason =
+                shared_tables().next().map_or("is not shared", |table| unquantized_reason(table.element));
             return invalid(format!(
                 "nothing to quantize: {model} has no shared f32 table to which this applies; each \
                  {reason}"
@@ -231,8 +230,8 @@ fn unquantized_reason(element: Type) -> &'static str {
 
 impl Display for Transfer {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.format.word())?;
-        self.tables.iter().try_for_each(|(table, format)| write!(f, ",{table}={}", format.word()))
+        f.write_str(self.format.name())?;
+        self.tables.iter().try_for_each(|(table, format)| write!(f, ",{table}={}", format.name()))
     }
 }
 
@@ -241,10 +240,10 @@ impl FromStr for Transfer {
 
     /// Parses `FORMAT` or `FORMAT,TABLE=FORMAT,...`.
     fn from_str(text: &str) -> Result<Transfer> {
-        let format = |word: &str| {
-            Format::parse(word).ok_or_else(|| {
+        let format = |name: &str| {
+            Format::parse(name).ok_or_else(|| {
                 Error::Usage(format!(
-                    "--transfer {text}: unknown format \"{word}\"; expected f32, bf16 or f16, with \
+                    "--transfer {text}: unknown format \"{name}\"; expected f32, bf16 or f16, with \
                      optional tables as in bf16,totals=f32; neural networks also support int8 and top"
                 ))
             })
@@ -252,7 +251,7 @@ impl FromStr for Transfer {
         let mut transfer = Transfer::default();
         for (index, part) in text.split(',').enumerate() {
             match part.split_once('=') {
-                Some((table, word)) => drop(transfer.tables.insert(table.into(), format(word)?)),
+                Some((table, name)) => drop(transfer.tables.insert(table.into(), format(name)?)),
                 None if index == 0 => transfer.format = format(part)?,
                 None => {
                     return Err(Error::Usage(format!("--transfer {text}: \"{part}\" after another format")));
@@ -282,30 +281,31 @@ mod tests {
     use crate::rng::stream;
 
     /// Returns all finite values of a format in ascending order.
-    fn all<S: HalfFloat>() -> Vec<f32> {
-        let mut all: Vec<f32> = (0..=u16::MAX).map(S::widen).filter(|value| value.is_finite()).collect();
-        all.sort_by(f32::total_cmp);
-        all
+    fn finite_values<S: HalfFloat>() -> Vec<f32> {
+        let mut finite_values: Vec<f32> =
+            (0..=u16::MAX).map(S::widen).filter(|value| value.is_finite()).collect();
+        finite_values.sort_by(f32::total_cmp);
+        finite_values
     }
 
     fn check_rounding<S: HalfFloat>() {
         for bits in 0..=u16::MAX {
             let value = S::widen(bits);
-            let back = S::narrow(value);
+            let round_tripped = S::narrow(value);
             assert!(
-                back == bits || value.is_nan() && S::widen(back).is_nan(),
-                "{bits:#x}: {value}, {back:#x}"
+                round_tripped == bits || value.is_nan() && S::widen(round_tripped).is_nan(),
+                "{bits:#x}: {value}, {round_tripped:#x}"
             );
         }
-        let all = all::<S>();
+        let finite_values = finite_values::<S>();
         let mut rng = stream(7, "transfer-test", &[]);
         for _ in 0..100_000 {
             let value = f32::from_bits(rng.next() as u32);
             if !value.is_finite() || value.abs() > S::MAX {
                 continue;
             }
-            let above = all.partition_point(|number| *number < value).min(all.len() - 1);
-            let [low, high] = [all[above.saturating_sub(1)], all[above]].map(f64::from);
+            let above = finite_values.partition_point(|number| *number < value).min(finite_values.len() - 1);
+            let [low, high] = [finite_values[above.saturating_sub(1)], finite_values[above]].map(f64::from);
             let (value, rounded) = (f64::from(value), f64::from(S::round(value)));
             let min_distance = (value - low).abs().min((high - value).abs());
             assert_eq!(
@@ -337,7 +337,7 @@ mod tests {
             assert!(format.round(-f32::NAN).is_nan() && format.round(f32::from_bits(0x7f80_0001)).is_nan());
         }
         let (mut updates, mut residuals) = ([2e5f32, f32::NAN, f32::INFINITY, 1e-9], [0.0f32, 0.5, 0.5, 0.0]);
-        F16::round_all(&mut updates, &mut residuals);
+        F16::quantize_with_feedback(&mut updates, &mut residuals);
         assert_eq!((updates[0], residuals[0]), (65504.0, 2e5 - 65504.0));
         assert!(updates[1].is_nan() && updates[2] == f32::INFINITY && residuals[1..3] == [0.0; 2]);
         assert_eq!(
@@ -348,7 +348,7 @@ mod tests {
         let mut sent = f64::from(updates[0]);
         for _ in 0..3 {
             updates = [0.0; 4];
-            F16::round_all(&mut updates, &mut residuals);
+            F16::quantize_with_feedback(&mut updates, &mut residuals);
             sent += f64::from(updates[0]);
         }
         assert_eq!(sent + f64::from(residuals[0]), 2e5, "sent values plus the residual equal the update");

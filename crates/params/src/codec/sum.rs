@@ -1,7 +1,7 @@
 //! Summation of parts, one chunk at a time, along the *lane tree*: a fixed binary tree whose leaves are the
 //! lanes. The tree determines the order of the additions.
 
-use super::{Entry, Numbers, Part, Sink, Writer, set_bits};
+use super::{ChunkView, Entry, Part, Sink, Writer, set_bits};
 use crate::table::Element;
 use crate::table::{Geometry, with_type};
 use dunlin_comm::Buffer;
@@ -14,19 +14,18 @@ use std::sync::Arc;
 /// Neighbors are added first, so that floating-point results do not depend on which rank does the work.
 /// Chunks are processed one at a time to stay in cache. `parts` must cover disjoint lanes in order, all below
 /// one node of the tree over `lanes`.
-#[doc(alias = "tree_sum")]
-pub fn add_up(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &mut impl Sink) {
-    isa::run(AddUp { parts, lanes, geometry, sink });
+pub fn tree_sum(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &mut impl Sink) {
+    isa::run(TreeSum { parts, lanes, geometry, sink });
 }
 
-struct AddUp<'a, S> {
+struct TreeSum<'a, S> {
     parts: &'a [(Node, Part)],
     lanes: usize,
     geometry: &'a [Geometry],
     sink: &'a mut S,
 }
 
-impl<S: Sink> Kernel for AddUp<'_, S> {
+impl<S: Sink> Kernel for TreeSum<'_, S> {
     type Out = ();
 
     #[inline(always)]
@@ -37,23 +36,26 @@ impl<S: Sink> Kernel for AddUp<'_, S> {
 
 #[inline(always)]
 fn sum_chunks(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &mut impl Sink) {
-    let mut next = vec![0; parts.len()];
-    let mut spare = Vec::new();
+    let mut cursors = vec![0; parts.len()];
+    let mut free_buffers = Vec::new();
     loop {
-        let heads = parts.iter().zip(&next).filter_map(|((_, part), next)| part.entries.get(*next));
-        let Some(key) = heads.map(Entry::key).min() else { return };
+        let next_entries =
+            parts.iter().zip(&cursors).filter_map(|((_, part), cursor)| part.entries.get(*cursor));
+        let Some(key) = next_entries.map(Entry::key).min() else { return };
         let (table, chunk) = (usize::from(key.0), key.1 as usize);
         with_type!(geometry[table].element, T => {
             let mut reducer = TreeReducer::new(lanes);
-            for ((node, part), next) in parts.iter().zip(&mut next) {
-                let entry = part.entries.get(*next).filter(|entry| entry.key() == key);
-                *next += usize::from(entry.is_some());
+            for ((node, part), cursor) in parts.iter().zip(&mut cursors) {
+                let entry = part.entries.get(*cursor).filter(|entry| entry.key() == key);
+                *cursor += usize::from(entry.is_some());
                 let sum = entry.and_then(|entry| part.numbers::<T>(entry, geometry)).map_or(Sum::Empty, Sum::One);
-                reducer.push(*node, sum, |left, right| left.add(right, &geometry[table], chunk, &mut spare));
+                reducer.push(*node, sum, |left, right| {
+                    left.add(right, &geometry[table], chunk, &mut free_buffers)
+                });
             }
             for (_, sum) in reducer.into_parts() {
                 sum.numbers(&geometry[table], chunk).into_iter().for_each(|numbers| sink.take(table, chunk, numbers));
-                spare.extend(sum.into_buffer());
+                free_buffers.extend(sum.into_buffer());
             }
         });
     }
@@ -62,7 +64,7 @@ fn sum_chunks(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink:
 /// The sum of one chunk over some lanes.
 enum Sum<'a, T> {
     Empty,
-    One(Numbers<'a, T>),
+    One(ChunkView<'a, T>),
     /// A row bitmap and the rows whose bit is set.
     Rows(Vec<u8>, Buffer),
     /// All elements.
@@ -71,15 +73,15 @@ enum Sum<'a, T> {
 
 impl<T: Element> Sum<'_, T> {
     /// Returns a view of the sum as elements of `chunk`.
-    fn numbers(&self, table: &Geometry, chunk: usize) -> Option<Numbers<'_, T>> {
+    fn numbers(&self, table: &Geometry, chunk: usize) -> Option<ChunkView<'_, T>> {
         match self {
             Sum::Empty => None,
             Sum::One(numbers) => Some(*numbers),
             Sum::Rows(bits, rows) => {
                 let rows = rows.slice(0, rows.len() / size_of::<T>())?;
-                Some(Numbers::Rows(bits, rows, table.stride))
+                Some(ChunkView::Rows(bits, rows, table.stride))
             }
-            Sum::Dense(buffer) => buffer.slice(0, table.elements(chunk).len()).map(Numbers::Dense),
+            Sum::Dense(buffer) => buffer.slice(0, table.elements(chunk).len()).map(ChunkView::Dense),
         }
     }
 
@@ -92,7 +94,7 @@ impl<T: Element> Sum<'_, T> {
 
     /// Adds `right`, which is a sum of the same chunk.
     #[inline(always)]
-    fn add(&mut self, right: Self, table: &Geometry, chunk: usize, spare: &mut Vec<Buffer>) {
+    fn add(&mut self, right: Self, table: &Geometry, chunk: usize, free_buffers: &mut Vec<Buffer>) {
         let left = std::mem::replace(self, Sum::Empty);
         let (Some(first), Some(second)) = (left.numbers(table, chunk), right.numbers(table, chunk)) else {
             *self = if matches!(left, Sum::Empty) { right } else { left };
@@ -100,31 +102,31 @@ impl<T: Element> Sum<'_, T> {
         };
         let count = table.elements(chunk).len();
         if let Some(bits) = sparse_row_union(&first, &second, table.stride, count) {
-            let mut buffer = spare.pop().unwrap_or_default();
+            let mut buffer = free_buffers.pop().unwrap_or_default();
             add_rows(&first, &second, &bits, table.stride, &mut buffer);
-            spare.extend(left.into_buffer());
+            free_buffers.extend(left.into_buffer());
             *self = Sum::Rows(bits, buffer);
         } else if let Sum::Dense(mut buffer) = left {
             buffer.slice_mut(0, count).into_iter().for_each(|sums| second.add_to(sums));
             *self = Sum::Dense(buffer);
         } else {
-            let mut buffer = spare.pop().unwrap_or_default();
+            let mut buffer = free_buffers.pop().unwrap_or_default();
             buffer.resize(count * size_of::<T>());
             buffer.slice_mut(0, count).into_iter().for_each(|sums| {
                 first.copy_to(sums);
                 second.add_to(sums);
             });
-            spare.extend(left.into_buffer());
+            free_buffers.extend(left.into_buffer());
             *self = Sum::Dense(buffer);
         }
-        spare.extend(right.into_buffer());
+        free_buffers.extend(right.into_buffer());
     }
 }
 
 /// Returns the bitmap of rows that are nonzero in `first` or `second`, if both and their union are sparse.
 fn sparse_row_union<T: Element>(
-    first: &Numbers<T>,
-    second: &Numbers<T>,
+    first: &ChunkView<T>,
+    second: &ChunkView<T>,
     stride: usize,
     count: usize,
 ) -> Option<Vec<u8>> {
@@ -135,10 +137,12 @@ fn sparse_row_union<T: Element>(
     let mut bits = vec![0u8; rows.div_ceil(8)];
     for numbers in [first, second] {
         match numbers {
-            Numbers::Rows(other_bits, ..) => {
+            ChunkView::Rows(other_bits, ..) => {
                 bits.iter_mut().zip(*other_bits).for_each(|(bits, other_bits)| *bits |= other_bits)
             }
-            Numbers::Pairs(positions, _) | Numbers::Pairs8(positions, _) if positions.len() * 4 < count => {
+            ChunkView::Pairs(positions, _) | ChunkView::Pairs8(positions, _)
+                if positions.len() * 4 < count =>
+            {
                 for row in positions.iter().map(|position| usize::from(*position) / stride) {
                     bits[row / 8] |= 1 << (row % 8);
                 }
@@ -152,8 +156,8 @@ fn sparse_row_union<T: Element>(
 
 /// Writes the sums of the rows in `bits` to `buffer`.
 fn add_rows<T: Element>(
-    first: &Numbers<T>,
-    second: &Numbers<T>,
+    first: &ChunkView<T>,
+    second: &ChunkView<T>,
     bits: &[u8],
     stride: usize,
     buffer: &mut Buffer,
@@ -165,7 +169,7 @@ fn add_rows<T: Element>(
     sums.fill(T::zeroed());
     for numbers in [first, second] {
         let mut rows = set_bits(bits).enumerate().peekable();
-        numbers.each_run(|position, numbers| {
+        numbers.for_each_run(|position, numbers| {
             // Runs and rows both ascend, so the search continues from the previous row.
             while rows.peek().is_some_and(|(_, row)| *row < position / stride) {
                 rows.next();
@@ -179,26 +183,26 @@ fn add_rows<T: Element>(
 
 /// Sums the parts of neighboring lanes and returns one part per maximal subtree that they cover. `parts` must
 /// be in lane order.
-pub fn add_neighbours(
+pub fn sum_subtrees(
     parts: Vec<(Node, Part)>,
     lanes: usize,
     geometry: &[Geometry],
-    spare: &mut Vec<Buffer>,
+    free_buffers: &mut Vec<Buffer>,
 ) -> Vec<(Node, Part)> {
     let mut groups = TreeReducer::new(lanes);
     for (node, part) in parts {
         groups.push(node, vec![(node, part)], |left, mut right| left.append(&mut right));
     }
-    let added = groups.into_parts().into_iter().map(|(node, mut group)| {
+    let subtree_sums = groups.into_parts().into_iter().map(|(node, mut group)| {
         if group.len() == 1
             && let Some((_, part)) = group.pop()
         {
             return (node, part);
         }
-        let mut writer = Writer::new(geometry, spare.pop().unwrap_or_default());
-        add_up(&group, lanes, geometry, &mut writer);
-        spare.extend(group.into_iter().filter_map(|(_, part)| Arc::into_inner(part.body)));
+        let mut writer = Writer::new(geometry, free_buffers.pop().unwrap_or_default());
+        tree_sum(&group, lanes, geometry, &mut writer);
+        free_buffers.extend(group.into_iter().filter_map(|(_, part)| Arc::into_inner(part.body)));
         (node, writer.finish())
     });
-    added.collect()
+    subtree_sums.collect()
 }

@@ -7,9 +7,9 @@ use dunlin_comm::collective::{Node, TreeReducer};
 fn random_chunk<T: Element>(rng: &mut Stream, count: usize, stride: usize) -> Vec<T> {
     let density = [0.0, 0.01, 0.3, 1.0][rng.below(4)];
     let (clustered, scale) = (rng.below(2) == 1, [1.0, 100.0, 30_000.0, 1e9][rng.below(4)]);
-    let numbers = (0..count).map(|at| {
+    let numbers = (0..count).map(|index| {
         let is_nonzero =
-            if clustered { (at / stride) as f64 / 700.0 < density } else { rng.unit() < density };
+            if clustered { (index / stride) as f64 / 700.0 < density } else { rng.unit() < density };
         let number = (2.0 * rng.unit() - 1.0) * scale;
         T::from_f64(if is_nonzero { number } else { 0.0 })
     });
@@ -30,7 +30,7 @@ fn dense<T: Element>(part: &Part, entry: &Entry, geometry: &[Geometry]) -> Vec<T
 /// Covers every density, magnitude and element type.
 #[test]
 fn chunks_round_trip() {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen_encodings = std::collections::BTreeSet::new();
     for seed in 0..300u64 {
         let mut rng = stream(seed, "codec-test", &[]);
         let geometry = [random_geometry(seed, &mut rng)];
@@ -43,7 +43,7 @@ fn chunks_round_trip() {
             chunks.iter().enumerate().for_each(|(chunk, numbers)| { writer.chunk(0, chunk, numbers); });
             let part = writer.finish();
             assert!(part.body.len() <= part.dense_bytes(&geometry) + 64, "seed {seed}: larger than dense");
-            seen.extend(part.entries.iter().map(|entry| format!("{:?}", entry.encoding)));
+            seen_encodings.extend(part.entries.iter().map(|entry| format!("{:?}", entry.encoding)));
             let mut message = Message::shared(&(), part.body.clone());
             let decoded = Part::received(&mut message, part.entries.clone(), &geometry).unwrap();
             for (entry, numbers) in decoded.entries.iter().zip(&chunks) {
@@ -54,7 +54,7 @@ fn chunks_round_trip() {
             }
         });
     }
-    assert_eq!(seen.len(), 6, "every encoding was used: {seen:?}");
+    assert_eq!(seen_encodings.len(), 6, "every encoding was used: {seen_encodings:?}");
 }
 
 /// Summing parts chunk by chunk is bitwise identical to summing dense tables along the tree, for any grouping
@@ -83,10 +83,10 @@ fn parts_add_up_along_the_tree() {
             }
             let expected = reference.into_parts().pop().unwrap().1;
             let split = rng.below(lanes + 1);
-            let mut groups = add_neighbours(parts[..split].to_vec(), lanes, &geometry, &mut Vec::new());
-            groups.extend(add_neighbours(parts[split..].to_vec(), lanes, &geometry, &mut Vec::new()));
+            let mut groups = sum_subtrees(parts[..split].to_vec(), lanes, &geometry, &mut Vec::new());
+            groups.extend(sum_subtrees(parts[split..].to_vec(), lanes, &geometry, &mut Vec::new()));
             let mut writer = Writer::new(&geometry, Buffer::new());
-            add_up(&groups, lanes, &geometry, &mut writer);
+            tree_sum(&groups, lanes, &geometry, &mut writer);
             let sum = writer.finish();
             let mut flat = vec![T::from_i32(0); expected.len()];
             for entry in &sum.entries {
@@ -133,17 +133,20 @@ fn invalid_parts_are_rejected() {
         rejection(Entry { encoding: Encoding::Narrow8, ..entry }).contains("truncated or invalid"),
         "not an integer table"
     );
-    let twice = receive((*part.body).clone(), vec![entry, entry]).unwrap_err();
-    assert!(twice.contains("ascending order"), "{twice}");
+    let duplicate_error = receive((*part.body).clone(), vec![entry, entry]).unwrap_err();
+    assert!(duplicate_error.contains("ascending order"), "{duplicate_error}");
     let mut writer = Writer::new(&geometry, Buffer::new());
     writer.pairs(0, 0, &[40 * geometry[0].stride as u16], &[1.0f32]);
-    let outside = writer.finish();
-    assert!(receive((*outside.body).clone(), outside.entries.clone()).is_err(), "a position past the end");
+    let out_of_range = writer.finish();
+    assert!(
+        receive((*out_of_range.body).clone(), out_of_range.entries.clone()).is_err(),
+        "a position past the end"
+    );
 }
 
 /// Random bytes and entries never cause a panic.
 #[test]
-fn survives_any_bytes() {
+fn random_bytes_never_cause_a_panic() {
     for seed in 0..3000u64 {
         let mut rng = stream(seed, "bytes-test", &[]);
         let geometry = [random_geometry(seed, &mut rng)];
@@ -166,7 +169,7 @@ fn survives_any_bytes() {
             Part::received(&mut Message::new(&(), Buffer::from(&bytes[..])), vec![entry], &geometry);
         if let Ok(part) = received {
             let mut writer = Writer::new(&geometry, Buffer::new());
-            add_up(&[(Node::leaf(0), part.clone()), (Node::leaf(1), part)], 2, &geometry, &mut writer);
+            tree_sum(&[(Node::leaf(0), part.clone()), (Node::leaf(1), part)], 2, &geometry, &mut writer);
             assert_eq!(writer.finish().entries.len(), 1, "seed {seed}");
         }
     }
@@ -176,7 +179,7 @@ fn survives_any_bytes() {
 /// unpacked.
 #[test]
 fn packed_parts_round_trip() {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen_encodings = std::collections::BTreeSet::new();
     for seed in 0..300u64 {
         let mut rng = stream(seed, "packed-test", &[]);
         let table = random_geometry(seed, &mut rng);
@@ -198,7 +201,7 @@ fn packed_parts_round_trip() {
             let is_dense = part.entries.iter().all(|entry| entry.encoding == Encoding::Dense);
             let packed = part.packed(&[if T::TYPE == Type::F32 { format } else { Format::F32 }], &geometry);
             assert!(!(is_quantized && is_dense) || packed.body.len() <= unpacked_bytes / 2 + 8 * table.chunks, "seed {seed}: half");
-            seen.extend(packed.entries.iter().map(|entry| format!("{:?}", entry.encoding)));
+            seen_encodings.extend(packed.entries.iter().map(|entry| format!("{:?}", entry.encoding)));
             let bytes = packed.body.clone();
             let decoded = Part::received(&mut Message::shared(&(), bytes.clone()), packed.entries.clone(), &geometry);
             let decoded = decoded.unwrap();
@@ -212,7 +215,10 @@ fn packed_parts_round_trip() {
     }
     for layout in ["Dense", "Rows", "Pairs"] {
         for format in ["Bf16", "F16"] {
-            assert!(seen.contains(&format!("Packed({format}, {layout})")), "{layout}, {format}: {seen:?}");
+            assert!(
+                seen_encodings.contains(&format!("Packed({format}, {layout})")),
+                "{layout}, {format}: {seen_encodings:?}"
+            );
         }
     }
 }

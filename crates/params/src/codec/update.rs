@@ -11,7 +11,7 @@ mod error_feedback;
 pub use error_feedback::ErrorFeedback;
 
 use crate::codec::quantization::Format;
-use crate::codec::{Entry, Numbers, Part, Sink, Writer, add_up};
+use crate::codec::{ChunkView, Entry, Part, Sink, Writer, tree_sum};
 use crate::table::{Axis, Element, Geometry, Merge, Params, Replica, Type, shard_of, with_type};
 use dunlin_comm::Buffer;
 use dunlin_comm::collective::Node;
@@ -21,7 +21,7 @@ use std::ops::Range;
 
 /// The state in which the tables are left after a lane's updates are extracted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Afterwards {
+pub enum AfterExtraction {
     /// Reset to the start of the clock. Used in lockstep when more lanes of this worker follow.
     Restore,
     /// Left as they are, because the sum of all lanes overwrites every updated chunk before the next read.
@@ -38,32 +38,37 @@ impl Params {
         self.replicas.iter().map(|replica| Geometry::new(&replica.spec)).collect()
     }
 
-    /// Extracts the updates since the last call as one [`Part`] per shard, reusing the buffers in `spare`.
-    /// Updates of [`Merge::Mean`] tables are divided by the number of lanes. Example-axis tables are
-    /// excluded.
+    /// Extracts the updates since the last call as one [`Part`] per shard, reusing the buffers in
+    /// `free_buffers`. Updates of [`Merge::Mean`] tables are divided by the number of lanes. Example-axis
+    /// tables are excluded.
     pub fn take_updates(
         &mut self,
         geometry: &[Geometry],
         shards: usize,
-        afterwards: Afterwards,
-        spare: &mut Vec<Buffer>,
+        after_extraction: AfterExtraction,
+        free_buffers: &mut Vec<Buffer>,
     ) -> Vec<Part> {
-        self.take_rounded(geometry, shards, afterwards, &mut ErrorFeedback::default(), spare)
+        self.take_quantized_updates(
+            geometry,
+            shards,
+            after_extraction,
+            &mut ErrorFeedback::default(),
+            free_buffers,
+        )
     }
 
     /// Extracts updates like [`Params::take_updates`], and quantizes them with the error feedback in
     /// `feedback`.
-    #[doc(alias = "take_quantized")]
-    pub fn take_rounded(
+    pub fn take_quantized_updates(
         &mut self,
         geometry: &[Geometry],
         shards: usize,
-        afterwards: Afterwards,
+        after_extraction: AfterExtraction,
         feedback: &mut ErrorFeedback,
-        spare: &mut Vec<Buffer>,
+        free_buffers: &mut Vec<Buffer>,
     ) -> Vec<Part> {
         let mut parts: Vec<Writer> =
-            (0..shards).map(|_| Writer::new(geometry, spare.pop().unwrap_or_default())).collect();
+            (0..shards).map(|_| Writer::new(geometry, free_buffers.pop().unwrap_or_default())).collect();
         let lanes = self.lanes;
         let mut scratch = Buffer::new();
         for (table_index, (replica, table)) in self.replicas.iter_mut().zip(geometry).enumerate() {
@@ -76,7 +81,8 @@ impl Params {
                 }
                 let part = &mut parts[shard_of(table_index, chunk, shards)];
                 with_type!(table.element, T => isa::run(ExtractChunk::<T> {
-                    replica, table, table_index, chunk, lanes, afterwards, feedback: feedback.residuals_mut(table_index), part,
+                    replica, table, table_index, chunk, lanes, after_extraction,
+                    feedback: feedback.residuals_mut(table_index), part,
                     scratch: &mut scratch, element: PhantomData,
                 }));
             }
@@ -88,17 +94,17 @@ impl Params {
     /// Sums `parts` along the lane tree and adds the result to the tables as of the start of the clock.
     pub fn add(&mut self, parts: &[(Node, Part)], geometry: &[Geometry]) {
         let lanes = self.lanes;
-        add_up(parts, lanes, geometry, &mut AddSink { replicas: &mut self.replicas, geometry });
+        tree_sum(parts, lanes, geometry, &mut AddSink { replicas: &mut self.replicas, geometry });
     }
 
-    /// Adds the chunks of `part` that `keep` accepts to the tables as of the start of the clock.
-    pub fn add_part(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
-        self.add_chunks(part, &keep, geometry);
+    /// Adds the chunks of `part` that `filter` accepts to the tables as of the start of the clock.
+    pub fn add_part(&mut self, part: &Part, filter: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
+        self.add_chunks(part, &filter, geometry);
     }
 
     // This and the similar private methods below are not generic, so that their loops are compiled in this crate.
-    fn add_chunks(&mut self, part: &Part, keep: &dyn Fn(&Entry) -> bool, geometry: &[Geometry]) {
-        for_each_chunk(part, keep, geometry, &mut AddSink { replicas: &mut self.replicas, geometry });
+    fn add_chunks(&mut self, part: &Part, filter: &dyn Fn(&Entry) -> bool, geometry: &[Geometry]) {
+        for_each_chunk(part, filter, geometry, &mut AddSink { replicas: &mut self.replicas, geometry });
     }
 
     /// Overwrites the chunks of `part` with its values.
@@ -107,33 +113,43 @@ impl Params {
     }
 
     /// Adds chunks like [`Params::add_part`], preserving the writes of the current clock.
-    pub fn add_under(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
-        self.add_chunks_under(part, &keep, geometry);
+    pub fn add_keeping_writes(
+        &mut self,
+        part: &Part,
+        filter: impl Fn(&Entry) -> bool,
+        geometry: &[Geometry],
+    ) {
+        self.add_chunks_keeping_writes(part, &filter, geometry);
     }
 
-    fn add_chunks_under(&mut self, part: &Part, keep: &dyn Fn(&Entry) -> bool, geometry: &[Geometry]) {
+    fn add_chunks_keeping_writes(
+        &mut self,
+        part: &Part,
+        filter: &dyn Fn(&Entry) -> bool,
+        geometry: &[Geometry],
+    ) {
         for_each_chunk(
             part,
-            keep,
+            filter,
             geometry,
-            &mut RebaseSink { replicas: &mut self.replicas, geometry, adds: true },
+            &mut RebaseSink { replicas: &mut self.replicas, geometry, is_additive: true },
         );
     }
 
     /// Overwrites chunks like [`Params::set`], preserving the writes of the current clock.
-    pub fn set_under(&mut self, part: &Part, geometry: &[Geometry]) {
-        let mut rebase = RebaseSink { replicas: &mut self.replicas, geometry, adds: false };
+    pub fn set_keeping_writes(&mut self, part: &Part, geometry: &[Geometry]) {
+        let mut rebase = RebaseSink { replicas: &mut self.replicas, geometry, is_additive: false };
         for_each_chunk(part, |_| true, geometry, &mut rebase);
     }
 
-    /// Encodes the current values of the (table, chunk) pairs in `wanted`, which must ascend.
-    pub fn read(&self, mut wanted: impl Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
-        self.read_chunks(&mut wanted, geometry)
+    /// Encodes the current values of the (table, chunk) pairs in `chunks`, which must ascend.
+    pub fn read(&self, mut chunks: impl Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
+        self.read_chunks(&mut chunks, geometry)
     }
 
-    fn read_chunks(&self, wanted: &mut dyn Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
+    fn read_chunks(&self, chunks: &mut dyn Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
         let mut writer = Writer::new(geometry, Buffer::new());
-        for (table, chunk) in wanted {
+        for (table, chunk) in chunks {
             let range = geometry[table].elements(chunk);
             with_type!(geometry[table].element, T => {
                 if let Some(values) = T::slot(&self.replicas[table].values) {
@@ -146,8 +162,7 @@ impl Params {
 
     /// Makes the current values the base, from which the updates of the next clock are measured. Use it after
     /// writes that are identical on all ranks.
-    #[doc(alias = "commit")]
-    pub fn settle(&mut self) {
+    pub fn commit(&mut self) {
         for replica in
             self.replicas.iter_mut().filter(|replica| replica.tracked && replica.touched.contains(&1))
         {
@@ -178,9 +193,9 @@ fn commit_rows<T: Element>(replica: &mut Replica) {
     }
 }
 
-/// Passes the chunks of `part` that `keep` accepts to `sink`.
-fn for_each_chunk(part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry], sink: &mut impl Sink) {
-    for entry in part.entries.iter().filter(|entry| keep(entry)) {
+/// Passes the chunks of `part` that `filter` accepts to `sink`.
+fn for_each_chunk(part: &Part, filter: impl Fn(&Entry) -> bool, geometry: &[Geometry], sink: &mut impl Sink) {
+    for entry in part.entries.iter().filter(|entry| filter(entry)) {
         let table = usize::from(entry.table);
         with_type!(geometry[table].element, T => {
             if let Some(numbers) = part.numbers::<T>(entry, geometry) {
@@ -198,9 +213,9 @@ struct AddSink<'a> {
 
 impl Sink for AddSink<'_> {
     #[inline(always)]
-    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
+    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: ChunkView<'_, T>) {
         let range = self.geometry[table].elements(chunk);
-        let Replica { values, base, tracked, left, .. } = &mut self.replicas[table];
+        let Replica { values, base, tracked, left: pending_chunks, .. } = &mut self.replicas[table];
         let Some(values) = T::slot_mut(values) else { return };
         let values = &mut values.as_mut_slice()[range.clone()];
         let Some(base) = T::slot_mut(base).filter(|_| *tracked) else {
@@ -208,9 +223,9 @@ impl Sink for AddSink<'_> {
             return;
         };
         let base = &mut base.as_mut_slice()[range];
-        let holds_extracted_update = left.get_mut(chunk).is_some_and(std::mem::take);
+        let holds_extracted_update = pending_chunks.get_mut(chunk).is_some_and(std::mem::take);
         let sparse = !holds_extracted_update
-            && numbers.each_run(|offset, numbers| {
+            && numbers.for_each_run(|offset, numbers| {
                 let range = offset..offset + numbers.len();
                 if let (Some(base), Some(values)) = (base.get_mut(range.clone()), values.get_mut(range)) {
                     base.iter_mut().zip(numbers).for_each(|(base, number)| *base = base.plus(*number));
@@ -232,7 +247,7 @@ struct SetSink<'a> {
 
 impl Sink for SetSink<'_> {
     #[inline(always)]
-    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
+    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: ChunkView<'_, T>) {
         let range = self.geometry[table].elements(chunk);
         let Replica { values, base, tracked, .. } = &mut self.replicas[table];
         let Some(values) = T::slot_mut(values) else { return };
@@ -262,7 +277,7 @@ fn touched_rows<'a>(
     })
 }
 
-/// A kernel that writes one chunk's update to `part` and leaves the table as `afterwards` specifies.
+/// A kernel that writes one chunk's update to `part` and leaves the table as `after_extraction` specifies.
 struct ExtractChunk<'a, 'w, T> {
     replica: &'a mut Replica,
     table: &'a Geometry,
@@ -270,7 +285,7 @@ struct ExtractChunk<'a, 'w, T> {
     table_index: usize,
     chunk: usize,
     lanes: usize,
-    afterwards: Afterwards,
+    after_extraction: AfterExtraction,
     /// The format and residuals of the table, if it is quantized.
     feedback: Option<(Format, &'a mut [f32])>,
     part: &'a mut Writer<'w>,
@@ -289,13 +304,13 @@ impl<T: Element> Kernel for ExtractChunk<'_, '_, T> {
             table_index,
             chunk,
             lanes,
-            afterwards,
+            after_extraction,
             mut feedback,
             part,
             scratch,
             ..
         } = self;
-        let Replica { spec, values, base, touched, left, .. } = replica;
+        let Replica { spec, values, base, touched, left: pending_chunks, .. } = replica;
         let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) else { return };
         let (values, base) = (values.as_mut_slice(), base.as_mut_slice());
         let (rows, count) = (table.rows(chunk), table.elements(chunk).len());
@@ -315,7 +330,7 @@ impl<T: Element> Kernel for ExtractChunk<'_, '_, T> {
                 update.iter_mut().for_each(|update| *update = update.divided(lanes));
             }
             if let Some(feedback) = feedback.as_mut().filter(|_| T::TYPE == Type::F32) {
-                error_feedback::round(bytemuck::cast_slice_mut(update), feedback, table_range);
+                error_feedback::quantize(bytemuck::cast_slice_mut(update), feedback, table_range);
             }
         }
         let sparse = match compact {
@@ -330,14 +345,14 @@ impl<T: Element> Kernel for ExtractChunk<'_, '_, T> {
         };
         // Sparse updates are reverted now, so that a sparse sum can be applied without scanning the whole
         // chunk.
-        if afterwards == Afterwards::Leave && !sparse {
-            left.resize(table.chunks, false);
-            left[chunk] = true;
+        if after_extraction == AfterExtraction::Leave && !sparse {
+            pending_chunks.resize(table.chunks, false);
+            pending_chunks[chunk] = true;
             return;
         }
         for (table_range, offset) in touched_rows(touched, table, chunk, compact) {
             let (values, base) = (&mut values[table_range.clone()], &mut base[table_range]);
-            if afterwards == Afterwards::Keep {
+            if after_extraction == AfterExtraction::Keep {
                 base.iter_mut().zip(&update[offset]).for_each(|(base, update)| *base = base.plus(*update));
             }
             values.copy_from_slice(base);
@@ -350,12 +365,12 @@ struct RebaseSink<'a> {
     replicas: &'a mut [Replica],
     geometry: &'a [Geometry],
     /// Whether to add to the base rather than overwrite it.
-    adds: bool,
+    is_additive: bool,
 }
 
 impl Sink for RebaseSink<'_> {
     #[inline(always)]
-    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
+    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: ChunkView<'_, T>) {
         let range = self.geometry[table].elements(chunk);
         let Replica { values, base, .. } = &mut self.replicas[table];
         let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) else { return };
@@ -364,7 +379,7 @@ impl Sink for RebaseSink<'_> {
         else {
             return; // The table is untracked, so no lane writes to it.
         };
-        if self.adds {
+        if self.is_additive {
             numbers.add_to(base);
             return numbers.add_to(values);
         }
@@ -373,6 +388,10 @@ impl Sink for RebaseSink<'_> {
         values.iter_mut().zip(&*base).for_each(|(value, base)| *value = base.plus(*value));
     }
 }
+
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::AfterExtraction as Afterwards;
 
 #[cfg(test)]
 mod tests;

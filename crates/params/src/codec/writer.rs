@@ -1,6 +1,6 @@
 //! Encoding of a part, with the best encoding chosen for each chunk.
 
-use super::{Encoding, Entry, Numbers, Part, Sink, set_bits};
+use super::{ChunkView, Encoding, Entry, Part, Sink, set_bits};
 use crate::table::Geometry;
 use crate::table::{Element, Type};
 use dunlin_comm::Buffer;
@@ -16,10 +16,10 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Creates a writer that reuses the memory of `spare`. Allocating would cost as much as encoding.
-    pub fn new(geometry: &'a [Geometry], mut spare: Buffer) -> Writer<'a> {
-        spare.clear();
-        Writer { geometry, entries: Vec::new(), body: spare, scratch: Buffer::new() }
+    /// Creates a writer that reuses the memory of `buffer`. Allocating would cost as much as encoding.
+    pub fn new(geometry: &'a [Geometry], mut buffer: Buffer) -> Writer<'a> {
+        buffer.clear();
+        Writer { geometry, entries: Vec::new(), body: buffer, scratch: Buffer::new() }
     }
 
     /// Writes a dense chunk in its smallest encoding and returns that encoding. Chunks must be in ascending
@@ -121,14 +121,14 @@ impl<'a> Writer<'a> {
 
 impl Sink for Writer<'_> {
     #[inline(always)]
-    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
+    fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: ChunkView<'_, T>) {
         match numbers {
-            Numbers::Dense(numbers) => {
+            ChunkView::Dense(numbers) => {
                 self.chunk(table, chunk, numbers);
                 return;
             }
-            Numbers::Rows(bits, rows, _) => return self.rows(table, chunk, bits, rows),
-            Numbers::Pairs(positions, numbers) => return self.pairs(table, chunk, positions, numbers),
+            ChunkView::Rows(bits, rows, _) => return self.rows(table, chunk, bits, rows),
+            ChunkView::Pairs(positions, numbers) => return self.pairs(table, chunk, positions, numbers),
             _ => {}
         }
         let count = self.geometry[table].elements(chunk).len();
@@ -153,18 +153,19 @@ fn as_integers<T: Element>(numbers: &[T]) -> Option<&[i32]> {
 #[inline(always)]
 fn choose_encoding<T: Element>(numbers: &[T], stride: usize) -> Encoding {
     let size = size_of::<T>();
-    let (nonzeros, largest) = numbers.chunks(1 << 14).fold((0, 0), |(nonzeros, largest), numbers| {
-        (nonzeros + count_nonzero(numbers), largest | magnitude_mask(numbers))
-    });
-    let (dense, bytes) = match largest {
+    let (nonzeros, magnitude_bits) =
+        numbers.chunks(1 << 14).fold((0, 0), |(nonzeros, magnitude_bits), numbers| {
+            (nonzeros + count_nonzero(numbers), magnitude_bits | magnitude_mask(numbers))
+        });
+    let (dense, bytes) = match magnitude_bits {
         0..=127 => (Encoding::Narrow8, 1),
         128..=32767 => (Encoding::Narrow16, 2),
         _ => (Encoding::Dense, size),
     };
     let mut best = (dense, bytes * numbers.len());
-    let pair_bytes = if largest <= 127 { 3 } else { 2 + size };
+    let pair_bytes = if magnitude_bits <= 127 { 3 } else { 2 + size };
     if numbers.len() <= 1 << 16 && 4 * (16 + pair_bytes * nonzeros) <= best.1 {
-        let encoding = if largest <= 127 { Encoding::Pairs8 } else { Encoding::Pairs };
+        let encoding = if magnitude_bits <= 127 { Encoding::Pairs8 } else { Encoding::Pairs };
         best = (encoding, 16 + pair_bytes * nonzeros);
     }
     if numbers.len().is_multiple_of(stride) && nonzeros * 4 < numbers.len() {
@@ -192,11 +193,11 @@ fn magnitude_mask<T: Element>(numbers: &[T]) -> i32 {
 }
 
 #[inline(always)]
-fn write_narrow<N: bytemuck::Pod>(body: &mut Buffer, numbers: &[i32], to: impl Fn(i32) -> N) -> usize {
+fn write_narrow<N: bytemuck::Pod>(body: &mut Buffer, numbers: &[i32], convert: impl Fn(i32) -> N) -> usize {
     let offset = body.len().next_multiple_of(8);
     body.resize(offset + numbers.len() * size_of::<N>());
     if let Some(target) = body.slice_mut::<N>(offset, numbers.len()) {
-        target.iter_mut().zip(numbers).for_each(|(target, number)| *target = to(*number));
+        target.iter_mut().zip(numbers).for_each(|(target, number)| *target = convert(*number));
     }
     offset
 }

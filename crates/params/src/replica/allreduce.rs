@@ -31,6 +31,6 @@ impl ReplicaSync for AllReduce {
             residuals.push(&mut replica.kept[..]);
         }
         group.sum(&mut counts)?; // The sample count and the loss are never quantized.
-        group.sum_rounded(&mut gradients, &mut residuals)
+        group.sum_quantized(&mut gradients, &mut residuals)
     }
 }

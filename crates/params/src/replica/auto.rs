@@ -31,9 +31,10 @@ const STRAGGLER_FRACTION: f32 = 0.3;
 const REVIEW_STEPS: f32 = 50.0;
 /// Steps before the first review.
 const FIRST_REVIEW_STEPS: f32 = 4.0;
-/// A rollback is triggered when the loss exceeds its minimum by the factor in the first element, for as many
-/// consecutive reviews as the second element specifies.
-const ROLLBACK_TRIGGER: (f32, f32) = (1.2, 3.0);
+/// The ratio of the loss to its minimum above which a review counts as bad.
+const ROLLBACK_LOSS_RATIO: f32 = 1.2;
+/// Number of consecutive bad reviews that trigger a rollback.
+const ROLLBACK_REVIEWS: f32 = 3.0;
 
 /// Cost of one synchronization, in steps, above which gossip would be too stale to use.
 const MAX_GOSSIP_LATENCY_STEPS: f32 = 100.0;
@@ -66,8 +67,8 @@ enum Slot {
 /// The per-worker state of the `auto` strategy.
 #[derive(Debug)]
 pub struct Auto {
-    /// The end time of the last synchronization, and the evaluation count at that time. Intervals that
-    /// contain an evaluation are not measured.
+    /// The end time of the last synchronization, and the number of synchronization points up to that time.
+    /// Intervals that contain an evaluation are not measured.
     last_sync: Option<(Time, u64)>,
     /// Seconds spent computing and synchronizing since the last review.
     seconds: [f64; 2],
@@ -91,10 +92,10 @@ impl Auto {
         work: impl FnOnce(&mut LaneGroup) -> Result<()>,
     ) -> Result<()> {
         let (start, sync_points) = (group.comm.now(), group.post.meetings);
-        let since = self.last_sync.filter(|(_, count)| *count == sync_points);
+        let previous_sync = self.last_sync.filter(|(_, count)| *count == sync_points);
         work(group)?;
         let end = group.comm.now();
-        if let Some((last_end, _)) = since {
+        if let Some((last_end, _)) = previous_sync {
             self.seconds[0] += start.since(last_end).as_secs_f64();
             self.seconds[1] += end.since(start).as_secs_f64();
         }
@@ -107,46 +108,61 @@ impl Auto {
         let local_total = |slot: Slot| replicas.iter().map(|replica| replica.kept[slot as usize]).sum();
         let [computing, syncing] = std::mem::take(&mut self.seconds).map(|seconds| seconds as f32);
         // The worker's first lane contributes the measurements of the whole worker.
-        let mut all = vec![vec![0.0; 3 + group.lanes()]; replicas.len()];
-        all[0][..3].copy_from_slice(&[computing, local_total(Slot::Loss), local_total(Slot::Samples)]);
-        all[0][3 + replicas[0].lane] = syncing;
-        group.sum(&mut all.iter_mut().map(|sums| &mut sums[..]).collect::<Vec<_>>())?;
-        let (sums, syncing) = all[0].split_at(3);
-        let workers = syncing.iter().filter(|seconds| **seconds > 0.0);
-        let minimum = workers.clone().fold(f32::INFINITY, |minimum, seconds| minimum.min(*seconds));
-        let (all, count) = (workers.clone().sum::<f32>(), workers.count() as f32);
-        let time = (sums[0] + all).max(1e-9);
-        let waiting = if count > 0.0 { (all - count * minimum) / time } else { 0.0 };
-        Ok(Measurements { syncing: all / time, waiting, loss: sums[1] / sums[2].max(1.0) })
+        let mut lane_measurements = vec![vec![0.0; 3 + group.lanes()]; replicas.len()];
+        lane_measurements[0][..3].copy_from_slice(&[
+            computing,
+            local_total(Slot::Loss),
+            local_total(Slot::Samples),
+        ]);
+        lane_measurements[0][3 + replicas[0].lane] = syncing;
+        group.sum(&mut lane_measurements.iter_mut().map(|sums| &mut sums[..]).collect::<Vec<_>>())?;
+        let (sums, syncing) = lane_measurements[0].split_at(3);
+        let worker_sync_seconds = syncing.iter().filter(|seconds| **seconds > 0.0);
+        let minimum =
+            worker_sync_seconds.clone().fold(f32::INFINITY, |minimum, seconds| minimum.min(*seconds));
+        let (total_syncing, count) =
+            (worker_sync_seconds.clone().sum::<f32>(), worker_sync_seconds.count() as f32);
+        let total_seconds = (sums[0] + total_syncing).max(1e-9);
+        let waiting = if count > 0.0 { (total_syncing - count * minimum) / total_seconds } else { 0.0 };
+        Ok(Measurements {
+            sync_fraction: total_syncing / total_seconds,
+            wait_fraction: waiting,
+            loss: sums[1] / sums[2].max(1.0),
+        })
     }
 
     /// Decides how to continue after `steps` steps. All replicas must be identical.
     fn review(&mut self, group: &mut LaneGroup, steps: f32, replicas: &mut [Replica]) -> Result<()> {
         let measured = self.reduce_measurements(group, replicas)?;
-        let mean = measured.loss;
+        let mean_loss = measured.loss;
         let Some(first) = replicas.first() else { return Ok(()) };
-        let [previous, minimum, bad_reviews] =
+        let [previous_interval, min_loss, bad_reviews] =
             [Slot::Interval, Slot::MinLoss, Slot::BadReviews].map(|slot| first.kept[slot as usize]);
-        let is_worse = mean > ROLLBACK_TRIGGER.0 * minimum;
-        let rolls_back = is_worse && bad_reviews + 1.0 >= ROLLBACK_TRIGGER.1;
-        let every = match rolls_back {
-            true if previous == 0.0 => 0.0,
-            true => (previous / 4.0).floor().max(1.0),
-            false => next_interval(previous, &measured),
+        let is_worse = mean_loss > ROLLBACK_LOSS_RATIO * min_loss;
+        let should_roll_back = is_worse && bad_reviews + 1.0 >= ROLLBACK_REVIEWS;
+        let interval = match should_roll_back {
+            true if previous_interval == 0.0 => 0.0,
+            true => (previous_interval / 4.0).floor().max(1.0),
+            false => next_interval(previous_interval, &measured),
         };
-        let is_notable = rolls_back || every >= 2.0 * previous.max(1.0) || 2.0 * every <= previous;
-        if first.lane == 0 && is_notable && (every > 0.0 || rolls_back) {
-            let reason = match rolls_back {
+        let should_report = should_roll_back
+            || interval >= 2.0 * previous_interval.max(1.0)
+            || 2.0 * interval <= previous_interval;
+        if first.lane == 0 && should_report && (interval > 0.0 || should_roll_back) {
+            let reason = match should_roll_back {
                 true => {
                     format!(
-                        "the mean loss rose to {mean:.4} from {minimum:.4}: rolling back to the best parameters"
+                        "the mean loss rose to {mean_loss:.4} from {min_loss:.4}: rolling back to the \
+                         best parameters"
                     )
                 }
-                false => format!("lanes spend {:.0} % of their time synchronizing", 100.0 * measured.syncing),
+                false => {
+                    format!("lanes spend {:.0} % of their time synchronizing", 100.0 * measured.sync_fraction)
+                }
             };
-            let action = match every.is_finite() {
-                true if every == 0.0 => "continuing in lockstep".into(),
-                true => format!("now synchronizing every {every} steps"),
+            let action = match interval.is_finite() {
+                true if interval == 0.0 => "continuing in lockstep".into(),
+                true => format!("now synchronizing every {interval} steps"),
                 false => "switching to gossip, where no lane waits".into(),
             };
             group.post.report.remarks.push(format!("step {steps}: {reason}; {action}"));
@@ -154,19 +170,19 @@ impl Auto {
         for replica in replicas {
             let (scalars, best) = replica.kept.split_at_mut(Slot::Count as usize);
             let (best, local_state) = best.split_at_mut(replica.parameters.len());
-            if rolls_back {
+            if should_roll_back {
                 replica.parameters.copy_from_slice(best);
                 // Reset the state of local SGD: the parameters of its last averaging round, and its momentum.
                 local_state.iter_mut().take(best.len()).zip(&*best).for_each(|(start, best)| *start = *best);
                 local_state.iter_mut().skip(best.len()).for_each(|velocity| *velocity = 0.0);
-            } else if mean < minimum {
+            } else if mean_loss < min_loss {
                 best.copy_from_slice(replica.parameters);
             }
-            scalars[Slot::Interval as usize] = every;
+            scalars[Slot::Interval as usize] = interval;
             (scalars[Slot::LastSync as usize], scalars[Slot::LastReview as usize]) = (steps, steps);
-            scalars[Slot::MinLoss as usize] = mean.min(minimum);
+            scalars[Slot::MinLoss as usize] = mean_loss.min(min_loss);
             scalars[Slot::BadReviews as usize] =
-                if is_worse && !rolls_back { bad_reviews + 1.0 } else { 0.0 };
+                if is_worse && !should_roll_back { bad_reviews + 1.0 } else { 0.0 };
             (scalars[Slot::Loss as usize], scalars[Slot::Samples as usize]) = (0.0, 0.0);
         }
         Ok(())
@@ -176,30 +192,31 @@ impl Auto {
 /// The timings since the last review, as fractions of the total time of all workers, and the mean loss.
 struct Measurements {
     /// Time spent synchronizing.
-    syncing: f32,
+    sync_fraction: f32,
     /// Time spent waiting for the slowest lane, which is the one that waits least.
-    waiting: f32,
+    wait_fraction: f32,
     loss: f32,
 }
 
 /// Returns the next synchronization interval, given the current one. Infinity selects gossip.
-fn next_interval(previous: f32, measured: &Measurements) -> f32 {
-    let (local_steps, share) = (previous.max(1.0), measured.syncing);
-    let needed = (local_steps * share / (1.0 - share).max(1e-6) / TARGET_SYNC_FRACTION)
-        .ceil()
-        .clamp(1.0, MAX_LOCAL_STEPS);
-    let is_latency_low = local_steps * share < MAX_GOSSIP_LATENCY_STEPS * (1.0 - share);
-    let is_slow = is_latency_low
-        && (measured.waiting > STRAGGLER_FRACTION
-            || (2.0 * previous >= MAX_LOCAL_STEPS && share > STRAGGLER_FRACTION));
-    match previous {
-        previous if share == 0.0 => previous, // Nothing was measured.
-        _ if is_slow => f32::INFINITY,
+fn next_interval(interval: f32, measured: &Measurements) -> f32 {
+    let (local_steps, sync_fraction) = (interval.max(1.0), measured.sync_fraction);
+    let target_interval =
+        (local_steps * sync_fraction / (1.0 - sync_fraction).max(1e-6) / TARGET_SYNC_FRACTION)
+            .ceil()
+            .clamp(1.0, MAX_LOCAL_STEPS);
+    let is_latency_low = local_steps * sync_fraction < MAX_GOSSIP_LATENCY_STEPS * (1.0 - sync_fraction);
+    let has_stragglers = is_latency_low
+        && (measured.wait_fraction > STRAGGLER_FRACTION
+            || (2.0 * interval >= MAX_LOCAL_STEPS && sync_fraction > STRAGGLER_FRACTION));
+    match interval {
+        interval if sync_fraction == 0.0 => interval, // Nothing was measured.
+        _ if has_stragglers => f32::INFINITY,
         // Local steps would gain nothing, so stay in lockstep.
-        0.0 if needed <= 1.0 => 0.0,
-        0.0 => needed,
+        0.0 if target_interval <= 1.0 => 0.0,
+        0.0 => target_interval,
         // Move only halfway to the needed interval, so that one slow measurement has little effect.
-        previous => (0.5 * (previous + needed)).round(),
+        interval => (0.5 * (interval + target_interval)).round(),
     }
 }
 
@@ -213,16 +230,16 @@ fn with_local_sgd_state(
         local_states.push(replica.kept.split_off(Slot::Count as usize + replica.parameters.len()));
     }
     let pairs = replicas.iter_mut().zip(&mut local_states);
-    let mut all: Vec<Replica> = pairs
-        .map(|(replica, kept)| Replica {
+    let mut local_replicas: Vec<Replica> = pairs
+        .map(|(replica, state)| Replica {
             lane: replica.lane,
             parameters: replica.parameters,
             gradient: replica.gradient,
-            kept,
+            kept: state,
         })
         .collect();
-    let result = work(&mut all);
-    drop(all);
+    let result = work(&mut local_replicas);
+    drop(local_replicas);
     replicas.iter_mut().zip(local_states).for_each(|(replica, rest)| replica.kept.extend(rest));
     result
 }
@@ -256,30 +273,31 @@ impl ReplicaSync for Auto {
 
     fn parameters(&mut self, group: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
         let Some(first) = replicas.first() else { return Ok(()) };
-        let [every, synced, last_review] =
+        let [interval, last_sync, last_review] =
             [Slot::Interval, Slot::LastSync, Slot::LastReview].map(|slot| first.kept[slot as usize]);
-        if every == f32::INFINITY {
+        if interval == f32::INFINITY {
             return self.gossip.parameters(group, step, replicas);
         }
         // Use the step number rather than a counter, because some lanes may have skipped steps.
         let steps = (step + 1) as f32;
-        if every > 0.0 {
-            if steps - synced < every {
+        if interval > 0.0 {
+            if steps - last_sync < interval {
                 return Ok(());
             }
             let mut local = std::mem::take(&mut self.local);
-            let synced = self
-                .timed(group, |group| with_local_sgd_state(replicas, |all| local.parameters(group, 0, all)));
+            let result = self.timed(group, |group| {
+                with_local_sgd_state(replicas, |local_replicas| local.parameters(group, 0, local_replicas))
+            });
             self.local = local;
-            synced?;
+            result?;
             replicas.iter_mut().for_each(|replica| replica.kept[Slot::LastSync as usize] = steps);
         }
         let review_interval = if last_review == 0.0 { FIRST_REVIEW_STEPS } else { REVIEW_STEPS };
         if steps - last_review >= review_interval { self.review(group, steps, replicas) } else { Ok(()) }
     }
 
-    fn renew(&mut self, kept: &mut Vec<f32>, is_copy: bool) {
-        self.gossip.renew(kept, is_copy);
+    fn renew(&mut self, state: &mut Vec<f32>, is_copy: bool) {
+        self.gossip.renew(state, is_copy);
     }
 
     fn hear(&mut self, group: &mut LaneGroup, message: LaneMessage, replicas: &mut [Replica]) -> Result<()> {

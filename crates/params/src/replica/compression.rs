@@ -64,54 +64,59 @@ fn unpack(format: Format, body: &Buffer, count: usize) -> Option<Vec<f32>> {
             let scales = body.slice::<f32>(0, count.div_ceil(INT8_GROUP_SIZE))?;
             let scales = (body.len() == size_of_val(scales) + count).then_some(scales)?;
             let bytes = body.slice::<i8>(size_of_val(scales), count)?;
-            let all = bytes.chunks(INT8_GROUP_SIZE).zip(scales);
+            let groups = bytes.chunks(INT8_GROUP_SIZE).zip(scales);
             Some(
-                all.flat_map(|(bytes, scale)| bytes.iter().map(move |byte| f32::from(*byte) * scale))
+                groups
+                    .flat_map(|(bytes, scale)| bytes.iter().map(move |byte| f32::from(*byte) * scale))
                     .collect(),
             )
         }
         Format::Top => {
-            let sent = (body.len() == 6 * count.div_ceil(TOP_RATIO)).then(|| count.div_ceil(TOP_RATIO))?;
-            let (indices, values) = (body.slice::<u32>(0, sent)?, body.slice::<u16>(4 * sent, sent)?);
-            let mut all = vec![0.0; count];
+            let count_sent =
+                (body.len() == 6 * count.div_ceil(TOP_RATIO)).then(|| count.div_ceil(TOP_RATIO))?;
+            let (indices, values) =
+                (body.slice::<u32>(0, count_sent)?, body.slice::<u16>(4 * count_sent, count_sent)?);
+            let mut dense = vec![0.0; count];
             for (index, value) in indices.iter().zip(values) {
-                *all.get_mut(*index as usize)? = Bf16::widen(*value);
+                *dense.get_mut(*index as usize)? = Bf16::widen(*value);
             }
-            Some(all)
+            Some(dense)
         }
     }
 }
 
 fn pack_int8(numbers: &[f32]) -> Buffer {
     let largest = |numbers: &[f32]| numbers.iter().fold(0.0f32, |max, value| max.max(value.abs()));
-    let steps: Vec<f32> = numbers.chunks(INT8_GROUP_SIZE).map(|numbers| largest(numbers) / 127.0).collect();
-    let all = numbers.chunks(INT8_GROUP_SIZE).zip(&steps);
-    let bytes: Vec<i8> = all
+    let step_sizes: Vec<f32> =
+        numbers.chunks(INT8_GROUP_SIZE).map(|numbers| largest(numbers) / 127.0).collect();
+    let groups = numbers.chunks(INT8_GROUP_SIZE).zip(&step_sizes);
+    let bytes: Vec<i8> = groups
         .flat_map(|(numbers, step)| {
             let scale = if *step > 0.0 { 1.0 / step } else { 0.0 };
             numbers.iter().map(move |value| (value * scale).round() as i8)
         })
         .collect();
-    let mut body = Buffer::zeroed(size_of_val(&steps[..]) + bytes.len());
-    let (first, rest) = body.bytes_mut().split_at_mut(size_of_val(&steps[..]));
-    first.copy_from_slice(bytemuck::cast_slice(&steps));
+    let mut body = Buffer::zeroed(size_of_val(&step_sizes[..]) + bytes.len());
+    let (first, rest) = body.bytes_mut().split_at_mut(size_of_val(&step_sizes[..]));
+    first.copy_from_slice(bytemuck::cast_slice(&step_sizes));
     rest.copy_from_slice(bytemuck::cast_slice(&bytes));
     body
 }
 
 fn pack_largest(numbers: &[f32]) -> Buffer {
     let mut indices: Vec<u32> = (0..numbers.len() as u32).collect();
-    let sent = numbers.len().div_ceil(TOP_RATIO);
+    let count_sent = numbers.len().div_ceil(TOP_RATIO);
     let magnitude = |index: &u32| numbers[*index as usize].abs();
-    if sent < indices.len() {
+    if count_sent < indices.len() {
         // Break ties by index, so that all machines select the same values.
-        indices.select_nth_unstable_by(sent, |a, b| magnitude(b).total_cmp(&magnitude(a)).then(a.cmp(b)));
-        indices.truncate(sent);
+        indices
+            .select_nth_unstable_by(count_sent, |a, b| magnitude(b).total_cmp(&magnitude(a)).then(a.cmp(b)));
+        indices.truncate(count_sent);
     }
     indices.sort_unstable();
     let values: Vec<u16> = indices.iter().map(|index| Bf16::narrow(numbers[*index as usize])).collect();
-    let mut body = Buffer::zeroed(6 * sent);
-    let (first, rest) = body.bytes_mut().split_at_mut(4 * sent);
+    let mut body = Buffer::zeroed(6 * count_sent);
+    let (first, rest) = body.bytes_mut().split_at_mut(4 * count_sent);
     first.copy_from_slice(bytemuck::cast_slice(&indices));
     rest.copy_from_slice(bytemuck::cast_slice(&values));
     body
@@ -126,8 +131,8 @@ mod tests {
         let mut rng = crate::rng::stream(3, "coding", &[]);
         for count in [0usize, 1, 99, 100, 255, 256, 257, 5000] {
             let numbers: Vec<f32> = (0..count).map(|_| rng.normal() as f32).collect();
-            let size = numbers.iter().fold(0.0f32, |max, value| max.max(value.abs()));
-            for (format, bytes, error) in [
+            let max_magnitude = numbers.iter().fold(0.0f32, |max, value| max.max(value.abs()));
+            for (format, bytes, tolerance) in [
                 (Format::F32, 4 * count, 0.0),
                 (Format::Bf16, 2 * count, 0.004),
                 (Format::F16, 2 * count, 0.0005),
@@ -140,7 +145,10 @@ mod tests {
                 assert_eq!(decode(format, &message, count).unwrap(), decoded, "{format:?} of {count}");
                 let max_error =
                     numbers.iter().zip(&*decoded).fold(0.0f32, |max, (a, b)| max.max((a - b).abs()));
-                assert!(max_error <= error * size, "{format:?} of {count}: {max_error} of {size}");
+                assert!(
+                    max_error <= tolerance * max_magnitude,
+                    "{format:?} of {count}: {max_error} of {max_magnitude}"
+                );
                 for other in [count + 1000, count / 2] {
                     assert!(
                         count == 0 || decode(format, &message, other).is_err(),

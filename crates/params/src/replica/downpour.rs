@@ -62,8 +62,8 @@ impl Downpour {
 /// This is needed before the first step, and after they were lost in a failure.
 fn init_state(group: &LaneGroup, replica: &mut Replica) {
     if replica.kept.is_empty() {
-        let part = group.part(replica.parameters.len(), replica.lane);
-        replica.kept.extend_from_slice(&replica.parameters[part]);
+        let shard_range = group.part(replica.parameters.len(), replica.lane);
+        replica.kept.extend_from_slice(&replica.parameters[shard_range]);
         replica.kept.extend_from_slice(replica.parameters);
     }
 }
@@ -85,23 +85,26 @@ impl ReplicaSync for Downpour {
                 if std::mem::replace(&mut exchange.is_pending[shard], true) {
                     continue;
                 }
-                let part = group.part(length, shard);
-                let current = &replica.parameters[part.clone()];
-                let update: Vec<f32> =
-                    current.iter().zip(&base[part.clone()]).map(|(current, base)| current - base).collect();
+                let shard_range = group.part(length, shard);
+                let current = &replica.parameters[shard_range.clone()];
+                let update: Vec<f32> = current
+                    .iter()
+                    .zip(&base[shard_range.clone()])
+                    .map(|(current, base)| current - base)
+                    .collect();
                 // The quantization error is included in the next update.
                 let decoded =
                     group.send(replica.lane, shard, exchange.read_versions[shard] as f64, &update)?;
-                let sent = exchange.sent[part.clone()].iter_mut().zip(&base[part]);
+                let sent = exchange.sent[shard_range.clone()].iter_mut().zip(&base[shard_range]);
                 sent.zip(&*decoded).for_each(|((sent, base), update)| *sent = base + update);
             }
         }
         Ok(())
     }
 
-    fn renew(&mut self, kept: &mut Vec<f32>, is_copy: bool) {
+    fn renew(&mut self, state: &mut Vec<f32>, is_copy: bool) {
         if is_copy {
-            kept.clear(); // The copied state is another shard of the center.
+            state.clear(); // The copied state is another shard of the center.
         }
     }
 
@@ -113,11 +116,12 @@ impl ReplicaSync for Downpour {
         let exchange = self.exchange(lanes, replica);
         let (center, base) = replica.kept.split_at_mut(group.part(length, replica.lane).len());
         if message.word <= REPLY_TAG {
-            let part = group.part(length, message.from);
-            let reply = message.numbers(part.len())?;
-            let values = replica.parameters[part.clone()].iter_mut().zip(&exchange.sent[part.clone()]);
+            let shard_range = group.part(length, message.from);
+            let reply = message.numbers(shard_range.len())?;
+            let values =
+                replica.parameters[shard_range.clone()].iter_mut().zip(&exchange.sent[shard_range.clone()]);
             values.zip(&*reply).for_each(|((value, sent), center)| *value = center + (*value - sent));
-            base[part].copy_from_slice(&reply);
+            base[shard_range].copy_from_slice(&reply);
             (exchange.is_pending[message.from], exchange.read_versions[message.from]) =
                 (false, (REPLY_TAG - message.word) as u64);
             return Ok(());
@@ -128,8 +132,8 @@ impl ReplicaSync for Downpour {
         exchange.version += 1;
         let histogram = group.post.report.staleness.entry("parameters".into()).or_default();
         *histogram.entry(staleness).or_default() += 1;
-        let word = REPLY_TAG - exchange.version as f64;
-        group.send(message.to, message.from, word, center)?;
+        let tag = REPLY_TAG - exchange.version as f64;
+        group.send(message.to, message.from, tag, center)?;
         Ok(())
     }
 }

@@ -33,8 +33,8 @@ pub struct Easgd {
 /// lost in a failure.
 fn init_state(group: &LaneGroup, replica: &mut Replica) {
     if replica.kept.is_empty() {
-        let part = group.part(replica.parameters.len(), replica.lane);
-        replica.kept.extend_from_slice(&replica.parameters[part]);
+        let shard_range = group.part(replica.parameters.len(), replica.lane);
+        replica.kept.extend_from_slice(&replica.parameters[shard_range]);
     }
 }
 
@@ -50,21 +50,21 @@ impl ReplicaSync for Easgd {
             return Ok(());
         }
         for replica in replicas {
-            for other in 0..group.lanes() {
-                if self.asked.contains(&(replica.lane, other)) {
+            for shard in 0..group.lanes() {
+                if self.asked.contains(&(replica.lane, shard)) {
                     continue;
                 }
-                let part = group.part(replica.parameters.len(), other);
-                group.send(replica.lane, other, REQUEST_TAG, &replica.parameters[part])?;
-                self.asked.push((replica.lane, other));
+                let shard_range = group.part(replica.parameters.len(), shard);
+                group.send(replica.lane, shard, REQUEST_TAG, &replica.parameters[shard_range])?;
+                self.asked.push((replica.lane, shard));
             }
         }
         Ok(())
     }
 
-    fn renew(&mut self, kept: &mut Vec<f32>, is_copy: bool) {
+    fn renew(&mut self, state: &mut Vec<f32>, is_copy: bool) {
         if is_copy {
-            kept.clear(); // The copied state is another shard of the center.
+            state.clear(); // The copied state is another shard of the center.
         }
     }
 
@@ -72,10 +72,13 @@ impl ReplicaSync for Easgd {
         let replica = recipient(&message, replicas)?;
         init_state(group, replica);
         if message.word == REPLY_TAG {
-            let part = group.part(replica.parameters.len(), message.from);
-            let update = message.numbers(part.len())?;
-            replica.parameters[part].iter_mut().zip(&*update).for_each(|(value, update)| *value -= update);
-            self.asked.retain(|asked| *asked != (message.to, message.from));
+            let shard_range = group.part(replica.parameters.len(), message.from);
+            let update = message.numbers(shard_range.len())?;
+            replica.parameters[shard_range]
+                .iter_mut()
+                .zip(&*update)
+                .for_each(|(value, update)| *value -= update);
+            self.asked.retain(|request| *request != (message.to, message.from));
             return Ok(());
         }
         let rate = ELASTICITY / group.lanes() as f32;

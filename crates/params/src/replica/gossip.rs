@@ -85,8 +85,8 @@ impl ReplicaSync for Gossip {
         Ok(())
     }
 
-    fn renew(&mut self, kept: &mut Vec<f32>, _: bool) {
-        kept.iter_mut().take(1).for_each(|weight| *weight = 1.0);
+    fn renew(&mut self, state: &mut Vec<f32>, _: bool) {
+        state.iter_mut().take(1).for_each(|weight| *weight = 1.0);
     }
 
     fn hear(&mut self, _: &mut LaneGroup, message: LaneMessage, replicas: &mut [Replica]) -> Result<()> {
@@ -96,13 +96,13 @@ impl ReplicaSync for Gossip {
         if !(message.word > 0.0 && weight.is_finite()) {
             return Err(message.bad("an invalid gossip weight"));
         }
-        let share = message.word as f32 / weight;
+        let mixing_weight = message.word as f32 / weight;
         let received = message.numbers(replica.parameters.len())?;
         replica
             .parameters
             .iter_mut()
             .zip(&*received)
-            .for_each(|(value, other)| *value += share * (other - *value));
+            .for_each(|(value, other)| *value += mixing_weight * (other - *value));
         replica.kept[0] = weight;
         Ok(())
     }
@@ -118,7 +118,7 @@ pub struct Pairs {
 impl Pairs {
     /// Returns each lane's partner in `step`, identically on all workers. With an odd number of lanes, one is
     /// its own partner.
-    pub fn of(group: &LaneGroup, step: u64) -> Vec<usize> {
+    pub fn partners(group: &LaneGroup, step: u64) -> Vec<usize> {
         let mut order: Vec<usize> = (0..group.lanes()).collect();
         stream(group.seed, "pairs", &[step]).shuffle(&mut order);
         let mut partner = vec![0; order.len()];
@@ -134,7 +134,7 @@ impl ReplicaSync for Pairs {
         if !(step + 1).is_multiple_of(self.every) {
             return Ok(());
         }
-        let partners = Pairs::of(group, step);
+        let partners = Pairs::partners(group, step);
         let mut sent = Vec::new();
         for replica in replicas.iter() {
             sent.push(

@@ -76,8 +76,8 @@ impl LaneMessage {
     }
 
     /// Returns an error that reports this message as invalid.
-    pub fn bad(&self, what: &str) -> Error {
-        self.message.bad(format!("{what} (from lane {} to lane {})", self.from, self.to)).into()
+    pub fn bad(&self, description: &str) -> Error {
+        self.message.bad(format!("{description} (from lane {} to lane {})", self.from, self.to)).into()
     }
 }
 
@@ -178,10 +178,10 @@ impl LaneGroup<'_> {
     }
 
     fn parse_message(&mut self, message: Message) -> Result<LaneMessage> {
-        let (from, to, word): (u32, u32, f64) = message.head()?;
+        let (from, to, tag): (u32, u32, f64) = message.head()?;
         self.post.received += 1;
         let incoming =
-            LaneMessage { from: from as usize, to: to as usize, word, format: self.format, message };
+            LaneMessage { from: from as usize, to: to as usize, word: tag, format: self.format, message };
         match incoming.from.max(incoming.to) < self.lanes() {
             true => Ok(incoming),
             false => Err(incoming.bad("a message between unknown lanes")),
@@ -202,15 +202,15 @@ impl LaneGroup<'_> {
         match arrays {
             [] => {}
             // With one lane per worker, the tree over ranks equals the tree over lanes.
-            [only] if self.post.uses_buckets => {
-                for bucket in buckets(only.len()) {
+            [array] if self.post.uses_buckets => {
+                for bucket in buckets(array.len()) {
                     match self.post.reduced.pop_front() {
-                        Some(sum) => only[bucket].copy_from_slice(&sum),
-                        None => self.comm.all_reduce(&mut only[bucket], Op::Sum)?,
+                        Some(sum) => array[bucket].copy_from_slice(&sum),
+                        None => self.comm.all_reduce(&mut array[bucket], Op::Sum)?,
                     }
                 }
             }
-            [only] if lanes == self.hosting.workers() => self.comm.all_reduce(only, Op::Sum)?,
+            [array] if lanes == self.hosting.workers() => self.comm.all_reduce(array, Op::Sum)?,
             [first, ..] => {
                 let (length, lane) = (first.len(), self.hosting.lanes_of(self.comm.rank()).start);
                 let mut reducer = TreeReducer::new(lanes);
@@ -240,30 +240,30 @@ impl LaneGroup<'_> {
     ///
     /// # Errors
     /// Returns an error on a worker failure or timeout.
-    #[doc(alias = "all_reduce_quantized")]
-    pub fn sum_rounded(&mut self, arrays: &mut [&mut [f32]], residuals: &mut [&mut [f32]]) -> Result<()> {
-        let (lanes, first) = (self.lanes(), self.hosting.lanes_of(self.comm.rank()).start);
-        let committed = residuals;
-        let mut residuals: Vec<Vec<f32>> = committed.iter().map(|residuals| residuals.to_vec()).collect();
+    pub fn sum_quantized(&mut self, arrays: &mut [&mut [f32]], residuals: &mut [&mut [f32]]) -> Result<()> {
+        let (lanes, first_lane) = (self.lanes(), self.hosting.lanes_of(self.comm.rank()).start);
+        let saved_residuals = residuals;
+        let mut residuals: Vec<Vec<f32>> =
+            saved_residuals.iter().map(|residuals| residuals.to_vec()).collect();
         for (index, (array, residuals)) in arrays.iter_mut().zip(residuals.iter_mut()).enumerate() {
             array.iter_mut().zip(&**residuals).for_each(|(value, residuals)| *value += residuals);
             for to in 0..lanes {
                 let part = self.part(array.len(), to);
-                let decoded = self.send(first + index, to, 0.0, &array[part.clone()])?;
+                let decoded = self.send(first_lane + index, to, 0.0, &array[part.clone()])?;
                 let sent = residuals[part.clone()].iter_mut().zip(&array[part]);
                 sent.zip(&*decoded).for_each(|((residuals, value), decoded)| *residuals = value - decoded);
             }
         }
         for (index, residuals) in residuals.iter_mut().enumerate() {
-            let part = self.part(residuals.len(), first + index);
+            let part = self.part(residuals.len(), first_lane + index);
             let mut sum = residuals[part.clone()].to_vec();
             for from in 0..lanes {
-                let incoming = self.wait(from, first + index)?;
+                let incoming = self.wait(from, first_lane + index)?;
                 accumulate(&mut sum, &incoming.numbers(part.len())?);
             }
             // The quantization error of the sum goes into this lane's residuals.
             for to in 0..lanes {
-                let decoded = self.send(first + index, to, 1.0, &sum)?;
+                let decoded = self.send(first_lane + index, to, 1.0, &sum)?;
                 let errors = residuals[part.clone()].iter_mut().zip(&sum).zip(&*decoded);
                 errors.for_each(|((residuals, sum), decoded)| *residuals = sum - decoded);
             }
@@ -271,14 +271,14 @@ impl LaneGroup<'_> {
         for (index, array) in arrays.iter_mut().enumerate() {
             for from in 0..lanes {
                 let part = self.part(array.len(), from);
-                let incoming = self.wait(from, first + index)?;
+                let incoming = self.wait(from, first_lane + index)?;
                 array[part.clone()].copy_from_slice(&incoming.numbers(part.len())?);
             }
         }
-        committed
+        saved_residuals
             .iter_mut()
             .zip(residuals)
-            .for_each(|(committed, residuals)| committed.copy_from_slice(&residuals));
+            .for_each(|(saved_residuals, residuals)| saved_residuals.copy_from_slice(&residuals));
         self.post.sums += 1;
         Ok(())
     }
@@ -291,7 +291,7 @@ impl LaneGroup<'_> {
     ///
     /// # Errors
     /// Returns an error on a worker failure or timeout.
-    pub(crate) fn is_quiet(&mut self) -> Result<bool> {
+    pub(crate) fn is_quiescent(&mut self) -> Result<bool> {
         // No worker sends or receives between counting and the reduction, so the totals are a consistent
         // snapshot.
         let mut counts = [self.post.sent, self.post.received - self.post.buffered.len() as u64];

@@ -69,7 +69,7 @@ impl ReplicaSync for LocalSgd {
                 let residual_offset = 2 * replica.parameters.len();
                 &mut replica.kept[residual_offset..]
             });
-            group.sum_rounded(&mut deltas, &mut residuals.collect::<Vec<_>>())?;
+            group.sum_quantized(&mut deltas, &mut residuals.collect::<Vec<_>>())?;
         }
         for (replica, deltas) in replicas.iter_mut().zip(&self.ways) {
             let (parameters, length) = (&mut *replica.parameters, deltas.len());

@@ -52,8 +52,7 @@ impl Eq for ReplicaSpec {}
 pub const ALLOWED: &str = "allreduce:every=T, allreduce:backup=B, gossip, gossip:exponential, gossip:pairs, easgd:T, downpour and auto";
 
 /// One example of each replica strategy.
-#[doc(alias = "EXAMPLES")]
-pub const WORDS: &[&str] =
+pub const EXAMPLES: &[&str] =
     &["allreduce:every=8", "allreduce:backup=1", "gossip", "easgd:4", "downpour", "auto"];
 
 /// Default steps between exchanges. More frequent exchanges cost more than they gain, and on slow networks
@@ -75,15 +74,14 @@ impl ReplicaSpec {
         let spec = match (name, options) {
             ("allreduce", None) => return None,
             ("allreduce", Some(options)) => match options.strip_prefix("backup=") {
-                Some(count) => backup(count),
-                None => local(options),
+                Some(count) => parse_backup(count),
+                None => parse_local_sgd(options),
             },
-            ("gossip", options) => gossip(options.unwrap_or_default()),
+            ("gossip", options) => parse_gossip(options.unwrap_or_default()),
             ("easgd", options) => match options {
                 None => Ok(ReplicaSpec::Elastic { every: DEFAULT_INTERVAL }),
-                Some(options) => {
-                    steps(options.trim_start_matches("every=")).map(|every| ReplicaSpec::Elastic { every })
-                }
+                Some(options) => parse_interval(options.trim_start_matches("every="))
+                    .map(|every| ReplicaSpec::Elastic { every }),
             },
             ("auto", None) => Ok(ReplicaSpec::Auto),
             ("auto", Some(options)) => Err(format!("auto takes no \":{options}\"")),
@@ -96,8 +94,7 @@ impl ReplicaSpec {
 
     /// Returns whether the strategy supports `format`. `top` is unsuitable for strategies that send
     /// parameters rather than differences.
-    #[doc(alias = "supports")]
-    pub fn suits(&self, format: Format) -> bool {
+    pub fn supports(&self, format: Format) -> bool {
         match self {
             ReplicaSpec::Local { .. } | ReplicaSpec::Backup { .. } => true,
             ReplicaSpec::Auto => format == Format::F32,
@@ -144,12 +141,12 @@ impl ReplicaSpec {
     }
 }
 
-fn steps(text: &str) -> Result<u64, String> {
+fn parse_interval(text: &str) -> Result<u64, String> {
     let steps = text.parse().ok().filter(|steps| (1..=MAX_INTERVAL).contains(steps));
     steps.ok_or_else(|| format!("\"{text}\"; expected a number of steps from 1 to {MAX_INTERVAL}"))
 }
 
-fn backup(text: &str) -> Result<ReplicaSpec, String> {
+fn parse_backup(text: &str) -> Result<ReplicaSpec, String> {
     let count = text.parse().ok().filter(|count| *count > 0);
     let invalid = || {
         format!(
@@ -161,7 +158,7 @@ fn backup(text: &str) -> Result<ReplicaSpec, String> {
 }
 
 /// Parses the comma-separated options `every=T`, `momentum=M` and `rate=R`.
-fn local(text: &str) -> Result<ReplicaSpec, String> {
+fn parse_local_sgd(text: &str) -> Result<ReplicaSpec, String> {
     let (mut every, mut momentum, mut rate) = (8, DEFAULT_OUTER_STEP[0], DEFAULT_OUTER_STEP[1]);
     for part in text.split(',') {
         let number = |value: &str, max: f32| {
@@ -169,8 +166,8 @@ fn local(text: &str) -> Result<ReplicaSpec, String> {
             number.ok_or_else(|| format!("\"{part}\"; expected a number from 0 to {max}"))
         };
         match part.split_once('=') {
-            Some(("every", value)) => every = steps(value)?,
-            None if part.parse::<u64>().is_ok() => every = steps(part)?,
+            Some(("every", value)) => every = parse_interval(value)?,
+            None if part.parse::<u64>().is_ok() => every = parse_interval(part)?,
             Some(("momentum", value)) => momentum = number(value, 0.999)?,
             Some(("rate", value)) => rate = number(value, 10.0)?,
             _ => {
@@ -185,13 +182,13 @@ fn local(text: &str) -> Result<ReplicaSpec, String> {
 }
 
 /// Parses the comma-separated options `exponential`, `pairs` and `every=T`.
-fn gossip(text: &str) -> Result<ReplicaSpec, String> {
+fn parse_gossip(text: &str) -> Result<ReplicaSpec, String> {
     let (mut every, mut graph, mut pairs) = (DEFAULT_INTERVAL, Graph::Uniform, false);
     for part in text.split(',').filter(|part| !part.is_empty()) {
         match part.split_once('=') {
             None if part == "pairs" => pairs = true,
             None if part == "exponential" => graph = Graph::Exponential,
-            Some(("every", value)) => every = steps(value)?,
+            Some(("every", value)) => every = parse_interval(value)?,
             _ => {
                 return Err(format!(
                     "\"{part}\"; gossip accepts pairs, exponential and every=T, as in \
@@ -236,6 +233,10 @@ impl Display for ReplicaSpec {
     }
 }
 
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::EXAMPLES as WORDS;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,7 +248,7 @@ mod tests {
                 text.split_once(':').map_or((text, None), |(name, options)| (name, Some(options)));
             ReplicaSpec::parse(name, options)
         };
-        for text in WORDS.iter().copied().chain([
+        for text in EXAMPLES.iter().copied().chain([
             "allreduce:every=50,momentum=0,rate=1",
             "gossip:exponential",
             "gossip:pairs,every=3",

@@ -15,15 +15,15 @@ pub(super) struct Independence {
     cosines: Vec<f32>,
 }
 
-/// The candidate variables of a round, with their correlations to each other and to `others`, the candidates
-/// of earlier rounds that may still be in flight when this one starts.
+/// The candidate variables of a round, with their correlations to each other and to `earlier_candidates`, the
+/// candidates of earlier rounds that may still be in flight when this one starts.
 #[derive(Clone, Debug)]
 pub(super) struct Candidates {
     pub(super) round: u64,
     pub(super) variables: Vec<u32>,
-    others: Vec<u32>,
-    /// For each candidate, its absolute correlation with each of `others`, and then with each earlier
-    /// candidate.
+    earlier_candidates: Vec<u32>,
+    /// For each candidate, its absolute correlation with each of `earlier_candidates`, and then with each
+    /// candidate that precedes it in `variables`.
     cosines: Vec<f32>,
     /// The indices in `cosines` that are still unknown, with their pairs.
     missing: Vec<(usize, Pair)>,
@@ -31,8 +31,8 @@ pub(super) struct Candidates {
 
 impl Candidates {
     fn row(&self, candidate: usize) -> &[f32] {
-        let start = candidate * self.others.len() + candidate * candidate.saturating_sub(1) / 2;
-        &self.cosines[start..start + self.others.len() + candidate]
+        let start = candidate * self.earlier_candidates.len() + candidate * candidate.saturating_sub(1) / 2;
+        &self.cosines[start..start + self.earlier_candidates.len() + candidate]
     }
 }
 
@@ -53,19 +53,19 @@ impl Independence {
     }
 
     /// Looks up the correlations of `variables`, the candidates of `round`, with each other and with
-    /// `others`. Unknown pairs are appended to `pairs`.
+    /// `earlier_candidates`. Unknown pairs are appended to `pairs`.
     pub(super) fn look_up(
         &self,
         round: u64,
         variables: Vec<u32>,
-        others: Vec<u32>,
+        earlier_candidates: Vec<u32>,
         pairs: &mut Vec<Pair>,
     ) -> Candidates {
-        let unknown = |variable: &&u32| self.squared_norms[**variable as usize].is_nan();
-        pairs.extend(variables.iter().filter(unknown).map(|variable| (*variable, *variable)));
+        let is_unknown = |variable: &&u32| self.squared_norms[**variable as usize].is_nan();
+        pairs.extend(variables.iter().filter(is_unknown).map(|variable| (*variable, *variable)));
         let (mut cosines, mut missing) = (Vec::new(), Vec::new());
         for (candidate, variable) in variables.iter().enumerate() {
-            for other in others.iter().chain(&variables[..candidate]) {
+            for other in earlier_candidates.iter().chain(&variables[..candidate]) {
                 let pair = (*variable.min(other), *variable.max(other));
                 let slot = self.slot(pair);
                 if self.keys[slot] != pair {
@@ -77,7 +77,7 @@ impl Independence {
         // Sort by first variable, so that products can be computed one column at a time.
         missing.sort_unstable_by_key(|(_, pair)| *pair);
         pairs.extend(missing.iter().map(|(_, pair)| *pair));
-        Candidates { round, variables, others, cosines, missing }
+        Candidates { round, variables, earlier_candidates, cosines, missing }
     }
 
     /// Stores the squared norms among `products`, which are the pairs of a variable with itself.
@@ -96,7 +96,7 @@ impl Independence {
         products: &'a [f64],
     ) -> &'a [f64] {
         let missing = std::mem::take(&mut candidates.missing);
-        let (current, later) = products.split_at(missing.len().min(products.len()));
+        let (current, remaining) = products.split_at(missing.len().min(products.len()));
         for ((index, pair), product) in missing.into_iter().zip(current) {
             let scale = (self.squared_norms[pair.0 as usize] * self.squared_norms[pair.1 as usize]).sqrt();
             // A zero column is uncorrelated with everything. NaN counts as fully correlated.
@@ -112,12 +112,12 @@ impl Independence {
             let slot = self.slot(pair);
             (self.keys[slot], self.cosines[slot]) = (pair, cosine);
         }
-        later
+        remaining
     }
 
     /// Picks up to `max_picks` candidate indices, following `order`. Each pick has a correlation below θ with
-    /// every other pick and every `busy` variable of `others`, and these correlations sum to less than 1. The
-    /// first candidate is always picked unless a busy variable excludes it.
+    /// every other pick and every `busy` variable of `earlier_candidates`, and these correlations sum to less
+    /// than 1. The first candidate is always picked unless a busy variable excludes it.
     pub(super) fn choose(
         &self,
         candidates: &Candidates,
@@ -127,8 +127,9 @@ impl Independence {
     ) -> Vec<usize> {
         let mut picked: Vec<usize> = Vec::with_capacity(max_picks);
         let mut correlation_sums = vec![0f32; candidates.variables.len()];
-        let busy: Vec<usize> =
-            (0..candidates.others.len()).filter(|index| busy(candidates.others[*index])).collect();
+        let busy: Vec<usize> = (0..candidates.earlier_candidates.len())
+            .filter(|index| busy(candidates.earlier_candidates[*index]))
+            .collect();
         for candidate in order.iter().copied() {
             if picked.len() == max_picks {
                 break;
@@ -136,8 +137,8 @@ impl Independence {
             let row = candidates.row(candidate);
             let in_flight = busy.iter().map(|index| row[*index]);
             let correlation = |other: usize| match other < candidate {
-                true => row[candidates.others.len() + other],
-                false => candidates.row(other)[candidates.others.len() + candidate],
+                true => row[candidates.earlier_candidates.len() + other],
+                false => candidates.row(other)[candidates.earlier_candidates.len() + candidate],
             };
             let cosines = || in_flight.clone().chain(picked.iter().map(|other| correlation(*other)));
             let correlation_sum: f32 = cosines().sum();

@@ -22,7 +22,7 @@ pub struct Round {
 /// At depth d, d rounds are in flight, so the partial sums of a round lack the changes of the d − 1 rounds
 /// before it. A round's candidates are drawn d rounds earlier, so that their products are reduced with the
 /// partial sums of that earlier round. The pipeline drains at regular intervals, so that the run can stop;
-/// the rounds between two such points form a *stretch* ([`Plan::stretch`]).
+/// the rounds between two such points form a *segment* ([`Plan::segment_clocks`]).
 #[derive(Debug)]
 pub struct Pipeline {
     plan: Plan,
@@ -55,7 +55,7 @@ impl Pipeline {
 
     /// Returns the maximum number of rounds that may be in flight when round `number` starts.
     pub fn max_in_flight(&self, number: u64) -> usize {
-        let position = number % self.plan.stretch() as u64;
+        let position = number % self.plan.segment_clocks() as u64;
         let waits_for_first = self.independence.is_some() && position == 1;
         if position == 0 || waits_for_first { 0 } else { self.plan.depth - 1 }
     }
@@ -75,29 +75,30 @@ impl Pipeline {
     }
 
     fn begin_with_correlation_check(&mut self, number: u64) -> Round {
-        let stretch = self.plan.stretch() as u64;
-        let (position, depth) = (number % stretch, self.plan.depth as u64);
+        let segment_clocks = self.plan.segment_clocks() as u64;
+        let (position, depth) = (number % segment_clocks, self.plan.depth as u64);
         let picks = if position == 0 { Vec::new() } else { self.choose(number) };
         let to_draw = match position {
-            0 => number + 1..number + 1 + depth.min(stretch - 1),
-            _ if position + depth < stretch => number + depth..number + depth + 1,
+            0 => number + 1..number + 1 + depth.min(segment_clocks - 1),
+            _ if position + depth < segment_clocks => number + depth..number + depth + 1,
             _ => 0..0,
         };
         let mut pairs = Vec::new();
-        for later in to_draw {
-            self.draw(later, &picks, &mut pairs);
+        for future_round in to_draw {
+            self.draw(future_round, &picks, &mut pairs);
         }
         Round { number, picks, pairs }
     }
 
-    /// Draws the candidates of round `later`, and appends the products that they need to `pairs`.
-    fn draw(&mut self, later: u64, picks: &[u32], pairs: &mut Vec<Pair>) {
+    /// Draws the candidates of round `future_round`, and appends the products that they need to `pairs`.
+    fn draw(&mut self, future_round: u64, picks: &[u32], pairs: &mut Vec<Pair>) {
         let Some(independence) = &self.independence else { return };
         let mut busy: Vec<&[u32]> = self.upcoming.iter().map(|upcoming| &upcoming.variables[..]).collect();
         busy.push(picks);
-        let variables = self.scheduler.draw(later, self.plan.candidates, &busy);
-        let others = self.upcoming.iter().flat_map(|upcoming| upcoming.variables.iter().copied()).collect();
-        let candidates = independence.look_up(later, variables, others, pairs);
+        let variables = self.scheduler.draw(future_round, self.plan.candidates, &busy);
+        let earlier_candidates =
+            self.upcoming.iter().flat_map(|upcoming| upcoming.variables.iter().copied()).collect();
+        let candidates = independence.look_up(future_round, variables, earlier_candidates, pairs);
         self.upcoming.push_back(candidates);
     }
 
@@ -109,7 +110,8 @@ impl Pipeline {
         };
         debug_assert_eq!(candidates.round, number);
         let variables = &candidates.variables;
-        let precedences: Vec<_> = variables.iter().map(|variable| self.scheduler.rank(*variable)).collect();
+        let precedences: Vec<_> =
+            variables.iter().map(|variable| self.scheduler.precedence(*variable)).collect();
         let mut order: Vec<usize> = (0..variables.len()).collect();
         let urgency = |position: usize| precedences[position].0;
         let last_change = |position: usize| precedences[position].1;
@@ -122,7 +124,7 @@ impl Pipeline {
         picked.iter().for_each(|position| is_picked[*position] = true);
         let skipped =
             order.iter().filter(|position| !is_picked[**position]).map(|position| variables[*position]);
-        self.scheduler.left_out(number, skipped);
+        self.scheduler.record_skipped(number, skipped);
         picked.into_iter().map(|position| variables[position]).collect()
     }
 
@@ -134,17 +136,17 @@ impl Pipeline {
     /// Finishes the oldest round in flight, given the products of its pairs and the changes of its picks.
     pub fn end(&mut self, products: &[f64], changes: &[Change]) {
         let Some(round) = self.in_flight.pop_front() else { return };
-        self.scheduler.finished(changes);
+        self.scheduler.record_changes(changes);
         let Some(independence) = &mut self.independence else { return };
         independence.record_squared_norms(&round.pairs, products);
         let off_diagonal = round.pairs.iter().zip(products).filter(|((left, right), _)| left != right);
         let products: Vec<f64> = off_diagonal.map(|(_, product)| *product).collect();
-        let stretch = self.plan.stretch() as u64;
-        let first = if round.number.is_multiple_of(stretch) { 1 } else { self.plan.depth as u64 };
-        let last = self.plan.depth as u64;
+        let segment_clocks = self.plan.segment_clocks() as u64;
+        let min_offset = if round.number.is_multiple_of(segment_clocks) { 1 } else { self.plan.depth as u64 };
+        let max_offset = self.plan.depth as u64;
         let mut rest = &products[..];
         for candidates in &mut self.upcoming {
-            if (first..=last).contains(&(candidates.round - round.number)) {
+            if (min_offset..=max_offset).contains(&(candidates.round - round.number)) {
                 rest = independence.record_correlations(candidates, rest);
             }
         }

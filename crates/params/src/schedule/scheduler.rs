@@ -31,25 +31,32 @@ impl Scheduler {
         Scheduler { plan: plan.clone(), seed, shards, busy: vec![false; plan.variables] }
     }
 
-    /// Draws up to `count` distinct variables for `round` from its shard, excluding those in `except`.
-    pub fn draw(&mut self, round: u64, count: usize, except: &[&[u32]]) -> Vec<u32> {
+    /// Draws up to `count` distinct variables for `round` from its shard, excluding those in `excluded`.
+    pub fn draw(&mut self, round: u64, count: usize, excluded: &[&[u32]]) -> Vec<u32> {
         let shard = self.shard_for_round(round);
         let mut rng = stream(self.seed, "schedule", &[round]);
         let range = self.shards[shard].range();
-        let mut taken = 0;
-        for variable in except.iter().copied().flatten() {
+        let mut busy_count = 0;
+        for variable in excluded.iter().copied().flatten() {
             let is_new = !std::mem::replace(&mut self.busy[*variable as usize], true);
-            taken += usize::from(is_new && range.contains(&(*variable as usize)));
+            busy_count += usize::from(is_new && range.contains(&(*variable as usize)));
         }
-        let mut out = Vec::with_capacity(count);
+        let mut drawn = Vec::with_capacity(count);
         let includes_due = round / self.plan.shards as u64 % FORCED_UPDATE_PERIOD == 1;
-        self.shards[shard].draw(count, range.len() - taken, includes_due, &mut rng, &mut self.busy, &mut out);
-        self.clear(except);
-        self.clear(&[&out]);
-        out
+        self.shards[shard].draw(
+            count,
+            range.len() - busy_count,
+            includes_due,
+            &mut rng,
+            &mut self.busy,
+            &mut drawn,
+        );
+        self.clear_busy(excluded);
+        self.clear_busy(&[&drawn]);
+        drawn
     }
 
-    fn clear(&mut self, lists: &[&[u32]]) {
+    fn clear_busy(&mut self, lists: &[&[u32]]) {
         lists.iter().copied().flatten().for_each(|variable| self.busy[*variable as usize] = false);
     }
 
@@ -58,16 +65,16 @@ impl Scheduler {
     }
 
     /// Records the variables that were drawn for `round` but skipped.
-    pub fn left_out(&mut self, round: u64, variables: impl Iterator<Item = u32>) {
+    pub fn record_skipped(&mut self, round: u64, variables: impl Iterator<Item = u32>) {
         let shard = self.shard_for_round(round);
         self.shards[shard].defer(variables);
     }
 
     /// Records the changes of updated variables.
-    pub fn finished(&mut self, changes: &[Change]) {
+    pub fn record_changes(&mut self, changes: &[Change]) {
         for change in changes {
             let shard = self.shard_of(change.variable);
-            self.shards[shard].finished(change);
+            self.shards[shard].record_change(change);
         }
     }
 
@@ -79,8 +86,8 @@ impl Scheduler {
     /// first. The urgency is maximal for variables that were never updated and for each shard's next variable
     /// in cyclic order. Otherwise it is the number of times that the variable was skipped, or 0 while that
     /// number is small. Policies without priorities return a constant.
-    pub fn rank(&self, variable: u32) -> (u16, f64) {
-        self.shards[self.shard_of(variable)].rank(variable)
+    pub fn precedence(&self, variable: u32) -> (u16, f64) {
+        self.shards[self.shard_of(variable)].precedence(variable)
     }
 
     /// Returns the number of rows that [`Scheduler::save`] produces.

@@ -12,12 +12,12 @@ use std::ops::Range;
 /// Flag: the variable is nonzero or changed at its last update.
 const ACTIVE: u8 = 1;
 /// Flag: the variable is in the current working set.
-const LISTED: u8 = 2;
+const IN_WORKING_SET: u8 = 2;
 /// Flag: the variable was due but skipped because of correlation.
 const DEFERRED: u8 = 4;
 
 /// Flag: the variable has been updated at least once.
-const SEEN: u8 = 8;
+const UPDATED: u8 = 8;
 
 /// Number of skips after which a variable takes precedence, so that neighbors with larger changes cannot
 /// starve it.
@@ -48,12 +48,12 @@ pub(super) struct Shard {
     policy: Policy,
     range: Range<usize>,
     eta: f64,
-    /// The position of the next variable in the slice or in `list`. Under the priority policies, the next
-    /// variable that is due.
+    /// The position of the next variable in the slice or in `sweep_order`. Under the priority policies, the
+    /// next variable that is due.
     cursor: usize,
     /// The variables to cycle through; empty means the whole slice. During the first sweep, all variables in
     /// shuffled order.
-    list: Vec<u32>,
+    sweep_order: Vec<u32>,
     /// Skipped variables that are due, longest waiting first.
     deferred: VecDeque<u32>,
     /// The absolute last change of each variable in the slice, for the priority policies.
@@ -80,7 +80,7 @@ impl Shard {
             policy: plan.policy,
             eta: plan.eta,
             cursor: 0,
-            list: Vec::new(),
+            sweep_order: Vec::new(),
             deferred: VecDeque::new(),
             weights: SumTree::new(if by_priority { range.len() } else { 0 }),
             flags: vec![0; if by_priority || plan.policy == Policy::WorkingSet { range.len() } else { 0 }],
@@ -99,24 +99,24 @@ impl Shard {
     /// Shuffles the order of the first sweep.
     fn shuffle_first_sweep(&mut self, shard: usize, seed: u64) {
         if self.is_first_sweep {
-            self.list = self.range.clone().map(|variable| variable as u32).collect();
-            stream(seed, "schedule-first", &[shard as u64]).shuffle(&mut self.list);
+            self.sweep_order = self.range.clone().map(|variable| variable as u32).collect();
+            stream(seed, "schedule-first", &[shard as u64]).shuffle(&mut self.sweep_order);
         }
     }
 
-    /// Appends up to `count` variables that are not `busy` to `out`, and marks them busy. `free` is the
+    /// Appends up to `count` variables that are not `busy` to `out`, and marks them busy. `free_count` is the
     /// number of available variables in the slice. If `includes_due` is true, the next due variable is
     /// included.
     pub(super) fn draw(
         &mut self,
         count: usize,
-        free: usize,
+        free_count: usize,
         includes_due: bool,
         rng: &mut Stream,
         busy: &mut [bool],
         out: &mut Vec<u32>,
     ) {
-        let target_len = out.len() + count.min(free);
+        let target_len = out.len() + count.min(free_count);
         self.draw_deferred(target_len, busy, out);
         match self.policy {
             Policy::All => out.extend(self.range.clone().map(|variable| variable as u32)),
@@ -172,7 +172,7 @@ impl Shard {
     ) {
         let (start, length) = (self.range.start, self.range.len());
         let eta = self.current_eta();
-        let mut taken: Vec<(usize, f64)> = Vec::with_capacity(2 * target_len);
+        let mut zeroed_weights: Vec<(usize, f64)> = Vec::with_capacity(2 * target_len);
         while out.len() < target_len {
             let total = self.weights.total();
             let point = rng.unit() * (total + eta * length as f64);
@@ -182,14 +182,14 @@ impl Shard {
             // `index` came from either the weights or the uniform term. If that variable is busy, the loop
             // draws again; zeroing its weight makes sure that the loop terminates.
             if weight > 0.0 {
-                taken.push((index, weight));
+                zeroed_weights.push((index, weight));
                 self.weights.set(index, 0.0);
             }
             if !std::mem::replace(&mut busy[start + index], true) {
                 out.push((start + index) as u32);
             }
         }
-        taken.into_iter().for_each(|(index, weight)| self.weights.set(index, weight));
+        zeroed_weights.into_iter().for_each(|(index, weight)| self.weights.set(index, weight));
     }
 
     /// Returns η, the weight added to every variable, which is a fraction of the mean absolute change. If
@@ -206,12 +206,15 @@ impl Shard {
             if out.len() >= target_len {
                 break;
             }
-            let length = if self.list.is_empty() { self.range.len() } else { self.list.len() };
-            let index =
-                if self.policy == Policy::WorkingSet { scatter(self.cursor, length) } else { self.cursor };
-            let variable = match self.list.is_empty() {
+            let length = if self.sweep_order.is_empty() { self.range.len() } else { self.sweep_order.len() };
+            let index = if self.policy == Policy::WorkingSet {
+                strided_index(self.cursor, length)
+            } else {
+                self.cursor
+            };
+            let variable = match self.sweep_order.is_empty() {
                 true => (self.range.start + index) as u32,
-                false => self.list[index],
+                false => self.sweep_order[index],
             };
             let is_deferred = self.deferred.contains(&variable);
             if !is_deferred && !std::mem::replace(&mut busy[variable as usize], true) {
@@ -220,9 +223,9 @@ impl Shard {
             self.cursor += 1;
             if self.cursor >= length {
                 self.cursor = 0;
-                let was_first = self.is_first_sweep;
+                let was_first_sweep = self.is_first_sweep;
                 self.end_sweep();
-                if was_first {
+                if was_first_sweep {
                     break; // The next draw uses the priorities.
                 }
             }
@@ -232,17 +235,17 @@ impl Shard {
     /// Finishes a sweep over the current variables.
     fn end_sweep(&mut self) {
         if self.is_first_sweep {
-            (self.is_first_sweep, self.list) = (false, Vec::new());
+            (self.is_first_sweep, self.sweep_order) = (false, Vec::new());
         }
         if self.policy != Policy::WorkingSet {
             return;
         }
         let sweep_change = std::mem::take(&mut self.sweep_change);
-        if self.list.is_empty() {
+        if self.sweep_order.is_empty() {
             let active = (0..self.range.len()).filter(|index| self.flags[*index] & ACTIVE != 0);
             let active: Vec<u32> = active.map(|index| (self.range.start + index) as u32).collect();
             if active.len() * 2 < self.range.len() {
-                (self.list, self.sweeps, self.first_sweep_change) = (active, 0, f64::INFINITY);
+                (self.sweep_order, self.sweeps, self.first_sweep_change) = (active, 0, f64::INFINITY);
             }
             return;
         }
@@ -250,7 +253,7 @@ impl Shard {
         if self.sweeps == 1 {
             self.first_sweep_change = sweep_change;
         } else if sweep_change <= SWEEP_TOLERANCE * self.first_sweep_change || self.sweeps >= MAX_SWEEPS {
-            self.list = Vec::new();
+            self.sweep_order = Vec::new();
         }
     }
 
@@ -259,15 +262,15 @@ impl Shard {
         match self.policy {
             Policy::RoundRobin | Policy::WorkingSet => self.push_deferred(variables.collect()),
             Policy::Priority | Policy::Dependency => {
-                let mut unseen = Vec::new();
+                let mut never_updated = Vec::new();
                 for variable in variables {
                     let index = variable as usize - self.range.start;
-                    match self.flags[index] & SEEN {
-                        0 => unseen.push(variable), // Its priority is still unknown.
+                    match self.flags[index] & UPDATED {
+                        0 => never_updated.push(variable), // Its priority is still unknown.
                         _ => self.skips[index] = self.skips[index].saturating_add(1),
                     }
                 }
-                self.push_deferred(unseen);
+                self.push_deferred(never_updated);
             }
             Policy::All | Policy::Random => {}
         }
@@ -279,7 +282,7 @@ impl Shard {
     }
 
     /// Records the change of a variable in this slice.
-    pub(super) fn finished(&mut self, change: &Change) {
+    pub(super) fn record_change(&mut self, change: &Change) {
         let index = change.variable as usize - self.range.start;
         let delta = (change.new - change.old).abs();
         if matches!(self.policy, Policy::Priority | Policy::Dependency) {
@@ -291,18 +294,18 @@ impl Shard {
         }
         if let Some(flags) = self.flags.get_mut(index) {
             let is_active = change.new != 0.0 || delta != 0.0;
-            *flags = SEEN | u8::from(is_active);
+            *flags = UPDATED | u8::from(is_active);
             self.sweep_change += delta;
         }
     }
 
     /// Returns a candidate's precedence, which is constant for policies without priorities.
-    pub(super) fn rank(&self, variable: u32) -> Precedence {
+    pub(super) fn precedence(&self, variable: u32) -> Precedence {
         let index = variable as usize - self.range.start;
         let Some(skips) = self.skips.get(index).copied() else { return (0, 0.0) };
         let is_next = !self.is_first_sweep && index == self.cursor;
         match skips {
-            _ if is_next || self.flags[index] & SEEN == 0 => (TOP_PRECEDENCE, 0.0),
+            _ if is_next || self.flags[index] & UPDATED == 0 => (TOP_PRECEDENCE, 0.0),
             MAX_SKIPS.. => (u16::from(skips), self.weights.get(index)),
             _ => (0, self.weights.get(index)),
         }
@@ -320,15 +323,21 @@ impl Shard {
             *numbers = [weight, number(&self.flags) + SKIP_COUNT_UNIT * number(&self.skips)];
         }
         if !self.is_first_sweep {
-            self.mark(variables, self.list.iter().copied(), LISTED);
+            self.mark(variables, self.sweep_order.iter().copied(), IN_WORKING_SET);
         }
         self.mark(variables, self.deferred.iter().copied(), DEFERRED);
         for (index, variable) in self.deferred.iter().enumerate() {
             variables[*variable as usize - self.range.start][1] += QUEUE_POSITION_UNIT * index as f64;
         }
-        let first = f64::from(u8::from(self.is_first_sweep));
-        let numbers =
-            [first, self.cursor as f64, self.sweeps as f64, self.sweep_change, self.first_sweep_change, 1.0];
+        let first_sweep_flag = f64::from(u8::from(self.is_first_sweep));
+        let numbers = [
+            first_sweep_flag,
+            self.cursor as f64,
+            self.sweeps as f64,
+            self.sweep_change,
+            self.first_sweep_change,
+            1.0,
+        ];
         header.copy_from_slice(&numbers);
     }
 
@@ -338,20 +347,23 @@ impl Shard {
 
     /// Restores a saved state. Does nothing if the header is not valid.
     pub(super) fn load(&mut self, variables: &[[f64; 2]], header: &[f64]) {
-        let &[first, cursor, sweeps, sweep_change, first_sweep_change, 1.0] = header else { return };
+        let &[first_sweep_flag, cursor, sweeps, sweep_change, first_sweep_change, 1.0] = header else {
+            return;
+        };
         (self.sweeps, self.sweep_change, self.first_sweep_change) =
             (sweeps as u64, sweep_change, first_sweep_change);
-        let all = (self.range.start as u32..).zip(variables);
-        let marked =
-            |flag: u8| all.clone().filter(move |(_, [_, packed_flags])| flags(*packed_flags) & flag != 0);
+        let indexed_variables = (self.range.start as u32..).zip(variables);
+        let marked = |flag: u8| {
+            indexed_variables.clone().filter(move |(_, [_, packed_flags])| flags(*packed_flags) & flag != 0)
+        };
         let mut waiting: Vec<_> = marked(DEFERRED).collect();
         waiting.sort_by_key(|(_, [_, packed_flags])| (packed_flags / QUEUE_POSITION_UNIT) as u64);
         self.deferred = waiting.into_iter().map(|(variable, _)| variable).collect();
-        if first == 0.0 {
+        if first_sweep_flag == 0.0 {
             self.is_first_sweep = false;
-            self.list = marked(LISTED).map(|(variable, _)| variable).collect();
+            self.sweep_order = marked(IN_WORKING_SET).map(|(variable, _)| variable).collect();
         }
-        let length = if self.list.is_empty() { self.range.len() } else { self.list.len() };
+        let length = if self.sweep_order.is_empty() { self.range.len() } else { self.sweep_order.len() };
         self.cursor = (cursor as usize).min(length.saturating_sub(1));
         for (index, [weight, packed_flags]) in variables.iter().enumerate() {
             if index < self.weights.len() {
@@ -360,7 +372,7 @@ impl Shard {
             self.flags
                 .get_mut(index)
                 .into_iter()
-                .for_each(|slot| *slot = flags(*packed_flags) & (ACTIVE | SEEN));
+                .for_each(|slot| *slot = flags(*packed_flags) & (ACTIVE | UPDATED));
             let skips = (packed_flags % QUEUE_POSITION_UNIT / SKIP_COUNT_UNIT) as u8;
             self.skips.get_mut(index).into_iter().for_each(|slot| *slot = skips);
         }
@@ -372,14 +384,14 @@ fn flags(packed_flags: f64) -> u8 {
     (packed_flags % SKIP_COUNT_UNIT) as u8
 }
 
-/// Returns the index visited at `turn` in a permutation of `0..length` that keeps neighbors far apart,
+/// Returns the index visited at `position` in a permutation of `0..length` that keeps neighbors far apart,
 /// because they are often correlated.
-fn scatter(turn: usize, length: usize) -> usize {
+fn strided_index(position: usize, length: usize) -> usize {
     let mut step = (length as f64 * 0.618) as usize;
     while gcd(step.max(1), length) > 1 {
         step += 1;
     }
-    (turn as u128 * step.max(1) as u128 % length as u128) as usize
+    (position as u128 * step.max(1) as u128 % length as u128) as usize
 }
 
 fn gcd(a: usize, b: usize) -> usize {
@@ -388,10 +400,10 @@ fn gcd(a: usize, b: usize) -> usize {
 
 #[cfg(test)]
 #[test]
-fn scatter_is_a_permutation() {
+fn strided_indices_form_a_permutation() {
     for length in 1..200 {
         let indices: std::collections::BTreeSet<usize> =
-            (0..length).map(|turn| scatter(turn, length)).collect();
+            (0..length).map(|position| strided_index(position, length)).collect();
         assert_eq!(indices.len(), length);
     }
 }

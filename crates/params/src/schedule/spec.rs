@@ -35,8 +35,7 @@ impl Policy {
     ];
 
     /// Returns the policy's name.
-    #[doc(alias = "name")]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Policy::All => "all",
             Policy::RoundRobin => "roundrobin",
@@ -55,6 +54,7 @@ pub struct Schedule {
     /// The selection policy.
     pub policy: Option<Policy>,
     /// Variables per round.
+    #[doc(alias = "picks_per_round")]
     pub want: Option<u32>,
     /// Number of rounds in flight.
     pub depth: Option<u32>,
@@ -69,7 +69,7 @@ pub struct Schedule {
 const MILLION: f64 = 1e6;
 
 /// Maximum value of `want`.
-const MAX_WANT: u32 = 4096;
+const MAX_PICKS_PER_ROUND: u32 = 4096;
 
 impl Schedule {
     /// Parses the text after `scheduled:`.
@@ -82,7 +82,7 @@ impl Schedule {
         for (index, part) in text.split(',').enumerate() {
             match part.split_once('=') {
                 Some((key, value)) => schedule.set(key, value)?,
-                None if index == 0 => schedule.policy = Some(policy(part)?),
+                None if index == 0 => schedule.policy = Some(parse_policy(part)?),
                 None => {
                     return Err(Error::Usage(format!(
                         "\"{part}\"; the policy may be followed only by {OPTIONS}"
@@ -105,8 +105,10 @@ impl Schedule {
         };
         match key {
             "want" => {
-                self.want =
-                    integer(1..MAX_WANT + 1, "expected the number of variables per round, from 1 to 4096")?
+                self.want = integer(
+                    1..MAX_PICKS_PER_ROUND + 1,
+                    "expected the number of variables per round, from 1 to 4096",
+                )?
             }
             "depth" => self.depth = integer(1..17, "expected the number of rounds in flight, from 1 to 16")?,
             "shards" => self.shards = integer(1..65, "expected the number of variable slices, from 1 to 64")?,
@@ -141,9 +143,9 @@ impl Schedule {
     pub fn resolve(&self, variables: usize, lanes: usize) -> Result<Plan> {
         let policy = self.policy.unwrap_or(Policy::Dependency);
         let (depth, shards) = (self.depth.unwrap_or(1) as usize, self.shards.unwrap_or(1) as usize);
-        let slice = variables / shards;
+        let shard_len = variables / shards;
         let is_serial = lanes == 1;
-        if slice < depth + 1 || (policy == Policy::All && (depth > 1 || shards > 1)) {
+        if shard_len < depth + 1 || (policy == Policy::All && (depth > 1 || shards > 1)) {
             let reason = match policy {
                 Policy::All => "updating all variables at once leaves none for a second round or shard",
                 _ => "every shard needs more variables than there are rounds in flight",
@@ -152,31 +154,36 @@ impl Schedule {
                 "--strategy scheduled:{self}: {variables} variables, {shards} shards, depth {depth}; {reason}"
             )));
         }
-        let checked = matches!(policy, Policy::Dependency | Policy::WorkingSet) || self.theta.is_some();
+        let checks_correlation =
+            matches!(policy, Policy::Dependency | Policy::WorkingSet) || self.theta.is_some();
         let theta = f64::from(self.theta.unwrap_or(100_000)) / MILLION;
-        let theta =
-            Some(theta).filter(|theta| checked && *theta < 1.0 && !is_serial && policy != Policy::All);
-        let want = match policy {
+        let theta = Some(theta)
+            .filter(|theta| checks_correlation && *theta < 1.0 && !is_serial && policy != Policy::All);
+        let picks_per_round = match policy {
             Policy::All => variables,
-            _ => (self.want.unwrap_or(32) as usize).min(slice / (depth + 1)),
+            _ => (self.want.unwrap_or(32) as usize).min(shard_len / (depth + 1)),
         };
-        let candidates = if theta.is_some() { (want + want / 2).min(slice / (depth + 1)) } else { want };
+        let candidates = if theta.is_some() {
+            (picks_per_round + picks_per_round / 2).min(shard_len / (depth + 1))
+        } else {
+            picks_per_round
+        };
         let eta = f64::from(self.eta.unwrap_or(200_000)) / MILLION;
         let depth = if is_serial { 1 } else { depth };
-        Ok(Plan { policy, variables, want, candidates, depth, shards, theta, eta })
+        Ok(Plan { policy, variables, want: picks_per_round, candidates, depth, shards, theta, eta })
     }
 }
 
 const OPTIONS: &str = "want=, depth=, shards=, theta= and eta=, e.g. scheduled:dependency,want=32,theta=0.1";
 
-fn policy(word: &str) -> Result<Policy> {
-    let names = Policy::ALL.map(Policy::word);
-    let found = Policy::ALL.into_iter().find(|policy| policy.word() == word);
+fn parse_policy(name: &str) -> Result<Policy> {
+    let names = Policy::ALL.map(Policy::name);
+    let found = Policy::ALL.into_iter().find(|policy| policy.name() == name);
     found.ok_or_else(|| {
-        let suggestion = dunlin_text::humanize::did_you_mean(word, &names);
+        let suggestion = dunlin_text::humanize::did_you_mean(name, &names);
         let names = names.join(", ");
         Error::Usage(format!(
-            "no policy {word}{suggestion}; expected one of {names}, optionally followed by {OPTIONS}"
+            "no policy {name}{suggestion}; expected one of {names}, optionally followed by {OPTIONS}"
         ))
     })
 }
@@ -188,7 +195,7 @@ impl Display for Schedule {
             value.map(|value| format!("{key}={}", f64::from(value) / MILLION))
         };
         let parts = [
-            self.policy.map(|policy| policy.word().to_string()),
+            self.policy.map(|policy| policy.name().to_string()),
             count("want", self.want),
             count("depth", self.depth),
             count("shards", self.shards),
@@ -207,6 +214,7 @@ pub struct Plan {
     /// Number of variables.
     pub variables: usize,
     /// Maximum number of variables updated per round.
+    #[doc(alias = "picks_per_round")]
     pub want: usize,
     /// Number of candidates drawn per round, some of which may be skipped.
     pub candidates: usize,
@@ -220,28 +228,29 @@ pub struct Plan {
     pub eta: f64,
 }
 
-/// Maximum number of updating rounds before the pipeline drains and the run can stop; see [`Plan::stretch`].
-const MAX_STRETCH_ROUNDS: usize = 256;
+/// Maximum number of updating rounds before the pipeline drains and the run can stop; see
+/// [`Plan::segment_clocks`].
+const MAX_SEGMENT_ROUNDS: usize = 256;
 
 impl Plan {
-    /// Returns the number of stretches per epoch, and of updating rounds per stretch.
-    fn stretches(&self) -> (usize, usize) {
+    /// Returns the number of segments per epoch, and of updating rounds per segment.
+    fn segments(&self) -> (usize, usize) {
         let rounds = self.variables.div_ceil(self.want);
-        let stretches = rounds.div_ceil(MAX_STRETCH_ROUNDS);
-        (stretches, rounds.div_ceil(stretches))
+        let segments = rounds.div_ceil(MAX_SEGMENT_ROUNDS);
+        (segments, rounds.div_ceil(segments))
     }
 
-    /// Returns the number of clocks in a *stretch*, the span between two points at which the pipeline is
+    /// Returns the number of clocks in a *segment*, the span between two points at which the pipeline is
     /// empty. If correlations are checked, the first clock updates nothing and only computes the correlations
     /// of the first candidates.
-    pub fn stretch(&self) -> usize {
-        self.stretches().1 + usize::from(self.theta.is_some())
+    pub fn segment_clocks(&self) -> usize {
+        self.segments().1 + usize::from(self.theta.is_some())
     }
 
     /// Returns the number of clocks (rounds) per epoch. If every round is full, an epoch has at least as many
     /// updates as variables.
     pub fn clocks_per_epoch(&self) -> usize {
-        self.stretches().0 * self.stretch()
+        self.segments().0 * self.segment_clocks()
     }
 
     /// Returns the variables of shard `shard`.
@@ -267,8 +276,8 @@ mod tests {
             for text in ["dependency", "random", "all", "workingset,depth=1,want=64"] {
                 let plan = plan(text, variables, 3).unwrap();
                 assert!(plan.want >= 1 && plan.candidates >= plan.want, "{text}, {variables}: {plan:?}");
-                let (stretches, rounds) = plan.stretches();
-                assert!(stretches * rounds * plan.want >= variables && rounds <= MAX_STRETCH_ROUNDS);
+                let (segments, rounds) = plan.segments();
+                assert!(segments * rounds * plan.want >= variables && rounds <= MAX_SEGMENT_ROUNDS);
             }
         }
         assert_eq!(plan("random,want=1", 1000, 2).unwrap().clocks_per_epoch(), 1000);

@@ -25,7 +25,7 @@ fn warmed_up(plan: &Plan, seed: u64, delta: impl Fn(u32) -> f64) -> (Scheduler, 
             drawn.iter().all(|variable| seen.insert(*variable)),
             "no variable is repeated in the first sweep"
         );
-        scheduler.finished(&changes(&drawn, &delta));
+        scheduler.record_changes(&changes(&drawn, &delta));
         round += 1;
     }
     (scheduler, round)
@@ -49,8 +49,8 @@ fn priority_draws_follow_the_formula() {
         }
         let chi_square: f64 = (0..variables)
             .map(|variable| {
-                let share = (delta(variable as u32) + eta) / (total + eta * variables as f64);
-                let expected = share * draws as f64;
+                let probability = (delta(variable as u32) + eta) / (total + eta * variables as f64);
+                let expected = probability * draws as f64;
                 (counts[variable] - expected).powi(2) / expected
             })
             .sum();
@@ -69,13 +69,22 @@ fn draws_without_replacement_keep_their_proportions() {
     let draws = 100_000;
     let mut counts = [[0f64; 4]; 4];
     for round in first..first + draws {
-        let [one, two] = scheduler.draw(round, 2, &[])[..] else { panic!("two") };
-        counts[one as usize][two as usize] += 1.0;
+        let [first_pick, second_pick] = scheduler.draw(round, 2, &[])[..] else { panic!("two") };
+        counts[first_pick as usize][second_pick as usize] += 1.0;
     }
-    for (one, two) in (0..4).flat_map(|one| (0..4).map(move |two| (one, two))) {
-        let share = if one == two { 0.0 } else { weights[one] / 12.0 * weights[two] / (12.0 - weights[one]) };
-        let (expected, count) = (share * draws as f64, counts[one][two]);
-        assert!((count - expected).abs() <= 5.0 * expected.sqrt(), "{one}, {two}: {count}, not {expected}");
+    for (first_pick, second_pick) in
+        (0..4).flat_map(|first_pick| (0..4).map(move |second_pick| (first_pick, second_pick)))
+    {
+        let probability = if first_pick == second_pick {
+            0.0
+        } else {
+            weights[first_pick] / 12.0 * weights[second_pick] / (12.0 - weights[first_pick])
+        };
+        let (expected, count) = (probability * draws as f64, counts[first_pick][second_pick]);
+        assert!(
+            (count - expected).abs() <= 5.0 * expected.sqrt(),
+            "{first_pick}, {second_pick}: {count}, not {expected}"
+        );
     }
 }
 
@@ -99,8 +108,8 @@ fn draws_are_distinct_and_exclude_busy_variables() {
                     "{context}"
                 );
                 let skipped = drawn.len() / 3;
-                scheduler.left_out(round, drawn[..skipped].iter().copied());
-                scheduler.finished(&changes(&drawn[skipped..], |variable| f64::from(variable % 3)));
+                scheduler.record_skipped(round, drawn[..skipped].iter().copied());
+                scheduler.record_changes(&changes(&drawn[skipped..], |variable| f64::from(variable % 3)));
             }
         }
     }
@@ -116,8 +125,8 @@ fn skipped_candidates_do_not_starve() {
         for round in 0..60 {
             let drawn = scheduler.draw(round, plan.candidates, &[]);
             seen.insert(drawn[0]);
-            scheduler.left_out(round, drawn[1..].iter().copied());
-            scheduler.finished(&changes(&drawn[..1], |_| 0.0));
+            scheduler.record_skipped(round, drawn[1..].iter().copied());
+            scheduler.record_changes(&changes(&drawn[..1], |_| 0.0));
         }
         assert_eq!(seen.len(), 40, "{policy}: {seen:?}");
     }
@@ -133,7 +142,7 @@ fn working_set_is_updated_more_often() {
         let drawn = scheduler.draw(round, plan.want, &[]);
         drawn.iter().for_each(|variable| counts[*variable as usize] += 1);
         let delta = |variable: u32| if active(variable) { 0.99f64.powi(round as i32) } else { 0.0 };
-        scheduler.finished(&changes(&drawn, delta));
+        scheduler.record_changes(&changes(&drawn, delta));
     }
     let (min_active_updates, max_inactive_updates) = (
         (0..100u32).filter(|v| active(*v)).map(|v| counts[v as usize]).min().unwrap(),
@@ -142,9 +151,9 @@ fn working_set_is_updated_more_often() {
     assert!(min_active_updates > 4 * max_inactive_updates && max_inactive_updates >= 2, "{counts:?}");
 }
 
-/// Returns column products for groups of five, with correlation 0.9 within a group and `between` across
-/// groups.
-fn product(left: u32, right: u32, between: f64) -> f64 {
+/// Returns column products for groups of five, with correlation 0.9 within a group and `cross_correlation`
+/// across groups.
+fn product(left: u32, right: u32, cross_correlation: f64) -> f64 {
     let scale = f64::from(1 + left % 3) * f64::from(1 + right % 3);
     scale
         * if left == right {
@@ -152,19 +161,26 @@ fn product(left: u32, right: u32, between: f64) -> f64 {
         } else if left / 5 == right / 5 {
             0.9
         } else {
-            between
+            cross_correlation
         }
 }
 
 /// Runs rounds like the training loop, ending the oldest as late as allowed. Checks and returns each round's
 /// picks.
-fn run_rounds(plan: &Plan, seed: u64, between: f64, rounds: u64, rng: &mut Stream) -> Vec<Vec<u32>> {
+fn run_rounds(
+    plan: &Plan,
+    seed: u64,
+    cross_correlation: f64,
+    rounds: u64,
+    rng: &mut Stream,
+) -> Vec<Vec<u32>> {
     let mut pipeline = Pipeline::new(plan, seed, &[]);
     let theta = plan.theta.unwrap_or(f64::INFINITY);
-    let mut all: Vec<Vec<u32>> = Vec::new();
+    let mut all_picks: Vec<Vec<u32>> = Vec::new();
     let mut end = |pipeline: &mut Pipeline| {
         let round = pipeline.oldest().cloned().unwrap();
-        let products: Vec<f64> = round.pairs.iter().map(|(j, k)| product(*j, *k, between)).collect();
+        let products: Vec<f64> =
+            round.pairs.iter().map(|(j, k)| product(*j, *k, cross_correlation)).collect();
         let scale = rng.unit();
         pipeline.end(&products, &changes(&round.picks, |variable| scale * f64::from(variable % 4)));
     };
@@ -176,16 +192,16 @@ fn run_rounds(plan: &Plan, seed: u64, between: f64, rounds: u64, rng: &mut Strea
         assert!(pipeline.rounds_in_flight() <= plan.depth);
         assert!(picks.len() <= plan.want);
         let oldest = pipeline.oldest().unwrap().number as usize;
-        let together: Vec<u32> = all[oldest..].iter().flatten().chain(&picks).copied().collect();
-        for (index, left) in together.iter().enumerate() {
-            for right in &together[..index] {
-                let cosine = if left / 5 == right / 5 { 0.9 } else { between };
+        let in_flight: Vec<u32> = all_picks[oldest..].iter().flatten().chain(&picks).copied().collect();
+        for (index, left) in in_flight.iter().enumerate() {
+            for right in &in_flight[..index] {
+                let cosine = if left / 5 == right / 5 { 0.9 } else { cross_correlation };
                 assert!(left != right && cosine < theta, "round {number}: {left} with {right}, {cosine}");
             }
         }
-        all.push(picks);
+        all_picks.push(picks);
     }
-    all
+    all_picks
 }
 
 #[test]
@@ -236,16 +252,16 @@ fn hub_variable_is_updated_early_and_regularly() {
                     _ => 0.0,
                 };
                 let products: Vec<f64> = round.pairs.iter().map(cosine).collect();
-                let moves = |variable| if variable == hub { 0.0 } else { 1.0 };
-                pipeline.end(&products, &changes(&round.picks, moves));
+                let delta = |variable| if variable == hub { 0.0 } else { 1.0 };
+                pipeline.end(&products, &changes(&round.picks, delta));
             }
             for variable in &pipeline.begin(number).picks {
                 last_updated[*variable as usize] = number;
             }
-            // In addition, the first round of each stretch of five updates nothing.
+            // In addition, the first round of each segment of five updates nothing.
             let max_gap = 5 * variables as u64 + 20;
-            let late = (0..variables).find(|variable| number - last_updated[*variable] > max_gap);
-            assert_eq!(late, None, "seed {seed}, round {number}: {last_updated:?}");
+            let overdue = (0..variables).find(|variable| number - last_updated[*variable] > max_gap);
+            assert_eq!(overdue, None, "seed {seed}, round {number}: {last_updated:?}");
             let all_were_updated = number < 20 || last_updated.iter().all(|round| *round > 0);
             assert!(all_were_updated, "seed {seed}, round {number}: not updated yet, {last_updated:?}");
         }
@@ -263,9 +279,9 @@ fn correlations_of_a_round_sum_to_less_than_one() {
 }
 
 #[test]
-fn pipeline_is_full_within_stretches_and_empty_between_them() {
+fn pipeline_is_full_within_segments_and_empty_between_them() {
     let plan = plan("random,want=4,depth=3", 2000, 2);
-    assert_eq!((plan.stretch(), plan.clocks_per_epoch()), (250, 500));
+    assert_eq!((plan.segment_clocks(), plan.clocks_per_epoch()), (250, 500));
     let mut pipeline = Pipeline::new(&plan, 1, &[]);
     for number in 0..500 {
         let max = pipeline.max_in_flight(number);
@@ -283,7 +299,7 @@ fn restored_scheduler_continues_identically() {
         for seed in 0..10 {
             let mut rng = stream(seed, "save-test", &[]);
             let plan = plan(&format!("{policy},want=5,shards=2,theta=0.4"), 60, 2);
-            let mut one = Scheduler::new(&plan, seed);
+            let mut original = Scheduler::new(&plan, seed);
             let mut rounds = |schedulers: &mut [&mut Scheduler], from: u64, count: u64| {
                 for round in from..from + count {
                     let skipped = rng.below(3);
@@ -294,17 +310,18 @@ fn restored_scheduler_continues_identically() {
                     assert!(drawn.iter().all(|picks| *picks == drawn[0]), "{policy}, seed {seed}: {drawn:?}");
                     for scheduler in schedulers.iter_mut() {
                         let skipped = skipped.min(drawn[0].len());
-                        scheduler.left_out(round, drawn[0][..skipped].iter().copied());
-                        scheduler
-                            .finished(&changes(&drawn[0][skipped..], |v| f64::from((v + round as u32) % 5)));
+                        scheduler.record_skipped(round, drawn[0][..skipped].iter().copied());
+                        scheduler.record_changes(&changes(&drawn[0][skipped..], |v| {
+                            f64::from((v + round as u32) % 5)
+                        }));
                     }
                 }
             };
             let before = seed * 7;
-            rounds(&mut [&mut one], 0, before);
-            let mut other = Scheduler::new(&plan, seed);
-            other.load(&one.save());
-            rounds(&mut [&mut one, &mut other], before, 100);
+            rounds(&mut [&mut original], 0, before);
+            let mut restored = Scheduler::new(&plan, seed);
+            restored.load(&original.save());
+            rounds(&mut [&mut original, &mut restored], before, 100);
         }
     }
 }

@@ -19,19 +19,20 @@ use twox_hash::XxHash3_64;
 /// Name of the file that holds a trained model's tables.
 pub const MODEL: &str = "model.safetensors";
 
-/// Serializes the tables that `keep` accepts. Each becomes a (rows, width) tensor under its name, or one
+/// Serializes the tables that `filter` accepts. Each becomes a (rows, width) tensor under its name, or one
 /// tensor per part.
 ///
 /// # Errors
 /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
-pub fn to_bytes(params: &Params, keep: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
-    serialize(&params.replicas.iter().filter(|replica| keep(replica)).collect::<Vec<_>>())
+pub fn to_bytes(params: &Params, filter: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
+    serialize(&params.replicas.iter().filter(|replica| filter(replica)).collect::<Vec<_>>())
 }
 
 fn serialize(replicas: &[&Replica]) -> Result<Vec<u8>> {
     let tensors = replicas.iter().flat_map(|&replica| {
         let table_tensors = tensors_of(&replica.spec).into_iter();
-        table_tensors.map(move |(name, shape, first)| (name, Tensor { replica, shape, first }))
+        table_tensors
+            .map(move |(name, shape, first_element)| (name, Tensor { replica, shape, first_element }))
     });
     safetensors::serialize(tensors, None).map_err(|e| damaged("model", e))
 }
@@ -41,11 +42,11 @@ fn tensors_of(spec: &TableSpec) -> Vec<(&str, Vec<usize>, usize)> {
     if spec.parts.is_empty() {
         return vec![(&spec.name, vec![spec.rows, spec.width], 0)];
     }
-    let mut next = 0;
+    let mut offset = 0;
     let mut tensors = Vec::new();
     for (name, shape) in &spec.parts {
-        tensors.push((&**name, shape.clone(), next));
-        next += shape.iter().product::<usize>();
+        tensors.push((&**name, shape.clone(), offset));
+        offset += shape.iter().product::<usize>();
     }
     tensors
 }
@@ -55,7 +56,7 @@ fn tensors_of(spec: &TableSpec) -> Vec<(&str, Vec<usize>, usize)> {
 struct Tensor<'a> {
     replica: &'a Replica,
     shape: Vec<usize>,
-    first: usize,
+    first_element: usize,
 }
 
 impl View for Tensor<'_> {
@@ -71,7 +72,7 @@ impl View for Tensor<'_> {
         match self.replica.spec.parts.is_empty() {
             true => without_padding(self.replica),
             false => {
-                let start = self.first * self.replica.spec.element.bytes();
+                let start = self.first_element * self.replica.spec.element.bytes();
                 Cow::Borrowed(&self.replica.values.bytes()[start..start + self.data_len()])
             }
         }
@@ -82,7 +83,7 @@ impl View for Tensor<'_> {
     }
 }
 
-/// Loads the tables of `params` that `keep` accepts from the output of [`to_bytes`].
+/// Loads the tables of `params` that `filter` accepts from the output of [`to_bytes`].
 ///
 /// # Errors
 /// Returns [`Error::Damaged`], naming `source` and the table, if a table is missing or has another shape or
@@ -91,16 +92,16 @@ pub fn from_bytes(
     bytes: &[u8],
     source: &str,
     params: &mut Params,
-    keep: impl Fn(&Replica) -> bool,
+    filter: impl Fn(&Replica) -> bool,
 ) -> Result<()> {
     let tensors = SafeTensors::deserialize(bytes).map_err(|e| damaged(source, e))?;
-    for replica in params.replicas.iter_mut().filter(|replica| keep(replica)) {
+    for replica in params.replicas.iter_mut().filter(|replica| filter(replica)) {
         let spec = replica.spec.clone();
-        for (name, expected, first) in tensors_of(&spec) {
+        for (name, expected, first_element) in tensors_of(&spec) {
             let tensor = tensors.tensor(name).map_err(|e| damaged(&format!("{source}: table {name}"), e))?;
             check_tensor(source, name, (tensor.dtype(), tensor.shape()), (spec.element, &expected))?;
             if !spec.parts.is_empty() {
-                let start = first * spec.element.bytes();
+                let start = first_element * spec.element.bytes();
                 replica.values.bytes_mut()[start..][..tensor.data().len()].copy_from_slice(tensor.data());
                 continue;
             }
@@ -134,8 +135,8 @@ fn check_tensor(
     }
 }
 
-fn damaged(what: &str, error: safetensors::SafeTensorError) -> Error {
-    Error::Damaged(format!("{what}: {error}"))
+fn damaged(description: &str, error: safetensors::SafeTensorError) -> Error {
+    Error::Damaged(format!("{description}: {error}"))
 }
 
 fn dtype(element: Type) -> Dtype {
@@ -233,9 +234,9 @@ fn file_layout(specs: &[&TableSpec]) -> Result<(Vec<u8>, Vec<Option<TableLayout>
     let mut text = serde_json::to_vec(&metadata).map_err(|e| Error::Damaged(e.to_string()))?;
     text.resize(text.len().next_multiple_of(8), b' ');
     let header = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
-    let body = header.len() as u64;
-    layouts.iter_mut().flatten().for_each(|layout| layout.offset += body);
-    Ok((header, layouts, body + end as u64))
+    let data_offset = header.len() as u64;
+    layouts.iter_mut().flatten().for_each(|layout| layout.offset += data_offset);
+    Ok((header, layouts, data_offset + end as u64))
 }
 
 /// Returns the name under which [`AtomicFile`] writes `path`.
@@ -263,12 +264,12 @@ impl TablesFile {
         })
     }
 
-    /// Writes `padded_rows` to `table`, starting at row `first`.
+    /// Writes `padded_rows` to `table`, starting at row `first_row`.
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Damaged`] if the rows are out of range.
-    pub fn write_rows(&mut self, table: usize, first: usize, padded_rows: &[u8]) -> Result<()> {
-        self.writer.write_rows(table, first, padded_rows)
+    pub fn write_rows(&mut self, table: usize, first_row: usize, padded_rows: &[u8]) -> Result<()> {
+        self.writer.write_rows(table, first_row, padded_rows)
     }
 
     /// Appends a unique token to the unfinished file and returns it. [`RowWriter::join`] looks for the token
@@ -316,20 +317,21 @@ impl RowWriter {
         (found == token).then(|| RowWriter { file, path: path.into(), layouts, length, written: Vec::new() })
     }
 
-    /// Writes `padded_rows` to `table`, starting at row `first`.
+    /// Writes `padded_rows` to `table`, starting at row `first_row`.
     ///
     /// # Errors
     /// Returns the errors of [`TablesFile::write_rows`].
-    pub fn write_rows(&mut self, table: usize, first: usize, padded_rows: &[u8]) -> Result<()> {
-        let out_of_range = || Error::Damaged(format!("rows starting at {first} do not fit table {table}"));
+    pub fn write_rows(&mut self, table: usize, first_row: usize, padded_rows: &[u8]) -> Result<()> {
+        let out_of_range =
+            || Error::Damaged(format!("rows starting at {first_row} do not fit table {table}"));
         let Some(layout) = self.layouts.get(table).ok_or_else(out_of_range)? else { return Ok(()) };
         let rows = padded_rows.len() / layout.padded_bytes;
-        if first.checked_add(rows).is_none_or(|end| end > layout.rows)
+        if first_row.checked_add(rows).is_none_or(|end| end > layout.rows)
             || !padded_rows.len().is_multiple_of(layout.padded_bytes)
         {
             return Err(out_of_range());
         }
-        let (mut bytes, mut offset) = (Vec::new(), layout.offset + (first * layout.bytes) as u64);
+        let (mut bytes, mut offset) = (Vec::new(), layout.offset + (first_row * layout.bytes) as u64);
         for rows in padded_rows.chunks(MAX_IO_BYTES.next_multiple_of(layout.padded_bytes)) {
             bytes.clear();
             rows.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
@@ -380,8 +382,8 @@ fn cannot_read(path: &Path) -> impl Fn(std::io::Error) -> Error {
 }
 
 fn cannot_write(path: &Path) -> impl Fn(std::io::Error) -> Error + use<> {
-    let what = format!("cannot write {}", path.display());
-    move |source| Error::Io { what: what.clone(), source }
+    let description = format!("cannot write {}", path.display());
+    move |source| Error::Io { what: description.clone(), source }
 }
 
 /// Replaces `path` with `bytes` atomically, through a temporary file, fsync and rename.
@@ -410,9 +412,9 @@ mod tests {
         for replica in &mut params.replicas {
             let (stride, width) = (replica.spec.stride(), replica.spec.width);
             let bytes = replica.spec.element.bytes();
-            for (at, byte) in replica.values.bytes_mut().iter_mut().enumerate() {
+            for (index, byte) in replica.values.bytes_mut().iter_mut().enumerate() {
                 next = (next * 31 + 7) % 61; // Small bytes never form a NaN.
-                let is_padding = (at / bytes) % stride >= width;
+                let is_padding = (index / bytes) % stride >= width;
                 *byte = if is_padding { 0 } else { next as u8 };
             }
         }

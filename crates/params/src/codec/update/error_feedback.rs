@@ -18,7 +18,7 @@ impl ErrorFeedback {
     /// Creates zero residuals. Memory pages are mapped only where updates occur.
     pub fn new<'a>(transfer: &Transfer, specs: impl Iterator<Item = &'a TableSpec>) -> ErrorFeedback {
         let table = |spec: &TableSpec| {
-            let format = if spec.axis == Axis::Example { Format::F32 } else { transfer.of(spec) };
+            let format = if spec.axis == Axis::Example { Format::F32 } else { transfer.format_of(spec) };
             (format != Format::F32).then(|| (format, AlignedVec::zeroed(spec.rows * spec.stride())))
         };
         ErrorFeedback { tables: specs.map(table).collect() }
@@ -52,11 +52,15 @@ impl ErrorFeedback {
 
 /// Adds the residuals in `range` to `update` and quantizes the sum.
 #[inline(always)]
-pub(super) fn round(update: &mut [f32], (format, residuals): &mut (Format, &mut [f32]), range: Range<usize>) {
+pub(super) fn quantize(
+    update: &mut [f32],
+    (format, residuals): &mut (Format, &mut [f32]),
+    range: Range<usize>,
+) {
     let residuals = &mut residuals[range];
     match format {
         Format::F32 | Format::Int8 | Format::Top => {} // The parameter server does not support `Int8` or `Top`.
-        Format::Bf16 => Bf16::round_all(update, residuals),
-        Format::F16 => F16::round_all(update, residuals),
+        Format::Bf16 => Bf16::quantize_with_feedback(update, residuals),
+        Format::F16 => F16::quantize_with_feedback(update, residuals),
     }
 }

@@ -40,8 +40,10 @@ fn copies_are_equal_once_the_sum_is_added() {
                     table.padded_mut(index / 112)[index % 112] += number;
                     expected[*index] += number;
                 }
-                let afterwards = if rng.below(2) == 0 { Afterwards::Leave } else { Afterwards::Restore };
-                let part = params.take_updates(&geometry, 1, afterwards, &mut Vec::new()).pop().unwrap();
+                let after_extraction =
+                    if rng.below(2) == 0 { AfterExtraction::Leave } else { AfterExtraction::Restore };
+                let part =
+                    params.take_updates(&geometry, 1, after_extraction, &mut Vec::new()).pop().unwrap();
                 parts.push((Node::leaf(lane), part));
             }
             for params in &mut copies {
@@ -60,12 +62,12 @@ fn copies_are_equal_once_the_sum_is_added() {
 
 /// An averaged table keeps only the share of the update that was sent.
 #[test]
-fn a_mean_keeps_its_share() {
+fn averaged_table_keeps_only_the_share_that_was_sent() {
     let spec = TableSpec::new("map", 3, 20).merge(Merge::Mean);
     let mut params = Params { replicas: vec![Replica::new(spec, true)], lanes: 4 };
     params.table_mut::<f32>(0).row_mut(1).fill(8.0);
     let geometry = params.geometry();
-    let part = params.take_updates(&geometry, 1, Afterwards::Keep, &mut Vec::new()).pop().unwrap();
+    let part = params.take_updates(&geometry, 1, AfterExtraction::Keep, &mut Vec::new()).pop().unwrap();
     assert_eq!(part.entries.len(), 1);
     assert_eq!(params.table::<f32>(0).row(1), [2.0; 20]);
     assert_eq!(params.table::<f32>(0).row(0), [0.0; 20]);
@@ -100,7 +102,13 @@ fn error_feedback_conserves_the_sum_of_updates() {
             }
             params.table_mut::<i32>(1).row_mut(rng.below(30))[0] += 70_000;
             count += 70_000;
-            let parts = params.take_rounded(&geometry, 1, Afterwards::Keep, &mut feedback, &mut Vec::new());
+            let parts = params.take_quantized_updates(
+                &geometry,
+                1,
+                AfterExtraction::Keep,
+                &mut feedback,
+                &mut Vec::new(),
+            );
             let packed = parts[0].clone().packed(&[format, Format::F32], &geometry);
             let mut message = dunlin_comm::Message::shared(&(), packed.body);
             let received = Part::received(&mut message, packed.entries, &geometry).unwrap();

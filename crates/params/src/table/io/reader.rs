@@ -21,7 +21,7 @@ pub struct TablesReader {
     path: PathBuf,
     metadata: Metadata,
     /// The offset of the first tensor.
-    body: u64,
+    data_offset: u64,
 }
 
 impl TablesReader {
@@ -43,11 +43,11 @@ impl TablesReader {
         file.read_exact_at(&mut header, 8).map_err(cannot_read(path))?;
         let metadata: Metadata =
             serde_json::from_slice(&header).map_err(|error| damaged(&format!("invalid header: {error}")))?;
-        let body = 8 + header_bytes;
-        if length - body != metadata.data_len() as u64 {
+        let data_offset = 8 + header_bytes;
+        if length - data_offset != metadata.data_len() as u64 {
             return Err(damaged("the file is incomplete: its length does not match its header"));
         }
-        Ok(TablesReader { file, path: path.into(), metadata, body })
+        Ok(TablesReader { file, path: path.into(), metadata, data_offset })
     }
 
     /// Returns the file offset of a tensor of the table `spec`.
@@ -58,7 +58,7 @@ impl TablesReader {
             .info(name)
             .ok_or_else(|| Error::Damaged(format!("{source}: table {name} is missing")))?;
         check_tensor(&source, name, (info.dtype, &info.shape), (spec.element, shape))?;
-        Ok(self.body + info.data_offsets.0 as u64)
+        Ok(self.data_offset + info.data_offsets.0 as u64)
     }
 
     /// Reads the whole table `spec`.
@@ -94,17 +94,17 @@ impl TablesReader {
         let (row_bytes, padded_bytes) = (spec.width * spec.element.bytes(), spec.bytes_per_row());
         let mut values = Storage::zeroed(spec.element, rows.len() * spec.stride());
         let (mut targets, mut rows) = (values.bytes_mut().chunks_mut(padded_bytes), rows.peekable());
-        let (mut run, mut buffer) = (Vec::new(), Vec::new());
+        let (mut batch, mut buffer) = (Vec::new(), Vec::new());
         while let Some(first) = rows.next() {
             let mut last = first;
-            run.clear();
-            run.push(first);
+            batch.clear();
+            batch.push(first);
             while let Some(row) = rows.next_if(|row| {
                 *row > last
                     && (row - last - 1) * row_bytes <= MAX_GAP_BYTES
                     && (row - first) * row_bytes < MAX_IO_BYTES
             }) {
-                run.push(row);
+                batch.push(row);
                 last = row;
             }
             if last >= spec.rows {
@@ -114,7 +114,7 @@ impl TablesReader {
             buffer.resize(buffer.len().max(length), 0);
             let read = self.file.read_exact_at(&mut buffer[..length], offset + (first * row_bytes) as u64);
             read.map_err(cannot_read(&self.path))?;
-            for (row, target) in run.iter().zip(&mut targets) {
+            for (row, target) in batch.iter().zip(&mut targets) {
                 target[..row_bytes].copy_from_slice(&buffer[(row - first) * row_bytes..][..row_bytes]);
             }
         }
